@@ -38,6 +38,17 @@ fn decoded_items(source: &str) -> Vec<Item> {
     source.match_indices(DERIVE).filter_map(|(at, _)| parse(&source[at + DERIVE.len()..])).collect()
 }
 
+/// Includes the types of inline modules, except for tests.
+fn file_items(source: &str) -> Vec<Item> {
+    let mut items = decoded_items(source);
+    for module in source.split("\nmod ").skip(1) {
+        if module.lines().next().is_some_and(|line| line.ends_with('{') && !line.contains("tests")) {
+            items.extend(decoded_items(&module.split("\n}").next().unwrap_or_default().replace("\n    ", "\n")));
+        }
+    }
+    items
+}
+
 fn with_fields(parent: String, fields: &Fields) -> Vec<String> {
     let named = fields.iter().filter_map(|field| Some(format!("{parent}.{}", field.ident.as_ref()?)));
     named.chain([parent.clone()]).collect()
@@ -64,7 +75,7 @@ fn current_names() -> Names {
             continue;
         }
         let sources = files.iter().filter(|(path, _)| !path.contains("tests"));
-        for name in sources.flat_map(|(_, source)| decoded_items(source)).flat_map(|item| names_of(&item)) {
+        for name in sources.flat_map(|(_, source)| file_items(source)).flat_map(|item| names_of(&item)) {
             if !is_skipped || STORED_API_TYPES.split(' ').any(|stored| name.split('.').next() == Some(stored)) {
                 names.insert((package.clone(), name));
             }

@@ -30,6 +30,15 @@ fn wait_for_new_versions(cluster: &Cluster, at: usize) {
     });
 }
 
+/// A daemon that was started over SSH sees the real load, which does not block an upgrade.
+fn wait_healthy(cluster: &Cluster) {
+    poll::until_true("the cluster has no alerts except for overload", || {
+        let status = status(cluster);
+        let mut alerts = status["unwell"].as_array().unwrap().iter();
+        alerts.all(|alert| alert["code"] == "overload") && status["unreachable"] == serde_json::json!([])
+    });
+}
+
 fn expect_held(cluster: &Cluster) {
     let status = status(cluster);
     assert!(status["feature_level"] == FEATURE_LEVEL - 1 && status["feature_level_held"] == true, "{status}");
@@ -176,7 +185,6 @@ fn node_upgrade_rolls_back_until_the_upgrade_is_final() {
     cluster.lab.host_mut(0).binary = old.clone();
     cluster.init();
     cli_ssh(&cluster, "node add root@10.77.0.2 --role worker", "").ok();
-    let wait_healthy = |cluster: &Cluster| cluster.run_ok("status --check --wait");
     wait_healthy(&cluster);
 
     // The new CLI sets the hold through the old daemon.
@@ -184,7 +192,8 @@ fn node_upgrade_rolls_back_until_the_upgrade_is_final() {
     cli_ssh(&cluster, "node upgrade n2 --hold", "").expect(0, &["the feature level is held"]);
     restart_with(&mut cluster, 0, &new);
     wait_for_new_versions(&cluster, 0);
-    assert!(wait_healthy(&cluster).stdout.contains("held at feature level"));
+    wait_healthy(&cluster);
+    assert!(cluster.run_ok("status").stdout.contains("held at feature level"));
 
     let roll_back = || cli_ssh(&cluster, "node upgrade n2 --rollback", &format!("--binary {}", old.display()));
     roll_back().expect(0, &["rolled back: n2"]);
