@@ -63,7 +63,7 @@ fn tenant_count(cluster: &Cluster) -> Option<usize> {
 fn probe_finds_a_port_that_fails_only_sometimes_and_cleans_up_when_killed() {
     let cluster = Cluster::with_ingress(2, "probe");
     let data = cluster.lab.host(0).data_dir.display().to_string();
-    let probe = ["doctor", "--probe", "--from", "n2", "--port", "8099", "--data-dir", &data, "-o", "json"];
+    let probe = ["doctor", "--probe", "--timeout", "5m", "--port", "8099", "--data-dir", &data, "-o", "json"];
     let rule = "add table inet t; add chain inet t c { type filter hook input priority 0; }; \
                 add rule inet t c tcp dport 8099 tcp flags == syn numgen inc mod 2 == 1 reject with tcp reset";
     cluster.run_on(0, "nft", &[rule]).ok();
@@ -82,9 +82,11 @@ fn probe_finds_a_port_that_fails_only_sometimes_and_cleans_up_when_killed() {
     assert_eq!(tenant_count(&cluster), Some(tenants));
     assert!(!cluster.run_ok("volume retained list").stdout.contains("probe"));
 
-    let mut killed = cluster.client(0, &probe).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut killed =
+        cluster.client(0, &["doctor", "--probe"]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut progress = BufReader::new(killed.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(progress.any(|line| line.contains("in the temporary tenant")));
+    let first = progress.next().unwrap();
+    assert!(first.contains("in the temporary tenant"), "{first}");
     killed.kill().unwrap();
     killed.wait().unwrap();
     poll::until_true("the guard deletes the tenant", || tenant_count(&cluster) == Some(tenants));

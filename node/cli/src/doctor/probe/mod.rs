@@ -9,6 +9,7 @@ mod tenant;
 
 use std::io::{self, Write};
 use std::pin::pin;
+use std::time::Duration;
 
 use fabric::{KernelEntropy, random_bytes};
 use futures_util::FutureExt;
@@ -27,6 +28,9 @@ use crate::output;
 use crate::session::Session;
 use crate::terminal::termination_signal;
 
+/// The port of a previous probe closes shortly after its machine is deleted.
+const PORT_CLOSE_DELAY: Duration = Duration::from_secs(2);
+
 /// Does the work of a process that a probe has started. Returns false in any other process.
 pub(super) async fn run_helper(global: &Global, args: &DoctorArgs) -> Result<bool> {
     if let Some(task) = &args.task {
@@ -44,8 +48,11 @@ pub(super) async fn run(session: &mut Session, args: &DoctorArgs) -> Result<Vec<
     let own_name = session.client.call(ops::GetStatus::at()).await?.node;
     let nodes = list_all(session, ops::ListNodes::at().full_page()).await?.items;
     let mut plan = Plan::new(args, &nodes, &own_name, u16::from_le_bytes(random_bytes(&KernelEntropy)))?;
-    let ingress =
-        if plan.target.node.name == own_name { inspect_local(session, &mut plan.target)? } else { Ingress::Unknown };
+    let ingress = if plan.target.node.name == own_name {
+        inspect_local(session, &mut plan.target).await?
+    } else {
+        Ingress::Unknown
+    };
     let mut findings = Vec::new();
     for old in list_all(session, ops::ListTenants::at().full_page()).await?.items {
         if is_abandoned(&old, output::now_ms()) {
@@ -101,12 +108,17 @@ pub(super) fn leftover_finding(name: &str, cause: &str) -> Finding {
 }
 
 /// Checks the port and finds the ingress, if the session's node is on this host.
-fn inspect_local(session: &Session, target: &mut Endpoint) -> Result<Ingress> {
+async fn inspect_local(session: &Session, target: &mut Endpoint) -> Result<Ingress> {
     let options = NodeOptions::resolve(&session.global.place, NodeArgs::default()).ok();
     let Some(options) = options.filter(|options| session.is_local() && is_member(&options.data_dir)) else {
         return Ok(Ingress::Unknown);
     };
-    match std::net::TcpListener::bind(target.address).map_err(|error| error.kind()) {
+    let bind =
+        |address: std::net::SocketAddr| std::net::TcpListener::bind(address).map(drop).map_err(|error| error.kind());
+    if bind(target.address) == Err(io::ErrorKind::AddrInUse) {
+        tokio::time::sleep(PORT_CLOSE_DELAY).await;
+    }
+    match bind(target.address) {
         Err(io::ErrorKind::AddrNotAvailable) => target.is_behind_nat = true,
         Err(io::ErrorKind::AddrInUse) => {
             let message = format!("port {} is in use on {}", target.address.port(), target.node.name);

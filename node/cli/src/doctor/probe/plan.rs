@@ -28,7 +28,7 @@ pub(super) struct Plan {
 fn obstacle(node: &Node) -> Option<&'static str> {
     if node.role == Role::Witness {
         Some("is a witness")
-    } else if node.liveness != Liveness::Alive {
+    } else if !matches!(node.liveness, Liveness::Alive | Liveness::Suspect) || node.problem.is_some() {
         Some("does not respond")
     } else if node.cordoned {
         Some("is cordoned")
