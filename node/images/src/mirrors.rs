@@ -14,7 +14,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{self, List, SetRegistryMirror};
 use smartnode_storage::images::service::{
-    Credentials, ImageDetails, ProgressFn, PullRequest, Reference, RegistryPolicy,
+    Credentials, ImageDetails, PLATFORM_FIELD, ProgressFn, PullRequest, Reference, RegistryPolicy,
 };
 
 use crate::service::ImageService;
@@ -88,7 +88,8 @@ impl ImageService {
         };
         let Err(failure) = result else { return result };
         let message = format!("mirror {url}: {}", failure.message);
-        if !fallback {
+        // A mirror that has the image also has its list of platforms.
+        if !fallback || failure.field.as_deref() == Some(PLATFORM_FIELD) {
             let hint = match failure.code.as_str() {
                 "denied" => failure.hint.as_ref().map(|login| format!("{login} --cluster")),
                 "unreachable" => Some("check the mirror: smartnode image mirror list".to_owned()),
