@@ -405,6 +405,11 @@ fn absolute(option: &'static str, path: &Path) -> Result<PathBuf, ConfigError> {
         .map_err(|error| ConfigError::Invalid { option, message: format!("{}: {error}", path.display()) })
 }
 
+/// The daemon reads the files again later, from another working directory.
+fn with_absolute_paths(tls: AdminTls) -> AdminTls {
+    tls.map_paths(|path: PathBuf| std::path::absolute(&path).unwrap_or(path))
+}
+
 fn is_off(path: &Path) -> bool {
     path == Path::new(ingress::OFF)
 }
@@ -471,9 +476,7 @@ impl NodeOptions {
             flags.admin_socket.or(file.admin_socket).map(|path| saved_path("admin_socket", &path)).transpose()?;
         let reboot_absence = flags.reboot_absence.or(file.reboot_absence).map(|absence| absence.as_millis() as u64);
         let core_millis = flags.overcommit_cpu.or(file.overcommit_cpu.map(|factor| (factor * 1000.0).round() as u32));
-        // Make the TLS paths absolute, since the daemon reads the files again later from another working directory.
-        let to_absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
-        let admin_tls = flags.admin_tls.or(file.admin_tls).map(|tls| tls.map_paths(to_absolute));
+        let admin_tls = flags.admin_tls.or(file.admin_tls).map(with_absolute_paths);
         let extension = previous.extension;
         let saved = SavedOptions {
             listen: flags.listen.or(file.listen).or(previous.listen),

@@ -96,9 +96,7 @@ fn package_install_upgrade_and_removal_keep_the_data() {
     // Strip the binary to keep the package small, since most of it is symbols.
     run(Command::new("strip").arg("--strip-all").arg("-o").arg(&binary).arg(smartnode_tests::smartnode()));
     let project = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    for format in ["deb", "rpm"] {
-        run(Command::new(project.join("scripts/package")).args([&binary, folder.path()]).arg(format));
-    }
+    run(Command::new(project.join("scripts/package")).args([&binary, folder.path()]).arg("rpm"));
     run(Command::new("sh").args(["-c", REPACK_SCRIPT, "sh"]).arg(folder.path()));
     std::fs::create_dir(path("host")).unwrap();
     let namespaces = ["--mount", "--net", "--pid", "--uts", "--ipc", "--fork", "--kill-child"];

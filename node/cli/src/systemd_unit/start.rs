@@ -39,8 +39,8 @@ pub(crate) fn check_unit(wanted: &DaemonPaths) -> Result<()> {
         "loaded" => return check_paths(&run("systemctl", &["cat"])?, wanted),
         "" => (Exit::Failed, "systemd is not running on this host", "use --detach instead of --systemd".to_owned()),
         "not-found" => (Exit::NotFound, "no smartnode systemd unit is installed", install_hint(wanted)),
-        "masked" => (Exit::Conflict, "the smartnode unit is masked", "systemctl unmask smartnode".to_owned()),
-        _ => (Exit::Failed, "systemd failed to load the smartnode unit", "systemctl status smartnode".to_owned()),
+        "masked" => (Exit::Conflict, "smartnode.service is masked", "systemctl unmask smartnode".to_owned()),
+        _ => (Exit::Failed, "systemd failed to load smartnode.service", "systemctl status smartnode".to_owned()),
     };
     Err(CliError::new(exit, message).hint(hint))
 }
