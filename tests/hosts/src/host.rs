@@ -73,7 +73,7 @@ impl Host {
         host
     }
 
-    /// Boots the host. `/dev/vdb` is a spare disk.
+    /// Boots the host. `/dev/vdb` is a spare disk. It is slow, so that pages can change while their write is queued.
     pub(crate) fn power_on(&self) {
         let (qemu, console) = match self.name {
             "arm64" => ("qemu-system-aarch64 -machine virt -cpu cortex-a72", "ttyAMA0"),
@@ -89,7 +89,7 @@ impl Host {
             {qemu} {icount} -daemonize -pidfile run/pid -nodefaults -display none -accel tcg,tb-size=1024 -m 4096 \
             -kernel kernel -initrd initrd -append '{KERNEL_OPTIONS} console={console}' \
             -drive file=run/disk,format=qcow2,if=virtio,cache=unsafe,discard=unmap \
-            -drive file=run/spare,format=raw,if=virtio,cache=unsafe,discard=unmap \
+            -drive file=run/spare,format=raw,if=virtio,cache=unsafe,discard=unmap,throttling.bps-write=5000000 \
             -netdev tap,id=net,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= \
             -device virtio-rng-pci -serial file:console.log -qmp unix:run/monitor,server=on,wait=off"
         ));

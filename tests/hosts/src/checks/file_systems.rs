@@ -1,7 +1,7 @@
 //! Data directories on each supported file system, with a power cut.
 
 use crate::fixtures::{REMOVE_NODES, ensure_node, ensure_package, until_running};
-use crate::host::{Host, cut_power};
+use crate::host::{Clock, Host, cut_power};
 
 /// Keeps updating the 1,024 blocks of a file while a second process syncs it, like a database and its checkpointer.
 /// Pages then change during writeback, which breaks btrfs checksums. The system calls are fdatasync and pwrite.
@@ -31,6 +31,7 @@ fn assert_survives_power_cut(host: &Host) {
 fn mount_data_directory(host: &Host, kind: &str) {
     ensure_package(host);
     host.run(REMOVE_NODES);
+    host.use_clock(Clock::Real);
     host.defer("sed -i /vdb/d /etc/fstab; umount /var/lib/smartnode; systemctl daemon-reload");
     host.defer(REMOVE_NODES);
     host.run(&format!(
