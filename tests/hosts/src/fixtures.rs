@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::host::{Clock, Host};
-use crate::network::{HOST_V4, assert_serves, serve_once};
+use crate::network::{HOST_V4, PEER_NAMESPACE, assert_serves, serve_once};
 use crate::shell::{local, quote_path, try_local, until};
 
 pub(crate) const WEB_PORT: u16 = 8080;
@@ -92,11 +92,14 @@ pub(crate) fn disconnect_n2(host: &Host) {
     host.run("tc qdisc replace dev to-n2 root pfifo limit 0; tc -n n2 qdisc replace dev eth0 root pfifo limit 0");
 }
 
-/// The x86-64 worker `peer`, which runs without emulation on the router. It leaves the cluster when dropped.
+/// The x86-64 worker `peer`, which runs without emulation behind the router. It leaves the cluster when dropped.
 pub(crate) struct Peer;
 
 impl Peer {
-    const CLI: &str = "run/native/usr/bin/smartnode --data-dir /var/tmp/smartnode-hosts-peer --yes";
+    fn command() -> String {
+        let options = format!("--data-dir /var/tmp/{PEER_NAMESPACE} --yes");
+        format!("nsenter --net=/run/netns/{PEER_NAMESPACE} run/native/usr/bin/smartnode {options}")
+    }
 
     /// Call this before changing the host, since it may restart it.
     pub(crate) fn prepare(host: &Host) {
@@ -115,13 +118,13 @@ impl Peer {
     }
 
     pub(crate) fn cli(&self, arguments: &str) -> String {
-        local(&format!("{} --timeout 10m {arguments}", Self::CLI))
+        local(&format!("{} --timeout 10m {arguments}", Self::command()))
     }
 }
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        let output = try_local(&format!("{0} leave --force --purge || {{ {0} stop; false; }}", Self::CLI));
+        let output = try_local(&format!("{0} leave --force --purge || {{ {0} stop; false; }}", Self::command()));
         if !output.success {
             println!("    failed to remove the peer: {}", output.stderr);
         }

@@ -119,7 +119,7 @@ fn prepare_and_run(options: &Options) -> bool {
     let passed = child.env(INSIDE_VARIABLE, "1").status().expect("failed to start nsenter").success();
     discard_hosts(options);
     if !options.keep {
-        local(&format!("ip netns delete {NAMESPACE}"));
+        network::delete();
     }
     passed
 }

@@ -8,6 +8,8 @@ use std::time::Duration;
 use crate::shell::{local, until};
 
 pub(crate) const NAMESPACE: &str = "smartnode-hosts";
+/// A node outside the host needs its own namespace, since machines cannot use a node's addresses as external ones.
+pub(crate) const PEER_NAMESPACE: &str = "smartnode-hosts-peer";
 pub(crate) const HOST_V4: &str = "10.77.0.11";
 pub(crate) const HOST_V6: &str = "fd77::11";
 pub(crate) const ROUTER_V4: &str = "10.77.0.1";
@@ -29,6 +31,25 @@ pub(crate) fn create() {
             route add 10.78.0.0/24 via {HOST_V4}'"
         ));
     }
+    if !Path::new("/run/netns").join(PEER_NAMESPACE).exists() {
+        local(&format!(
+            "ip netns add {PEER_NAMESPACE}
+            ip netns exec {NAMESPACE} sysctl net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
+            ip -n {NAMESPACE} -batch - <<< 'link add to-peer up type veth peer name eth0 netns {PEER_NAMESPACE}
+            address add 10.79.0.1/24 dev to-peer
+            address add fd79::1/64 dev to-peer nodad'
+            ip -n {PEER_NAMESPACE} -batch - <<< 'link set lo up
+            link set eth0 up
+            address add 10.79.0.2/24 dev eth0
+            address add fd79::2/64 dev eth0 nodad
+            route add default via 10.79.0.1
+            route add ::/0 via fd79::1'"
+        ));
+    }
+}
+
+pub(crate) fn delete() {
+    local(&format!("ip netns delete {NAMESPACE}; ip netns delete {PEER_NAMESPACE}"));
 }
 
 /// Sends `content` to the first client that connects to the returned address.
