@@ -91,10 +91,8 @@ pub(crate) fn machine_wait_reason(
     let epoch = view.record.placement.map(|placement| placement.epoch);
     let status = view.status.as_ref().filter(|status| Some(status.epoch) == epoch);
     let why = status.and_then(|status| status.reason.clone()).or_else(|| view.record.wait_reason.clone());
-    let describe = |state: &str| match &why {
-        Some(why) => format!("machine {name} is {state}: {why}"),
-        None => format!("machine {name} is {state}"),
-    };
+    let cause = why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+    let describe = |state: &str| format!("machine {name} is {state}{cause}");
     let Some(status) = status else {
         let has_failed = matches!(awaited, AwaitedState::Running | AwaitedState::Ready) && view.record.failures > 0;
         if has_failed && lacks_host_requirement(&view.record) {
