@@ -58,8 +58,8 @@ pub(crate) fn ensure_web(host: &Host) {
     until_running(host, "web", "n1");
 }
 
-fn worker_token(host: &Host) -> String {
-    host.run("sn token create --role worker 2>&1 | grep -o 'sn1-[^ ]*' | sed -n 1p")
+fn join_token(host: &Host, role: &str) -> String {
+    host.run(&format!("sn token create --role {role} 2>&1 | grep -o 'sn1-[^ ]*' | sed -n 1p"))
 }
 
 /// The worker `n2`, in a network namespace of the host and under the transient unit `n2`.
@@ -78,7 +78,7 @@ pub(crate) fn ensure_second_node(host: &Host) {
     let command = if host.try_run("test -e /srv/n2/cluster").success {
         "start".to_owned()
     } else {
-        format!("join {HOST_V4} --name n2 --token {}", worker_token(host))
+        format!("join {HOST_V4} --name n2 --token {}", join_token(host, "worker"))
     };
     host.run(&format!(
         "systemctl is-active n2 || systemd-run --collect --unit n2 -p Type=notify -p Delegate=yes {N2} {command}"
@@ -92,7 +92,7 @@ pub(crate) fn disconnect_n2(host: &Host) {
     host.run("tc qdisc replace dev to-n2 root pfifo limit 0; tc -n n2 qdisc replace dev eth0 root pfifo limit 0");
 }
 
-/// The x86-64 worker `peer`, which runs without emulation behind the router. It leaves the cluster when dropped.
+/// The x86-64 standby `peer`, which runs without emulation behind the router. It leaves the cluster when dropped.
 pub(crate) struct Peer;
 
 impl Peer {
@@ -112,7 +112,7 @@ impl Peer {
     pub(crate) fn join(host: &Host, ip: &str) -> Self {
         let (peer, address) = (Self, SocketAddr::new(ip.parse().unwrap(), 7420));
         host.defer("! sn node inspect peer || sn node remove peer --force");
-        peer.cli(&format!("join {address} --detach --name peer --token {}", worker_token(host)));
+        peer.cli(&format!("join {address} --detach --name peer --token {}", join_token(host, "voter")));
         until("the peer is alive", || host.json("node inspect peer"), |node| node["liveness"] == "alive");
         peer
     }

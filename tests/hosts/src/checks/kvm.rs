@@ -46,7 +46,7 @@ fn ensure_kvm_nodes(host: &Host) {
     }
 }
 
-/// The VM `counter`. Its disk has a copy, so it needs a lease.
+/// The VM `counter`. Workers store no copies, so it has a copy and needs a lease only while it runs on `n2`.
 fn ensure_counter(host: &Host) -> Tick {
     ensure_kvm_nodes(host);
     if !host.try_run("sn machine inspect counter").success {
@@ -99,7 +99,7 @@ pub(super) fn live_move(host: &Host) {
 }
 
 pub(super) fn pause_without_quorum(host: &Host) {
-    let before = ensure_counter(host);
+    let before = ensure_counter_on_worker(host);
     until_synced(host, "counter-disk");
     until("the guest needs a lease", || host.json("machine inspect counter"), |it| it["lease_waived"] != true);
     // The pause outlasts the freeze timeout, after which a supervisor kills a machine that it has failed to freeze.
@@ -124,7 +124,6 @@ pub(super) fn cold_move(host: &Host) {
 pub(super) fn cold_drain(host: &Host) {
     let before = ensure_counter_on_worker(host);
     host.defer("sn node uncordon n2");
-    // The drain cannot finish, since no third node can take the disk's copy.
     host.run("sn node drain n2 --cold");
     until_running(host, "counter", "n1");
     assert_ne!(next_tick(host).boot_id, before.boot_id, "the guest moved live");

@@ -1,11 +1,11 @@
-//! An emulated ARM64 voter and a native x86-64 worker in one cluster.
+//! An emulated ARM64 voter and a native x86-64 standby in one cluster.
 
 use crate::fixtures::{Peer, ensure_node, until_running, until_synced};
 use crate::host::Host;
 use crate::network::HOST_V4;
 use crate::shell::{local, until};
 
-/// Imports the router's x86-64 binaries in the format of `docker save`. A worker cannot run `image from-host`.
+/// Imports the router's x86-64 binaries in the format of `docker save`.
 fn import_native_image(host: &Host) {
     local(
         r#"cd run; binaries='/bin/sh /bin/sleep /bin/uname'
