@@ -146,7 +146,7 @@ pub(super) fn linux_guest(host: &Host) {
     host.upload(Path::new("../../guests/tiny.raw"), "tiny.raw");
     host.defer("sn machine delete linux --wait");
     host.run(
-        "sn machine create linux --kind vm --image tiny.raw --memory 192MiB --cpu 0.3 --disk 64MiB \
+        "sn machine create linux --kind vm --image tiny.raw --memory 192MiB --cpu 0.3 --disk 128MiB \
         --stop-timeout 1s --wait",
     );
     let read_boot_id = "sn machine exec linux -- cat /proc/sys/kernel/random/boot_id";
