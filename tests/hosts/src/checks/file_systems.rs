@@ -2,6 +2,7 @@
 
 use crate::fixtures::{REMOVE_NODES, ensure_node, ensure_package, until_running};
 use crate::host::{Clock, Host, cut_power};
+use crate::shell::until;
 
 /// Keeps updating the 1,024 blocks of a file while a second process syncs it, like a database and its checkpointer.
 /// Pages then change during writeback, which breaks btrfs checksums. The system calls are fdatasync and pwrite.
@@ -16,9 +17,14 @@ fn assert_survives_power_cut(host: &Host) {
     ensure_node(host);
     host.defer("sn machine delete writer --wait; sn volume delete writer");
     host.run(
-        r#"sn image from-host perl /usr/bin/perl; sn volume create writer --size 64MiB
-        sn machine create writer --image perl --node n1 --network none -v writer:/data --wait -- /usr/bin/perl -e sleep
-        sn machine exec writer -- /usr/bin/perl -e 'open F, ">", "/data/db" or die; print F "x" x (4 << 20)'; sync"#,
+        "sn image from-host perl /usr/bin/perl; sn volume create writer --size 64MiB
+        sn machine create writer --image perl --node n1 --network none -v writer:/data --wait -- /usr/bin/perl -e sleep",
+    );
+    // Until then, a slow host may freeze the machine.
+    until("the lease is waived", || host.json("machine inspect writer"), |it| it["lease_waived"] == true);
+    until_running(host, "writer", "n1");
+    host.run(
+        r#"sn machine exec writer -- /usr/bin/perl -e 'open F, ">", "/data/db" or die; print F "x" x (4 << 20)'; sync"#,
     );
     host.run(&format!("setsid -f smartnode machine exec writer -- /usr/bin/perl -e '{WRITER}' &> /run/syncs"));
     host.until("the writer has synced ten times", "test $(grep -c synced /run/syncs) -ge 10");
