@@ -8,7 +8,7 @@ use super::{Finding, Level};
 const CLOSED_PORTS_MAX: usize = 10;
 
 /// The user of the node port while a peer is connected. A rule for the peers' addresses may admit them, so a missing rule
-/// for the port is no warning.
+/// for the port does not cause a warning.
 pub(super) const CONNECTED_NODE: &str = "this node, despite its connected peers,";
 
 /// A port that other hosts must reach.
