@@ -117,6 +117,12 @@ pub trait Group: Debug + Send + Sync {
     /// When processes are left in it.
     fn remove(&self) -> io::Result<()>;
 
+    /// Recreates deleted parts of the group, and moves the machine's processes back into them. On cgroup v1, systemd
+    /// empties and deletes all groups of a controller that no unit uses, as after the package's removal.
+    fn repair(&self, _limits: &Resources) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Moves the calling process, which must be single-threaded, into the group.
     fn join(&self) -> io::Result<()> {
         self.task_files().iter().try_for_each(|file| write(file, "0"))

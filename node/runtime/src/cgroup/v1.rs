@@ -1,6 +1,7 @@
 //! Control groups, version 1: a hierarchy per controller.
 #![expect(clippy::disallowed_methods, reason = "accesses cgroupfs, not the data directory")]
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,11 +10,14 @@ use fabric::model::Resources;
 
 use super::pool::{Weights, cap_processes, raise_cap};
 use super::{
-    DetectError, Group, Usage, create_group, parents, read_field, read_number, read_pids, remove_group, write,
+    DetectError, Group, Usage, create_group, parents, read_field, read_number, read_pids, remove_group, with_path,
+    write,
 };
 
 /// The allocation that fails is not charged, so the peak usage can stay this far below the limit.
 const PEAK_MARGIN_BYTES: u64 = 256 << 10;
+/// A process that forks before it is moved leaves a child for the next pass.
+const REPAIR_PASSES_MAX: usize = 16;
 
 /// Where the controllers are mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -141,6 +145,15 @@ impl Group for V1Group {
         cap_processes(&self.pids, limits.pids_max)
     }
 
+    fn repair(&self, limits: &Resources) -> io::Result<()> {
+        if !self.dirs.iter().all(|dir| dir.exists()) {
+            self.create(limits)?;
+        }
+        // systemd does not manage the freezer hierarchy, so that group still has all processes.
+        let all = self.freezer.join("cgroup.procs");
+        self.task_files().iter().try_for_each(|file| add_missing_processes(&all, &file.with_file_name("cgroup.procs")))
+    }
+
     fn resize_memory(&self, cap_bytes: u64) -> io::Result<()> {
         let (cap, with_swap) = (cap_bytes.to_string(), self.memory.join("memory.memsw.limit_in_bytes"));
         // memsw must stay >= the memory limit, so write it before (to grow) and after (to shrink). The file is absent
@@ -211,6 +224,27 @@ impl Group for V1Group {
     }
 }
 
+/// Adds the processes of one `cgroup.procs` file to another, in a different hierarchy.
+fn add_missing_processes(from: &Path, to: &Path) -> io::Result<()> {
+    for _ in 0..REPAIR_PASSES_MAX {
+        let mut missing = read_pids(from);
+        if !missing.is_empty() {
+            let present: BTreeSet<u32> = read_pids(to).into_iter().collect();
+            missing.retain(|pid| !present.contains(pid));
+        }
+        if missing.is_empty() {
+            break;
+        }
+        for pid in missing {
+            match std::fs::write(to, pid.to_string()) {
+                Err(error) if error.raw_os_error() != Some(libc::ESRCH) => return Err(with_path(to, &error)),
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Also checks the peak usage, because some kernels, such as Linux 6.18, count no failures at the `memsw` limit.
 fn has_reached_limit(group: &Path, counter: &str) -> bool {
     let read = |name: &str| read_number(&group.join(format!("{counter}.{name}")));
@@ -232,6 +266,24 @@ mod tests {
                 write(&group.path().join(format!("memory.memsw.{name}")), value.to_string()).unwrap();
             }
             assert_eq!(has_reached_limit(group.path(), "memory.memsw"), expected, "{failures} failures, peak {peak}");
+        }
+    }
+
+    #[test]
+    fn repair_restores_a_deleted_group_with_its_limit_and_process() {
+        let root = tempfile::tempdir().unwrap();
+        let [cpu, cpuacct, memory, pids, freezer] =
+            ["cpu", "cpuacct", "memory", "pids", "freezer"].map(|name| root.path().join(name));
+        let mounts = Mounts { cpu, cpuacct, memory, pids, freezer, blkio: None };
+        let group = mounts.group("node", "machine");
+        let limits = Resources { burst_cpu_millis: Some(500), ..Resources::default() };
+        group.create(&limits).unwrap();
+        write(&group.freezer.join("cgroup.procs"), "42\n").unwrap();
+        std::fs::remove_dir_all(&mounts.cpu).unwrap();
+        group.repair(&limits).unwrap();
+        assert_eq!(read_number(&group.cpu.join("cpu.cfs_quota_us")), Some(50_000));
+        for dir in &group.dirs {
+            assert_eq!(read_pids(&dir.join("cgroup.procs")), [42], "{}", dir.display());
         }
     }
 

@@ -332,6 +332,11 @@ impl Shared {
                 launch = self.load_launch(id);
                 tracing::warn!(machine = ?id, ?response, repaired = launch.is_some(), "the machine's saved configuration (launch record) is missing or damaged");
             }
+            if let Some(launch) = &launch
+                && let Err(error) = self.host.group(&self.prefix, &launch.group_name()).repair(&launch.spec.resources)
+            {
+                tracing::warn!(machine = ?id, %error, "failed to repair the machine's cgroups; restart the machine");
+            }
             self.put(id, (launch, false), LastStatus { line, up: true, was_killed: false });
             self.follow_status(id, feed);
             return;

@@ -325,13 +325,13 @@ impl Supervisor {
             return;
         }
         self.awaiting_network = self.namespaces.is_none() && !self.launch.spec.networks.is_empty();
-        let delegated = match self.launch.spec.options.init {
+        let prepared = match self.launch.spec.options.init {
             Init::Systemd => cgroup::delegate_to(&*self.group, self.launch.uid_base()),
-            _ => Ok(()),
+            _ => self.group.repair(&self.launch.spec.resources),
         };
         let launch = (&self.launch, &self.secrets);
         let launched =
-            delegated.and_then(|()| InitProcess::launch(launch, &*self.group, &self.stdio, &mut self.namespaces));
+            prepared.and_then(|()| InitProcess::launch(launch, &*self.group, &self.stdio, &mut self.namespaces));
         match launched {
             Ok(machine) => {
                 self.status.pid = u32::try_from(machine.pid.as_raw()).ok();
