@@ -3,6 +3,7 @@
 mod add;
 mod feature_level;
 mod install;
+mod packages;
 mod replicas;
 mod rollback;
 mod ssh;

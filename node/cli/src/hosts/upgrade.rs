@@ -13,7 +13,8 @@ use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
 
 use super::add::SSH_LABEL;
-use super::install::{APT_FUNCTION, InstallArgs};
+use super::install::InstallArgs;
+use super::packages::PackageStep;
 use super::replicas;
 use super::rollback::{RollbackArgs, without_alerts};
 use super::ssh::{Input, Ssh, parse_destination};
@@ -59,7 +60,7 @@ pub struct UpgradeArgs {
     /// Move nothing; requests to a node's machines can fail while its daemon restarts
     #[arg(long, conflicts_with_all = ["drain", "packages", "reboot"])]
     in_place: bool,
-    /// Also upgrade each host's Debian packages, after draining it
+    /// Also upgrade each host's packages with apt or dnf, after draining it
     #[arg(long)]
     packages: bool,
     /// Also reboot each host, after draining it
@@ -236,7 +237,7 @@ async fn upgrade_one(
     if args.packages {
         // Update the package lists before draining, so that a held apt lock or a broken mirror fails before any machine
         // has moved.
-        ssh.run("update the package lists", &format!("{APT_FUNCTION}\napt update"), Input::Text(""))?;
+        PackageStep::Refresh.run(ssh)?;
     }
     let needs_drain = args.drains(node, should_reboot);
     let machines = if needs_drain {
@@ -248,7 +249,7 @@ async fn upgrade_one(
     };
     let version = installed.map_or_else(|| args.installer.install(ssh), Ok)?;
     if args.packages {
-        ssh.run("upgrade packages", &format!("{APT_FUNCTION}\napt dist-upgrade"), Input::Text(""))?;
+        PackageStep::Upgrade.run(ssh)?;
     }
     match should_reboot {
         true => reboot(ssh, args.node_timeout).await?,
@@ -296,6 +297,9 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
     let should_reboot = |node: &Node| args.reboot && !(is_local && node.name == status.node);
     for (node, ssh) in &hosts {
         check_host(node, ssh, should_reboot(node))?;
+        if args.packages {
+            PackageStep::Check.run(ssh)?;
+        }
     }
     wait_healthy(session, &args.tolerated, None, PRECHECK_TIMEOUT)
         .await
