@@ -358,7 +358,17 @@ impl Cluster {
     /// Waits until a host sees exactly `count` nodes alive.
     pub fn wait_alive(&self, at: usize, count: usize) -> Duration {
         let message = || format!("n{} sees {count} nodes alive, not {:?}", at + 1, self.get_stale(at, "/v1/nodes"));
-        poll::until_or(|| (self.alive_count(at) == Some(count)).then_some(()), message).1
+        let is_complete = || self.alive_count(at) == Some(count) && !self.awaits_architecture(at);
+        poll::until_or(|| is_complete().then_some(()), message).1
+    }
+
+    /// Whether all nodes are alive, but one refuses most images because it has yet to report its CPU architecture.
+    fn awaits_architecture(&self, at: usize) -> bool {
+        let list = self.get_stale(at, "/v1/nodes").unwrap_or_default();
+        let nodes = || list["items"].as_array().into_iter().flatten();
+        nodes().all(|node| node["liveness"] == "alive")
+            && nodes().any(|node| node["architecture"].is_string())
+            && nodes().any(|node| node["architecture"].is_null() && node["cordoned"] == false)
     }
 
     /// Waits until every one of the first `count` hosts sees all of them alive.

@@ -10,6 +10,9 @@ use crate::records;
 /// The only architecture of virtual machines.
 pub const VM_ARCHITECTURE: &str = "amd64";
 
+/// Makes this binary sleep. A machine that runs its node's binary with it needs no `sleep` for that node's CPU.
+pub const IDLE_FLAG: &str = "--idle-in-machine";
+
 /// The architecture of the nodes that run binaries of this OCI or `uname -m` architecture.
 pub fn node_architecture(name: &str) -> &str {
     match name {

@@ -22,7 +22,9 @@ mod vm_spec;
 mod volume;
 
 pub use access::{AccessRole, AccessRoleError, AccessRoleV1, SERVICE_SUBJECT_PREFIX};
-pub use architecture::{ImageVariant, ImageVariants, MissingVariant, VM_ARCHITECTURE, VariantPulls, node_architecture};
+pub use architecture::{
+    IDLE_FLAG, ImageVariant, ImageVariants, MissingVariant, VM_ARCHITECTURE, VariantPulls, node_architecture,
+};
 pub use check::{addresses_overlap, check_firewall, check_labels, check_network, check_spec, check_zone};
 pub use firewall::{
     FirewallAction, FirewallDirection, FirewallPeer, FirewallProtocol, FirewallRule, FirewallRuleError, FirewallTag,

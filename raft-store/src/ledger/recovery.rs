@@ -383,6 +383,7 @@ pub fn restore<'a>(
         let (term, index) = (next_epoch_start(term), next_epoch_start(state.settings.index));
         state.nodes.insert(first_node.id, NodeRecord { admitted_ms: now_ms, revision: index, ..first_node.clone() });
         state.mark_pending_ca(first_node.id);
+        state.await_architecture(first_node.id);
         state.start_backup_lineage(first_node.id.short());
         state.pause_site_links();
         state.remove_level_hold();

@@ -1,17 +1,17 @@
 //! The CPU architectures of nodes, and the variants of images for them.
 //!
 //! Variants belong to a tenant's image digest and not to a name, since machines and rollback versions outlive names.
-//! Machine records repeat the digests, because workers do not receive this table. An architecture that has not been
-//! reported restricts nothing.
+//! Machine records repeat the digests, because workers do not receive this table. Until it reports its architecture,
+//! a new node accepts only images that run everywhere. An upgraded node accepts all, so that it keeps its machines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::limits::SHARED_LAYERS_MAX;
 use fabric::model::{
-    ImageRecord, ImageSource, ImageVariant, ImageVariants, MachineRecord, MachineSpec, MissingVariant, Name,
-    ServiceRecord, VM_ARCHITECTURE, VariantPulls, total_image_bytes,
+    ImageRecord, ImageSource, ImageVariant, ImageVariants, MachineRecord, MachineSpec, MissingVariant, Name, Role,
+    ServiceRecord, VM_ARCHITECTURE, VariantPulls, VolumeRecord, total_image_bytes,
 };
-use fabric::{Digest, NodeId, Refusal, reason};
+use fabric::{Digest, NodeId, Reason, Refusal, reason};
 
 use super::constraints::Mismatch;
 use super::table::changed_records;
@@ -101,14 +101,35 @@ impl State {
         total_image_bytes(&mut images.iter().copied().chain(&others))
     }
 
+    /// Restricts a new node until its report. Does nothing before the cluster's first report, which needs the feature
+    /// level.
+    pub(crate) fn await_architecture(&mut self, node: NodeId) {
+        let settings = &mut self.settings.extension;
+        if !settings.architectures.is_empty() {
+            settings.architectures.remove(&node);
+            settings.awaited_architectures.insert(node);
+        }
+    }
+
+    fn awaits_architecture(&self, node: NodeId) -> bool {
+        self.settings.extension.awaited_architectures.contains(&node)
+    }
+
+    /// Whether `accepts` holds for the node's architecture, or for each one that a new node could report.
+    fn has_architecture(&self, node: NodeId, accepts: impl Fn(&str) -> bool) -> bool {
+        match self.architecture_of(node) {
+            Some(own) => accepts(own),
+            None => !self.awaits_architecture(node) || NODE_ARCHITECTURES.into_iter().all(accepts),
+        }
+    }
+
     fn runs_architecture(&self, node: NodeId, architecture: &str) -> bool {
         let emulated = || self.nodes.get(&node).and_then(|record| record.labels.get(EMULATES_LABEL));
-        self.architecture_of(node).is_none_or(|own| own == architecture)
-            || emulated().is_some_and(|name| name == architecture)
+        self.has_architecture(node, |own| own == architecture) || emulated().is_some_and(|name| name == architecture)
     }
 
     pub fn can_run_image(&self, node: NodeId, variants: &ImageVariants) -> bool {
-        self.architecture_of(node).is_none_or(|own| variants.digest_for(own).is_some())
+        self.has_architecture(node, |own| variants.digest_for(own).is_some())
             || variants.architecture.as_deref().is_some_and(|name| self.runs_architecture(node, name))
     }
 
@@ -120,14 +141,29 @@ impl State {
         spec: &MachineSpec,
         image: Digest,
     ) -> Option<Mismatch> {
-        self.architecture_of(node)?;
-        let requirement = if spec.options.is_vm() && !self.runs_architecture(node, VM_ARCHITECTURE) {
+        let mut requirement = if spec.options.is_vm() && !self.runs_architecture(node, VM_ARCHITECTURE) {
             reason!(RequiredVmArchitecture, VM_ARCHITECTURE)
         } else {
             let variants = self.variants_of(tenant, image).filter(|it| !self.can_run_image(node, it))?;
             reason!(RequiredArchitecture, spec.image, variants.architectures().join(", "))
         };
+        if self.awaits_architecture(node) {
+            requirement = reason!(UnreportedArchitecture, requirement);
+        }
         Some(Mismatch { requirement, needs_approval: false })
+    }
+
+    /// Why a node's CPU cannot run one of a volume's machines.
+    pub fn copy_architecture_mismatch(&self, node: NodeId, volume: &VolumeRecord) -> Option<Mismatch> {
+        self.users_of(volume)
+            .into_iter()
+            .find_map(|it| self.architecture_mismatch(node, &it.tenant, &it.spec, it.image))
+    }
+
+    /// The CPU architecture that some voter lacks for a copy of the volume.
+    pub fn unmet_copy_architecture(&self, volume: &VolumeRecord) -> Option<Reason> {
+        let mut voters = self.nodes.values().filter(|node| node.role == Role::Voter && node.capacity.memory_bytes > 0);
+        voters.find_map(|node| self.copy_architecture_mismatch(node.id, volume)).map(|it| it.requirement)
     }
 
     /// Refuses a new image that cannot run on the machine's node, or on either end of its move.
@@ -144,6 +180,7 @@ impl State {
         self.node_of(node)?;
         check_supported(architecture)?;
         self.settings.extension.architectures.insert(node, architecture.to_owned());
+        self.settings.extension.awaited_architectures.remove(&node);
         Ok(Outcome::Done { revision: self.revision() })
     }
 

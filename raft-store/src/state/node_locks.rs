@@ -78,6 +78,7 @@ impl State {
         let settings = &mut self.settings.extension;
         settings.unapproved_labels.remove(&node);
         settings.architectures.remove(&node);
+        settings.awaited_architectures.remove(&node);
         for nodes in [&mut settings.self_cordoned, &mut settings.locked_zones, &mut settings.locked_labels] {
             nodes.remove(&node);
         }

@@ -38,6 +38,8 @@ impl State {
         let is_witness = role == Role::Witness;
         if is_witness {
             self.settings.extension.witnesses.insert(node.id);
+        } else {
+            self.await_architecture(node.id);
         }
         let record = NodeRecord {
             role: if is_witness { Role::Worker } else { role },

@@ -77,6 +77,9 @@ pub struct SettingsExtension {
     /// The CPU architecture that each node has reported.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub architectures: BTreeMap<NodeId, String>,
+    /// New nodes that have yet to report their architecture.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub awaited_architectures: BTreeSet<NodeId>,
     /// By registry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub registry_mirrors: BTreeMap<String, crate::command::RegistryMirror>,

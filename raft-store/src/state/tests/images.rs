@@ -150,6 +150,28 @@ fn a_machine_reaches_a_node_only_with_a_variant_for_it() {
 }
 
 #[test]
+fn new_node_accepts_only_portable_images_until_it_reports() {
+    let (mut world, shell) = mixed_world();
+    for n in [5, 6] {
+        world.ok(admit(1, n));
+        world.create(n, spec(GIB));
+        assert!(refusal_message(world.place(n, &[n])).contains("has yet to report its architecture"));
+    }
+    world.ok_from(5, Command::set_architecture(node_id(5), "amd64"));
+    world.run(1, spec(GIB), 5);
+    world.ok(add_arm64(shell, ARM_SHELL));
+    world.run(2, spec(GIB), 6);
+}
+
+#[test]
+fn upgraded_node_accepts_all_images_until_it_reports() {
+    let mut world = World::at_level(IMAGE_VARIANTS_LEVEL);
+    world.ok_from(1, Command::set_architecture(node_id(1), "amd64"));
+    world.ok(describe_as_amd64(world.state.images[&(name("default"), name("shell"))].digest));
+    world.run(1, spec(GIB), 2);
+}
+
+#[test]
 fn variants_outlive_the_name_and_end_with_the_last_machine() {
     let (mut world, shell) = mixed_world();
     world.ok(add_arm64(shell, ARM_SHELL));
