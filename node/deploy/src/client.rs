@@ -302,6 +302,15 @@ impl DeployJob<'_> {
         self.call_only(ops::UpdateMachine::at(self.tenant_name(), name).body(&request)).await
     }
 
+    /// Makes a machine run its node's binary with this argument.
+    pub(crate) async fn set_engine_command(&self, name: &str, argument: &str) -> Result<()> {
+        let spec =
+            [("engine", Value::Bool(true)), ("entrypoint", Value::Null), ("command", Value::from(vec![argument]))];
+        let spec = spec.into_iter().map(|(field, value)| (field.to_owned(), value)).collect();
+        let request = UpdateMachine { spec, ..UpdateMachine::default() };
+        self.call_only(ops::UpdateMachine::at(self.tenant_name(), name).body(&request)).await
+    }
+
     pub(crate) async fn start_machine(&self, name: &str) -> Result<()> {
         self.call_only(ops::StartMachine::at(self.tenant_name(), name)).await
     }

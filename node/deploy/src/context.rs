@@ -121,6 +121,10 @@ pub(crate) trait DeployImages: Send + Sync {
     async fn image_variables(&self, image: &str) -> Result<Option<(Digest, Vec<(String, String)>)>>;
     async fn read_image_file(&self, file: &BorrowedFile) -> Result<Vec<u8>>;
     fn active_engine(&self) -> Option<ActiveEngine>;
+    /// Whether a node has reported another CPU architecture than this host's.
+    fn has_foreign_nodes(&self) -> bool;
+    /// The number of nodes whose CPU can run an image.
+    fn count_nodes_for(&self, image: &str) -> usize;
     /// Creates an image from the host's `/bin/sleep`.
     async fn pack_sleep_image(&self, image: &str) -> Result<()>;
     /// Deletes an image that a deployment created, regardless of the caller's role.

@@ -117,6 +117,20 @@ impl DeployImages for NodeDeployContext<'_> {
         self.deployer.cluster.ledger().read(|state| crate::engines::active(state, &self.tenant))
     }
 
+    fn has_foreign_nodes(&self) -> bool {
+        let own = fabric::model::node_architecture(std::env::consts::ARCH);
+        self.deployer.cluster.ledger().read(|state| state.architectures().iter().any(|name| name != own))
+    }
+
+    fn count_nodes_for(&self, image: &str) -> usize {
+        let key = parse_name("image", image).ok().map(|name| (self.tenant.clone(), name));
+        self.deployer.cluster.ledger().read(|state| {
+            let record = key.as_ref().and_then(|key| state.images.get(key));
+            let variants = record.and_then(|it| state.variants_of(&self.tenant, it.digest));
+            state.nodes.keys().filter(|node| variants.is_none_or(|it| state.can_run_image(**node, it))).count()
+        })
+    }
+
     async fn pack_sleep_image(&self, image: &str) -> Result<()> {
         self.register_image(image, &self.deployer.images.store().pack(vec!["/bin/sleep".to_owned()], false).await?)
             .await

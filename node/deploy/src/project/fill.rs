@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use fabric::codes;
-use fabric::model::VolumeMount;
+use fabric::model::{IDLE_FLAG, VolumeMount};
 use smartnode_api_types::HIDDEN;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -263,7 +263,9 @@ impl VolumeFiller<'_> {
         let mut labels = BTreeMap::from([(PROJECT_LABEL.to_owned(), self.plan.project.clone())]);
         labels.extend((!is_first_copy).then(|| (SYNC_LABEL.to_owned(), "true".to_owned())));
         let (job, users) = (&self.job, self.services_mounting(volume));
-        let Some(image) = users.first().and_then(|service| self.images.get(&service.key)) else { return Ok(None) };
+        // A new volume stays on the helper's node, whose CPU must therefore run the least portable image.
+        let images = users.iter().filter_map(|service| self.images.get(&service.key));
+        let Some(image) = images.min_by_key(|image| job.context.count_nodes_for(&image.name)) else { return Ok(None) };
         let (helper, node) = (helper_name(volume), self.preferred_node(&users).await?);
         // The image's health check is disabled, since the helper does not run the image's command.
         let spec = MachineSpec {
@@ -283,12 +285,8 @@ impl VolumeFiller<'_> {
         }
         let mut started = job.wait_running(&helper).await;
         // The helper failed, probably because its image lacks `/bin/sleep`.
-        if started.as_ref().is_err_and(|failure| failure.class == Class::Conflict)
-            && job.context.pack_sleep_image(&helper).await.is_ok()
+        if started.as_ref().is_err_and(|failure| failure.class == Class::Conflict) && self.supply_sleep(&helper).await?
         {
-            // Update the helper in place. If it were deleted and the deployment then interrupted, the volume would
-            // appear fully populated.
-            job.set_machine_image(&helper, &helper).await?;
             job.restart_machine(&helper).await?;
             started = job.wait_running(&helper).await;
         }
@@ -296,6 +294,23 @@ impl VolumeFiller<'_> {
             failure.hint(format!("retry the command, or populate the volume manually and delete machine {helper}"))
         })?;
         Ok(Some(Writer { machine: helper, path: MOUNT_POINT.to_owned(), is_helper: true }))
+    }
+
+    /// Gives a helper another command that sleeps. Returns `false` if there is none.
+    ///
+    /// The helper is updated in place. If it were deleted and the deployment then interrupted, the volume would appear
+    /// fully populated.
+    async fn supply_sleep(&self, helper: &str) -> Result<bool> {
+        let job = &self.job;
+        // This host's `sleep` is far smaller than a node's binary, and also works on older nodes, but needs this CPU.
+        if job.context.has_foreign_nodes() {
+            job.set_engine_command(helper, IDLE_FLAG).await?;
+        } else if job.context.pack_sleep_image(helper).await.is_ok() {
+            job.set_machine_image(helper, helper).await?;
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
     }
 
     /// Chooses the node for a volume that these services mount: the node they are pinned to, or the node of their other

@@ -54,6 +54,9 @@ pub fn dispatch(args: &[std::ffi::OsString]) -> Option<i32> {
         ARGV0_COPY => Some(copy_helper::main(&args[1..])),
         ARGV0_PROBE => Some(fs_probe::main(Path::new(args.get(1)?))),
         crate::governor::ARGV0 => Some(crate::governor::main(args.get(1)?.to_str()?, Path::new(args.get(2)?))),
+        _ if args.get(1)? == fabric::model::IDLE_FLAG => loop {
+            std::thread::park();
+        },
         _ => None,
     }
 }
