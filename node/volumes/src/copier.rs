@@ -63,6 +63,8 @@ struct MemberConfig {
     /// Idle copies need their first confirmation as soon as failovers become bounded.
     confirms_syncs: bool,
     has_ineligible_copy: bool,
+    /// A new variant of a machine's image can make a node eligible for a missing copy.
+    image_variants: usize,
     constraints: Vec<String>,
     preferences: Vec<String>,
 }
@@ -78,6 +80,7 @@ fn member_configs(state: &State, id: VolumeId, me: NodeId) -> Vec<MemberConfig> 
         is_stranded: is_stranded(state, volume),
         confirms_syncs: state.settings.feature_level >= fabric::model::MAX_LOSS_LEVEL,
         has_ineligible_copy: copy_placement::has_ineligible_copy(state, volume),
+        image_variants: state.users_of(volume).iter().map(|it| it.spec.options.history.image_variants.len()).sum(),
         constraints: volume.options.constraints.clone(),
         preferences: volume.options.preferences.clone(),
     };

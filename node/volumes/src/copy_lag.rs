@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::VolumeRecord;
 use fabric::{NodeId, Refusal, human};
+use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_storage::volumes::SyncResult;
 
@@ -275,6 +276,16 @@ pub(crate) fn describe_problem(copy: &CopyStatus, name_of: impl Fn(NodeId) -> St
 }
 
 impl Shortfall {
+    /// Adds the CPU architecture to the reason, if copies are missing and it excludes a node.
+    pub(crate) fn with_architecture(mut self, state: &State, volume: &VolumeRecord) -> Self {
+        if self.complete < self.wanted
+            && let Some(requirement) = state.unmet_copy_architecture(volume)
+        {
+            self.reason = format!("{}; a copy's node must match {requirement}", self.reason);
+        }
+        self
+    }
+
     /// Formats the shortfall, e.g. `1 of 2 copies, on n3 as of 2m ago: the disk of n3 is full`.
     pub(crate) fn message(&self, now_ms: u64, name_of: impl Fn(NodeId) -> String) -> String {
         let copies = if self.wanted == 1 { "copy" } else { "copies" };

@@ -50,13 +50,13 @@ const GROUP_MAX: usize = 256;
 pub(crate) enum Suitability {
     /// The volume's machines can fail over to the node.
     Failover,
-    /// The node is in the tenant's pool, but is cordoned, is too small, lacks a hypervisor, cannot run the images,
-    /// or misses a constraint of the machines or of their other volumes.
+    /// The node is in the tenant's pool, but is cordoned, is too small, lacks a hypervisor, or misses a constraint
+    /// of the machines or of their other volumes.
     Restricted,
     /// The node is shared and the tenant has dedicated nodes. The copy only preserves the data.
     Fallback,
-    /// The node is dedicated to another tenant, or misses a constraint of the volume. An existing copy
-    /// stays only until it can be replaced.
+    /// The node is dedicated to another tenant, misses a constraint of the volume, or cannot run the machines' images.
+    /// An existing copy stays only until it can be replaced.
     Forbidden,
 }
 
@@ -200,10 +200,7 @@ pub(crate) fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool 
     on_members.any(|copy| {
         state.check_eligibility(copy.node, &volume.tenant, Purpose::Failover).is_err()
             || state.find_mismatch(copy.node, &volume.options.constraints).is_some()
-            || state
-                .users_of(volume)
-                .iter()
-                .any(|it| state.architecture_mismatch(copy.node, &it.tenant, &it.spec, it.image).is_some())
+            || state.copy_architecture_mismatch(copy.node, volume).is_some()
     })
 }
 
@@ -253,7 +250,11 @@ fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<Node
         });
         let excludes = |volume: &VolumeRecord, node| state.find_mismatch(node, &volume.options.constraints).is_some();
         let (own, holders) = (&volumes[0], state.nodes_with_good_copy(&volumes[0]));
-        let eligible = eligible.filter(|node| !excludes(own, node.id) || holders.contains(&node.id));
+        let is_forbidden = |node: NodeId| {
+            excludes(own, node)
+                || users.iter().any(|it| state.architecture_mismatch(node, &it.tenant, &it.spec, it.image).is_some())
+        };
+        let eligible = eligible.filter(|node| !is_forbidden(node.id) || holders.contains(&node.id));
         let check = state.failover_checker(first);
         let suitability = |node| {
             let allows = |purpose| state.check_eligibility(node, &first.tenant, purpose).is_ok();
@@ -261,7 +262,7 @@ fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<Node
                 users.iter().any(|user| user.spec.options.unmet_requirement(host.hypervisor.as_ref()).is_some())
             });
             match check(node) {
-                _ if excludes(own, node) => Suitability::Forbidden,
+                _ if is_forbidden(node) => Suitability::Forbidden,
                 Ok(()) if !lacks_hypervisor && !volumes.iter().any(|volume| excludes(volume, node)) => {
                     Suitability::Failover
                 }

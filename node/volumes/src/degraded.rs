@@ -97,6 +97,7 @@ impl VolumeManager {
         let degraded = volumes.into_iter().filter_map(|volume| {
             let report = reports.get(&volume.id)?;
             let short = find_shortfall(&volume, (&report.copies, report.short_since_ms), now_ms, name_of);
+            let short = short.map(|it| cluster.ledger().read(|state| it.with_architecture(state, &volume)));
             let message = [report.problem.clone(), short.map(|short| short.message(now_ms, name_of))];
             let message = message.into_iter().flatten().collect::<Vec<_>>().join("; ");
             (!message.is_empty()).then_some((volume.id, message))

@@ -110,6 +110,12 @@ impl Watchlist {
             pending.nodes.extend(state.nodes.keys().chain(&self.nodes).copied());
             pending.has_all_volumes = true;
         }
+        // An older image's architecture can be recorded while its machines already have volume copies.
+        for (_, after) in changed_records(&old.image_variants, &state.image_variants) {
+            let Some(variants) = after else { continue };
+            let users = state.machines_of(&variants.tenant).filter(|machine| machine.image == variants.image);
+            pending.volumes.extend(users.flat_map(|user| mounted_ids(state, user)));
+        }
         for (before, after) in changed_records(&old.volumes, &state.volumes) {
             for volume in before.into_iter().chain(after) {
                 pending.nodes.extend(volume.copies.iter().map(|copy| copy.node));

@@ -85,6 +85,7 @@ impl VolumeManager {
         let (now_ms, name_of) = (self.cluster.ledger().stamp_ms(), |node| self.cluster.node_name(node));
         let shortfall =
             primary.and_then(|report| find_shortfall(volume, (&report.copies, report.short_since_ms), now_ms, name_of));
+        let shortfall = shortfall.map(|it| self.cluster.ledger().read(|state| it.with_architecture(state, volume)));
         let problems = [
             self.cluster.ledger().read(|state| unfinished_clones::problem(state, volume)),
             primary.and_then(|report| report.problem.clone()),
