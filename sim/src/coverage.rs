@@ -15,7 +15,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 129] = [
+pub const SITUATIONS: [&str; 131] = [
     "alert-without-quorum",
     "balanced",
     "ca-retired",
@@ -118,6 +118,8 @@ pub const SITUATIONS: [&str; 129] = [
     "updated",
     "usage-told",
     "used-token-refused",
+    "variant-both-arm64",
+    "variant-x86-amd64",
     "verdict-asked",
     "views-compared",
     "volume-copy-killed-in-preflight",

@@ -155,6 +155,8 @@ pub(crate) enum SoftwareKind {
 const UPGRADE_SEED_PERIOD: u64 = 3;
 /// The last seed of every this many holds the feature level during an upgrade.
 const HOLD_SEED_PERIOD: u64 = 12;
+/// Of every [`HOLD_SEED_PERIOD`] seeds, this one has x86-64 and ARM64 hosts.
+const MIXED_SEED: u64 = 7;
 
 /// A run with sites keeps one in this many of the fault plan's actions, since few transfers start at the full rate.
 /// `None` leaves only the faults between sites.
@@ -172,6 +174,7 @@ impl Settings {
             SoftwareKind::Node => {
                 let upgrades = seed.is_multiple_of(UPGRADE_SEED_PERIOD).then_some(seed / UPGRADE_SEED_PERIOD);
                 let nodes = Nodes::new(calm_us, budget, upgrades).with_rotations(seed);
+                let nodes = nodes.with_mixed_architectures(seed % HOLD_SEED_PERIOD == MIXED_SEED);
                 let is_held = seed % HOLD_SEED_PERIOD == HOLD_SEED_PERIOD - 1;
                 let nodes = if is_held { nodes.with_held_upgrade() } else { nodes };
                 let nodes = if self.faults.has(Fault::Island) { nodes.with_stationary(seed) } else { nodes };

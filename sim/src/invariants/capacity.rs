@@ -85,7 +85,8 @@ fn over_quota(state: &State) -> Option<String> {
 /// Whether an unscheduled machine fits on any node, according to the records.
 pub fn fits_somewhere(state: &State, machine: &MachineRecord) -> bool {
     let reserved = reservations(state);
-    state.nodes.values().filter(|node| !node.draining).any(|node| {
+    let runs_image = |node| state.architecture_mismatch(node, &machine.tenant, &machine.spec, machine.image).is_none();
+    state.nodes.values().filter(|node| !node.draining && runs_image(node.id)).any(|node| {
         let mut sum = reserved.get(&node.id).copied().unwrap_or_default();
         sum.add(machine);
         sum.fits(node)

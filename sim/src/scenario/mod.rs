@@ -166,6 +166,13 @@ pub struct Step {
     pub kind: StepKind,
 }
 
+impl Step {
+    /// Whether the step expects a counter with this prefix to be reached.
+    pub fn expects_counter(&self, prefix: &str) -> bool {
+        matches!(&self.kind, StepKind::Expect(Expectation::Reached(name)) if name.starts_with(prefix))
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scenario {
     /// Seeds everything that the script does not specify.

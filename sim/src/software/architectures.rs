@@ -15,9 +15,10 @@ use smartnode_storage::images::service::{ImageDetails, PLATFORM_FIELD};
 
 use crate::actor::Boot;
 use crate::invariants::architectures::{VARIANTS, check, digest};
+use crate::software::budget::Budget;
 use crate::software::roster::Roster;
 
-/// The workload runs in scenarios that expect a counter with this prefix.
+/// The workload runs with some seeds, and in scenarios that expect a counter with this prefix.
 pub const COUNTER_PREFIX: &str = "variant-";
 pub(super) const TENANT: &str = "mixed";
 const REPLICAS: u32 = 4;
@@ -25,6 +26,10 @@ const INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn of_host(boot: &Boot) -> &'static str {
     if boot.host.0.is_multiple_of(2) { "arm64" } else { "amd64" }
+}
+
+pub(super) fn has_image(repository: &str) -> bool {
+    VARIANTS.iter().any(|(image, _)| *image == repository)
 }
 
 pub(super) fn inspect(wanted: Digest) -> Option<ImageDetails> {
@@ -62,8 +67,13 @@ fn next_command(state: &State, image: &str) -> Option<Command> {
     Some(Command::Service { tenant, name, command: Box::new(command) })
 }
 
+/// Whether all hosts have joined and reported. The services then reach both architectures.
+fn is_formed(state: &State, boot: &Boot) -> bool {
+    state.nodes.len() as u64 >= boot.host_count && state.nodes.keys().all(|node| state.architecture_of(*node).is_some())
+}
+
 /// Runs on one node until its daemon exits.
-pub async fn run(boot: &Boot, ledger: &Ledger, roster: &Roster) {
+pub async fn run(boot: &Boot, ledger: &Ledger, budget: &Budget, roster: &Roster) {
     let (me, architecture) = (ledger.node(), of_host(boot));
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -79,8 +89,10 @@ pub async fn run(boot: &Boot, ledger: &Ledger, roster: &Roster) {
             }
         }
         if ledger.status().leader == Some(me)
-            && state.settings.extension.architectures.len() as u64 == boot.host_count
+            && boot.recorder.world_us() < boot.calm_us
+            && is_formed(&state, boot)
             && let Some(command) = VARIANTS.into_iter().find_map(|(image, _)| next_command(&state, image))
+            && budget.try_spend()
         {
             let _ = ledger.write(Actor::system(me), None, command).await;
         }

@@ -73,7 +73,7 @@ impl Images for FakeImages {
         request: smartnode_storage::images::service::PullRequest,
         _: smartnode_storage::images::service::ProgressFn,
     ) -> Result<ImageDetails, Refusal> {
-        match request.platform {
+        match request.platform.filter(|_| architectures::has_image(request.reference.repository())) {
             Some(platform) => architectures::pull(request.reference.repository(), &platform.architecture),
             None => Ok(projects::pulled_image(request.reference.to_string())),
         }

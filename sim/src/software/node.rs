@@ -39,7 +39,7 @@ use crate::invariants::{roles, trusted_cas};
 use crate::kernel::RunningMachine;
 use crate::net::address;
 use crate::ports::FakePorts;
-use crate::scenario::{Expectation, Layout, MoveKill, Step, StepError, StepKind};
+use crate::scenario::{Expectation, Layout, MoveKill, Step, StepError};
 use crate::software::admins::Admins;
 use crate::software::bills::BillObserver;
 use crate::software::budget::Budget;
@@ -171,13 +171,13 @@ impl Nodes {
 
     /// Adds the workloads whose counters a step expects.
     pub fn with_expected_workloads(self, steps: &[Step]) -> Self {
-        let expects = |prefix: &str| {
-            steps
-                .iter()
-                .any(|it| matches!(&it.kind, StepKind::Expect(Expectation::Reached(n)) if n.starts_with(prefix)))
-        };
+        let expects = |prefix: &str| steps.iter().any(|step| step.expects_counter(prefix));
         let is_mixed = expects(super::architectures::COUNTER_PREFIX);
         Nodes { has_streams: expects(super::streams::COUNTER_PREFIX), is_mixed, ..self }
+    }
+
+    pub fn with_mixed_architectures(self, is_mixed: bool) -> Self {
+        Nodes { is_mixed, ..self }
     }
 
     /// Adds the CA rotation and role change workloads if `seed` is even.
@@ -526,7 +526,7 @@ impl Nodes {
             if self.has_streams {
                 super::streams::run(boot, node, &self.roster).await;
             } else if self.is_mixed {
-                super::architectures::run(boot, ledger, &self.roster).await;
+                super::architectures::run(boot, ledger, &self.budget, &self.roster).await;
             }
         };
         let work = async {

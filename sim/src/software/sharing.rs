@@ -38,9 +38,12 @@ pub fn lacks_volumes(state: &State, record: &MachineRecord, alive: &BTreeSet<Nod
     let needed = group.spec().resources.cpu_millis;
     let has_volumes =
         |node: &&NodeId| group.missing_volume_reason(**node, |primary| !alive.contains(&primary)).is_none();
+    let runs_images = |node: NodeId| {
+        group.machines().iter().all(|it| state.architecture_mismatch(node, &it.tenant, &it.spec, it.image).is_none())
+    };
     let fits = |node: &NodeId| {
         record.placement.is_some_and(|placement| placement.node == *node)
-            || state.free_capacity(*node).cpu_millis >= needed
+            || (state.free_capacity(*node).cpu_millis >= needed && runs_images(*node))
     };
     !record.spec.options.volumes.is_empty() && !alive.iter().filter(has_volumes).any(fits)
 }
