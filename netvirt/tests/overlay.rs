@@ -43,7 +43,7 @@ fn network_of(vni: Vni) -> Network {
 }
 
 fn port(endpoint: &Endpoint) -> Port {
-    Port { machine: endpoint.machine, mac: endpoint.mac, addresses: endpoint.addresses.clone() }
+    Port { machine: endpoint.machine, mac: endpoint.mac, addresses: endpoint.addresses.clone(), is_router: false }
 }
 
 /// One node's networks; their namespaces are removed when this is dropped.

@@ -209,7 +209,12 @@ mod tests {
         let vni = Vni::new(1).unwrap();
         let port = |n: u8| {
             let machine = MachineId([n; 16]);
-            Port { machine, mac: Mac::for_interface(machine, vni), addresses: vec![[10, 0, 0, n].into()] }
+            Port {
+                machine,
+                mac: Mac::for_interface(machine, vni),
+                addresses: vec![[10, 0, 0, n].into()],
+                is_router: false,
+            }
         };
         let whole = udp_frame(&port(2), &port(3), &origin_payload(vni, port(2).machine));
         let (_, inner) = Vnet::parse(&whole).unwrap();

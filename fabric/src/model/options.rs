@@ -281,6 +281,7 @@ impl MachineOptions {
         match self {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == level_2_only => 2,
+            _ if self.is_lan_router() => 6,
             _ if !self.no_dnat_tcp.is_empty() || !self.no_dnat_udp.is_empty() => 6,
             _ if self.domains.iter().any(|text| route::needs_level_6(text)) => 6,
             _ if !self.cpu_model.is_empty() || self.windows => 5,

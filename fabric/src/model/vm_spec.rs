@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::check::rule::{Invalid, check_arguments, check_at_most, invalid};
 use super::guest::{GuestNic, Hypervisor, MachineKind};
-use super::{MachineOptions, MachineSpec};
+use super::{MachineOptions, MachineSpec, capability_bits};
 use crate::human;
 use crate::reason;
 use crate::reason::Reason;
@@ -41,6 +41,12 @@ impl MachineOptions {
 
     pub fn is_vm(&self) -> bool {
         self.kind == MachineKind::Vm
+    }
+
+    /// Whether a VM may use any IP address on a LAN, as a container with `NET_ADMIN` can.
+    pub fn is_lan_router(&self) -> bool {
+        let is_net_admin = |name: &String| capability_bits(name) == capability_bits("NET_ADMIN");
+        self.is_vm() && !self.cap_add.is_empty() && self.cap_add.iter().all(is_net_admin)
     }
 
     /// Explains why a host cannot run the machine, as a phrase that follows the node name.
@@ -111,7 +117,7 @@ pub(crate) fn check_kind(spec: &MachineSpec) -> Result<(), Invalid> {
         ("hosts", !options.hosts.is_empty()),
         ("read_only", options.read_only),
         ("tmpfs", !options.tmpfs.is_empty()),
-        ("cap_add", !options.cap_add.is_empty()),
+        ("cap_add", !options.cap_add.is_empty() && !options.is_lan_router()),
         ("cap_drop", !options.cap_drop.is_empty()),
         ("devices", !options.devices.is_empty()),
         ("files", !options.files.is_empty()),
@@ -185,6 +191,15 @@ mod tests {
             break_it(&mut broken);
             assert_eq!(check_kind(&broken).unwrap_err().field, field);
         }
+    }
+
+    #[test]
+    fn net_admin_is_the_only_capability_of_a_vm() {
+        let mut spec = vm();
+        spec.options.cap_add = vec!["cap_net_admin".into()];
+        assert_eq!((check_kind(&spec), spec.options.needs_level()), (Ok(()), 6));
+        spec.options.cap_add.push("ALL".into());
+        assert_eq!(check_kind(&spec).unwrap_err().field, "cap_add");
     }
 
     #[test]

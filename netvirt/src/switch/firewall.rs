@@ -192,7 +192,7 @@ mod tests {
     fn firewall(n: u8, rules: &[&str]) -> MachineFirewall {
         let Endpoint { mac, addresses, .. } = endpoint(n, 1, 1);
         MachineFirewall {
-            port: Port { machine: machine(n), mac, addresses },
+            port: Port { machine: machine(n), mac, addresses, is_router: false },
             rules: rules.iter().map(|rule| rule.parse().unwrap()).collect(),
         }
     }

@@ -13,14 +13,17 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::MachineId;
 use fabric::model::Mac;
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockType};
 use tokio::sync::{Mutex, OnceCell};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::access::attach_to_lan;
+use super::lan_leases::{self, DhcpLease, Leases};
 use super::links::Links;
 use super::nftables::Nftables;
 use super::{
@@ -61,7 +64,9 @@ struct Protected {
 struct GuestPorts {
     namespace: Netns,
     links: Links,
-    nftables: Nftables,
+    nftables: Arc<Nftables>,
+    leases: Arc<Leases>,
+    _lease_task: AbortOnDropHandle<()>,
 }
 
 impl LanSwitch {
@@ -135,7 +140,7 @@ impl LanSwitch {
 
     /// Runs the slow part of [`LanSwitch::attach`] for a guest, which may still be running on another node.
     pub async fn prepare_attach(&self, port: &Port, machine_ns: &Netns, interface: &str) -> Result<(), SwitchError> {
-        let (GuestPorts { namespace, links, .. }, name) = (self.guest_ports().await?, port.name());
+        let (GuestPorts { namespace, links, leases, .. }, name) = (self.guest_ports().await?, port.name());
         let [bridge, macvlan] = [BRIDGE_PREFIX, MACVLAN_PREFIX].map(|prefix| name.replace(PORT_PREFIX, prefix));
         let mtu = self.network.mtu;
         // Try the host's interface, so that a move to an unsuitable host fails while the guest runs at the source.
@@ -149,8 +154,25 @@ impl LanSwitch {
         links.set_up(&bridge, mtu).await?;
         self.apply_protection().await?;
         nft(namespace, &lan_rules::install(&self.network, port)).await?;
+        if port.addresses.is_empty() {
+            leases.track(port);
+        } else {
+            leases.untrack(&name).map_err(kernel_error("delete a DHCP lease"))?;
+        }
         ensure_veth(links, mtu, port, machine_ns, interface).await?;
         links.add_to_bridge(&name, &bridge, mtu, true).await
+    }
+
+    /// A guest's unexpired lease.
+    pub fn lease(&self, machine: MachineId) -> Option<DhcpLease> {
+        self.guests.get()?.leases.get(&port_name(machine))
+    }
+
+    /// Sets the lease of an incoming guest, after [`LanSwitch::prepare_attach`].
+    pub fn set_lease(&self, machine: MachineId, lease: Option<DhcpLease>) -> Result<(), SwitchError> {
+        let name = port_name(machine);
+        let Some(guests) = self.guests.get() else { return Err(SwitchError::MissingInterface { name }) };
+        guests.leases.set(&name, lease).map_err(kernel_error("record a DHCP lease"))
     }
 
     /// Detaches a guest. A container's interface disappears with its namespace.
@@ -200,15 +222,21 @@ impl GuestPorts {
             Netns::open_or_create(name).map_err(kernel_error(format!("create network namespace {name}")))?;
         namespace.within(disable_default_ipv6).map_err(kernel_error("configure the network namespace"))?;
         nft(&namespace, &lan_rules::base(network)).await?;
-        let nftables = namespace.within(Nftables::open).map_err(kernel_error("open a netlink socket"))?;
-        Ok(GuestPorts { links: Links::connect(&namespace)?, namespace, nftables })
+        let nftables = Arc::new(namespace.within(Nftables::open).map_err(kernel_error("open a netlink socket"))?);
+        // Listen first, so that no lease is missed.
+        let listener = namespace.within(lan_leases::listen).map_err(kernel_error("open a packet socket"))?;
+        let listing = run_nft(&namespace, &["--json", "list", "sets"], "").await?;
+        let leases = Arc::new(Leases::load(nftables.clone(), &listing).map_err(kernel_error("read the DHCP leases"))?);
+        let _lease_task = AbortOnDropHandle::new(tokio::spawn(leases.clone().follow(listener)));
+        Ok(GuestPorts { links: Links::connect(&namespace)?, namespace, nftables, leases, _lease_task })
     }
 
     async fn remove(&self, port: &str) -> Result<(), SwitchError> {
         for prefix in [MACVLAN_PREFIX, PORT_PREFIX, BRIDGE_PREFIX] {
             self.links.remove(&port.replace(PORT_PREFIX, prefix)).await?;
         }
-        self.nftables.commit(port_rules::remove(port)).map_err(kernel_error("delete the nftables rules of a port"))
+        self.nftables.commit(port_rules::remove(port)).map_err(kernel_error("delete the nftables rules of a port"))?;
+        self.leases.untrack(port).map_err(kernel_error("delete a DHCP lease"))
     }
 }
 

@@ -18,6 +18,7 @@ const MSG_GETCHAIN: u16 = SUBSYSTEM << 8 | 4;
 const MSG_DELCHAIN: u16 = SUBSYSTEM << 8 | 5;
 const MSG_NEWRULE: u16 = SUBSYSTEM << 8 | 6;
 const MSG_DELRULE: u16 = SUBSYSTEM << 8 | 8;
+const MSG_DELSET: u16 = SUBSYSTEM << 8 | 11;
 const MSG_NEWSETELEM: u16 = SUBSYSTEM << 8 | 12;
 const MSG_DELSETELEM: u16 = SUBSYSTEM << 8 | 14;
 pub(super) const MSG_NEWGEN: u16 = SUBSYSTEM << 8 | 15;
@@ -31,10 +32,12 @@ const HOOK_NUMBER: u16 = 1;
 const HOOK_PRIORITY: u16 = 2;
 const RULE_CHAIN: u16 = 2;
 const RULE_EXPRESSIONS: u16 = 4;
+const SET_NAME: u16 = 2;
 const ELEMENTS_SET: u16 = 2;
 const ELEMENTS_LIST: u16 = 3;
 const ELEMENT_KEY: u16 = 1;
 const ELEMENT_DATA: u16 = 2;
+const ELEMENT_TIMEOUT: u16 = 4;
 const LIST_ITEM: u16 = 1;
 const EXPRESSION_NAME: u16 = 1;
 const EXPRESSION_DATA: u16 = 2;
@@ -185,6 +188,21 @@ impl Batch {
     /// Adds a key to a set or, with a `target` chain, to a verdict map. The element may already exist.
     pub(super) fn add_element(&mut self, set: &str, key: &[u8], target: Option<&str>) {
         self.push(MSG_NEWSETELEM, libc::NLM_F_CREATE, &element(set, key, target));
+    }
+
+    pub(super) fn add_expiring_element(&mut self, set: &str, key: &[u8], timeout_ms: u64) {
+        let element =
+            [nested(ELEMENT_KEY, &[attribute(DATA_VALUE, key)]), attribute(ELEMENT_TIMEOUT, &timeout_ms.to_be_bytes())];
+        let list = nested(ELEMENTS_LIST, &[nested(LIST_ITEM, &element)]);
+        self.push(MSG_NEWSETELEM, libc::NLM_F_CREATE, &[text(ELEMENTS_SET, set), list]);
+    }
+
+    pub(super) fn flush_set(&mut self, set: &str) {
+        self.push(MSG_DELSETELEM, 0, &[text(ELEMENTS_SET, set)]);
+    }
+
+    pub(super) fn delete_set(&mut self, set: &str) {
+        self.push(MSG_DELSET, 0, &[text(SET_NAME, set)]);
     }
 
     pub(super) fn delete_element(&mut self, set: &str, key: &[u8]) {

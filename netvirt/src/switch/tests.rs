@@ -4,7 +4,7 @@ use crate::fixtures::{endpoint, machine, network};
 
 fn test_port(n: u8, addresses: &[&str]) -> Port {
     let addresses = addresses.iter().map(|text| text.parse().unwrap()).collect();
-    Port { machine: machine(n), mac: endpoint(n, 1, 1).mac, addresses }
+    Port { machine: machine(n), mac: endpoint(n, 1, 1).mac, addresses, is_router: false }
 }
 
 /// The rules of a chain as `nft` decodes them.

@@ -38,7 +38,7 @@ impl Lan {
         guest.ip("link set eth0 up");
         guest.ip("address add 10.8.0.50/24 dev eth0");
         let addresses = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
-        let port = Port { machine: MachineId([9; 16]), mac: MAC, addresses };
+        let port = Port { machine: MachineId([9; 16]), mac: MAC, addresses, is_router: false };
         let lan = Lan { switch, port, host, router, machine, guest, _namespace: namespace };
         lan.connect_host();
         lan

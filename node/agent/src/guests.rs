@@ -147,6 +147,8 @@ pub fn configure_monitor(launch: &mut Launch, record: &MachineRecord, plan: &Pla
     options.cards.clone_from(&plan.hardware.cards);
     let devices = [("/dev/net/tun", !options.cards.is_empty()), ("/dev/kvm", plan.hardware.kvm)];
     options.devices = devices.iter().filter(|(_, is_needed)| *is_needed).map(|(path, _)| (*path).to_owned()).collect();
+    // `NET_ADMIN` applies to the guest's LAN port, not to QEMU.
+    options.cap_add.clear();
     (options.cap_drop, options.tmpfs) = (strings(&["ALL"]), strings(&["/run:size=4m"]));
     (options.tty, options.read_only, options.no_new_privileges) = (true, true, true);
     options.stop_timeout_ms.get_or_insert(SHUTDOWN_TIMEOUT_MS);

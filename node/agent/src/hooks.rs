@@ -1,6 +1,7 @@
 //! Traits through which dependent packages supply launch steps and status details to the agent.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
@@ -60,6 +61,12 @@ pub trait NetworkHooks: Send + Sync {
 
     /// The reasons why nodes failed to open the machine's published ports, if any did.
     async fn closed_ports(&self, record: &MachineRecord) -> Option<ClosedPorts>;
+
+    /// A local guest's addresses from the DHCP servers of its LANs, by VNI.
+    fn dhcp_addresses(&self, machine: MachineId) -> Vec<(u32, Ipv4Addr)>;
+
+    /// Copies the DHCP leases of an incoming guest from its owner, which must have paused it.
+    async fn fetch_dhcp_leases(&self, record: &MachineRecord) -> Result<(), Refusal>;
 }
 
 #[async_trait]

@@ -97,6 +97,11 @@ pub(crate) async fn local_statuses(agent: &Agent, machines: &[MachineId], extras
             status.details.metric = readings
                 .remove(machine)
                 .map(|reading| reading.map_err(|error| fabric::model::MetricUnavailable(error.to_string())));
+            if status.pid.is_some()
+                && let Ok(network) = agent.network()
+            {
+                status.details.dhcp_addresses = network.dhcp_addresses(*machine);
+            }
             if extras.leaving.contains(machine) {
                 status.details.in_use = agent.runtime.is_in_use(*machine).await;
             }

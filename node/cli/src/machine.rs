@@ -195,7 +195,7 @@ impl Row for Machine {
             format!("{}{}", format_used_memory(self), limit.unwrap_or_default()),
             format!("{}{}", self.status.restarts, last_exit.unwrap_or_default()),
             human::age(now_ms, self.created_ms),
-            format_ports(&self.spec),
+            format_endpoints(self),
         ]
     }
 }
@@ -222,6 +222,14 @@ fn truncate_reason(why: &str) -> String {
 pub(crate) fn format_ports(spec: &MachineSpec) -> String {
     let ports: Vec<String> = spec.publish.iter().map(ToString::to_string).collect();
     if ports.is_empty() { "-".into() } else { ports.join(", ") }
+}
+
+/// The published ports, and the addresses that a guest has leased on its LANs.
+fn format_endpoints(machine: &Machine) -> String {
+    let leased = machine.interfaces.iter().filter(|it| it.dhcp).flat_map(|it| &it.addresses);
+    let ports = machine.spec.publish.iter().map(ToString::to_string);
+    let endpoints: Vec<String> = ports.chain(leased.map(|address| format!("{address}:*"))).collect();
+    if endpoints.is_empty() { "-".into() } else { endpoints.join(", ") }
 }
 
 /// The memory in use, or `-` if the machine is not running.

@@ -93,7 +93,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(StoreMessageV1, UsageMessageV1, UnsentUsageV1, RetainLogsRequestV1);
     feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::LogMatchesV1);
     feed!(AuthCheckRequestV1, AuthCheckResponseV1, PeerEventsRequestV1, PeerEventsResponseV1);
-    feed!(PortConflictRequestV1, PortConflictResponseV1);
+    feed!(PortConflictRequestV1, PortConflictResponseV1, DhcpLeaseRequestV1, DhcpLeaseResponseV1);
     feed!(VolumesRequestV2, VolumesResponseV2, HoldersRequestV2, DegradedRequestV1);
     feed!(BackupRequestV1, BackupProgressV1, TargetRequestV1, TargetResponseV1);
     feed!(DecryptRequestV1, EncryptRequestV1, EncryptResponseV1, MatchingVersionsV1, smartnode_runtime::SecretFiles);

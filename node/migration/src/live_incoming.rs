@@ -43,8 +43,15 @@ pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) 
         let is_starting = placement.is_some_and(|now| (now.node, now.epoch, now.confirmed) == (me, epoch + 1, false));
         !is_starting && announced_machine(state, &header, me).is_none()
     };
+    let receive = async {
+        receive_memory(&mut stream, &mut control, &mut memory).await?;
+        // The guest is paused, so its leases are final. After an error, it resumes at the source.
+        let network = migrator.agent.network().map_err(io::Error::other)?;
+        network.fetch_dhcp_leases(&record).await.map_err(io::Error::other)?;
+        stream.writer.write_all(&[1]).await
+    };
     let received = async {
-        match receive_memory(&mut stream, &mut control, &mut memory).await {
+        match receive.await {
             Ok(()) => std::future::pending().await,
             Err(error) => tracing::warn!(machine = %record.name, %error, "failed to receive guest memory"),
         }
@@ -89,6 +96,10 @@ async fn start_monitor(
     }
     plan.arrival = Some(IncomingMigration { id: header.id.to_string(), sizes: layout.sizes });
     configure_monitor(&mut launch, record, &plan);
+    if record.interfaces.iter().any(|interface| interface.addresses.is_empty()) {
+        // The guest's LAN port must exist before its DHCP lease arrives.
+        migrator.agent.network()?.wait_synced(record.revision).await;
+    }
     let lock = migrator.agent.locks().wait_for_move_lock(record.id, IDLE_TIMEOUT).await;
     let is_wanted =
         migrator.cluster.ledger().read(|state| announced_machine(state, header, migrator.cluster.me()).is_some());
@@ -106,7 +117,7 @@ async fn start_monitor(
 }
 
 async fn receive_memory(stream: &mut Stream, control: &mut Control, memory: &mut Box<dyn Duplex>) -> io::Result<()> {
-    let Stream { reader, writer } = stream;
+    let reader = &mut stream.reader;
     let relay = async {
         // Wait for the first byte without the idle timeout, since the source may run more volume syncs first.
         memory.write_u8(reader.read_u8().await?).await?;
@@ -115,8 +126,7 @@ async fn receive_memory(stream: &mut Stream, control: &mut Control, memory: &mut
     };
     tokio::select! {
         biased;
-        done = protocol::expect_line(control, protocol::DONE, live::MEMORY_TIMEOUT) => done?,
-        failed = relay => return failed,
+        done = protocol::expect_line(control, protocol::DONE, live::MEMORY_TIMEOUT) => done,
+        failed = relay => failed,
     }
-    writer.write_all(&[1]).await
 }

@@ -4,6 +4,7 @@
 //! the required networks from the ledger. `netvirt` forwards the frames. The simulator replaces [`Switches`] and [`Ports`].
 
 mod api;
+mod dhcp_leases;
 mod error;
 mod handle;
 mod overlay;
@@ -30,5 +31,6 @@ pub mod kernel_ports {
 
 #[doc(hidden)]
 pub mod messages {
+    pub use crate::dhcp_leases::{DhcpLeaseRequestV1, DhcpLeaseResponseV1};
     pub use crate::publish::conflicts::{PortConflictRequestV1, PortConflictResponseV1};
 }

@@ -1,6 +1,7 @@
 //! Connects the package to the node: RPC handlers, background tasks and the agent's view of networks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -15,11 +16,12 @@ use smartnode_cluster::{
 use crate::handle::Network;
 use crate::publish::ports::Ports;
 use crate::publish::{self, conflicts};
-use crate::vpn;
+use crate::{dhcp_leases, vpn};
 
 /// Registers the RPCs that other nodes call.
 pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &Starting<Network>) {
     conflicts::register(router, starting);
+    dhcp_leases::register(router, starting);
     router.on_with(NETWORK_RPC, starting, serve_report);
 }
 
@@ -63,6 +65,14 @@ impl Network {
 impl NetworkHooks for Network {
     async fn wait_synced(&self, revision: u64) {
         self.overlay.wait_for_index(revision).await;
+    }
+
+    fn dhcp_addresses(&self, machine: MachineId) -> Vec<(u32, Ipv4Addr)> {
+        self.overlay.dhcp_addresses(machine)
+    }
+
+    async fn fetch_dhcp_leases(&self, record: &MachineRecord) -> Result<(), Refusal> {
+        dhcp_leases::fetch(self, record).await
     }
 
     fn port_errors(&self) -> BTreeMap<MachineId, String> {

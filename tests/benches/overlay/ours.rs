@@ -135,7 +135,7 @@ impl Nodes {
         for (((node, runtime), own), host) in self.running.iter().zip(&all).zip(&underlay.names) {
             let [switch_name, machine] = ["n", "m"].map(|kind| format!("{host}-{kind}{number}"));
             self.namespaces.extend([switch_name.clone(), machine.clone()]);
-            let port = Port { machine: own.machine, mac: own.mac, addresses: own.addresses.clone() };
+            let port = Port { machine: own.machine, mac: own.mac, addresses: own.addresses.clone(), is_router: false };
             runtime.block_on(async {
                 let switch = Arc::new(Switch::open(&switch_name, &network, std::slice::from_ref(&port)).await?);
                 switch.attach(&port, &Netns::open_or_create(&machine)?, "eth0", true).await?;

@@ -203,6 +203,9 @@ pub struct StatusDetails {
     /// The requested ulimits that exceed the node's own, each as `NAME=LIMIT` with the limit in force.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub capped_ulimits: Vec<String>,
+    /// A guest's addresses from the DHCP servers of its LANs, by VNI.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dhcp_addresses: Vec<(u32, std::net::Ipv4Addr)>,
 }
 
 #[cfg(test)]

@@ -696,11 +696,16 @@ impl From<MachineView> for Machine {
         let left_disk = left.map(Into::into);
         let lease_waived = record.spec.options.history.lease_waiver.is_some();
         let moves = record.spec.options.history.moves.iter().cloned().map(Into::into).collect();
+        let leased = |vni: u32| {
+            let leases = &view.status.as_ref()?.details.dhcp_addresses;
+            leases.iter().find(|(it, _)| *it == vni).map(|(_, address)| address.to_string())
+        };
         let attached = record.interfaces.iter().zip(&record.spec.networks);
         let interfaces = attached.map(|(interface, attachment)| Interface {
             network: attachment.network.to_string(),
             mac: interface.mac(record.id).to_string(),
-            addresses: interface.addresses.iter().map(ToString::to_string).collect(),
+            addresses: interface.addresses.iter().map(ToString::to_string).chain(leased(interface.vni.get())).collect(),
+            dhcp: interface.addresses.is_empty(),
         });
         Machine {
             interfaces: interfaces.collect(),

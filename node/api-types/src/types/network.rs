@@ -47,6 +47,9 @@ pub struct Interface {
     pub mac: String,
     /// IP addresses, one per subnet.
     pub addresses: Vec<String>,
+    /// The LAN's DHCP server assigns the address. `addresses` is empty unless the guest runs and has a lease.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dhcp: bool,
 }
 
 /// A service's virtual addresses in a network, which forward to its machines.

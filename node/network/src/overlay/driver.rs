@@ -4,9 +4,9 @@
 //! most [`POLL_INTERVAL`] later.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -55,6 +55,8 @@ struct Inner {
     switches: Box<dyn Switches>,
     /// The open networks. Every change holds this lock.
     networks: Mutex<BTreeMap<Vni, OpenNetwork>>,
+    /// The open LAN-attached networks, for callers that cannot wait for a pass.
+    lans: parking_lot::Mutex<BTreeMap<Vni, Weak<dyn Switch>>>,
     planner: SharedPlanner,
     /// The newest view that has been applied to the host. Its networks list no members.
     view: watch::Sender<Arc<FeedView>>,
@@ -97,6 +99,7 @@ impl Overlay {
             plane,
             switches,
             networks: open,
+            lans: parking_lot::Mutex::default(),
             planner: SharedPlanner::default(),
             view,
             failures,
@@ -105,10 +108,13 @@ impl Overlay {
     }
 
     /// The error for a machine whose network is not ready.
-    fn not_ready_error(&self, network: String, vni: Vni) -> NetworkError {
-        let missing = self.0.switches.missing_requirement().map(str::to_owned);
-        let reason = missing.or_else(|| self.0.failures.lock().get(&vni).map(ToString::to_string));
-        NetworkError::NotReady { network, reason }
+    fn not_ready_error(&self, network: String, vni: Vni) -> AttachError {
+        let failure = self.0.failures.lock().get(&vni).cloned();
+        let missing = self.0.switches.missing_requirement().map(|it| fabric::MissingRequirement(it.to_owned()));
+        match missing.or_else(|| failure.as_ref()?.missing_requirement()) {
+            Some(missing) => missing.into(),
+            None => NetworkError::NotReady { network, reason: failure.map(|it| it.to_string()) }.into(),
+        }
     }
 
     /// Carries frames between nodes.
@@ -118,6 +124,17 @@ impl Overlay {
 
     pub(crate) fn switches(&self) -> &dyn Switches {
         &*self.0.switches
+    }
+
+    /// The switch of a LAN-attached network.
+    pub(crate) fn lan(&self, vni: Vni) -> Result<Arc<dyn Switch>, NetworkError> {
+        let switch = self.0.lans.lock().get(&vni).and_then(Weak::upgrade);
+        switch.ok_or_else(|| self.not_ready_error(vni.to_string(), vni))
+    }
+
+    pub(crate) fn dhcp_addresses(&self, machine: MachineId) -> Vec<(u32, Ipv4Addr)> {
+        let lans = self.0.lans.lock();
+        lans.iter().filter_map(|(vni, lan)| Some((vni.get(), lan.upgrade()?.dhcp_lease(machine)?.address))).collect()
     }
 
     /// The views that have been applied to the host.
@@ -264,6 +281,7 @@ impl Overlay {
         let obsolete: Vec<Vni> = open.keys().filter(|vni| !networks.contains(vni)).copied().collect();
         let mut is_rebuilt = remove_stale || !obsolete.is_empty();
         for vni in obsolete {
+            self.0.lans.lock().remove(&vni);
             self.0.plane.remove_network(vni);
             match open[&vni].switch.close().await {
                 Ok(()) => drop(open.remove(&vni)),
@@ -311,6 +329,9 @@ impl Overlay {
             self.0.plane.remove_network(vni);
             open.remove(&vni);
             let switch = self.0.switches.open(&wanted.network, &wanted.ports()).await?;
+            if wanted.network.lan_interface.is_some() {
+                self.0.lans.lock().insert(vni, Arc::downgrade(&switch));
+            }
             let (task_switch, plane) = (switch.clone(), self.0.plane.clone());
             let task = tokio::spawn(async move { task_switch.forward(plane, vni).await });
             let wanted = NetworkPlan::empty(wanted.network.clone(), wanted.tenant.clone());
@@ -488,12 +509,13 @@ impl MachineNetworks for Overlay {
             let (Some(opened), Some(port)) = (opened, port) else {
                 let entry = view.networks.iter().find(|entry| entry.network.vni == interface.vni);
                 let name = entry.map_or_else(|| interface.vni.to_string(), |entry| entry.network.name.to_string());
-                return Err(self.not_ready_error(name, interface.vni).into());
+                return Err(self.not_ready_error(name, interface.vni));
             };
             let namespace = namespace.try_clone()?;
             let name = format!("eth{number}");
             let adopted = async { if has_moved { opened.switch.adopt_connections(&port).await } else { Ok(()) } };
-            tokio::try_join!(biased; opened.switch.attach(&port, namespace, &name, number == 0), adopted)?;
+            tokio::try_join!(biased; opened.switch.attach(&port, namespace, &name, number == 0), adopted)
+                .map_err(NetworkError::into_attach_error)?;
         }
         Ok(())
     }
@@ -504,7 +526,8 @@ impl MachineNetworks for Overlay {
         let record = view.machines.iter().find(|record| record.id == machine);
         for (number, interface) in record.iter().flat_map(|record| &record.interfaces).enumerate() {
             let Some(opened) = open.get(&interface.vni) else { continue };
-            let port = Port { machine, mac: interface.mac(machine), addresses: interface.addresses.clone() };
+            let is_router = record.is_some_and(|record| record.spec.options.is_lan_router());
+            let port = Port { machine, mac: interface.mac(machine), addresses: interface.addresses.clone(), is_router };
             let namespace = namespace.try_clone()?;
             opened.switch.prepare_attach(&port, namespace, &format!("eth{number}")).await?;
         }

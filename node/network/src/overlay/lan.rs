@@ -10,7 +10,7 @@ use fabric::model::Vni;
 use netvirt::dns::DnsZone;
 use netvirt::netns::Netns;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{EgressPolicy, LabelsByAddress, LanSwitch, MachineFirewall, Port, Service};
+use netvirt::switch::{DhcpLease, EgressPolicy, LabelsByAddress, LanSwitch, MachineFirewall, Port, Service};
 
 use super::Switch;
 use crate::error::NetworkError;
@@ -37,6 +37,12 @@ impl Switch for Lan {
     }
     async fn prepare_attach(&self, port: &Port, namespace: OwnedFd, interface: &str) -> Result<(), NetworkError> {
         self.switch.prepare_attach(port, &Netns::from(namespace), interface).await.map_err(NetworkError::AttachToLan)
+    }
+    fn dhcp_lease(&self, machine: MachineId) -> Option<DhcpLease> {
+        self.switch.lease(machine)
+    }
+    fn set_dhcp_lease(&self, machine: MachineId, lease: Option<DhcpLease>) -> Result<(), NetworkError> {
+        Ok(self.switch.set_lease(machine, lease)?)
     }
     async fn detach(&self, machine: MachineId) -> Result<(), NetworkError> {
         Ok(self.switch.detach(machine).await?)

@@ -22,7 +22,9 @@ use fabric::model::{GuestNic, Subnet, Vni};
 use netvirt::directory::Network;
 use netvirt::dns::DnsZone;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{EgressPolicy, HostFirewall, LabelsByAddress, MachineFirewall, Port, PortTable, Service};
+use netvirt::switch::{
+    DhcpLease, EgressPolicy, HostFirewall, LabelsByAddress, MachineFirewall, Port, PortTable, Service,
+};
 use netvirt::tap::Tap;
 use smartnode_proxy::dns::SnapshotSource;
 use tokio::net::TcpListener;
@@ -96,6 +98,16 @@ pub trait Switch: Bridge {
 
     /// Allows the established connections of a machine that arrives by live migration.
     async fn adopt_connections(&self, _port: &Port) -> Result<(), NetworkError> {
+        Ok(())
+    }
+
+    /// A guest's lease from the DHCP server of an attached LAN.
+    fn dhcp_lease(&self, _machine: MachineId) -> Option<DhcpLease> {
+        None
+    }
+
+    /// Sets the lease of a guest that arrives by live migration.
+    fn set_dhcp_lease(&self, _machine: MachineId, _lease: Option<DhcpLease>) -> Result<(), NetworkError> {
         Ok(())
     }
 

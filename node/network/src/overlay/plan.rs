@@ -270,8 +270,13 @@ impl Topology {
         plan.routed_subnets = self.members[1..].iter().flat_map(|it| &it.network.subnets).copied().collect();
         for Neighbour { machine, addresses, .. } in self.members[0].local() {
             let spec = local.get(machine).map(|record| &record.spec);
-            let port =
-                Port { machine: *machine, mac: Mac::for_interface(*machine, *vni), addresses: addresses.clone() };
+            let is_router = spec.is_some_and(|spec| spec.options.is_lan_router());
+            let port = Port {
+                machine: *machine,
+                mac: Mac::for_interface(*machine, *vni),
+                addresses: addresses.clone(),
+                is_router,
+            };
             let rules = spec.into_iter().flat_map(|spec| &spec.firewall).chain(firewall).cloned().collect();
             plan.local_ports.push(MachineFirewall { port, rules });
             plan.serves_api |= spec.is_some_and(|spec| spec.options.api);
