@@ -76,7 +76,7 @@ test-guests: ## test host reboots, power loss and cloning in VMs (root; several 
 
 tests_arm64 = $(findstring arm64,$(or $(HOSTS),arm64))
 test-hosts: ## test the package on emulated Debian 12, Debian 13 and ARM64 hosts (root; before a release); HOSTS=name, ONLY=filter
-	@./scripts/setup package hosts $(if $(tests_arm64),arm64)
+	@./scripts/setup package baseline hosts $(if $(tests_arm64),arm64)
 	$(if $(PACKAGE),,./scripts/build)
 	$(if $(ARM64_PACKAGE),,$(if $(tests_arm64),./scripts/cargo-arm64 build --release --locked -p smartnode --bin smartnode))
 	PATH="$$PATH:/usr/sbin:/sbin" cargo run --profile quick --locked -p smartnode-host-tests -- \

@@ -74,7 +74,7 @@ impl Host {
     }
 
     /// Boots the host. `/dev/vdb` is a spare disk. It is slow, so that pages can change while their write is queued.
-    pub(crate) fn power_on(&self) {
+    fn power_on(&self) {
         let (qemu, console) = match self.name {
             "arm64" => ("qemu-system-aarch64 -machine virt -cpu cortex-a72", "ttyAMA0"),
             // This CPU model has AMD-V, which gives the host a working /dev/kvm. The disabled features are slow.
@@ -98,11 +98,17 @@ impl Host {
 
     /// Restarts the host if it runs with the other clock.
     pub(crate) fn use_clock(&self, clock: Clock) {
-        if self.clock.replace(clock) != clock {
+        if self.clock.get() != clock {
             self.run("sync");
-            cut_power();
-            self.power_on();
+            self.power_cycle(clock);
         }
+    }
+
+    /// Cuts the power, and boots with `clock`.
+    pub(crate) fn power_cycle(&self, clock: Clock) {
+        cut_power();
+        self.clock.set(clock);
+        self.power_on();
     }
 
     pub(crate) fn reboot(&self) {

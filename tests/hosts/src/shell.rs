@@ -52,12 +52,14 @@ pub(crate) fn until<T: Debug>(condition: &str, mut observe: impl FnMut() -> T, a
     println!("    waiting until {condition}");
     let started = Instant::now();
     loop {
+        let polled = Instant::now();
         let value = observe();
         if accept(&value) {
             return value;
         }
         assert!(started.elapsed() < TIMEOUT, "timed out waiting until {condition}; last result: {value:?}");
         // Polls compete with the node for the emulated CPU.
-        std::thread::sleep((started.elapsed() / 4).clamp(Duration::from_secs(1), Duration::from_secs(10)));
+        let pause = (started.elapsed() / 8).max(polled.elapsed());
+        std::thread::sleep(pause.clamp(Duration::from_secs(1), Duration::from_secs(6)));
     }
 }

@@ -4,7 +4,7 @@ use crate::fixtures::{
     WEB_BODY, WEB_DOMAIN, WEB_PORT, assert_web_works, disconnect_n2, ensure_node, ensure_second_node, ensure_web,
     until_running, until_synced,
 };
-use crate::host::Host;
+use crate::host::{Clock, Host};
 use crate::network::{EXTERNAL_V4, HOST_V4, assert_serves, get};
 
 pub(super) fn container(host: &Host) {
@@ -31,6 +31,7 @@ pub(super) fn app(host: &Host) {
 
 /// Reads the data from the copy, after cutting off the node that wrote it.
 pub(super) fn volume_copy(host: &Host) {
+    host.use_clock(Clock::Instructions);
     ensure_second_node(host);
     host.defer("sn node uncordon n1; sn machine delete db --wait; sn volume delete db");
     host.run(

@@ -1,7 +1,7 @@
 //! Data directories on each supported file system, with a power cut.
 
 use crate::fixtures::{REMOVE_NODES, ensure_node, ensure_package, until_running};
-use crate::host::{Clock, Host, cut_power};
+use crate::host::{Clock, Host};
 use crate::shell::until;
 
 /// Keeps updating the 1,024 blocks of a file while a second process syncs it, like a database and its checkpointer.
@@ -13,7 +13,7 @@ const WRITER: &str = r#"open F, "+<", "/data/db" or die; $fd = fileno F; $| = 1;
 const READER: &str = r#"open F, "<", "/data/db" or die;
     print scalar grep { sysseek F, $_ * 4096 + 8, 0; sysread(F, $block, 4088) && $block eq "x" x 4088 } 0..1023"#;
 
-fn assert_survives_power_cut(host: &Host) {
+fn assert_survives_power_cut(host: &Host, next_clock: Clock) {
     ensure_node(host);
     host.defer("sn machine delete writer --wait; sn volume delete writer");
     host.run(
@@ -28,8 +28,7 @@ fn assert_survives_power_cut(host: &Host) {
     );
     host.run(&format!("setsid -f smartnode machine exec writer -- /usr/bin/perl -e '{WRITER}' &> /run/syncs"));
     host.until("the writer has synced ten times", "test $(grep -c synced /run/syncs) -ge 10");
-    cut_power();
-    host.power_on();
+    host.power_cycle(next_clock);
     until_running(host, "writer", "n1");
     assert_eq!(host.run(&format!("sn machine exec writer -- /usr/bin/perl -e '{READER}'")), "1024");
 }
@@ -48,15 +47,16 @@ fn mount_data_directory(host: &Host, kind: &str) {
 }
 
 pub(super) fn ext4(host: &Host) {
-    assert_survives_power_cut(host);
+    // The KVM tests follow, so this clock saves a boot.
+    assert_survives_power_cut(host, Clock::Instructions);
 }
 
 pub(super) fn xfs(host: &Host) {
     mount_data_directory(host, "xfs");
-    assert_survives_power_cut(host);
+    assert_survives_power_cut(host, Clock::Real);
 }
 
 pub(super) fn btrfs(host: &Host) {
     mount_data_directory(host, "btrfs");
-    assert_survives_power_cut(host);
+    assert_survives_power_cut(host, Clock::Real);
 }

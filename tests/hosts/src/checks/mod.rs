@@ -8,6 +8,7 @@ mod firewalls;
 mod ipv6;
 mod kvm;
 mod mixed;
+mod upgrades;
 
 use crate::host::Host;
 
@@ -37,6 +38,14 @@ pub(crate) const CHECKS: &[Check] = &[
     check!(X86_HOSTS, apparmor::host_profiles_do_not_attach_to_machines),
     check!(&["arm64"], mixed::machine_moves_between_architectures),
     check!(ALL_HOSTS, basics::app),
+    check!(ALL_HOSTS, basics::reboot),
+    check!(ALL_HOSTS, basics::purge),
+    check!(X86_HOSTS, ipv6::without_ipv4),
+    check!(&["debian12"], upgrades::node_add),
+    check!(&["debian12"], upgrades::hold_and_downgrade),
+    check!(X86_HOSTS, file_systems::xfs),
+    check!(X86_HOSTS, file_systems::btrfs),
+    check!(X86_HOSTS, file_systems::ext4),
     check!(X86_HOSTS, kvm::boot),
     check!(X86_HOSTS, kvm::live_move),
     check!(X86_HOSTS, kvm::pause_without_quorum),
@@ -45,10 +54,4 @@ pub(crate) const CHECKS: &[Check] = &[
     check!(X86_HOSTS, kvm::failover),
     check!(X86_HOSTS, kvm::linux_guest),
     check!(ALL_HOSTS, basics::volume_copy),
-    check!(ALL_HOSTS, basics::reboot),
-    check!(ALL_HOSTS, basics::purge),
-    check!(X86_HOSTS, ipv6::without_ipv4),
-    check!(X86_HOSTS, file_systems::ext4),
-    check!(X86_HOSTS, file_systems::xfs),
-    check!(X86_HOSTS, file_systems::btrfs),
 ];
