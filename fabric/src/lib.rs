@@ -26,6 +26,7 @@ mod not_found;
 mod prices;
 mod reason;
 mod removal;
+mod requirement;
 mod rpc;
 mod seams;
 mod shares;
@@ -55,6 +56,7 @@ pub use reason::{
     is_encoded_reason, push_hidden_node, render_reason, render_reason_for_tenant, restart_cause,
 };
 pub use removal::remove_tree;
+pub use requirement::MissingRequirement;
 pub use rpc::{BoxFuture, CallError, Peer, Refusal, Rpc, RpcKind, RpcRouter};
 pub use seams::real::{HostDirectory, HostUdp, KernelClock, KernelEntropy, host_seams, run_blocking};
 pub use seams::{Clock, Disk, Entropy, Seams, StorageBackend, Udp, open_database, random_bytes};

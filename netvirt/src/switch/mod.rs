@@ -520,9 +520,10 @@ async fn enable_br_netfilter(namespace: &Netns) -> Result<(), SwitchError> {
     }
     // Ignore the result: writing the sysctl below fails if the module did not load.
     let _ = timeout(RULES_TIMEOUT, Command::new(fabric::find_binary("modprobe")).arg("br_netfilter").output()).await;
-    namespace
-        .within(|| set_nf_call("1"))
-        .map_err(kernel_error("enable the br_netfilter kernel module (required by the firewall)"))?;
+    namespace.within(|| set_nf_call("1")).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => SwitchError::MissingModule("br_netfilter"),
+        _ => kernel_error("enable the br_netfilter kernel module (required by the firewall)")(error),
+    })?;
     fabric::host_changes::record("kernel module br_netfilter", "not loaded", "loaded");
     // Loading the module also enabled filtering on the host's own bridges, so turn that off again.
     let disable = |kind| fabric::host_changes::write(&format!("/proc/sys/net/bridge/bridge-nf-call-{kind}"), "0");
@@ -600,7 +601,7 @@ async fn run_nft(namespace: &Netns, arguments: &[&str], input: &str) -> Result<V
     let failed = |error: io::Error| {
         let is_absent = error.kind() == io::ErrorKind::NotFound;
         SwitchError::Rules(if is_absent {
-            "command not found; run apt install nftables".into()
+            "command not found; install the nftables package".into()
         } else {
             error.to_string()
         })
@@ -618,7 +619,15 @@ async fn run_nft(namespace: &Netns, arguments: &[&str], input: &str) -> Result<V
         return Ok(output.stdout);
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(SwitchError::Rules(stderr.lines().next().unwrap_or("command failed with no output").to_owned()))
+    let line = stderr.lines().next().unwrap_or("command failed with no output");
+    // nft has one exit code for all errors, and the kernel reports a missing module like a missing table.
+    Err(if line.ends_with("Netlink socket: Protocol not supported") {
+        SwitchError::MissingModule("nf_tables")
+    } else if line.contains("Could not process rule") {
+        SwitchError::Rules(format!("{line} (smartnode doctor lists missing kernel modules)"))
+    } else {
+        SwitchError::Rules(line.to_owned())
+    })
 }
 
 #[cfg(test)]

@@ -93,12 +93,11 @@ pub(crate) fn machine_wait_reason(
     let why = status.and_then(|status| status.reason.clone()).or_else(|| view.record.wait_reason.clone());
     let cause = why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
     let describe = |state: &str| format!("machine {name} is {state}{cause}");
+    if matches!(awaited, AwaitedState::Running | AwaitedState::Ready) {
+        check_requirements(view)?;
+    }
     let Some(status) = status else {
         let has_failed = matches!(awaited, AwaitedState::Running | AwaitedState::Ready) && view.record.failures > 0;
-        if has_failed && lacks_host_requirement(&view.record) {
-            return Err(Failure::new("conflict", describe("unable to start"))
-                .hint("the machine starts by itself once a host meets the requirement"));
-        }
         return Ok(match &view.node {
             None if awaited == AwaitedState::Stopped => None,
             None if view.record.failures == 0 => Some(describe("waiting for a node")),
@@ -153,15 +152,30 @@ pub(crate) fn machine_wait_reason(
     }
 }
 
-/// Whether the last start failed for lack of a package or kernel module, and no other node is likely to have it.
-fn lacks_host_requirement(record: &fabric::model::MachineRecord) -> bool {
-    /// The ledger stores these failures as free text, without a code.
-    const REMEDIES: [&str; 4] =
-        ["install e2fsprogs", "install nftables", "install the nftables package", "kernel module"];
-    /// Attempts that the scheduler gets to find another node.
-    const ATTEMPTS: u32 = 3;
-    let is_missing = record.wait_reason.as_ref().is_some_and(|reason| REMEDIES.iter().any(|it| reason.contains(it)));
-    is_missing && (record.spec.pinned.is_some() || record.failures >= ATTEMPTS)
+/// Fails if the machine waits for an operator to change a host.
+fn check_requirements(MachineView { record, status, lacks_requirement, .. }: &MachineView) -> Result<(), Failure> {
+    use MachineState::{Frozen, Preparing, Running};
+    // The ledger clears the reason only after a successful start.
+    let has_started = status.as_ref().is_some_and(|it| matches!(it.state, Preparing | Running | Frozen));
+    let Some(reason) = record.wait_reason.as_ref().filter(|_| *lacks_requirement && !has_started) else {
+        return Ok(());
+    };
+    let cause = fabric::restart_cause(reason);
+    Err(Failure::new("conflict", format!("machine {} is unable to start: {cause}", record.name))
+        .hint("the machine starts by itself once a host meets the requirement"))
+}
+
+/// Applies [`check_requirements`] to the service's first replica that has not started.
+pub(crate) async fn check_service_requirements(
+    backends: &Backends,
+    read: &Read,
+    tenant: &Name,
+    service: &Service,
+) -> Result<(), Failure> {
+    let mut current = service.machines.iter().filter(|it| it.template == service.template && !it.leaving);
+    let waiting = current.find(|it| it.reason.is_some() && it.state != crate::types::MachineState::Running);
+    let Some(name) = waiting.and_then(|it| it.name.parse::<Name>().ok()) else { return Ok(()) };
+    backends.machine.machine(read, tenant, &name).await.map_or(Ok(()), |machine| check_requirements(&machine.item))
 }
 
 fn describe_unreachable(view: &MachineView, node: &Name) -> String {

@@ -2,9 +2,11 @@
 
 use std::io;
 
+use fabric::MissingRequirement;
 use fabric::human::with_causes;
 use netvirt::directory::EndpointError;
 use netvirt::switch::SwitchError;
+use smartnode_runtime::AttachError;
 
 /// Why a network could not be configured or a machine attached. Users see the message, which includes all causes.
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +27,25 @@ pub enum NetworkError {
     NotSynced,
     #[error("network {network} is not ready on this node{}", suffix(.reason.as_deref()))]
     NotReady { network: String, reason: Option<String> },
+}
+
+impl NetworkError {
+    pub(crate) fn missing_requirement(&self) -> Option<MissingRequirement> {
+        let is_missing = matches!(
+            self,
+            NetworkError::Switch(SwitchError::MissingModule(_))
+                | NetworkError::AttachToLan(SwitchError::MissingModule(_) | SwitchError::MissingInterface { .. })
+        );
+        is_missing.then(|| MissingRequirement(self.to_string()))
+    }
+
+    /// The runtime recognizes a [`MissingRequirement`] by its type.
+    pub(crate) fn into_attach_error(self) -> AttachError {
+        match self.missing_requirement() {
+            Some(missing) => missing.into(),
+            None => self.into(),
+        }
+    }
 }
 
 fn suffix(reason: Option<&str>) -> String {

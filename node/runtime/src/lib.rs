@@ -221,6 +221,9 @@ pub enum RuntimeError {
         /// User-facing reason.
         reason: String,
     },
+    /// This host lacks something that the machine's networks need.
+    #[error("{0}")]
+    Requirement(fabric::MissingRequirement),
     /// The lease of an exclusive machine expired before it could start.
     #[error("failed to start machine {0:?}: {LEASE_EXPIRED}")]
     LeaseExpired(MachineId),
@@ -263,6 +266,7 @@ impl From<RuntimeError> for Refusal {
             RuntimeError::State { hint, .. } => Refusal::new("state", text).hint(hint),
             // The machine name is already displayed next to the error.
             RuntimeError::Start { reason, .. } => Refusal::new("start", reason),
+            RuntimeError::Requirement(missing) => Refusal::new("start", missing.reason()),
             RuntimeError::LeaseExpired(_) => Refusal::new("start", LEASE_EXPIRED),
             RuntimeError::Outdated { .. } => Refusal::new(codes::OUTDATED, text).hint("restart the machine"),
             RuntimeError::Timeout { .. } => Refusal::new("timeout", text),

@@ -96,6 +96,7 @@ async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &
         VolumeError::WrongEpoch { .. } if matches!(origin, EpochOrigin::Volume(_)) => {
             Refusal::new(VOLUME_POPULATING, format!("volume {} is still being populated", volume.name))
         }
+        error if fabric::MissingRequirement::find_in(&error).is_some() => Refusal::from(error),
         error => {
             let refusal = Refusal::from(error);
             let message = format!("failed to prepare volume {}: {}", volume.name, refusal.message);

@@ -74,7 +74,7 @@ fn probe_finds_a_port_that_fails_only_sometimes_and_cleans_up_when_killed() {
     let output = cluster.cli(0, &probe);
     assert_eq!(output.code, 1, "{output:?}");
     let result = |check: &str| check_result(&output.json(), check).unwrap_or_default();
-    for check in ["probe-machine", "probe-volume", "probe-dns", "probe-egress", "probe-ingress"] {
+    for check in ["probe-machine", "probe-volume", "probe-dns", "probe-egress", "probe-ingress", "probe-https"] {
         assert_eq!(result(check).0, "ok", "{check}: {output:?}");
     }
     assert!(result("probe-port").1.contains(" of 20 failed"), "{output:?}");

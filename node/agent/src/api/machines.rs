@@ -122,7 +122,8 @@ impl MachineBackend for Agent {
         let record = self.requests.machine_record(tenant, name)?;
         let mut observed = self.observe(std::slice::from_ref(&record)).await;
         let status = observed.statuses.remove(&record.id);
-        let item = machine_view(&self.cluster, record, status);
+        let mut item = machine_view(&self.cluster, record, status);
+        item.lacks_requirement |= super::requirements::lacks_hypervisor(self, &item.record);
         Ok(One { item, staleness_ms: age.ms(), unreachable: observed.unreachable })
     }
 

@@ -4,5 +4,6 @@ pub(crate) mod disks;
 pub(crate) mod guest_image;
 pub(crate) mod machines;
 pub(crate) mod orphans;
+mod requirements;
 mod streams;
 pub(crate) mod views;

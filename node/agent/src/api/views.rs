@@ -19,6 +19,8 @@ fn node_name(state: &State, node: NodeId) -> Name {
 /// Builds a machine's API view, resolving node ids to names.
 pub fn machine_view(cluster: &Cluster, mut record: MachineRecord, status: Option<MachineStatus>) -> MachineView {
     let left_ms = if record.failures > 0 { record.not_before_ms.saturating_sub(cluster.ledger().now_ms()) } else { 0 };
+    let lacks_requirement =
+        super::requirements::failed_for_requirement(&record, || cluster.ledger().read(|state| state.nodes.len()));
     record.wait_reason = record.wait_message();
     // Show the retry time only during the backoff. After that, the machine is either being retried or waiting for
     // something else.
@@ -42,7 +44,7 @@ pub fn machine_view(cluster: &Cluster, mut record: MachineRecord, status: Option
         _ => {}
     }
     let status = with_exit_status(&record, status);
-    MachineView { record, node, pinned_node: pinned, moving_to, image_reference, status }
+    MachineView { record, node, pinned_node: pinned, moving_to, image_reference, status, lacks_requirement }
 }
 
 /// Adds the exit code from the ledger to a machine's status. The node cannot report the code if it is down, or if the

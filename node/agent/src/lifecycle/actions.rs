@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{Desired, MachineRecord};
-use fabric::{Backoff, IdempotencyKey, MachineId, MoveId, Refusal, random_bytes};
+use fabric::{Backoff, IdempotencyKey, MachineId, MissingRequirement, MoveId, Refusal, random_bytes};
 use raft_store::command::{Actor, Command, Outcome};
 use smartnode_cluster::{Cluster, LEDGER_RETRY_DELAY};
 use smartnode_runtime::RuntimeError;
@@ -299,10 +299,8 @@ async fn report_failure(
         return refusal;
     }
     let back_off_ms = Backoff::new(INITIAL_BACKOFF, BACKOFF_MAX).delay_at(record.failures).as_millis() as u64;
-    let reason = match fabric::ReasonCode::NoExecutable.parameters_in(&failure.message).as_deref() {
-        Some(&[executable]) => fabric::reason!(NoExecutable, executable),
-        _ => with_node_name(&failure.message, agent.cluster.name().as_str()).into(),
-    };
+    let level = agent.cluster.ledger().read(|state| state.settings.feature_level);
+    let reason = failure_reason(&failure, agent.cluster.name().as_str(), level);
     let reason = agent.cluster.ledger().read(|state| state.encode_reason(&reason));
     let failed = Command::Failed { machine: record.id, epoch, reason, back_off_ms, keep_on_node: stays_here };
     // A machine that stays here needs no marker, since starting it again is always safe.
@@ -314,6 +312,16 @@ async fn report_failure(
         ));
     }
     give_up(agent, lock, failed, (marker, false)).await.err().unwrap_or(failure)
+}
+
+fn failure_reason(failure: &Refusal, node: &str, level: u32) -> fabric::Reason {
+    if let Some(MissingRequirement(message)) = MissingRequirement::from_refusal(failure) {
+        return MissingRequirement(with_node_name(&message, node)).reason_at(level);
+    }
+    match fabric::ReasonCode::NoExecutable.parameters_in(&failure.message).as_deref() {
+        Some(&[executable]) => fabric::reason!(NoExecutable, executable),
+        _ => with_node_name(&failure.message, node).into(),
+    }
 }
 
 /// Names the node in a replicated failure reason, whose readers cannot tell which node "this node" is. Further lines

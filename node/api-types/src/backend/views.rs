@@ -211,6 +211,7 @@ pub struct NodeView {
     pub changing_role: bool,
     /// The declared zone and labels that no operator has approved.
     pub unapproved: Vec<String>,
+    pub ingress_ports: Vec<u16>,
     pub architecture: Option<String>,
 }
 
@@ -228,6 +229,8 @@ pub struct MachineView {
     pub image_reference: Option<String>,
     /// The status reported by the owner. `None` if there is no owner or it did not respond.
     pub status: Option<MachineStatus>,
+    /// The machine cannot start until an operator adds a package, module or device that `record.wait_reason` names.
+    pub lacks_requirement: bool,
 }
 
 /// The status of this node and its view of the cluster.

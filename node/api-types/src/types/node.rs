@@ -208,6 +208,9 @@ pub struct Node {
     /// `zone` and `labels.KEY` for each value that no operator has approved. Workers do not report this.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unapproved: Vec<String>,
+    /// The HTTP port and the HTTPS port of the node's ingress, if it has one. Workers may not report this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ingress_ports: Vec<u16>,
     /// CPU architecture: `amd64` or `arm64`. Absent until the node has reported it, and in responses from a worker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub architecture: Option<String>,
@@ -298,6 +301,7 @@ impl From<NodeView> for Node {
             removal_warning: view.removal_warning,
             changing_role: view.changing_role,
             unapproved: view.unapproved,
+            ingress_ports: view.ingress_ports,
             architecture: view.architecture,
             gossip: view.state.map(|state| NodeGossip {
                 version: state.version,

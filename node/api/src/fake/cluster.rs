@@ -70,6 +70,7 @@ impl ClusterBackend for Fake {
             max_absence_ms: Vec::new(),
             changing_role: false,
             unapproved: Vec::new(),
+            ingress_ports: Vec::new(),
             architecture: None,
         }))
     }

@@ -70,6 +70,8 @@ pub(crate) async fn inspect(
         };
         if wait.as_deref() == Some("ready") && pending.is_none() {
             check_service_ports(backends, &read, &tenant, &response.item).await?;
+        } else if wait.as_deref() == Some("ready") {
+            crate::waiting::check_service_requirements(backends, &read, &tenant, &response.item).await?;
         }
         match pending {
             None => return Ok(WithEtag::ok(revision, response)),

@@ -121,8 +121,8 @@ async fn wait_reports_a_failed_start_and_ends_if_a_package_is_missing() {
     server.fake.add_machine("web");
     for (failures, reason, class) in [
         (3, "failed to fetch the image", Class::Timeout),
-        (1, "install e2fsprogs", Class::Timeout),
-        (3, "install e2fsprogs", Class::Conflict),
+        (3, "the application wants a kernel module", Class::Timeout),
+        (1, "missing host requirement: e2fsprogs", Class::Conflict),
     ] {
         server.fake.update_state(|state| {
             let record = state.machines.get_mut(&name("web")).unwrap();

@@ -116,10 +116,13 @@ pub(crate) fn check_hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
     if let Some((major, minor)) = probe.outdated_qemu {
         let message =
             format!("virtual machines: unavailable (found QEMU {major}.{minor}, but 7.2 or later is required)");
-        return Finding::ok("guests", message);
+        return Finding::info("guests", message);
     }
     let support = match &probe.hypervisor {
-        None => "unavailable (requires x86-64 and `apt install qemu-system-x86 qemu-utils ovmf`)".to_owned(),
+        None => {
+            let needs = "x86-64, QEMU and qemu-img: `apt install qemu-system-x86 qemu-utils ovmf`";
+            return Finding::info("guests", format!("virtual machines: unavailable (requires {needs})"));
+        }
         Some(it) => match probe.kvm_unavailable {
             Some(cause) => format!("{it}. VMs will be slow: {}", cause.describe()),
             None => it.to_string(),
@@ -381,5 +384,6 @@ mod tests {
         let finding =
             check_hypervisor(&smartnode_vm::host::Probe { outdated_qemu: Some((6, 2)), ..Default::default() });
         assert!(finding.message.contains("found QEMU 6.2") && !finding.message.contains("apt install"));
+        assert_finding(&check_hypervisor(&Default::default()), Level::Info, "qemu-utils");
     }
 }

@@ -89,6 +89,10 @@ pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -
             fabric::model::Role::Voter => cluster.ledger().read(|state| state.unapproved_settings(&record)),
             _ => Vec::new(),
         },
+        ingress_ports: cluster
+            .ledger()
+            .read(|state| state.settings.extension.ingress_ports.get(&record.id).cloned())
+            .unwrap_or_default(),
         changing_role: cluster.ledger().read(|state| state.pending_role(record.id).is_some()),
         dedicated_to: cluster.ledger().read(|state| state.dedicated_to(record.id).cloned()),
         removal_warning: removal_warning(cluster, record.id),

@@ -220,7 +220,10 @@ impl ContainerRuntime {
         let Some(namespace) = passed else {
             return Err(RuntimeError::Supervisor { id, reason: "no network namespace in the response".into() });
         };
-        let failed = |error: crate::AttachError| RuntimeError::Start { id, reason: error.to_string() };
+        let failed = |error: crate::AttachError| match error.downcast::<fabric::MissingRequirement>() {
+            Ok(missing) => RuntimeError::Requirement(*missing),
+            Err(error) => RuntimeError::Start { id, reason: error.to_string() },
+        };
         if launch.spec.options.is_vm() {
             let namespace = namespace.try_clone().map_err(io_error("open the machine's network namespace"))?;
             self.networks

@@ -114,7 +114,12 @@ impl Device {
             return Ok(device);
         }
         let control = OpenOptions::new().read(true).write(true).open("/dev/loop-control").map_err(|error| {
-            io::Error::other(format!("volumes need the kernel module loop (modprobe loop): /dev/loop-control: {error}"))
+            let message = format!("failed to open /dev/loop-control on this host: {error}");
+            if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)) {
+                return io::Error::other(message);
+            }
+            let remedy = "volumes need the kernel module loop: modprobe loop";
+            io::Error::other(fabric::MissingRequirement(format!("{message}; {remedy}")))
         })?;
         for _ in 0..ATTACH_ATTEMPTS {
             let number = ioctl::<u8>(&control, LOOP_CTL_GET_FREE, None)?;

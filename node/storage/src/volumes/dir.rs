@@ -366,8 +366,11 @@ const EXT4_FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,fi
 /// Runs a file system tool on a file or device. Returns its exit code, and fails unless that is in `ok_codes`.
 pub(crate) fn run_tool(tool: &str, arguments: &[&str], file: &Path, ok_codes: &[i32]) -> io::Result<i32> {
     let output = Command::new(fabric::find_binary(tool)).args(arguments).arg(file).output().map_err(|error| {
-        let hint = if error.kind() == io::ErrorKind::NotFound { "; install e2fsprogs" } else { "" };
-        io::Error::new(error.kind(), format!("failed to run {tool}: {error}{hint}"))
+        if error.kind() == io::ErrorKind::NotFound {
+            let message = format!("{tool} not found on this host: install the e2fsprogs package");
+            return io::Error::new(error.kind(), fabric::MissingRequirement(message));
+        }
+        io::Error::new(error.kind(), format!("failed to run {tool}: {error}"))
     })?;
     if let Some(code) = output.status.code().filter(|code| ok_codes.contains(code)) {
         return Ok(code);
@@ -379,6 +382,14 @@ pub(crate) fn run_tool(tool: &str, arguments: &[&str], file: &Path, ok_codes: &[
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_tool_is_a_missing_requirement() {
+        let path = Path::new("/dev/null");
+        let error = with_context("format", path, run_tool("no-such-tool", &[], path, &[0])).unwrap_err();
+        let missing = fabric::MissingRequirement::from_refusal(&fabric::Refusal::from(error)).unwrap();
+        assert_eq!(missing.0, "no-such-tool not found on this host: install the e2fsprogs package");
+    }
 
     /// A volume's directory with a small file system.
     fn new_volume_dir(directory: &Path) -> VolumeDir {

@@ -86,8 +86,9 @@ async fn try_mount_async(device: &Arc<Device>) -> io::Result<Result<OwnedFd, Nee
 /// Runs `e2fsck`. Fails with [`io::ErrorKind::Unsupported`] if it is too old, which does not mean damage.
 fn repair(device: &Path) -> io::Result<i32> {
     run_tool("e2fsck", &["-f", "-y"], device, &FSCK_OK_CODES).map_err(|error| {
-        let message = "repairing this volume needs e2fsprogs 1.47 or later, for the ext4 feature orphan_file";
-        if needs_newer_tools(device) { io::Error::new(io::ErrorKind::Unsupported, message) } else { error }
+        let message = "repairing a volume with the ext4 feature orphan_file needs e2fsprogs 1.47 or later on this host";
+        let missing = fabric::MissingRequirement(message.to_owned());
+        if needs_newer_tools(device) { io::Error::new(io::ErrorKind::Unsupported, missing) } else { error }
     })
 }
 

@@ -132,7 +132,10 @@ impl From<&VolumeError> for Refusal {
             error if error.is_disk_full() => "disk-full",
             _ => "volume",
         };
-        Refusal::new(code, with_causes(error))
+        match fabric::MissingRequirement::find_in(error) {
+            Some(missing) => Refusal::new(code, missing.reason()),
+            None => Refusal::new(code, with_causes(error)),
+        }
     }
 }
 

@@ -2,17 +2,17 @@
 //! the probe needs no registry and works across architectures.
 
 use std::io;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use smartnode_api_types::client::Body;
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::Node;
+use smartnode_api_types::types::{MachineState, MachineStatus, Node};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::images::service::OWN_BINARY_LINK;
 
+use super::plan::Endpoint;
 use super::task::{Action, LIFETIME, Outcome, SERVER_PORT, Task};
 use crate::session::Session;
 
@@ -51,16 +51,18 @@ pub(super) async fn import_image(session: &mut Session) -> Result<()> {
 /// The part of a spec that connects a machine to the network and publishes its server.
 ///
 /// The port is bound to one address. If it were published on all, each machine's own node would serve it, and no
-/// connection would pass another host's firewall.
-pub(super) fn published_at(address: SocketAddr) -> Value {
-    json!({
-        "networks": [{ "network": RESOURCE }],
-        "publish": [{ "ip": address.ip().to_string(), "host_port": address.port(), "machine_port": SERVER_PORT }],
-    })
+/// connection would pass another host's firewall. A forwarded address has no listener, but is published as well, since
+/// machines may connect to a node only at published ports.
+pub(super) fn published_at(Endpoint { address, forwarded_to, .. }: &Endpoint) -> Value {
+    let addresses = [address.ip()].into_iter().chain(*forwarded_to);
+    let ports: Vec<Value> = addresses
+        .map(|ip| json!({ "ip": ip.to_string(), "host_port": address.port(), "machine_port": SERVER_PORT }))
+        .collect();
+    json!({ "networks": [{ "network": RESOURCE }], "publish": ports })
 }
 
-/// Starts a server that responds with the tenant's name. `spec` has the fields that differ between machines.
-pub(super) async fn start(session: &mut Session, name: &str, node: &Node, mut spec: Value) -> Result<()> {
+/// Creates a server that responds with the tenant's name. `spec` has the fields that differ between machines.
+pub(super) async fn create(session: &mut Session, name: &str, node: &Node, mut spec: Value) -> Result<()> {
     let task = Task { action: Action::Serve { reply: session.tenant().to_owned() }, timeout: LIFETIME };
     spec["image"] = json!(RESOURCE);
     spec["engine"] = json!(true);
@@ -71,9 +73,24 @@ pub(super) async fn start(session: &mut Session, name: &str, node: &Node, mut sp
     spec["cpu_millis"] = json!(50);
     spec["memory_bytes"] = json!(32 << 20);
     let body = json!({ "name": name, "spec": spec });
-    session.write_no_response(ops::CreateMachine::at(session.tenant()).partial_body(&body)).await?;
+    session.write_no_response(ops::CreateMachine::at(session.tenant()).partial_body(&body)).await
+}
+
+pub(super) async fn wait_ready(session: &mut Session, name: &str) -> Result<()> {
     let ready = ops::GetMachine::at(session.tenant(), name).wait("ready");
-    session.wait_for::<Value>(ready, "smartnode tenant list").await.map(drop)
+    let Err(error) = session.wait_for::<Value>(ready, "smartnode tenant list").await else { return Ok(()) };
+    // The wait also fails if no node could open the port, which most tests do not need.
+    if error.exit == Exit::Conflict && port_error(session, name).await.is_some() { Ok(()) } else { Err(error) }
+}
+
+pub(super) async fn status(session: &Session, name: &str) -> Option<MachineStatus> {
+    let mut client = session.client.duplicate();
+    Some(client.call(ops::GetMachine::at(session.tenant(), name)).await.ok()?.item.status)
+}
+
+/// Why a running machine's own node does not listen on its port, for example because the address is a router's.
+pub(super) async fn port_error(session: &Session, name: &str) -> Option<String> {
+    status(session, name).await.filter(|status| status.state == MachineState::Running)?.reason
 }
 
 /// Fails only if the task could not run.
@@ -97,5 +114,5 @@ pub(super) async fn run_task(session: &Session, machine: &str, action: Action) -
         serde_json::from_slice::<Outcome>(&output).map_err(|_| failed(&String::from_utf8_lossy(&output)))
     };
     let limit = session.global.timeout.saturating_add(TASK_MARGIN);
-    tokio::time::timeout(limit, run).await.map_err(|_| failed("timed out"))?
+    tokio::time::timeout(limit, run).await.map_err(|_| CliError::new(Exit::Timeout, "the test timed out"))?
 }

@@ -8,17 +8,18 @@ mod task;
 mod tenant;
 
 use std::io::{self, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::pin::pin;
 use std::time::Duration;
 
 use fabric::{KernelEntropy, random_bytes};
 use futures_util::FutureExt;
 use smartnode_api_types::ops;
-use smartnode_settings::config::{NodeArgs, NodeOptions, is_member};
+use smartnode_settings::config::is_member;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use self::plan::{Endpoint, Plan};
-use self::steps::{Ingress, Steps};
+use self::steps::Steps;
 pub(super) use self::tenant::is_abandoned;
 use super::Finding;
 use crate::doctor_args::DoctorArgs;
@@ -48,11 +49,9 @@ pub(super) async fn run(session: &mut Session, args: &DoctorArgs) -> Result<Vec<
     let own_name = session.client.call(ops::GetStatus::at()).await?.node;
     let nodes = list_all(session, ops::ListNodes::at().full_page()).await?.items;
     let mut plan = Plan::new(args, &nodes, &own_name, u16::from_le_bytes(random_bytes(&KernelEntropy)))?;
-    let ingress = if plan.target.node.name == own_name {
-        inspect_local(session, &mut plan.target).await?
-    } else {
-        Ingress::Unknown
-    };
+    if plan.target.node.name == own_name {
+        inspect_local(session, &mut plan.target, plan.peer.as_ref()).await?;
+    }
     let mut findings = Vec::new();
     for old in list_all(session, ops::ListTenants::at().full_page()).await?.items {
         if is_abandoned(&old, output::now_ms()) {
@@ -78,7 +77,7 @@ pub(super) async fn run(session: &mut Session, args: &DoctorArgs) -> Result<Vec<
     }
     session.info(&format!("probing {} in the temporary tenant {name}", plan.target.node.name));
     session.global.tenant = Some(name.clone());
-    let steps = Steps { session: &mut *session, args, plan: &plan, ingress };
+    let steps = Steps { session: &mut *session, args, plan: &plan };
     let tested = tokio::select! {
         biased;
         () = signal => None,
@@ -107,24 +106,31 @@ pub(super) fn leftover_finding(name: &str, cause: &str) -> Finding {
     Finding::warning("probe-cleanup", message, format!("smartnode tenant delete {name} --cascade"))
 }
 
-/// Checks the port and finds the ingress, if the session's node is on this host.
-async fn inspect_local(session: &Session, target: &mut Endpoint) -> Result<Ingress> {
-    let options = NodeOptions::resolve(&session.global.place, NodeArgs::default()).ok();
-    let Some(options) = options.filter(|options| session.is_local() && is_member(&options.data_dir)) else {
-        return Ok(Ingress::Unknown);
-    };
-    let bind =
-        |address: std::net::SocketAddr| std::net::TcpListener::bind(address).map(drop).map_err(|error| error.kind());
-    if bind(target.address) == Err(io::ErrorKind::AddrInUse) {
+/// Checks the port and detects a forwarded address, if the session's node is on this host.
+async fn inspect_local(session: &Session, target: &mut Endpoint, peer: Option<&Endpoint>) -> Result<()> {
+    if !session.is_local() || !session.global.place.resolve().is_ok_and(|(data_dir, _)| is_member(&data_dir)) {
+        return Ok(());
+    }
+    let bind_error = |address: SocketAddr| TcpListener::bind(address).err().map(|error| error.kind());
+    if bind_error(target.address) == Some(io::ErrorKind::AddrNotAvailable) {
+        let peer = peer.map(|peer| peer.address).filter(|peer| peer.is_ipv4() == target.address.is_ipv4());
+        target.forwarded_to = source_ip(peer.unwrap_or(target.address)).ok();
+    }
+    let listen = SocketAddr::new(target.forwarded_to.unwrap_or(target.address.ip()), target.address.port());
+    let is_taken = || bind_error(listen) == Some(io::ErrorKind::AddrInUse);
+    if is_taken() {
         tokio::time::sleep(PORT_CLOSE_DELAY).await;
     }
-    match bind(target.address) {
-        Err(io::ErrorKind::AddrNotAvailable) => target.is_behind_nat = true,
-        Err(io::ErrorKind::AddrInUse) => {
-            let message = format!("port {} is in use on {}", target.address.port(), target.node.name);
-            return Err(CliError::new(Exit::Conflict, message).hint("pass an unused port with --port"));
-        }
-        _ => {}
+    if is_taken() {
+        let message = format!("port {} is in use on {}", listen.port(), target.node.name);
+        return Err(CliError::new(Exit::Conflict, message).hint("pass an unused port with --port"));
     }
-    Ok(options.ingress.0.map_or(Ingress::Disabled, |[http, _]| Ingress::Port(http)))
+    Ok(())
+}
+
+/// This host's address on the route to `destination`. Sends no packets.
+fn source_ip(destination: SocketAddr) -> io::Result<IpAddr> {
+    let socket = UdpSocket::bind(if destination.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+    socket.connect(destination)?;
+    Ok(socket.local_addr()?.ip())
 }

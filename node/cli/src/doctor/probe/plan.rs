@@ -1,6 +1,6 @@
 //! Chooses the nodes and ports of a probe, and rejects unusable ones before anything is created. No I/O.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use smartnode_api_types::types::{Liveness, Node, Role};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -17,6 +17,8 @@ pub(super) struct Endpoint {
     pub address: SocketAddr,
     /// Other nodes cannot reach a port that is bound to `address`.
     pub is_behind_nat: bool,
+    /// The host's own address, if `address` belongs to a router. Known only for the local node.
+    pub forwarded_to: Option<IpAddr>,
 }
 
 pub(super) struct Plan {
@@ -65,6 +67,7 @@ fn endpoint(node: &Node, port: u16) -> Result<Endpoint> {
         node: node.clone(),
         address: SocketAddr::new(address.ip().to_canonical(), port),
         is_behind_nat: is_behind_nat(node),
+        forwarded_to: None,
     })
 }
 

@@ -1,5 +1,7 @@
 //! Turns the outcomes of the probe's tasks into findings. No I/O.
 
+use fabric::ReasonCode;
+use smartnode_api_types::types::MachineState;
 use smartnode_settings::error::{CliError, Result};
 
 use super::task::Outcome;
@@ -11,6 +13,7 @@ pub(super) const DNS: &str = "probe-dns";
 pub(super) const EGRESS: &str = "probe-egress";
 pub(super) const PORT: &str = "probe-port";
 pub(super) const INGRESS: &str = "probe-ingress";
+pub(super) const HTTPS: &str = "probe-https";
 
 pub(super) struct Test {
     pub check: &'static str,
@@ -43,6 +46,12 @@ impl Test {
     }
 }
 
+/// Whether an expired lease has paused or killed a machine, which says nothing about its task.
+pub(super) fn lost_lease(state: MachineState, reason: Option<&str>) -> bool {
+    state == MachineState::Frozen
+        || reason.is_some_and(|reason| ReasonCode::LeaseKilled.matches(fabric::restart_cause(reason)))
+}
+
 /// Omits the error's hint, which would name resources that the probe has deleted.
 pub(super) fn one_line(error: &CliError) -> String {
     error.cause.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -52,6 +61,13 @@ pub(super) fn one_line(error: &CliError) -> String {
 mod tests {
     use super::*;
     use crate::doctor::Level;
+
+    #[test]
+    fn expired_lease_is_distinguished_from_a_crash() {
+        let killed = fabric::reason!(LeaseKilled).to_string();
+        assert!(lost_lease(MachineState::Exited, Some(killed.as_str())) && lost_lease(MachineState::Frozen, None));
+        assert!(!lost_lease(MachineState::Exited, Some("exited with code 137")));
+    }
 
     #[test]
     fn partial_failure_is_a_problem_even_if_the_port_may_be_closed() {

@@ -3,14 +3,15 @@
 use std::net::SocketAddr;
 
 use fabric::model::INTERNAL_DOMAIN;
-use serde_json::json;
+use serde_json::{Value, json};
 use smartnode_api_types::ops;
-use smartnode_settings::error::Result;
+use smartnode_api_types::types::MachineState;
+use smartnode_settings::error::{Exit, Result};
 
 use super::machines::{self, RESOURCE, published_at, run_task};
 use super::plan::{Endpoint, Plan};
-use super::report::{DNS, EGRESS, INGRESS, MACHINE, PORT, Test, VOLUME, one_line};
-use super::task::{Action, SERVER_PORT, VOLUME_PATH};
+use super::report::{DNS, EGRESS, HTTPS, INGRESS, MACHINE, PORT, Test, VOLUME, lost_lease, one_line};
+use super::task::{Action, Outcome, SERVER_PORT, VOLUME_PATH};
 use crate::doctor::Finding;
 use crate::doctor_args::DoctorArgs;
 use crate::session::Session;
@@ -18,34 +19,28 @@ use crate::session::Session;
 const SERVER: &str = "server";
 const CLIENT: &str = "client";
 const WRITER: &str = "writer";
-
-/// Whether the probed node serves the ingress.
-#[derive(Clone, Copy)]
-pub(super) enum Ingress {
-    Port(u16),
-    Disabled,
-    /// The node's configuration is on another host.
-    Unknown,
-}
+const ROUTER_DOUBT: &str = "a router may not forward this port, or not from inside its own network";
+/// Limits the attempts of the volume test, whose machine a busy node may pause or kill when its lease expires.
+const VOLUME_ATTEMPTS: u32 = 4;
 
 pub(super) struct Steps<'a> {
     pub session: &'a mut Session,
     pub args: &'a DoctorArgs,
     pub plan: &'a Plan,
-    pub ingress: Ingress,
 }
 
 impl Steps<'_> {
     pub(super) async fn run(mut self) -> Vec<Finding> {
         let plan = self.plan;
         if let Err(error) = self.start_server().await {
-            let skipped = [DNS, VOLUME, EGRESS, PORT, INGRESS].map(|it| Finding::skipped(it, "no machine started"));
+            let skipped =
+                [DNS, VOLUME, EGRESS, PORT, INGRESS, HTTPS].map(|it| Finding::skipped(it, "no machine started"));
             return [start_finding(&plan.target, Err(error))].into_iter().chain(skipped).collect();
         }
         let mut findings = vec![start_finding(&plan.target, Ok(()))];
         let mut peer = None;
         if let Some(other) = &plan.peer {
-            let started = machines::start(self.session, CLIENT, &other.node, published_at(other.address)).await;
+            let started = self.start(CLIENT, other, published_at(other)).await;
             peer = started.is_ok().then_some(other);
             findings.push(start_finding(other, started));
         }
@@ -53,10 +48,11 @@ impl Steps<'_> {
         findings.extend(self.test_dns().await);
         let connections = async {
             let Some(peer) = peer else {
-                return [PORT, INGRESS].map(|check| Finding::skipped(check, "no other node can run a machine"));
+                return [PORT, INGRESS, HTTPS].map(|check| Finding::skipped(check, "no other node can run a machine"));
             };
-            let (port, ingress) = tokio::join!(self.test_port(peer), self.test_ingress(peer));
-            [port, ingress]
+            let (port, http, https) =
+                tokio::join!(self.test_port(peer), self.test_ingress(peer, INGRESS), self.test_ingress(peer, HTTPS));
+            [port, http, https]
         };
         let (egress, connections) = tokio::join!(self.test_egress(peer), connections);
         findings.push(egress);
@@ -73,8 +69,20 @@ impl Steps<'_> {
         format!("{}.{INTERNAL_DOMAIN}", self.session.tenant())
     }
 
-    fn request(&self, address: SocketAddr) -> Action {
-        Action::Request { address, host: self.domain(), reply: self.session.tenant().to_owned() }
+    async fn request(&self, from: &str, check: &str, address: SocketAddr) -> Result<Outcome> {
+        let (host, reply) = (self.domain(), self.session.tenant().to_owned());
+        run_task(self.session, from, Action::Request { address, is_https: check == HTTPS, host, reply }).await
+    }
+
+    /// Explains a test in which no request succeeded, if the node of `machine` has not opened its port.
+    async fn port_error(&self, machine: &str, outcome: &Result<Outcome>) -> Option<String> {
+        outcome.as_ref().ok().filter(|outcome| outcome.passed == 0)?;
+        machines::port_error(self.session, machine).await
+    }
+
+    async fn start(&mut self, name: &str, at: &Endpoint, spec: Value) -> Result<()> {
+        machines::create(self.session, name, &at.node, spec).await?;
+        machines::wait_ready(self.session, name).await
     }
 
     async fn start_server(&mut self) -> Result<()> {
@@ -84,25 +92,45 @@ impl Steps<'_> {
             || self.args.egress.as_ref().is_some_and(|server| server.starts_with('['));
         let network = json!({ "name": RESOURCE, "ipv6": ipv6 });
         self.session.write_no_response(ops::CreateNetwork::at(self.session.tenant()).partial_body(&network)).await?;
-        let mut spec = published_at(target.address);
-        if !matches!(self.ingress, Ingress::Disabled) {
+        let mut spec = published_at(target);
+        if !target.node.ingress_ports.is_empty() {
             spec["domains"] = json!([format!("{}={SERVER_PORT}", self.domain())]);
         }
-        machines::start(self.session, SERVER, &target.node, spec).await
+        self.start(SERVER, target, spec).await
     }
 
     /// Uses its own machine, so that the other tests run on a host without volume support.
     async fn test_volume(&mut self) -> Finding {
         let subject = format!("writing, syncing and reading 1 MiB in a volume on {}", self.node());
         let next = format!("on {}: smartnode doctor; dmesg", self.node());
+        let outcome = self.write_volume().await;
+        if outcome.is_err()
+            && machines::status(self.session, WRITER).await.is_some_and(|it| lost_lease(it.state, it.reason.as_deref()))
+        {
+            let message =
+                format!("not checked: {} failed to renew its lease, which machines with volumes need", self.node());
+            return Finding::warning(VOLUME, message, format!("check the load of {} and of the voters", self.node()));
+        }
+        Test { check: VOLUME, subject, next, doubt: None }.finding(outcome)
+    }
+
+    async fn write_volume(&mut self) -> Result<Outcome> {
         let (session, node) = (&mut *self.session, &self.plan.target.node);
-        let outcome = async {
-            let volume = json!({ "name": RESOURCE, "size_bytes": 64 << 20 });
-            session.write_no_response(ops::CreateVolume::at(session.tenant()).partial_body(&volume)).await?;
-            machines::start(session, WRITER, node, json!({ "volumes": [format!("{RESOURCE}:{VOLUME_PATH}")] })).await?;
-            run_task(session, WRITER, Action::WriteVolume).await
-        };
-        Test { check: VOLUME, subject, next, doubt: None }.finding(outcome.await)
+        let volume = json!({ "name": RESOURCE, "size_bytes": 64 << 20 });
+        session.write_no_response(ops::CreateVolume::at(session.tenant()).partial_body(&volume)).await?;
+        machines::create(session, WRITER, node, json!({ "volumes": [format!("{RESOURCE}:{VOLUME_PATH}")] })).await?;
+        for _ in 1..VOLUME_ATTEMPTS {
+            match write_once(session).await {
+                Err(error) if !matches!(error.exit, Exit::Timeout | Exit::Interrupted) => {}
+                outcome => return outcome,
+            }
+            // A paused machine resumes by itself, and may have done so already.
+            let status = machines::status(session, WRITER).await.filter(|it| it.state != MachineState::Frozen);
+            if status.is_some_and(|it| lost_lease(it.state, it.reason.as_deref())) {
+                session.write_no_response(ops::RestartMachine::at(session.tenant(), WRITER)).await?;
+            }
+        }
+        write_once(session).await
     }
 
     async fn test_dns(&self) -> [Finding; 2] {
@@ -131,13 +159,17 @@ impl Steps<'_> {
             let outcome = run_task(self.session, SERVER, Action::Connect { server: server.clone() }).await;
             return Test { check, subject, next, doubt: None }.finding(outcome);
         }
-        let Some(Endpoint { node: other, address, is_behind_nat: false }) = peer else {
+        let Some(Endpoint { node: other, address, is_behind_nat: false, .. }) = peer else {
             return Finding::skipped(check, "no other node to connect to; pass --egress HOST:PORT");
         };
         let subject = format!("connections from a machine on {node} to {} at {address}", other.name);
         let doubt = Some(format!("either {node} blocks egress, or this random port is closed on {}", other.name));
         let next = format!("smartnode doctor --probe --node {node} --egress HOST:PORT");
-        Test { check, subject, next, doubt }.finding(run_task(self.session, SERVER, self.request(*address)).await)
+        let outcome = self.request(SERVER, check, *address).await;
+        match self.port_error(CLIENT, &outcome).await {
+            Some(cause) => Finding::skipped(check, format!("the test port is {cause}; pass --egress HOST:PORT")),
+            None => Test { check, subject, next, doubt }.finding(outcome),
+        }
     }
 
     async fn test_port(&self, peer: &Endpoint) -> Finding {
@@ -151,29 +183,25 @@ impl Steps<'_> {
             test.next =
                 format!("allow an unused port, then: smartnode doctor --probe --node {} --port PORT", self.node());
         }
-        test.finding(run_task(self.session, CLIENT, self.request(address)).await)
+        let outcome = self.request(CLIENT, PORT, address).await;
+        if self.plan.target.forwarded_to.is_some() {
+            test.doubt = Some(ROUTER_DOUBT.to_owned());
+        } else if let Some(cause) = self.port_error(SERVER, &outcome).await {
+            return Finding::skipped(PORT, format!("the test port is {cause}"));
+        }
+        test.finding(outcome)
     }
 
-    async fn test_ingress(&self, peer: &Endpoint) -> Finding {
-        let (port, doubt) = match self.ingress {
-            Ingress::Port(port) => {
-                (Some(port), self.plan.target.is_behind_nat.then(|| "the node is behind NAT".to_owned()))
-            }
-            Ingress::Disabled => (None, None),
-            Ingress::Unknown => {
-                (self.cluster_ingress_port().await, Some(format!("{} may have no ingress on this port", self.node())))
-            }
+    async fn test_ingress(&self, peer: &Endpoint, check: &'static str) -> Finding {
+        let target = &self.plan.target;
+        let &[http, https] = target.node.ingress_ports.as_slice() else {
+            return Finding::skipped(check, format!("{} has no ingress", self.node()));
         };
-        let Some(port) = port else { return Finding::skipped(INGRESS, format!("found no ingress on {}", self.node())) };
-        let address = SocketAddr::new(self.plan.target.address.ip(), port);
-        let test = Test { doubt, ..self.inbound_test(INGRESS, peer, address) };
-        test.finding(run_task(self.session, CLIENT, self.request(address)).await)
-    }
-
-    async fn cluster_ingress_port(&self) -> Option<u16> {
-        let domains = self.session.client.duplicate().call(ops::ListDomains::at(self.session.tenant())).await.ok()?;
-        let served = domains.items.into_iter().find(|domain| domain.requests_per_second.is_some())?;
-        url::Url::parse(&served.url).ok()?.port_or_known_default()
+        let address = SocketAddr::new(target.address.ip(), if check == HTTPS { https } else { http });
+        let outcome = self.request(CLIENT, check, address).await;
+        let has_router = target.is_behind_nat || self.port_error(SERVER, &outcome).await.is_some();
+        let doubt = has_router.then(|| ROUTER_DOUBT.to_owned());
+        Test { doubt, ..self.inbound_test(check, peer, address) }.finding(outcome)
     }
 
     fn inbound_test(&self, check: &'static str, peer: &Endpoint, address: SocketAddr) -> Test {
@@ -182,6 +210,11 @@ impl Steps<'_> {
         let next = format!("allow {port}/tcp in the firewalls of {to}, and check that machines on {from} have egress");
         Test { check, subject, next, doubt: None }
     }
+}
+
+async fn write_once(session: &mut Session) -> Result<Outcome> {
+    machines::wait_ready(session, WRITER).await?;
+    run_task(session, WRITER, Action::WriteVolume).await
 }
 
 fn start_finding(endpoint: &Endpoint, started: Result<()>) -> Finding {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde::{Deserialize, Serialize};
+use smartnode_http_client::{Trust, build_client, read_body, root_cause};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +44,7 @@ pub(super) enum Action {
     /// Sends [`CONNECTIONS`] HTTP requests, each on a new connection, and expects `reply`.
     Request {
         address: SocketAddr,
+        is_https: bool,
         host: String,
         reply: String,
     },
@@ -103,7 +105,12 @@ impl Task {
             Action::WriteVolume => write_volume(Path::new(VOLUME_PATH)),
             Action::Resolve { name } => timeout(self.timeout, lookup_host((name.as_str(), 0))).await?.map(drop),
             Action::Connect { server } => timeout(self.timeout, TcpStream::connect(server.as_str())).await?.map(drop),
-            Action::Request { address, host, reply } => timeout(self.timeout, request(*address, host, reply)).await?,
+            Action::Request { address, is_https: true, host, reply } => {
+                timeout(self.timeout, request_https(*address, host, reply)).await?
+            }
+            Action::Request { address, host, reply, .. } => {
+                timeout(self.timeout, request(*address, host, reply)).await?
+            }
         }
     }
 }
@@ -132,6 +139,23 @@ async fn request(address: SocketAddr, host: &str, reply: &str) -> io::Result<()>
         return Ok(());
     }
     Err(io::Error::other(format!("the response is not from the probe's machine: \"{status:.80}\"")))
+}
+
+/// The ingress has no trusted certificate for the probe's domain. The reply identifies the server instead.
+async fn request_https(address: SocketAddr, host: &str, reply: &str) -> io::Result<()> {
+    let exchange = async {
+        let client = build_client(Trust::Nothing, |builder| {
+            builder.no_proxy().resolve(host, address).tls_danger_accept_invalid_certs(true)
+        })?;
+        let mut response = client.get(format!("https://{host}:{}/", address.port())).send().await?;
+        let status = response.status();
+        read_body(&mut response, reply.len()).await.map(|body| (status, body))
+    };
+    let (status, body) = exchange.await.map_err(|error| io::Error::other(root_cause(&error)))?;
+    if status.is_success() && body.as_deref() == Some(reply.as_bytes()) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("the response is not from the probe's machine: \"{status}\"")))
 }
 
 fn write_volume(directory: &Path) -> io::Result<()> {
