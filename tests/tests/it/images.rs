@@ -221,3 +221,41 @@ fn node_of_another_architecture_gets_its_variant_through_a_mirror() {
     wait_log(cluster, "x86", "built for arm64");
     check_mirror_login(cluster);
 }
+
+/// Creates the images `perl` and `bare`, which lack `sleep`. The second is labelled as ARM64.
+fn import_bare_images(cluster: &Cluster) {
+    let [archive, image, labelled] = ["a.tar", "layout:1", "b.tar"].map(|it| cluster.path(it).display().to_string());
+    let copy = |from: String, to: String| cluster.run_on(0, "skopeo", &["--insecure-policy", "copy", &from, &to]).ok();
+    run(cluster, "image from-host perl /usr/bin/perl").ok();
+    cli(cluster, 0, &["image", "export", "perl", &archive]).ok();
+    copy(format!("oci-archive:{archive}"), format!("oci:{image}"));
+    cluster.run_on(0, "umoci", &["config", "--image", &image, "--architecture=arm64"]).ok();
+    copy(format!("oci:{image}"), format!("oci-archive:{labelled}"));
+    cli(cluster, 0, &["image", "import", &labelled, "--name", "bare"]).ok();
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn volumes_are_filled_and_copied_only_where_their_image_runs() {
+    let cluster = &mut Cluster::with_first_node(2, "fill");
+    join_arm64_worker(cluster);
+    import_bare_images(cluster);
+    let (folder, file) = (cluster.path("html"), cluster.path("compose.yaml").display().to_string());
+    fs::create_dir(&folder).and_then(|()| fs::write(folder.join("index"), "hello")).unwrap();
+    let web = json!({
+        "image": "bare", "pull_policy": "never", "entrypoint": ["/usr/bin/perl", "-e", "sleep"],
+        "volumes": ["./html:/www"],
+    });
+    fs::write(&file, json!({ "name": "shop", "services": { "web": web } }).to_string()).unwrap();
+    cli(cluster, 0, &["up", "--timeout", "5m", "--file", &file]).ok();
+    assert_eq!(run(cluster, "machine exec shop-web-1 -- /usr/bin/perl -pe1 /www/index").ok().stdout, "hello");
+
+    run(cluster, "volume copies shop-html 1 --every 2s").ok();
+    let volume = || run(cluster, "volume inspect shop-html -o json").ok().json();
+    poll::until_true("the volume reports why it has no copy", || {
+        volume().to_string().contains("must match the CPU architecture of image bare (arm64)")
+    });
+    assert_eq!(volume()["copies"], json!([]));
+    run(cluster, "image add-variant bare perl").ok();
+    poll::until_true("the x86-64 node has a copy", || volume()["copies"][0]["node"] == "n1");
+}
