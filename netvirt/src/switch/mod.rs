@@ -25,6 +25,7 @@ mod guests;
 mod host_firewall;
 mod host_names;
 mod lan;
+mod lan_leases;
 mod lan_rules;
 mod links;
 mod loopback;
@@ -59,6 +60,7 @@ pub use self::forwarding::blocked_interfaces;
 pub use self::guests::create_nics;
 pub use self::host_firewall::{DefaultDeny, HostFirewall, Ruleset, inspect_firewall};
 pub use self::lan::LanSwitch;
+pub use self::lan_leases::DhcpLease;
 use self::links::Links;
 use self::nftables::Nftables;
 pub use self::ports::flows::end_flows;
@@ -144,6 +146,8 @@ pub struct Port {
     pub mac: Mac,
     /// Excludes the link-local address.
     pub addresses: Vec<IpAddr>,
+    /// A guest that may use any IP address on a LAN. Overlay networks ignore this.
+    pub is_router: bool,
 }
 
 impl Port {
