@@ -259,8 +259,7 @@ impl Supervisor {
             LeaseAction::Kill => {
                 if !self.killed {
                     self.kill();
-                    self.status.reason =
-                        Some("killed because the machine could not be frozen before its lease expired".into());
+                    self.status.reason = Some(fabric::reason!(LeaseKilled).to_string());
                 }
                 None
             }
