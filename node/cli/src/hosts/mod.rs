@@ -11,4 +11,5 @@ mod upgrade;
 
 pub(crate) use self::add::{AddArgs, add};
 pub(crate) use self::feature_level::{LevelCommand, change_level, upgrade_state};
-pub(crate) use self::upgrade::{UpgradeArgs, is_older, upgrade};
+pub(crate) use self::rollback::is_older;
+pub(crate) use self::upgrade::{UpgradeArgs, upgrade};

@@ -1,10 +1,11 @@
 //! The part of `node upgrade` that keeps a way back, and that checks an older version before it is installed.
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::path::Path;
 
 use clap::Args;
-use smartnode_api_types::types::{Alert, AlertKind, Role, Status};
+use smartnode_api_types::types::{Alert, AlertKind, Node, Role, Status, VOTERS_ALERT};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::feature_level::{self, HOLD_LEVEL_MIN, level_of, version_of};
@@ -15,11 +16,19 @@ use crate::session::Session;
 const RECEIVE: &str = r#"directory=$(mktemp -d "$(command -v smartnode).XXXXXX")
 trap 'rm -rf "$directory"' EXIT
 cd "$directory"
-cat > upload"#;
-/// Each of these scripts prints `smartnode VERSION`.
-const BINARY_VERSION: &str = "chmod 755 upload\n./upload version";
-const DEB_VERSION: &str = r#"dpkg-deb --show --showformat 'smartnode ${Version}\n' upload"#;
-const RPM_VERSION: &str = r#"rpm --query --package --queryformat 'smartnode %{VERSION}\n' upload"#;
+cat > upload
+same_architecture() { [ "$1" = "$2" ] || { echo "the package is for $1, but this host is $2"; exit 1; }; }"#;
+/// Hosts on which this script prints the same text accept the same files.
+const PLATFORM: &str = "set +e; uname -m; getconf GNU_LIBC_VERSION; command -v dpkg; command -v rpm; true";
+/// Each of these scripts prints `smartnode VERSION`, and fails if the file is for another architecture.
+const BINARY_VERSION: &str = r#"chmod 755 upload
+./upload version || { echo "the binary does not run on this host ($(uname -m))"; exit 1; }"#;
+const DEB_VERSION: &str = r#"dpkg-deb --show --showformat 'smartnode ${Version}\n' upload
+same_architecture "$(dpkg-deb --field upload Architecture)" "$(dpkg --print-architecture)""#;
+const RPM_VERSION: &str = r#"rpm --query --package --queryformat 'smartnode %{VERSION}\n' upload
+same_architecture "$(rpm --query --package --queryformat '%{ARCH}' upload)" "$(uname -m)""#;
+const UNSUITABLE_HINT: &str = "nothing was changed; that version must run with the host's configuration. If hosts \
+                               need different files, run once for each: smartnode node upgrade NODE... --binary FILE";
 
 #[derive(Debug, Args)]
 pub(super) struct RollbackArgs {
@@ -33,15 +42,20 @@ pub(super) struct RollbackArgs {
 
 /// Returns the version in `file` without installing it. With `is_tried`, its binary must also accept the host's
 /// configuration file, which may have options of a newer version.
-fn inspect(ssh: &Ssh, file: &Path, is_tried: bool) -> Result<String> {
+fn inspect(ssh: &Ssh, file: Option<&Path>, is_tried: bool) -> Result<String> {
+    let step = file.map_or_else(|| "check this binary".to_owned(), |file| format!("check {}", file.display()));
+    let file = file.unwrap_or(Path::new("/proc/self/exe"));
     let (version, binary) = match file.extension().and_then(|it| it.to_str()) {
         Some("deb") => (DEB_VERSION, "dpkg-deb --extract upload root\nroot/usr/bin/smartnode"),
         Some("rpm") => (RPM_VERSION, "rpm2archive - < upload | tar -xz\nusr/bin/smartnode"),
         _ => (BINARY_VERSION, "./upload"),
     };
     let trial = if is_tried { format!("{binary} status --quiet > /dev/null") } else { String::new() };
-    let step = format!("check {}", file.display());
     let output = ssh.run(&step, &format!("{RECEIVE}\n{version}\n{trial}"), Input::File(file))?;
+    if output.contains("client only") {
+        let message = format!("{} is the client, which cannot run a node", file.display());
+        return Err(CliError::new(Exit::Usage, message).hint("pass a full binary or a package with --binary"));
+    }
     let version = output.lines().find_map(|line| line.strip_prefix("smartnode ")?.split(' ').next());
     Ok(version.unwrap_or_default().to_owned())
 }
@@ -56,6 +70,21 @@ fn check_version(version: &str, cluster_level: u32) -> Result<u32> {
     let needed = version_of(cluster_level);
     let message = format!("version {version} cannot read this cluster's data: the upgrade to {needed} is final");
     Err(CliError::new(Exit::Conflict, message).hint(format!("nothing was changed; install {needed} or later")))
+}
+
+pub(crate) fn is_older(version: &str, than: &str) -> bool {
+    let numbers =
+        |text: &str| text.split(['.', '-', '+']).take(3).map(|part| part.parse().unwrap_or(0)).collect::<Vec<u64>>();
+    numbers(version) < numbers(than)
+}
+
+/// A rollback tolerates alerts, so it must not upgrade a node.
+fn check_not_newer(version: &str, node: &str, running: &str) -> Result<()> {
+    if !is_older(running, version) {
+        return Ok(());
+    }
+    let message = format!("cannot roll back to version {version}: {node} runs the older version {running}");
+    Err(CliError::new(Exit::Usage, message).hint("nothing was changed; to upgrade, omit --rollback"))
 }
 
 fn offer_hold(session: &Session, status: &Status) -> Result<bool> {
@@ -77,18 +106,24 @@ impl RollbackArgs {
         session: &mut Session,
         status: &Status,
         file: Option<&Path>,
-        hosts: &[&Ssh],
+        hosts: &[(Node, Ssh)],
     ) -> Result<bool> {
         let mut version = env!("CARGO_PKG_VERSION").to_owned();
-        if let Some(file) = file {
-            for ssh in hosts.iter().take(if self.rollback { usize::MAX } else { 1 }) {
+        let mut platforms = BTreeSet::new();
+        for (_, ssh) in hosts {
+            if self.rollback || platforms.insert(ssh.run("detect the platform", PLATFORM, Input::Text(""))?) {
                 version = inspect(ssh, file, self.rollback).map_err(|error| match error.hint {
                     Some(_) => error,
-                    None => error.hint("nothing was changed; that version must run with the host's configuration"),
+                    None => error.hint(UNSUITABLE_HINT),
                 })?;
             }
         }
         let level = check_version(&version, status.feature_level)?;
+        if self.rollback {
+            for (node, _) in hosts {
+                node.gossip.as_ref().map_or(Ok(()), |it| check_not_newer(&version, &node.name, &it.version))?;
+            }
+        }
         let is_held = status.role == Role::Voter && feature_level::is_held(session, status).await?;
         let can_rise = (HOLD_LEVEL_MIN..level).contains(&status.feature_level);
         let should_hold = self.hold || (can_rise && !is_held && offer_hold(session, status)?);
@@ -100,10 +135,14 @@ impl RollbackArgs {
 
     /// The alerts that do not block the command, because they may be the reason for going back.
     pub(super) fn tolerated_alerts(&self, status: &Status) -> Vec<Alert> {
-        // Another restart could cost the quorum.
-        let is_tolerated = |alert: &&Alert| self.rollback && status.nodes.down == 0 && alert.kind != AlertKind::Cluster;
+        let is_tolerated = |alert: &&Alert| self.rollback && status.nodes.down == 0 && !is_about_quorum(alert);
         status.all_alerts().iter().filter(is_tolerated).cloned().collect()
     }
+}
+
+/// During these alerts, another restart could cost the quorum.
+fn is_about_quorum(alert: &Alert) -> bool {
+    alert.kind == AlertKind::Cluster && (alert.name == VOTERS_ALERT || alert.code == "cut-off")
 }
 
 /// Removes the alerts about the same resources as `tolerated`. Codes differ between versions.
@@ -119,6 +158,40 @@ pub(super) fn without_alerts(mut status: Status, tolerated: &[Alert]) -> Status 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn versions_are_compared_by_their_numbers() {
+        let pairs = [("0.3.0", "0.4.0"), ("0.9.1", "0.10.0"), ("0.4.0", "0.4.0"), ("1.0.0", "0.4.0")];
+        assert_eq!(pairs.map(|(one, other)| is_older(one, other)), [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_rollback_never_upgrades() {
+        let accepted = ["0.5.0", "0.6.0+20270101", "0.6.1"].map(|it| check_not_newer(it, "n1", "0.6.0").is_ok());
+        assert_eq!(accepted, [true, true, false]);
+    }
+
+    #[test]
+    fn only_quorum_alerts_of_the_cluster_block_a_rollback() {
+        let blocks = |(name, code): (&str, &str)| {
+            let alert = serde_json::json!({ "kind": "cluster", "name": name, "code": code, "reason": "" });
+            is_about_quorum(&serde_json::from_value::<Alert>(alert).unwrap())
+        };
+        let alerts = [("voters", "voters"), ("ledger", "cut-off"), ("sink hook", "sink"), ("backup", "backup")];
+        assert_eq!(alerts.map(blocks), [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_package_for_another_architecture_is_refused() {
+        for (host, is_accepted) in [("aarch64", true), ("x86_64", false)] {
+            let directory = tempfile::tempdir().unwrap();
+            let stubs = format!("smartnode() {{ :; }}; rpm() {{ echo aarch64; }}; uname() {{ echo {host}; }}");
+            let mut shell = std::process::Command::new("sh");
+            shell.arg("-ec").arg(format!("{stubs}\n{RECEIVE}\n{RPM_VERSION}")).current_dir(directory.path());
+            let output = shell.output().unwrap();
+            assert_eq!(output.status.success(), is_accepted, "{output:?}");
+        }
+    }
 
     #[test]
     fn versions_below_the_feature_level_are_refused() {

@@ -85,12 +85,6 @@ impl UpgradeArgs {
     }
 }
 
-pub(crate) fn is_older(version: &str, than: &str) -> bool {
-    let numbers =
-        |text: &str| text.split(['.', '-', '+']).take(3).map(|part| part.parse().unwrap_or(0)).collect::<Vec<u64>>();
-    numbers(version) < numbers(than)
-}
-
 fn upgrade_error(message: String) -> CliError {
     CliError::new(Exit::Failed, message)
 }
@@ -304,8 +298,7 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
     wait_healthy(session, &args.tolerated, None, PRECHECK_TIMEOUT)
         .await
         .map_err(|error| error.hint("nothing was changed; check: smartnode status"))?;
-    let connections: Vec<&Ssh> = hosts.iter().map(|(_, ssh)| ssh).collect();
-    let is_held = args.way_back.prepare(session, &status, args.installer.file(), &connections).await?;
+    let is_held = args.way_back.prepare(session, &status, args.installer.file(), &hosts).await?;
     let (doing, done) =
         if args.way_back.rollback { ("rolling back", "rolled back") } else { ("upgrading", "upgraded") };
     let names = |hosts: &[(Node, Ssh)]| hosts.iter().map(|(node, _)| node.name.as_str()).collect::<Vec<_>>().join(" ");
@@ -339,13 +332,4 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
         session.info(HELD_NOTE);
     }
     session.report_done(&format!("{done}: {}", names(&hosts)))
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn versions_are_compared_by_their_numbers() {
-        let pairs = [("0.3.0", "0.4.0"), ("0.9.1", "0.10.0"), ("0.4.0", "0.4.0"), ("1.0.0", "0.4.0")];
-        assert_eq!(pairs.map(|(one, other)| super::is_older(one, other)), [true, true, false, false]);
-    }
 }
