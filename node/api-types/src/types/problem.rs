@@ -47,7 +47,7 @@ fn json_field(field: &str) -> &str {
 
 /// Upgrading the nodes does not enable a feature while the feature level is held.
 fn hint_of(refusal: &Refusal) -> Option<String> {
-    const FINALIZE: &str = "if the upgrade is held, finalize it: smartnode node feature-level finalize";
+    const FINALIZE: &str = "if the upgrade is held, make it irreversible with: smartnode node feature-level finalize";
     match &refusal.hint {
         hint if refusal.code != fabric::codes::FEATURE_LEVEL => hint.clone(),
         Some(hint) if hint.contains(FINALIZE) => Some(hint.clone()),

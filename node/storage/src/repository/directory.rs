@@ -82,7 +82,10 @@ impl Directory {
             return Ok(Directory(path.to_owned()));
         }
         let message = match path.is_absolute() {
-            true => format!("directory {} not found on this host; mount or create it first", path.display()),
+            true => format!(
+                "directory {} not found on this host; mount or create it first (backups run on a node)",
+                path.display()
+            ),
             false => {
                 format!("invalid backup target \"{}\": expected an absolute path or s3://BUCKET/PREFIX", path.display())
             }
