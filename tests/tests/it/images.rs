@@ -237,7 +237,7 @@ fn import_bare_images(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn volumes_are_filled_and_copied_only_where_their_image_runs() {
-    let cluster = &mut Cluster::with_first_node(2, "fill");
+    let cluster = &mut Cluster::with_first_node(2, "mixv");
     join_arm64_worker(cluster);
     import_bare_images(cluster);
     let (folder, file) = (cluster.path("html"), cluster.path("compose.yaml").display().to_string());
