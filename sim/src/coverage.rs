@@ -15,7 +15,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 131] = [
+pub const SITUATIONS: [&str; 132] = [
     "alert-without-quorum",
     "balanced",
     "ca-retired",
@@ -57,6 +57,7 @@ pub const SITUATIONS: [&str; 131] = [
     "image-pruned",
     "islands",
     "jumps",
+    "lan-leases-moved",
     "lapses",
     "layer-lost",
     "layer-swept",

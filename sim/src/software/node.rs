@@ -176,7 +176,8 @@ impl Nodes {
         Nodes { has_streams: expects(super::streams::COUNTER_PREFIX), is_mixed, ..self }
     }
 
-    pub fn with_mixed_architectures(self, is_mixed: bool) -> Self {
+    pub fn with_hosts(mut self, is_mixed: bool, has_lan: bool) -> Self {
+        self.operators.has_lan = has_lan;
         Nodes { is_mixed, ..self }
     }
 
@@ -789,12 +790,11 @@ impl Software for Nodes {
 
     fn counts(&self) -> BTreeMap<String, u64> {
         let mut counts = self.history.counts();
-        counts.extend(self.operators.counts());
-        counts.extend(self.roster.counts());
+        counts.extend(self.operators.counts().into_iter().chain(self.roster.counts()));
         counts.extend(self.volume_store.counts());
         counts.extend(self.sink.counts());
         counts.insert("garbage".to_owned(), self.fuzzer.sent_count());
-        counts.insert("frames".to_owned(), self.overlay_net.delivered_count());
+        counts.extend(self.overlay_net.counts());
         counts
     }
 }
