@@ -11,7 +11,7 @@ use smartnode_runtime::AttachError;
 /// Why a network could not be configured or a machine attached. Users see the message, which includes all causes.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    #[error("{}", with_causes(.0))]
+    #[error("{0}")]
     Switch(SwitchError),
     #[error("{}", with_causes(.0))]
     Io(io::Error),
@@ -19,7 +19,7 @@ pub enum NetworkError {
     Endpoints(EndpointError),
     #[error("failed to remove network namespace {name}: {error}")]
     RemoveNamespace { name: String, error: io::Error },
-    #[error("failed to attach the machine to the LAN on this host: {}", with_causes(.0))]
+    #[error("failed to attach the machine to the LAN: {0}")]
     AttachToLan(SwitchError),
     #[error("this network does not support VPN clients")]
     VpnUnsupported,
