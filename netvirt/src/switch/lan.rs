@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::MachineId;
-use fabric::model::Mac;
+use fabric::model::{Mac, Subnet};
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockType};
 use tokio::sync::{Mutex, OnceCell};
 use tokio_util::task::AbortOnDropHandle;
@@ -27,8 +27,8 @@ use super::lan_leases::{self, DhcpLease, Leases};
 use super::links::Links;
 use super::nftables::Nftables;
 use super::{
-    PORT_PREFIX, Port, SwitchError, disable_default_ipv6, ensure_veth, guests, kernel_error, lan_rules, nft, port_name,
-    port_rules, rules, run_nft,
+    PORT_PREFIX, Port, SwitchError, disable_default_ipv6, ensure_veth, guests, host_namespace, kernel_error, lan_rules,
+    nft, port_name, port_rules, rules, run_nft,
 };
 use crate::directory::Network;
 use crate::drops::Reason;
@@ -93,6 +93,21 @@ impl LanSwitch {
         self.network.lan_interface.as_deref().unwrap_or_default()
     }
 
+    /// This host's default router in `subnet`.
+    pub async fn default_router(subnet: Subnet) -> Result<Option<IpAddr>, SwitchError> {
+        let host = Links::connect(&host_namespace()?)?;
+        let routers = host.routers(0).await?;
+        Ok(routers.into_iter().find(|router| subnet.contains(*router)))
+    }
+
+    /// Fails if the host's interface is missing, or its MTU is too small.
+    pub async fn check_interface(&self) -> Result<(), SwitchError> {
+        let (parent, needed) = (self.parent(), u32::from(self.network.mtu));
+        let Some(mtu) = self.host.mtu(parent).await?.filter(|mtu| *mtu < needed) else { return Ok(()) };
+        let cause = format!("its MTU is {mtu}; raise it, or create the network with --mtu {mtu}");
+        Err(kernel_error(format!("use the network's MTU of {needed} on {parent}"))(io::Error::other(cause)))
+    }
+
     /// Keeps guests from using the addresses of `nodes` and of the host's current routers.
     pub async fn protect(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), SwitchError> {
         self.protected.lock().await.nodes.clone_from(nodes);
@@ -102,7 +117,7 @@ impl LanSwitch {
     async fn apply_protection(&self) -> Result<(), SwitchError> {
         let Some(guests) = self.guests.get() else { return Ok(()) };
         let mut protected = self.protected.lock().await;
-        let mut addresses = self.host.routers().await?;
+        let mut addresses = self.host.routers(u8::MAX).await?;
         addresses.extend(&protected.nodes);
         if protected.applied.take().as_ref() != Some(&addresses) {
             nft(&guests.namespace, &lan_rules::protect(&addresses)).await?;
@@ -121,6 +136,7 @@ impl LanSwitch {
     ) -> Result<(), SwitchError> {
         let inside = Links::connect(machine_ns)?;
         if guests::bridge_of(&inside, interface).await?.is_none() {
+            self.check_interface().await?;
             return attach_to_lan(&self.host, &self.network, port, (machine_ns, interface), is_default).await;
         }
         let (GuestPorts { namespace, links, .. }, name) = (self.guest_ports().await?, port.name());
@@ -146,8 +162,8 @@ impl LanSwitch {
         // Try the host's interface, so that a move to an unsuitable host fails while the guest runs at the source.
         links.remove(&macvlan).await?;
         self.host.create_macvlan(self.parent(), &macvlan, namespace).await?;
-        let tried = links.set_macvlan_mtu(&macvlan, mtu, self.parent()).await;
-        links.remove(&macvlan).await.and(tried)?;
+        links.remove(&macvlan).await?;
+        self.check_interface().await?;
         if links.index(&bridge).await?.is_none() {
             links.create_bridge(&bridge, BRIDGE_MAC).await?;
         }

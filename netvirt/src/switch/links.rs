@@ -229,14 +229,16 @@ impl Links {
         })
     }
 
-    /// Fails if `mtu` exceeds that of the `parent` interface.
-    pub(super) async fn set_macvlan_mtu(&self, name: &str, mtu: u16, parent: &str) -> Result<(), SwitchError> {
-        let link = LinkUnspec::new_with_name(name).mtu(mtu.into()).build();
-        self.set(&format!("use the network's MTU of {mtu} on {parent}"), link).await
+    pub(super) async fn mtu(&self, name: &str) -> Result<Option<u32>, SwitchError> {
+        let links = self.handle.link().get().match_index(self.require_index(name).await?).execute();
+        let link =
+            std::pin::pin!(links).try_next().await.map_err(netlink_error(format!("look up interface {name}")))?;
+        let mtu = |it| if let LinkAttribute::Mtu(mtu) = it { Some(mtu) } else { None };
+        Ok(link.and_then(|link| link.attributes.into_iter().find_map(mtu)))
     }
 
-    /// The gateways of all routes.
-    pub(super) async fn routers(&self) -> Result<BTreeSet<IpAddr>, SwitchError> {
+    /// The gateways of the routes whose prefix has at most `prefix_max` bits.
+    pub(super) async fn routers(&self, prefix_max: u8) -> Result<BTreeSet<IpAddr>, SwitchError> {
         let mut routes =
             std::pin::pin!(self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute());
         let gateway = |attribute: &RouteAttribute| match attribute {
@@ -246,6 +248,9 @@ impl Links {
         };
         let mut routers = BTreeSet::new();
         while let Some(route) = routes.try_next().await.map_err(netlink_error("list routes"))? {
+            if route.header.destination_prefix_length > prefix_max {
+                continue;
+            }
             for attribute in &route.attributes {
                 routers.extend(gateway(attribute));
                 if let RouteAttribute::MultiPath(hops) = attribute {

@@ -74,6 +74,21 @@ fn external_folders(state: &State, record: &MachineRecord) -> Vec<(usize, String
 }
 
 impl Agent {
+    /// On a LAN, the router and name server need not have the subnet's first address. Uses this host's router instead.
+    async fn use_lan_router(&self, record: &MachineRecord, mut plan: Plan) -> Result<Plan, Refusal> {
+        let subnets = self.cluster.ledger().read(|state| {
+            let network = state.networks.get(&record.interfaces.first()?.vni)?;
+            state.lan_of(network).map(|_| network.subnets.clone())
+        });
+        for subnet in subnets.unwrap_or_default() {
+            let Some(router) = self.network()?.default_router(subnet).await else { continue };
+            let addresses = plan.hardware.cards.iter_mut().flat_map(|nic| &mut nic.addresses);
+            let servers = addresses.filter_map(|it| it.gateway.as_mut()).chain(&mut plan.resolvers);
+            servers.filter(|it| subnet.contains(**it)).for_each(|it| *it = router);
+        }
+        Ok(plan)
+    }
+
     /// Builds the plan for running a VM on this node.
     ///
     /// # Errors
@@ -114,7 +129,7 @@ impl Agent {
                 Refusal::new("not-ready", "this node has not received the machine's network configuration yet")
             })?,
         };
-        Ok(Plan {
+        let plan = Plan {
             id: record.id.to_string(),
             name: if options.hostname.is_empty() { record.name.to_string() } else { options.hostname.clone() },
             domain: format!("{}.{INTERNAL_DOMAIN}", record.tenant),
@@ -125,7 +140,8 @@ impl Agent {
             hardware,
             folders: self.cluster.ledger().read(|state| external_folders(state, record)),
             arrival: None,
-        })
+        };
+        self.use_lan_router(record, plan).await
     }
 }
 

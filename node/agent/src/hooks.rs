@@ -1,11 +1,11 @@
 //! Traits through which dependent packages supply launch steps and status details to the agent.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use fabric::model::{MachineRecord, MachineSpec};
+use fabric::model::{MachineRecord, MachineSpec, Subnet};
 use fabric::{MachineId, NewEvent, NodeId, Refusal};
 use smartnode_api_types::backend::ClosedPorts;
 use smartnode_cluster::Progress;
@@ -61,6 +61,12 @@ pub trait NetworkHooks: Send + Sync {
 
     /// The reasons why nodes failed to open the machine's published ports, if any did.
     async fn closed_ports(&self, record: &MachineRecord) -> Option<ClosedPorts>;
+
+    /// This host's default router in `subnet`.
+    async fn default_router(&self, subnet: Subnet) -> Option<IpAddr>;
+
+    /// Fails if this host could not attach an incoming machine to its LANs.
+    async fn check_lans(&self, machine: MachineId) -> Result<(), Refusal>;
 
     /// A local guest's addresses from the DHCP servers of its LANs, by VNI.
     fn dhcp_addresses(&self, machine: MachineId) -> Vec<(u32, Ipv4Addr)>;

@@ -89,6 +89,7 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
     migrator.runtime.prepare_incoming(machine).await;
     if let Some(revision) = network_revision {
         migrator.agent.network()?.wait_synced(revision).await;
+        migrator.agent.network()?.check_lans(machine).await?;
     }
     migrator.images.ensure_image(image).await.map(drop)
 }

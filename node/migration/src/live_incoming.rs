@@ -88,6 +88,10 @@ async fn start_monitor(
     let layout: GuestLayout =
         serde_json::from_str(&header.layout).map_err(|error| Refusal::new("transfer", error.to_string()))?;
     plan.hardware.limit_mitigations_to(&layout.hardware);
+    // The guest keeps its router, even if this host uses another one.
+    for (own, original) in plan.hardware.cards.iter_mut().zip(&layout.hardware.cards) {
+        own.addresses.iter_mut().zip(&original.addresses).for_each(|(own, original)| own.gateway = original.gateway);
+    }
     if layout.hardware != plan.hardware || layout.sizes.len() != plan.hardware.files().len() {
         return Err(Refusal::new(
             NEEDS_REBOOT,
@@ -96,10 +100,6 @@ async fn start_monitor(
     }
     plan.arrival = Some(IncomingMigration { id: header.id.to_string(), sizes: layout.sizes });
     configure_monitor(&mut launch, record, &plan);
-    if record.interfaces.iter().any(|interface| interface.addresses.is_empty()) {
-        // The guest's LAN port must exist before its DHCP lease arrives.
-        migrator.agent.network()?.wait_synced(record.revision).await;
-    }
     let lock = migrator.agent.locks().wait_for_move_lock(record.id, IDLE_TIMEOUT).await;
     let is_wanted =
         migrator.cluster.ledger().read(|state| announced_machine(state, header, migrator.cluster.me()).is_some());

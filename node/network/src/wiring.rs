@@ -1,11 +1,11 @@
 //! Connects the package to the node: RPC handlers, background tasks and the agent's view of networks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::model::MachineRecord;
+use fabric::model::{Desired, MachineRecord, Subnet};
 use fabric::{BoxFuture, MachineId, Peer, Refusal, RpcRouter, StreamRouter, wire};
 use smartnode_agent::NetworkHooks;
 use smartnode_api_types::backend::ClosedPorts;
@@ -65,6 +65,23 @@ impl Network {
 impl NetworkHooks for Network {
     async fn wait_synced(&self, revision: u64) {
         self.overlay.wait_for_index(revision).await;
+    }
+
+    async fn default_router(&self, subnet: Subnet) -> Option<IpAddr> {
+        self.overlay.switches().default_router(subnet).await
+    }
+
+    async fn check_lans(&self, machine: MachineId) -> Result<(), Refusal> {
+        let interfaces = self.cluster.ledger().read(|state| {
+            state.machines.get(&machine).filter(|it| it.desired == Desired::Running).map(|it| it.interfaces.clone())
+        });
+        for interface in interfaces.unwrap_or_default() {
+            let Ok(lan) = self.overlay.lan(interface.vni) else { continue };
+            lan.check_lan()
+                .await
+                .map_err(|error| Refusal::new("no-node", format!("node {}: {error}", self.cluster.name())))?;
+        }
+        Ok(())
     }
 
     fn dhcp_addresses(&self, machine: MachineId) -> Vec<(u32, Ipv4Addr)> {

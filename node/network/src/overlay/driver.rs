@@ -129,7 +129,7 @@ impl Overlay {
     /// The switch of a LAN-attached network.
     pub(crate) fn lan(&self, vni: Vni) -> Result<Arc<dyn Switch>, NetworkError> {
         let switch = self.0.lans.lock().get(&vni).and_then(Weak::upgrade);
-        switch.ok_or_else(|| self.not_ready_error(vni.to_string(), vni))
+        switch.ok_or_else(|| NetworkError::NotReady { network: vni.to_string(), reason: None })
     }
 
     pub(crate) fn dhcp_addresses(&self, machine: MachineId) -> Vec<(u32, Ipv4Addr)> {

@@ -38,6 +38,9 @@ impl Switch for Lan {
     async fn prepare_attach(&self, port: &Port, namespace: OwnedFd, interface: &str) -> Result<(), NetworkError> {
         self.switch.prepare_attach(port, &Netns::from(namespace), interface).await.map_err(NetworkError::AttachToLan)
     }
+    async fn check_lan(&self) -> Result<(), NetworkError> {
+        self.switch.check_interface().await.map_err(NetworkError::AttachToLan)
+    }
     fn dhcp_lease(&self, machine: MachineId) -> Option<DhcpLease> {
         self.switch.lease(machine)
     }

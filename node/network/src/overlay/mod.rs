@@ -49,6 +49,11 @@ pub trait Switches: Send + Sync {
         None
     }
 
+    /// This host's default router in `subnet`.
+    async fn default_router(&self, _subnet: Subnet) -> Option<IpAddr> {
+        None
+    }
+
     /// Creates a VM's NICs in its namespace. Simulated guests have none.
     async fn create_nics(&self, _namespace: OwnedFd, _nics: &[GuestNic], _owner: u32) -> Result<(), NetworkError> {
         Ok(())
@@ -98,6 +103,11 @@ pub trait Switch: Bridge {
 
     /// Allows the established connections of a machine that arrives by live migration.
     async fn adopt_connections(&self, _port: &Port) -> Result<(), NetworkError> {
+        Ok(())
+    }
+
+    /// Fails if this host cannot attach machines to the LAN.
+    async fn check_lan(&self) -> Result<(), NetworkError> {
         Ok(())
     }
 
