@@ -23,15 +23,15 @@ pub struct DrainArgs {
     /// Leave pinned machines on the node instead of failing
     #[arg(long)]
     keep_pinned: bool,
-    /// Reboot virtual machines on their new nodes instead of migrating them live
-    #[arg(long)]
-    cold: bool,
     #[command(flatten)]
     budget: BudgetArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct BudgetArgs {
+    /// Reboot virtual machines on their new nodes instead of migrating them live
+    #[arg(long)]
+    cold: bool,
     /// Number of replicas per service that may be unavailable [default: each service's own setting]
     #[arg(long, value_name = "N")]
     max_unavailable: Option<u32>,
@@ -45,12 +45,18 @@ pub(crate) struct BudgetArgs {
 
 impl BudgetArgs {
     pub(crate) fn is_set(&self) -> bool {
-        self.force || self.max_unavailable.is_some() || self.job_timeout.is_some()
+        self.cold || self.force || self.max_unavailable.is_some() || self.job_timeout.is_some()
     }
 
     pub(crate) fn options(&self, keep_pinned: bool) -> DrainNode {
         let job_timeout_ms = self.job_timeout.map(|timeout| timeout.as_millis() as u64);
-        DrainNode { force: self.force, keep_pinned, cold: false, max_unavailable: self.max_unavailable, job_timeout_ms }
+        DrainNode {
+            force: self.force,
+            keep_pinned,
+            cold: self.cold,
+            max_unavailable: self.max_unavailable,
+            job_timeout_ms,
+        }
     }
 }
 
@@ -101,7 +107,7 @@ pub(crate) fn extend_timeout(session: &mut Session, job_timeout_ms: Option<u64>)
 
 /// `node drain`.
 pub(crate) async fn drain(session: &mut Session, args: DrainArgs) -> Result<(), CliError> {
-    let options = DrainNode { cold: args.cold, ..args.budget.options(args.keep_pinned) };
+    let options = args.budget.options(args.keep_pinned);
     let operation = session.write(ops::DrainNode::at(&args.node).body(&Some(options))).await?;
     extend_timeout(session, options.job_timeout_ms);
     follow_and_print(session, operation).await

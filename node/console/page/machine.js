@@ -73,8 +73,13 @@ export const forms = {
   'machine-move'(name) {
     const m = get(one('machines', name)), others = (nodes() || []).filter((n) => n.liveness === 'alive' && n.name !== m?.placement?.node).map((n) => n.name);
     return m && { title: `Move ${name}`, up: ['machines', name], button: (v) => (v.to ? `Move to ${v.to}` : 'Move'), intro: 'Moves the machine with its disk and volumes.',
-      fields: seesCluster() ? [{ id: 'to', label: 'Node', list: [['', 'Automatic'], ...others] }] : [],
-      request: (v) => ['POST', one('machines', name, '/move'), v.to ? { to: v.to } : {}], line: (v) => cli('machine', 'move', name, !!v.to && ['--to', v.to]), says: (op) => op.moves?.map(move) };
+      fields: [
+        ...(seesCluster() ? [{ id: 'to', label: 'Node', list: [['', 'Automatic'], ...others] }] : []),
+        ...(m.spec.kind === 'vm' ? [{ id: 'cold', label: 'Reboot the guest instead of migrating it live', check: true }] : []),
+      ],
+      request: (v) => ['POST', one('machines', name, '/move'), { to: v.to || undefined, cold: v.cold ? true : undefined }],
+      line: (v) => cli('machine', 'move', name, !!v.to && ['--to', v.to], !!v.cold && '--cold'),
+      says: (op) => op.moves?.map(move) };
   },
   'machine-change'(name) {
     const m = get(one('machines', name), 2e3), fields = m && spec.fields(m.spec);

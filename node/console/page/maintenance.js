@@ -20,18 +20,21 @@ export const drainForm = (name, describeMoves) => ({
     { id: 'budget', label: 'Unavailable replicas per service', help: 'Default: the setting of each service' },
     { id: 'timeout', label: 'Time for jobs to finish', help: 'Default: 1h' },
     { id: 'pinned', label: 'Leave pinned machines on the node', check: true },
+    { id: 'cold', label: 'Reboot virtual machines instead of migrating them live', check: true },
     { id: 'force', label: 'Accept downtime for services that cannot move without it', check: true },
   ],
-  request: ({ budget, timeout, pinned, force }) => ['POST', nodePath(name, 'drain'), {
+  request: ({ budget, timeout, pinned, cold, force }) => ['POST', nodePath(name, 'drain'), {
     max_unavailable: budget ? whole(budget) : undefined,
     job_timeout_ms: timeout ? duration(timeout) : undefined,
     keep_pinned: !!pinned,
+    cold: cold ? true : undefined,
     force: !!force,
   }],
-  line: ({ budget, timeout, pinned, force }) => bare('node', 'drain', name,
+  line: ({ budget, timeout, pinned, cold, force }) => bare('node', 'drain', name,
     !!budget && ['--max-unavailable', budget],
     !!timeout && ['--job-timeout', timeout],
     !!pinned && '--keep-pinned',
+    !!cold && '--cold',
     !!force && '--force'),
   says: (operation) => [describeMoves(operation), operation.notes?.map(warning)],
 });
