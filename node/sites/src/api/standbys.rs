@@ -445,6 +445,11 @@ impl Sites {
         self.write(&Write { dry_run: true, idempotency: None, ..write.clone() }, &group.key, remove.clone()).await?;
         if !force {
             self.check_not_last_copy(group).await?;
+            // The deletion would overtake the retention of the writes that the new primary lacks.
+            if group.record.has_diverged && group.phase() == Phase::Standby {
+                return Err(conflict(format!("this site is still retaining the diverged data of {}", group.key.name))
+                    .hint("try again shortly, or add --force to delete that data"));
+            }
         }
         if write.dry_run {
             return Ok(());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::soak::inventory::{Inventory, Key, field, text};
+use crate::soak::inventory::{Inventory, Key, array, field, text};
 use crate::soak::oracle::{Failure, Oracle, Outcome, is_refusal};
 use crate::soak::step::{Clause, Target};
 use crate::soak::world::World;
@@ -63,6 +63,19 @@ impl Permission {
     }
 }
 
+/// The members of a group at a site that the other site has taken over from. That site can become the standby and
+/// delete them between two inventories, so that it is never seen in that role.
+fn superseded_members(inventory: &Inventory, group: &Key) -> Vec<Key> {
+    let generation = |key: &Key| inventory.get(key)["generation"].as_u64();
+    let is_superseded = |key: &Key| generation(key).is_some() && generation(key) < generation(&key.at_other_site());
+    let Some(old) = [group.clone(), group.at_other_site()].into_iter().find(is_superseded) else { return Vec::new() };
+    let mut members = Vec::new();
+    for (kind, list) in [("volume", "volumes"), ("machine", "machines"), ("service", "machines"), ("app", "machines")] {
+        members.extend(array(&inventory.get(&old)[list]).iter().map(|name| old.sibling(kind, text(name))));
+    }
+    members
+}
+
 #[derive(Default)]
 pub(super) struct Settings {
     /// The last state of each resource that a command has created by name.
@@ -112,6 +125,12 @@ impl Settings {
                 }
                 let permission = |target| Permission { scope: outcome.key(&target), target, is_pending };
                 self.permissions.extend(targets.into_iter().map(permission));
+                if matches!(clause, Clause::Deletes(_)) && target.kind == "standby" {
+                    for scope in superseded_members(outcome.before, &outcome.key(target)) {
+                        let target = Target { kind: scope.kind.clone(), name: scope.name.clone(), ..target.clone() };
+                        self.permissions.push(Permission { scope, target, is_pending });
+                    }
+                }
             }
             if let Clause::Has(target) | Clause::Sets(target) = clause
                 && let Some((key, item)) = inventory.items.get_key_value(&outcome.key(target))
@@ -145,6 +164,25 @@ mod tests {
     use super::*;
     use crate::CommandOutput;
     use crate::soak::step::Step;
+
+    #[test]
+    fn standby_deletion_covers_only_the_members_at_a_superseded_primary() {
+        let is_allowed = |generations: [u64; 2], volume: &str, code| {
+            let tracked = BTreeMap::from([(Key::new(0, "acme", "volume", volume), json!({}))]);
+            let group = |site: usize| {
+                let item = json!({"role": "primary", "generation": generations[site], "volumes": ["a"]});
+                (Key::new(site, "acme", "standby", "db"), item)
+            };
+            let before = Inventory { items: [group(0), group(1)].into(), is_current: [true; 2] };
+            let step = Step::new("fra", "acme", "standby delete db => deletes standby/db");
+            let output = CommandOutput { code, stdout: String::new(), stderr: String::new() };
+            let outcome = Outcome { step: &step, site: 0, output: &output, before: &before, started_ms: 0 };
+            Settings { tracked, permissions: Vec::new() }.observe(&Inventory::default(), &outcome).is_empty()
+        };
+        assert!(is_allowed([1, 2], "a", 0));
+        assert!(!is_allowed([1, 1], "a", 0) && !is_allowed([2, 1], "a", 0));
+        assert!(!is_allowed([1, 2], "b", 0) && !is_allowed([1, 2], "a", 5));
+    }
 
     #[test]
     fn change_needs_an_accepted_command_for_that_field_kind_and_tenant() {
