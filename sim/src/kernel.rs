@@ -226,6 +226,8 @@ pub struct Kernel {
     quarantined: Arc<Mutex<BTreeMap<String, QuarantineEntry>>>,
     /// Machine and epoch of each disk destroyed since the last `take_destroyed`.
     destroyed: Arc<Mutex<Vec<(MachineId, u64)>>>,
+    /// Machine and epoch of each guest that has arrived by live migration.
+    arrivals: Arc<Mutex<BTreeSet<(MachineId, u64)>>>,
     /// Number of upcoming starts that will fail.
     failing_starts: Arc<AtomicU32>,
     is_hung: Arc<AtomicBool>,

@@ -1,5 +1,5 @@
 //! Virtual switches of simulated hosts. Machines send frames continuously, some with a spoofed sender or to another
-//! network.
+//! network. On a LAN, guests instead renew their DHCP leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use fabric::model::{Mac, Vni};
 use netvirt::directory::Network;
 use netvirt::dns::DnsZone;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{LabelsByAddress, MachineFirewall, Port, Service};
+use netvirt::switch::{DhcpLease, LabelsByAddress, MachineFirewall, Port, Service};
 use netvirt::vnet::Vnet;
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
@@ -24,10 +24,13 @@ use tokio::time::sleep;
 
 use crate::actor::Boot;
 use crate::invariants::isolated::{self, origin_payload};
+use crate::invariants::lan_leases::LanLeases;
 use crate::random;
 
 /// Interval at which each host sends one frame per network.
 const SEND_INTERVAL: Duration = Duration::from_millis(400);
+/// Shorter than the transfer of a guest's memory, so that its lease changes during each live move.
+const RENEW_INTERVAL: Duration = Duration::from_millis(150);
 /// Probability that a frame has a spoofed sender.
 const SPOOF_CHANCE: f64 = 0.2;
 const CROSS_NETWORK_CHANCE: f64 = 0.2;
@@ -41,6 +44,7 @@ pub struct OverlayNet(Arc<OverlayState>);
 struct OverlayState {
     ports: Mutex<BTreeMap<(Vni, MachineId), Port>>,
     delivered: AtomicU64,
+    leases: Mutex<LanLeases>,
 }
 
 impl OverlayNet {
@@ -48,9 +52,12 @@ impl OverlayNet {
         self.0.ports.lock()
     }
 
-    /// Number of frames delivered from one host to another.
-    pub fn delivered_count(&self) -> u64 {
-        self.0.delivered.load(Ordering::Relaxed)
+    /// The numbers of frames and leases that have passed from one host to another.
+    pub fn counts(&self) -> BTreeMap<String, u64> {
+        let mut counts = BTreeMap::from([("frames".to_owned(), self.0.delivered.load(Ordering::Relaxed))]);
+        let moves = self.0.leases.lock().moves;
+        counts.extend((moves > 0).then(|| ("lan-leases-moved".to_owned(), moves)));
+        counts
     }
 }
 
@@ -70,6 +77,7 @@ impl FakeSwitches {
 #[derive(Debug)]
 struct FakeSwitch {
     vni: Vni,
+    is_lan: bool,
     boot: Boot,
     net: OverlayNet,
     /// The machines on this host.
@@ -81,6 +89,17 @@ impl FakeSwitch {
         let ports: BTreeMap<MachineId, Port> = ports.map(|port| (port.machine, port)).collect();
         self.net.ports().extend(ports.iter().map(|(machine, port)| ((self.vni, *machine), port.clone())));
         *self.local_ports.lock() = ports;
+    }
+
+    async fn renew_leases(&self) {
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            for guest in self.boot.machines.running().iter().filter(|it| self.local_ports.lock().contains_key(&it.id)) {
+                let has_arrived = self.boot.machines.has_arrived(guest.id, guest.epoch);
+                let violation = self.net.0.leases.lock().renew(self.boot.host, (guest.id, guest.epoch), has_arrived);
+                violation.into_iter().for_each(|violation| self.boot.recorder.violation(&violation));
+            }
+        }
     }
 
     /// A frame from a local machine, or `None` if there are no machines.
@@ -134,7 +153,7 @@ impl Bridge for FakeSwitch {
 impl Switches for FakeSwitches {
     async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, NetworkError> {
         let (boot, net, local_ports) = (self.boot.clone(), self.net.clone(), Mutex::default());
-        let switch = FakeSwitch { vni: network.vni, boot, net, local_ports };
+        let switch = FakeSwitch { vni: network.vni, is_lan: network.lan_interface.is_some(), boot, net, local_ports };
         switch.set_ports(ports.iter().cloned());
         Ok(Arc::new(switch))
     }
@@ -149,6 +168,14 @@ impl Switches for FakeSwitches {
 #[async_trait]
 impl Switch for FakeSwitch {
     async fn attach(&self, _: &Port, _: OwnedFd, _: &str, _: bool) -> Result<(), NetworkError> {
+        Ok(())
+    }
+    fn dhcp_lease(&self, machine: MachineId) -> Option<DhcpLease> {
+        let address = self.net.0.leases.lock().allowed.get(&(self.boot.host, machine)).copied().flatten()?;
+        Some(DhcpLease { address, remaining: RENEW_INTERVAL })
+    }
+    fn set_dhcp_lease(&self, machine: MachineId, lease: Option<DhcpLease>) -> Result<(), NetworkError> {
+        self.net.0.leases.lock().allowed.insert((self.boot.host, machine), lease.map(|lease| lease.address));
         Ok(())
     }
     async fn detach(&self, machine: MachineId) -> Result<(), NetworkError> {
@@ -179,6 +206,9 @@ impl Switch for FakeSwitch {
     }
     fn set_dns_zone(&self, _: DnsZone) {}
     async fn forward(&self, plane: Plane, vni: Vni) {
+        if self.is_lan {
+            return self.renew_leases().await;
+        }
         let mut rng = random::stream(self.boot.seed, "frames", &[vni.get().into()]);
         loop {
             sleep(SEND_INTERVAL).await;

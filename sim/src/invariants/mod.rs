@@ -25,6 +25,7 @@ pub mod held_level;
 pub mod isolated;
 pub mod kernel_ports;
 pub mod kv_handover;
+pub mod lan_leases;
 pub mod last_copies;
 pub mod lease_waivers;
 pub mod linearizable;

@@ -100,6 +100,13 @@ impl Drop for Connection {
     }
 }
 
+impl FakeRuntime {
+    /// Whether the guest entered this epoch by live migration.
+    pub fn has_arrived(&self, id: MachineId, epoch: u64) -> bool {
+        self.kernel.arrivals.lock().contains(&(id, epoch))
+    }
+}
+
 #[async_trait]
 impl LiveMigration for FakeRuntime {
     async fn monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
@@ -129,6 +136,7 @@ impl LiveMigration for FakeRuntime {
                 read_plan(&machine.launch).and_then(|plan| Some(format!("{} {}", protocol::RUN, plan.arrival?.id)));
             if let (Stage::Received(memory), true) = (machine.stage, expected.as_deref() == command) {
                 (machine.stage, machine.disk) = (Stage::Active, memory);
+                self.kernel.arrivals.lock().insert((id, launch.epoch));
             }
             (machine.launch, machine.deadline, machine.frozen) =
                 (launch.clone(), launch.lease_deadline, FreezeReasons::default());

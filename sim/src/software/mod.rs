@@ -23,6 +23,7 @@ pub mod held_upgrade;
 pub mod history;
 pub mod kernel_ports;
 pub mod kv;
+mod lan;
 pub mod ledger;
 pub mod move_kills;
 pub mod node;

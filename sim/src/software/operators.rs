@@ -44,7 +44,7 @@ use crate::scenario::MoveKill;
 use crate::software::budget::Budget;
 use crate::software::handles::NodeHandles;
 use crate::software::history::{is_full_replica, is_up_to_date};
-use crate::software::{database, external_volumes, guests, move_kills, service, sharing, stationary};
+use crate::software::{database, external_volumes, guests, lan, move_kills, service, sharing, stationary};
 use crate::trace_events::MachineCreated;
 
 /// Maximum machines in the cluster at once.
@@ -126,6 +126,7 @@ struct OperatorsState {
 pub struct Operators {
     inner: Arc<Mutex<OperatorsState>>,
     budget: Budget,
+    pub(super) has_lan: bool,
 }
 
 fn name(text: &str) -> Name {
@@ -352,7 +353,7 @@ impl fmt::Debug for Operators {
 impl Operators {
     /// `budget` limits the total number of operations.
     pub fn new(budget: Budget) -> Self {
-        Operators { inner: Arc::default(), budget }
+        Operators { inner: Arc::default(), budget, has_lan: false }
     }
 
     /// Includes a daemon in the checks until it exits.
@@ -686,16 +687,7 @@ impl Operators {
         // Operators ask for one machine more than the quota allows, which must be refused.
         let create = machines.len() as u64 <= max && rng.random_bool(0.5);
         if create || machines.is_empty() {
-            let machine_name = name(&format!("m{:08x}", rng.random::<u32>()));
-            let publish = next_port(ledger, rng);
-            let service =
-                publish.filter(|_| rng.random_bool(SERVICE_LABEL_CHANCE)).map(|port| format!("s{}", port.host_port));
-            let network = rng.random_bool(NETWORK_CHANCE).then(|| name(NETWORK));
-            let spec = machine_spec(rng.random_bool(0.6), publish, service, network);
-            let spec =
-                guests::adjust_spec(sharing::adjust_spec(MachineSpec { options: options_for(&machine_name), ..spec }));
-            let new = NewMachine { name: machine_name, spec, desired: Desired::Running };
-            return Some(Request::Create(tenant, Box::new(new)));
+            return Some(self.next_creation(ledger, tenant, rng));
         }
         let record = Box::new(machines[rng.random_range(0..machines.len())].clone());
         match (rng.random_range(0..6), record.desired) {
@@ -716,6 +708,23 @@ impl Operators {
             (5, _) => Some(random_change(record, rng)),
             _ => next_volume_request(ledger),
         }
+    }
+
+    fn next_creation(&self, ledger: &Ledger, tenant: Name, rng: &mut StdRng) -> Request {
+        if let Some(command) = ledger.read(|state| lan::create_command(state, &tenant)).filter(|_| self.has_lan) {
+            return Request::Ledger(command);
+        }
+        let machine_name = name(&lan::machine_name(rng.random(), self.has_lan, |it| options_for(&name(it)).is_vm()));
+        let publish = next_port(ledger, rng);
+        let service =
+            publish.filter(|_| rng.random_bool(SERVICE_LABEL_CHANCE)).map(|port| format!("s{}", port.host_port));
+        let network = rng.random_bool(NETWORK_CHANCE).then(|| name(NETWORK));
+        let spec = machine_spec(rng.random_bool(0.6), publish, service, network);
+        let spec =
+            guests::adjust_spec(sharing::adjust_spec(MachineSpec { options: options_for(&machine_name), ..spec }));
+        let spec = ledger.read(|state| lan::adjust_spec(state, &tenant, spec));
+        let new = NewMachine { name: machine_name, spec, desired: Desired::Running };
+        Request::Create(tenant, Box::new(new))
     }
 
     /// Returns all machine violations at the end of the run, based on a live host's ledger. `must_run` selects the
