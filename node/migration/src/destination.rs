@@ -277,13 +277,9 @@ pub(crate) async fn dry_run(
     });
     let mut checks: Vec<MoveCheck> =
         candidate.iter().flat_map(|node| preflight_checks(&spec, node, image_bytes)).map(to_api).collect();
-    checks.extend(
-        record
-            .spec
-            .options
-            .is_vm()
-            .then(|| to_api(live_check(cluster, record, (owner, to), companions.is_empty(), cold))),
-    );
+    let is_vm = record.spec.options.is_vm();
+    let (check, is_live) = is_vm.then(|| live_check(cluster, record, (owner, to), companions.is_empty(), cold)).unzip();
+    checks.extend(check.map(to_api));
     let (from, to) = (cluster.node_name(owner), cluster.node_name(to));
     let forecast = Forecast::initial(rtt, past);
     checks.push(to_api(PreflightCheck {
@@ -307,21 +303,22 @@ pub(crate) async fn dry_run(
     let first = MachineMove {
         to: Some(to.into()),
         transfer_bytes: disk_bytes.map(|disk| disk.saturating_add(missing.unwrap_or(0))),
-        predicted_outage_ms: Some(forecast.total_ms()),
+        // A guest's boot time is unknown.
+        predicted_outage_ms: is_live.unwrap_or(true).then(|| forecast.total_ms()),
         checks,
         ..describe_move(record, from)
     };
     Ok(std::iter::once(first).chain(others).collect())
 }
 
-/// Reports whether a VM would migrate live. Always passes, since it can move either way.
+/// Reports whether a VM would migrate live. The check always passes, since it can move either way.
 fn live_check(
     cluster: &Cluster,
     record: &MachineRecord,
     (from, to): (NodeId, NodeId),
     is_alone: bool,
     cold: bool,
-) -> PreflightCheck {
+) -> (PreflightCheck, bool) {
     let supplements = cluster.gossip().supplements();
     let obstacle = match [from, to].map(|node| supplements.host(node).and_then(|host| host.hypervisor.as_ref())) {
         _ if record.desired != Desired::Running => Some("the machine is not running".to_owned()),
@@ -329,6 +326,7 @@ fn live_check(
         [Some(from), Some(to)] => live::incompatibility(&record.spec.options, from, to),
         _ => Some("a node has not reported its QEMU version".to_owned()),
     };
+    let is_live = obstacle.is_none() && !cold;
     let message = match obstacle {
         None if cold => "a cold move was requested, so the guest will reboot, which increases downtime".to_owned(),
         None => {
@@ -338,7 +336,7 @@ fn live_check(
             format!("live migration is not possible, so the guest must reboot, which increases downtime: {obstacle}")
         }
     };
-    PreflightCheck { name: "live", passed: true, message }
+    (PreflightCheck { name: "live", passed: true, message }, is_live)
 }
 
 /// An image's size. `None` if no tenant has it registered under a name.
