@@ -12,7 +12,9 @@ mod ufw;
 
 use std::process::{Command, Stdio};
 
-use self::ruleset::{Backend, Edit};
+use serde_json::Value;
+
+use self::ruleset::{Action, Backend, Edit, Table};
 pub use self::ruleset::{DefaultDeny, Ruleset};
 pub(super) use self::ufw::ufw_script;
 use super::{SwitchError, kernel_error, nft, run_nft};
@@ -39,10 +41,39 @@ pub(super) async fn read(host: &Netns) -> Result<Ruleset, SwitchError> {
         let listing = run_nft(host, &["--json", "--terse", "list", "table", table.name.as_str()], "").await?;
         ruleset.add_nft(&listing).ok_or_else(invalid)?;
     }
+    for table in ruleset.tables.iter_mut().filter(|table| table.has_iptables_hooks()) {
+        read_hidden_states(host, table);
+    }
     if legacy_binaries().is_empty() {
         return Ok(ruleset);
     }
     host.within(|| Ok(with_legacy_rules(ruleset))).map_err(kernel_error("list iptables-legacy rules"))
+}
+
+/// Tells `--ctstate NEW -j REJECT`, which is a default, from `--ctstate INVALID -j DROP`. Only iptables lists the states.
+fn read_hidden_states(host: &Netns, table: &mut Table) {
+    let binary = if table.name == "ip6 filter" { "ip6tables-nft" } else { "iptables-nft" };
+    let Some(chain) = table.chains.iter_mut().find(|chain| chain.name == "FORWARD") else { return };
+    if !chain.rules.iter().any(|rule| rule.has_hidden_state && rule.action == Action::Deny) {
+        return;
+    }
+    let Ok(Some(listing)) = host.within(|| Ok(run(binary, &["-S", "FORWARD"]))) else { return };
+    let mut listed = Ruleset::default();
+    listed.add_iptables(binary, &listing);
+    let Some(listed) = listed.tables[0].chain("FORWARD").filter(|it| it.rules.len() == chain.rules.len()) else {
+        return;
+    };
+    for (rule, listed) in chain.rules.iter_mut().zip(&listed.rules) {
+        if rule.has_hidden_state && rule.action == listed.action {
+            rule.conditions = listed.conditions;
+        }
+    }
+}
+
+fn read_set(name: &str) -> Option<Vec<Value>> {
+    let listing: Value = serde_json::from_str(&run("nft", &["--json", "list", "set", name])?).ok()?;
+    let set = listing["nftables"].as_array()?.iter().find_map(|item| item.get("set"))?;
+    Some(set["elem"].as_array().cloned().unwrap_or_default())
 }
 
 /// Returns ufw's output rules in nft syntax, if any of them denies traffic.
@@ -66,7 +97,9 @@ pub(super) fn read_ufw_rules(host: &Netns, ruleset: &Ruleset) -> Result<Vec<Stri
 /// Reads the host's rules for a report. Blocking. Returns `None` if this process may not read them.
 pub fn inspect_firewall() -> Option<Ruleset> {
     let mut ruleset = Ruleset::default();
-    ruleset.add_nft(run("nft", &["--json", "--terse", "list", "ruleset"])?.as_bytes())?;
+    let mut listing: Value = serde_json::from_str(&run("nft", &["--json", "--terse", "list", "ruleset"])?).ok()?;
+    parse::inline_port_sets(&mut listing, &mut read_set);
+    ruleset.add_nft(listing.to_string().as_bytes())?;
     // The JSON omits the arguments of iptables extensions, such as the ports of `multiport`.
     for (binary, name) in [("iptables-nft", "ip filter"), ("ip6tables-nft", "ip6 filter")] {
         if let Some(at) = ruleset.tables.iter().position(|table| table.name == name && table.has_iptables_hooks())

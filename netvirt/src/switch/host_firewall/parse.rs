@@ -79,12 +79,23 @@ fn veth_prefix(pattern: &str) -> Option<String> {
 }
 
 fn transport_protocol(name: &str) -> Option<String> {
-    matches!(name, "tcp" | "udp").then(|| name.to_owned())
+    // Protocols have no names on a host without /etc/protocols.
+    match name {
+        "tcp" | "6" => Some("tcp".to_owned()),
+        "udp" | "17" => Some("udp".to_owned()),
+        _ => None,
+    }
 }
 
 fn nft_rule(object: &Value) -> Rule {
     let mut rule = Rule { id: object["handle"].to_string(), ..Rule::default() };
+    let mut matches_new = false;
     for (kind, value) in object["expr"].as_array().into_iter().flatten().filter_map(Value::as_object).flatten() {
+        rule.is_rejection |= kind == "reject" || value["name"] == "REJECT";
+        rule.has_hidden_state |= kind == "xt" && (value["name"] == "conntrack" || value["name"] == "state");
+        matches_new |= value["left"]["ct"]["key"] == "state"
+            && value["op"] != "!="
+            && value["right"].to_string().contains("\"new\"");
         match kind.as_str() {
             "counter" => {}
             "xt" if value["name"] == "comment" => {}
@@ -98,17 +109,40 @@ fn nft_rule(object: &Value) -> Rule {
             _ => rule.conditions += 1,
         }
     }
+    // Denying new connections has the effect of denying all.
+    rule.conditions = rule.conditions.saturating_sub(usize::from(matches_new && rule.action == Action::Deny));
     rule
+}
+
+/// Replaces the references to named sets of ports with their elements, which `read_set` gets for `FAMILY TABLE SET`.
+pub(super) fn inline_port_sets(listing: &mut Value, read_set: &mut dyn FnMut(&str) -> Option<Vec<Value>>) {
+    let items = listing.get_mut("nftables").and_then(Value::as_array_mut).into_iter().flatten();
+    for rule in items.filter_map(|item| item.get_mut("rule")) {
+        let table = ["family", "table"].map(|key| rule[key].as_str().unwrap_or_default()).join(" ");
+        let expressions = rule.get_mut("expr").and_then(Value::as_array_mut).into_iter().flatten();
+        for condition in expressions.filter_map(|expression| expression.get_mut("match")) {
+            let is_port = condition["left"]["payload"]["field"] == "dport";
+            let name = condition["right"].as_str().and_then(|name| name.strip_prefix('@')).filter(|_| is_port);
+            let elements = name.and_then(|name| read_set(&format!("{table} {name}")));
+            if let Some(elements) = elements {
+                condition["right"] = serde_json::json!({ "set": elements });
+            }
+        }
+    }
 }
 
 fn add_match(rule: &mut Rule, field: &Value, values: &Value) {
     rule.conditions += 1;
+    rule.has_input_interface |= field["meta"]["key"] == "iifname" || field["meta"]["key"] == "iif";
+    if field["meta"]["key"] == "l4proto" || field["payload"]["field"] == "protocol" {
+        rule.protocol = transport_protocol(values.to_string().trim_matches('"'));
+    }
     for element in values["set"].as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
         // An element of a map is a pair.
-        let value = element.get(0).unwrap_or(element);
+        let value = element.get(0).or(element["elem"].get("val")).unwrap_or(element);
         if field["payload"]["field"] == "dport" {
             rule.protocol = field["payload"]["protocol"].as_str().and_then(transport_protocol);
-            // A named set may contain any port.
+            // A set that was not read may contain any port.
             rule.ports.push(nft_ports(value).unwrap_or(0..=u16::MAX));
         } else if let Some(prefix) = value.as_str().and_then(veth_prefix) {
             rule.veth_prefix = Some(prefix);
@@ -127,19 +161,23 @@ fn iptables_rule(arguments: &str) -> Rule {
     let unquoted =
         arguments.replace("\\\\", "").replace("\\\"", "").split('"').step_by(2).collect::<Vec<_>>().join("_");
     let mut words = unquoted.split(' ');
+    let mut matches_new = false;
     while let Some(option) = words.next() {
+        rule.has_input_interface |= option == "-i";
         match option {
             "-j" | "-g" => {
-                rule.action = target_action(words.next().unwrap_or_default());
+                let target = words.next().unwrap_or_default();
+                (rule.action, rule.is_rejection) = (target_action(target), target == "REJECT");
                 break;
             }
             "-m" | "--comment" | "!" => {
                 let next = words.next();
-                if option == "--comment" || next == Some("comment") {
+                if option == "--comment" || matches!(next, Some("comment" | "conntrack" | "state" | "tcp" | "udp")) {
                     continue;
                 }
             }
             "-i" | "-o" => rule.veth_prefix = words.next().and_then(veth_prefix).or(rule.veth_prefix.take()),
+            "--ctstate" | "--state" => matches_new = words.next().is_some_and(|states| states.contains("NEW")),
             "-p" => rule.protocol = words.next().and_then(transport_protocol),
             "--dport" | "--dports" => {
                 rule.ports.extend(words.next().unwrap_or_default().split(',').filter_map(iptables_ports));
@@ -148,6 +186,7 @@ fn iptables_rule(arguments: &str) -> Rule {
         }
         rule.conditions += 1;
     }
+    rule.conditions -= usize::from(matches_new && rule.action == Action::Deny);
     rule
 }
 

@@ -6,6 +6,8 @@ use crate::switch::host_names::VETH_PREFIX;
 
 /// The kernel's limit for nested jumps.
 const JUMP_DEPTH_MAX: usize = 16;
+/// Follows the commands whose effect ends with a reload or a reboot.
+const UNSAVED: &str = " # also add this to the saved rules";
 
 /// The filter rules of other software.
 #[derive(Debug, Default)]
@@ -66,6 +68,11 @@ pub(super) struct Rule {
     /// The prefix of a matched interface pattern, if it selects smartnode's interfaces.
     pub veth_prefix: Option<String>,
     pub protocol: Option<String>,
+    /// Whether a denial responds to the sender.
+    pub is_rejection: bool,
+    pub has_input_interface: bool,
+    /// Whether nft has listed a conntrack match of iptables, whose states it omits.
+    pub has_hidden_state: bool,
     /// The matched destination ports.
     pub ports: Vec<RangeInclusive<u16>>,
 }
@@ -87,6 +94,15 @@ pub(super) struct Edit<'a> {
 }
 
 impl Rule {
+    /// Before a final denial, a rule such as `-p tcp -j REJECT --reject-with tcp-reset` only selects the response.
+    fn rejects_protocol(&self) -> bool {
+        self.is_rejection && self.conditions == 1 && self.protocol.is_some() && self.ports.is_empty()
+    }
+
+    fn denies_interface(&self) -> bool {
+        self.action == Action::Deny && self.conditions == 1 && self.has_input_interface && self.veth_prefix.is_none()
+    }
+
     /// Whether a node added this rule. The comment would not show it, since `iptables-restore` hides comments from nft.
     fn is_exception(&self) -> bool {
         let names_node = self.veth_prefix.as_ref().is_some_and(|prefix| prefix != VETH_PREFIX);
@@ -111,7 +127,11 @@ impl Ruleset {
     fn denying(&self, hook: Hook) -> Vec<DefaultDeny<'_>> {
         let all =
             self.tables.iter().flat_map(|table| table.chains.iter().map(move |chain| DefaultDeny { table, chain }));
-        all.filter(|it| it.chain.hook == Some(hook) && it.table.default_deny(it.chain, 0).is_some()).collect()
+        let denies = |it: &DefaultDeny<'_>| {
+            it.table.default_deny(it.chain, 0).is_some()
+                || (hook == Hook::Input && it.chain.rules.last().is_some_and(Rule::denies_interface))
+        };
+        all.filter(|it| it.chain.hook == Some(hook) && denies(it)).collect()
     }
 }
 
@@ -166,9 +186,11 @@ impl Table {
             }
             (chain, end) = (target, at);
         }
+        let has_final_rule = end < chain.rules.len();
         for (at, rule) in chain.rules[..end].iter().enumerate().rev().filter(|(_, rule)| !rule.is_exception()) {
             let rules = self.target(rule).map_or(std::slice::from_ref(rule), |target| &target.rules[..]);
-            if rules.iter().any(|rule| rule.action != Action::Log) {
+            let is_default = has_final_rule && rule.rejects_protocol();
+            if !is_default && rules.iter().any(|rule| rule.action != Action::Log) {
                 break;
             }
             if !rules.is_empty() {
@@ -242,6 +264,9 @@ impl DefaultDeny<'_> {
     fn accepts(&self, is_match: impl Fn(&Rule) -> bool) -> bool {
         let chains = self.table.chains.iter().filter(|it| it.hook.is_none() || it.name == self.chain.name);
         let rules = chains.flat_map(|chain| self.table.live_rules(chain));
+        // The chains of fail2ban only deny or return.
+        let may_accept = |rule: &Rule| !matches!(rule.action, Action::Deny | Action::Log | Action::Return);
+        let rules = rules.filter(|rule| self.table.target(rule).is_none_or(|it| it.rules.iter().any(may_accept)));
         rules.filter(|rule| !matches!(rule.action, Action::Deny | Action::Log)).any(is_match)
     }
 
@@ -270,10 +295,11 @@ impl DefaultDeny<'_> {
         if let Backend::Iptables(binary) = self.table.backend {
             return ["-i", "-o"]
                 .map(|side| format!("{binary} -I FORWARD {side} {VETH_PREFIX}+ -j ACCEPT"))
-                .join(" && ");
+                .join(" && ")
+                + UNSAVED;
         }
         let rule = |side: &str| format!("insert rule {} {side} \"{VETH_PREFIX}*\" accept", self.name());
-        format!("nft '{}; {}'", rule("iifname"), rule("oifname"))
+        format!("nft '{}; {}'{UNSAVED}", rule("iifname"), rule("oifname"))
     }
 
     /// The command that opens a port, for the firewall that owns the chain.
@@ -284,8 +310,8 @@ impl DefaultDeny<'_> {
                 format!("firewall-cmd --permanent --add-port={port}/{protocol} && firewall-cmd --reload")
             }
             _ if is_ufw => format!("ufw allow {port}/{protocol}"),
-            Backend::Iptables(binary) => format!("{binary} -I INPUT -p {protocol} --dport {port} -j ACCEPT"),
-            Backend::Nft => format!("nft 'insert rule {} {protocol} dport {port} accept'", self.name()),
+            Backend::Iptables(binary) => format!("{binary} -I INPUT -p {protocol} --dport {port} -j ACCEPT{UNSAVED}"),
+            Backend::Nft => format!("nft 'insert rule {} {protocol} dport {port} accept'{UNSAVED}", self.name()),
         }
     }
 }

@@ -38,6 +38,12 @@ fn exceptions_follow_explicit_rules_and_precede_the_default() {
         ("ACCEPT; -A FORWARD -d 192.0.2.9/32 -j DROP", ""),
         ("DROP; -A FORWARD -j ACCEPT", ""),
         ("DROP", "-I FORWARD 1"),
+        ("ACCEPT; -A FORWARD -p tcp -j REJECT --reject-with tcp-reset; -A FORWARD -j REJECT", "-I FORWARD 1"),
+        ("ACCEPT; -A FORWARD -p tcp -m tcp --dport 25 -j REJECT; -A FORWARD -j REJECT", "-I FORWARD 2"),
+        ("ACCEPT; -A FORWARD -p udp -j DROP; -A FORWARD -j REJECT", "-I FORWARD 2"),
+        ("ACCEPT; -A FORWARD -m conntrack --ctstate INVALID,NEW -j REJECT", "-I FORWARD 1"),
+        ("ACCEPT; -A FORWARD -m conntrack --ctstate INVALID -j DROP", ""),
+        ("ACCEPT; -A FORWARD -m conntrack ! --ctstate NEW -j DROP", ""),
         ("ACCEPT; -A FORWARD -d 192.0.2.9/32 -j DROP; -A FORWARD -j DROP", "-I FORWARD 2"),
         ("ACCEPT; -A FORWARD -j LOG; -A FORWARD -j REJECT --reject-with icmp-host-prohibited", "-I FORWARD 1"),
         ("ACCEPT; -A FORWARD -m comment --comment \"a \\\" -j ACCEPT\" -j DROP; -A FORWARD -j ACCEPT", "-I FORWARD 1"),
@@ -132,4 +138,25 @@ fn ufw_output_rules_are_copied_after_the_route_exceptions() {
         let skipped = ufw(&format!("-A @output {matches} -j REJECT"));
         assert!(skipped.tables[0].ufw_output_rules().is_empty() && skipped.has_host_only_ufw_denial(), "{matches}");
     }
+}
+
+#[test]
+fn ports_are_closed_by_broad_denials_and_not_opened_by_ban_lists() {
+    for last in ["-i eth0 -j DROP", "-m state --state NEW -j REJECT", "-j REJECT"] {
+        let bans = "-N bans; -A bans -j RETURN; -A INPUT -p tcp -m multiport --dports 0:65535 -j bans";
+        let ruleset =
+            iptables(&format!("-P INPUT ACCEPT; {bans}; -A INPUT -p tcp --dport 22 -j ACCEPT; -A INPUT {last}"));
+        assert_eq!([22, 80].map(|port| ruleset.denying_input()[0].has_rule_for(port, "tcp")), [true, false], "{last}");
+    }
+}
+
+#[test]
+fn named_sets_open_only_their_ports() {
+    let condition = json!({"op": "==", "left": {"payload": {"protocol": "tcp", "field": "dport"}}, "right": "@open"});
+    let rule = json!({"family": "inet", "table": "filter", "expr": [{"match": condition}, {"accept": null}]});
+    let mut listing = json!({"nftables": [{"rule": rule}]});
+    super::parse::inline_port_sets(&mut listing, &mut |name| (name == "inet filter open").then(|| vec![json!(22)]));
+    let rules = [listing["nftables"][0]["rule"]["expr"].clone(), json!([{"drop": null}])];
+    let ruleset = nft("inet", "filter", "input", &rules);
+    assert_eq!([22, 80].map(|port| ruleset.denying_input()[0].has_rule_for(port, "tcp")), [true, false]);
 }

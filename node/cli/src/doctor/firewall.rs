@@ -114,10 +114,13 @@ mod tests {
         native.add_nft(listing.to_string().as_bytes()).unwrap();
         let found = hints(&native, &[PEERS]);
         assert!(found[0].starts_with("nft 'insert rule inet filter forward iifname"));
-        assert_eq!(found[1], "nft 'insert rule inet filter input udp dport 7420 accept'");
+        assert!(found[1].starts_with("nft 'insert rule inet filter input udp dport 7420 accept' # "));
         assert_eq!(check(&native, &[]).len(), 1);
         assert_eq!(hints(&iptables("-P INPUT DROP\n-N ufw-user-input"), &[PEERS]), ["ufw allow 7420/udp"]);
         let rejecting = iptables("-P INPUT ACCEPT\n-A INPUT -j REJECT --reject-with icmp-host-prohibited");
-        assert_eq!(hints(&rejecting, &[PEERS]), ["iptables-legacy -I INPUT -p udp --dport 7420 -j ACCEPT"]);
+        assert_eq!(
+            hints(&rejecting, &[PEERS]),
+            ["iptables-legacy -I INPUT -p udp --dport 7420 -j ACCEPT # also add this to the saved rules"]
+        );
     }
 }
