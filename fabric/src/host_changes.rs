@@ -59,6 +59,12 @@ pub fn read(data_dir: &Path) -> io::Result<Vec<Change>> {
     Ok(text.strip_prefix(&boot_id_line()?).unwrap_or_default().lines().filter_map(parse).collect())
 }
 
+/// The changes in the record that this process has opened.
+pub fn recorded() -> Vec<Change> {
+    let data_dir = DATA_DIR.lock().unwrap_or_else(PoisonError::into_inner);
+    data_dir.as_deref().and_then(|data_dir| read(data_dir).ok()).unwrap_or_default()
+}
+
 fn boot_id_line() -> io::Result<String> {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
 }

@@ -9,6 +9,12 @@
 //! networks, or link-local addresses such as cloud metadata services. The exceptions are the ingress and published
 //! ports. Inbound connections are blocked. A host that had forwarding disabled forwards only this traffic.
 
+mod family;
+mod interfaces;
+mod reset_filter;
+mod reset_guard;
+mod restore;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
@@ -19,6 +25,8 @@ use fabric::model::{Subnet, Vni};
 use fabric::{Digest, NodeId};
 use tokio::time::Instant;
 
+use self::family::Family;
+use self::reset_guard::{ResetGuard, marking_rules};
 use super::egress_rules::{EgressPolicy, host_rules, refuse_rules};
 use super::forwarding::restriction_rules;
 use super::host_firewall::{HostFirewall, Ruleset};
@@ -83,6 +91,7 @@ pub struct EgressGateway {
     has_polled_legacy: bool,
     /// Not every kernel supports `reject`.
     can_reject: bool,
+    reset_guard: Option<ResetGuard>,
     /// `None` until this daemon replaces the port rules of the previous one.
     ports: Option<AppliedPorts>,
     networks: Vec<ConnectedNetwork>,
@@ -111,6 +120,7 @@ impl EgressGateway {
         node: NodeId,
         nodes: &BTreeSet<IpAddr>,
         forward_interfaces: &[String],
+        guards_resets: bool,
     ) -> Result<Self, SwitchError> {
         let host = host_namespace()?;
         let (links, table, prefix) = (Links::connect(&host)?, table_name(node), veth_prefix(node));
@@ -127,17 +137,22 @@ impl EgressGateway {
             has_input_firewall: true,
             has_polled_legacy: false,
             can_reject: true,
+            reset_guard: guards_resets.then(|| ResetGuard::new(node)),
             ports: None,
             networks: Vec::new(),
         };
-        for family in [Family::V4, Family::V6] {
+        if !guards_resets {
+            remove_reset_guard(&egress.host, node);
+        }
+        for family in Family::ALL {
+            // If the restriction table exists, forwarding is on only because another node or an earlier daemon enabled
+            // it. A leaving node removes the table last, so it is checked first.
+            let has_table = nft(&egress.host, &format!("list table {}\n", family.table())).await.is_ok();
             let is_off = egress
                 .host
                 .within(|| family.is_forwarding_off())
                 .map_err(kernel_error("read the IP forwarding setting of this host"))?;
-            // If the restriction table exists, forwarding is on only because another node or an earlier daemon enabled
-            // it.
-            if is_off || nft(&egress.host, &format!("list table {}\n", family.table())).await.is_ok() {
+            if is_off || has_table || family.is_recorded_as_enabled() {
                 egress.restricted_families.push(family);
             }
         }
@@ -157,9 +172,13 @@ impl EgressGateway {
             .map(|family| restriction_rules(family.table(), &self.forward_interfaces))
             .collect();
         let flush = self.started_at.elapsed() > STARTUP_GRACE;
+        let marking = if self.reset_guard.is_some() { marking_rules(&self.table) } else { String::new() };
         let refuse = refuse_rules(&self.table, self.can_reject);
-        let rules =
-            restrictions + &refuse + &host_rules(&self.table, &self.prefix, nodes, flush) + &dnat_renewal(&self.table);
+        let rules = restrictions
+            + &refuse
+            + &host_rules(&self.table, &self.prefix, nodes, flush)
+            + &dnat_renewal(&self.table)
+            + &marking;
         // Rewriting intact port rules would restart their round-robin counters.
         let check = self.ports.as_ref().map_or("", |ports| &ports.check);
         let mut lost_ports = None;
@@ -172,6 +191,11 @@ impl EgressGateway {
         let forward = |family: &Family| if family.is_forwarding_off()? { family.enable_forwarding() } else { Ok(()) };
         let enable_all = || self.restricted_families.iter().try_for_each(forward);
         self.host.within(enable_all).map_err(kernel_error("enable IP forwarding on this host"))?;
+        if let Some(guard) = &mut self.reset_guard
+            && let Err(error) = self.host.within(|| guard.update())
+        {
+            tracing::debug!(%error, "failed to update the tc filters");
+        }
         if self.last_check.is_none_or(|at| at.elapsed() > FIREWALL_CHECK_INTERVAL) {
             self.last_check = Some(Instant::now());
             if let Err(error) = self.check_host_firewalls().await {
@@ -319,7 +343,7 @@ impl EgressGateway {
     }
 
     /// Removes the node's egress interfaces and rules once its last network is gone. IP forwarding and its restriction
-    /// rules stay in place, since other software may now depend on them.
+    /// rules stay in place until [`EgressGateway::restore_forwarding`].
     pub async fn close(node: NodeId) -> Result<(), SwitchError> {
         let (host, table, prefix) = (host_namespace()?, table_name(node), veth_prefix(node));
         // Remove the interfaces first, so that no traffic passes through them once the rules are gone.
@@ -327,6 +351,7 @@ impl EgressGateway {
         for end in links.names().await?.into_iter().filter(|name| name.starts_with(&prefix)) {
             links.remove(&end).await?;
         }
+        remove_reset_guard(&host, node);
         nft(&host, &format!("table inet {table} {{ }}\ndelete table inet {table}\n")).await?;
         let close = || {
             host_firewall::remove_exceptions(&prefix);
@@ -337,11 +362,35 @@ impl EgressGateway {
 
     /// Removes the node's rules without needing a tokio runtime.
     pub fn remove_rules_blocking(node: NodeId) {
+        // Fails only if the kernel lacks tc.
+        let _ = reset_guard::remove(node);
         let mut command = Command::new(fabric::find_binary("nft"));
         command.args(["delete", "table", "inet", &table_name(node)]).stdout(Stdio::null()).stderr(Stdio::null());
         // Fails if the table was never created.
         let _ = command.status();
         host_firewall::remove_exceptions(&veth_prefix(node));
+    }
+
+    /// Restores the host's forwarding settings after a node has removed its rules, unless another node or other software
+    /// may need forwarding. Blocking.
+    pub fn restore_forwarding() -> io::Result<()> {
+        restore::restore()
+    }
+
+    /// Explains the settings that [`EgressGateway::restore_forwarding`] has kept for other software. Blocking.
+    pub fn forwarding_notes() -> Vec<String> {
+        restore::notes()
+    }
+
+    /// The host's interfaces to which a node has added a `tc` filter. Blocking.
+    pub fn guarded_interfaces() -> Vec<String> {
+        reset_guard::guarded_interfaces().unwrap_or_default()
+    }
+}
+
+fn remove_reset_guard(host: &Netns, node: NodeId) {
+    if let Err(error) = host.within(|| reset_guard::remove(node)) {
+        tracing::debug!(%error, "failed to remove the tc filters");
     }
 }
 
@@ -351,46 +400,4 @@ fn enable_routing() -> io::Result<()> {
     set_ipv6_conf("all", "forwarding", "1")?;
     disable_dad(EGRESS_INTERFACE)?;
     set_ipv6_conf(EGRESS_INTERFACE, "disable_ipv6", "0")
-}
-
-/// An IP version.
-#[derive(Debug, Clone, Copy)]
-enum Family {
-    V4,
-    V6,
-}
-
-impl Family {
-    fn sysctl(self) -> &'static str {
-        match self {
-            Family::V4 => "ipv4/ip_forward",
-            Family::V6 => "ipv6/conf/all/forwarding",
-        }
-    }
-
-    /// Whether IP forwarding is disabled for this version. False if the host does not support the version at all.
-    fn is_forwarding_off(self) -> io::Result<bool> {
-        Ok(fabric::if_found(read_sysctl(self.sysctl()))?.is_some_and(|value| value == "0"))
-    }
-
-    fn table(self) -> &'static str {
-        match self {
-            Family::V4 => "ip smartnode-closed",
-            Family::V6 => "ip6 smartnode-closed",
-        }
-    }
-
-    fn enable_forwarding(self) -> io::Result<()> {
-        if let Family::V6 = self {
-            // With forwarding on, the host ignores router advertisements unless `accept_ra` is 2 (`ip-sysctl.rst`), and
-            // would lose its routes.
-            for interface in super::ipv6_conf_names()? {
-                let accepts = format!("ipv6/conf/{interface}/accept_ra");
-                if read_sysctl(&accepts)? == "1" {
-                    fabric::host_changes::write(&format!("/proc/sys/net/{accepts}"), "2")?;
-                }
-            }
-        }
-        fabric::host_changes::write(&format!("/proc/sys/net/{}", self.sysctl()), "1")
-    }
 }

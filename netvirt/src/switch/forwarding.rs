@@ -9,7 +9,8 @@ use super::host_names::VETH_PREFIX;
 
 /// Bridge name prefixes of Docker, podman, CNI, libvirt, LXC, LXD and Incus. They are exempt from smartnode's
 /// forwarding restrictions, because these tools may start later and also need forwarding.
-const FOREIGN_BRIDGES: [&str; 9] = ["docker", "br-", "podman", "cni", "nerdctl", "virbr", "lxcbr", "lxdbr", "incusbr"];
+pub(super) const FOREIGN_BRIDGES: [&str; 9] =
+    ["docker", "br-", "podman", "cni", "nerdctl", "virbr", "lxcbr", "lxdbr", "incusbr"];
 
 /// Rules that restrict forwarding to smartnode networks, [`FOREIGN_BRIDGES`], DNAT traffic and the `allowed` interface
 /// patterns. Packets within a host bridge pass too: they are not routed, but `br_netfilter` sends them through this hook.

@@ -59,9 +59,7 @@ impl RulesetWatch {
     }
 
     /// Bridges the time that `nft` needs to restore a deleted table. Without any NAT chain, the kernel stops translating
-    /// open connections and resets them. New connections of machines are dropped, or they would never be masqueraded.
-    ///
-    /// A table with the `owner` flag would survive a flush, but a saved ruleset that includes one fails to load.
+    /// open connections. New connections of machines are dropped, or they would never be masqueraded.
     pub fn resume_nat(&self) -> io::Result<()> {
         let table = format!("inet {}", table_name(self.node));
         let mut batch = Batch::new(table);

@@ -107,6 +107,8 @@ pub(crate) fn upgrade_blocker(mut status: Status) -> Option<String> {
     for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
         let ignored = ["overload", "spread-lost", "logs-lost", "job-stuck", "release-failed"];
         alerts.retain(|alert| !ignored.contains(&alert.code.as_str()));
+        // The upgrade from 0.5 only reveals this condition.
+        alerts.retain(|alert| !alert.reason.contains(NO_IPV4_EGRESS));
     }
     status.alert_count = status.alert_count.saturating_sub((listed - status.alerts.len()) as u32);
     let first = status.all_alerts().first().map(|it| format!("{} {}: {}", it.kind.as_str(), it.name, it.reason));
@@ -357,6 +359,10 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
         return Err(CliError::new(Exit::Failed, message)
             .hint("restart it and retry: smartnode start --detach && smartnode leave"));
     }
+    #[cfg(target_os = "linux")]
+    if session.is_local() {
+        netvirt::switch::EgressGateway::forwarding_notes().iter().for_each(|note| session.info(note));
+    }
     let mut message = match is_last {
         true => format!("removed the last node and destroyed the cluster{lost}"),
         false => format!("this node left the cluster{lost}"),
@@ -471,6 +477,7 @@ mod tests {
             upgrade_blocker(status(json!({ "unwell": all, "troubles": all, "unwell_count": count })))
         };
         assert_eq!(blocker(&["overload"], 1), None);
+        assert_eq!(blocker(&[NO_IPV4_EGRESS], 1), None);
         assert_eq!(blocker(&["overload", "disk"], 2).unwrap(), "node n1: disk");
         assert_eq!(blocker(&["overload"], 2).unwrap(), "1 active alert");
     }

@@ -250,17 +250,17 @@ async fn stop_all_machines(runtime: &dyn MachineLifecycle) {
 fn clean_up(agent: &Agent, migrator: &Migrator, data_dir: &Path, reason: StopReason) -> Result<(), CliError> {
     match (reason, migrator.purge_on_exit()) {
         (_, Some(true)) => {
-            netvirt::switch::remove_all(agent.cluster().me());
+            crate::uninstall::remove_networks(agent.cluster().me());
             super::purge::purge(data_dir);
             Ok(())
         }
         (_, Some(false)) => {
-            netvirt::switch::remove_all(agent.cluster().me());
+            crate::uninstall::remove_networks(agent.cluster().me());
             mark_removed(&*agent.cluster().seams().disk);
             Ok(())
         }
         (StopReason::Removed, None) => {
-            netvirt::switch::remove_all(agent.cluster().me());
+            crate::uninstall::remove_networks(agent.cluster().me());
             mark_removed(&*agent.cluster().seams().disk);
             Err(removed_error("peers report that this node was removed from the cluster", data_dir))
         }
@@ -448,7 +448,7 @@ fn build_host_services(
     dns: Arc<DnsStandby>,
 ) -> Result<HostServices, CliError> {
     let data = options.data_dir.clone();
-    let switches = HostSwitches::new(node, dns, options.traffic.forward_interfaces.clone());
+    let switches = HostSwitches::new(node, dns, options.traffic.forward_interfaces.clone(), options.traffic.uses_dnat);
     let overlay = Overlay::new(node, Plane::new(node, clock.clone()), Box::new(switches));
     let networks = Arc::new(overlay.clone());
     let opened = ContainerRuntime::open(ContainerConfig { data: data.clone(), node, exe: None, networks });

@@ -1,4 +1,4 @@
-//! The step of a package removal that needs the binary. `contrib/package-hooks.sh` does the rest.
+//! Undoes a node's changes to the host's network. In a package removal, `contrib/package-hooks.sh` does the rest.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -23,5 +23,22 @@ fn disconnect(data_dir: &Path) -> Result<(), CliError> {
     let node = member_id(&*seams.disk).map_err(|error| CliError::from_error(Exit::Failed, &error))?;
     writeln!(io::stdout(), "smartnode-{}", node.short())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(EgressGateway::close(node)).map_err(|error| CliError::from_error(Exit::Failed, &error))
+    runtime.block_on(EgressGateway::close(node)).map_err(|error| CliError::from_error(Exit::Failed, &error))?;
+    fabric::host_changes::open(data_dir);
+    EgressGateway::restore_forwarding()?;
+    for note in EgressGateway::forwarding_notes() {
+        writeln!(io::stderr(), "smartnode: {note}")?;
+    }
+    Ok(())
+}
+
+/// Removes the networks of a node that has left its cluster.
+pub(crate) fn remove_networks(node: fabric::NodeId) {
+    netvirt::switch::remove_all(node);
+    if let Err(error) = EgressGateway::restore_forwarding() {
+        tracing::warn!(%error, "failed to restore the host's forwarding settings");
+    }
+    for note in EgressGateway::forwarding_notes() {
+        tracing::info!("{note}");
+    }
 }

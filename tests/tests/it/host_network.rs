@@ -258,9 +258,40 @@ fn flush_is_reported_and_open_connections_resume_before_the_rules_return() {
     });
     shell(&cluster, "nft flush ruleset");
     runtime.block_on(async { tokio::time::timeout(deadline(), watch.changed()).await }).unwrap().unwrap();
+    // This segment reaches the host's own TCP stack.
+    (&accepted).write_all(b"y").unwrap();
+    let refused = cluster.connect_from_outside((cluster.lab.host(0).address, 9).into());
+    assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
     watch.resume_nat().unwrap();
+    (&client).read_exact(&mut [0]).unwrap();
     transfer();
     cluster.lab.signal_daemon(0, Signal::SIGCONT);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn missing_ipv4_egress_is_reported_and_leave_restores_unused_forwarding() {
+    const SETTINGS: &str = "ipv4/ip_forward ipv6/conf/all/forwarding ipv6/conf/eth0/accept_ra";
+    let mut cluster = Cluster::with_hosts(1, "undo");
+    let settings = |cluster: &Cluster| shell(cluster, &format!("cd /proc/sys/net; echo $(cat {SETTINGS})"));
+    shell(&cluster, &format!("cd /proc/sys/net; set {SETTINGS}; echo 0 > $1; echo 0 > $2; echo 1 > $3"));
+    cluster.lab.start_daemon(0, &["init"]).unwrap();
+    cluster.wait_ready(0);
+    cluster.pack_tools("default");
+    create_machine(&cluster, "web", "");
+    assert_eq!(settings(&cluster).trim(), "1 1 2");
+
+    cluster.add_ipv6_addresses(1);
+    shell(&cluster, "ip route flush exact 0.0.0.0/0; ip route replace ::/0 via fd77::9");
+    poll::until_true("the machine reports its missing egress", || {
+        cluster.cli(0, &["machine", "inspect", "web", "-o", "json"]).stdout.contains("no egress")
+    });
+
+    shell(&cluster, "ip link add docker0 type bridge; ip address add 172.17.0.1/16 dev docker0");
+    cluster.cli(0, &["leave", "--force", "--yes"]).ok();
+    poll::until_true("only IPv4 is still forwarded", || settings(&cluster).trim() == "1 0 1");
+    assert_eq!(shell(&cluster, "nft list tables | grep smartnode").trim(), "table ip smartnode-closed");
+    assert!(!shell(&cluster, "tc qdisc").contains("clsact"));
 }
 
 #[test]

@@ -14,7 +14,8 @@ pub(super) fn check_listener(advertised: SocketAddr, port: u16, is_ipv4_only: bo
 
 /// Reports IPv4-only networks on an IPv6-only host.
 pub(super) fn check_egress(advertised: SocketAddr, has_ipv4_route: bool, networks: &[Network]) -> Option<Finding> {
-    let ipv4_only = networks.iter().filter(|network| !network.subnets.iter().any(|subnet| subnet.contains(':')));
+    let overlays = networks.iter().filter(|network| network.reach.attached.is_none());
+    let ipv4_only = overlays.filter(|network| !network.subnets.iter().any(|subnet| subnet.contains(':')));
     let names: Vec<_> = ipv4_only.map(|network| format!("{}/{}", network.tenant, network.name)).collect();
     let message =
         format!("this host has no IPv4 default route, so these networks have no egress: {}", names.join(", "));

@@ -46,6 +46,8 @@ pub(super) fn list(data_dir: &Path) -> Vec<Finding> {
     }
     let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten().map(|it| it.interface_name);
     findings.extend(describe_names("interfaces, with their routes", interfaces.filter(|it| it.starts_with("sn-"))));
+    let guarded = netvirt::switch::EgressGateway::guarded_interfaces();
+    findings.extend(describe_names("interfaces with a tc filter for TCP resets", guarded.into_iter()));
     for (kind, directory) in DIRECTORIES {
         findings.extend(describe_names(kind, entries(directory).into_iter().filter(|it| it.starts_with("smartnode"))));
     }
@@ -94,7 +96,7 @@ fn describe_settings(
     read: impl Fn(&str) -> Option<String>,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for Change { setting, before, after } in recorded {
+    for Change { setting, before, after } in recorded.iter().filter(|change| change.before != change.after) {
         let current = Some(setting.as_str()).filter(|it| it.starts_with('/')).and_then(&read);
         let since = current.filter(|it| it != after).map(|it| format!(", now {it}")).unwrap_or_default();
         let before = if before.is_empty() { "empty" } else { before.as_str() };

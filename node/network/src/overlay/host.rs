@@ -50,6 +50,7 @@ pub struct HostSwitches {
 struct SharedEgress {
     node: NodeId,
     forward_interfaces: Vec<String>,
+    uses_dnat: bool,
     state: Mutex<EgressState>,
     /// Set while the node has rules on the host.
     firewall: watch::Sender<Option<HostFirewall>>,
@@ -73,7 +74,8 @@ impl SharedEgress {
         let uplink = match uplink {
             Some(uplink) => uplink,
             None => {
-                let uplink = uplink.insert(EgressGateway::open(self.node, nodes, &self.forward_interfaces).await?);
+                let uplink = uplink
+                    .insert(EgressGateway::open(self.node, nodes, &self.forward_interfaces, self.uses_dnat).await?);
                 self.firewall.send_replace(Some(uplink.firewall()));
                 // The first machine may contact the cluster's ports as soon as it starts.
                 if let Some(ports) = ports.as_ref().filter(|ports| !ports.reach.nodes.is_empty()) {
@@ -141,9 +143,14 @@ impl SharedEgress {
 impl HostSwitches {
     /// Creates the switch factory for `node`. The node id goes into the namespace names, because several nodes may
     /// share a host.
-    pub fn new(node: NodeId, dns: Arc<DnsStandby>, forward_interfaces: Vec<String>) -> Self {
-        let egress =
-            SharedEgress { node, forward_interfaces, state: Mutex::default(), firewall: watch::Sender::default() };
+    pub fn new(node: NodeId, dns: Arc<DnsStandby>, forward_interfaces: Vec<String>, uses_dnat: bool) -> Self {
+        let egress = SharedEgress {
+            node,
+            forward_interfaces,
+            uses_dnat,
+            state: Mutex::default(),
+            firewall: watch::Sender::default(),
+        };
         HostSwitches { prefix: switch::namespace_prefix(node), egress: Arc::new(egress), dns }
     }
 
@@ -194,6 +201,10 @@ impl Switches for HostSwitches {
 
     fn missing_requirement(&self) -> Option<&'static str> {
         switch::missing_requirement()
+    }
+
+    async fn default_router(&self, subnet: Subnet) -> Option<IpAddr> {
+        LanSwitch::default_router(subnet).await.ok()?
     }
 
     async fn create_nics(
