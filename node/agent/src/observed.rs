@@ -134,12 +134,16 @@ struct StatusAnnotator<'a> {
     space: DiskSpaceState,
     port_errors: BTreeMap<MachineId, String>,
     network_error: Option<&'static str>,
+    /// Whether the host has a default route only for IPv6.
+    is_ipv6_only: bool,
 }
 
 impl<'a> StatusAnnotator<'a> {
     fn new(agent: &'a Agent) -> Self {
         let (space, port_errors) = (agent.disk_space.borrow().clone(), agent.port_errors());
-        StatusAnnotator { agent, space, port_errors, network_error: agent.host.missing_network_feature() }
+        let is_ipv6_only =
+            smartnode_cluster::default_source(&*agent.cluster.seams().udp).is_some_and(|ip| ip.is_ipv6());
+        StatusAnnotator { agent, space, port_errors, is_ipv6_only, network_error: agent.host.missing_network_feature() }
     }
 
     fn explain(&self, status: &mut MachineStatus) {
@@ -162,6 +166,9 @@ impl<'a> StatusAnnotator<'a> {
                 effective_limits(&record.spec, agent.offered_capacity).resources.burst_memory_bytes
             });
             status.reason = above_cap_reason(status.memory_bytes, cap);
+            if status.reason.is_none() && self.is_ipv6_only && needs_ipv4_egress(cluster, machine) {
+                status.reason = Some(smartnode_api_types::types::NO_IPV4_EGRESS.to_owned());
+            }
         }
         if let Some(why) = self
             .space
@@ -179,6 +186,16 @@ impl<'a> StatusAnnotator<'a> {
 /// Whether the machine has any network interface.
 fn has_networks(cluster: &Cluster, machine: MachineId) -> bool {
     cluster.ledger().read(|state| state.machines.get(&machine).is_some_and(|record| !record.interfaces.is_empty()))
+}
+
+/// Whether the machine's default route leads to an overlay network without IPv6.
+fn needs_ipv4_egress(cluster: &Cluster, machine: MachineId) -> bool {
+    cluster.ledger().read(|state| {
+        let first = state.machines.get(&machine).and_then(|record| record.interfaces.first());
+        first.and_then(|interface| state.networks.get(&interface.vni)).is_some_and(|network| {
+            state.lan_of(network).is_none() && network.subnets.iter().all(|subnet| subnet.base().is_ipv4())
+        })
+    })
 }
 
 /// Whether the machine's desired state is to run on this node.

@@ -175,6 +175,11 @@ pub struct NetworkNode {
     pub egress_problem: Option<String>,
 }
 
+/// The status reason of a machine in an IPv4-only network on an IPv6-only host.
+pub const NO_IPV4_EGRESS: &str = "no egress: its network has only IPv4, and its node only an IPv6 default route; \
+    run `smartnode network create NAME --subnet 10.9.0.0/24 --subnet fd09::/64`, and update the machine or its service \
+    with `--network NAME`";
+
 /// The path from one node to another.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkPath {
