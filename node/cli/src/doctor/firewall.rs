@@ -59,7 +59,8 @@ pub(super) fn check(ruleset: &Ruleset, ports: &[NeededPort]) -> Vec<Finding> {
         findings.push(Finding::warning("firewall", message, hint));
     }
     if findings.iter().all(|finding| finding.result == Level::Info) {
-        let message = "no conflicting default policy or final rule; to test the other rules, use --probe";
+        let message = "no conflicting default policy or final rule in input and forward chains; \
+            output chains and source restrictions are not checked, so test them with --probe";
         findings.push(Finding::ok("firewall", message));
     }
     findings
@@ -96,6 +97,7 @@ mod tests {
         assert_eq!(check(&ruleset, &[]).iter().map(|it| it.result).collect::<Vec<_>>(), [Level::Warning]);
         let repaired = iptables("-P FORWARD DROP\n-A FORWARD -i sn-aabbcc+ -j ACCEPT");
         assert!(check(&repaired, &[])[0].message.contains("machines have an exception"));
+        assert!(check(&iptables("-P OUTPUT DROP"), &[])[0].message.contains("output chains"));
     }
 
     #[test]
