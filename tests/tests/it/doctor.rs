@@ -71,6 +71,9 @@ fn probe_finds_a_port_that_fails_only_sometimes_and_cleans_up_when_killed() {
     cluster.wait_members(2);
     let tenants = tenant_count(&cluster).unwrap();
 
+    let rejected = cluster.cli(0, &["doctor", "--probe", "--timeout", "5m", "--port", "22"]);
+    assert!(rejected.code > 1 && rejected.stderr.contains("with --port"), "{rejected:?}");
+
     let output = cluster.cli(0, &probe);
     assert_eq!(output.code, 1, "{output:?}");
     let result = |check: &str| check_result(&output.json(), check).unwrap_or_default();

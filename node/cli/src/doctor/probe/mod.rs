@@ -88,7 +88,7 @@ pub(super) async fn run(session: &mut Session, args: &DoctorArgs) -> Result<Vec<
         None => guard.kill().await?,
         Some(finding) => session.info(&finding.message),
     }
-    findings.extend(tested.ok_or_else(interrupted)?.into_iter().chain(leftover));
+    findings.extend(tested.ok_or_else(interrupted)??.into_iter().chain(leftover));
     Ok(findings)
 }
 

@@ -30,17 +30,31 @@ pub(super) struct Steps<'a> {
 }
 
 impl Steps<'_> {
-    pub(super) async fn run(mut self) -> Vec<Finding> {
+    /// Fails only if the cluster rejects `--port`.
+    pub(super) async fn run(mut self) -> Result<Vec<Finding>> {
         let plan = self.plan;
-        if let Err(error) = self.start_server().await {
+        let started = match self.prepare_server().await {
+            Ok(spec) => match machines::create(self.session, SERVER, &plan.target.node, spec).await {
+                Ok(()) => machines::wait_ready(self.session, SERVER).await,
+                Err(error)
+                    if self.args.port.is_some()
+                        && matches!(error.exit, Exit::Usage | Exit::Conflict | Exit::Denied) =>
+                {
+                    return Err(error.hint("pass another port with --port"));
+                }
+                failed => failed,
+            },
+            Err(error) => Err(error),
+        };
+        if let Err(error) = started {
             let skipped =
                 [DNS, VOLUME, EGRESS, PORT, INGRESS, HTTPS].map(|it| Finding::skipped(it, "no machine started"));
-            return [start_finding(&plan.target, Err(error))].into_iter().chain(skipped).collect();
+            return Ok([start_finding(&plan.target, Err(error))].into_iter().chain(skipped).collect());
         }
         let mut findings = vec![start_finding(&plan.target, Ok(()))];
         let mut peer = None;
         if let Some(other) = &plan.peer {
-            let started = self.start(CLIENT, other, published_at(other)).await;
+            let started = self.start_client(other).await;
             peer = started.is_ok().then_some(other);
             findings.push(start_finding(other, started));
         }
@@ -57,7 +71,7 @@ impl Steps<'_> {
         let (egress, connections) = tokio::join!(self.test_egress(peer), connections);
         findings.push(egress);
         findings.extend(connections);
-        findings
+        Ok(findings)
     }
 
     fn node(&self) -> &str {
@@ -80,12 +94,13 @@ impl Steps<'_> {
         machines::port_error(self.session, machine).await
     }
 
-    async fn start(&mut self, name: &str, at: &Endpoint, spec: Value) -> Result<()> {
-        machines::create(self.session, name, &at.node, spec).await?;
-        machines::wait_ready(self.session, name).await
+    async fn start_client(&mut self, at: &Endpoint) -> Result<()> {
+        machines::create(self.session, CLIENT, &at.node, published_at(at)).await?;
+        machines::wait_ready(self.session, CLIENT).await
     }
 
-    async fn start_server(&mut self) -> Result<()> {
+    /// Creates the image and the network, and returns the server's spec.
+    async fn prepare_server(&mut self) -> Result<Value> {
         let Plan { target, peer } = self.plan;
         machines::import_image(self.session).await?;
         let ipv6 = peer.iter().chain([target]).any(|it| it.address.is_ipv6())
@@ -96,7 +111,7 @@ impl Steps<'_> {
         if !target.node.ingress_ports.is_empty() {
             spec["domains"] = json!([format!("{}={SERVER_PORT}", self.domain())]);
         }
-        self.start(SERVER, target, spec).await
+        Ok(spec)
     }
 
     /// Uses its own machine, so that the other tests run on a host without volume support.
