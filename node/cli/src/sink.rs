@@ -288,6 +288,7 @@ pub(crate) async fn run_alert(session: &mut Session, command: AlertCommand) -> R
         AlertCommand::Unmute { what } => (what, Duration::ZERO, String::new()),
     };
     let message = if length.is_zero() {
+        crate::hosts::check_unmute(&what, session.global.tenant.as_deref())?;
         format!("{what} unmuted")
     } else {
         format!("{what} muted for {}", human::duration(length))

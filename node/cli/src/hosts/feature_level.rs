@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Node, Status};
+use smartnode_api_types::types::{Node, Role, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
 
@@ -94,6 +94,23 @@ pub(super) async fn is_held(session: &mut Session, status: &Status) -> Result<bo
     }
     let mutes = session.client.call(ops::ListAlerts::at()).await?.mutes;
     Ok(mutes.iter().any(|mute| mute.what == MUTE_NAME && mute.tenant.is_none()))
+}
+
+/// Adds the hold to the status of a 0.5 voter, which does not report it. Errors leave the hold unknown.
+pub(crate) async fn with_hold(session: &mut Session, mut status: Status) -> Status {
+    if status.role == Role::Voter && status.writable && is_held(session, &status).await.unwrap_or(false) {
+        status.feature_level_held = Some(true);
+    }
+    status
+}
+
+/// Refuses to unmute the hold, which a 0.5 node would delete like any other mute.
+pub(crate) fn check_unmute(target: &str, tenant: Option<&str>) -> Result<()> {
+    if target != MUTE_NAME || tenant.is_some() {
+        return Ok(());
+    }
+    Err(CliError::new(Exit::Conflict, format!("{target} holds the feature level and cannot be unmuted"))
+        .hint("smartnode node feature-level finalize"))
 }
 
 /// Holds the feature level that the cluster has in `status`.

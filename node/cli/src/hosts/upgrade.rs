@@ -271,8 +271,11 @@ fn check_host(node: &Node, ssh: &Ssh, should_reboot: bool) -> Result<()> {
 pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Result<()> {
     let has_drains = args.drain || args.packages || args.reboot;
     if args.budget.is_set() && !has_drains {
-        return Err(CliError::new(Exit::Usage, "--force, --max-unavailable and --job-timeout apply only to drains")
-            .hint("add --drain"));
+        return Err(CliError::new(
+            Exit::Usage,
+            "--cold, --force, --max-unavailable and --job-timeout apply only to drains",
+        )
+        .hint("add --drain"));
     }
     extend_timeout(session, args.budget.options(true).job_timeout_ms);
     let status = session.client.call(ops::GetStatus::at()).await?;
