@@ -75,6 +75,7 @@ pub(crate) async fn status(session: &mut Session, args: StatusArgs) -> Result<()
             response.ok_or_else(|| CliError::new(Exit::Failed, "the node returned an empty response"))?
         }
     };
+    let status = crate::hosts::with_hold(session, status).await;
     let limit = if args.check { usize::MAX } else { ALERTS_SHOWN_MAX };
     let tenant = session.global.tenant.clone().unwrap_or_else(|| "default".to_owned());
     output::print_object(session.global.output, &status, &status.node, || {
