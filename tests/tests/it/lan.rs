@@ -23,6 +23,14 @@ fn start_dhcp_server(cluster: &Cluster) -> KillOnDrop {
     KillOnDrop(server.args(words(flags)).arg(format!("--dhcp-range={LEASED},{LEASED}")).spawn().unwrap())
 }
 
+fn assert_lease_is_shown(cluster: &Cluster) {
+    for command in ["machine list", "machine inspect vm"] {
+        smartnode_tests::poll::until_true("the leased address is shown", || {
+            cluster.run_ok(command).stdout.contains(LEASED)
+        });
+    }
+}
+
 #[test]
 #[ignore = "needs root, namespaces, QEMU and dnsmasq"]
 fn a_virtual_machine_keeps_its_dhcp_lease_in_a_live_move() {
@@ -60,10 +68,19 @@ fn a_virtual_machine_keeps_its_dhcp_lease_in_a_live_move() {
         });
         cluster.run_ok(&command);
         echo().expect("the connection survives the move");
+        assert_lease_is_shown(&cluster);
     }
 
+    let ip = |host, line| assert!(cluster.command_on(host, "ip").args(words(line)).status().unwrap().success());
+    ip(0, "link set eth0 mtu 1480");
+    cluster.cli(0, &words("machine move vm --to n1 --cold --wait --timeout 4m")).expect_failure("its MTU is 1480");
+    echo().expect("the guest was not stopped");
+    ip(0, "link set eth0 mtu 1500");
+
+    ip(1, "route replace default via 10.77.0.3");
     cluster.run_ok("machine update vm --network home:10.77.0.50 --publish 8080:80 --wait --timeout 4m");
     cluster.exec_in_guest(0, "vm", "ifconfig eth0 | grep 10.77.0.50");
+    cluster.exec_in_guest(0, "vm", "route -n | grep 10.77.0.3");
     wait_eq(GUEST_PAGE, || cluster.fetch_on(ROUTER, "10.77.0.50"));
     wait_eq(GUEST_PAGE, || cluster.fetch_on(ROUTER, "10.77.0.1:8080"));
 }
