@@ -100,8 +100,26 @@ impl LanSwitch {
         Ok(routers.into_iter().find(|router| subnet.contains(*router)))
     }
 
-    /// Fails if the host's interface is missing, or its MTU is too small.
+    /// Fails if the host's interface is missing, has no carrier, or has too small an MTU. Machines can start without a
+    /// carrier, since it may return at any time.
     pub async fn check_interface(&self) -> Result<(), SwitchError> {
+        if !self.host.has_carrier(self.parent()).await? {
+            let cause = io::Error::other("the interface is down or has no carrier");
+            return Err(kernel_error(format!("reach the LAN on {}", self.parent()))(cause));
+        }
+        self.check_mtu().await
+    }
+
+    /// Fails if the rules would drop all frames from a guest's fixed address.
+    async fn check_addresses(&self, port: &Port) -> Result<(), SwitchError> {
+        let protected = self.protected.lock().await;
+        let taken = protected.applied.iter().flatten().find(|it| !port.is_router && port.addresses.contains(it));
+        let Some(address) = taken else { return Ok(()) };
+        let cause = "it belongs to a node or router; choose another, or add --cap-add NET_ADMIN for a router";
+        Err(kernel_error(format!("use address {address}"))(io::Error::other(cause)))
+    }
+
+    async fn check_mtu(&self) -> Result<(), SwitchError> {
         let (parent, needed) = (self.parent(), u32::from(self.network.mtu));
         let Some(mtu) = self.host.mtu(parent).await?.filter(|mtu| *mtu < needed) else { return Ok(()) };
         let cause = format!("its MTU is {mtu}; raise it, or create the network with --mtu {mtu}");
@@ -136,7 +154,7 @@ impl LanSwitch {
     ) -> Result<(), SwitchError> {
         let inside = Links::connect(machine_ns)?;
         if guests::bridge_of(&inside, interface).await?.is_none() {
-            self.check_interface().await?;
+            self.check_mtu().await?;
             return attach_to_lan(&self.host, &self.network, port, (machine_ns, interface), is_default).await;
         }
         let (GuestPorts { namespace, links, .. }, name) = (self.guest_ports().await?, port.name());
@@ -163,12 +181,13 @@ impl LanSwitch {
         links.remove(&macvlan).await?;
         self.host.create_macvlan(self.parent(), &macvlan, namespace).await?;
         links.remove(&macvlan).await?;
-        self.check_interface().await?;
+        self.check_mtu().await?;
         if links.index(&bridge).await?.is_none() {
             links.create_bridge(&bridge, BRIDGE_MAC).await?;
         }
         links.set_up(&bridge, mtu).await?;
         self.apply_protection().await?;
+        self.check_addresses(port).await?;
         nft(namespace, &lan_rules::install(&self.network, port)).await?;
         if port.addresses.is_empty() {
             leases.track(port);

@@ -9,7 +9,7 @@ use futures_util::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{
-    BridgeMulticastRouterType, InfoBridgePort, InfoData, InfoVeth, LinkAttribute, LinkMessage, MacVlanMode,
+    BridgeMulticastRouterType, InfoBridgePort, InfoData, InfoVeth, LinkAttribute, LinkFlags, LinkMessage, MacVlanMode,
 };
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::packet_route::route::{
@@ -229,10 +229,17 @@ impl Links {
         })
     }
 
+    async fn describe(&self, name: &str) -> Result<Option<LinkMessage>, SwitchError> {
+        let mut links = std::pin::pin!(self.handle.link().get().match_index(self.require_index(name).await?).execute());
+        links.try_next().await.map_err(netlink_error(format!("look up interface {name}")))
+    }
+
+    pub(super) async fn has_carrier(&self, name: &str) -> Result<bool, SwitchError> {
+        Ok(self.describe(name).await?.is_some_and(|link| link.header.flags.contains(LinkFlags::LowerUp)))
+    }
+
     pub(super) async fn mtu(&self, name: &str) -> Result<Option<u32>, SwitchError> {
-        let links = self.handle.link().get().match_index(self.require_index(name).await?).execute();
-        let link =
-            std::pin::pin!(links).try_next().await.map_err(netlink_error(format!("look up interface {name}")))?;
+        let link = self.describe(name).await?;
         let mtu = |it| if let LinkAttribute::Mtu(mtu) = it { Some(mtu) } else { None };
         Ok(link.and_then(|link| link.attributes.into_iter().find_map(mtu)))
     }

@@ -189,6 +189,13 @@ async fn guest_is_connected_only_while_it_is_attached() {
 
     lan.switch.detach(lan.port.machine).await.unwrap();
     assert!(!lan.guest.try_run(PING_ROUTER).await.0);
+
+    let taken = Port { addresses: vec![[10, 8, 0, 1].into()], ..lan.port.clone() };
+    let refused = lan.switch.prepare_attach(&taken, &lan.machine.namespace, "eth0").await;
+    assert!(refused.unwrap_err().to_string().contains("belongs to a node or router"));
+    lan.switch.check_interface().await.unwrap();
+    lan.router.ip("link set eth0 down");
+    assert!(lan.switch.check_interface().await.unwrap_err().to_string().contains("no carrier"));
 }
 
 #[tokio::test]

@@ -1,7 +1,9 @@
 //! Refuses logins, certificates, firewall rules and limits that would have no effect.
 
+use std::net::SocketAddr;
+
 use fabric::model::{Attachment, Bound, MachineSpec, Name, Probe};
-use fabric::{Refusal, codes};
+use fabric::{Refusal, codes, reason};
 use raft_store::command::PolicyKey;
 use raft_store::policies::logins::{delete_login, require_login};
 use raft_store::state::{INHERITED_LOGIN_LEVEL, State};
@@ -73,6 +75,28 @@ fn check_vm_networks(state: &State, tenant: &Name, spec: &MachineSpec) -> Result
         .field("networks", &lan.name)
         .hint("upgrade all nodes, and finalize the upgrade")
         .into())
+}
+
+/// Rejects a node's address on a LAN. Also rejects a missing address, which for a service the ledger would report only
+/// when it creates a replica.
+fn check_lan_addresses(state: &State, tenant: &Name, old: Option<&MachineSpec>, new: &MachineSpec) -> Result<()> {
+    for wanted in &new.networks {
+        let name = &wanted.network;
+        let Some(lan) = state.network_by_name(tenant, name).filter(|it| state.lan_of(it).is_some()) else { continue };
+        let mut nodes = state.nodes.values().filter_map(|node| node.address.parse::<SocketAddr>().ok());
+        if let Some(node) = nodes
+            .find(|it| wanted.addresses.contains(&it.ip()) && lan.subnets.iter().any(|subnet| subnet.contains(it.ip())))
+        {
+            let refusal = Refusal::new(codes::EXISTS, format!("address {} belongs to a node", node.ip()));
+            return Err(refusal.field("networks", node.ip()).hint(reason!(ChooseLanAddress, name)).into());
+        }
+        let is_new = old.is_none_or(|old| old.networks.iter().all(|it| it.network != *name));
+        if is_new && wanted.addresses.len() < lan.subnets.len() && !state.uses_lan_dhcp(tenant, new, wanted) {
+            let refusal = Refusal::new(codes::INVALID, reason!(LanAddressRequired, name));
+            return Err(refusal.field("networks", name).hint(reason!(ChooseLanAddress, name)).into());
+        }
+    }
+    Ok(())
 }
 
 /// Rejects options for which a node must connect to a guest, if only the LAN's DHCP server knows its address.
@@ -152,6 +176,7 @@ impl Tenancy {
     pub fn check_protections(&self, tenant: &Name, old: Option<&MachineSpec>, new: &MachineSpec) -> Result<()> {
         if old.is_none_or(|old| old.networks != new.networks) {
             self.cluster.ledger().read(|state| check_vm_networks(state, tenant, new))?;
+            self.cluster.ledger().read(|state| check_lan_addresses(state, tenant, old, new))?;
         }
         self.cluster.ledger().read(|state| check_guest_address(state, tenant, new))?;
         let find = |spec| self.cluster.ledger().read(|state| find_ineffective_field(state, tenant, spec));

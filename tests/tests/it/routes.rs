@@ -77,6 +77,8 @@ fn lan_address_moves_with_its_machine() {
     cluster.pack_tools("default");
     cluster.run_ok("network create home --attach eth0 --subnet 10.77.0.0/24");
     cluster.cli(0, &words("machine create any --image tools --network home -- /bin/sh")).expect_failure("home:ADDRESS");
+    cluster.run("service create any --image tools --network home -- /bin/sh").expect_failure("home:ADDRESS");
+    cluster.run("machine create any --image tools --network home:10.77.0.2 -- /bin/sh").expect_failure("to a node");
     cluster.cli(0, &["network", "firewall", "home", "deny in any"]).expect_failure("attached to a LAN");
     let created = cluster.create_http_server("assistant", "machine create --network home:10.77.0.50");
     // The third host is not a node. It stands in for a phone or a printer.

@@ -72,7 +72,7 @@ impl Switch for Lan {
         counts.into_iter().map(|(reason, count)| (reason.name().to_owned(), count)).collect()
     }
     async fn diagnose_egress(&self) -> Option<String> {
-        None
+        self.switch.check_interface().await.err().map(|error| error.to_string())
     }
     async fn close(&self) -> Result<(), NetworkError> {
         Ok(self.switch.close().await?)
