@@ -219,9 +219,10 @@ impl ImageService {
 
     async fn pull_with_progress(self: Arc<Self>, job: PullJob, progress: Progress) {
         let (sender, mut updates) = watch::channel(PullProgress { bytes_done: 0, bytes_total: 0 });
-        let report: ProgressFn = Arc::new(move |now| {
+        let on_progress: ProgressFn = Arc::new(move |now| {
             sender.send_replace(now);
         });
+        let report = mirrors::PullReport::new(on_progress);
         let reporting = async {
             while updates.changed().await.is_ok() {
                 let (message, permille) = pull_progress(*updates.borrow_and_update());
@@ -233,36 +234,39 @@ impl ImageService {
         let pulled = tokio::select! {
             biased;
             () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the pull was cancelled")),
-            pulled = Box::pin(self.pull_all_variants(job, report)) => pulled,
+            pulled = Box::pin(self.pull_all_variants(job, &report)) => pulled,
             never = reporting => match never {},
         };
+        if let Some(note) = report.fallback_note.get() {
+            progress.add_note(note.clone());
+        }
         progress.finish(pulled);
     }
 
-    async fn pull_all_variants(&self, mut job: PullJob, report: ProgressFn) -> TaskResult<()> {
+    async fn pull_all_variants(&self, mut job: PullJob, report: &mirrors::PullReport) -> TaskResult<()> {
         // A login may have just been stored, or the image pruned, through another node.
         self.cluster.ledger().linearizable().await?;
         job.pull.credentials = self.credentials(&job.tenant, &job.pull.reference, job.pull.credentials.clone()).await?;
-        let (image, index) = self.pull_and_register(&job, &report).await?;
+        let (image, index) = self.pull_and_register(&job, report).await?;
         let PullJob { actor, tenant, pull, .. } = &job;
         if pull.platform.is_some() {
             return self.describe(tenant, image, Some(VariantPulls::Never)).await;
         }
         let pulls = if pull.policy == RegistryPolicy::Any { VariantPulls::AsOperator } else { VariantPulls::AsTenant };
         self.describe(tenant, image, Some(pulls)).await?;
-        self.pull_other_variants(actor, (tenant, image), (pull, &index), &report).await
+        self.pull_other_variants(actor, (tenant, image), (pull, &index), report).await
     }
 
     /// Returns the image's digest, and the digest that its reference has in the registry.
     async fn pull_and_register(
         &self,
         PullJob { actor, tenant, name, pull }: &PullJob,
-        report: &ProgressFn,
+        report: &mirrors::PullReport,
     ) -> TaskResult<(Digest, String)> {
         let text = pull.reference.to_string();
         let existing = self.image_record(tenant, name).ok().filter(|existing| existing.source.reference == text);
         if let Some(existing) = existing.as_ref().filter(|_| pull.platform.is_none())
-            && self.resolve_in_registry(tenant, pull.clone()).await? == existing.source.named
+            && self.resolve_in_registry(tenant, pull.clone(), report).await? == existing.source.named
             && self.image_record(tenant, name).is_ok()
         {
             return Ok((existing.digest, existing.source.named.clone()));
@@ -487,7 +491,8 @@ impl ImageBackend for ImageService {
         let policy = self.allowed_registries(&read.caller, tenant, &reference)?;
         let credentials = self.credentials(tenant, &reference, to_credentials(login)).await?;
         let pull = PullRequest { reference, location: None, credentials, platform: None, policy, reusable: None };
-        let has_update = self.resolve_in_registry(tenant, pull).await? != record.source.named;
+        let has_update =
+            self.resolve_in_registry(tenant, pull, &mirrors::PullReport::unobserved()).await? != record.source.named;
         Ok(types::Image { update_available: Some(has_update), ..record.into() })
     }
 

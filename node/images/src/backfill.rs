@@ -12,9 +12,10 @@ use futures_util::stream::FuturesUnordered;
 use raft_store::command::{Actor, Command};
 use raft_store::state::{ImageUser, State, Topic};
 use smartnode_cluster::sleep_or_shutdown;
-use smartnode_storage::images::service::{Credentials, ProgressFn, PullRequest, Reference, RegistryPolicy};
+use smartnode_storage::images::service::{Credentials, PullRequest, Reference, RegistryPolicy};
 use tokio::time::Instant;
 
+use crate::mirrors::PullReport;
 use crate::service::ImageService;
 
 const REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -163,6 +164,6 @@ async fn pull_variants(service: &ImageService, tenant: &Name, image: Digest) -> 
     let credentials = service.credentials(tenant, &reference, Credentials::Anonymous).await?;
     let reusable = Some(service.images_used_by(tenant));
     let request = PullRequest { reference, location: None, credentials, platform: None, policy, reusable };
-    let report: ProgressFn = Arc::new(|_| ());
+    let report = PullReport::unobserved();
     service.pull_other_variants(&actor, (tenant, image), (&request, &origin.resolved_digest), &report).await
 }

@@ -3,7 +3,7 @@
 //! A mirror receives only the tenant's stored login for the mirror's own host, and never the registry's credentials.
 //! An operator has chosen its address, so the tenant's egress policy does not apply to it.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::Refusal;
 use fabric::model::Name;
@@ -20,6 +20,22 @@ use smartnode_storage::images::service::{
 use crate::service::ImageService;
 
 const ADDRESS_BYTES_MAX: usize = 200;
+
+/// Receives the progress of a pull, and the first failure of a mirror that the registry made up for.
+pub(crate) struct PullReport {
+    on_progress: ProgressFn,
+    pub fallback_note: OnceLock<String>,
+}
+
+impl PullReport {
+    pub(crate) fn new(on_progress: ProgressFn) -> Self {
+        PullReport { on_progress, fallback_note: OnceLock::new() }
+    }
+
+    pub(crate) fn unobserved() -> Self {
+        Self::new(Arc::new(|_| ()))
+    }
+}
 
 fn parse_registry(text: &str) -> Result<String, Failure> {
     let reference = Some(text).filter(|text| text.len() <= ADDRESS_BYTES_MAX).and_then(Reference::for_registry);
@@ -64,19 +80,28 @@ impl ImageService {
         &self,
         tenant: &Name,
         request: PullRequest,
-        report: &ProgressFn,
+        report: &PullReport,
     ) -> Result<ImageDetails, Refusal> {
-        self.try_mirror_first(tenant, request, |request| self.store.pull(tenant, request, report.clone())).await
+        self.try_mirror_first(tenant, request, report, |request| {
+            self.store.pull(tenant, request, report.on_progress.clone())
+        })
+        .await
     }
 
-    pub(crate) async fn resolve_in_registry(&self, tenant: &Name, request: PullRequest) -> Result<String, Refusal> {
-        self.try_mirror_first(tenant, request, |request| self.store.resolve_digest(request)).await
+    pub(crate) async fn resolve_in_registry(
+        &self,
+        tenant: &Name,
+        request: PullRequest,
+        report: &PullReport,
+    ) -> Result<String, Refusal> {
+        self.try_mirror_first(tenant, request, report, |request| self.store.resolve_digest(request)).await
     }
 
     async fn try_mirror_first<'a, T>(
         &self,
         tenant: &Name,
         request: PullRequest,
+        report: &PullReport,
         send: impl Fn(PullRequest) -> futures_util::future::BoxFuture<'a, Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
         let registry = request.reference.registry().to_ascii_lowercase();
@@ -88,16 +113,21 @@ impl ImageService {
         };
         let Err(failure) = result else { return result };
         let message = format!("mirror {url}: {}", failure.message);
-        // A mirror that has the image also has its list of platforms.
+        // The mirror defines the platforms of a tag, since all variants must come from one index.
         if !fallback || failure.field.as_deref() == Some(PLATFORM_FIELD) {
             let hint = match failure.code.as_str() {
-                "denied" => failure.hint.as_ref().map(|login| format!("{login} --cluster")),
+                "denied" => {
+                    // A login without the scheme would be restricted to TLS.
+                    let origin = url.split('/').take(3).collect::<Vec<_>>().join("/");
+                    Some(format!("smartnode image login {} --cluster", origin.trim_start_matches("https://")))
+                }
                 "unreachable" => Some("check the mirror: smartnode image mirror list".to_owned()),
                 _ => failure.hint.clone(),
             };
             return Err(Refusal { message, hint, ..failure });
         }
         tracing::warn!(%registry, reason = %message, "failed to use a registry mirror; trying the registry");
+        report.fallback_note.get_or_init(|| format!("fell back to {registry} after a failure of {message}"));
         send(request).await.map_err(|it| Refusal { message: format!("{} ({message})", it.message), ..it })
     }
 
@@ -139,7 +169,9 @@ impl ImageService {
     ) -> Result<Json<types::RegistryMirror>, Failure> {
         require_operator(&write.caller)?;
         let (registry, url) = (parse_registry(&registry)?, parse_url(&request.url)?);
-        let fallback = request.fallback.unwrap_or(true);
+        self.cluster.ledger().linearizable().await.map_err(Refusal::from)?;
+        let old = self.cluster.ledger().read(|it| it.settings.extension.registry_mirrors.get(&registry).cloned());
+        let fallback = request.fallback.or(old.map(|it| it.fallback)).unwrap_or(true);
         let mirror = Some(Box::new(RegistryMirror { url: url.clone(), fallback }));
         let command = SettingCommand::Mirror { registry: registry.clone(), mirror };
         self.requests.write(&write, Command::Setting(Box::new(command))).await?;

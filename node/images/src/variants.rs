@@ -6,8 +6,9 @@ use raft_store::command::{Actor, Command, IMAGE_VARIANTS_LEVEL, VariantAction};
 use raft_store::state::State;
 use smartnode_api_types::types::ImageArchitectures;
 use smartnode_storage::images::manifest::ImageKindV1;
-use smartnode_storage::images::service::{ImageDetails, PLATFORM_FIELD, Platform, ProgressFn, PullRequest};
+use smartnode_storage::images::service::{ImageDetails, PLATFORM_FIELD, Platform, PullRequest};
 
+use crate::mirrors::PullReport;
 use crate::pruning::is_limit;
 use crate::service::ImageService;
 
@@ -38,7 +39,8 @@ pub(crate) fn architectures_view(state: &State, image: &ImageRecord) -> Option<I
     let variants = state.variants_of(&image.tenant, image.digest)?;
     let explain = |name: String| {
         let reason = match variants.missing.iter().find(|it| it.architecture == name) {
-            Some(missing) => missing.error.clone(),
+            Some(missing) if missing.is_permanent => missing.error.clone(),
+            Some(missing) => format!("{}; `smartnode image pull` retries with your own access", missing.error),
             None if variants.pulls == VariantPulls::Never => "no variant has been added".to_owned(),
             None => "not pulled yet".to_owned(),
         };
@@ -155,7 +157,7 @@ impl ImageService {
         &self,
         tenant: &Name,
         request: &PullRequest,
-        report: &ProgressFn,
+        report: &PullReport,
     ) -> Result<ImageDetails, Refusal> {
         let architectures = self.cluster.ledger().read(State::architectures);
         let mut first_failure = None;
@@ -199,7 +201,7 @@ impl ImageService {
         actor: &Actor,
         (tenant, image): (&Name, Digest),
         (request, index): (&PullRequest, &str),
-        report: &ProgressFn,
+        report: &PullReport,
     ) -> Result<(), Refusal> {
         let Some(variants) = self.variants_of(tenant, image) else { return Ok(()) };
         for architecture in self.cluster.ledger().read(|state| missing_architectures(state, &variants)) {
@@ -213,14 +215,17 @@ impl ImageService {
             };
             // Another node may have been faster.
             let Some(refusal) = pull.await.err().filter(|it| it.code != codes::EXISTS) else { continue };
-            let message = format!("failed to pull the image's {architecture} variant: {}", refusal.message);
+            let message =
+                format!("registered the image, but failed to pull its {architecture} variant: {}", refusal.message);
             let is_permanent = refusal.code == codes::INVALID || is_limit(&refusal);
             let missing = MissingVariant { architecture, error: refusal.message.clone(), is_permanent };
             if !variants.missing.contains(&missing) {
                 self.cluster.submit(Command::image_variant(tenant, image, VariantAction::Fail(missing))).await?;
             }
             if !lacks_platform(&refusal) {
-                return Err(Refusal { message, ..refusal });
+                // The hint for a missing image, to check its name, does not apply to a variant.
+                let hint = refusal.hint.clone().filter(|_| refusal.code != codes::NOT_FOUND);
+                return Err(Refusal { message, hint, ..refusal });
             }
         }
         Ok(())

@@ -182,9 +182,11 @@ fn check_mirror_login(cluster: &Cluster) {
     login("http://127.0.0.1:5000");
     let pull = "image pull http://127.0.0.1:5000/app:amd64";
     run(cluster, "image mirror set 127.0.0.1:5000 http://127.0.0.1:5001").ok();
-    run(cluster, pull).ok();
-    run(cluster, "image mirror set 127.0.0.1:5000 http://127.0.0.1:5001 --no-fallback").ok();
-    run(cluster, pull).expect(4, &["mirror http://127.0.0.1:5001", "requires a login"]);
+    assert!(run(cluster, pull).ok().stderr.contains("fell back to 127.0.0.1:5000"));
+    // A new URL keeps the fallback setting.
+    run(cluster, "image mirror set 127.0.0.1:5000 http://127.0.0.1:5002 --no-fallback").ok();
+    run(cluster, "image mirror set 127.0.0.1:5000 http://127.0.0.1:5001").ok();
+    run(cluster, pull).expect(4, &["mirror http://127.0.0.1:5001", "requires a login", "login http://127.0.0.1:5001"]);
     login("http://127.0.0.1:5001");
     run(cluster, pull).ok();
 }

@@ -94,7 +94,7 @@ pub struct StoredRegistryLogin {
 pub struct SetRegistryMirror {
     /// `[http://]HOST[:PORT][/PREFIX]`, up to 200 bytes. The prefix is prepended to repository names.
     pub url: String,
-    /// Whether to contact the registry itself if the mirror fails. Default: true.
+    /// Whether to contact the registry itself if the mirror fails. Default: unchanged, or true for a new mirror.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fallback: Option<bool>,
 }

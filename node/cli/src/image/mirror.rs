@@ -23,6 +23,9 @@ pub enum MirrorCommand {
         /// Fail instead of contacting the registry if the mirror fails
         #[arg(long)]
         no_fallback: bool,
+        /// Contact the registry if the mirror fails; the default for a new mirror
+        #[arg(long, conflicts_with = "no_fallback")]
+        fallback: bool,
     },
     /// List registry mirrors
     #[command(visible_alias = "ls")]
@@ -44,8 +47,8 @@ impl Row for RegistryMirror {
 
 pub(super) async fn run(session: &mut Session, command: MirrorCommand) -> Result<()> {
     match command {
-        MirrorCommand::Set { registry, url, no_fallback } => {
-            let request = SetRegistryMirror { url, fallback: Some(!no_fallback) };
+        MirrorCommand::Set { registry, url, no_fallback, fallback } => {
+            let request = SetRegistryMirror { url, fallback: (fallback || no_fallback).then_some(fallback) };
             let mirror = session.write(ops::SetRegistryMirror::at(&registry).body(&request)).await?;
             session.report_done(&format!("mirror of {} set to {}", mirror.registry, mirror.url))
         }

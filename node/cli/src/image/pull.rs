@@ -55,11 +55,12 @@ async fn pull(session: &mut Session, name: &str, reference: &Reference, platform
     let key = session.client.idempotency_key.take();
     let started: Result<Operation> = session.write(ops::PullImage::at(session.tenant(), name).body(&body)).await;
     let pulled = match started {
-        Ok(operation) if !session.global.dry_run => session.follow_or_cancel(operation).await.map(drop),
-        started => started.map(drop),
+        Ok(operation) if !session.global.dry_run => session.follow_or_cancel(operation).await,
+        started => started,
     };
     session.client.idempotency_key = key;
-    pulled
+    pulled?.notes.iter().for_each(|note| session.info(note));
+    Ok(())
 }
 
 /// Pulls an image if `policy` requires it, and returns its name in the cluster. A dry run only validates the pull

@@ -93,9 +93,14 @@ async fn find_manifest(
 pub async fn resolve_digest(request: &PullRequest) -> Result<String, ImportError> {
     let registry =
         RegistryClient::new(request.location(), &request.credentials, Timeouts::default(), request.policy.clone())?;
-    match registry.fetch_digest().await? {
-        Some(digest) => Ok(digest),
-        None => Ok(sha256(&registry.fetch_manifest(request.location().version(), DOCUMENT_BYTES_MAX).await?)),
+    if let Some(digest) = registry.fetch_digest().await? {
+        return Ok(digest);
+    }
+    let body = registry.fetch_manifest(request.location().version(), DOCUMENT_BYTES_MAX).await?;
+    // A proxy's error page would otherwise count as a new version.
+    match serde_json::from_slice::<serde_json::Value>(&body) {
+        Ok(json) if json["layers"].is_array() || json["manifests"].is_array() => Ok(sha256(&body)),
+        _ => Err(ImportError::Document("the registry's response is not an image manifest".to_owned())),
     }
 }
 

@@ -381,6 +381,15 @@ async fn html_error_page_gives_a_short_message() {
 }
 
 #[tokio::test]
+async fn web_page_is_not_resolved_as_a_new_version() {
+    let fake = start_registry(|_| ()).await;
+    for body in ["", "<html>"] {
+        fake.faults.lock().push_back(("manifests", InjectedFault::Respond("200 OK", body.into())));
+    }
+    assert!(matches!(resolve_digest(&request(&fake, "app:1", true)).await, Err(ImportError::Document(_))));
+}
+
+#[tokio::test]
 async fn credentials_do_not_follow_a_redirect_to_another_registry() {
     let (first, other) = (start_registry(|_| ()).await, start_registry(|fake| fake.needs_login = true).await);
     let redirect = format!("307 Moved\r\nLocation: http://{}/v2/app/manifests/1", other.address);
