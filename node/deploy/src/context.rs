@@ -121,8 +121,8 @@ pub(crate) trait DeployImages: Send + Sync {
     async fn image_variables(&self, image: &str) -> Result<Option<(Digest, Vec<(String, String)>)>>;
     async fn read_image_file(&self, file: &BorrowedFile) -> Result<Vec<u8>>;
     fn active_engine(&self) -> Option<ActiveEngine>;
-    /// Whether a node has reported another CPU architecture than this host's.
-    fn has_foreign_nodes(&self) -> bool;
+    /// The CPU architectures of the nodes that run machines.
+    fn architectures(&self) -> Vec<String>;
     /// The number of nodes whose CPU can run an image.
     fn count_nodes_for(&self, image: &str) -> usize;
     /// Creates an image from the host's `/bin/sleep`.

@@ -2,7 +2,7 @@
 //!
 //! A node can declare any zone and labels, so a required constraint matches only values that an operator has set or
 //! approved. That includes `!=`, which a node could otherwise satisfy by omitting a value. A worker's part of the ledger
-//! has no approvals.
+//! has no approvals. A CPU architecture needs none, since it implies no trust.
 
 use fabric::model::{Constraint, MachineRecord, MachineSpec, NodeRecord};
 use fabric::{NodeId, Reason, Refusal, reason};
@@ -51,17 +51,23 @@ impl State {
             let locks = (settings.locked_zones.contains(&node), settings.locked_labels.contains(&node));
             (state.nodes.get(&node).map(|it| (&it.zone, &it.labels)), locks, settings.unapproved_labels.get(&node))
         });
-        own == others
+        own == others && self.architecture_of(node) == other.architecture_of(node)
     }
 
     fn declares_match(&self, node: NodeId, constraint: &str) -> bool {
+        if let Some(name) = Constraint::architecture(constraint) {
+            return self.architecture_of(node) == Some(name);
+        }
         let pair = Constraint::parse(constraint).zip(self.nodes.get(&node));
         pair.is_some_and(|(constraint, node)| constraint.matches(&node.zone, &node.labels))
     }
 
     /// A required constraint that the node does not meet.
     pub fn find_mismatch(&self, node: NodeId, constraints: &[String]) -> Option<Mismatch> {
-        let is_approved = |text: &str| Constraint::parse(text).is_some_and(|it| self.is_approved(node, it.label));
+        let is_approved = |text: &str| {
+            Constraint::architecture(text).is_some()
+                || Constraint::parse(text).is_some_and(|it| self.is_approved(node, it.label))
+        };
         let unmet = constraints.iter().find(|text| !self.declares_match(node, text));
         let text = unmet.or_else(|| constraints.iter().find(|text| !is_approved(text)))?;
         Some(Mismatch { requirement: reason!(RequiredConstraint, text), needs_approval: unmet.is_none() })

@@ -37,6 +37,15 @@ impl<'a> Constraint<'a> {
         (!values.starts_with('=')).then_some(Constraint { label, is_negated, values })
     }
 
+    /// The value of `arch==amd64` or `arch==arm64`, which only machines can have. Also accepts Docker's spelling,
+    /// `node.platform.arch == x86_64`.
+    pub fn architecture(text: &'a str) -> Option<&'a str> {
+        let (subject, value) = text.split_once("==").filter(|_| text.len() <= CONSTRAINT_BYTES_MAX)?;
+        let name = crate::model::node_architecture(value.trim_matches(' '));
+        let is_subject = matches!(subject.trim_matches(' '), "arch" | "node.platform.arch");
+        (is_subject && matches!(name, "amd64" | "arm64")).then_some(name)
+    }
+
     /// Whether a node with this zone and these labels matches. A missing label differs from every value.
     pub fn matches(&self, zone: &str, labels: &Labels) -> bool {
         let actual = self.label.map_or(Some(zone), |key| labels.get(key).map(String::as_str));
@@ -44,11 +53,21 @@ impl<'a> Constraint<'a> {
     }
 }
 
-/// Validates required and preferred constraints.
+/// Validates the required and preferred constraints of a volume.
 pub fn check_constraints(required: &[String], preferred: &[String]) -> Result<(), Invalid> {
+    check_lists(required, preferred, |text| Constraint::parse(text).is_some())
+}
+
+pub(super) fn check_machine_constraints(required: &[String], preferred: &[String]) -> Result<(), Invalid> {
+    check_lists(required, preferred, |text| {
+        Constraint::parse(text).is_some() || Constraint::architecture(text).is_some()
+    })
+}
+
+fn check_lists(required: &[String], preferred: &[String], is_valid: fn(&str) -> bool) -> Result<(), Invalid> {
     for (field, list) in [("constraints", required), ("preferences", preferred)] {
         check_at_most(field, list.len(), CONSTRAINTS_MAX, "entries")?;
-        check_list(field, list, reason!(ConstraintSyntax), |text| Constraint::parse(text).is_some())?;
+        check_list(field, list, reason!(ConstraintSyntax), is_valid)?;
     }
     Ok(())
 }

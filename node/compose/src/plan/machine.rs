@@ -531,7 +531,7 @@ impl ServiceContext<'_> {
             match parts[..] {
                 ["node.hostname" | "node.id", node] => machine.node = Some(node.to_owned()),
                 ["node.platform.os", "linux"] => {}
-                _ if subject == "zone" || subject.starts_with("labels.") => {
+                _ if matches!(subject, "zone" | "arch" | "platform.arch") || subject.starts_with("labels.") => {
                     machine.constraints.push(constraint.clone())
                 }
                 _ => {

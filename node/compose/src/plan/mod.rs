@@ -174,6 +174,9 @@ pub struct Service {
     /// Whether a failing health check fails an update, and a failed update rolls back the project.
     #[serde(skip)]
     pub has_health_gate: bool,
+    /// The CPU architecture in the `platform` key.
+    #[serde(skip)]
+    pub architecture: Option<String>,
     /// Whether the service runs to completion, as a migration does.
     #[serde(skip)]
     pub is_one_shot: bool,
@@ -390,12 +393,13 @@ fn plan_service(
         diagnostics.push(Diagnostic::at(Level::Refused, &node.location, context.key_path("deploy.mode"), message));
     }
     if service.get("platform").is_some() && service.get("build").is_none() {
-        context.report(diagnostics, Level::Info, "platform", "each node uses the image for its own CPU architecture");
+        context.report(diagnostics, Level::Info, "platform", "applies only if the nodes' CPU architectures differ");
     }
     Service {
         key: context.key.clone(),
         name: names::service_name(context.project, context.key),
         replicas: count(deploy_key("replicas")).or(count(service.get("scale"))).unwrap_or(1),
+        architecture: service.text_of("platform").and_then(|it| it.split('/').nth(1)).map(str::to_owned),
         every_node: mode == "global",
         update: deploy_key("update_config").map(update_policy).unwrap_or_default(),
         heeds_health: deploy_key("update_config").is_some(),

@@ -117,9 +117,8 @@ impl DeployImages for NodeDeployContext<'_> {
         self.deployer.cluster.ledger().read(|state| crate::engines::active(state, &self.tenant))
     }
 
-    fn has_foreign_nodes(&self) -> bool {
-        let own = fabric::model::node_architecture(std::env::consts::ARCH);
-        self.deployer.cluster.ledger().read(|state| state.architectures().iter().any(|name| name != own))
+    fn architectures(&self) -> Vec<String> {
+        self.deployer.cluster.ledger().read(|state| state.architectures().into_iter().collect())
     }
 
     fn count_nodes_for(&self, image: &str) -> usize {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use fabric::codes;
-use fabric::model::{IDLE_FLAG, VolumeMount};
+use fabric::model::{Constraint, IDLE_FLAG, VolumeMount, node_architecture};
 use smartnode_api_types::HIDDEN;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -267,6 +267,11 @@ impl VolumeFiller<'_> {
         let images = users.iter().filter_map(|service| self.images.get(&service.key));
         let Some(image) = images.min_by_key(|image| job.context.count_nodes_for(&image.name)) else { return Ok(None) };
         let (helper, node) = (helper_name(volume), self.preferred_node(&users).await?);
+        let architecture = users
+            .iter()
+            .flat_map(|service| &service.machine.constraints)
+            .find(|text| Constraint::architecture(text).is_some())
+            .cloned();
         // The image's health check is disabled, since the helper does not run the image's command.
         let spec = MachineSpec {
             entrypoint: Some(vec![HELPER_COMMAND.to_owned()]),
@@ -275,6 +280,7 @@ impl VolumeFiller<'_> {
             restart: Restart::Never,
             volumes: mounts.to_vec(),
             labels,
+            constraints: architecture.into_iter().collect(),
             health: HealthCheck { test: vec!["NONE".to_owned()], ..HealthCheck::default() },
             node: node.map(Into::into),
             ..MachineSpec::with_image(&image.name)
@@ -303,7 +309,7 @@ impl VolumeFiller<'_> {
     async fn supply_sleep(&self, helper: &str) -> Result<bool> {
         let job = &self.job;
         // This host's `sleep` is far smaller than a node's binary, and also works on older nodes, but needs this CPU.
-        if job.context.has_foreign_nodes() {
+        if job.context.architectures().iter().any(|name| name != node_architecture(std::env::consts::ARCH)) {
             job.set_engine_command(helper, IDLE_FLAG).await?;
         } else if job.context.pack_sleep_image(helper).await.is_ok() {
             job.set_machine_image(helper, helper).await?;

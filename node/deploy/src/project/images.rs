@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use fabric::codes;
+use fabric::model::node_architecture;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
@@ -67,6 +68,7 @@ async fn pull(
         ));
         operation = job.poll_operation(&operation).await?;
     }
+    operation.notes.iter().for_each(|note| job.note(note));
     match operation.error {
         Some(problem) => Err(problem.into()),
         None => find(job, &name).await?.ok_or_else(|| Failure::not_found("image", &name)),
@@ -158,11 +160,35 @@ impl ImageResolver<'_> {
     }
 }
 
+/// Turns `platform` into a constraint in a mixed cluster. With one architecture, the service runs on that one.
+pub(super) fn constrain_platforms(services: &mut [Service], architectures: &[String]) {
+    for service in services.iter_mut().filter(|_| architectures.len() > 1) {
+        let wanted = service.architecture.as_deref().map(node_architecture);
+        let found = architectures.iter().find(|name| Some(name.as_str()) == wanted);
+        service.machine.constraints.extend(found.map(|name| format!("arch=={name}")));
+    }
+}
+
 fn with_build_hint(failure: Failure, image: &str) -> Failure {
     match failure.refusal.code == codes::NOT_FOUND {
         true => failure.hint(format!(
             "build the image locally with `smartnode up`, or import it as {image}; nodes do not build images"
         )),
         false => failure,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::project::steps::tests::service;
+
+    #[test]
+    fn platform_becomes_a_constraint_only_in_a_mixed_cluster() {
+        let (mut services, both) = ([service("platform: linux/arm64/v8")], ["amd64", "arm64"].map(str::to_owned));
+        constrain_platforms(&mut services, &both[1..]);
+        assert!(services[0].machine.constraints.is_empty());
+        constrain_platforms(&mut services, &both);
+        assert_eq!(services[0].machine.constraints, ["arch==arm64"]);
     }
 }

@@ -222,6 +222,7 @@ impl Up {
         detect_one_shots(&mut plan.services, &before);
         let machines: Vec<Machine> = job.list(Some(&label_selector(name))).await?;
         let volumes = storage::list_volumes(job).await?;
+        super::images::constrain_platforms(&mut plan.services, &job.context.architectures());
         let note = adapt_plan(&mut plan, &images, &spec.secrets, level);
         let planned = full_plan.volumes.iter().map(|volume| volume.name.clone()).collect();
         let claims = claims::load(job, name, &volumes, &planned).await?;
@@ -236,8 +237,7 @@ impl Up {
         }
         .apply(&mut plan);
         let mut report = storage::resolve(&mut plan, &full_plan.volumes, &volumes, &images, &before, level)?;
-        report.notes.extend(note);
-        report.notes.extend(claims::check_collisions(&plan, &volumes, &claims, in_use)?);
+        report.notes.extend(note.into_iter().chain(claims::check_collisions(&plan, &volumes, &claims, in_use)?));
         report.notes.extend(split_folder_notes(&plan, &machines, level));
         let ports = |machine: &Machine| {
             let service = machine.spec.labels.get(SERVICE_LABEL).cloned().unwrap_or_default();

@@ -164,6 +164,17 @@ fn new_node_accepts_only_portable_images_until_it_reports() {
 }
 
 #[test]
+fn architecture_constraint_excludes_nodes_that_have_a_variant() {
+    let (mut world, shell) = mixed_world();
+    world.ok(add_arm64(shell, ARM_SHELL));
+    let mut constrained = spec(GIB);
+    constrained.options.constraints = vec!["node.platform.arch == x86_64".into()];
+    world.create(1, constrained.clone());
+    assert!(refusal_message(world.place(1, &[2])).contains("node.platform.arch"));
+    world.run(2, constrained, 1);
+}
+
+#[test]
 fn upgraded_node_accepts_all_images_until_it_reports() {
     let mut world = World::at_level(IMAGE_VARIANTS_LEVEL);
     world.ok_from(1, Command::set_architecture(node_id(1), "amd64"));
