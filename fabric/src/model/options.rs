@@ -284,6 +284,7 @@ impl MachineOptions {
             _ if self.is_lan_router() => 6,
             _ if !self.no_dnat_tcp.is_empty() || !self.no_dnat_udp.is_empty() => 6,
             _ if self.domains.iter().any(|text| route::needs_level_6(text)) => 6,
+            _ if self.constraints.iter().chain(&self.preferences).any(|it| Constraint::architecture(it).is_some()) => 6,
             _ if !self.cpu_model.is_empty() || self.windows => 5,
             _ if !self.constraints.is_empty() || !self.preferences.is_empty() => 5,
             _ if self.has_subpaths() => 5,
@@ -303,7 +304,7 @@ impl MachineOptions {
             return Err(invalid("workdir", format!("{workdir:?}"), reason!(WorkdirSyntax)));
         }
         self.check_process()?;
-        check_constraints(&self.constraints, &self.preferences)?;
+        constraint::check_machine_constraints(&self.constraints, &self.preferences)?;
         self.check_environment()?;
         let bytes = self.unknown.iter().map(|(key, value)| key.len() + value.to_string().len()).sum();
         check_at_most("options", bytes, OPTIONS_BYTES_MAX, "bytes")
