@@ -18,6 +18,8 @@ use super::session::Session;
 use super::stdin::read_url;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Version 0.5 has no route for the feature level hold, but can store it as this alert mute.
+pub(crate) const HOLD_MUTE: &str = "upgrade-hold";
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -264,6 +266,15 @@ pub(crate) fn alerts_table(Alarms { items, count, mutes, resolving }: &Alarms) -
     text
 }
 
+/// Refuses to unmute the hold, which a 0.5 node would delete like any other mute.
+fn check_unmute(target: &str, tenant: Option<&str>) -> Result<()> {
+    if target != HOLD_MUTE || tenant.is_some() {
+        return Ok(());
+    }
+    Err(CliError::new(Exit::Conflict, format!("{target} holds the feature level and cannot be unmuted"))
+        .hint("smartnode node feature-level finalize"))
+}
+
 pub(crate) async fn run_alert(session: &mut Session, command: AlertCommand) -> Result<()> {
     let (what, length, why) = match command {
         AlertCommand::List => {
@@ -288,7 +299,7 @@ pub(crate) async fn run_alert(session: &mut Session, command: AlertCommand) -> R
         AlertCommand::Unmute { what } => (what, Duration::ZERO, String::new()),
     };
     let message = if length.is_zero() {
-        crate::hosts::check_unmute(&what, session.global.tenant.as_deref())?;
+        check_unmute(&what, session.global.tenant.as_deref())?;
         format!("{what} unmuted")
     } else {
         format!("{what} muted for {}", human::duration(length))

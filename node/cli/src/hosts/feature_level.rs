@@ -10,11 +10,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::lists::list_all;
 use crate::session::Session;
+use crate::sink::HOLD_MUTE;
 
 /// The lowest level to which nodes can return.
 pub(super) const HOLD_LEVEL_MIN: u32 = 5;
-/// Version 0.5 has no route for the hold, but can store it as this alert mute.
-const MUTE_NAME: &str = "upgrade-hold";
 /// The longest mute. The first upgraded leader removes the expiry.
 const MUTE_MS: u64 = 30 * 24 * 3_600_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -75,7 +74,7 @@ async fn set_held(session: &mut Session, is_held: bool) -> Result<()> {
     match written {
         Err(failure) if failure.refusal.code == "no-such-path" => {
             let for_ms = if is_held { MUTE_MS } else { 0 };
-            let body = ops::MuteAlarms { what: MUTE_NAME.into(), for_ms, why: "holds the feature level".into() };
+            let body = ops::MuteAlarms { what: HOLD_MUTE.into(), for_ms, why: "holds the feature level".into() };
             session.client.call_only(ops::MuteAlerts::at().body(&body).dry_run(dry_run)).await?;
             Ok(())
         }
@@ -93,7 +92,7 @@ pub(super) async fn is_held(session: &mut Session, status: &Status) -> Result<bo
         return Ok(status.feature_level_held == Some(true));
     }
     let mutes = session.client.call(ops::ListAlerts::at()).await?.mutes;
-    Ok(mutes.iter().any(|mute| mute.what == MUTE_NAME && mute.tenant.is_none()))
+    Ok(mutes.iter().any(|mute| mute.what == HOLD_MUTE && mute.tenant.is_none()))
 }
 
 /// Adds the hold to the status of a 0.5 voter, which does not report it. Errors leave the hold unknown.
@@ -102,15 +101,6 @@ pub(crate) async fn with_hold(session: &mut Session, mut status: Status) -> Stat
         status.feature_level_held = Some(true);
     }
     status
-}
-
-/// Refuses to unmute the hold, which a 0.5 node would delete like any other mute.
-pub(crate) fn check_unmute(target: &str, tenant: Option<&str>) -> Result<()> {
-    if target != MUTE_NAME || tenant.is_some() {
-        return Ok(());
-    }
-    Err(CliError::new(Exit::Conflict, format!("{target} holds the feature level and cannot be unmuted"))
-        .hint("smartnode node feature-level finalize"))
 }
 
 /// Holds the feature level that the cluster has in `status`.
