@@ -198,12 +198,25 @@ async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     }
     let created = session.write(ops::CreateService::at(session.tenant()).body(&body)).await?;
     route_changes::warn(session, &[], &created.spec.machine.domains).await;
+    warn_skipped_nodes(session, &created).await;
     check_blocked(session, &created)?;
     // With --overflow, the local machines may never all be placed.
     rollout.finish(session, false).await?;
     let created =
         if args.sites.request().overflow.is_some() { created } else { wait_if_requested(session, created).await? };
     print_service(session, &created)
+}
+
+/// Warns if an every-node service leaves out the nodes for which its image has no variant.
+async fn warn_skipped_nodes(session: &mut Session, service: &Service) {
+    if service.spec.every_node
+        && let Ok(Some(image)) = crate::image::find(session, &service.spec.machine.image).await
+    {
+        for architecture in image.architectures.iter().flat_map(|it| it.missing.keys()) {
+            let (name, image) = (&service.name, &image.name);
+            session.info(&format!("warning: {name} skips {architecture} nodes: image {image} has no variant for them"));
+        }
+    }
 }
 
 /// Warns if a limit prevents some of the service's machines from being created. With `--dry-run --wait` this is an
@@ -263,6 +276,7 @@ async fn patch_service(session: &mut Session, name: &str, mut body: UpdateServic
     {
         session.info(&warning);
     }
+    warn_skipped_nodes(session, &service).await;
     check_blocked(session, &service)?;
     let pending = if changes.by_replacement.is_empty() { None } else { version::find(session, &service).await };
     let updated = UpdatedService { service: wait_for_version(session, service, pending).await?, changes };

@@ -216,6 +216,8 @@ fn node_of_another_architecture_gets_its_variant_through_a_mirror() {
     run(cluster, "machine move both --to n2 --wait").ok();
     wait_log(cluster, "both", "built for arm64");
     run(cluster, "machine move x86 --to n2 --wait").expect_failure("CPU architecture of image x86 (amd64)");
+    let planned = run(cluster, "service create agent --image x86 --every-node --dry-run").ok();
+    assert!(planned.stderr.contains("agent skips arm64 nodes"), "{}", planned.stderr);
 
     run(cluster, "image pull 127.0.0.1:5999/app:arm64 --name arm").ok();
     run(cluster, "image add-variant x86 arm").ok();
