@@ -465,6 +465,7 @@ impl ImageBackend for ImageService {
         let subject = reference.short_name();
         let own = Some(self.images_used_by(tenant));
         let pull = PullRequest {
+            has_fallback: false,
             reference,
             location: None,
             credentials: to_credentials(params.login),
@@ -490,7 +491,15 @@ impl ImageBackend for ImageService {
         let reference = parse_reference(&record.source.reference)?;
         let policy = self.allowed_registries(&read.caller, tenant, &reference)?;
         let credentials = self.credentials(tenant, &reference, to_credentials(login)).await?;
-        let pull = PullRequest { reference, location: None, credentials, platform: None, policy, reusable: None };
+        let pull = PullRequest {
+            reference,
+            location: None,
+            credentials,
+            platform: None,
+            policy,
+            reusable: None,
+            has_fallback: false,
+        };
         let has_update =
             self.resolve_in_registry(tenant, pull, &mirrors::PullReport::unobserved()).await? != record.source.named;
         Ok(types::Image { update_available: Some(has_update), ..record.into() })

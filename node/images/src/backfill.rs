@@ -163,7 +163,8 @@ async fn pull_variants(service: &ImageService, tenant: &Name, image: Digest) -> 
     let reference = origin.reference.parse::<Reference>().map_err(|it| Refusal::new(codes::INVALID, it.to_string()))?;
     let credentials = service.credentials(tenant, &reference, Credentials::Anonymous).await?;
     let reusable = Some(service.images_used_by(tenant));
-    let request = PullRequest { reference, location: None, credentials, platform: None, policy, reusable };
+    let request =
+        PullRequest { reference, location: None, credentials, platform: None, policy, reusable, has_fallback: false };
     let report = PullReport::unobserved();
     service.pull_other_variants(&actor, (tenant, image), (&request, &origin.resolved_digest), &report).await
 }

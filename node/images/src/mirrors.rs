@@ -106,9 +106,11 @@ impl ImageService {
     ) -> Result<T, Refusal> {
         let registry = request.reference.registry().to_ascii_lowercase();
         let mirror = self.cluster.ledger().read(|it| it.settings.extension.registry_mirrors.get(&registry).cloned());
+        // After a fallback, the rest of the pull does not wait for the mirror again.
+        let mirror = mirror.filter(|_| report.fallback_note.get().is_none());
         let Some(RegistryMirror { url, fallback }) = mirror else { return send(request).await };
         let result = match self.request_for_mirror(tenant, &url, &request).await {
-            Ok(redirected) => send(redirected).await,
+            Ok(redirected) => send(PullRequest { has_fallback: fallback, ..redirected }).await,
             Err(refusal) => Err(refusal),
         };
         let Err(failure) = result else { return result };

@@ -46,9 +46,16 @@ pub struct PullRequest {
     pub policy: RegistryPolicy,
     /// Local images whose layers may be reused; `None` means all.
     pub reusable: Option<BTreeSet<Digest>>,
+    /// The caller has another source, so failed requests are not retried.
+    pub has_fallback: bool,
 }
 
 impl PullRequest {
+    fn client(&self, timeouts: Timeouts) -> Result<RegistryClient, ImportError> {
+        let timeouts = if self.has_fallback { Timeouts { max_backoff: Duration::ZERO, ..timeouts } } else { timeouts };
+        Ok(RegistryClient::new(self.location(), &self.credentials, timeouts, self.policy.clone())?)
+    }
+
     pub fn location(&self) -> &Reference {
         self.location.as_ref().unwrap_or(&self.reference)
     }
@@ -91,8 +98,7 @@ async fn find_manifest(
 /// Resolves a reference to its current digest. If that differs from an image's [`OriginV1::resolved_digest`], there is
 /// a newer image.
 pub async fn resolve_digest(request: &PullRequest) -> Result<String, ImportError> {
-    let registry =
-        RegistryClient::new(request.location(), &request.credentials, Timeouts::default(), request.policy.clone())?;
+    let registry = request.client(Timeouts::default())?;
     if let Some(digest) = registry.fetch_digest().await? {
         return Ok(digest);
     }
@@ -155,8 +161,7 @@ async fn download(
     timeouts: Timeouts,
     on_progress: ProgressFn,
 ) -> Result<(Digest, Image), ImportError> {
-    let registry =
-        Arc::new(RegistryClient::new(request.location(), &request.credentials, timeouts, request.policy.clone())?);
+    let registry = Arc::new(request.client(timeouts)?);
     let platform = request.platform.clone().unwrap_or_else(Platform::host);
     let found = find_manifest(&registry, request.location(), &platform).await?;
     let layers = document::source_layers(&found.manifest);

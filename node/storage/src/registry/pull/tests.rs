@@ -143,6 +143,7 @@ async fn handle_request(fake: Arc<FakeRegistry>, mut stream: TcpStream) -> io::R
 fn request(fake: &FakeRegistry, name: &str, login: bool) -> PullRequest {
     let login = Credentials::Password { user: "me".into(), password: if login { "secret" } else { "wrong" }.into() };
     PullRequest {
+        has_fallback: false,
         reference: format!("http://{}/{name}", fake.address).parse().unwrap(),
         location: None,
         credentials: if fake.needs_login { login } else { Credentials::Anonymous },
@@ -378,6 +379,13 @@ async fn html_error_page_gives_a_short_message() {
         let error = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap_err().to_string();
         assert!(error.contains(expected) && error.len() < 200, "{error}");
     }
+}
+
+#[tokio::test]
+async fn request_with_a_fallback_is_not_retried() {
+    let fake = start_registry(|_| ()).await;
+    fake.faults.lock().push_back(("manifests", InjectedFault::Respond("502 No", Vec::new())));
+    resolve_digest(&PullRequest { has_fallback: true, ..request(&fake, "app:1", true) }).await.unwrap_err();
 }
 
 #[tokio::test]
