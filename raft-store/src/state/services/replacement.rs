@@ -100,6 +100,9 @@ impl State {
         let cordoned = first_reason.and_then(|(node, _)| self.nodes.get(&node)).filter(|node| node.cordoned);
         Err(Refusal::new(codes::NO_NODE, message).hint(match cordoned {
             Some(node) => reason!(UncordonNode, node.name),
+            None if self.architecture_mismatch(owner, &new.tenant, &new.spec, new.image).is_some() => {
+                reason!(AddVariantOrMove, new.spec.image)
+            }
             None => reason!(MoveWithVolumes, old.name),
         }))
     }
