@@ -360,10 +360,16 @@ impl EgressGateway {
         host.within(close).map_err(kernel_error("remove host firewall rules"))
     }
 
+    /// A stopping daemon calls this, since the next one may be an older version that never removes them. Blocking.
+    pub fn remove_tc_filters(node: NodeId) {
+        if let Err(error) = reset_guard::remove(node) {
+            tracing::debug!(%error, "failed to remove the tc filters");
+        }
+    }
+
     /// Removes the node's rules without needing a tokio runtime.
     pub fn remove_rules_blocking(node: NodeId) {
-        // Fails only if the kernel lacks tc.
-        let _ = reset_guard::remove(node);
+        Self::remove_tc_filters(node);
         let mut command = Command::new(fabric::find_binary("nft"));
         command.args(["delete", "table", "inet", &table_name(node)]).stdout(Stdio::null()).stderr(Stdio::null());
         // Fails if the table was never created.

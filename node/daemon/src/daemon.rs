@@ -269,7 +269,10 @@ fn clean_up(agent: &Agent, migrator: &Migrator, data_dir: &Path, reason: StopRea
             Err(cloned_error(other, data_dir))
         }
         (StopReason::RoleChanged, None) => Err(restart::execute_again()),
-        (StopReason::Requested, None) => Ok(()),
+        (StopReason::Requested, None) => {
+            netvirt::switch::EgressGateway::remove_tc_filters(agent.cluster().me());
+            Ok(())
+        }
     }
 }
 

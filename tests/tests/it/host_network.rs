@@ -291,7 +291,7 @@ fn missing_ipv4_egress_is_reported_and_leave_restores_unused_forwarding() {
     cluster.cli(0, &["leave", "--force", "--yes"]).ok();
     poll::until_true("only IPv4 is still forwarded", || settings(&cluster).trim() == "1 0 1");
     assert_eq!(shell(&cluster, "nft list tables | grep smartnode").trim(), "table ip smartnode-closed");
-    assert!(!shell(&cluster, "tc qdisc").contains("clsact"));
+    assert!(!shell(&cluster, "tc qdisc show dev eth0").contains("clsact"));
 }
 
 #[test]

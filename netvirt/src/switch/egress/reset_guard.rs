@@ -123,11 +123,14 @@ impl ResetGuard {
     }
 }
 
-/// Removes a node's filters, and the qdiscs that held nothing else.
+/// Removes a node's filters, and the host's qdiscs that held nothing else.
 pub(super) fn remove(node: NodeId) -> io::Result<()> {
     let netlink = Netlink::open(NETLINK_ROUTE)?;
+    let interfaces = interfaces::list()?;
     for index in clsact_interfaces(&netlink)? {
-        if netlink.execute(libc::RTM_DELTFILTER, &filter_request(node, index)).is_ok() {
+        // Deleting a qdisc is slow, and a node may have thousands of interfaces.
+        let is_own = interfaces.get(&index).is_some_and(|it| it.name.starts_with(VETH_PREFIX));
+        if netlink.execute(libc::RTM_DELTFILTER, &filter_request(node, index)).is_ok() && !is_own {
             // The interface may have vanished, and an empty qdisc has no effect on packets.
             let _ = remove_unused_qdisc(&netlink, index);
         }
