@@ -86,6 +86,10 @@ impl Plan {
         }
         let random_port = FIRST_PORT + random % PORT_COUNT;
         let port = args.port.unwrap_or(random_port);
+        if fabric::limits::RESERVED_PORTS.contains(&port) {
+            let message = format!("port {port} is reserved, so machines cannot publish it");
+            return Err(CliError::new(Exit::Usage, message).hint("pass another port with --port"));
+        }
         let peer_port = random_port + u16::from(port == random_port);
         Ok(Plan { target: endpoint(target, port)?, peer: peer.map(|peer| endpoint(peer, peer_port)).transpose()? })
     }
