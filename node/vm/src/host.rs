@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -12,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use fabric::Backoff;
 use fabric::model::{Hypervisor, KvmMode, PROCESSOR_BYTES_MAX};
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 
 use crate::cpu;
@@ -263,6 +266,13 @@ fn test_boot(qemu: &Path, kernel: &Path, timeout: Duration) -> Result<String, Re
     run_until_line(kvm_command(qemu).args(arguments).arg(kernel), "", BANNER, timeout)
 }
 
+/// Kills the process when the thread that starts it exits. Otherwise, QEMU would outlive a daemon that stops during the test.
+#[expect(unsafe_code, reason = "the signal must be set between fork and exec")]
+fn kill_with_parent(command: &mut Command) -> &mut Command {
+    // SAFETY: the closure makes one system call, and neither allocates nor locks.
+    unsafe { command.pre_exec(|| set_pdeathsig(Signal::SIGKILL).map_err(std::io::Error::from)) }
+}
+
 /// Runs a command until it prints a line that contains `marker`. `Disconnected` means that it exited first, or did not start.
 fn run_until_line(
     command: &mut Command,
@@ -270,7 +280,7 @@ fn run_until_line(
     marker: &'static str,
     timeout: Duration,
 ) -> Result<String, RecvTimeoutError> {
-    let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+    let child = kill_with_parent(command).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
     let mut child = child.map_err(|_| RecvTimeoutError::Disconnected)?;
     if let Some(stdin) = &mut child.stdin {
         // Ignore write errors: the expected line then never appears, which is reported below.
@@ -342,5 +352,11 @@ mod tests {
             run_until_line(&mut Command::new("true"), "", "c", BOOT_TIMEOUT),
             Err(RecvTimeoutError::Disconnected)
         );
+    }
+
+    #[test]
+    fn a_test_process_does_not_outlive_its_parent() {
+        let parent = std::thread::spawn(|| kill_with_parent(Command::new("sleep").arg("60")).spawn());
+        assert_eq!(parent.join().unwrap().unwrap().wait().unwrap().code(), None);
     }
 }
