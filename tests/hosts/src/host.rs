@@ -16,16 +16,20 @@ const SSH: &str = "ssh -F none -i key -o IdentitiesOnly=yes -o StrictHostKeyChec
     -o BatchMode=yes -o LogLevel=ERROR -o ConnectTimeout=60 -o ControlMaster=auto -o ControlPersist=yes \
     -o ControlPath=run/ssh -o ServerAliveInterval=5 -o ServerAliveCountMax=100 -l root";
 const KERNEL_OPTIONS: &str = "root=/dev/vda rw quiet net.ifnames=0 mitigations=off tsc=reliable no_timer_check \
-    cryptomgr.notests init_on_alloc=0 nosoftlockup nowatchdog";
-/// Exists while the host runs with [`Clock::Instructions`].
-const ICOUNT_MARKER: &str = "run/icount";
+    cryptomgr.notests init_on_alloc=0 nosoftlockup nowatchdog systemd.mask=e2scrub_reap.service \
+    systemd.mask=getty.target systemd.mask=systemd-binfmt.service";
+/// Names the [`Clock`] that the host runs with.
+const CLOCK_FILE: &str = "run/clock";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Clock {
     /// Required for a cluster with a node outside the host.
     Real,
     /// Time follows the executed instructions, so slow emulation does not expire leases or timeouts.
+    /// A Linux guest under KVM deadlocks with this clock: it gets timer interrupts while it has disabled them.
     Instructions,
+    /// Time passes several times slower, since the kernel assumes a 10 GHz time stamp counter. Only for x86-64.
+    Slow,
 }
 
 pub(crate) struct Host {
@@ -64,7 +68,11 @@ impl Host {
     pub(crate) fn start(name: &'static str, package: PathBuf, native_package: PathBuf, clock: Clock) -> Self {
         let host = Self { name, package, native_package, clock: Cell::new(clock), deferred: RefCell::default() };
         if monitor("cont") {
-            host.clock.set(if Path::new(ICOUNT_MARKER).exists() { Clock::Instructions } else { Clock::Real });
+            host.clock.set(match fs::read_to_string(CLOCK_FILE).unwrap().trim() {
+                "Instructions" => Clock::Instructions,
+                "Slow" => Clock::Slow,
+                _ => Clock::Real,
+            });
         } else {
             local("rm -rf run; mkdir run; qemu-img create -q -f qcow2 -b ../disk -F raw run/disk");
             local("truncate --size=16G run/spare");
@@ -80,14 +88,18 @@ impl Host {
             // This CPU model has AMD-V, which gives the host a working /dev/kvm. The disabled features are slow.
             _ => ("qemu-system-x86_64 -machine q35 -cpu max,la57=off,erms=off,fsrm=off,smap=off", "ttyS0"),
         };
-        let (marker, icount) = match self.clock.get() {
-            Clock::Real => ("rm -f", ""),
-            Clock::Instructions => ("touch", "-icount shift=0,sleep=on"),
+        let clock = self.clock.get();
+        let (clock_options, tsc) = match clock {
+            Clock::Real => ("", ""),
+            Clock::Instructions => ("-icount shift=0,sleep=on", ""),
+            // The kernel would reset the chipset's watchdog too late.
+            Clock::Slow => ("-action watchdog=none", "tsc_early_khz=10000000"),
         };
         local(&format!(
-            "{marker} {ICOUNT_MARKER}
-            {qemu} {icount} -daemonize -pidfile run/pid -nodefaults -display none -accel tcg,tb-size=1024 -m 4096 \
-            -kernel kernel -initrd initrd -append '{KERNEL_OPTIONS} console={console}' \
+            "echo {clock:?} > {CLOCK_FILE}
+            {qemu} {clock_options} -daemonize -pidfile run/pid -nodefaults -display none \
+            -accel tcg,tb-size=1024 -m 4096 \
+            -kernel kernel -initrd initrd -append '{KERNEL_OPTIONS} {tsc} console={console}' \
             -drive file=run/disk,format=qcow2,if=virtio,cache=unsafe,discard=unmap \
             -drive file=run/spare,format=raw,if=virtio,cache=unsafe,discard=unmap,throttling.bps-write=5000000 \
             -netdev tap,id=net,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= \
@@ -96,7 +108,12 @@ impl Host {
         self.until("the host has booted", "true");
     }
 
-    /// Restarts the host if it runs with the other clock.
+    /// The clock for tests with two nodes on the emulated CPU.
+    pub(crate) fn slow_clock(&self) -> Clock {
+        if self.name == "arm64" { Clock::Instructions } else { Clock::Slow }
+    }
+
+    /// Restarts the host if it runs with another clock.
     pub(crate) fn use_clock(&self, clock: Clock) {
         if self.clock.get() != clock {
             self.run("sync");

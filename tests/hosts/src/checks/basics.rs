@@ -4,7 +4,7 @@ use crate::fixtures::{
     WEB_BODY, WEB_DOMAIN, WEB_PORT, assert_web_works, disconnect_n2, ensure_node, ensure_second_node, ensure_web,
     until_running, until_synced,
 };
-use crate::host::{Clock, Host};
+use crate::host::Host;
 use crate::network::{EXTERNAL_V4, HOST_V4, assert_serves, get};
 
 pub(super) fn container(host: &Host) {
@@ -31,7 +31,7 @@ pub(super) fn app(host: &Host) {
 
 /// Reads the data from the copy, after cutting off the node that wrote it.
 pub(super) fn volume_copy(host: &Host) {
-    host.use_clock(Clock::Instructions);
+    host.use_clock(host.slow_clock());
     ensure_second_node(host);
     host.defer("sn node uncordon n1; sn machine delete db --wait; sn volume delete db");
     host.run(
@@ -67,10 +67,10 @@ pub(super) fn purge(host: &Host) {
     for port in [WEB_PORT, 80] {
         assert!(get(HOST_V4, port, WEB_DOMAIN).is_err(), "port {port} is still open");
     }
-    // The `smartnode-closed` tables stay, since IP forwarding stays enabled.
     let leftovers = host.run(
         "set +e; pgrep -a busybox; ip netns list; ip -brief link show type veth; losetup --list
-        nft list tables | grep smartnode | grep -v smartnode-closed; grep /var/lib/smartnode/ /proc/mounts
+        nft list tables | grep smartnode; grep /var/lib/smartnode/ /proc/mounts; tc qdisc | grep clsact
+        grep -H 1 /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding
         find /etc/systemd /sys/fs/cgroup -name 'smartnode-*' -o -type l -name smartnode.service; true",
     );
     assert_eq!(leftovers, "");

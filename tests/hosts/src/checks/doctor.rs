@@ -7,10 +7,11 @@ use crate::fixtures::{Peer, ensure_node};
 use crate::host::Host;
 use crate::network::{EXTERNAL_V4, HOST_V4, serve_once};
 
-fn probe(host: &Host) -> Value {
+const INBOUND: [&str; 3] = ["probe-port", "probe-ingress", "probe-https"];
+
+fn probe(host: &Host, timeout: &str) -> Value {
     let server = serve_once(EXTERNAL_V4, std::io::empty());
-    // A closed port takes half of the timeout.
-    let options = format!("--timeout 2m --node n1 --from peer --port 8090 --egress {server}");
+    let options = format!("--timeout {timeout} --node n1 --from peer --port 8090 --egress {server}");
     let output = host.try_run(&format!("smartnode doctor --probe -o json {options}"));
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
 }
@@ -29,9 +30,12 @@ pub(super) fn probe_finds_closed_ports(host: &Host) {
     let _peer = Peer::join(host, HOST_V4);
     host.run("ufw allow 7420");
     enable_ufw(host, "22");
-    let report = probe(host);
-    assert_results(&report, &["probe-machine", "probe-dns", "probe-volume", "probe-egress"], "ok");
-    assert_results(&report, &["probe-port", "probe-ingress"], "problem");
+    // A closed port takes a quarter of the timeout.
+    let report = probe(host, "3m");
+    assert_results(&report, &["firewall"], "warning");
+    assert_results(&report, &INBOUND, "problem");
     host.run("ufw allow 80,443,8090/tcp");
-    assert_results(&probe(host), &["probe-port", "probe-ingress"], "ok");
+    let report = probe(host, "8m");
+    assert_results(&report, &["probe-machine", "probe-dns", "probe-volume", "probe-egress"], "ok");
+    assert_results(&report, &INBOUND, "ok");
 }

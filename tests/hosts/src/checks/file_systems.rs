@@ -48,7 +48,7 @@ fn mount_data_directory(host: &Host, kind: &str) {
 
 pub(super) fn ext4(host: &Host) {
     // The KVM tests follow, so this clock saves a boot.
-    assert_survives_power_cut(host, Clock::Instructions);
+    assert_survives_power_cut(host, host.slow_clock());
 }
 
 pub(super) fn xfs(host: &Host) {

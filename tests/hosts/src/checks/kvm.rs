@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::fixtures::{RECONNECT_N2, disconnect_n2, ensure_second_node, until_running, until_synced};
-use crate::host::{Clock, Host};
+use crate::host::Host;
 use crate::shell::{local, until};
 
 /// A line of output from `counter.s`.
@@ -35,7 +35,7 @@ fn assert_uses_kvm(host: &Host) {
 }
 
 fn ensure_kvm_nodes(host: &Host) {
-    host.use_clock(Clock::Instructions);
+    host.use_clock(host.slow_clock());
     ensure_second_node(host);
     for node in ["n1", "n2"] {
         until(

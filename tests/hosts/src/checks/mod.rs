@@ -8,6 +8,7 @@ mod firewalls;
 mod ipv6;
 mod kvm;
 mod mixed;
+mod reloads;
 mod upgrades;
 
 use crate::host::Host;
@@ -33,6 +34,7 @@ pub(crate) const CHECKS: &[Check] = &[
     check!(X86_HOSTS, firewalls::final_reject),
     check!(X86_HOSTS, firewalls::final_drop),
     check!(X86_HOSTS, firewalls::nftables_restart),
+    check!(X86_HOSTS, reloads::open_connections),
     check!(X86_HOSTS, firewalls::ufw),
     check!(X86_HOSTS, doctor::probe_finds_closed_ports),
     check!(X86_HOSTS, apparmor::host_profiles_do_not_attach_to_machines),
