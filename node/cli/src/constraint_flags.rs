@@ -36,6 +36,8 @@ fn replacement(values: &[String]) -> Option<Vec<String>> {
 fn parse_constraint(text: &str) -> Result<String, ArgError> {
     match text == NONE || Constraint::parse(text).is_some() || Constraint::architecture(text).is_some() {
         true => Ok(text.to_owned()),
-        false => Err(ArgError::Expected("zone==ZONE or labels.KEY==VALUE, or the same with !=")),
+        false => Err(ArgError::Expected(
+            "zone==ZONE or labels.KEY==VALUE, or the same with !=; for machines, also arch==amd64 or arch==arm64",
+        )),
     }
 }
