@@ -336,4 +336,8 @@ fn forwarding_follows_ufw_output_rules_and_the_listed_interfaces() {
     shell(&cluster, "ip link delete tun0");
     link("wg0");
     poll::until_true("the listed interface is forwarded", || connect(&client, &open).is_ok());
+
+    assert!(shell(&cluster, "tc qdisc show dev eth0").contains("clsact"));
+    cluster.stop(0);
+    assert!(!shell(&cluster, "tc qdisc show dev eth0").contains("clsact"), "an older version would never remove it");
 }
