@@ -84,11 +84,12 @@ fn check_lan_addresses(state: &State, tenant: &Name, old: Option<&MachineSpec>, 
         let name = &wanted.network;
         let Some(lan) = state.network_by_name(tenant, name).filter(|it| state.lan_of(it).is_some()) else { continue };
         let mut nodes = state.nodes.values().filter_map(|node| node.address.parse::<SocketAddr>().ok());
-        if let Some(node) = nodes
-            .find(|it| wanted.addresses.contains(&it.ip()) && lan.subnets.iter().any(|subnet| subnet.contains(it.ip())))
+        if nodes
+            .any(|it| wanted.addresses.contains(&it.ip()) && lan.subnets.iter().any(|subnet| subnet.contains(it.ip())))
         {
-            let refusal = Refusal::new(codes::EXISTS, format!("address {} belongs to a node", node.ip()));
-            return Err(refusal.field("networks", node.ip()).hint(reason!(ChooseLanAddress, name)).into());
+            let refusal =
+                Refusal::new(codes::EXISTS, format!("the requested address in network {name} belongs to a node"));
+            return Err(refusal.field("networks", name).hint(reason!(ChooseLanAddress, name)).into());
         }
         let is_new = old.is_none_or(|old| old.networks.iter().all(|it| it.network != *name));
         if is_new && wanted.addresses.len() < lan.subnets.len() && !state.uses_lan_dhcp(tenant, new, wanted) {
