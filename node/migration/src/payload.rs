@@ -349,6 +349,11 @@ fn transfer_error(error: transfer::SendError) -> Refusal {
         let hint = refusal.hint.as_deref().unwrap_or("find the damaged volume and repair it: smartnode status");
         return refusal.clone().hint(hint);
     }
+    if let transfer::SendError::Stream(StreamError::Refused(refusal)) = &error
+        && refusal.code == "no-node"
+    {
+        return refusal.clone().hint("fix that node, or choose another with --to NODE");
+    }
     if error.is_disk_full() {
         return Refusal::new("disk-full", with_causes(&error))
             .hint("free up disk space on the destination, or choose another node with --to NODE");

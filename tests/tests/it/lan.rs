@@ -73,7 +73,9 @@ fn a_virtual_machine_keeps_its_dhcp_lease_in_a_live_move() {
 
     let ip = |host, line| assert!(cluster.command_on(host, "ip").args(words(line)).status().unwrap().success());
     ip(0, "link set eth0 mtu 1480");
-    cluster.cli(0, &words("machine move vm --to n1 --cold --wait --timeout 4m")).expect_failure("its MTU is 1480");
+    cluster
+        .cli(0, &words("machine move vm --to n1 --cold --wait --timeout 4m"))
+        .expect_failure("error: node n1: failed to attach");
     echo().expect("the guest was not stopped");
     ip(0, "link set eth0 mtu 1500");
 

@@ -457,12 +457,17 @@ impl OpenNetwork {
         view: &FeedView,
         runtime: &dyn MachineConnections,
     ) -> Result<(), NetworkError> {
-        if self.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
+        // Restarting a VLAN, bond or bridge detaches a LAN's guests, and checking them needs no `nft`.
+        let is_lan = self.plan.network.lan_interface.is_some();
+        let interval = if is_lan { POLL_INTERVAL } else { CHECK_INTERVAL };
+        if self.checked_at.is_some_and(|at| at.elapsed() < interval) {
             return Ok(());
         }
         let detached = self.switch.detached_ports(&self.plan.ports()).await.inspect_err(|_| self.invalidate())?;
         for port in detached {
             let record = view.machines.iter().find(|record| record.id == port.machine);
+            // An arriving guest is attached when it resumes.
+            let record = record.filter(|it| !is_lan || it.placement.is_some_and(|placement| placement.confirmed));
             let number = record.and_then(|it| it.interfaces.iter().position(|interface| interface.vni == vni));
             // A machine that is not running is attached when it starts.
             if let (Some(number), Some(namespace)) = (number, runtime.network_namespace(port.machine).await) {
