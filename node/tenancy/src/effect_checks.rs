@@ -71,10 +71,7 @@ fn check_vm_networks(state: &State, tenant: &Name, spec: &MachineSpec) -> Result
     let mut networks = spec.networks.iter().filter_map(|it| state.network_by_name(tenant, &it.network));
     let Some(lan) = networks.find(|it| is_unsupported && state.lan_of(it).is_some()) else { return Ok(()) };
     let message = format!("network {} is attached to a LAN, which virtual machines cannot join before 0.6", lan.name);
-    Err(Refusal::new(codes::INVALID, message)
-        .field("networks", &lan.name)
-        .hint("upgrade all nodes, and finalize the upgrade")
-        .into())
+    Err(Refusal::new(codes::FEATURE_LEVEL, message).field("networks", &lan.name).hint("upgrade all nodes").into())
 }
 
 /// Rejects a node's address on a LAN. Also rejects a missing address, which for a service the ledger would report only
