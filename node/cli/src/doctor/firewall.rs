@@ -41,7 +41,8 @@ pub(super) fn check(ruleset: &Ruleset, ports: &[NeededPort]) -> Vec<Finding> {
         for NeededPort { number, protocol, user } in closed.take(CLOSED_PORTS_MAX) {
             let (name, command) = (chain.name(), chain.open_command(*number, protocol));
             let message = format!(
-                "{name} drops inbound traffic and has no rule for port {number}/{protocol}, so {user} may be unreachable"
+                "{name} drops inbound traffic and has no rule for port {number}/{protocol}, so {user} may be unreachable \
+                 (rules that admit a whole interface or source are not checked)"
             );
             if *user == CONNECTED_NODE {
                 findings.push(Finding::skipped("firewall", format!("{message}; to open it: {command}")));
