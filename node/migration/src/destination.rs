@@ -279,7 +279,7 @@ pub(crate) async fn dry_run(
         candidate.iter().flat_map(|node| preflight_checks(&spec, node, image_bytes)).map(to_api).collect();
     let is_vm = record.spec.options.is_vm();
     let (check, is_live) = is_vm.then(|| live_check(cluster, record, (owner, to), companions.is_empty(), cold)).unzip();
-    checks.extend(check.map(to_api));
+    checks.extend(check.into_iter().chain(lan_note(cluster, record)).map(to_api));
     let (from, to) = (cluster.node_name(owner), cluster.node_name(to));
     let forecast = Forecast::initial(rtt, past);
     checks.push(to_api(PreflightCheck {
@@ -309,6 +309,15 @@ pub(crate) async fn dry_run(
         ..describe_move(record, from)
     };
     Ok(std::iter::once(first).chain(others).collect())
+}
+
+/// A destination opens a network only for a real move, so a dry run cannot test its LAN interface.
+fn lan_note(cluster: &Cluster, record: &MachineRecord) -> Option<PreflightCheck> {
+    let has_lan = cluster.ledger().read(|state| {
+        record.interfaces.iter().filter_map(|it| state.networks.get(&it.vni)).any(|it| state.lan_of(it).is_some())
+    });
+    let message = "not checked: the move tests the destination's LAN interface before it stops the machine".to_owned();
+    (has_lan && record.desired == Desired::Running).then_some(PreflightCheck { name: "lan", passed: true, message })
 }
 
 /// Reports whether a VM would migrate live. The check always passes, since it can move either way.

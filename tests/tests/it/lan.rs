@@ -72,6 +72,8 @@ fn a_virtual_machine_keeps_its_dhcp_lease_in_a_live_move() {
     }
 
     let ip = |host, line| assert!(cluster.command_on(host, "ip").args(words(line)).status().unwrap().success());
+    let plan = cluster.run_ok("machine move vm --to n1 --cold --dry-run").stdout;
+    assert!(plan.contains("not checked") && !plan.contains("of downtime"), "{plan}");
     ip(0, "link set eth0 mtu 1480");
     cluster
         .cli(0, &words("machine move vm --to n1 --cold --wait --timeout 4m"))
