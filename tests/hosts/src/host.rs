@@ -17,7 +17,10 @@ const SSH: &str = "ssh -F none -i key -o IdentitiesOnly=yes -o StrictHostKeyChec
     -o ControlPath=run/ssh -o ServerAliveInterval=5 -o ServerAliveCountMax=100 -l root";
 const KERNEL_OPTIONS: &str = "root=/dev/vda rw quiet net.ifnames=0 mitigations=off tsc=reliable no_timer_check \
     cryptomgr.notests init_on_alloc=0 nosoftlockup nowatchdog systemd.mask=e2scrub_reap.service \
-    systemd.mask=getty.target systemd.mask=systemd-binfmt.service";
+    systemd.mask=getty.target systemd.mask=systemd-binfmt.service modprobe.blacklist=cfg80211,lpc_ich,pcspkr";
+/// The disabled devices and CPU features are slow to emulate.
+const X86_QEMU: &str =
+    "qemu-system-x86_64 -machine q35,sata=off,smbus=off,i8042=off -cpu max,la57=off,erms=off,fsrm=off,smap=off";
 /// Names the [`Clock`] that the host runs with.
 const CLOCK_FILE: &str = "run/clock";
 
@@ -83,12 +86,12 @@ impl Host {
 
     /// Boots the host. `/dev/vdb` is a spare disk. It is slow, so that pages can change while their write is queued.
     fn power_on(&self) {
-        let (qemu, console) = match self.name {
-            "arm64" => ("qemu-system-aarch64 -machine virt -cpu cortex-a72", "ttyAMA0"),
-            // This CPU model has AMD-V, which gives the host a working /dev/kvm. The disabled features are slow.
-            _ => ("qemu-system-x86_64 -machine q35 -cpu max,la57=off,erms=off,fsrm=off,smap=off", "ttyS0"),
-        };
         let clock = self.clock.get();
+        let (qemu, console) = match self.name {
+            "arm64" => ("qemu-system-aarch64 -machine virt -cpu cortex-a72".to_owned(), "ttyAMA0"),
+            // AMD-V gives the host a working /dev/kvm. Only the KVM tests get it, since each daemon start then boots a kernel.
+            _ => (format!("{X86_QEMU},svm={}", clock == Clock::Slow), "ttyS0"),
+        };
         let (clock_options, tsc) = match clock {
             Clock::Real => ("", ""),
             Clock::Instructions => ("-icount shift=0,sleep=on", ""),

@@ -50,7 +50,7 @@ pub(crate) fn local(script: &str) -> String {
 #[track_caller]
 pub(crate) fn until<T: Debug>(condition: &str, mut observe: impl FnMut() -> T, accept: impl Fn(&T) -> bool) -> T {
     println!("    waiting until {condition}");
-    let started = Instant::now();
+    let (started, mut report_after) = (Instant::now(), Duration::from_secs(90));
     loop {
         let polled = Instant::now();
         let value = observe();
@@ -58,6 +58,10 @@ pub(crate) fn until<T: Debug>(condition: &str, mut observe: impl FnMut() -> T, a
             return value;
         }
         assert!(started.elapsed() < TIMEOUT, "timed out waiting until {condition}; last result: {value:?}");
+        if started.elapsed() > report_after {
+            report_after *= 2;
+            println!("    still waiting: {:.300}", format!("{value:?}"));
+        }
         // Polls compete with the node for the emulated CPU.
         let pause = (started.elapsed() / 8).max(polled.elapsed());
         std::thread::sleep(pause.clamp(Duration::from_secs(1), Duration::from_secs(6)));
