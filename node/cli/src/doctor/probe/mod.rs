@@ -129,6 +129,7 @@ async fn inspect_local(session: &Session, target: &mut Endpoint, peer: Option<&E
 }
 
 /// This host's address on the route to `destination`. Sends no packets.
+#[allow(clippy::disallowed_methods, reason = "the simulator never runs the CLI")]
 fn source_ip(destination: SocketAddr) -> io::Result<IpAddr> {
     let socket = UdpSocket::bind(if destination.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(destination)?;
