@@ -62,7 +62,7 @@ impl Lan {
     async fn attach(&self) {
         self.switch.attach(&self.port, &self.machine.namespace, "eth0", true).await.unwrap();
         if self.port.addresses.is_empty() {
-            self.grant(50, HOUR).await;
+            self.until_granted(50, HOUR).await;
         }
         self.reach_router().await;
     }
@@ -82,7 +82,7 @@ impl Lan {
         self.switch.lease(self.port.machine).map(|lease| lease.address.octets()[3])
     }
 
-    async fn grant(&self, last: u8, time: Duration) {
+    async fn until_granted(&self, last: u8, time: Duration) {
         let granted = async {
             while self.leased() != Some(last) {
                 self.acknowledge(last, time);
@@ -161,7 +161,7 @@ async fn guest_cannot_pose_as_another_device_a_router_or_a_dhcp_server() {
         lan.assert_dropped(MAC.0, &payload, reason).await;
     }
     // Not even a lease permits a node's address.
-    lan.grant(2, HOUR).await;
+    lan.until_granted(2, HOUR).await;
     lan.assert_dropped(MAC.0, &arp(MAC.0, [10, 8, 0, 2]), Reason::SpoofedAddress).await;
     let fixed = Lan::new(&["10.8.0.50"]).await;
     fixed.attach().await;
@@ -203,7 +203,7 @@ async fn guest_is_connected_only_while_it_is_attached() {
 async fn guest_uses_only_its_current_lease() {
     let mut lan = Lan::new(&[]).await;
     lan.attach().await;
-    lan.grant(51, HOUR).await;
+    lan.until_granted(51, HOUR).await;
     assert!(!lan.guest.try_run(PING_ROUTER).await.0, "the previous address is blocked");
     lan.switch = open(&lan.namespace, &lan.host).await;
     assert!(lan.switch.lease(lan.port.machine).unwrap().remaining <= HOUR);
