@@ -165,10 +165,18 @@ impl LanSwitch {
         }
         links.remove(&macvlan).await?;
         self.host.create_macvlan(self.parent(), &macvlan, namespace).await?;
-        links.rename(&macvlan, &macvlan, port.mac).await?;
-        links.add_to_bridge(&macvlan, &bridge, self.network.mtu, true).await?;
-        // The bridge took the macvlan interface's MAC for its own, and would consume the guest's frames.
-        links.add_fdb_entry(&name, port.mac).await?;
+        let connected = async {
+            self.check_mtu().await?;
+            links.rename(&macvlan, &macvlan, port.mac).await?;
+            links.add_to_bridge(&macvlan, &bridge, self.network.mtu, true).await?;
+            // The bridge took the macvlan interface's MAC for its own, and would consume the guest's frames.
+            links.add_fdb_entry(&name, port.mac).await
+        };
+        if let Err(error) = connected.await {
+            // Otherwise `broken_ports` would count the guest as connected, and nothing would retry.
+            links.remove(&macvlan).await?;
+            return Err(error);
+        }
         namespace.within(|| announce(&macvlan, port.mac)).map_err(kernel_error("announce the guest on the LAN"))
     }
 

@@ -185,6 +185,11 @@ async fn guest_is_connected_only_while_it_is_attached() {
     lan.host.ip("link delete eth0");
     lan.connect_host();
     assert_eq!(lan.switch.broken_ports(ports).await.unwrap(), ports);
+    lan.host.ip("link set eth0 mtu 1400");
+    let failed = lan.switch.attach(&lan.port, &lan.machine.namespace, "eth0", true).await;
+    assert!(failed.unwrap_err().to_string().contains("MTU of 1500 on eth0"));
+    assert_eq!(lan.switch.broken_ports(ports).await.unwrap(), ports, "a failed attempt is retried");
+    lan.host.ip("link set eth0 mtu 1500");
     lan.attach().await;
 
     lan.switch.detach(lan.port.machine).await.unwrap();

@@ -471,8 +471,8 @@ impl OpenNetwork {
             let number = record.and_then(|it| it.interfaces.iter().position(|interface| interface.vni == vni));
             // A machine that is not running is attached when it starts.
             if let (Some(number), Some(namespace)) = (number, runtime.network_namespace(port.machine).await) {
-                tracing::info!(machine = %port.machine.short(), network = %vni, "reattaching a machine to its network");
                 self.switch.attach(&port, namespace, &format!("eth{number}"), number == 0).await?;
+                tracing::info!(machine = %port.machine.short(), network = %vni, "reattached a machine to its network");
             }
         }
         if self.checked_at.replace(Instant::now()).is_some() {
