@@ -2,8 +2,9 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
-use fabric::testing::deadline;
+use fabric::testing::{deadline, scaled};
 use smartnode_tests::Cluster;
 use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::guards::KillOnDrop;
@@ -29,6 +30,23 @@ fn assert_lease_is_shown(cluster: &Cluster) {
             cluster.run_ok(command).stdout.contains(LEASED)
         });
     }
+}
+
+fn ip(cluster: &Cluster, host: usize, line: &str) {
+    assert!(cluster.command_on(host, "ip").args(words(line)).status().unwrap().success(), "ip {line}");
+}
+
+/// Recreates n2's interface, as a restart of a VLAN or bond does. The kernel deletes its macvlan interfaces.
+fn assert_guest_on_n2_is_reattached(cluster: &Cluster, address: &str) {
+    let switch = cluster.lab.switch_namespace();
+    ip(cluster, 1, "link delete eth0");
+    ip(cluster, 1, &format!("link add eth0 up type veth peer name v2 netns {switch}"));
+    ip(cluster, 1, &format!("-n {switch} link set v2 master br0 up"));
+    ip(cluster, 1, "address add 10.77.0.2/24 dev eth0");
+    // Other networks are checked only once a minute.
+    let (interval, limit) = (Duration::from_millis(200), scaled(Duration::from_secs(30)));
+    let is_reachable = || (cluster.fetch_on(ROUTER, address) == GUEST_PAGE).then_some(());
+    smartnode_tests::poll::until_every(interval, limit, is_reachable, || "the guest was not reattached".to_owned());
 }
 
 #[test]
@@ -71,20 +89,20 @@ fn a_virtual_machine_keeps_its_dhcp_lease_in_a_live_move() {
         assert_lease_is_shown(&cluster);
     }
 
-    let ip = |host, line| assert!(cluster.command_on(host, "ip").args(words(line)).status().unwrap().success());
     let plan = cluster.run_ok("machine move vm --to n1 --cold --dry-run").stdout;
     assert!(plan.contains("not checked") && !plan.contains("of downtime"), "{plan}");
-    ip(0, "link set eth0 mtu 1480");
+    ip(&cluster, 0, "link set eth0 mtu 1480");
     cluster
         .cli(0, &words("machine move vm --to n1 --cold --wait --timeout 4m"))
         .expect_failure("error: node n1: failed to attach");
     echo().expect("the guest was not stopped");
-    ip(0, "link set eth0 mtu 1500");
+    ip(&cluster, 0, "link set eth0 mtu 1500");
 
-    ip(1, "route replace default via 10.77.0.3");
+    ip(&cluster, 1, "route replace default via 10.77.0.3");
     cluster.run_ok("machine update vm --network home:10.77.0.50 --publish 8080:80 --wait --timeout 4m");
     cluster.exec_in_guest(0, "vm", "ifconfig eth0 | grep 10.77.0.50");
     cluster.exec_in_guest(0, "vm", "route -n | grep 10.77.0.3");
     wait_eq(GUEST_PAGE, || cluster.fetch_on(ROUTER, "10.77.0.50"));
     wait_eq(GUEST_PAGE, || cluster.fetch_on(ROUTER, "10.77.0.1:8080"));
+    assert_guest_on_n2_is_reattached(&cluster, "10.77.0.50");
 }
