@@ -31,7 +31,7 @@ pub struct DrainArgs {
 pub(crate) struct BudgetArgs {
     /// Reboot virtual machines on their new nodes instead of migrating them live
     #[arg(long)]
-    cold: bool,
+    pub(crate) cold: bool,
     /// Number of replicas per service that may be unavailable [default: each service's own setting]
     #[arg(long, value_name = "N")]
     max_unavailable: Option<u32>,
