@@ -52,3 +52,16 @@ same(main().props.title, 'requires the deployer role; your role is viewer');
 S.me = { subject: 'root@n1', role: 'operator' };
 Object.assign(S.known.get('v1/status').value, { writable: false, node: 'n1', voters: [{ alive: true }, { alive: false }, { alive: false }] });
 same(main().props.title, 'n1 can reach only 1 of 3 voters, and writes require 2');
+
+// Moves and drains are cold only on request, and only a virtual machine has the choice.
+const ofKind = (kind) => (path, value) => healthy(path, value) || (path.endsWith('/machines/guest') && Object.assign(value.spec, { kind }));
+for (const [form, name, command] of [['machine-move', 'guest', 'machine move'], ['node-drain', 'n1', 'node drain']]) {
+  visit(['do', form, name]);
+  check(!text(draw(1, ofKind('vm'))).includes('--cold'), `${form} is live by default`);
+  same(S.form.request.body.cold, undefined);
+  all(draw(1)).find((it) => it.props.id === 'field-cold').props.oninput({ target: { checked: true } });
+  check(text(draw(1)).includes(`smartnode ${command} ${name} --cold`), `${form} shows the flag`);
+  same(S.form.request.body.cold, true);
+}
+visit(['do', 'machine-move', 'guest']);
+check(!text(draw(1, ofKind('container'))).includes('Reboot the guest'), 'a container always moves cold');
