@@ -32,6 +32,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn missing_ca_bundle_names_the_package() {
+        assert!(check_ca_bundle(&[]).next.unwrap().contains("ca-certificates"));
+        assert_eq!(check_ca_bundle(&["/etc/ssl/ca-bundle.pem".into()]).next, None);
+    }
+
+    #[test]
     fn small_address_space_is_reported() {
         let check = |start: &str| check_address_space(&format!("5500-5600 r-xp /bin/a\n{start}-0 rw-p   [stack]\n"));
         assert!(check("7fe4a1c000").unwrap().message.contains("39-bit"));

@@ -197,7 +197,7 @@ fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
     findings.push(host::check_devices(facts::missing_devices(), nix::unistd::geteuid().is_root()));
     findings.extend(host::check_loop_devices(Path::new("/dev/loop-control").exists()));
     findings.push(host::check_binaries(&facts::missing_binaries(), facts::package_manager()));
-    findings.push(apps::check_ca_bundle(&smartnode_storage::images::service::host_ca_bundles()));
+    findings.push(apps::check_ca_bundle(&smartnode_storage::images::host_ca_bundles()));
     findings.extend(apps::check_address_space(&facts::memory_map()));
     let kvm = NodeOptions::resolve(&global.place, NodeArgs::default()).map(|options| options.kvm).unwrap_or_default();
     findings.push(host::check_hypervisor(&smartnode_vm::host::probe(kvm)));

@@ -5,6 +5,7 @@
 //! digest), and other nodes' images (gossip tracks those). Nothing here mounts anything or changes an unpacked image:
 //! machines write to their own layers.
 
+mod ca_bundles;
 pub mod config;
 mod content;
 pub mod dependencies;
@@ -30,6 +31,7 @@ mod unpack;
 #[cfg(test)]
 mod tests;
 
+pub use ca_bundles::host_ca_bundles;
 pub(crate) use content::is_allowed_xattr;
 pub use fetch::{Dial, FetchError, Fetcher, Pipe, Progress};
 pub use holders::PeerError;

@@ -355,17 +355,6 @@ impl ImageStore {
 /// A link to the node's binary in the machines of apps. The binary itself has the same path as on its node.
 pub const OWN_BINARY_LINK: &str = "/.smartnode/smartnode";
 
-/// The CA bundles that this host has, out of those of common distributions.
-pub fn host_ca_bundles() -> Vec<PathBuf> {
-    const PATHS: [&str; 4] = [
-        "/etc/ssl/certs/ca-certificates.crt",
-        "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-        "/etc/pki/tls/certs/ca-bundle.crt",
-        "/etc/ssl/ca-bundle.pem",
-    ];
-    PATHS.into_iter().map(PathBuf::from).filter(|path| path.metadata().is_ok_and(|meta| meta.len() > 0)).collect()
-}
-
 /// Options to pack the smartnode binary with what apps need: CA certificates, and libraries for other JavaScript
 /// engines.
 fn own_binary_options() -> Result<PackOptions, Refusal> {
@@ -376,7 +365,7 @@ fn own_binary_options() -> Result<PackOptions, Refusal> {
         .map_err(|error| Refusal::internal(format!("failed to locate the smartnode binary: {error}")))?;
     // The kernel appends this suffix after an upgrade has replaced the binary.
     let binary = PathBuf::from(binary.to_string_lossy().trim_end_matches(" (deleted)"));
-    let ca_bundles = host_ca_bundles();
+    let ca_bundles = super::host_ca_bundles();
     if ca_bundles.is_empty() {
         tracing::warn!("apps cannot make HTTPS requests: install the ca-certificates package, and restart the daemon");
     }
