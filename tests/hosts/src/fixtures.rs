@@ -62,7 +62,7 @@ fn join_token(host: &Host, role: &str) -> String {
     host.run(&format!("sn token create --role {role} 2>&1 | grep -o 'sn1-[^ ]*' | sed -n 1p"))
 }
 
-/// The worker `n2`, in a network namespace of the host and under the transient unit `n2`.
+/// The worker `n2`, in a network namespace of the host and under the transient unit `n2`. Only `n1` tests KVM.
 pub(crate) fn ensure_second_node(host: &Host) {
     ensure_node(host);
     host.run(
@@ -81,7 +81,8 @@ pub(crate) fn ensure_second_node(host: &Host) {
         format!("join {HOST_V4} --name n2 --token {}", join_token(host, "worker"))
     };
     host.run(&format!(
-        "systemctl is-active n2 || systemd-run --collect --unit n2 -p Type=notify -p Delegate=yes {N2} {command}"
+        "systemctl is-active n2 || systemd-run --collect --unit n2 -p Type=notify -p Delegate=yes {N2} {command} \
+        --kvm skip-test"
     ));
     until("n2 is alive", || host.json("node inspect n2"), |node| node["liveness"] == "alive");
 }

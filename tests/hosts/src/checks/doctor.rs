@@ -33,6 +33,9 @@ pub(super) fn probe_finds_closed_ports(host: &Host) {
     // A closed port takes a quarter of the timeout.
     let report = probe(host, "3m");
     assert_results(&report, &["firewall"], "warning");
+    for port in [80, 443] {
+        assert!(report.to_string().contains(&format!("no rule for port {port}/tcp")), "port {port}: {report}");
+    }
     assert_results(&report, &INBOUND, "problem");
     host.run("ufw allow 80,443,8090/tcp");
     let report = probe(host, "8m");
