@@ -565,6 +565,14 @@ async fn exit_code_of(server: &TestServer, line: &str) -> Exit {
 }
 
 #[tokio::test]
+async fn restart_wait_ends_when_the_command_completes_at_once() {
+    let server = TestServer::new().await;
+    server.fake.add_machine("job");
+    server.fake.set_status("job", fabric::model::MachineState::Exited, Some(0));
+    assert_eq!(exit_code_of(&server, "machine restart job --wait --timeout 5s").await, Exit::Ok);
+}
+
+#[tokio::test]
 async fn commands_return_the_expected_exit_codes() {
     let server = TestServer::new().await;
     let tcp = server.port.tcp_address().unwrap();

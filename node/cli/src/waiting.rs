@@ -224,15 +224,18 @@ pub(crate) async fn wait_for_service<T: DeserializeOwned>(
     waited.map_err(|error| output.append_to_error(error))
 }
 
-/// Waits until a machine runs with a new process. Waiting for the state `running` is not enough, since that also holds
-/// before the old process stops.
+/// Waits until a machine runs with a new process, or has completed. Waiting for the state `running` is not enough,
+/// since that also holds before the old process stops.
 pub(crate) async fn wait_for_restart(session: &mut Session, before: &Machine) -> Result<Machine> {
     allow_for_shutdown(session, &before.spec);
     let run_id = |machine: &Machine| (machine.status.pid, machine.status.started_ms);
+    // A completed run has no process to compare. The ledger records no exit of a run that predates the restart.
+    let is_new_run =
+        |machine: &Machine| machine.status.state == MachineState::Exited || run_id(machine) != run_id(before);
     let deadline = Instant::now() + session.global.timeout;
     loop {
         let machine = wait_quietly(session, &before.name, "running").await?;
-        if let Some(machine) = machine.filter(|machine| run_id(machine) != run_id(before)) {
+        if let Some(machine) = machine.filter(is_new_run) {
             warn_if_unhealthy(session, &machine);
             return Ok(machine);
         }
