@@ -35,7 +35,7 @@ mod tunnels;
 use std::sync::Arc;
 
 use fabric::{BoxFuture, RpcRouter, StreamRouter};
-use smartnode_cluster::{STATUS_RPC, Starting};
+use smartnode_cluster::{HOST_CHECK_RPC, STATUS_RPC, Starting};
 
 pub use self::agent::{Agent, AgentParts};
 pub use self::api::disks::routes;
@@ -75,6 +75,7 @@ pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &S
     disks::register(router, starting);
     data_age::register(router, starting);
     router.on_with(STATUS_RPC, starting, rpc_handlers::serve_status);
+    router.on_with(HOST_CHECK_RPC, starting, rpc_handlers::serve_host_check);
     rpc_handlers::register(streams, starting);
     tunnels::inbound::register(streams, starting);
     sessions::register(streams, starting);

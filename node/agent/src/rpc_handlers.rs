@@ -4,8 +4,9 @@ use std::io;
 
 use fabric::{Peer, Refusal, Stream, StreamRequest, StreamRouter, wire};
 use smartnode_cluster::{
-    EXEC_STREAM, ExecRequestV1, LOGS_STREAM, LogLineV1, LogsRequestV1, STATUS_MACHINES_MAX, Starting, StatusExtras,
-    accept_or_refuse, decode_message, decode_status_request, encode_status_response, require_started, require_voter,
+    EXEC_STREAM, ExecRequestV1, HostNeedV1, LOGS_STREAM, LogLineV1, LogsRequestV1, STATUS_MACHINES_MAX, Starting,
+    StatusExtras, accept_or_refuse, decode_message, decode_status_request, encode_status_response, require_started,
+    require_voter,
 };
 use smartnode_runtime::{LogLine, LogQuery, LogSource};
 use tokio::io::AsyncWriteExt;
@@ -39,6 +40,13 @@ pub(crate) async fn serve_status(starting: Starting<Agent>, peer: Peer, body: Ve
     }
     let statuses = local_statuses(&agent, &machines, &extras).await;
     Ok(encode_status_response(statuses, agent.cluster.ledger().read(|state| state.settings.feature_level)))
+}
+
+/// Serves [`smartnode_cluster::HOST_CHECK_RPC`].
+pub(crate) async fn serve_host_check(starting: Starting<Agent>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let agent = authorize(&starting, peer)?;
+    let need: HostNeedV1 = decode_message(&body)?;
+    Ok(wire::encode(&need.check(&*agent.host)))
 }
 
 /// Serves [`EXEC_STREAM`], which older versions use to run a plain command.

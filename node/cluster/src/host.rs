@@ -57,6 +57,14 @@ pub trait Host: Debug + Send + Sync {
     fn missing_network_feature(&self) -> Option<&'static str> {
         None
     }
+    /// A requirement for new volumes that this host does not meet, if any.
+    fn missing_volume_feature(&self) -> Option<&'static str> {
+        None
+    }
+    /// Whether this host is known to have no network interface with this name.
+    fn lacks_interface(&self, _name: &str) -> bool {
+        false
+    }
     /// The running kernel's release, and whether installed packages require a reboot.
     fn kernel_status(&self) -> (String, bool) {
         (String::new(), false)
@@ -227,6 +235,13 @@ impl Host for ThisHost {
     }
     fn missing_network_feature(&self) -> Option<&'static str> {
         netvirt::switch::missing_requirement()
+    }
+    fn missing_volume_feature(&self) -> Option<&'static str> {
+        let is_found = fabric::find_binary("mkfs.ext4").is_absolute();
+        (!is_found).then_some("mkfs.ext4 not found on this host: install the e2fsprogs package")
+    }
+    fn lacks_interface(&self, name: &str) -> bool {
+        nix::net::if_::if_nametoindex(name) == Err(nix::errno::Errno::ENODEV)
     }
     fn addresses(&self) -> Vec<IpAddr> {
         let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };

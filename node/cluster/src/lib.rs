@@ -18,6 +18,7 @@ mod disk_space;
 mod handover;
 mod health;
 mod host;
+mod host_checks;
 mod identity;
 mod last_copy;
 mod liveness;
@@ -64,6 +65,7 @@ pub use disk_space::{
 };
 pub use health::Health;
 pub use host::{AddressCache, Host, RESERVE_FILE, ThisHost, Usage, offered_capacity};
+pub use host_checks::{HOST_CHECK_RPC, HostNeedV1};
 pub use identity::Identity;
 pub use last_copy::{DataStore, DataStores, Departure, Handover, LastCopy};
 pub use liveness::liveness;
@@ -103,6 +105,7 @@ pub mod messages {
     pub use crate::clone_detection::{IncarnationV1, ProbeResponseV1, SignedIncarnationV1};
     pub use crate::cold_start::BootingNodesV1;
     pub use crate::handover::{HandoverRequestV1, HandoverResponseV1};
+    pub use crate::host_checks::{HostCheckResponseV1, HostNeedV1};
     pub use crate::merge_store::StoreMessageV1;
     pub use crate::operations::remote::{OperationRequestV1, OperationResponseV1};
     pub use crate::rpc::{

@@ -75,7 +75,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(EstimateRequestV1, EstimateResponseV1, OperationRequestV1, OperationResponseV1);
     feed!(StoreRequestV1, smartnode_kv::request::KvResponseV1);
     feed!(BootingNodesV1);
-    feed!(HandoverRequestV1, HandoverResponseV1, ChunkListV1);
+    feed!(HandoverRequestV1, HandoverResponseV1, ChunkListV1, HostNeedV1, HostCheckResponseV1);
     feed!(
         VolumeMoveRequestV1,
         VolumeMoveResponseV1,

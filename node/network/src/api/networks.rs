@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::model::{FirewallProtocol, FirewallRule, MachineRecord, Name, NetworkRecord, Vni};
+use fabric::model::{DEFAULT_NETWORK, FirewallProtocol, FirewallRule, MachineRecord, Name, NetworkRecord, Vni};
 use fabric::{NodeId, Rpc, wire};
 use futures_util::future::join_all;
 use raft_store::command::{Command, Outcome};
@@ -18,7 +18,7 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     Firewall, Hop, Machine, Member, NetworkNode, NetworkPath, Trace, parse_name, parse_rules,
 };
-use smartnode_cluster::{NETWORK_RPC, NetworkPathV1, NetworkRequestV1, NetworkResponseV1, liveness};
+use smartnode_cluster::{HostNeedV1, NETWORK_RPC, NetworkPathV1, NetworkRequestV1, NetworkResponseV1, liveness};
 
 use super::connectivity;
 use crate::handle::Network;
@@ -26,6 +26,14 @@ use crate::overlay::trace::{self, NodeLink, TraceProbe, TraceTarget};
 
 /// Timeout for querying a node's network status.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Machines start without the default network on a host that cannot provide it, so that network needs nothing.
+fn host_need(new: &NewNetwork) -> Option<HostNeedV1> {
+    match &new.host_interface {
+        Some(interface) => Some(HostNeedV1::Interface(interface.clone())),
+        None => (new.name.as_str() != DEFAULT_NETWORK).then_some(HostNeedV1::OverlayNetwork),
+    }
+}
 
 fn view_without_members(state: &State, record: NetworkRecord) -> NetworkView {
     let connectivity = connectivity::network_connectivity(state, &record);
@@ -129,6 +137,13 @@ impl Network {
 #[async_trait]
 impl NetworkBackend for Network {
     async fn create_network(&self, write: &Write, tenant: &Name, new: NewNetwork) -> Result<NetworkView> {
+        if let Some(need) = host_need(&new)
+            && let Err(missing) = self.cluster.check_hosts(&*self.host, &need, None, &[]).await
+        {
+            // The ledger's errors come first: only operators may learn which interfaces exist.
+            self.tenancy.write_network(&Write { dry_run: true, ..write.clone() }, tenant, &new).await?;
+            return Err(missing.into());
+        }
         let (outcome, subnets) = self.tenancy.write_network(write, tenant, &new).await?;
         if !write.dry_run {
             return self.written_network(&outcome, tenant, &new.name);
@@ -280,5 +295,27 @@ impl Network {
         // response.
         let view = smartnode_agent::machine_view(&self.cluster, self.requests.written_record(&outcome, &record), None);
         Ok(WithEtag::ok(view.record.revision, view.into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_default_overlay_has_no_host_need() {
+        let need = |name: &str, interface: Option<&str>| {
+            host_need(&NewNetwork {
+                name: name.parse().unwrap(),
+                subnets: Vec::new(),
+                ipv6: false,
+                mtu: None,
+                firewall: Vec::new(),
+                host_interface: interface.map(str::to_owned),
+            })
+        };
+        assert_eq!(need(DEFAULT_NETWORK, None), None);
+        assert_eq!(need("shop", None), Some(HostNeedV1::OverlayNetwork));
+        assert_eq!(need(DEFAULT_NETWORK, Some("eth1")), Some(HostNeedV1::Interface("eth1".into())));
     }
 }

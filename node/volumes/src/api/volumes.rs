@@ -9,7 +9,7 @@ use raft_store::command::{Command, ConfigureVolume, FailoverCommand, MountVolume
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{CreateVolume, UpdateVolume, Volume, VolumeChange, VolumeCopy, parse_max_loss};
-use smartnode_cluster::{find_node, liveness};
+use smartnode_cluster::{HostNeedV1, find_node, liveness};
 
 use super::{deletion_forecast, failover, repair};
 use crate::copy_lag::{self, find_shortfall};
@@ -162,6 +162,20 @@ impl VolumeManager {
         self.requests.write(write, command).await.map(Some)
     }
 
+    /// The command that creates an empty volume. Fails if no node that matches its constraints could format it.
+    async fn empty_volume_command(&self, write: &Write, record: &VolumeRecord) -> Result<VolumeCommand> {
+        let (command, host) = (create_command(record, None, false), self.agent.host().as_ref());
+        if let Err(missing) =
+            self.cluster.check_hosts(host, &HostNeedV1::Volume, None, &record.options.constraints).await
+        {
+            // The ledger's errors come first, since callers rely on `exists`.
+            let dry_run = Write { dry_run: true, ..write.clone() };
+            self.requests.write(&dry_run, Command::Volume(Box::new(command))).await?;
+            return Err(missing.into());
+        }
+        Ok(command)
+    }
+
     /// Builds the record for a volume that is not in the ledger.
     pub fn new_volume_record(&self, tenant: &Name, name: &Name, new: &CreateVolume) -> VolumeRecord {
         let key = (VolumeId(random_bytes(&*self.cluster.seams().entropy)), tenant.clone(), name.clone());
@@ -237,6 +251,7 @@ impl VolumeBackend for VolumeManager {
                 let command = match source {
                     _ if new.is_external() => self.external_volume_command(&mut record, &new).await?,
                     Some(source) if new.group => self.snapshot_group(&record, &source).await?,
+                    None if !new.snapshot => self.empty_volume_command(write, &record).await?,
                     source => create_command(&record, source, new.snapshot),
                 };
                 volume = Some(record);

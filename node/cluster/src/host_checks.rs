@@ -1,0 +1,150 @@
+//! Rejects the creation of a resource that no node's host could use.
+//!
+//! Nodes do not gossip their packages or interfaces, so they are queried.
+
+use std::time::Duration;
+
+use fabric::{MissingRequirement, NodeId, Refusal, RpcKind, records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::cluster::Cluster;
+use crate::host::Host;
+
+/// Sends a [`HostNeedV1`]. Version 0.5 refuses this request.
+pub const HOST_CHECK_RPC: RpcKind = 1041;
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A host feature that a resource needs.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub enum HostNeedV1 {
+    OverlayNetwork,
+    /// Formatting a new volume.
+    Volume,
+    /// A network interface with this name.
+    Interface(String),
+}
+
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct HostCheckResponseV1 {
+    /// The missing part and the remedy.
+    pub missing: Option<String>,
+}
+
+records!(HostNeedV1 = (1042, 1), HostCheckResponseV1 = (1043, 1));
+
+impl HostNeedV1 {
+    pub fn check(&self, host: &dyn Host) -> HostCheckResponseV1 {
+        let missing = match self {
+            HostNeedV1::OverlayNetwork => host.missing_network_feature().map(str::to_owned),
+            HostNeedV1::Volume => host.missing_volume_feature().map(str::to_owned),
+            HostNeedV1::Interface(name) => host
+                .lacks_interface(name)
+                .then(|| format!("interface {name} not found on this host: list its interfaces with `ip link`")),
+        };
+        HostCheckResponseV1 { missing }
+    }
+}
+
+impl Cluster {
+    /// Checks the nodes that match `pinned` and `constraints`. `host` is this node's host.
+    ///
+    /// # Errors
+    /// `conflict` if each of them reports that it does not meet `need`. A node that does not respond may meet it.
+    pub async fn check_hosts(
+        &self,
+        host: &dyn Host,
+        need: &HostNeedV1,
+        pinned: Option<NodeId>,
+        constraints: &[String],
+    ) -> Result<(), Refusal> {
+        // Simulated hosts have no packages or interfaces.
+        if self.seams().disk.instance_id().is_none() {
+            return Ok(());
+        }
+        let mut nodes: Vec<NodeId> = self.ledger().read(|state| {
+            let is_eligible = |node: &NodeId| {
+                !state.is_witness(*node)
+                    && pinned.is_none_or(|it| it == *node)
+                    && state.find_mismatch(*node, constraints).is_none()
+            };
+            state.nodes.keys().copied().filter(is_eligible).collect()
+        });
+        // This node comes first, so that the usual case needs no RPC.
+        nodes.sort_by_key(|node| *node != self.me());
+        let Some((node, missing)) = missing_on_all(nodes, move |node| self.query_host(host, need, node)).await else {
+            return Ok(());
+        };
+        let missing = MissingRequirement(format!("node {}: {missing}", self.node_name(node)));
+        Err(Refusal::new("conflict", missing.reason())
+            .hint("no eligible node meets the requirement; fix at least one host, then try again"))
+    }
+
+    async fn query_host(&self, host: &dyn Host, need: &HostNeedV1, node: NodeId) -> Option<String> {
+        if node == self.me() {
+            return need.check(host).missing;
+        }
+        let response = self.call(node, HOST_CHECK_RPC, wire::encode(need), RPC_TIMEOUT).await.ok()?;
+        wire::decode::<HostCheckResponseV1>(&response).ok()?.missing
+    }
+}
+
+/// The first node and its missing requirement, if every node reports one. Stops at the first node that does not.
+async fn missing_on_all<F: Future<Output = Option<String>>>(
+    nodes: Vec<NodeId>,
+    query: impl Fn(NodeId) -> F,
+) -> Option<(NodeId, String)> {
+    let mut first = None;
+    for node in nodes {
+        let missing = query(node).await?;
+        first = first.or(Some((node, missing)));
+    }
+    first
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::Capacity;
+
+    use super::*;
+    use crate::host::Usage;
+
+    #[derive(Debug)]
+    struct BareHost;
+
+    impl Host for BareHost {
+        fn total(&self) -> Capacity {
+            Capacity::default()
+        }
+        fn usage(&self) -> Usage {
+            Usage::default()
+        }
+        fn missing_network_feature(&self) -> Option<&'static str> {
+            Some("install nftables")
+        }
+        fn missing_volume_feature(&self) -> Option<&'static str> {
+            Some("install e2fsprogs")
+        }
+        fn lacks_interface(&self, name: &str) -> bool {
+            name != "eth0"
+        }
+    }
+
+    #[test]
+    fn host_check_names_the_package_or_interface() {
+        let missing = |need: HostNeedV1| need.check(&BareHost).missing;
+        assert_eq!(missing(HostNeedV1::OverlayNetwork).as_deref(), Some("install nftables"));
+        assert_eq!(missing(HostNeedV1::Volume).as_deref(), Some("install e2fsprogs"));
+        assert!(missing(HostNeedV1::Interface("eth1".into())).unwrap().starts_with("interface eth1 not found"));
+        assert_eq!(missing(HostNeedV1::Interface("eth0".into())), None, "a LAN network needs no nftables");
+    }
+
+    #[tokio::test]
+    async fn host_check_fails_only_if_every_node_reports_a_lack() {
+        let node = |number: u8| NodeId([number; 32]);
+        // Node 3 meets the requirement, is down, or runs 0.5.
+        let query = |it: NodeId| std::future::ready((it != node(3)).then(|| format!("lack {}", it.0[0])));
+        assert_eq!(missing_on_all(vec![node(1), node(2)], query).await, Some((node(1), "lack 1".to_owned())));
+        assert_eq!(missing_on_all(vec![node(1), node(3), node(2)], query).await, None);
+        assert_eq!(missing_on_all(Vec::new(), query).await, None);
+    }
+}
