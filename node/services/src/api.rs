@@ -149,6 +149,7 @@ impl ServiceBackend for ServiceController {
     ) -> Result<ServiceView> {
         check_schedule(&spec)?;
         self.tenancy.check_protections(tenant, None, &spec.machine)?;
+        self.tenancy.check_default_network(&spec.machine).await?;
         let machine = self.tenancy.with_default_network(write, tenant, &spec.machine).await?;
         let request = ServiceSpecUpdate { spec: ServiceSpec { machine, ..spec }, pull: false };
         let action = Box::new(ServiceCommand::Create(Box::new(request.clone())));

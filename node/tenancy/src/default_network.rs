@@ -12,6 +12,7 @@ use raft_store::policies::connectivity::create_lan;
 use raft_store::state::State;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
+use smartnode_cluster::HostNeedV1;
 
 use crate::handle::Tenancy;
 
@@ -52,7 +53,25 @@ pub(crate) fn has_only_default_network(state: &State, tenant: &Name) -> bool {
         && !state.tenants.values().any(|other| other.parent.as_ref() == Some(tenant))
 }
 
+/// Whether a machine would start without its only network on a host that cannot provide it, although its spec depends
+/// on that network. The proxy reaches a container without a network.
+fn depends_on_default_network(spec: &MachineSpec) -> bool {
+    let [attachment] = spec.networks.as_slice() else { return false };
+    let is_published = spec.ports().next().is_some() || !spec.options.domains.is_empty();
+    attachment.network.as_str() == DEFAULT_NETWORK
+        && (!attachment.addresses.is_empty() || (spec.options.is_vm() && is_published))
+}
+
 impl Tenancy {
+    /// Fails if a new machine or service depends on the `default` network, and no eligible node can provide it.
+    pub async fn check_default_network(&self, spec: &MachineSpec) -> Result<()> {
+        if depends_on_default_network(spec) {
+            let need = HostNeedV1::OverlayNetwork;
+            self.cluster.check_hosts(&*self.host, &need, spec.pinned, &spec.options.constraints).await?;
+        }
+        Ok(())
+    }
+
     /// Creates the `default` network if the spec needs it, and returns the spec. A dry run creates nothing and removes
     /// the missing network from the spec.
     pub async fn with_default_network(&self, write: &Write, tenant: &Name, spec: &MachineSpec) -> Result<MachineSpec> {
@@ -168,7 +187,23 @@ impl Tenancy {
 
 #[cfg(test)]
 mod tests {
+    use fabric::model::{Attachment, MachineKind, Publish};
+
     use super::*;
+
+    #[test]
+    fn only_fixed_addresses_and_published_vms_depend_on_the_default_network() {
+        let mut spec = MachineSpec::new("image".parse().unwrap());
+        spec.networks = vec![Attachment { network: DEFAULT_NETWORK.parse().unwrap(), addresses: Vec::new() }];
+        spec.publish = vec![Publish { ip: None, host_port: 8080, machine_port: 80 }];
+        assert!(!depends_on_default_network(&spec), "the proxy forwards to a container");
+        spec.options.kind = MachineKind::Vm;
+        assert!(depends_on_default_network(&spec));
+        spec.publish.clear();
+        assert!(!depends_on_default_network(&spec));
+        spec.networks[0].addresses.push("10.72.0.9".parse().unwrap());
+        assert!(depends_on_default_network(&spec));
+    }
 
     #[test]
     fn free_subnet_avoids_hosts_and_networks() {

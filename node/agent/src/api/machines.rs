@@ -59,6 +59,9 @@ impl Agent {
 impl MachineBackend for Agent {
     async fn create_machine(&self, write: &Write, tenant: &Name, new: NewMachine) -> Result<MachineView> {
         self.tenancy.check_protections(tenant, None, &new.spec)?;
+        if new.desired == Desired::Running {
+            self.tenancy.check_default_network(&new.spec).await?;
+        }
         let command = Command::CreateMachine {
             id: MachineId(random_bytes(&*self.cluster.seams().entropy)),
             tenant: tenant.clone(),
