@@ -350,13 +350,24 @@ fn explain_mismatches(mismatches: &[&Mismatch]) -> Reason {
     reason!(NoMatchingNode, Reason::list(requirements))
 }
 
+/// Reports that a node meets the requirements, but is closed by an operator. Like [`explain_mismatches`], names no node.
+fn explain_closed_match(alive: &[&Candidate]) -> Option<Reason> {
+    let has_match = |why: &Ineligible| {
+        alive.iter().any(|node| node.mismatch.is_none() && node.unschedulable == Some(Unschedulable::Ineligible(*why)))
+    };
+    let why = [Ineligible::Cordoned, Ineligible::Draining].into_iter().find(has_match)?;
+    // A code of its own would need a feature level.
+    Some(reason!(NodeState, "but a matching node", why.reason()))
+}
+
 fn explain_no_fit(spec: &MachineSpec, inventory: &Inventory) -> ScheduleError {
     let alive: Vec<_> = inventory.values().filter(|node| node.alive).collect();
     let mut schedulable: Vec<_> = alive.iter().filter(|node| node.unschedulable.is_none()).collect();
     let mismatches: Vec<&Mismatch> = schedulable.iter().filter_map(|node| node.mismatch.as_ref()).collect();
     schedulable.retain(|node| node.mismatch.is_none());
     if schedulable.is_empty() && !mismatches.is_empty() {
-        return ScheduleError::Obstructed { why: vec![explain_mismatches(&mismatches)] };
+        let why = std::iter::once(explain_mismatches(&mismatches)).chain(explain_closed_match(&alive)).collect();
+        return ScheduleError::Obstructed { why };
     }
     let Some(most_memory) = schedulable.iter().max_by_key(|node| (node.free.memory_bytes, node.id)) else {
         return ScheduleError::Unschedulable { reasons: unschedulable_reasons(inventory) };

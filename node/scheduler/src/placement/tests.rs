@@ -247,3 +247,18 @@ fn vm_prefers_kvm_and_requires_qemu() {
     spec.options.uefi = true;
     assert!(why(&spec, &all).contains("n3 has no UEFI firmware"));
 }
+
+#[test]
+fn mismatch_is_reported_with_the_cordon_of_a_matching_node() {
+    let requirement = fabric::reason!(RequiredArchitecture, "shell", "amd64");
+    let foreign = Candidate { mismatch: Some(Mismatch { requirement, needs_approval: false }), ..node(1, 8) };
+    let message = |other: Candidate, why: Ineligible| {
+        let closed = Candidate { id: NodeId([2; 32]), unschedulable: Some(Unschedulable::Ineligible(why)), ..other };
+        rank_nodes(MACHINE, &spec(1 << 30), &inventory([foreign.clone(), closed])).unwrap_err().to_string()
+    };
+    let base = "no available node matches the CPU architecture of image shell (amd64)";
+    assert_eq!(message(node(2, 8), Ineligible::Cordoned), format!("{base}, but a matching node is cordoned"));
+    assert_eq!(message(node(2, 8), Ineligible::Draining), format!("{base}, but a matching node is draining"));
+    assert_eq!(message(node(2, 8), Ineligible::OtherTenant), base);
+    assert_eq!(message(foreign.clone(), Ineligible::Cordoned), base);
+}
