@@ -729,7 +729,11 @@ catalogue! {
     UnreportedArchitecture "{0}; a new node has yet to report its architecture"
     UnsupportedArchitecture "unsupported CPU architecture {0}: expected amd64 or arm64"
     VariantExists "the image already runs on {0}, and a variant cannot be replaced"
-    AddVariantOrMove "move the machine first, or add a variant for its node: smartnode image add-variant {0} OTHER"
+    AddVariant "add a variant for the machine's node: smartnode image add-variant {0} OTHER"
+    AddVariantOrMove "add a variant with `smartnode image add-variant {0} OTHER`, or move the machine first: \
+        smartnode machine move {1} --to {2:node}"
+    AddVariantOrUncordon "add a variant with `smartnode image add-variant {0} OTHER`, or uncordon a matching node and \
+        move the machine there: smartnode node uncordon {1:node}"
     DoesNotMatch "does not match {0}"
     MatchesUnapproved "needs an operator's approval to match {0}"
     NoMatchingNode "no available node matches {0}"

@@ -14,6 +14,7 @@ use fabric::model::{
 use fabric::{Digest, NodeId, Reason, Refusal, reason};
 
 use super::constraints::Mismatch;
+use super::eligibility::Purpose;
 use super::table::changed_records;
 use super::{State, truncate};
 use crate::codes;
@@ -172,8 +173,29 @@ impl State {
         let mut nodes = super::index::reserved_nodes(&placement).chain([placement.node]);
         let mismatch = nodes.find_map(|node| self.architecture_mismatch(node, &machine.tenant, spec, image));
         let Some(mismatch) = mismatch else { return Ok(()) };
+        let updated = MachineRecord { spec: spec.clone(), image, ..machine.clone() };
         Err(Refusal::new(codes::PLACED, reason!(ConstraintExcludesOwner, machine.name, mismatch.reason()))
-            .hint(reason!(AddVariantOrMove, spec.image)))
+            .hint(self.new_image_hint(machine, &updated)))
+    }
+
+    /// Whether a node could take the machine, regardless of a cordon and of its free capacity.
+    pub(super) fn is_matching_node(&self, node: NodeId, machine: &MachineRecord) -> bool {
+        self.check_eligibility(node, &machine.tenant, Purpose::Running).is_ok()
+            && !self.is_witness(node)
+            && machine.spec.pinned.is_none_or(|pinned| pinned == node)
+            && self.find_group_mismatch(node, &[machine]).is_none()
+    }
+
+    /// The remedy if a machine's node cannot run its new image. The machine moves with the old image, so the
+    /// destination must run both. The hint names it, because a move prefers the current architecture.
+    pub(super) fn new_image_hint(&self, old: &MachineRecord, new: &MachineRecord) -> Reason {
+        let others = self.nodes.values().filter(|node| old.placement.is_none_or(|at| at.node != node.id));
+        let targets = others.filter(|node| self.is_matching_node(node.id, old) && self.is_matching_node(node.id, new));
+        match targets.min_by_key(|node| node.cordoned) {
+            Some(node) if node.cordoned => reason!(AddVariantOrUncordon, new.spec.image, node.name),
+            Some(node) => reason!(AddVariantOrMove, new.spec.image, old.name, node.name),
+            None => reason!(AddVariant, new.spec.image),
+        }
     }
 
     pub(super) fn set_architecture(&mut self, node: NodeId, architecture: &str) -> Result<Outcome, Refusal> {

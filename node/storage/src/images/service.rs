@@ -526,9 +526,13 @@ fn import_error(error: &ImportError) -> Refusal {
                  http://",
             ),
         },
-        ImportError::Platform { wanted, .. } => {
-            reject("invalid", "select an available platform, for example --platform linux/arm64")
-                .field(PLATFORM_FIELD, wanted)
+        ImportError::Platform { wanted, available } => {
+            let hint = match available.iter().find(|it| it.starts_with("linux/amd64") || it.starts_with("linux/arm64"))
+            {
+                Some(platform) => format!("if a node can run it, pull or import the image with --platform {platform}"),
+                None => "use an image for linux/amd64 or linux/arm64".to_owned(),
+            };
+            reject("invalid", &hint).field(PLATFORM_FIELD, wanted)
         }
         ImportError::Disk(_) => reject(
             "invalid",
@@ -746,5 +750,17 @@ impl Images for NoImages {
     }
     async fn serve(&self, mut stream: Stream, _: BTreeSet<Digest>) {
         let _ = stream.writer.finish().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn platform_hint_names_an_available_platform() {
+        let available = vec!["linux/386".to_owned(), "linux/amd64".to_owned()];
+        let hint = import_error(&ImportError::Platform { wanted: "arm64".parse().unwrap(), available }).hint.unwrap();
+        assert!(hint.ends_with("--platform linux/amd64"), "{hint}");
     }
 }

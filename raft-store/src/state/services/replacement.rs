@@ -93,6 +93,13 @@ impl State {
             (None, Some(_)) => reason!(NoAvailableVolumeNode),
             (None, None) => reason!(NoOtherNode),
         };
+        if let Some(mismatch) = self.architecture_mismatch(owner, &new.tenant, &new.spec, new.image)
+            && new.spec.pinned.is_none_or(|pinned| pinned == owner)
+        {
+            let (others, hint) = self.explain_foreign_image(old, new, others);
+            let message = reason!(NoReplacementNode, self.name_of(owner), mismatch.reason(), others);
+            return Err(Refusal::new(codes::NO_NODE, message).hint(hint));
+        }
         let message = match &first_reason {
             Some((node, reason)) => reason!(NoReplacementNode, self.name_of(*node), reason, others),
             None => reason!(NoEligibleVolumeNode),
@@ -100,11 +107,21 @@ impl State {
         let cordoned = first_reason.and_then(|(node, _)| self.nodes.get(&node)).filter(|node| node.cordoned);
         Err(Refusal::new(codes::NO_NODE, message).hint(match cordoned {
             Some(node) => reason!(UncordonNode, node.name),
-            None if self.architecture_mismatch(owner, &new.tenant, &new.spec, new.image).is_some() => {
-                reason!(AddVariantOrMove, new.spec.image)
-            }
             None => reason!(MoveWithVolumes, old.name),
         }))
+    }
+
+    /// For a replacement that the old machine's node cannot run: why no other node can, and the hint. `others` is the
+    /// reason if no cordon is involved.
+    fn explain_foreign_image(&self, old: &MachineRecord, new: &MachineRecord, others: Reason) -> (Reason, Reason) {
+        let group = self.solo_group(new);
+        let mut cordoned = self.nodes.values().filter(|node| node.cordoned && self.is_matching_node(node.id, new));
+        match cordoned.find(|node| group.missing_volume_reason(node.id, |_| true).is_none()) {
+            Some(node) => {
+                (reason!(NodeState, "a matching node", reason!(IsCordoned)), reason!(UncordonNode, node.name))
+            }
+            None => (others, self.new_image_hint(old, new)),
+        }
     }
 
     /// Refuses a new template whose machines could not be placed.

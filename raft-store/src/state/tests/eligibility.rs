@@ -60,6 +60,22 @@ fn an_update_without_an_eligible_node_is_refused_from_level_5() {
 }
 
 #[test]
+fn an_update_to_another_architecture_reports_the_cordon_of_a_matching_node() {
+    let mut world = world_with_service(IMAGE_VARIANTS_LEVEL);
+    for n in 1..=4 {
+        world.ok_from(n, Command::set_architecture(node_id(n), if n == 3 { "arm64" } else { "amd64" }));
+    }
+    super::images::put_arm64_image(&mut world);
+    copy_to_n3(&mut world, "v");
+    world.ok(cordon(3));
+    let spec = ServiceSpec::new(MachineSpec { image: name("next"), ..spec_with_mounts(&["v:/v"]) });
+    let change = ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false }));
+    let refusal = world.apply(change_service("db", change)).unwrap_err();
+    assert!(refusal.message.contains("of image next (arm64), and a matching node is cordoned"), "{refusal}");
+    assert_eq!(refusal.hint.as_deref(), Some("smartnode node uncordon n3"));
+}
+
+#[test]
 fn a_replacement_may_reuse_the_old_machines_capacity() {
     let mut world = world_with_service(5);
     let capacity = node(2).capacity.memory_bytes;

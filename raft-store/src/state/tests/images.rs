@@ -203,6 +203,30 @@ fn variants_outlive_the_name_and_end_with_the_last_machine() {
     assert!(!is_kept(&world));
 }
 
+/// Adds the ARM64 image `next`.
+pub(super) fn put_arm64_image(world: &mut World) {
+    world.ok(put_image("default", "next", 9));
+    let action = VariantAction::Describe { architecture: Some("arm64".into()), pulls: None };
+    world.ok(Command::image_variant(&name("default"), Digest([9; 32]), action));
+}
+
+#[test]
+fn image_change_suggests_a_move_only_to_a_node_that_runs_both_images() {
+    let (mut world, shell) = mixed_world();
+    world.run(1, spec(GIB), 1);
+    put_arm64_image(&mut world);
+    let hint = |world: &mut World| {
+        let change = update(1, MachineSpec { image: name("next"), ..spec(GIB) }, world.machine(1).revision);
+        world.apply(change).unwrap_err().hint.unwrap()
+    };
+    assert_eq!(hint(&mut world), "add a variant for the machine's node: smartnode image add-variant next OTHER");
+    world.ok(add_arm64(shell, ARM_SHELL));
+    let arm = world.state.name_of(node_id(2));
+    assert!(hint(&mut world).ends_with(&format!("smartnode machine move m1 --to {arm}")));
+    world.ok(cordon(2));
+    assert!(hint(&mut world).ends_with(&format!("smartnode node uncordon {arm}")));
+}
+
 #[test]
 fn architectures_and_variants_need_the_level_and_the_rights() {
     assert_eq!(world().err(Command::set_architecture(node_id(1), "amd64")), codes::FEATURE_LEVEL);
