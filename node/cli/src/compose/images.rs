@@ -115,5 +115,46 @@ async fn find_or_build(
         return Ok(None);
     }
     build::build(session, planned).await?;
-    get_image(session, &planned.image).await.map(Some)
+    let image = get_image(session, &planned.image).await?;
+    for architecture in image.architectures.iter().flat_map(|it| it.missing.keys()) {
+        if let Some(warning) = missing_variant_warning(planned, architecture) {
+            session.info(&warning);
+        }
+    }
+    Ok(Some(image))
+}
+
+/// `None` if the file selects a platform, since the service then needs no other variant.
+fn missing_variant_warning(planned: &Build, architecture: &str) -> Option<String> {
+    let name = &planned.image;
+    planned.arguments.iter().all(|argument| argument != "--platform").then(|| {
+        format!(
+            "warning: image {name} does not run on {architecture} nodes; to use them, build it for \
+             linux/{architecture}, save it as FILE, and run:\n  \
+             smartnode image import FILE --name {name}-{architecture} --platform linux/{architecture}\n  \
+             smartnode image add-variant {name} {name}-{architecture}"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_variant_is_reported_unless_the_file_selects_a_platform() {
+        let mut planned = Build {
+            service: "web".to_owned(),
+            image: "shop-web".to_owned(),
+            pulled: None,
+            context: "/shop".to_owned(),
+            dockerfile: String::new(),
+            dockerfile_inline: String::new(),
+            arguments: Vec::new(),
+        };
+        let warning = missing_variant_warning(&planned, "arm64").unwrap();
+        assert!(warning.ends_with("\n  smartnode image add-variant shop-web shop-web-arm64"), "{warning}");
+        planned.arguments = vec!["--platform".to_owned(), "linux/amd64".to_owned()];
+        assert_eq!(missing_variant_warning(&planned, "arm64"), None);
+    }
 }
