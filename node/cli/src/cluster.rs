@@ -106,7 +106,7 @@ fn unhealthy_reason(status: &Status) -> Option<String> {
 pub(crate) fn upgrade_blocker(mut status: Status) -> Option<String> {
     let listed = status.alerts.len();
     for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
-        let ignored = ["overload", "spread-lost", "logs-lost", "job-stuck", "release-failed"];
+        let ignored = ["overload", "spread-lost", "logs-lost", "job-stuck", "release-failed", "variant-missing"];
         alerts.retain(|alert| !ignored.contains(&alert.code.as_str()));
         // The upgrade from 0.5 only reveals this condition.
         alerts.retain(|alert| !alert.reason.contains(NO_IPV4_EGRESS));

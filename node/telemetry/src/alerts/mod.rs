@@ -20,6 +20,7 @@ mod constraints;
 mod dedication;
 mod failover;
 pub(crate) mod identity;
+mod images;
 pub(crate) mod local;
 mod machines;
 pub(crate) mod notifier;
@@ -239,6 +240,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
     alerts.extend(certificates::alerts(state, &watchlist.certificates, now_ms));
     alerts.extend(routes::alerts(state, &observed.failing_routes));
     alerts.extend(tenants::alerts(state, watchlist));
+    alerts.extend(images::alerts(state, watchlist));
     alerts.extend(sites::alerts(state, now_ms));
     alerts.extend(sites::retention_alerts(state, observed));
     alerts.extend(policies::alerts(state, &observed.outbox.statuses, now_ms));

@@ -452,3 +452,41 @@ fn down_node_behind_nat_is_reported_with_its_public_address() {
     let alert = alert_lines(&ledger, &observed).remove(0);
     assert!(alert.contains("behind NAT at 198.51.100.99; all 2 nodes at that address are down"), "{alert}");
 }
+
+#[test]
+fn failed_pull_of_a_needed_variant_raises_alert() {
+    use fabric::model::{ImageVariants, MissingVariant, VariantPulls};
+
+    let (mut ledger, observed) = cluster();
+    let id = place_machine(&mut ledger, 1, 1);
+    let set_failure = |ledger: &mut State, error: &str, is_permanent: bool| {
+        let variants = ImageVariants {
+            tenant: "default".parse().unwrap(),
+            image: Digest([0; 32]),
+            architecture: Some("amd64".to_owned()),
+            others: Vec::new(),
+            missing: vec![MissingVariant { architecture: "arm64".to_owned(), error: error.to_owned(), is_permanent }],
+            pulls: VariantPulls::AsTenant,
+        };
+        ledger.image_variants.insert((variants.tenant.clone(), variants.image), variants);
+    };
+    ledger.settings.extension.architectures.insert(node(1), "amd64".to_owned());
+    set_failure(&mut ledger, "login required", false);
+    assert!(alert_lines(&ledger, &observed).is_empty(), "no node needs the variant");
+
+    ledger.settings.extension.architectures.insert(node(2), "arm64".to_owned());
+    assert_eq!(
+        only_alert(&ledger, &observed),
+        "tenant default/image shell: its machines cannot run on arm64 nodes: failed to pull that variant: login \
+         required -> smartnode --tenant default image inspect shell"
+    );
+    set_failure(&mut ledger, "no image found for platform linux/arm64", true);
+    assert!(alert_lines(&ledger, &observed).is_empty(), "the registry has no such variant");
+    let refusal = fabric::reason!(TenantLimit, "default", "51 GiB", "50 GiB", "image_bytes");
+    set_failure(&mut ledger, &refusal.to_string(), true);
+    assert!(only_alert(&ledger, &observed).contains("the tenant is at its limit"));
+
+    set_failure(&mut ledger, "login required", false);
+    machine_mut(&mut ledger, id).spec.options.constraints = vec!["arch==amd64".to_owned()];
+    assert!(alert_lines(&ledger, &observed).is_empty(), "the machine would not use the variant");
+}

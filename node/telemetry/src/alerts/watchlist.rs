@@ -8,7 +8,7 @@ use fabric::{NodeId, VolumeId};
 use raft_store::state::{State, changed_records};
 
 use super::{
-    Observed, certificates, constraints, dedication, machines, placement, projects, services, tenants, volumes,
+    Observed, certificates, constraints, dedication, images, machines, placement, projects, services, tenants, volumes,
 };
 use crate::state::watchlist::Watchlist;
 
@@ -131,6 +131,7 @@ impl Watchlist {
         }
         self.certificates = certificates::at_risk(state, self.valid_ms.end);
         self.ports = tenants::revoked_ports(state);
+        self.images = images::with_failed_pulls(state);
         self.domains = state.domains.values().filter(|it| it.lapsed_ms.is_some()).map(|it| it.host.clone()).collect();
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fabric::model::Name;
-use fabric::{MachineId, NodeId, VolumeId};
+use fabric::{Digest, MachineId, NodeId, VolumeId};
 use raft_store::command::DeploymentKey;
 use raft_store::state::State;
 
@@ -27,4 +27,6 @@ pub(crate) struct Watchlist {
     pub ports: Vec<(Name, String)>,
     /// Domains whose ownership proof has lapsed.
     pub domains: Vec<String>,
+    /// Images with a variant that failed to pull.
+    pub images: Vec<(Name, Digest)>,
 }
