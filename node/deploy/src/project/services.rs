@@ -404,8 +404,7 @@ impl<'a> ServiceReconciler<'a> {
         {
             let good = self.job.context.last_good_template(name);
             let has_new_image = good.zip(image.as_ref()).is_some_and(|(good, new)| good.image_digest != new.digest);
-            let current = existing.map_or(&Value::Null, |it| &it.spec);
-            update_rules::apply(spec, current, service, has_new_image, self.job.context.feature_level());
+            update_rules::apply(spec, existing.map_or(&Value::Null, |it| &it.spec), service, has_new_image);
         }
         self.wait_for_earlier_run(service).await?;
         let deadline = Instant::now() + self.job.timeout;

@@ -5,7 +5,6 @@
 
 use fabric::limits::LABELS_MAX;
 use fabric::model::{NO_DOWNGRADE_LABEL, ONE_SHOT_LABEL, VolumeMount};
-use raft_store::limits::RELEASE_LEVEL;
 use serde_json::Value;
 use smartnode_api_types::types::MachineState;
 use smartnode_compose::plan::Service;
@@ -40,8 +39,8 @@ pub(super) fn detect_one_shots(planned: &mut [Service], existing: &[ExistingServ
 }
 
 /// Completes the spec of a new service, or the patch of one with the spec `current`. `has_new_image` refers to the
-/// service's last good template, and `level` is the cluster's feature level.
-pub(super) fn apply(spec: &mut Value, current: &Value, service: &Service, has_new_image: bool, level: u32) {
+/// service's last good template.
+pub(super) fn apply(spec: &mut Value, current: &Value, service: &Service, has_new_image: bool) {
     let labels = &current["machine"]["labels"];
     let has_label = |label: &str| labels[label] == "true" && !service.machine.labels.contains_key(label);
     let (config, update) = (&service.update, &mut spec["update"]);
@@ -59,10 +58,6 @@ pub(super) fn apply(spec: &mut Value, current: &Value, service: &Service, has_ne
         update["on_failure"] = config.on_failure.as_deref().unwrap_or("continue").into();
     } else if has_label(ONE_SHOT_LABEL) {
         (update["order"], update["on_failure"]) = (config.order.clone().into(), config.on_failure.clone().into());
-    }
-    // Version 0.5 reports machine settings that are not in the file as manual changes.
-    if level < RELEASE_LEVEL {
-        return;
     }
     // A changed label replaces the machines.
     if spec.get("machine").is_none() && !has_new_image {
@@ -101,20 +96,8 @@ mod tests {
 
     fn patch(update: Value, service: &Service, has_new_image: bool) -> Value {
         let mut spec = json!({});
-        apply(&mut spec, &json!({ "update": update }), service, has_new_image, RELEASE_LEVEL);
+        apply(&mut spec, &json!({ "update": update }), service, has_new_image);
         spec
-    }
-
-    #[test]
-    fn machines_get_only_the_settings_of_the_file_while_0_5_can_return() {
-        let migration = Service { is_one_shot: true, ..service("scale: 1") };
-        for planned in [migration, service("volumes: [/data]")] {
-            for current in [Value::Null, json!({ "update": {} })] {
-                let mut spec = json!({ "machine": { "image": "new" } });
-                apply(&mut spec, &current, &planned, true, RELEASE_LEVEL - 1);
-                assert_eq!(spec["machine"], json!({ "image": "new" }));
-            }
-        }
     }
 
     #[test]
