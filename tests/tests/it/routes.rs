@@ -75,6 +75,10 @@ fn lan_address_moves_with_its_machine() {
     cluster.join(1, &token);
     cluster.wait_members(2);
     cluster.pack_tools("default");
+    let on_eth1 = "network create second --attach eth1 --subnet 10.76.0.0/24";
+    cluster.run(on_eth1).expect_failure("interface eth1 not found");
+    cluster.run_on(1, "ip", &words("link add eth1 type bridge")).ok();
+    cluster.run_ok(on_eth1);
     cluster.run_ok("network create home --attach eth0 --subnet 10.77.0.0/24");
     cluster.cli(0, &words("machine create any --image tools --network home -- /bin/sh")).expect_failure("home:ADDRESS");
     cluster.run("service create any --image tools --network home -- /bin/sh").expect_failure("home:ADDRESS");

@@ -9,6 +9,7 @@ mod ipv6;
 mod kvm;
 mod mixed;
 mod reloads;
+mod requirements;
 mod upgrades;
 
 use crate::host::Host;
@@ -31,6 +32,7 @@ macro_rules! check {
 pub(crate) const CHECKS: &[Check] = &[
     check!(ALL_HOSTS, basics::container),
     check!(ALL_HOSTS, basics::port_ingress_and_egress),
+    check!(X86_HOSTS, requirements::missing_packages_are_named),
     check!(X86_HOSTS, firewalls::final_reject),
     check!(X86_HOSTS, firewalls::final_drop),
     check!(X86_HOSTS, firewalls::nftables_restart),
