@@ -15,6 +15,7 @@ mod network;
 mod node;
 mod options;
 mod overlay;
+mod retention;
 mod service;
 mod tenant_policy;
 mod usage;
@@ -55,6 +56,7 @@ pub use options::{
     unicode_host, wildcard_of,
 };
 pub use overlay::{Attachment, DEFAULT_NETWORK, Interface, MTU, NetworkRecord};
+pub use retention::{RETENTION_COUNT_MAX, Retention};
 pub use service::{
     EVICTION_TTL_MS, Job, JobRun, Metric, OnFailure, REPLICAS_MAX, ReplicaEviction, Rollout, RolloutState, Scaling,
     Schedule, ScheduleError, ServiceChange, ServiceMember, ServiceOptions, ServiceRecord, ServiceSpec,

@@ -74,6 +74,12 @@ pub struct VolumeOptions {
     /// Set if the volume has a counterpart at another site.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site: Option<VolumeSite>,
+    /// Whether a new primary verifies all data before a machine starts, instead of in the background.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub verify_first: bool,
+    /// Whether writers keep their speed even if a reachable copy then exceeds the maximum loss.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_throttle: bool,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
