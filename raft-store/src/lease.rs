@@ -188,15 +188,21 @@ impl LeaseTable {
         Ok(Grant { term: leadership.term, ttl_ms, revision })
     }
 
+    /// When the leases that earlier leaders may have granted have expired. `None` until this node is a ready leader.
+    pub fn inherited_until(&self) -> Option<Duration> {
+        Some(self.leadership.as_ref()?.first_applied_at? + with_drift_margin(self.ttl))
+    }
+
     /// Whether the machines of `owner` may be taken over. A machine that is not exclusive needs no lease, so only
     /// recent messages and a planned absence protect it.
     pub fn check(&self, now: Duration, owner: NodeId, exclusive: bool) -> LeaseVerdict {
-        let Some(LeaderTerm { term, first_applied_at: Some(since), granted, .. }) = &self.leadership else {
+        let (Some(LeaderTerm { term, granted, .. }), Some(inherited)) = (&self.leadership, self.inherited_until())
+        else {
             return LeaseVerdict::Unknown;
         };
         let lease = with_drift_margin(self.ttl);
         // The previous leader may have granted leases until this leader's first entry was applied.
-        if exclusive && now < *since + lease {
+        if exclusive && now < inherited {
             return LeaseVerdict::Unknown;
         }
         let ends = [

@@ -99,6 +99,8 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time-out of one renewal of a lease.
 pub(crate) const RENEW_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a new leader may delay a lease check until it has a verdict. Exceeds the poll interval of reschedulers.
+pub(crate) const VERDICT_WAIT_MAX: Duration = Duration::from_millis(75);
 /// How long a spare (a node outside the Raft group) long-polls a member for changes.
 pub(crate) const FEED_WAIT: Duration = Duration::from_secs(5);
 /// Timeout for a spare to fetch one page of ledger data, excluding the long-poll wait.

@@ -32,6 +32,7 @@ fn no_grant_before_the_terms_first_entry() {
 #[test]
 fn new_leader_waits_a_full_lease_before_expiring_any() {
     let table = leader_table();
+    assert_eq!((LeaseTable::default().inherited_until(), table.inherited_until()), (None, Some(secs(106.18))));
     assert_eq!(table.check(secs(106.17), HOLDER, true), LeaseVerdict::Unknown);
     assert_eq!(table.check(secs(106.18), HOLDER, true), LeaseVerdict::Expired { term: 3 });
     assert_eq!(

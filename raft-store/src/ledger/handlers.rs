@@ -77,7 +77,7 @@ pub(super) fn register(router: &mut RpcRouter, slot: &LedgerSlot) {
     add_handler(router, slot, RELAY_RENEW, |ledger, peer, body| async move {
         ledger.serve_relayed_renew(peer, &body).await
     });
-    add_handler(router, slot, CHECK_LEASE, |ledger, _, body| async move { ledger.serve_check_lease(&body) });
+    add_handler(router, slot, CHECK_LEASE, |ledger, _, body| async move { ledger.serve_check_lease(&body).await });
     add_handler(router, slot, PAGE, |ledger, peer, body| async move {
         Ok(wire::encode(&ledger.serve_page(peer, &body).await?))
     });

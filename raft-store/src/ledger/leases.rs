@@ -12,7 +12,7 @@ use fabric::model::Role;
 use fabric::{CallError, MachineId, NodeId, Peer, Refusal, wire};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{
     CHECK_LEASE, CheckLeaseV1, EmptyV1, RELAY_RENEW, RENEW, RelayRenewV1, RenewResponseV1, VerdictV1,
@@ -21,7 +21,7 @@ use super::{Inner, Ledger, LedgerError};
 use crate::codes;
 use crate::command::{Command, Envelope};
 use crate::lease::{Grant, LeaseVerdict};
-use crate::tuning::{READ_INDEX_TIMEOUT, RELAY_AFTER, RENEW_TIMEOUT};
+use crate::tuning::{READ_INDEX_TIMEOUT, RELAY_AFTER, RENEW_TIMEOUT, VERDICT_WAIT_MAX};
 use crate::types::term_of;
 
 /// A granted lease with the time of its request. The lease duration is measured from that time.
@@ -58,6 +58,7 @@ impl Ledger {
         Box::pin(async move {
             let ledger = &self.inner;
             if ledger.is_leader() {
+                ledger.wait_for_imminent_verdict(exclusive).await;
                 return Ok(ledger.shared.leases().check(ledger.clock.boottime(), owner, exclusive));
             }
             let body = wire::encode(&CheckLeaseV1 { owner, exclusive });
@@ -208,13 +209,25 @@ impl Inner {
         }
     }
 
+    /// Waits if this new leader is about to outwait its predecessors' leases. `Unknown` carries no time, so a caller
+    /// that polls would otherwise be late by up to its interval.
+    async fn wait_for_imminent_verdict(&self, exclusive: bool) {
+        let until = self.shared.leases().inherited_until().unwrap_or_default();
+        let left = until.saturating_sub(self.clock.boottime());
+        if exclusive && !left.is_zero() && left <= VERDICT_WAIT_MAX {
+            // The timer does not use `CLOCK_BOOTTIME`, and may be slightly early.
+            sleep(left + Duration::from_millis(1)).await;
+        }
+    }
+
     /// Serves [`CHECK_LEASE`].
-    pub(super) fn serve_check_lease(&self, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+    pub(super) async fn serve_check_lease(&self, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: CheckLeaseV1 =
             wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
         if !self.is_leader() {
             return Err(self.not_leader_error());
         }
+        self.wait_for_imminent_verdict(request.exclusive).await;
         let now = self.clock.boottime();
         let verdict = match self.shared.leases().check(now, request.owner, request.exclusive) {
             LeaseVerdict::Expired { term } => VerdictV1::Expired { term },
