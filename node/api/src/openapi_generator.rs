@@ -215,7 +215,18 @@ fn parameter_bounds(path: &str, name: &str) -> Value {
 
 fn all_field_bounds() -> impl Iterator<Item = (&'static str, Value)> {
     let others = volume_bounds().into_iter().chain(certificate_bounds()).chain(setting_bounds());
+    let others = others.chain(backup_period_bounds());
     general_bounds().into_iter().chain(option_bounds()).chain(service_bounds()).chain(others)
+}
+
+fn backup_period_bounds() -> impl Iterator<Item = (&'static str, Value)> {
+    let fields = [
+        ["BackUpCluster.keep_hourly", "BackUpCluster.keep_daily", "BackUpCluster.keep_weekly"],
+        ["BackUpVolume.keep_hourly", "BackUpVolume.keep_daily", "BackUpVolume.keep_weekly"],
+        ["ScheduleBackups.keep_hourly", "ScheduleBackups.keep_daily", "ScheduleBackups.keep_weekly"],
+        ["UpdateBackupSchedule.keep_hourly", "UpdateBackupSchedule.keep_daily", "UpdateBackupSchedule.keep_weekly"],
+    ];
+    fields.into_iter().flatten().map(|field| (field, between(0, fabric::model::RETENTION_COUNT_MAX.into())))
 }
 
 /// Field bounds that the schema types do not express. They mirror the checks in `fabric::model` and the types.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use fabric::Refusal;
 use fabric::human::{count, with_causes};
+use fabric::model::Retention;
 use futures_util::{Stream, StreamExt, pin_mut};
 use smartnode_storage::repository::{
     ArchiveBuilder, Backup, BackupEnv, BackupWriter, CLUSTER_PREFIX, LockHolder, ObjectStore, RepoError, Repository,
@@ -50,8 +51,8 @@ pub fn merge_warnings(warning: Option<Refusal>, prune_error: Option<RepoError>) 
 pub struct BackupOptions {
     /// Whether to create the repository if the target has none for this cluster.
     pub create_repository: bool,
-    /// Number of backups to keep. `None` keeps all.
-    pub keep: Option<u32>,
+    /// `None` keeps all backups.
+    pub keep: Option<Retention>,
 }
 
 /// Opens the cluster's backup repository and locks it for writing. With `may_create`, creates it if it is missing.
@@ -103,7 +104,7 @@ pub async fn store_backup<E: From<Refusal>>(
         Backup { cluster: header.cluster.to_string(), made_ms: header.created_ms, lineage, ..Backup::default() };
     let stored = archive.finish(&mut writer, metadata).await.map_err(Refusal::from)?;
     let prune_error = match keep {
-        Some(keep) => writer.prune(keep as usize, &stored).await.err(),
+        Some(keep) => writer.prune(keep, &stored).await.err(),
         None => None,
     };
     if let Err(error) = writer.close().await {

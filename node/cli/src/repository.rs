@@ -7,6 +7,7 @@ mod copies;
 mod first_backup;
 mod group;
 pub(crate) mod lineage;
+mod periods;
 mod prune;
 pub(crate) mod schedule;
 pub(crate) mod scheduled;
@@ -22,6 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use fabric::model::Retention;
 use fabric::{KernelClock, KernelEntropy, Refusal, human};
 use jiff::Timestamp;
 use serde::Serialize;
@@ -41,6 +43,7 @@ use smartnode_storage::repository::{
 use tokio_util::io::ReaderStream;
 
 pub(crate) use self::first_backup::{EXTRA_BACKUP_NOTE, FirstBackupWait};
+use self::periods::KeepPeriodFlags;
 use self::schedule::ScheduleFlags;
 use super::files::{check_private, file_error};
 use super::flags::{Global, Output};
@@ -161,7 +164,9 @@ pub enum BackupsCommand {
         from: BackupSourceArgs,
         /// Keep the newest N backups of each volume in the cluster's own lineage; 0 requires --lineage
         #[arg(long, value_name = "N")]
-        keep: u32,
+        keep: Option<u32>,
+        #[command(flatten)]
+        periods: KeepPeriodFlags,
     },
     /// Generate a backup encryption key
     Key {
@@ -231,7 +236,7 @@ fn shell_argv(command: String) -> Vec<String> {
 
 pub(crate) async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
     let BackupArgs { name, to, schedule: flags, before, after, group, access } = args;
-    let (before, after, keep) = (before.map(shell_argv), after.map(shell_argv), flags.keep);
+    let (before, after, keep) = (before.map(shell_argv), after.map(shell_argv), flags.retention());
     if flags.selects_schedule() {
         let update = UpdateBackupSchedule { before, after, group, ..flags.to_update(to.as_deref(), &access)? };
         return schedule::run_for_volume(session, &name, &flags, update).await;
@@ -243,7 +248,9 @@ pub(crate) async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(
     let (before, after, group) = (before.unwrap_or_default(), after.unwrap_or_default(), group.unwrap_or_default());
     let (target, key) = (access.store_config(&to)?, access.read_key()?);
     let target = to_node_target(target, &key);
-    let body = BackUpVolume { place: target, keep, before, after, group };
+    let Retention { hourly: keep_hourly, daily: keep_daily, weekly: keep_weekly, .. } = keep.unwrap_or_default();
+    let body =
+        BackUpVolume { place: target, keep: flags.keep, keep_hourly, keep_daily, keep_weekly, before, after, group };
     let operation = session.write(ops::BackUpVolume::at(session.tenant(), &name).body(&body)).await?;
     if session.global.dry_run {
         return Ok(());
@@ -389,7 +396,7 @@ pub(crate) async fn run_backups(session: &mut Session, command: BackupsCommand) 
             output::print_items(global.output, items)
         }
         BackupsCommand::Verify(args) => verify(global, &args).await,
-        BackupsCommand::Prune { from, keep } => prune::run(session, &from, keep as usize).await,
+        BackupsCommand::Prune { from, keep, periods } => prune::run(session, &from, periods.retention(keep)).await,
         BackupsCommand::Key { file } => create_key(global, &file),
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use fabric::model::BackupPlan;
+use fabric::model::{BackupPlan, Retention};
 use futures_util::stream::BoxStream;
 use raft_store::command::{Command, SettingCommand};
 use smartnode_api::handler::*;
@@ -74,8 +74,10 @@ impl ClusterBackups {
         JsonBody(params): JsonBody<BackUpCluster>,
     ) -> Result<OrNoContent<Json<VolumeBackups>>> {
         require_operator(&write.caller)?;
-        let BackUpCluster { place: target, every_ms, keep, images } = params;
-        let config = target.clone().map(|target| ScheduleSecrets { target, images, ..ScheduleSecrets::default() });
+        let BackUpCluster { place: target, every_ms, keep, keep_hourly, keep_daily, keep_weekly, images } = params;
+        let periods = Retention { last: 0, hourly: keep_hourly, daily: keep_daily, weekly: keep_weekly };
+        let config =
+            target.clone().map(|target| ScheduleSecrets { target, images, periods, ..ScheduleSecrets::default() });
         let cluster = self.requests.cluster();
         let plan = config
             .map(|config| build_backup_plan(cluster, &cluster.id().to_string(), config, (every_ms, keep)))

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{BackupPlan, EpochOrigin, VolumeRecord, check_backup};
+use fabric::model::{BackupPlan, EpochOrigin, Retention, VolumeRecord, check_backup};
 use fabric::{Clock, Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
@@ -52,6 +52,29 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const SPOOL_FILE: &str = "backup";
 /// From this feature level on, every node understands requests for group backups.
 const GROUP_LEVEL: u32 = 5;
+/// From this feature level on, every node keeps backups by hour, day and week.
+const PERIODS_LEVEL: u32 = 6;
+
+/// Validates the hourly, daily and weekly counts.
+pub(crate) fn check_periods(cluster: &Cluster, keep: Retention) -> Result<(), Refusal> {
+    let periods = Retention { last: 0, ..keep };
+    if periods.is_default() {
+        return Ok(());
+    }
+    periods.check()?;
+    if cluster.ledger().read(|state| state.settings.feature_level) < PERIODS_LEVEL {
+        let message = "hourly, daily and weekly retention needs version 0.6 on all nodes";
+        return Err(Refusal::new(raft_store::codes::FEATURE_LEVEL, message).hint("smartnode node upgrade"));
+    }
+    Ok(())
+}
+
+/// `None` keeps all backups.
+pub(crate) fn retention_of(request: &BackUpVolume) -> Option<Retention> {
+    let BackUpVolume { keep, keep_hourly: hourly, keep_daily: daily, keep_weekly: weekly, .. } = *request;
+    let retention = Retention { last: keep.unwrap_or(0), hourly, daily, weekly };
+    (keep.is_some() || !retention.is_default()).then_some(retention)
+}
 
 /// Validates the commands to run before and after a backup.
 pub(crate) fn validated_hooks(before: &[String], after: &[String]) -> Result<Hooks, Refusal> {
@@ -176,8 +199,8 @@ pub(crate) async fn create(
     progress.set_phase("removing old backups", 950);
     let mut prune_error = None;
     for (Source { volume, mut writer, .. }, backup) in sources.into_iter().zip(&backups) {
-        if let Some(keep) = request.keep {
-            prune_error = writer.prune(keep as usize, backup).await.err().or(prune_error);
+        if let Some(keep) = retention_of(request) {
+            prune_error = writer.prune(keep, backup).await.err().or(prune_error);
         }
         if let Err(error) = writer.close().await {
             tracing::info!(volume = %volume.name, %error, "failed to release the backup lock; waiting for it to expire");
@@ -369,9 +392,19 @@ pub(crate) async fn run(manager: &VolumeManager) {
 
 /// The backup request that a volume's schedule makes. Fails if there is no schedule.
 pub(crate) async fn scheduled_request(cluster: &Cluster, volume: &VolumeRecord) -> Result<BackUpVolume, Refusal> {
-    let secrets::ScheduleSecrets { target, hooks, .. } = secrets::load_for_volume(cluster, volume).await?;
+    let secrets::ScheduleSecrets { target, hooks, periods, .. } = secrets::load_for_volume(cluster, volume).await?;
     let (keep, group) = (volume.backup.as_ref().map(|plan| plan.keep), volume.options.backup_group);
-    Ok(BackUpVolume { place: target, keep, before: hooks.before, after: hooks.after, group })
+    let Retention { hourly: keep_hourly, daily: keep_daily, weekly: keep_weekly, .. } = periods;
+    Ok(BackUpVolume {
+        place: target,
+        keep,
+        keep_hourly,
+        keep_daily,
+        keep_weekly,
+        before: hooks.before,
+        after: hooks.after,
+        group,
+    })
 }
 
 /// Runs a client's backup. One with the settings of the schedule counts as the schedule's latest backup.
@@ -442,6 +475,7 @@ pub fn build_backup_plan(
     }
     // Keys that cannot be used are refused now, and not when the first backup is due.
     parse_write_key(&config.target)?;
+    check_periods(cluster, config.periods)?;
     let to = config.target.to.clone();
     let sealed = secrets::seal(cluster, owner_id, config, &*cluster.seams().entropy)?;
     let plan = BackupPlan::new(to, every_ms, keep, sealed);

@@ -62,6 +62,15 @@ pub struct BackUpCluster {
     /// Number of backups to keep.
     #[serde(default = "super::volume::week")]
     pub keep: u32,
+    /// Also keep the newest backup of each of the last N UTC hours that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_hourly: u32,
+    /// Also keep the newest backup of each of the last N UTC days that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_daily: u32,
+    /// Also keep the newest backup of each of the last N ISO weeks that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_weekly: u32,
     /// Include the content of all images.
     #[serde(default)]
     pub images: bool,

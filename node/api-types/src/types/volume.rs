@@ -221,9 +221,18 @@ pub struct BackUpVolume {
     pub group: bool,
     /// The backup target.
     pub place: BackupTarget,
-    /// Number of this volume's backups to keep at the target. Absent keeps all.
+    /// Number of this volume's backups to keep at the target. Without any `keep` field, all are kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<u32>,
+    /// Also keep the newest backup of each of the last N UTC hours that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_hourly: u32,
+    /// Also keep the newest backup of each of the last N UTC days that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_daily: u32,
+    /// Also keep the newest backup of each of the last N ISO weeks that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_weekly: u32,
     /// A command to run before the backup's checkpoint, in the machine that writes to the volume. If it fails, the
     /// backup is aborted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -249,6 +258,15 @@ pub struct ScheduleBackups {
     /// Number of backups to keep.
     #[serde(default = "week")]
     pub keep: u32,
+    /// Also keep the newest backup of each of the last N UTC hours that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_hourly: u32,
+    /// Also keep the newest backup of each of the last N UTC days that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_daily: u32,
+    /// Also keep the newest backup of each of the last N ISO weeks that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_weekly: u32,
     /// A command to run before each backup's checkpoint, in the machine that writes to the volume. If it fails, the
     /// backup is aborted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -265,8 +283,17 @@ pub struct VolumeBackups {
     pub to: String,
     /// Time between two backups, milliseconds.
     pub every_ms: u64,
-    /// Number of backups to keep.
+    /// Number of backups to keep. Lists omit the other `keep` fields.
     pub keep: u32,
+    /// Also keep the newest backup of each of the last N UTC hours that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_hourly: u32,
+    /// Also keep the newest backup of each of the last N UTC days that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_daily: u32,
+    /// Also keep the newest backup of each of the last N ISO weeks that have one.
+    #[serde(default, skip_serializing_if = "super::volume_backup::is_unset")]
+    pub keep_weekly: u32,
     /// Time of the latest backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_ms: Option<u64>,
@@ -561,10 +588,7 @@ mod tests {
             matches!(request.into_model(), Ok((name, VolumeChange::Create { source: None, .. })) if name.as_str() == "data")
         );
         let scheduled: ScheduleBackups = serde_json::from_str("{}").unwrap();
-        assert_eq!(
-            scheduled,
-            ScheduleBackups { place: None, every_ms: 86_400_000, keep: 7, before: vec![], after: vec![], group: false }
-        );
+        assert_eq!(serde_json::to_string(&scheduled).unwrap(), r#"{"every_ms":86400000,"keep":7}"#);
         let without_source = CreateVolume { snapshot: true, ..CreateVolume::named("before") };
         assert_eq!(without_source.into_model().unwrap_err().refusal.field.as_deref(), Some("of"));
     }

@@ -4,6 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use super::BackupTarget;
 
+/// Unset retention counts are omitted, since nodes before version 0.6 reject the fields.
+pub(super) fn is_unset(count: &u32) -> bool {
+    *count == 0
+}
+
 /// A backup of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeBackup {
@@ -34,6 +39,15 @@ pub struct UpdateBackupSchedule {
     /// Number of backups to keep.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<u32>,
+    /// Also keep the newest backup of each of the last N UTC hours that have one; 0 removes the rule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_hourly: Option<u32>,
+    /// Also keep the newest backup of each of the last N UTC days that have one; 0 removes the rule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_daily: Option<u32>,
+    /// Also keep the newest backup of each of the last N ISO weeks that have one; 0 removes the rule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_weekly: Option<u32>,
     /// Back up the whole placement group. Only for volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<bool>,

@@ -70,7 +70,7 @@ pub(crate) async fn run(session: &mut Session, images: Option<bool>, args: Backu
     }
     let to = args.to.ok_or_else(schedule::no_target)?;
     let (target, key) = (args.access.store_config(&to)?, args.access.read_key()?);
-    let options = BackupOptions { create_repository: true, keep: args.flags.keep };
+    let options = BackupOptions { create_repository: true, keep: args.flags.retention() };
     back_up_now(session, &target, &key, images.unwrap_or_default(), options).await?;
     session
         .report_done(&format!("backed up the cluster to {to}; verify it with: smartnode restore --from {to} --check"))
@@ -104,6 +104,9 @@ async fn run_schedule(
             place: update.place,
             every_ms: update.every_ms.unwrap_or(repository::DAY_MS),
             keep: update.keep.unwrap_or(repository::DEFAULT_KEEP),
+            keep_hourly: update.keep_hourly.unwrap_or(0),
+            keep_daily: update.keep_daily.unwrap_or(0),
+            keep_weekly: update.keep_weekly.unwrap_or(0),
             images: update.images.unwrap_or_default(),
         };
         session.write(ops::SetClusterSchedule::at().body(&request)).await?

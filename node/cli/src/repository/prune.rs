@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
+use fabric::model::Retention;
 use fabric::{Digest, KernelEntropy, human, random_bytes};
 use smartnode_api_types::types::BackupLineage;
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -63,8 +64,12 @@ async fn skip_other_lineages(session: &mut Session, found: &mut Vec<StoredBackup
     Ok(())
 }
 
-pub(super) async fn run(session: &mut Session, args: &BackupSourceArgs, keep: usize) -> Result<()> {
-    if keep == 0 && args.lineage.is_none() {
+pub(super) async fn run(session: &mut Session, args: &BackupSourceArgs, keep: Option<Retention>) -> Result<()> {
+    let keep = keep.ok_or_else(|| {
+        CliError::new(Exit::Usage, "no retention rule specified")
+            .hint("pass --keep N, --keep-hourly N, --keep-daily N or --keep-weekly N")
+    })?;
+    if keep.is_default() && args.lineage.is_none() {
         return Err(CliError::new(Exit::Usage, "--keep 0 would delete every backup")
             .hint("to delete the backups of one lineage, add --lineage ID"));
     }
@@ -77,7 +82,7 @@ pub(super) async fn run(session: &mut Session, args: &BackupSourceArgs, keep: us
     }
     let global = &session.global;
     // Scripts prune without --yes, unless no backup would remain.
-    let confirms = !global.yes && !global.dry_run && (io::stdin().is_terminal() || keep == 0);
+    let confirms = !global.yes && !global.dry_run && (io::stdin().is_terminal() || keep.is_default());
     if confirms || global.dry_run {
         let mut total = 0;
         for StoredBackup { repository, backup } in &found {

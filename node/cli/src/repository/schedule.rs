@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::human;
+use fabric::model::Retention;
 use serde_json::json;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
@@ -12,6 +13,7 @@ use smartnode_api_types::types::{
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 
+use super::periods::KeepPeriodFlags;
 use super::{
     BackupInterval, DAY_MS, DEFAULT_KEEP, EXTRA_BACKUP_NOTE, FirstBackupWait, RepositoryAccessArgs, parse_interval,
     to_node_target,
@@ -29,6 +31,8 @@ pub(crate) struct ScheduleFlags {
     /// Keep the newest N backups and delete older ones [default: all, or 7 for a new schedule]
     #[arg(long, value_name = "N")]
     pub keep: Option<u32>,
+    #[command(flatten)]
+    periods: KeepPeriodFlags,
     /// Show the schedule and its last result, or apply the other options to it
     #[arg(long)]
     schedule: bool,
@@ -74,6 +78,11 @@ impl ScheduleFlags {
         self.every.is_some() || self.schedule || self.resume
     }
 
+    /// The retention of a single backup. `None` keeps all.
+    pub(crate) fn retention(&self) -> Option<Retention> {
+        self.periods.retention(self.keep)
+    }
+
     pub(crate) fn removes_schedule(&self) -> bool {
         self.every == Some(BackupInterval(None))
     }
@@ -83,6 +92,9 @@ impl ScheduleFlags {
             place: if self.removes_schedule() { None } else { scheduled_target(to, access)? },
             every_ms: self.every.and_then(|every| every.0).map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
             keep: self.keep,
+            keep_hourly: self.periods.keep_hourly,
+            keep_daily: self.periods.keep_daily,
+            keep_weekly: self.periods.keep_weekly,
             resume: self.resume,
             ..UpdateBackupSchedule::default()
         })
@@ -103,7 +115,9 @@ impl ScheduleFlags {
 
 pub(crate) fn describe(schedule: &VolumeBackups) -> String {
     let every = human::duration(Duration::from_millis(schedule.every_ms));
-    let mut text = format!("backing up to {} every {every}, keeping the last {}", schedule.to, schedule.keep);
+    let VolumeBackups { keep: last, keep_hourly: hourly, keep_daily: daily, keep_weekly: weekly, .. } = *schedule;
+    let keep = Retention { last, hourly, daily, weekly };
+    let mut text = format!("backing up to {} every {every}, keeping the {keep}", schedule.to);
     text.extend(schedule.group.then_some(", with the placement group"));
     text.extend(schedule.images.then_some(", with images"));
     text.extend((!schedule.before.is_empty()).then_some(", with a --before command"));
@@ -153,6 +167,9 @@ async fn save(
             place: update.place.clone(),
             every_ms: update.every_ms.unwrap_or(DAY_MS),
             keep: update.keep.unwrap_or(DEFAULT_KEEP),
+            keep_hourly: update.keep_hourly.unwrap_or(0),
+            keep_daily: update.keep_daily.unwrap_or(0),
+            keep_weekly: update.keep_weekly.unwrap_or(0),
             before: update.before.clone().unwrap_or_default(),
             after: update.after.clone().unwrap_or_default(),
             group: update.group.unwrap_or_default(),
@@ -192,6 +209,9 @@ async fn test_settings(
             let extra = BackUpVolume {
                 place: BackupTarget { endpoint, region, ..place },
                 keep: None,
+                keep_hourly: 0,
+                keep_daily: 0,
+                keep_weekly: 0,
                 before: before.unwrap_or(saved.before),
                 after: after.unwrap_or(saved.after),
                 group: group.unwrap_or(saved.group),

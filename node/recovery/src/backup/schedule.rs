@@ -83,6 +83,6 @@ async fn create_and_upload(backups: &ClusterBackups, plan: &BackupPlan) -> Resul
     let frames = frames.map_err(|failure| *failure.refusal)?;
     let epoch = Some(LockEpoch { lineage: cluster.ledger().read(|state| state.backup_lineage()), number: term });
     let holder = LockHolder { id: cluster.me().to_string(), name: cluster.name().to_string(), epoch };
-    let options = BackupOptions { create_repository: plan.last_ms.is_none(), keep: Some(plan.keep) };
+    let options = BackupOptions { create_repository: plan.last_ms.is_none(), keep: Some(config.retention(plan)) };
     store_backup(frames.map(Ok::<_, Refusal>), (&store, &key, &env), &holder, options).await
 }

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::Digest;
+use fabric::model::Retention;
 
 use super::RepoError;
 use super::keys::BlockName;
@@ -86,24 +87,24 @@ impl Repository {
 }
 
 impl BackupWriter {
-    /// Keeps the newest `count` backups (at least one) and the newly `created` backup, and removes the rest of its
+    /// Keeps the backups that `keep` selects (at least one) and the newly `created` backup, and removes the rest of its
     /// lineage. Returns the number removed.
     ///
     /// # Errors
     /// Fails on target errors. Nothing is removed if a remaining backup or a listing is incomplete.
-    pub async fn prune(&mut self, count: usize, created: &Backup) -> Result<usize, RepoError> {
-        self.remove_expired(created.lineage(), count.max(1), Some(created)).await
+    pub async fn prune(&mut self, keep: Retention, created: &Backup) -> Result<usize, RepoError> {
+        self.remove_expired(created.lineage(), Retention { last: keep.last.max(1), ..keep }, Some(created)).await
     }
 
-    /// Like [`BackupWriter::prune`], without a new backup. A `count` of 0 removes the whole lineage.
-    pub async fn prune_lineage(&mut self, lineage: &str, count: usize) -> Result<usize, RepoError> {
-        self.remove_expired(lineage, count, None).await
+    /// Like [`BackupWriter::prune`], without a new backup. Without any rule, removes the whole lineage.
+    pub async fn prune_lineage(&mut self, lineage: &str, keep: Retention) -> Result<usize, RepoError> {
+        self.remove_expired(lineage, keep, None).await
     }
 
     async fn remove_expired(
         &mut self,
         lineage: &str,
-        count: usize,
+        keep: Retention,
         created: Option<&Backup>,
     ) -> Result<usize, RepoError> {
         let (mut backups, unreadable) = self.repository.list_backups().await?;
@@ -114,7 +115,7 @@ impl BackupWriter {
         if let Some(error) = unreadable.into_iter().next() {
             return Err(error);
         }
-        let expired = self.repository.expired_in(&backups, lineage, count).await?;
+        let expired = self.repository.expired_in(&backups, lineage, keep).await?;
         let mut retained: Vec<Backup> = backups.extract_if(.., |backup| !expired.contains(&backup.id)).collect();
         let is_created = |backup: &mut Backup| created.is_some_and(|created| created.id == backup.id);
         retained.extend(backups.extract_if(.., is_created));

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use fabric::model::Retention;
+
 use super::RepoError;
 use super::repo::{Backup, Repository};
 
@@ -21,23 +23,35 @@ async fn complete_groups(repository: &Repository, backups: &[Backup]) -> Result<
     Ok(complete)
 }
 
-/// Returns the ids of the backups that have at least `keep` newer backups of the same kind (single or group). `backups`
-/// must be sorted oldest first.
-fn expired_ids(backups: &[Backup], complete: &BTreeSet<String>, keep: usize) -> BTreeSet<String> {
-    let (mut singles, mut groups, mut expired) = (0, 0, BTreeSet::new());
-    for backup in backups.iter().rev() {
-        let newer = if backup.group.is_some() { &mut groups } else { &mut singles };
-        if *newer >= keep {
-            expired.insert(backup.id.clone());
+/// The ids of the backups that no rule keeps. Without a rule, all expire. `backups` must be sorted oldest first.
+fn expired_ids(backups: &[Backup], complete: &BTreeSet<String>, keep: Retention) -> BTreeSet<String> {
+    let mut expired: BTreeSet<String> = backups.iter().map(|backup| backup.id.clone()).collect();
+    if keep.is_default() {
+        return expired;
+    }
+    let (singles, groups): (Vec<&Backup>, Vec<&Backup>) = backups.iter().partition(|backup| backup.group.is_none());
+    let is_complete = |backup: &Backup| backup.group.as_ref().is_some_and(|group| complete.contains(&group.id));
+    // An incomplete group backup stays only while it is among the newest.
+    let mut newer = 0;
+    for backup in groups.iter().rev() {
+        if newer < keep.last.max(1) {
+            expired.remove(&backup.id);
         }
-        *newer += usize::from(backup.group.as_ref().is_none_or(|group| complete.contains(&group.id)));
+        newer += u32::from(is_complete(backup));
+    }
+    let restorable: Vec<&Backup> = groups.into_iter().filter(|backup| is_complete(backup)).collect();
+    for series in [singles, restorable] {
+        let times_ms: Vec<u64> = series.iter().map(|backup| backup.made_ms).collect();
+        for index in keep.kept(&times_ms) {
+            expired.remove(&series[index].id);
+        }
     }
     expired
 }
 
 impl Repository {
-    /// The number of a lineage's backups that pruning to `keep` would remove.
-    pub async fn count_expired(&self, lineage: &str, keep: usize) -> Result<usize, RepoError> {
+    /// The number of a lineage's backups that pruning by `keep` would remove.
+    pub async fn count_expired(&self, lineage: &str, keep: Retention) -> Result<usize, RepoError> {
         Ok(self.expired_in(&self.list_backups().await?.0, lineage, keep).await?.len())
     }
 
@@ -45,7 +59,7 @@ impl Repository {
         &self,
         backups: &[Backup],
         lineage: &str,
-        keep: usize,
+        keep: Retention,
     ) -> Result<BTreeSet<String>, RepoError> {
         let own: Vec<Backup> = backups.iter().filter(|backup| backup.lineage() == lineage).cloned().collect();
         Ok(expired_ids(&own, &complete_groups(self, &own).await?, keep))
@@ -64,7 +78,23 @@ mod tests {
             Backup { id: id.into(), group, ..Backup::default() }
         });
         let complete = ["group-1", "group-2"].map(String::from).into();
-        assert_eq!(Vec::from_iter(expired_ids(&backups, &complete, 1)), ["group-1", "single-1"]);
-        assert!(expired_ids(&backups, &complete, 2).is_empty());
+        let last = |last| Retention { last, ..Retention::default() };
+        assert_eq!(Vec::from_iter(expired_ids(&backups, &complete, last(1))), ["group-1", "single-1"]);
+        assert!(expired_ids(&backups, &complete, last(2)).is_empty());
+        assert_eq!(expired_ids(&backups, &complete, last(0)).len(), backups.len());
+    }
+
+    #[test]
+    fn an_incomplete_group_backup_represents_no_day() {
+        let backups =
+            [("a", 1), ("b", 2), ("partial", 3), ("c", 25), ("d", 26)].map(|(id, hour): (&str, u64)| Backup {
+                id: id.into(),
+                group: Some(BackupGroup { id: id.into(), folders: vec![] }),
+                made_ms: hour * 3_600_000,
+                ..Backup::default()
+            });
+        let complete = ["a", "b", "c", "d"].map(String::from).into();
+        let daily = Retention { daily: 2, ..Retention::default() };
+        assert_eq!(Vec::from_iter(expired_ids(&backups, &complete, daily)), ["a", "c", "partial"]);
     }
 }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
+use fabric::model::Retention;
 use fabric::{KernelClock, KernelEntropy, VolumeId};
 use proptest::prelude::*;
 
@@ -36,6 +37,10 @@ type Writes = Vec<(usize, u8)>;
 
 fn test_env() -> BackupEnv {
     BackupEnv { clock: Arc::new(KernelClock), entropy: Arc::new(KernelEntropy) }
+}
+
+fn keep_last(count: usize) -> Retention {
+    Retention { last: count as u32, ..Retention::default() }
 }
 
 fn holder(id: &str) -> LockHolder {
@@ -126,7 +131,7 @@ impl Operator {
             Backup { volume: "data".into(), made_ms: at_ms, size_bytes: checkpoint.size_bytes, ..Backup::default() };
         let blocks = checkpoint.upload(&mut writer, &|_, _| ()).await?;
         let backup = writer.commit(metadata, &blocks).await?;
-        writer.prune(keep, &backup).await?;
+        writer.prune(keep_last(keep), &backup).await?;
         writer.close().await?;
         Ok(backup)
     }

@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Weak};
 
-use fabric::model::{BackupPlan, Name, VolumeRecord, check_volume};
+use fabric::model::{BackupPlan, Name, Retention, VolumeRecord, check_volume};
 use fabric::{Refusal, VolumeId, random_bytes};
 use raft_store::codes;
 use raft_store::command::{Command, GroupAction, RestoreRetained, VolumeCommand};
@@ -25,7 +25,7 @@ use smartnode_storage::volumes::RetentionInfo;
 
 use super::group_snapshots::group_command;
 use super::scheduled_backups::no_schedule;
-use crate::backup::secrets::{ScheduleSecrets, load_for_volume};
+use crate::backup::secrets::{ScheduleSecrets, load_for_volume, local_periods};
 use crate::backup::{self, remote, schedule};
 use crate::manager::VolumeManager;
 use crate::{retained, volume_move};
@@ -83,9 +83,20 @@ impl VolumeManager {
         params: ScheduleBackups,
         expected_revision: Option<u64>,
     ) -> Result<VolumeCommand> {
-        let ScheduleBackups { place: target, every_ms, keep, before, after, group } = params;
+        let ScheduleBackups {
+            place: target,
+            every_ms,
+            keep,
+            keep_hourly,
+            keep_daily,
+            keep_weekly,
+            before,
+            after,
+            group,
+        } = params;
+        let periods = Retention { last: 0, hourly: keep_hourly, daily: keep_daily, weekly: keep_weekly };
         let hooks = backup::validated_hooks(&before, &after)?;
-        let config = target.clone().map(|target| ScheduleSecrets { target, hooks, images: false });
+        let config = target.clone().map(|target| ScheduleSecrets { target, hooks, images: false, periods });
         let plan = config
             .map(|config| backup::build_backup_plan(&self.cluster, &volume.id.to_string(), config, (every_ms, keep)))
             .transpose()?;
@@ -103,7 +114,7 @@ impl VolumeManager {
         {
             return Some(secrets.add_to(view));
         }
-        Some(view)
+        Some(schedule::with_periods(view, local_periods(&self.cluster, volume).unwrap_or_default()))
     }
 
     /// Receives uploaded data over the volume sync protocol, as a single checkpoint.
@@ -167,6 +178,7 @@ impl VolumeManager {
         // Validate before starting the operation, so that a dry run also reports invalid keys.
         backup::parse_write_key(&params.place)?;
         backup::validated_hooks(&params.before, &params.after)?;
+        backup::check_periods(&self.cluster, backup::retention_of(&params).unwrap_or_default())?;
         if params.group {
             self.cluster.ledger().read(|state| backup::group_sources(state, &volume))?;
         }

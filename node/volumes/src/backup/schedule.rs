@@ -1,7 +1,7 @@
 //! Shows and changes backup schedules. A node merges the changes, because clients cannot read the stored credentials.
 
 use fabric::Refusal;
-use fabric::model::{BackupPlan, VolumeRecord};
+use fabric::model::{BackupPlan, Retention, VolumeRecord};
 use raft_store::state::State;
 use smartnode_api_types::types::{BackupTarget, UpdateBackupSchedule, VolumeBackups};
 use smartnode_cluster::Cluster;
@@ -19,6 +19,10 @@ pub fn backup_lineages(state: &State) -> Vec<String> {
 pub(crate) fn view(volume: &VolumeRecord) -> Option<VolumeBackups> {
     let lineage = Some(volume.options.lineage.as_deref().unwrap_or(ORIGINAL_LINEAGE).to_owned());
     Some(VolumeBackups { lineage, group: volume.options.backup_group, ..volume.backup.as_deref()?.clone().into() })
+}
+
+pub(crate) fn with_periods(view: VolumeBackups, periods: Retention) -> VolumeBackups {
+    VolumeBackups { keep_hourly: periods.hourly, keep_daily: periods.daily, keep_weekly: periods.weekly, ..view }
 }
 
 fn bucket_of(target: &BackupTarget) -> Option<&str> {
@@ -42,7 +46,8 @@ fn merge_target(current: &BackupTarget, mut new: BackupTarget) -> BackupTarget {
 impl ScheduleSecrets {
     /// Adds the settings that only operators may see: a command can contain a password.
     pub fn add_to(self, view: VolumeBackups) -> VolumeBackups {
-        let ScheduleSecrets { target: BackupTarget { endpoint, region, .. }, hooks, images } = self;
+        let ScheduleSecrets { target: BackupTarget { endpoint, region, .. }, hooks, images, periods } = self;
+        let view = with_periods(view, periods);
         VolumeBackups { before: hooks.before, after: hooks.after, images, endpoint, region, ..view }
     }
 
@@ -54,6 +59,12 @@ impl ScheduleSecrets {
         current: &BackupPlan,
         update: UpdateBackupSchedule,
     ) -> Result<Box<BackupPlan>, Refusal> {
+        self.periods = Retention {
+            last: 0,
+            hourly: update.keep_hourly.unwrap_or(self.periods.hourly),
+            daily: update.keep_daily.unwrap_or(self.periods.daily),
+            weekly: update.keep_weekly.unwrap_or(self.periods.weekly),
+        };
         let UpdateBackupSchedule { place, every_ms, keep, before, after, images, resume, .. } = update;
         let stays_paused = current.is_paused() && !resume && place.is_none();
         if let Some(place) = place {

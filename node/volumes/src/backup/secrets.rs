@@ -3,7 +3,7 @@
 //! The ledger stores them encrypted with a key derived from the cluster's CA key, which only some nodes have. A worker
 //! requests them from such a node when a backup is due, and stores nothing.
 
-use fabric::model::{BackupPlan, VolumeRecord};
+use fabric::model::{BackupPlan, Retention, VolumeRecord};
 use fabric::{Entropy, Peer, Refusal, RpcKind, VolumeId, records, wire};
 use raft_store::state::encryption::BACKUPS_CONTEXT;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -40,12 +40,22 @@ pub struct ScheduleSecrets {
     pub hooks: Hooks,
     /// Whether a backup of the cluster includes the content of images.
     pub images: bool,
+    /// The hourly, daily and weekly counts, for which the released plan has no fields. `last` is 0.
+    pub periods: Retention,
+}
+
+impl ScheduleSecrets {
+    pub fn retention(&self, plan: &BackupPlan) -> Retention {
+        Retention { last: plan.keep, ..self.periods }
+    }
 }
 
 /// The serialized form of [`ScheduleSecrets`].
 #[derive(serde::Serialize, serde::Deserialize)]
 #[serde(untagged)]
 enum StoredSecrets {
+    /// Has no field `place`, so version 0.5 rejects it instead of pruning by the plan's count alone.
+    Periodic { target: BackupTarget, hooks: Hooks, images: bool, periods: Retention },
     More {
         place: BackupTarget,
         #[serde(default)]
@@ -69,8 +79,11 @@ pub(crate) fn seal(
     entropy: &dyn Entropy,
 ) -> Result<Vec<u8>, Refusal> {
     let sealed = match secrets {
-        ScheduleSecrets { target: place, hooks, images: false } if hooks.is_empty() => StoredSecrets::Plain(place),
-        ScheduleSecrets { target: place, hooks, images } => StoredSecrets::More { place, hooks, images },
+        ScheduleSecrets { target, hooks, images, periods } if !periods.is_default() => {
+            StoredSecrets::Periodic { target, hooks, images, periods }
+        }
+        ScheduleSecrets { target: place, hooks, images: false, .. } if hooks.is_empty() => StoredSecrets::Plain(place),
+        ScheduleSecrets { target: place, hooks, images, .. } => StoredSecrets::More { place, hooks, images },
     };
     let json = serde_json::to_vec(&sealed).map_err(|error| Refusal::internal(error.to_string()))?;
     let key = encryption_keys(cluster).into_iter().next().ok_or_else(|| {
@@ -99,7 +112,12 @@ fn decrypt_locally(cluster: &Cluster, label: &str, plan: &BackupPlan) -> Result<
 fn parse(json: &[u8]) -> Result<ScheduleSecrets, Refusal> {
     let unknown = |_| Refusal::new("backup", "the backup schedule was created by an incompatible smartnode version");
     Ok(match serde_json::from_slice(json).map_err(unknown)? {
-        StoredSecrets::More { place, hooks, images } => ScheduleSecrets { target: place, hooks, images },
+        StoredSecrets::Periodic { target, hooks, images, periods } => {
+            ScheduleSecrets { target, hooks, images, periods }
+        }
+        StoredSecrets::More { place, hooks, images } => {
+            ScheduleSecrets { target: place, hooks, images, periods: Retention::default() }
+        }
         StoredSecrets::Plain(place) => ScheduleSecrets { target: place, ..ScheduleSecrets::default() },
     })
 }
@@ -121,6 +139,12 @@ pub(crate) async fn load_for_volume(cluster: &Cluster, volume: &VolumeRecord) ->
         }
     };
     parse(&json)
+}
+
+/// The hourly, daily and weekly counts of a volume's schedule; `None` on a node without the CA key.
+pub(crate) fn local_periods(cluster: &Cluster, volume: &VolumeRecord) -> Option<Retention> {
+    let json = decrypt_locally(cluster, &volume.id.to_string(), volume.backup.as_deref()?).ok()??;
+    Some(parse(&json).ok()?.periods)
 }
 
 /// Decrypts the secrets of the cluster backup schedule. Fails on a node without the CA key.

@@ -143,11 +143,11 @@ async fn append_only_credentials_can_back_up_repeatedly() {
     assert_eq!(locks(&server), 1, "the same one each time");
     let repository = operator.repository(&store).await.unwrap();
     let mut other = BackupWriter::begin(repository, &holder("n2")).await.expect("a released lock does not block");
-    let error = other.prune_lineage(ORIGINAL_LINEAGE, 2).await.unwrap_err();
+    let error = other.prune_lineage(ORIGINAL_LINEAGE, keep_last(2)).await.unwrap_err();
     assert!(["failed to delete", ": AccessDenied"].iter().all(|part| error.to_string().contains(part)), "{error}");
     assert_eq!(count_intact(&operator, &store).await, 5);
     server.bucket().options.may_delete = true;
-    assert_eq!(other.prune_lineage(ORIGINAL_LINEAGE, 2).await.unwrap(), 3);
+    assert_eq!(other.prune_lineage(ORIGINAL_LINEAGE, keep_last(2)).await.unwrap(), 3);
     other.close().await.unwrap();
     assert_eq!(count_intact(&operator, &store).await, 2);
 }

@@ -16,9 +16,9 @@ async fn pruning_stays_within_a_lineage() {
     let mut writer = BackupWriter::begin(repository.clone(), &holder("n1")).await.unwrap();
     for (lineage, byte, removed) in [(None, 1, 0), (Some("drill"), 2, 0), (None, 3, 1), (Some("drill"), 4, 1)] {
         let backup = add(&mut writer, lineage, byte).await.unwrap();
-        assert_eq!(writer.prune(1, &backup).await.unwrap(), removed);
+        assert_eq!(writer.prune(keep_last(1), &backup).await.unwrap(), removed);
     }
-    assert_eq!(writer.prune_lineage("drill", 0).await.unwrap(), 1);
+    assert_eq!(writer.prune_lineage("drill", keep_last(0)).await.unwrap(), 1);
     let (left, mut content) = (repository.list_backups().await.unwrap().0, Vec::new());
     repository.extract(&operator.key, &left[0], &mut content).await.unwrap();
     assert_eq!((left.len(), content), (1, vec![3; 100]));
@@ -39,5 +39,5 @@ async fn only_a_newer_primary_of_the_same_lineage_takes_over_the_lock() {
     let mut newer = begin("n2", None, 3).await.unwrap();
     add(&mut newer, None, 1).await.unwrap();
     assert!(matches!(add(&mut former, None, 2).await, Err(RepoError::LockLost)));
-    assert!(matches!(former.prune_lineage(ORIGINAL_LINEAGE, 0).await, Err(RepoError::LockLost)));
+    assert!(matches!(former.prune_lineage(ORIGINAL_LINEAGE, keep_last(0)).await, Err(RepoError::LockLost)));
 }
