@@ -12,18 +12,23 @@
 //! `apply` accepts that verdict only in the same term. Third, once a takeover is proposed, the owner gets no grant
 //! until the outcome is applied.
 //!
+//! The TTL follows from the applied state ([`ttl_for`]). A grant with a longer TTL was requested before the entry that
+//! shortened it was committed. A new leader therefore also waits for the longer TTL, from when it applied that entry.
+//!
 //! The driver must therefore call [`LeaseTable::grant`] only after the ReadIndex round, and propose a takeover of an
 //! exclusive machine only between [`LeaseTable::begin_takeover`] and [`LeaseTable::end_takeover`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN, LEASE_TTL, OWNER_CONTACT_WINDOW};
+use fabric::limits::{
+    LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN, LEASE_TTL, OWNER_CONTACT_WINDOW, SHORT_LEASE_NODES_MAX, SHORT_LEASE_TTL,
+};
 use fabric::{NodeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::limits::LEASE_SLACK_PERCENT;
+use crate::limits::{LEASE_SLACK_PERCENT, SHORT_LEASE_LEVEL};
 
 /// Placeholder that never matches a real Raft term.
 const NO_TERM: u64 = 0;
@@ -31,6 +36,11 @@ const NO_TERM: u64 = 0;
 /// Extends a duration by the allowed clock drift.
 fn with_drift_margin(length: Duration) -> Duration {
     length + length * LEASE_SLACK_PERCENT / 100
+}
+
+/// The TTL of all leases in a cluster.
+pub fn ttl_for(feature_level: u32, nodes: usize) -> Duration {
+    if feature_level >= SHORT_LEASE_LEVEL && nodes <= SHORT_LEASE_NODES_MAX { SHORT_LEASE_TTL } else { LEASE_TTL }
 }
 
 /// A lease that the leader grants.
@@ -83,7 +93,7 @@ struct LeaderTerm {
     term: u64,
     /// When this node applied the first entry of the term.
     first_applied_at: Option<Duration>,
-    /// Holder -> time of its last grant.
+    /// Holder -> end of its grants, including the drift margin.
     granted: BTreeMap<NodeId, Duration>,
     /// Owner -> number of takeovers that were proposed and not yet decided.
     pending_takeovers: BTreeMap<NodeId, u32>,
@@ -93,6 +103,8 @@ struct LeaderTerm {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseTable {
     ttl: Duration,
+    /// When the grants from before the last decrease of `ttl` have expired.
+    longer_grants_end: Duration,
     leadership: Option<LeaderTerm>,
     /// Planned absences: node -> end of the absence by this node's clock.
     absent_until: BTreeMap<NodeId, Duration>,
@@ -102,14 +114,29 @@ pub struct LeaseTable {
 
 impl Default for LeaseTable {
     fn default() -> Self {
-        LeaseTable::new(LEASE_TTL)
+        LeaseTable {
+            ttl: LEASE_TTL,
+            longer_grants_end: Duration::ZERO,
+            leadership: None,
+            absent_until: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
+        }
     }
 }
 
 impl LeaseTable {
-    /// Tests use a shorter `ttl`.
-    pub fn new(ttl: Duration) -> Self {
-        LeaseTable { ttl, leadership: None, absent_until: BTreeMap::new(), last_contact: BTreeMap::new() }
+    /// Sets the TTL of later grants, at most [`LEASE_TTL`]. Every replica calls this after each entry.
+    pub fn set_ttl(&mut self, now: Duration, ttl: Duration) {
+        if ttl < self.ttl {
+            self.longer_grants_end = self.longer_grants_end.max(now + with_drift_margin(self.ttl));
+        }
+        self.ttl = ttl;
+    }
+
+    /// Like [`LeaseTable::set_ttl`], for a snapshot. The entries that it replaces may have had any TTL.
+    pub fn restore_ttl(&mut self, now: Duration, ttl: Duration) {
+        self.ttl = LEASE_TTL;
+        self.set_ttl(now, ttl);
     }
 
     /// Starts leading in `term`, and discards the grants of any other term.
@@ -133,8 +160,10 @@ impl LeaseTable {
         self.leadership.as_ref().map(|leadership| leadership.term)
     }
 
-    /// Records that an entry of `term` was applied locally. Only the first entry of the leader's own term matters.
+    /// Records that an entry of `term` was applied locally. A leader is ready from the first entry of its own term.
     pub fn on_applied(&mut self, now: Duration, term: u64) {
+        // A deposed leader must not grant a longer TTL from its successor's entries, which that one need not outwait.
+        self.leadership.take_if(|leadership| leadership.term < term);
         if let Some(leadership) = self.leadership.as_mut().filter(|leadership| leadership.term == term) {
             leadership.first_applied_at.get_or_insert(now);
         }
@@ -163,11 +192,10 @@ impl LeaseTable {
     /// Drops expired entries to bound the table. A removed node keeps its lease until expiry, but cannot renew it
     /// without a valid certificate.
     pub fn remove_expired(&mut self, now: Duration) {
-        let (ttl, contact_ttl) = (with_drift_margin(self.ttl), OWNER_CONTACT_WINDOW);
         self.absent_until.retain(|_, until| *until > now);
-        self.last_contact.retain(|_, at| *at + contact_ttl > now);
+        self.last_contact.retain(|_, at| *at + OWNER_CONTACT_WINDOW > now);
         if let Some(leadership) = &mut self.leadership {
-            leadership.granted.retain(|_, at| *at + ttl > now);
+            leadership.granted.retain(|_, until| *until > now);
         }
     }
 
@@ -176,7 +204,7 @@ impl LeaseTable {
     /// `revision` is the node's placement revision after that round. Using it instead of the log index saves the holder
     /// from waiting for unrelated entries.
     pub fn grant(&mut self, now: Duration, node: NodeId, revision: u64) -> Result<Grant, GrantError> {
-        let ttl_ms = self.ttl.as_millis() as u64;
+        let (ttl_ms, until) = (self.ttl.as_millis() as u64, now + with_drift_margin(self.ttl));
         let leadership = self.leadership.as_mut().ok_or(GrantError::NotLeading)?;
         if leadership.first_applied_at.is_none() {
             return Err(GrantError::LeaderNotReady);
@@ -184,13 +212,15 @@ impl LeaseTable {
         if leadership.pending_takeovers.contains_key(&node) {
             return Err(GrantError::TakeoverPending);
         }
-        leadership.granted.insert(node, now);
+        leadership.granted.entry(node).and_modify(|end| *end = until.max(*end)).or_insert(until);
         Ok(Grant { term: leadership.term, ttl_ms, revision })
     }
 
     /// When the leases that earlier leaders may have granted have expired. `None` until this node is a ready leader.
     pub fn inherited_until(&self) -> Option<Duration> {
-        Some(self.leadership.as_ref()?.first_applied_at? + with_drift_margin(self.ttl))
+        let since = self.leadership.as_ref()?.first_applied_at?;
+        let longer = self.longer_grants_end.min(since + with_drift_margin(LEASE_TTL));
+        Some(longer.max(since + with_drift_margin(self.ttl)))
     }
 
     /// Whether the machines of `owner` may be taken over. A machine that is not exclusive needs no lease, so only
@@ -200,13 +230,12 @@ impl LeaseTable {
         else {
             return LeaseVerdict::Unknown;
         };
-        let lease = with_drift_margin(self.ttl);
         // The previous leader may have granted leases until this leader's first entry was applied.
         if exclusive && now < inherited {
             return LeaseVerdict::Unknown;
         }
         let ends = [
-            granted.get(&owner).filter(|_| exclusive).map(|at| *at + lease),
+            granted.get(&owner).filter(|_| exclusive).copied(),
             self.absent_until.get(&owner).copied(),
             self.last_contact.get(&owner).map(|at| *at + OWNER_CONTACT_WINDOW),
         ];

@@ -53,6 +53,8 @@ pub const NAME_REUSE_LEVEL: u32 = 5;
 pub const ALERT_NOTICE_LEVEL: u32 = 5;
 /// From this feature level on, an exclusive machine that cannot fail over needs no lease.
 pub const LEASE_WAIVER_LEVEL: u32 = 5;
+/// From this feature level on, small clusters have short leases. Older nodes would renew them too rarely.
+pub const SHORT_LEASE_LEVEL: u32 = 6;
 /// From this feature level on, an owner announces a machine's start, which rules out a return to older data.
 pub const STARTING_LEVEL: u32 = 6;
 /// From this feature level on, project versions record image digests, and a service update can select one.

@@ -16,9 +16,11 @@ mod held_waivers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_RENEW_INTERVAL, LEASE_TTL};
+use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_RENEW_INTERVAL, LEASE_TTL, SHORT_LEASE_RENEW_INTERVAL};
 use fabric::{MachineId, Refusal};
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use raft_store::command::Command;
 use raft_store::lease::LeaseHolder;
 use raft_store::state::Topic;
@@ -69,7 +71,7 @@ impl Lease {
         self.holder.borrow().clone()
     }
 
-    /// Returns a receiver that is notified of every renewal.
+    /// Returns a receiver that is notified of every renewal of a lease that had expired or was running low.
     pub fn subscribe(&self) -> watch::Receiver<LeaseHolder> {
         self.holder.subscribe()
     }
@@ -147,24 +149,50 @@ impl Lease {
     }
 
     /// Renews the lease periodically while this node has machines. Returns on shutdown.
+    ///
+    /// The lease counts from the request, so a slow response must not postpone the next one. Attempts may overlap.
     pub async fn run(self) {
         let mut ledger = self.cluster.ledger().watch(&[Topic::Node(self.cluster.me())]);
-        let mut next = Instant::now();
+        let mut attempts = FuturesUnordered::<BoxFuture<'_, Option<Duration>>>::new();
+        let (mut ttl, mut last_attempt, mut retry_at) = (LEASE_TTL, Instant::now(), Some(Instant::now()));
         loop {
+            let regular = last_attempt + renewal_interval(ttl, self.has_leased_machines());
+            let (next, is_idle) = (retry_at.map_or(regular, |at| at.min(regular)), attempts.is_empty());
             tokio::select! {
                 biased;
                 () = self.cluster.shutdown().cancelled() => return,
+                Some(granted) = attempts.next() => {
+                    match granted {
+                        Some(granted_ttl) => ttl = granted_ttl,
+                        None if attempts.is_empty() => retry_at = Some(Instant::now() + RETRY_DELAY),
+                        None => {}
+                    }
+                    continue;
+                }
                 () = tokio::time::sleep_until(next) => {}
-                changed = ledger.changed() => {
+                changed = ledger.changed(), if is_idle => {
                     // A new exclusive machine needs a lease now; anything else can wait for the next renewal.
                     if changed.is_err() || !self.needs_lease_now() {
                         continue;
                     }
                 }
             }
-            let pause = if self.cluster.has_machines() { self.renew().await } else { LEASE_RENEW_INTERVAL };
-            next = Instant::now() + pause;
+            (last_attempt, retry_at) = (Instant::now(), None);
+            if self.cluster.has_machines() {
+                attempts.push(Box::pin(self.renew()));
+            }
         }
+    }
+
+    /// Whether a machine on this node, or moving to it, depends on the lease or is about to.
+    fn has_leased_machines(&self) -> bool {
+        let me = self.cluster.me();
+        self.cluster.ledger().read(|state| {
+            let mut machines = state.machines_on(me).chain(state.machines_reserved_on(me));
+            machines.any(|record| {
+                record.spec.exclusive && !(state.is_lease_waived(record) && state.qualifies_for_waiver(record))
+            })
+        })
     }
 
     fn needs_lease_now(&self) -> bool {
@@ -172,10 +200,17 @@ impl Lease {
         !held && self.cluster.has_exclusive_machines()
     }
 
-    async fn renew(&self) -> Duration {
+    /// Makes one attempt. Returns the granted TTL.
+    async fn renew(&self) -> Option<Duration> {
         match self.cluster.ledger().renew_lease().await {
             Ok(renewal) => {
-                self.holder.send_modify(|lease| lease.on_grant(renewal.sent, &renewal.grant));
+                let now = self.cluster.clock().boottime();
+                self.holder.send_if_modified(|lease| {
+                    // No task waits for a lease with time to spare, and each notification costs a reconcile pass.
+                    let was_low = lease.deadline().is_none_or(|deadline| !has_return_margin(deadline, now));
+                    lease.on_grant(renewal.sent, &renewal.grant);
+                    was_low
+                });
                 // Extend the deadlines in a separate task, so that a hung supervisor cannot delay the next renewal.
                 let lease = self.clone();
                 let revision = renewal.grant.revision;
@@ -186,11 +221,11 @@ impl Lease {
                     }
                     lease.extend_deadlines().await;
                 });
-                renewal_delay(renewal.sent, self.cluster.clock().boottime())
+                Some(Duration::from_millis(renewal.grant.ttl_ms))
             }
             Err(error) => {
                 tracing::debug!(reason = %error, "failed to renew the lease");
-                RETRY_DELAY
+                None
             }
         }
     }
@@ -315,9 +350,9 @@ fn covers(lease: &LeaseHolder, now: Duration, ledger_index: u64) -> bool {
     lease.may_thaw(now, ledger_index, true)
 }
 
-/// Time until the next renewal. The lease counts from the request, so a slow response must not postpone the next one.
-fn renewal_delay(sent: Duration, now: Duration) -> Duration {
-    (sent + LEASE_RENEW_INTERVAL).saturating_sub(now)
+/// Time between two renewal requests. A lease that no machine depends on may run low.
+fn renewal_interval(ttl: Duration, has_leased_machines: bool) -> Duration {
+    if has_leased_machines && ttl < LEASE_TTL { SHORT_LEASE_RENEW_INTERVAL } else { LEASE_RENEW_INTERVAL }
 }
 
 fn has_return_margin(deadline: Duration, now: Duration) -> bool {
@@ -326,14 +361,21 @@ fn has_return_margin(deadline: Duration, now: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use fabric::limits::SHORT_LEASE_TTL;
+
     use super::*;
 
     #[test]
-    fn slow_renewals_arrive_before_the_freeze() {
-        for latency in [0, 1_300, 2_200].map(Duration::from_millis) {
-            let second_grant = latency + renewal_delay(Duration::ZERO, latency) + latency;
-            assert!(second_grant < LEASE_TTL - LEASE_FREEZE_MARGIN, "{latency:?}");
+    fn short_and_long_leases_tolerate_the_same_outage() {
+        for ttl in [SHORT_LEASE_TTL, LEASE_TTL] {
+            assert_eq!(ttl - renewal_interval(ttl, true) - LEASE_FREEZE_MARGIN, Duration::from_millis(2_500));
         }
+    }
+
+    #[test]
+    fn unused_short_lease_is_renewed_rarely_but_stays_valid() {
+        assert_eq!(renewal_interval(SHORT_LEASE_TTL, false), LEASE_RENEW_INTERVAL);
+        assert!(LEASE_RENEW_INTERVAL < SHORT_LEASE_TTL - LEASE_FREEZE_MARGIN);
     }
 
     #[test]

@@ -51,6 +51,47 @@ fn grant_lasts_for_ttl_plus_drift_margin() {
 }
 
 #[test]
+fn leases_are_short_only_in_a_small_cluster_whose_nodes_all_support_them() {
+    let ttls = [(5, 3), (6, 3), (6, 100), (6, 101)].map(|(level, nodes)| ttl_for(level, nodes));
+    assert_eq!(ttls, [LEASE_TTL, SHORT_LEASE_TTL, SHORT_LEASE_TTL, LEASE_TTL]);
+}
+
+#[test]
+fn short_grant_does_not_shorten_an_earlier_one() {
+    let mut table = leader_table();
+    table.grant(secs(110.0), HOLDER, 1).unwrap();
+    table.set_ttl(secs(110.0), SHORT_LEASE_TTL);
+    assert_eq!(table.grant(secs(110.5), HOLDER, 1).unwrap().ttl_ms, 4_500);
+    assert_eq!(table.check(secs(111.0), HOLDER, true), LeaseVerdict::Held { until: secs(116.18) });
+    table.grant(secs(120.0), HOLDER, 1).unwrap();
+    let until = Duration::from_millis(124_635);
+    assert_eq!(table.check(secs(121.0), HOLDER, true), LeaseVerdict::Held { until });
+}
+
+#[test]
+fn new_leader_outwaits_long_leases_if_the_ttl_has_just_decreased() {
+    let inherited_ms = |mut table: LeaseTable, short_since: f64| {
+        table.set_ttl(secs(short_since), SHORT_LEASE_TTL);
+        table.become_leader(3);
+        table.on_applied(secs(100.0), 3);
+        table.inherited_until().unwrap().as_millis()
+    };
+    let waits = [50.0, 99.0, 100.0].map(|short_since| inherited_ms(LeaseTable::default(), short_since));
+    assert_eq!(waits, [104_635, 105_180, 106_180]);
+    let mut restored = LeaseTable::default();
+    restored.set_ttl(secs(50.0), SHORT_LEASE_TTL);
+    restored.restore_ttl(secs(99.0), SHORT_LEASE_TTL);
+    assert_eq!(inherited_ms(restored, 99.0), 105_180, "a snapshot may hide long leases");
+}
+
+#[test]
+fn entry_of_a_later_term_ends_the_grants() {
+    let mut table = leader_table();
+    table.on_applied(secs(101.0), 4);
+    assert_eq!(table.grant(secs(101.0), HOLDER, 1), Err(GrantError::NotLeading));
+}
+
+#[test]
 fn recent_contact_blocks_every_takeover() {
     let mut table = leader_table();
     table.record_contact(secs(200.0), HOLDER);
@@ -154,6 +195,10 @@ enum Step {
     Respond(u8),
     Elect(u8),
     FirstEntry,
+    /// The leader commits an entry after which leases are short, or long.
+    SetShort(bool),
+    /// A node applies the entries of `SetShort` that it lacks.
+    CatchUp(u8),
     BeginTakeover,
     EndTakeover,
     PlanAbsence(u16),
@@ -173,6 +218,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (0u8..3).prop_map(Step::Elect),
         2 => Just(Step::FirstEntry),
         5 => Just(Step::BeginTakeover),
+        2 => any::<bool>().prop_map(Step::SetShort),
+        2 => (0u8..3).prop_map(Step::CatchUp),
         1 => Just(Step::EndTakeover),
         1 => (1u16..10_000).prop_map(Step::PlanAbsence),
         1 => Just(Step::EndAbsence),
@@ -200,6 +247,8 @@ struct World {
     holder: LeaseHolder,
     renewals: Vec<Renewal>,
     takeover_term: Option<u64>,
+    /// Per node, the term and TTL of each entry that it has yet to apply.
+    unapplied: [Vec<(u64, Duration)>; 3],
 }
 
 impl World {
@@ -213,6 +262,7 @@ impl World {
             holder: LeaseHolder::default(),
             renewals: vec![],
             takeover_term: None,
+            unapplied: Default::default(),
         };
         world.elect(0);
         world
@@ -227,6 +277,23 @@ impl World {
         let term = self.terms.iter().max().unwrap() + 1;
         (self.leader, self.terms[node]) = (node, term);
         self.tables[node].become_leader(term);
+    }
+
+    fn catch_up(&mut self, node: usize) {
+        let now = self.clock(node);
+        for (term, ttl) in std::mem::take(&mut self.unapplied[node]) {
+            self.tables[node].set_ttl(now, ttl);
+            self.tables[node].on_applied(now, term);
+        }
+    }
+
+    fn apply_first_entry(&mut self) {
+        self.catch_up(self.leader);
+        let (now, term) = (self.clock(self.leader), self.terms[self.leader]);
+        self.tables[self.leader].on_applied(now, term);
+        // An earlier leader's takeover proposal is either committed or lost before this entry. Model it as lost, so the
+        // holder keeps its machines.
+        self.takeover_term = self.takeover_term.filter(|proposed_in| *proposed_in == term);
     }
 
     fn pick_renewal(&self, n: u8, ready: impl Fn(&Renewal) -> bool) -> Option<usize> {
@@ -298,13 +365,13 @@ impl World {
                 self.step_renewal(step)
             }
             Step::Elect(who) => self.elect(*who as usize),
-            Step::FirstEntry => {
-                let (now, term) = (self.clock(self.leader), self.terms[self.leader]);
-                self.tables[self.leader].on_applied(now, term);
-                // An earlier leader's takeover proposal is either committed or lost before this entry. Model it as
-                // lost, so the holder keeps its machines.
-                self.takeover_term = self.takeover_term.filter(|proposed_in| *proposed_in == term);
+            Step::FirstEntry => self.apply_first_entry(),
+            Step::SetShort(is_short) => {
+                let entry = (self.terms[self.leader], if *is_short { SHORT_LEASE_TTL } else { LEASE_TTL });
+                self.unapplied.iter_mut().for_each(|entries| entries.push(entry));
+                self.apply_first_entry();
             }
+            Step::CatchUp(node) => self.catch_up(*node as usize),
             Step::BeginTakeover => {
                 let now = self.clock(self.leader);
                 if let Ok(term) = self.tables[self.leader].begin_takeover(now, HOLDER, true) {

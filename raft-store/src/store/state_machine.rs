@@ -23,7 +23,7 @@ use super::snapshots::{decode_state, encode_state};
 use super::{Origin, Revisions, Store};
 use crate::append_pacing::Pacing;
 use crate::command::{Command, Envelope};
-use crate::lease::LeaseTable;
+use crate::lease::{self, LeaseTable};
 use crate::snapshot::CaKeys;
 use crate::state::{EntryContext, State, Topic};
 use crate::tuning::{APPLIED_BACKLOG, APPLY_BATCH, LOG_READ_BYTES};
@@ -71,7 +71,7 @@ impl Shared {
     fn new(applied_state: AppliedState, clock: Arc<dyn Clock>, max_feature_level: u32) -> Self {
         let index = applied_state.applied_index();
         let mut leases = LeaseTable::default();
-        restore_absences(&mut leases, clock.boottime(), &applied_state.state);
+        restore_leases(&mut leases, clock.boottime(), &applied_state.state);
         let revisions = Revisions::default();
         revisions.record(Origin::Log, &applied_state.state);
         Shared {
@@ -160,7 +160,9 @@ impl Shared {
             }
         };
         applied_state.applied = Some(id);
-        self.leases().on_applied(self.clock.boottime(), term_of(&id));
+        let (now, mut leases) = (self.clock.boottime(), self.leases());
+        leases.set_ttl(now, lease_ttl(&applied_state.state));
+        leases.on_applied(now, term_of(&id));
         Ok(reply)
     }
 
@@ -184,7 +186,7 @@ impl Shared {
 
     fn replace_state(&self, applied_state: AppliedState) {
         let index = applied_state.applied_index();
-        restore_absences(&mut self.leases(), self.clock.boottime(), &applied_state.state);
+        restore_leases(&mut self.leases(), self.clock.boottime(), &applied_state.state);
         let mut current = self.write();
         *current = applied_state;
         self.revisions.record(Origin::Log, &current.state);
@@ -193,7 +195,12 @@ impl Shared {
     }
 }
 
-fn restore_absences(leases: &mut LeaseTable, now: Duration, state: &State) {
+fn lease_ttl(state: &State) -> Duration {
+    lease::ttl_for(state.settings.feature_level, state.nodes.len())
+}
+
+fn restore_leases(leases: &mut LeaseTable, now: Duration, state: &State) {
+    leases.restore_ttl(now, lease_ttl(state));
     for absence in state.absences.values() {
         leases.record_absence(now, absence.node, Duration::from_millis(absence.duration_ms));
     }

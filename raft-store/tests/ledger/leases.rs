@@ -1,7 +1,7 @@
 //! Leases through the ledger: only the leader grants them, and they prevent takeovers.
 
 use crate::common::{Cluster, id_of, machine_commands, machine_id, name, place};
-use fabric::limits::LEASE_TTL;
+use fabric::limits::{LEASE_TTL, SHORT_LEASE_TTL};
 use raft_store::command::{Command, Outcome, PlaceResult};
 use raft_store::lease::LeaseVerdict;
 use raft_store::ledger::LedgerError;
@@ -26,7 +26,7 @@ async fn lease_blocks_takeover_until_it_expires() {
     let (owner_number, successor_number) = (owner as u8 + 1, successor as u8 + 1);
     cluster.write(0, place(machine_id(1), 0, id_of(owner_number))).await.unwrap();
     let renewal = cluster.ledger(owner).renew_lease().await.unwrap();
-    assert_eq!(renewal.grant.ttl_ms, LEASE_TTL.as_millis() as u64);
+    assert_eq!(renewal.grant.ttl_ms, SHORT_LEASE_TTL.as_millis() as u64);
     cluster.ledger(leader).renew_lease().await.unwrap();
 
     // While the owner is alive no takeover is possible, whichever node proposes it.
@@ -46,7 +46,7 @@ async fn lease_blocks_takeover_until_it_expires() {
         assert!(started.elapsed() < fabric::testing::scaled(LEASE_TTL * 3));
         crate::common::poll_pause().await;
     };
-    assert!(started.elapsed() > LEASE_TTL - std::time::Duration::from_secs(1), "{:?}", started.elapsed());
+    assert!(started.elapsed() > SHORT_LEASE_TTL - std::time::Duration::from_secs(1), "{:?}", started.elapsed());
     let expected = PlaceResult::Placed { machine: machine_id(1), node: id_of(successor_number), epoch: 2 };
     assert_eq!(outcome, Outcome::Placed { items: vec![expected] });
     assert!(cluster.read(leader, |state| state.machine_by_name(&name("default"), &name("m1")).is_some()));

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use fabric::NodeId;
-use fabric::limits::{LEASE_TTL, OWNER_CONTACT_WINDOW};
+use fabric::limits::{OWNER_CONTACT_WINDOW, SHORT_LEASE_TTL};
 use fabric::model::RaftRole;
 use raft_store::lease::LeaseVerdict;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -111,7 +111,7 @@ fn renewal_age(
     now: Duration,
 ) -> Option<Duration> {
     match with_lease {
-        Some(until) if with_lease > without_lease => Some((now + LEASE_TTL).saturating_sub(until)),
+        Some(until) if with_lease > without_lease => Some((now + SHORT_LEASE_TTL).saturating_sub(until)),
         // A new leader gives no verdict on leases, but a renewal also counts as contact. A planned absence is no
         // evidence, because a restarted leader counts it from the start again.
         _ => without_lease.filter(|_| !is_absent).map(|_| Duration::ZERO),
@@ -128,8 +128,8 @@ mod tests {
             let at = Duration::from_secs;
             renewal_age(with_lease.map(at), without_lease.map(at), is_absent, at(20)).map(|age| age.as_secs())
         };
-        assert_eq!(age_s(Some(22), None, false), Some(4));
-        assert_eq!(age_s(Some(25), Some(22), true), Some(1));
+        assert_eq!(age_s(Some(22), None, false), Some(2));
+        assert_eq!(age_s(Some(23), Some(22), true), Some(1));
         assert_eq!(age_s(None, Some(22), false), Some(0));
         assert_eq!(age_s(Some(80), Some(80), true), None);
         assert_eq!(age_s(None, None, false), None);
