@@ -1,10 +1,11 @@
 //! Leases through the ledger: only the leader grants them, and they prevent takeovers.
 
-use crate::common::{Cluster, id_of, machine_commands, machine_id, name, place};
+use crate::common::{Cluster, eventually, id_of, machine_commands, machine_id, name, place};
 use fabric::limits::{LEASE_TTL, SHORT_LEASE_TTL};
 use raft_store::command::{Command, Outcome, PlaceResult};
 use raft_store::lease::LeaseVerdict;
 use raft_store::ledger::LedgerError;
+use raft_store::limits::SHORT_LEASE_LEVEL;
 
 fn takeover(from: u8, to: u8) -> Command {
     Command::Takeover {
@@ -25,6 +26,10 @@ async fn lease_blocks_takeover_until_it_expires() {
     let (owner, successor) = ((leader + 1) % 3, (leader + 2) % 3);
     let (owner_number, successor_number) = (owner as u8 + 1, successor as u8 + 1);
     cluster.write(0, place(machine_id(1), 0, id_of(owner_number))).await.unwrap();
+    eventually("the level is raised", || {
+        cluster.read(leader, |state| (state.settings.feature_level >= SHORT_LEASE_LEVEL).then_some(()))
+    })
+    .await;
     let renewal = cluster.ledger(owner).renew_lease().await.unwrap();
     assert_eq!(renewal.grant.ttl_ms, SHORT_LEASE_TTL.as_millis() as u64);
     cluster.ledger(leader).renew_lease().await.unwrap();
