@@ -35,6 +35,7 @@ pub mod sites;
 pub mod slow_link;
 pub mod soak;
 pub mod tenants;
+pub mod volume_loads;
 pub mod vpn;
 pub mod web;
 pub mod wrangler;

@@ -54,6 +54,7 @@ mod isolation;
 mod joining;
 mod kept_settings;
 mod lan;
+mod large_volumes;
 mod leaders;
 mod lease_waivers;
 mod ledger_contents;
