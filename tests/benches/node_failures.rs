@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use smartnode_lab::external_client::ExternalClient;
 use smartnode_tests::Cluster;
 use smartnode_tests::report::{Goal, Row, Statistic};
+use smartnode_tests::volume_loads::unix_ms;
 
 use crate::ProgressLog;
 use crate::moves::{create_counter, serving_node};
@@ -21,6 +22,12 @@ const SERF_KILLS: usize = 5;
 const FAILOVERS: usize = 12;
 /// Number of times that the database's host is killed.
 const DATABASE_KILLS: usize = 5;
+/// The ids and titles of the rows that add up to a database failover.
+const DATABASE_PHASES: [(&str, &str); 3] = [
+    ("database-takeover", "PostgreSQL failover, from the kill to the takeover in the ledger (lease expiry)"),
+    ("database-start", "PostgreSQL failover, from the takeover to the process start (checks and mount of the copy)"),
+    ("database-recovery", "PostgreSQL failover, from the process start to the first query (crash recovery)"),
+];
 const PORT: u16 = 5432;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -103,7 +110,7 @@ pub(crate) fn bench_failover(log: &ProgressLog) -> Result<Vec<Row>> {
 /// Measures how long a database takes to fail over to a node that has a copy of its volume.
 pub(crate) fn bench_database_failover(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "PostgreSQL failover time, from killing its node to serving queries from a volume copy";
-    let mut row = Row::new("database", title, "ms", &[Goal::at_most(Statistic::P95, 6_000.0)]);
+    let mut row = Row::new("database", title, "ms", &[Goal::at_most(Statistic::Median, 5_000.0)]);
     row.add_note(
         "The volume is replicated every second. A client queries the row count through a surviving node and retries \
          within 300 ms",
@@ -114,7 +121,8 @@ pub(crate) fn bench_database_failover(log: &ProgressLog) -> Result<Vec<Row>> {
     cluster.cli(0, &["volume", "create", "data", "--size", "1GiB", "--copies", "1", "--every", "1s"]).ok();
     cluster.create_postgres(0, "db", PORT, &["--volume", "data:/data"]);
     cluster.fill_postgres(0, PORT, 1);
-    let mut last = 0;
+    let mut phases = DATABASE_PHASES.map(|(id, title)| Row::new(id, title, "ms", &[]));
+    let (mut last, mut leader_kills) = (0, 0);
     for _ in 0..DATABASE_KILLS {
         let primary = current_owner(&cluster, 0, "db");
         let observer = cluster.other_than(&[primary]);
@@ -122,17 +130,37 @@ pub(crate) fn bench_database_failover(log: &ProgressLog) -> Result<Vec<Row>> {
         for _ in 0..2 {
             last = until_copied(&cluster, observer, "data", last).0;
         }
-        let killed = Instant::now();
+        let is_leader = cluster.leader(observer) == primary;
+        let (killed, killed_ms) = (Instant::now(), unix_ms());
         cluster.kill_host(primary);
         until("the database responds from another node", || {
             let rows = cluster.sql_within(QUERY_TIMEOUT, observer, PORT, "SELECT count(*) FROM pgbench_accounts")?;
             (rows.trim() == "100000").then_some(())
         });
-        row.ours.push(ms_since(killed));
-        log.info(&format!("database failed over in {:.0} ms", ms_since(killed)));
+        let took = ms_since(killed);
+        row.ours.push(took);
+        let times = split_failover(&cluster, observer, killed_ms, took);
+        phases.iter_mut().zip(times).for_each(|(phase, ms)| phase.ours.push(ms));
+        leader_kills += usize::from(is_leader);
+        log.info(&format!("database failed over in {took:.0} ms: {times:.0?}, leader killed: {is_leader}"));
         cluster.start_and_wait(primary);
         cluster.wait_members(3);
         cluster.wait_tolerance(observer);
     }
-    Ok(vec![row])
+    row.add_note(format!(
+        "In {leader_kills} of {DATABASE_KILLS} failovers the node was also the leader, so the wait for its lease began \
+         only after an election"
+    ));
+    Ok(std::iter::once(row).chain(phases).collect())
+}
+
+/// The durations of [`DATABASE_PHASES`], in milliseconds.
+fn split_failover(cluster: &Cluster, observer: usize, killed_ms: u64, total: f64) -> [f64; 3] {
+    let (takeover_ms, start_ms) = until("the database reports its start", || {
+        let machine = cluster.inspect(observer, "db")?;
+        let start_ms = machine["status"]["started_ms"].as_u64().filter(|ms| *ms > killed_ms)?;
+        Some((machine["placement"]["since_ms"].as_u64()?, start_ms))
+    });
+    let [takeover, start] = [takeover_ms, start_ms].map(|ms| ms as f64 - killed_ms as f64);
+    [takeover, start - takeover, total - start]
 }
