@@ -16,6 +16,7 @@ mod images;
 mod ingress;
 mod joins;
 mod large_cluster;
+mod large_volumes;
 mod ledger;
 mod live_migration;
 mod load;
@@ -87,6 +88,8 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("drain", moves::bench_drain),
     ("copy", volumes::bench_idle_sync),
     ("pgbench", volumes::bench_postgres),
+    ("volume-sizes", large_volumes::bench_sizes),
+    ("volume-writer", large_volumes::bench_fast_writer),
     ("ingress", ingress::bench_requests),
     ("ingress-hyper", ingress::bench_hyper),
     ("ingress-remote", ingress::bench_remote),

@@ -5,6 +5,7 @@ pub(crate) mod etcd;
 pub(crate) mod lxd;
 pub(crate) mod podman;
 pub(crate) mod proxies;
+pub(crate) mod restic;
 pub(crate) mod serf;
 
 use std::io::Write;
