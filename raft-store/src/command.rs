@@ -30,6 +30,7 @@ mod tenant_policy;
 mod volume;
 mod volume_failover;
 mod volume_group;
+mod volume_maintenance;
 
 use fabric::extension::Extensible;
 use fabric::human::count;
@@ -62,6 +63,7 @@ pub use volume::{
 };
 pub use volume_failover::{FailoverCommand, FailoverCommandV1};
 pub use volume_group::{GroupAction, GroupActionV1, GroupCommand, GroupCommandV1};
+pub use volume_maintenance::{MaintenanceCommand, MaintenanceCommandV1};
 
 /// A cluster CA: certificate and private key.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, derive_more::Debug)]

@@ -11,6 +11,8 @@ pub const IN_VM_FLAG: &str = "--in-vm";
 pub const MONITOR_SOCKET: &[u8] = b"smartnode-monitor";
 /// The `exec` command that connects stdin and stdout to a VM's VNC display.
 pub const SCREEN_COMMAND: &str = "smartnode-screen";
+/// The `exec` command that makes a guest discard the unused blocks of its file systems.
+pub const TRIM_COMMAND: &str = "smartnode-trim";
 /// Disk image label: the QEMU format name, or `iso`.
 pub const DISK_FORMAT_LABEL: &str = "smartnode.disk.format";
 /// Disk image label: the virtual size in bytes, or 0 if unknown.

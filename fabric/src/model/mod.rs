@@ -33,7 +33,7 @@ pub use firewall::{
 };
 pub use guest::{
     DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL, GUEST_FACING_IP, GuestNic, Hypervisor, IN_VM_FLAG, KvmMode,
-    MONITOR_SOCKET, MachineKind, NicAddress, PROCESSOR_BYTES_MAX, SCREEN_COMMAND,
+    MONITOR_SOCKET, MachineKind, NicAddress, PROCESSOR_BYTES_MAX, SCREEN_COMMAND, TRIM_COMMAND,
 };
 pub use image_usage::total_image_bytes;
 pub use machine::{
@@ -69,10 +69,12 @@ pub use usage::{
 };
 pub use volume::{
     BACKUP_INTERVAL_RANGE, BACKUP_TARGET_BYTES_MAX, BACKUPS_RETAINED_MAX, BackupPlan, EpochOrigin, ExternalSource,
-    GROUP_MACHINES_MAX, MAX_LOSS_LEVEL, MaxLoss, MountSource, PendingFailover, VOLUME_BYTES_DEFAULT, VOLUME_COPIES_MAX,
-    VOLUME_DAMAGE_LEVEL, VOLUME_SYNC_INTERVAL_MS, VolumeCopy, VolumeDamage, VolumeLineage, VolumeLoss, VolumeMount,
-    VolumeOptions, VolumePrimary, VolumeRecord, VolumeRepair, VolumeSite, VolumeSiteRole, VolumeUses, backup_warning,
-    check_backup, check_external_source, check_volume, round_volume_size, split_nfs_export,
+    GROUP_MACHINES_MAX, MAX_LOSS_LEVEL, MaxLoss, MountSource, PendingFailover, SNAPSHOT_HOLD_MS,
+    SNAPSHOT_INTERVAL_RANGE_MS, ScheduledSnapshot, SnapshotSchedule, SnapshotSettings, VOLUME_BYTES_DEFAULT,
+    VOLUME_COPIES_MAX, VOLUME_DAMAGE_LEVEL, VOLUME_MAINTENANCE_LEVEL, VOLUME_SYNC_INTERVAL_MS, VolumeCopy,
+    VolumeDamage, VolumeLineage, VolumeLoss, VolumeMount, VolumeOptions, VolumePrimary, VolumeRecord, VolumeRepair,
+    VolumeSettings, VolumeSite, VolumeSiteRole, VolumeUses, backup_warning, check_backup, check_external_source,
+    check_volume, round_volume_size, split_nfs_export,
 };
 
 pub(crate) use check::Invalid;

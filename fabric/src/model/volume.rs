@@ -7,6 +7,8 @@ mod damage;
 mod external;
 mod failover;
 mod per_replica;
+mod settings;
+mod snapshots;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,6 +28,8 @@ use crate::records;
 pub use damage::*;
 pub use external::*;
 pub use failover::*;
+pub use settings::*;
+pub use snapshots::*;
 
 /// Size of a volume created implicitly by a machine spec.
 pub const VOLUME_BYTES_DEFAULT: u64 = 10 << 30;

@@ -167,6 +167,7 @@ pub enum VolumeCommandV1 {
         epoch: u64,
     },
     Failover(Box<super::FailoverCommandV1>),
+    Maintenance(Box<super::MaintenanceCommandV1>),
 }
 pub type VolumeCommand = VolumeCommandV1;
 
@@ -265,6 +266,7 @@ impl VolumeCommandV1 {
             SetOrigin(_) => "set-volume-origin",
             Group(request) => request.action.verb(),
             Failover(request) => request.verb(),
+            Maintenance(request) => request.verb(),
             Damaged { reason: Some(_), .. } => "report-volume-damage",
             Damaged { reason: None, .. } => "clear-volume-damage",
             Repair { accept_damage: true, .. } => "accept-volume-damage",
@@ -296,6 +298,7 @@ impl VolumeCommandV1 {
             Undelete(request) => Some((&request.content.tenant, &request.content.name)),
             Damaged { .. } | PassRetention { .. } | Settle { .. } => None,
             Failover(request) => request.qualified_name(),
+            Maintenance(request) => request.qualified_name(),
             Mount(ask) => Some((&ask.tenant, &ask.name)),
             ReportCopies { .. } | Forget { .. } | BackedUp { .. } | Lost { .. } | Resume { .. } | SetPrimary { .. } => {
                 None
@@ -316,6 +319,7 @@ impl VolumeCommandV1 {
             | VolumeCommandV1::Resume { volume, .. }
             | VolumeCommandV1::SetPrimary { volume, .. } => Some(*volume),
             VolumeCommandV1::Failover(request) => request.volume(),
+            VolumeCommandV1::Maintenance(request) => request.volume(),
             _ => None,
         }
     }
@@ -328,6 +332,7 @@ impl VolumeCommandV1 {
             VolumeCommandV1::Settle { .. } => 6,
             VolumeCommandV1::SetOrigin(_) => 5,
             VolumeCommandV1::Failover(_) => fabric::model::MAX_LOSS_LEVEL,
+            VolumeCommandV1::Maintenance(_) => fabric::model::VOLUME_MAINTENANCE_LEVEL,
             VolumeCommandV1::Group(_) | VolumeCommandV1::Configure(_) => 5,
             VolumeCommandV1::Damaged { .. } | VolumeCommandV1::Repair { .. } => fabric::model::VOLUME_DAMAGE_LEVEL,
             _ => 3,

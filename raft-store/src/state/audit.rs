@@ -303,6 +303,7 @@ impl State {
         let other_details = || {
             self.reconcile_details(command)
                 .or_else(|| self.resume_details(command))
+                .or_else(|| self.growth_details(command))
                 .or_else(|| self.lost_volume_details(command))
         };
         machine_details

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fabric::model::{BackupPlan, ServiceRecord};
+use fabric::model::{BackupPlan, ServiceRecord, VolumeOptions};
 use imbl::OrdMap;
 
 use super::State;
@@ -99,6 +99,7 @@ impl State {
             rewind.clamp_to_now(&mut volume.created_ms);
             volume.primary.iter_mut().for_each(|primary| clamp_in_order(&mut primary.since_ms));
             volume.backup.iter_mut().for_each(|plan| rewind.adjust_backup(plan));
+            rewind.adjust_snapshots(&mut volume.options);
         });
         update_all(&mut self.certificates, |certificate| {
             let certificate = Arc::make_mut(certificate);
@@ -157,6 +158,16 @@ impl Rewind {
             return;
         }
         plan.last_ms.iter_mut().chain([&mut plan.last_attempt_ms]).for_each(|ms| self.clamp_to_now(ms));
+    }
+
+    fn adjust_snapshots(self, options: &mut VolumeOptions) {
+        if let Some(schedule) = options.snapshot_schedule.as_deref_mut() {
+            self.clamp_to_now(&mut schedule.created_ms);
+            schedule.attempt_ms.iter_mut().chain(&mut schedule.ready_ms).for_each(|ms| self.clamp_to_now(ms));
+        }
+        if let Some(held_ms) = options.scheduled.as_mut().and_then(|mark| mark.held_ms.as_mut()) {
+            self.clamp_to_now(held_ms);
+        }
     }
 
     fn adjust_service(self, service: &mut ServiceRecord) {

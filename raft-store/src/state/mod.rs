@@ -327,7 +327,7 @@ impl State {
                 self.record_move_timing(actor.node, *machine, *epoch, (*outage_ms, *sync_ms))
             }
             Service { tenant, name, command: request } => self.apply_service(tenant, name, request),
-            Volume(command) => self.apply_volume(actor.node, command),
+            Volume(command) => self.apply_volume(actor, command),
             Ingress { command: request } => self.apply_ingress(actor.node, request),
             Image(request) => self.apply_image(request),
             Secret(request) => self.apply_secret(request),

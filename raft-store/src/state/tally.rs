@@ -139,6 +139,7 @@ fn may_grow_usage(command: &Command) -> bool {
         Service { command: request, .. } => {
             matches!(**request, ServiceCommand::Create(_) | ServiceCommand::Change { .. })
         }
+        Volume(_) if matches!(command.verb(), "grow-volume" | "start-snapshot") => true,
         Volume(volume) => volume.qualified_name().is_some() && command.verb() != "delete-volume",
         Image(request) => matches!(request.action, crate::command::ImageAction::Register { .. }),
         Setting(_) => command.verb() == "add-image-variant",
@@ -191,6 +192,8 @@ impl State {
         // Do not apply token limits to a service that scales itself. This keeps the behaviour from before tenant
         // policies existed.
         let token_tenant = actor.tenant.as_ref().filter(|_| !actor.subject.starts_with(SERVICE_SUBJECT_PREFIX));
+        let requester = self.snapshot_requester(command);
+        let token_tenant = token_tenant.or(requester.as_ref());
         if is_limited {
             self.check_ledger_size(actor)?;
         }

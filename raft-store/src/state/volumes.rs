@@ -19,10 +19,12 @@ mod failover;
 mod group_snapshots;
 mod last_copy;
 mod lost;
+mod maintenance;
 mod peers;
 mod primaries;
 pub(super) mod removal_impact;
 mod restore;
+mod scheduled_snapshots;
 mod standbys;
 
 use std::collections::BTreeSet;
@@ -39,7 +41,7 @@ use super::placement::{unsettled_move, unsettled_move_error};
 use super::violation::{Invariant, Violation};
 use super::{PlacementGroup, State, check_name, check_revision, units};
 use crate::codes;
-use crate::command::{Outcome, VolumeCommand};
+use crate::command::{Actor, Outcome, VolumeCommand};
 
 /// Maximum volumes in the cluster, including snapshots.
 pub(super) const VOLUMES_MAX: usize = 120_000;
@@ -80,6 +82,12 @@ fn pending_source(volume: &VolumeRecord) -> Option<VolumeId> {
 /// The size of a volume plus that of its copies.
 fn total_bytes(size_bytes: u64, copies: u32) -> u64 {
     size_bytes.saturating_mul(1 + u64::from(copies))
+}
+
+/// Copies the settings that decide how a volume is synced and fails over.
+fn inherit_replication(volume: &mut VolumeRecord, from: &VolumeRecord) {
+    let (new, old) = (&mut volume.options, &from.options);
+    (new.max_loss, new.verify_first, new.no_throttle) = (old.max_loss, old.verify_first, old.no_throttle);
 }
 
 /// Marks the primary as settled and drops copies from older epochs.
@@ -201,7 +209,8 @@ impl State {
                 && other.primary.is_some_and(|it| it.epoch == 1 && (it.lost || Some(it.node) != node))
         };
         let targets = self.index.pending_clones.get(&volume.id).into_iter().flatten();
-        match targets.filter_map(|other| self.volumes.get(other)).find(|other| !is_stranded(other)) {
+        let mut targets = targets.filter_map(|other| self.volumes.get(other));
+        match targets.find(|other| !is_stranded(other) && !self.is_disposable_snapshot(other)) {
             Some(other) => {
                 let message = reason!(CloneInProgress, other.name, volume.name);
                 let is_damaged = |volume: &VolumeRecord| volume.damage().is_some();
@@ -321,7 +330,9 @@ impl State {
             let mut volume =
                 VolumeRecord::new(key, VOLUME_BYTES_DEFAULT, self.inherited_copies(tenant, spec), self.now_ms());
             let disk = spec.options.root_disk().and_then(|mount| self.volume_by_name(tenant, &mount.volume()?));
-            volume.options.max_loss = disk.map(|disk| disk.options.max_loss).unwrap_or_default();
+            if let Some(disk) = disk {
+                inherit_replication(&mut volume, disk);
+            }
             self.put_volume(volume);
         }
     }
@@ -377,7 +388,8 @@ impl State {
         unsettled.into_iter().for_each(|volume| self.put_volume(mark_settled(volume)));
     }
 
-    pub(super) fn apply_volume(&mut self, actor: NodeId, command: &VolumeCommand) -> Result<Outcome, Refusal> {
+    pub(super) fn apply_volume(&mut self, sender: &Actor, command: &VolumeCommand) -> Result<Outcome, Refusal> {
+        let actor = sender.node;
         if let VolumeCommand::SetPrimary { volume, epoch, to } = *command
             && self.is_movable_standby(volume)
         {
@@ -428,6 +440,7 @@ impl State {
                 self.resume_from_copy(actor, (*volume, *epoch), *as_of_ms)
             }
             VolumeCommand::Failover(request) => self.apply_failover(actor, request),
+            VolumeCommand::Maintenance(request) => self.apply_maintenance(sender, request),
             VolumeCommand::SetPrimary { volume, epoch, to } => self.set_volume_primary(actor, (*volume, *epoch), *to),
             VolumeCommand::RestoreRetained(ask) => self.restore_retained(ask),
             VolumeCommand::Configure(request) => self.configure_volume(request),
@@ -501,7 +514,8 @@ impl State {
         let key = (*id, tenant.clone(), name.clone());
         let mut volume = VolumeRecord::new(key, size_bytes, (*copies, *sync_interval_ms), self.now_ms());
         if let Some(source) = source {
-            volume.options.max_loss = source.options.max_loss;
+            inherit_replication(&mut volume, source);
+            volume.options.grow_to_bytes = source.options.grow_to_bytes;
             volume.options.constraints.clone_from(&source.options.constraints);
             volume.options.preferences.clone_from(&source.options.preferences);
         }
@@ -620,6 +634,11 @@ impl State {
     /// Adds or replaces a record and updates the index. The record gets the entry's index as its revision.
     pub(super) fn put_volume(&mut self, mut volume: VolumeRecord) {
         volume.options.lineage = self.backup_lineage();
+        if self.index.pending_clones.contains_key(&volume.id)
+            && self.volumes.get(&volume.id).is_some_and(|old| scheduled_snapshots::ends_snapshots(old, &volume))
+        {
+            self.cancel_scheduled_snapshots(volume.id);
+        }
         self.drop_volume(volume.id);
         self.charge_volume(&volume, true);
         let volume = VolumeRecord { revision: self.revision(), ..volume };

@@ -80,6 +80,14 @@ pub struct VolumeOptions {
     /// Whether writers keep their speed even if a reachable copy then exceeds the maximum loss.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_throttle: bool,
+    /// The limit of automatic growth.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grow_to_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_schedule: Option<Box<super::SnapshotSchedule>>,
+    /// Set on a snapshot that a schedule has created.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled: Option<Box<super::ScheduledSnapshot>>,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,

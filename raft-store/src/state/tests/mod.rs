@@ -24,6 +24,7 @@ mod lease_waivers;
 mod limits;
 mod machine_updates;
 mod machines;
+pub(crate) mod maintenance;
 mod migration;
 mod networks;
 mod node_control;

@@ -33,11 +33,16 @@ impl State {
             );
         }
         self.check_not_clone_source(volume)?;
-        let mut deleted = VolumeRecord { deleted: true, primary: self.retaining_primary(volume), ..volume.clone() };
+        let volume = volume.clone();
+        self.mark_deleted(volume);
+        Ok(Outcome::Removed)
+    }
+
+    pub(super) fn mark_deleted(&mut self, volume: VolumeRecord) {
+        let mut deleted = VolumeRecord { deleted: true, primary: self.retaining_primary(&volume), ..volume };
         let lost: Vec<NodeId> = holder_nodes(&deleted).filter(|node| !self.nodes.contains_key(node)).collect();
         lost.into_iter().for_each(|node| deleted = without_node(deleted.clone(), node));
         self.put_or_drop_volume(deleted);
-        Ok(Outcome::Removed)
     }
 
     /// Records that a node has finished deleting a volume. `retention` is whether it retained the content.

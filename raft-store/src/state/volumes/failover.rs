@@ -83,14 +83,14 @@ impl State {
         Ok(self.put_changed_volumes(changed))
     }
 
-    fn check_voter_report(&self, actor: NodeId) -> Result<(), Refusal> {
+    pub(super) fn check_voter_report(&self, actor: NodeId) -> Result<(), Refusal> {
         match self.node_of(actor)? {
             node if node.role == Role::Voter => Ok(()),
             node => Err(Refusal::new(codes::DENIED, reason!(WorkerDenied, node.name))),
         }
     }
 
-    fn volume_in_epoch(&self, id: VolumeId, epoch: Option<u64>) -> Result<&VolumeRecord, Refusal> {
+    pub(super) fn volume_in_epoch(&self, id: VolumeId, epoch: Option<u64>) -> Result<&VolumeRecord, Refusal> {
         let volume = self.volumes.get(&id).filter(|volume| !volume.deleted);
         let volume = volume.ok_or_else(|| Refusal::new(codes::NOT_FOUND, reason!(VolumeDeleted, id.short())))?;
         match epoch.filter(|epoch| volume.primary.is_none_or(|primary| primary.epoch != *epoch)) {

@@ -199,6 +199,21 @@ fn volume_cases() -> Vec<GrowthCase> {
     ]
 }
 
+fn maintenance_cases(world: &World) -> Vec<GrowthCase> {
+    use crate::state::tests::maintenance::{configure_settings, grow_up_to, keep_one_snapshot};
+    let old = world.state.volume_by_name(&name("default"), &name("old")).unwrap();
+    let (volume, epoch, from_bytes) = (old.id, 1, old.size_bytes);
+    let schedule = |volume: &str, new_id| configure_settings(volume, new_id, keep_one_snapshot(false));
+    vec![
+        case("scheduled volume", VOLUME_RESOURCES, schedule("new", Some(VolumeId([9; 16])))),
+        case("scheduled snapshot", VOLUME_RESOURCES, MaintenanceCommand::StartSnapshot { volume, epoch }.into())
+            .with_setup(schedule("old", None)),
+        // Only the smallest growth is refused instead of reduced.
+        case("automatic growth", "VolumeBytes", MaintenanceCommand::Grow { volume, epoch, from_bytes }.into())
+            .with_setup(configure_settings("old", None, grow_up_to(from_bytes + 1))),
+    ]
+}
+
 fn undelete_command(content: RestoreRetained) -> Command {
     volume_command(VolumeCommand::Undelete(Box::new(Undelete {
         content,
@@ -287,5 +302,6 @@ pub(crate) fn all(world: &World) -> Vec<GrowthCase> {
     [machine_cases(world.machine(1).revision), service_cases(), volume_cases(), other_cases(), projects, apps]
         .into_iter()
         .flatten()
+        .chain(maintenance_cases(world))
         .collect()
 }

@@ -23,6 +23,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("VolumeCommand", "Restore Delete Settle ReportCopies Forget BackedUp Lost Resume SetPrimary"),
     ("VolumeCommand", "PassRetention Damaged Repair"),
     ("FailoverCommand", "AcceptLoss Acknowledge Assess Cancel Retained"),
+    ("MaintenanceCommand", "FinishSnapshot HoldSnapshot"),
     ("TenantPolicyCommand", "Change Dedicate IngressPorts ProofLost Release AuditAccess RequireDedicated"),
 ];
 /// Commands that nodes send as reports. They are tested in `shares`.
@@ -77,6 +78,9 @@ fn variant_names(command: &Command) -> Vec<String> {
             add("VolumeCommand", inner);
             if let VolumeCommand::Failover(request) = &**inner {
                 add("FailoverCommand", request);
+            }
+            if let VolumeCommand::Maintenance(request) = &**inner {
+                add("MaintenanceCommand", request);
             }
             if let VolumeCommand::Group(group) = &**inner {
                 add("GroupAction", &group.action);

@@ -131,7 +131,9 @@ fn check_case_against_cap(
     run(after).0.map_err(|message| format!("refused at the limit: {message}"))?;
     // Leave a margin for ledger bytes, since a service's status adds a few bytes that are exempt from limits.
     let limit = if resource == "LedgerBytes" { after - (after - before).div_ceil(4) } else { after - 1 };
-    let is_on_behalf = matches!(case.command, Command::Service { .. }) || resource == "Certificates";
+    let is_on_behalf = matches!(case.command, Command::Service { .. })
+        || resource == "Certificates"
+        || case.command.verb() == "start-snapshot";
     let uses_reserve = is_share && !is_on_behalf && start.authorize(&token_actor(), &case.command).is_err();
     match run(limit) {
         (result, _) if uses_reserve => result,
