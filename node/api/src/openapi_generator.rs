@@ -215,7 +215,7 @@ fn parameter_bounds(path: &str, name: &str) -> Value {
 
 fn all_field_bounds() -> impl Iterator<Item = (&'static str, Value)> {
     let others = volume_bounds().into_iter().chain(certificate_bounds()).chain(setting_bounds());
-    let others = others.chain(backup_period_bounds());
+    let others = others.chain(backup_period_bounds()).chain(volume_setting_bounds());
     general_bounds().into_iter().chain(option_bounds()).chain(service_bounds()).chain(others)
 }
 
@@ -370,6 +370,20 @@ fn setting_bounds() -> [(&'static str, Value); 3] {
         "additionalProperties": limit(u64::MAX),
     });
     [("BalanceNodes.after_ms", after), ("RecoverLedger.dead", json!({ "minItems": 1 })), ("UpdateTenant.quota", limits)]
+}
+
+fn volume_setting_bounds() -> [(&'static str, Value); 7] {
+    use fabric::model::{RETENTION_COUNT_MAX, SNAPSHOT_INTERVAL_RANGE_MS as INTERVALS};
+    let (count, limit) = (|| between(0, RETENTION_COUNT_MAX.into()), || between(0, 15 << 40));
+    [
+        ("CreateVolume.grow_to_bytes", limit()),
+        ("UpdateSnapshotSchedule.every_ms", between(*INTERVALS.start(), *INTERVALS.end())),
+        ("UpdateSnapshotSchedule.keep", count()),
+        ("UpdateSnapshotSchedule.keep_daily", count()),
+        ("UpdateSnapshotSchedule.keep_hourly", count()),
+        ("UpdateSnapshotSchedule.keep_weekly", count()),
+        ("UpdateVolume.grow_to_bytes", limit()),
+    ]
 }
 
 fn volume_bounds() -> [(&'static str, Value); 28] {

@@ -6,6 +6,7 @@ mod failover;
 mod group;
 mod repair;
 pub(crate) mod resync;
+mod settings;
 
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
 use self::destructive::delete;
+use self::settings::{ReplicationFlags, SnapshotScheduleArgs};
 use super::constraint_flags::ConstraintFlags;
 use super::flags::millis;
 use super::lists::list_all;
@@ -40,6 +42,9 @@ pub enum VolumeCommand {
         /// Size of the volume [default: 10GiB]
         #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
         size: Option<u64>,
+        /// Grow the volume automatically up to this size when it is 80% full, or none
+        #[arg(long, value_name = "SIZE", value_parser = settings::parse_growth_limit)]
+        grow_to: Option<u64>,
         #[command(flatten)]
         outside: ExternalFlags,
         /// Number of copies to keep on other nodes; a failover uses the newest copy
@@ -52,6 +57,8 @@ pub enum VolumeCommand {
         /// intervals, at least 60s)
         #[arg(long, value_name = "DURATION", value_parser = failover::parse_max_loss)]
         max_loss: Option<String>,
+        #[command(flatten)]
+        replication: ReplicationFlags,
         #[command(flatten, next_help_heading = "Placement of copies")]
         placement: ConstraintFlags,
     },
@@ -68,8 +75,18 @@ pub enum VolumeCommand {
         /// Name of the volume.
         name: String,
         /// New size
-        #[arg(value_name = "SIZE", value_parser = units::parse_size)]
-        size: u64,
+        #[arg(value_name = "SIZE", value_parser = units::parse_size, required_unless_present = "grow_to")]
+        size: Option<u64>,
+        /// Grow the volume automatically up to this size when it is 80% full, or none
+        #[arg(long, value_name = "SIZE", value_parser = settings::parse_growth_limit)]
+        grow_to: Option<u64>,
+    },
+    /// Free the disk space of a volume's deleted files
+    ///
+    /// The volume can stay in use. Volumes of running machines are also trimmed automatically.
+    Trim {
+        /// Name of the volume.
+        name: String,
     },
     /// Set a volume's number of copies, sync interval and maximum loss
     Copies {
@@ -85,6 +102,8 @@ pub enum VolumeCommand {
         /// intervals, at least 60s)
         #[arg(long, value_name = "DURATION", value_parser = failover::parse_max_loss)]
         max_loss: Option<String>,
+        #[command(flatten)]
+        replication: ReplicationFlags,
         #[command(flatten, next_help_heading = "Placement of copies")]
         placement: ConstraintFlags,
     },
@@ -168,6 +187,11 @@ pub enum SnapshotCommand {
         #[arg(long)]
         group: bool,
     },
+    /// Take snapshots of a volume regularly
+    ///
+    /// Omitted settings are kept. Without flags, shows the schedule. Expired snapshots are deleted permanently; those
+    /// that you created yourself never expire.
+    Schedule(SnapshotScheduleArgs),
     /// List snapshots
     #[command(visible_alias = "ls")]
     List,
@@ -324,7 +348,10 @@ impl VolumeCommand {
 
 impl SnapshotCommand {
     pub fn is_read_only(&self) -> bool {
-        matches!(self, SnapshotCommand::List)
+        match self {
+            SnapshotCommand::Schedule(args) => args.is_read_only(),
+            command => matches!(command, SnapshotCommand::List),
+        }
     }
 }
 
@@ -474,8 +501,11 @@ async fn list(session: &mut Session, snapshots_only: bool) -> Result<(), CliErro
 
 pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), CliError> {
     match command {
-        VolumeCommand::Create { name, size, outside, copies, every, max_loss, placement } => {
+        VolumeCommand::Create { name, size, grow_to, outside, copies, every, max_loss, replication, placement } => {
             let new = CreateVolume {
+                verify: replication.verify(),
+                throttle: replication.throttle(),
+                grow_to_bytes: grow_to,
                 constraints: placement.required().unwrap_or_default(),
                 preferences: placement.preferred().unwrap_or_default(),
                 ..CreateVolume::named(name)
@@ -491,19 +521,17 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
             let volume = session.client.call(ops::GetVolume::at(session.tenant(), &name)).await?;
             output::print_details(session.global.output, &volume, &volume.item.name)
         }
-        VolumeCommand::Grow { name, size } => {
-            patch_volume(
-                session,
-                &name,
-                UpdateVolume { size_bytes: Some(size), ..UpdateVolume::default() },
-                &resize_complete,
-            )
-            .await
+        VolumeCommand::Grow { name, size, grow_to } => {
+            let update = UpdateVolume { size_bytes: size, grow_to_bytes: grow_to, ..UpdateVolume::default() };
+            patch_volume(session, &name, update, &resize_complete).await
         }
-        VolumeCommand::Copies { name, copies, every, max_loss, placement } => {
+        VolumeCommand::Trim { name } => settings::trim(session, &name).await,
+        VolumeCommand::Copies { name, copies, every, max_loss, replication, placement } => {
             let (copies, every_ms) = (Some(copies), every.map(millis));
             let (constraints, preferences) = (placement.required(), placement.preferred());
-            let update = UpdateVolume { copies, every_ms, max_loss, constraints, preferences, size_bytes: None };
+            let (verify, throttle, rest) = (replication.verify(), replication.throttle(), UpdateVolume::default());
+            let update =
+                UpdateVolume { copies, every_ms, max_loss, constraints, preferences, verify, throttle, ..rest };
             patch_volume(session, &name, update, &copies_complete).await
         }
         VolumeCommand::Clone { from, name } => {
@@ -531,6 +559,7 @@ pub(crate) async fn run_snapshot(session: &mut Session, command: SnapshotCommand
         SnapshotCommand::Create { volume, name, group } => {
             create(session, CreateVolume { of: Some(volume), snapshot: true, group, ..CreateVolume::named(name) }).await
         }
+        SnapshotCommand::Schedule(args) => settings::schedule(session, args).await,
         SnapshotCommand::List => list(session, true).await,
         SnapshotCommand::Restore { name, group: Some(true) } => group::restore(session, name).await,
         SnapshotCommand::Restore { name, group } => destructive::restore_snapshot(session, &name, group).await,

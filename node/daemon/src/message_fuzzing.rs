@@ -94,7 +94,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::LogMatchesV1);
     feed!(AuthCheckRequestV1, AuthCheckResponseV1, PeerEventsRequestV1, PeerEventsResponseV1);
     feed!(PortConflictRequestV1, PortConflictResponseV1, DhcpLeaseRequestV1, DhcpLeaseResponseV1);
-    feed!(VolumesRequestV2, VolumesResponseV2, HoldersRequestV2, DegradedRequestV1);
+    feed!(VolumesRequestV2, VolumesResponseV2, HoldersRequestV2, DegradedRequestV1, TrimRequestV1, TrimProgressV1);
     feed!(BackupRequestV1, BackupProgressV1, TargetRequestV1, TargetResponseV1);
     feed!(DecryptRequestV1, EncryptRequestV1, EncryptResponseV1, MatchingVersionsV1, smartnode_runtime::SecretFiles);
     feed!(RatesV1, WakeRequestV1, ClockResponseV1);

@@ -86,6 +86,14 @@ pub(crate) fn set_clock() -> io::Result<Value> {
     agent.call("guest-set-time", &json!({ "time": UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 }))
 }
 
+/// Makes the guest discard the unused blocks of its mounted file systems. Fails if it could trim none of them.
+pub(crate) fn trim() -> io::Result<i32> {
+    let result = GuestAgent::connect(CONNECT_TIMEOUT)?.call("guest-fstrim", &json!({}))?;
+    // Read-only file systems and the seed disk always report an error.
+    let is_trimmed = result["paths"].as_array().is_some_and(|paths| paths.iter().any(|path| path["error"].is_null()));
+    if is_trimmed { Ok(0) } else { Err(io::Error::other("no file system of the guest could be trimmed")) }
+}
+
 /// Runs a command in the guest and prints its output after it exits.
 ///
 /// `args` has the form `input|none [VARIABLE...] -- COMMAND...`. `input` forwards stdin, and each `VARIABLE` names an

@@ -29,6 +29,7 @@ pub fn dispatch(args: &[OsString]) -> Option<i32> {
     let result = match argv.split_first().map(|(role, rest)| (role.as_str(), rest)) {
         Some(("monitor", _)) => monitor::run(),
         Some(("exec", argv)) => guest_agent::exec(argv),
+        Some(("trim", _)) => guest_agent::trim(),
         Some(("screen", _)) => guest_agent::relay_vnc(),
         _ => Err(std::io::Error::other("this command is for internal use only")),
     };

@@ -128,6 +128,13 @@ mod tests {
     use crate::plan::{IncomingMigration, sample};
 
     #[test]
+    fn guest_discards_reach_the_disk_file() {
+        for node in [file_node(0, "/disks/0/disk", false), disk_node(0, "file", false), disk_node(0, "void", false)] {
+            assert_eq!(node["discard"], "unmap");
+        }
+    }
+
+    #[test]
     fn incoming_guest_starts_paused_with_same_devices_and_no_volumes() {
         let booting = arguments(&sample());
         let arrival = Some(IncomingMigration { id: "1".into(), sizes: vec![1 << 30, 540_672] });

@@ -28,6 +28,9 @@ fn decide(primary: Option<VolumePrimary>, me: NodeId, is_alive: impl Fn(NodeId) 
 }
 
 fn local_action(manager: &VolumeManager, volume: &VolumeRecord) -> Action {
+    if volume.is_expired_snapshot() {
+        return Action::Discard;
+    }
     let cluster = &manager.cluster;
     decide(volume.primary, cluster.me(), |node| cluster.membership().active().contains_key(&node))
 }

@@ -269,6 +269,11 @@ fn has_failed(state: &State, id: VolumeId) -> bool {
     state.volumes.get(&id).is_some_and(unfinished_clones::has_failed)
 }
 
+/// Whether the volume is a scheduled snapshot that was deleted after it was selected.
+fn has_expired(state: &State, volume: &VolumeRecord) -> bool {
+    volume.options.scheduled.is_some() && state.volumes.get(&volume.id).is_none_or(|current| current.deleted)
+}
+
 /// Waits until a volume has settled. Fails early if it has no source left to be filled from.
 async fn wait_movable(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
     let Some(problem) = cluster.ledger().read(|state| unfinished_clones::problem(state, volume)) else {
@@ -360,7 +365,7 @@ async fn evacuate_all(
                     progress.report_volumes([VolumeMove { volume: name.to_string(), to, ..entry.clone() }]);
                 }
             }
-            Err(_) if cluster.ledger().read(|state| has_failed(state, volume.id)) => {}
+            Err(_) if cluster.ledger().read(|state| has_failed(state, volume.id) || has_expired(state, &volume)) => {}
             Err(refusal) => {
                 progress.report_volumes([VolumeMove { reason: Some(refusal.message.clone()), ..entry }]);
                 failed.push((format!("{}/{}", volume.tenant, volume.name), refusal));

@@ -16,6 +16,9 @@
 //! | a volume is deleted or fails over | retain its old content for seven days | `retained` |
 //! | it fails over during a snapshot or clone | keep that if it is complete, or else fail it | `unfinished_clones` |
 //! | a volume is backed up | send a point-in-time capture to an external target | `backup` |
+//! | it has a snapshot schedule | start each snapshot, and report its result | `snapshot_schedule` |
+//! | it is nearly full | grow it up to its limit | `growth` |
+//! | its files are deleted | free their disk space | `trim` |
 //! | a volume has a standby at another site | send it checkpoints; promote it | `sites` |
 //! | a client lists problems | report volumes with missing or stale copies | `degraded` |
 //! | always | create snapshots and clones, grow volumes, remove unused content | `controller` |
@@ -44,6 +47,7 @@ mod failover;
 mod final_sync;
 mod fs_errors;
 mod group_snapshot;
+mod growth;
 mod handover;
 mod last_copy;
 mod locality;
@@ -58,10 +62,12 @@ mod sets;
 mod settle;
 mod sites;
 mod sizes;
+mod snapshot_schedule;
 mod status;
 mod stranded;
 mod sync_times;
 mod tasks;
+mod trim;
 mod unfinished_clones;
 mod volume_move;
 
@@ -98,5 +104,7 @@ pub mod messages {
     pub use crate::sizes::{SizeRequestV1, SizeResponseV1};
     pub use crate::status::{VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2};
     pub use crate::sync_times::ConfirmSyncV1;
+    pub use crate::trim::TrimResultV1;
+    pub use crate::trim::remote::{TrimProgressV1, TrimRequestV1};
     pub use crate::volume_move::{VolumeMoveRequestV1, VolumeMoveResponseV1};
 }

@@ -18,7 +18,7 @@ use crate::status::{
     self, VOLUMES, VOLUMES_MAX, VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2,
 };
 use crate::volume_move::{self, MOVE_VOLUME};
-use crate::{backup, external, handover, retained, sizes};
+use crate::{backup, external, handover, retained, sizes, trim};
 
 /// Asks a voter which node may send an unused volume to the caller, since a worker has no record of it yet.
 const VOLUME_SENDER: RpcKind = 959;
@@ -37,6 +37,7 @@ pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &S
     external::register(router, starting);
     router.on_with(VOLUME_TARGETS, starting, evacuation::serve);
     streams.on_with(MOVE_VOLUME, starting, volume_move::serve);
+    streams.on_with(trim::remote::TRIM_VOLUME, starting, trim::remote::serve);
     retained::register(router, starting);
     handover::register(router, streams, starting);
     backup::register(router, streams, starting);
@@ -91,6 +92,7 @@ async fn serve_copy(starting: Starting<VolumeManager>, request: StreamRequest) {
         let manager = require_started(&starting)?;
         let params: CopyRequestV1 = decode_message(&request.header)?;
         check_primary(&manager, peer, params).await?;
+        crate::damage::propagate_feature_level(&manager);
         retained::retain_unique(&manager, params.volume).await?;
         Ok::<_, Refusal>((manager, params.volume))
     };

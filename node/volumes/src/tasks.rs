@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use fabric::BoxFuture;
+use fabric::{BoxFuture, VolumeId};
 
 use crate::manager::VolumeManager;
-use crate::{backup, colocate, controller, copier, damage, evacuation, failover, stranded};
+use crate::{
+    backup, colocate, controller, copier, damage, evacuation, failover, growth, snapshot_schedule, stranded, trim,
+};
 
 impl VolumeManager {
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
@@ -27,9 +29,20 @@ async fn run(manager: Arc<VolumeManager>) {
             evacuation::run(&manager)
         )
     };
+    // More branches in `work` would change its polling order, and with that the simulator's recorded scenarios.
+    let maintenance = async {
+        let measuring = async {
+            if manager.store.image_path(VolumeId::default()).is_some() {
+                tokio::join!(growth::run(&manager), trim::regular::run(&manager));
+            }
+        };
+        tokio::join!(snapshot_schedule::run(&manager), measuring);
+        std::future::pending::<()>().await;
+    };
     tokio::select! {
         biased;
         () = manager.cluster.shutdown().cancelled() => {}
         _ = work => {}
+        () = maintenance => {}
     }
 }

@@ -26,7 +26,7 @@ operations! {
         request: Json<types::CreateVolume>, response: 201 Json<types::Volume>,
     }
 
-    /// Grow a volume or change its copies.
+    /// Grow a volume, or change its copies, automatic growth or snapshot schedule.
     UpdateVolume(tenant: &str, name: &str) = PATCH "/v1/tenants/{tenant}/volumes/{name}" {
         id: "update", permission: allow("update", "volume", USE), options: [WriteOptions],
         request: Json<types::UpdateVolume>, response: 200 Json<types::Volume>,
@@ -56,6 +56,12 @@ operations! {
     MoveVolume(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/volumes/{name}/move" {
         id: "move_volume", permission: allow("move", "volume", USE), options: [WriteOptions],
         request: Json<types::MoveVolume>, response: 202 Json<types::Operation>,
+    }
+
+    /// Free the disk space of a volume's deleted files. The finished operation's first note has the freed size.
+    TrimVolume(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/volumes/{name}/trim" {
+        id: "trim", permission: allow("update", "volume", USE), options: [WriteOptions],
+        request: Empty, response: 202 Json<types::Operation>,
     }
 
     /// Delete a volume or snapshot that no machine uses, with all copies.

@@ -57,6 +57,7 @@ mod update;
 mod usage;
 mod volume;
 mod volume_backup;
+mod volume_settings;
 
 pub use access::*;
 pub use app::*;
@@ -94,6 +95,7 @@ pub use update::*;
 pub use usage::*;
 pub use volume::*;
 pub use volume_backup::*;
+pub use volume_settings::*;
 
 use serde::{Deserialize, Serialize};
 

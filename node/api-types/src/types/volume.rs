@@ -6,7 +6,7 @@ use fabric::NodeId;
 use fabric::model::{self, BackupPlan, ExternalSource, Name, VOLUME_BYTES_DEFAULT, VOLUME_SYNC_INTERVAL_MS};
 use serde::{Deserialize, Serialize};
 
-use super::{NodeName, parse_name};
+use super::{NodeName, SnapshotSchedule, UpdateSnapshotSchedule, VolumeVerification, parse_name};
 use crate::failure::Failure;
 
 fn size_bytes() -> u64 {
@@ -41,6 +41,18 @@ pub struct CreateVolume {
     /// to `365d`, `any`, or `default` (six sync intervals, at least 60 s).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_loss: Option<String>,
+    /// When a new primary verifies the data. The default is `background`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<VolumeVerification>,
+    /// Whether writers are slowed if a reachable copy would exceed the maximum loss. The default is true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub throttle: Option<bool>,
+    /// Grow the volume automatically up to this size when it is 80 % full. 0 disables that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grow_to_bytes: Option<u64>,
+    /// Take snapshots regularly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_schedule: Option<UpdateSnapshotSchedule>,
     /// Required of the nodes that store copies, such as `zone==home` or `labels.disk!=hdd`. At most 16.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub constraints: Vec<String>,
@@ -90,6 +102,18 @@ pub struct UpdateVolume {
     /// to `365d`, `any`, or `default` (six sync intervals, at least 60 s).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_loss: Option<String>,
+    /// When a new primary verifies the data. The default is `background`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<VolumeVerification>,
+    /// Whether writers are slowed if a reachable copy would exceed the maximum loss. The default is true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub throttle: Option<bool>,
+    /// Grow the volume automatically up to this size when it is 80 % full. 0 disables that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grow_to_bytes: Option<u64>,
+    /// Take snapshots regularly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_schedule: Option<UpdateSnapshotSchedule>,
 }
 
 /// A request to restore a volume from a snapshot.
@@ -368,6 +392,10 @@ impl CreateVolume {
             copies: 0,
             every_ms,
             max_loss: None,
+            verify: None,
+            throttle: None,
+            grow_to_bytes: None,
+            snapshot_schedule: None,
             constraints: Vec::new(),
             preferences: Vec::new(),
             of: None,
@@ -416,6 +444,7 @@ impl CreateVolume {
         {
             return Err(Failure::invalid("max_loss", max_loss, "none for a clone, snapshot, host path or NFS volume"));
         }
+        new.check_settings()?;
         model::check_constraints(&new.constraints, &new.preferences)?;
         if let Some(first) = new.constraints.first().or(new.preferences.first())
             && (new.is_external() || new.of.is_some())
@@ -525,6 +554,21 @@ pub struct Volume {
     /// The effective maximum loss. Absent if a failover may use a copy of any age.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_loss_ms: Option<u64>,
+    /// When a new primary verifies the data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<VolumeVerification>,
+    /// Whether writers are slowed if a reachable copy would exceed the maximum loss.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub throttle: Option<bool>,
+    /// The limit of automatic growth.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grow_to_bytes: Option<u64>,
+    /// Set if snapshots are taken regularly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_schedule: Option<SnapshotSchedule>,
+    /// Whether a schedule has created this snapshot, and deletes it when it expires.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub scheduled: bool,
     /// Set while a failover is blocked or in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<VolumeFailover>,

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::model::{IN_VM_FLAG, MONITOR_SOCKET, SCREEN_COMMAND};
+use fabric::model::{IN_VM_FLAG, MONITOR_SOCKET, SCREEN_COMMAND, TRIM_COMMAND};
 use fabric::{MachineId, retry};
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, UnixAddr};
 use tokio::net::UnixStream;
@@ -43,6 +43,10 @@ pub(crate) fn translate_request(
         session::Request::Exec(program) if program.argv == [SCREEN_COMMAND] => {
             let argv = strings(&[&monitor, IN_VM_FLAG, "screen"]);
             return Ok(session::Request::Exec(ExecSpec { argv, stdin: true, ..ExecSpec::default() }));
+        }
+        session::Request::Exec(program) if program.argv == [TRIM_COMMAND] => {
+            let argv = strings(&[&monitor, IN_VM_FLAG, "trim"]);
+            return Ok(session::Request::Exec(ExecSpec { argv, ..ExecSpec::default() }));
         }
         session::Request::Exec(program) if program.terminal.is_some() => {
             return refuse("use `smartnode machine console` or ssh, since the guest agent does not support terminals");

@@ -1,5 +1,7 @@
-//! Folders of this host that operators use as volumes.
+//! Folders of this host that operators use as volumes, and the space of mounted volumes.
 
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use fabric::{Refusal, codes};
@@ -72,15 +74,53 @@ pub(super) async fn validate(path: &str, node_paths: &[PathBuf]) -> Result<Strin
     checked.unwrap_or_else(|error| Err(VolumeError::Disk(error).into()))
 }
 
-/// The percentage of a volume's space that is in use, while a machine has it mounted. `image` is the volume's file.
-pub async fn percent_used(image: PathBuf) -> Option<u64> {
+/// The space of a mounted volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VolumeUsage {
+    /// What the file system uses, without its fixed metadata.
+    pub used_bytes: u64,
+    /// What is available to machines.
+    pub free_bytes: u64,
+    /// What the volume's file takes on the host's disk.
+    pub image_bytes: u64,
+}
+
+impl VolumeUsage {
+    pub fn percent(&self) -> Option<u64> {
+        (self.used_bytes * 100).checked_div(self.used_bytes + self.free_bytes)
+    }
+}
+
+fn mounted_root(image: &Path) -> Option<OwnedFd> {
+    Device::find(image).ok()?.filter(Device::is_mounted)?.mount_root().ok()
+}
+
+/// A volume's space, while a machine has it mounted. `image` is the volume's file.
+pub async fn mounted_usage(image: PathBuf) -> Option<VolumeUsage> {
     let usage = blocking(move || {
-        let device = Device::find(&image).ok()?.filter(Device::is_mounted)?;
-        let stats = rustix::fs::fstatvfs(device.mount_root().ok()?).ok()?;
-        let used = stats.f_blocks.saturating_sub(stats.f_bfree);
-        (used * 100).checked_div(used + stats.f_bavail)
+        let stats = rustix::fs::fstatvfs(mounted_root(&image)?).ok()?;
+        Some(VolumeUsage {
+            used_bytes: stats.f_blocks.saturating_sub(stats.f_bfree) * stats.f_frsize,
+            free_bytes: stats.f_bavail * stats.f_frsize,
+            image_bytes: image.metadata().ok()?.blocks() * 512,
+        })
     });
     usage.await.ok()?
+}
+
+/// The percentage of a volume's space that is in use, while a machine has it mounted.
+pub async fn percent_used(image: PathBuf) -> Option<u64> {
+    mounted_usage(image).await?.percent()
+}
+
+/// Commits the journal of a mounted volume, since ext4 trims the blocks of deleted files only after that.
+pub async fn flush_mounted(image: PathBuf) {
+    let _ = blocking(move || mounted_root(&image).map(rustix::fs::syncfs)).await;
+}
+
+/// Whether a snapshot of a volume would share its blocks. Writes two small files to find out.
+pub async fn shares_blocks(image: PathBuf) -> bool {
+    blocking(move || image.parent().is_some_and(super::supports_reflinks)).await.unwrap_or(false)
 }
 
 #[cfg(test)]

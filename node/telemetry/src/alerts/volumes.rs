@@ -1,4 +1,4 @@
-//! Alerts for volumes with lost data, too few or stale copies, or late backups.
+//! Alerts for volumes with lost data, too few or stale copies, or late backups or snapshots.
 
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord, backup_warning};
 use raft_store::state::State;
@@ -58,7 +58,9 @@ pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observ
         let copies =
             observed.volumes.get(&volume.id).filter(|_| is_available).map(|message| ("copies", message.clone()));
         let backups = volume.backup.as_deref().filter(|_| is_available).and_then(|plan| backup_warning(plan, now_ms));
-        for (code, reason) in loss.into_iter().chain(copies).chain(backups.map(|message| ("backup", message))) {
+        let snapshots = volume.snapshot_warning(now_ms).filter(|_| is_available).map(|message| ("snapshot", message));
+        let backups = backups.map(|message| ("backup", message));
+        for (code, reason) in loss.into_iter().chain(copies).chain(backups).chain(snapshots) {
             all.push(Alert::for_volume(volume, code, reason, &format!("volume inspect {}", volume.name)));
         }
     }

@@ -199,7 +199,7 @@ fn describe_entry<'a>(
         "forget-machine" => ("machine-deleted", format!("{subject} deleted from {node}")),
         "forget-lost" if !details.is_empty() => ("machine-waiting", format!("{subject} {details}")),
         "starting" | "assess-failover" | "locate-lost-writes" => return None,
-        "waive-lease" | "require-lease" => return None,
+        "waive-lease" | "require-lease" | "start-snapshot" | "finish-snapshot" | "hold-snapshot" => return None,
         "forget-lost" => {
             ("machine-deleted", format!("{subject} deleted; its disk will be quarantined when its node returns"))
         }
@@ -221,6 +221,8 @@ fn describe_entry<'a>(
         "forget-volume" => ("volume-removed", format!("volume {subject} removed from {node}")),
         "back-up-volume" => ("volume-backed-up", format!("volume {subject} backed up by {node}")),
         "miss-backup" => ("backup-failed", format!("backup of {subject} failed on {node}")),
+        "miss-snapshot" => ("snapshot-failed", format!("scheduled snapshot of {subject} failed on {node}")),
+        "grow-volume" => ("volume-grown", format!("volume {subject} was nearly full, and grew to {details}")),
         "begin-trouble" => ("unwell", format!("ALERT {details}")),
         "end-trouble" => ("well-again", format!("RESOLVED {details}")),
         "remove-node" if !details.is_empty() => {

@@ -1,33 +1,8 @@
 //! Failovers and the maximum loss in the admin API.
 
-use fabric::model::{MAX_LOSS_LEVEL, MaxLoss, VolumeRecord};
-use raft_store::command::{Command, ConfigureVolume, FailoverCommand, VolumeCommand};
+use fabric::model::{MAX_LOSS_LEVEL, VolumeRecord};
 use raft_store::state::State;
 use smartnode_api_types::types::{VolumeFailover, VolumeLoss};
-
-pub(super) fn configure_command(request: ConfigureVolume, max_loss: Option<MaxLoss>) -> VolumeCommand {
-    let request = Box::new(request);
-    match max_loss {
-        Some(max_loss) => VolumeCommand::Failover(Box::new(FailoverCommand::Configure { request, max_loss })),
-        None => VolumeCommand::Configure(request),
-    }
-}
-
-/// Gives an undeleted volume its former maximum loss, for which `Undelete` has no field.
-pub(super) fn restore_max_loss(deleted: &VolumeRecord) -> Command {
-    let request = Box::new(ConfigureVolume {
-        new_id: None,
-        tenant: deleted.tenant.clone(),
-        name: deleted.name.clone(),
-        size_bytes: None,
-        copies: None,
-        sync_interval_ms: None,
-        constraints: None,
-        preferences: None,
-        expected_revision: None,
-    });
-    FailoverCommand::Configure { request, max_loss: deleted.options.max_loss }.into()
-}
 
 /// Whether the maximum loss applies to a volume.
 pub(super) fn is_bounded(state: &State, volume: &VolumeRecord) -> bool {

@@ -7,7 +7,9 @@ mod group_snapshots;
 mod repair;
 mod retained;
 mod scheduled_backups;
+mod settings;
 mod snapshot_restore;
+mod trim;
 mod volumes;
 
 use std::sync::Weak;
@@ -16,5 +18,5 @@ use smartnode_api::handler::Route;
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<crate::manager::VolumeManager>) -> Vec<Route> {
-    [backups::routes(handle), retained::routes(handle)].concat()
+    [backups::routes(handle), retained::routes(handle), trim::routes(handle)].concat()
 }

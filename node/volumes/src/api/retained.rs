@@ -299,8 +299,8 @@ async fn restore(
     }
     progress.set_phase("swapping volume data", 800);
     let applied = cluster.ledger().write(actor.clone(), None, command).await?;
-    if let Some(old) = origin.deleted.as_ref().filter(|old| !old.options.max_loss.is_default()) {
-        cluster.ledger().write(actor, None, super::failover::restore_max_loss(old)).await?;
+    if let Some(command) = origin.deleted.as_ref().and_then(super::settings::restore_command) {
+        cluster.ledger().write(actor, None, command).await?;
     }
     cluster.catch_up(applied.index).await;
     let Some(volume) = lookup() else { return Ok(()) };

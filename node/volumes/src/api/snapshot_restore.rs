@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use fabric::model::{Name, VolumeRecord};
+use fabric::model::{Name, SNAPSHOT_HOLD_MS, VolumeRecord};
 use fabric::{IdempotencyKey, NodeId};
+use raft_store::command::MaintenanceCommand;
 use smartnode_api_types::backend::{Liveness, OperationState, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::API_WAIT_MAX;
@@ -38,9 +39,19 @@ impl VolumeManager {
         }
         self.probe_for_restore(target.node, &snapshot).await?;
         if !write.dry_run {
+            self.hold_snapshot(&snapshot).await?;
             self.transfer_snapshot(write, &snapshot, target.node).await?;
         }
         Ok(true)
+    }
+
+    /// Keeps a scheduled snapshot from expiring during its transfer. The client's retries renew the hold.
+    async fn hold_snapshot(&self, snapshot: &VolumeRecord) -> Result<()> {
+        let soon_ms = self.cluster.ledger().now_ms() + SNAPSHOT_HOLD_MS / 2;
+        if snapshot.options.scheduled.as_ref().is_some_and(|mark| !mark.is_held(soon_ms)) {
+            self.cluster.submit(MaintenanceCommand::HoldSnapshot { snapshot: snapshot.id }.into()).await?;
+        }
+        Ok(())
     }
 
     /// Requests the snapshot's status from a node. This also proves that the node is up, whereas membership takes a

@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use fabric::model::{ExternalSource, Name, VolumeRecord, round_volume_size};
+use fabric::model::{ExternalSource, Name, VolumeRecord, VolumeSettings, round_volume_size};
 use fabric::{NodeId, VolumeId, random_bytes};
 use raft_store::command::{Command, ConfigureVolume, FailoverCommand, MountVolume, Outcome, VolumeCommand};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{CreateVolume, UpdateVolume, Volume, VolumeChange, VolumeCopy, parse_max_loss};
+use smartnode_api_types::types::{
+    CreateVolume, SnapshotSchedule, UpdateVolume, Volume, VolumeChange, VolumeCopy, VolumeVerification,
+};
 use smartnode_cluster::{HostNeedV1, find_node, liveness};
 
+use super::settings::configure_command;
 use super::{deletion_forecast, failover, repair};
 use crate::copy_lag::{self, find_shortfall};
 use crate::manager::VolumeManager;
@@ -71,6 +74,22 @@ impl VolumeManager {
         (reports, unreachable)
     }
 
+    /// `primary` is the report of the volume's primary.
+    fn describe_problems(&self, volume: &VolumeRecord, primary: Option<&VolumeStatus>) -> Option<String> {
+        let (now_ms, name_of) = (self.cluster.ledger().stamp_ms(), |node| self.cluster.node_name(node));
+        let shortfall =
+            primary.and_then(|report| find_shortfall(volume, (&report.copies, report.short_since_ms), now_ms, name_of));
+        let shortfall = shortfall.map(|it| self.cluster.ledger().read(|state| it.with_architecture(state, volume)));
+        let problems = [
+            self.cluster.ledger().read(|state| unfinished_clones::problem(state, volume)),
+            primary.and_then(|report| report.problem.clone()),
+            shortfall.map(|shortfall| shortfall.message(now_ms, name_of)),
+            volume.snapshot_warning(self.cluster.ledger().now_ms()),
+        ];
+        let problems = problems.into_iter().flatten().collect::<Vec<_>>().join("; ");
+        Some(problems).filter(|problems| !problems.is_empty())
+    }
+
     pub fn volume_view(&self, volume: &VolumeRecord, reports: &NodeReports) -> Volume {
         let primary = volume
             .primary
@@ -82,16 +101,7 @@ impl VolumeManager {
                 .map(|id| state.volumes.get(&id).map_or_else(|| id.to_string(), |source| source.name.to_string()));
             (machines, source)
         });
-        let (now_ms, name_of) = (self.cluster.ledger().stamp_ms(), |node| self.cluster.node_name(node));
-        let shortfall =
-            primary.and_then(|report| find_shortfall(volume, (&report.copies, report.short_since_ms), now_ms, name_of));
-        let shortfall = shortfall.map(|it| self.cluster.ledger().read(|state| it.with_architecture(state, volume)));
-        let problems = [
-            self.cluster.ledger().read(|state| unfinished_clones::problem(state, volume)),
-            primary.and_then(|report| report.problem.clone()),
-            shortfall.map(|shortfall| shortfall.message(now_ms, name_of)),
-        ];
-        let problems = problems.into_iter().flatten().collect::<Vec<_>>().join("; ");
+        let name_of = |node| self.cluster.node_name(node);
         let (host, nfs) = match volume.options.outside.clone() {
             Some(ExternalSource::HostPath { node, path }) => (Some((node, path)), None),
             Some(ExternalSource::Nfs(export)) => (None, Some(export)),
@@ -111,7 +121,7 @@ impl VolumeManager {
             id: volume.id.to_string(),
             size_bytes: volume.size_bytes,
             present_bytes: primary.and_then(|report| report.size_bytes).filter(|bytes| *bytes < volume.size_bytes),
-            problem: Some(problems).filter(|problems| !problems.is_empty()),
+            problem: self.describe_problems(volume, primary),
             used_bytes: primary.map(|report| report.bytes),
             host_path: host.map(|(_, path)| path),
             nfs,
@@ -124,6 +134,11 @@ impl VolumeManager {
             every_ms: volume.interval_ms,
             max_loss: is_bounded.then(|| volume.options.max_loss.to_string()),
             max_loss_ms: volume.max_loss_ms().filter(|_| is_bounded),
+            verify: is_bounded.then_some(VolumeVerification::new(volume.options.verify_first)),
+            throttle: is_bounded.then_some(!volume.options.no_throttle),
+            grow_to_bytes: volume.growth_limit_bytes(),
+            snapshot_schedule: volume.options.snapshot_schedule.as_deref().map(SnapshotSchedule::new),
+            scheduled: volume.options.scheduled.is_some(),
             failover: self.cluster.ledger().read(|state| failover::pending_view(state, volume)),
             losses: self.cluster.ledger().read(|state| failover::loss_views(state, volume)),
             copies: copy_views(volume, reports, name_of).into_iter().map(with_time).collect(),
@@ -163,8 +178,13 @@ impl VolumeManager {
     }
 
     /// The command that creates an empty volume. Fails if no node that matches its constraints could format it.
-    async fn empty_volume_command(&self, write: &Write, record: &VolumeRecord) -> Result<VolumeCommand> {
-        let (command, host) = (create_command(record, None, false), self.agent.host().as_ref());
+    async fn empty_volume_command(
+        &self,
+        write: &Write,
+        record: &VolumeRecord,
+        settings: VolumeSettings,
+    ) -> Result<VolumeCommand> {
+        let (command, host) = (create_command(record, settings, None, false), self.agent.host().as_ref());
         if let Err(missing) =
             self.cluster.check_hosts(host, &HostNeedV1::Volume, None, &record.options.constraints).await
         {
@@ -246,13 +266,13 @@ impl VolumeBackend for VolumeManager {
         let grows = matches!(&change, VolumeChange::Update(update) if update.size_bytes.is_some()) && !write.dry_run;
         let command = match change {
             VolumeChange::Create { new, source } => {
-                let mut record = self.new_volume_record(tenant, name, &new);
-                record.options.max_loss = parse_max_loss(new.max_loss.as_deref())?.unwrap_or_default();
+                let (record, settings) = (self.new_volume_record(tenant, name, &new), new.settings()?);
+                let mut record = settings.applied_to(record, self.cluster.now_ms())?;
                 let command = match source {
                     _ if new.is_external() => self.external_volume_command(&mut record, &new).await?,
                     Some(source) if new.group => self.snapshot_group(&record, &source).await?,
-                    None if !new.snapshot => self.empty_volume_command(write, &record).await?,
-                    source => create_command(&record, source, new.snapshot),
+                    None if !new.snapshot => self.empty_volume_command(write, &record, settings).await?,
+                    source => create_command(&record, settings, source, new.snapshot),
                 };
                 volume = Some(record);
                 command
@@ -285,9 +305,13 @@ impl VolumeBackend for VolumeManager {
     }
 }
 
-fn create_command(record: &VolumeRecord, source: Option<Name>, snapshot: bool) -> VolumeCommand {
-    let max_loss = Some(record.options.max_loss).filter(|it| !it.is_default());
-    if max_loss.is_some() || !record.options.constraints.is_empty() || !record.options.preferences.is_empty() {
+fn create_command(
+    record: &VolumeRecord,
+    settings: VolumeSettings,
+    source: Option<Name>,
+    snapshot: bool,
+) -> VolumeCommand {
+    if !settings.is_empty() || !record.options.constraints.is_empty() || !record.options.preferences.is_empty() {
         let request = ConfigureVolume {
             new_id: Some(record.id),
             tenant: record.tenant.clone(),
@@ -299,7 +323,7 @@ fn create_command(record: &VolumeRecord, source: Option<Name>, snapshot: bool) -
             preferences: Some(record.options.preferences.clone()),
             expected_revision: None,
         };
-        return failover::configure_command(request, max_loss);
+        return configure_command(request, settings);
     }
     VolumeCommand::Create {
         id: record.id,
@@ -320,7 +344,7 @@ fn change_command(
     change: VolumeChange,
     expected_revision: Option<u64>,
 ) -> Result<VolumeCommand> {
-    let UpdateVolume { size_bytes, copies, every_ms, max_loss, constraints, preferences } = match change {
+    let update = match change {
         VolumeChange::Update(update) => update,
         VolumeChange::Delete => return Ok(VolumeCommand::Delete { tenant, name, expected_revision }),
         VolumeChange::AcceptLoss => {
@@ -335,9 +359,10 @@ fn change_command(
         | VolumeChange::Restore { .. }
         | VolumeChange::Schedule(_) => UpdateVolume::default(),
     };
+    let settings = update.settings()?;
+    let UpdateVolume { size_bytes, copies, every_ms, constraints, preferences, .. } = update;
     let size_bytes = size_bytes.map(round_volume_size);
-    let max_loss = parse_max_loss(max_loss.as_deref())?;
-    if max_loss.is_some() || constraints.is_some() || preferences.is_some() {
+    if !settings.is_empty() || constraints.is_some() || preferences.is_some() {
         let request = ConfigureVolume {
             new_id: None,
             tenant,
@@ -349,7 +374,7 @@ fn change_command(
             preferences,
             expected_revision,
         };
-        return Ok(failover::configure_command(request, max_loss));
+        return Ok(configure_command(request, settings));
     }
     Ok(VolumeCommand::Change { tenant, name, size_bytes, copies, sync_interval_ms: every_ms, expected_revision })
 }

@@ -20,6 +20,8 @@ fn setting_fields(kind: &str) -> &'static [&'static str] {
             "copies_wanted",
             "every_ms",
             "max_loss",
+            "verify",
+            "throttle",
             "backups.to",
             "backups.every_ms",
             "backups.keep",

@@ -1,0 +1,193 @@
+//! Volume settings that need feature level 6: verification, throttling, automatic growth and scheduled snapshots.
+
+use fabric::model::{self, SnapshotSettings, VolumeSettings};
+use serde::{Deserialize, Serialize};
+
+use super::volume::{CreateVolume, UpdateVolume, parse_max_loss};
+use crate::failure::Failure;
+
+/// When a new primary verifies a volume's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum VolumeVerification {
+    /// While the volume's machines run.
+    Background,
+    /// Before the machines start, which takes as long as reading the data.
+    First,
+}
+
+impl VolumeVerification {
+    pub fn new(is_first: bool) -> Self {
+        if is_first { Self::First } else { Self::Background }
+    }
+}
+
+/// A change to a volume's snapshot schedule. Omitted fields are unchanged.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateSnapshotSchedule {
+    /// Remove the schedule. Its snapshots stay. No other field may be set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub off: bool,
+    /// Time between two snapshots, in milliseconds. Required for a new schedule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every_ms: Option<u64>,
+    /// Number of newest snapshots to keep. A new schedule without any `keep` field keeps 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep: Option<u32>,
+    /// Also keep the newest snapshot of this many UTC hours.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_hourly: Option<u32>,
+    /// Also keep the newest snapshot of this many UTC days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_daily: Option<u32>,
+    /// Also keep the newest snapshot of this many ISO weeks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_weekly: Option<u32>,
+    /// Snapshot all writable volumes of the placement group at one instant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<bool>,
+}
+
+impl UpdateSnapshotSchedule {
+    pub fn off() -> Self {
+        UpdateSnapshotSchedule { off: true, ..Self::default() }
+    }
+
+    fn into_model(self) -> Result<SnapshotSettings, Failure> {
+        if self.off && self != Self::off() {
+            return Err(Failure::malformed("snapshot_schedule.off", "true", "`off` excludes the other fields"));
+        }
+        Ok(SnapshotSettings {
+            is_off: self.off,
+            interval_ms: self.every_ms,
+            last: self.keep,
+            hourly: self.keep_hourly,
+            daily: self.keep_daily,
+            weekly: self.keep_weekly,
+            is_group: self.group,
+        })
+    }
+}
+
+/// A volume's snapshot schedule. The volume's `problem` reports failed and late snapshots.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SnapshotSchedule {
+    /// Time between two snapshots, in milliseconds.
+    pub every_ms: u64,
+    /// Number of newest snapshots to keep.
+    pub keep: u32,
+    /// Number of UTC hours whose newest snapshot is kept.
+    pub keep_hourly: u32,
+    /// Number of UTC days whose newest snapshot is kept.
+    pub keep_daily: u32,
+    /// Number of ISO weeks whose newest snapshot is kept.
+    pub keep_weekly: u32,
+    /// Whether snapshots cover the whole placement group.
+    pub group: bool,
+    /// Time of the latest complete snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_ms: Option<u64>,
+}
+
+impl SnapshotSchedule {
+    pub fn new(schedule: &model::SnapshotSchedule) -> Self {
+        SnapshotSchedule {
+            every_ms: schedule.interval_ms,
+            keep: schedule.keep.last,
+            keep_hourly: schedule.keep.hourly,
+            keep_daily: schedule.keep.daily,
+            keep_weekly: schedule.keep.weekly,
+            group: schedule.is_group,
+            last_ms: schedule.ready_ms,
+        }
+    }
+
+    pub fn retention(&self) -> model::Retention {
+        model::Retention { last: self.keep, hourly: self.keep_hourly, daily: self.keep_daily, weekly: self.keep_weekly }
+    }
+
+    /// The change that results in this schedule, whatever the current one is.
+    pub fn as_update(&self) -> UpdateSnapshotSchedule {
+        UpdateSnapshotSchedule {
+            off: false,
+            every_ms: Some(self.every_ms),
+            keep: Some(self.keep),
+            keep_hourly: Some(self.keep_hourly),
+            keep_daily: Some(self.keep_daily),
+            keep_weekly: Some(self.keep_weekly),
+            group: Some(self.group),
+        }
+    }
+}
+
+impl UpdateVolume {
+    /// The settings that need feature level 6. The ledger checks their limits.
+    pub fn settings(&self) -> Result<VolumeSettings, Failure> {
+        Ok(VolumeSettings {
+            max_loss: parse_max_loss(self.max_loss.as_deref())?,
+            verify_first: self.verify.map(|verify| verify == VolumeVerification::First),
+            no_throttle: self.throttle.map(|throttle| !throttle),
+            grow_to_bytes: self.grow_to_bytes,
+            snapshots: self.snapshot_schedule.map(UpdateSnapshotSchedule::into_model).transpose()?,
+        })
+    }
+}
+
+impl CreateVolume {
+    /// Like [`UpdateVolume::settings`], without those that a new volume has anyway.
+    pub fn settings(&self) -> Result<VolumeSettings, Failure> {
+        let update = UpdateVolume {
+            max_loss: self.max_loss.clone(),
+            verify: self.verify.filter(|verify| *verify != VolumeVerification::Background),
+            throttle: self.throttle.filter(|throttle| !throttle),
+            grow_to_bytes: self.grow_to_bytes.filter(|limit| *limit > 0),
+            snapshot_schedule: self.snapshot_schedule.filter(|schedule| *schedule != UpdateSnapshotSchedule::off()),
+            ..UpdateVolume::default()
+        };
+        let settings = update.settings()?;
+        Ok(VolumeSettings { max_loss: settings.max_loss.filter(|it| !it.is_default()), ..settings })
+    }
+
+    /// Rejects these settings for a volume that inherits them or cannot have them.
+    pub(super) fn check_settings(&self) -> Result<(), Failure> {
+        let fields = [
+            ("verify", self.verify.is_some()),
+            ("throttle", self.throttle.is_some()),
+            ("grow_to_bytes", self.grow_to_bytes.is_some()),
+            ("snapshot_schedule", self.snapshot_schedule.is_some()),
+        ];
+        match fields.into_iter().find(|it| it.1) {
+            Some((field, _)) if self.is_external() || self.of.is_some() => {
+                Err(Failure::malformed(field, "set", "a clone, snapshot, host path or NFS volume cannot set this"))
+            }
+            _ => self.settings().map(drop),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conflicting_settings_are_rejected() {
+        let parse = |text: &str| serde_json::from_str::<CreateVolume>(text).unwrap().into_model();
+        assert!(
+            parse(r#"{"name":"a","verify":"first","throttle":false,"snapshot_schedule":{"every_ms":60000}}"#).is_ok()
+        );
+        for (text, field) in [
+            (r#"{"name":"a","of":"b","verify":"first"}"#, "verify"),
+            (r#"{"name":"a","nfs":"nas:/a","grow_to_bytes":1}"#, "grow_to_bytes"),
+            (r#"{"name":"a","snapshot_schedule":{"off":true,"keep":1}}"#, "snapshot_schedule.off"),
+        ] {
+            assert_eq!(parse(text).unwrap_err().refusal.field.as_deref(), Some(field), "{text}");
+        }
+    }
+
+    #[test]
+    fn defaults_of_a_new_volume_need_no_feature_level() {
+        let text = r#"{"name":"a","verify":"background","throttle":true,"grow_to_bytes":0,"max_loss":"default"}"#;
+        assert!(serde_json::from_str::<CreateVolume>(text).unwrap().settings().unwrap().is_empty());
+    }
+}
