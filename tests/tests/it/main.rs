@@ -120,6 +120,7 @@ mod tutorial;
 mod update;
 mod volume_damage;
 mod volume_failover;
+mod volume_maintenance;
 mod volume_rollbacks;
 mod volume_sets;
 mod volumes;

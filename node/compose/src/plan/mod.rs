@@ -21,7 +21,7 @@ use serde::Serialize;
 pub use builds::{BUILDERS, Build};
 pub use machine::{Attachment, Health, Machine, Publish, RESERVED_LABELS};
 pub(crate) use machine::{DIRECT_FIELDS, MachineField};
-pub use volume_options::VolumeOptions;
+pub use volume_options::{SnapshotOptions, VolumeOptions};
 
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::error::{ComposeError, Diagnostic, Level, Result};

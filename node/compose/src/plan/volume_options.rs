@@ -1,4 +1,4 @@
-//! Parses a volume's settings from `x-size`, `x-copies`, `x-max-loss` and `driver_opts.size`.
+//! Parses a volume's settings from its `x-` keys and `driver_opts.size`.
 
 use std::ops::RangeInclusive;
 
@@ -14,6 +14,11 @@ const SIZE_RANGE: RangeInclusive<u64> = 16 << 20..=15 << 40;
 const COPIES_MAX: u64 = 4;
 /// 365 days.
 const MAX_LOSS_MS_MAX: u64 = 31_536_000_000;
+/// 10 seconds to 366 days.
+const SNAPSHOT_INTERVAL_RANGE_MS: RangeInclusive<u64> = 10_000..=31_622_400_000;
+const KEEP_KEYS: [&str; 4] = ["keep", "keep_hourly", "keep_daily", "keep_weekly"];
+const KEEP_MAX: u32 = 1_000;
+const KEEP_DEFAULT: u32 = 7;
 
 /// A volume's settings. Each is `None` if the compose file does not set it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -27,6 +32,122 @@ pub struct VolumeOptions {
     /// The maximum loss of a failover, or [`Self::ANY_LOSS`].
     #[serde(skip_serializing_if = "is_default")]
     pub max_loss_ms: Option<u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub verify_first: Option<bool>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub throttle: Option<bool>,
+    /// The limit of automatic growth; 0 for none.
+    #[serde(skip_serializing_if = "is_default")]
+    pub grow_to_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub snapshots: Option<SnapshotOptions>,
+}
+
+/// A complete snapshot schedule. The default value stands for `x-snapshots: off`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct SnapshotOptions {
+    pub every_ms: u64,
+    pub keep: u32,
+    pub keep_hourly: u32,
+    pub keep_daily: u32,
+    pub keep_weekly: u32,
+    pub group: bool,
+}
+
+/// Reads the keys of a mapping, and reports invalid values.
+struct Keys<'a> {
+    node: &'a Node,
+    path: &'a str,
+    diagnostics: &'a mut Vec<Diagnostic>,
+}
+
+impl Keys<'_> {
+    fn refuse(&mut self, at: &Node, path: String, rule: &str) {
+        self.diagnostics.push(Diagnostic::at(Level::Refused, &at.location, path, format!("expected {rule}")));
+    }
+
+    fn read<T>(&mut self, key: &str, rule: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+        let node = self.node;
+        self.read_node(node.get(key), key, rule, parse)
+    }
+
+    fn read_node<T>(
+        &mut self,
+        found: Option<&Node>,
+        key: &str,
+        rule: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Option<T> {
+        let found = found?;
+        let value = found.text().and_then(parse);
+        if value.is_none() {
+            self.refuse(found, format!("{}.{key}", self.path), rule);
+        }
+        value
+    }
+}
+
+fn parse_size(text: &str) -> Option<u64> {
+    values::parse_size(text).and_then(|bytes| u64::try_from(bytes).ok()).filter(|bytes| SIZE_RANGE.contains(bytes))
+}
+
+fn parse_millis(text: &str) -> Option<u64> {
+    u64::try_from(values::parse_duration(text)?.as_millis()).ok()
+}
+
+fn parse_switch(text: &str) -> Option<bool> {
+    match text {
+        "on" | "true" => Some(true),
+        "off" | "false" => Some(false),
+        _ => None,
+    }
+}
+
+impl SnapshotOptions {
+    pub fn is_off(&self) -> bool {
+        self.every_ms == 0
+    }
+
+    fn parse(mut keys: Keys<'_>) -> Option<Self> {
+        let (node, path) = (keys.node, keys.path);
+        if node.text().and_then(parse_switch) == Some(false) {
+            return Some(Self::default());
+        }
+        if node.get("every").is_none() {
+            keys.refuse(node, path.to_owned(), "`off`, or a mapping such as {every: 1h, keep_daily: 7}");
+            return None;
+        }
+        let is_known = |key: &str| KEEP_KEYS.contains(&key) || ["every", "group"].contains(&key);
+        for (key, value) in node.map().into_iter().flatten().filter(|(key, _)| !is_known(key)) {
+            keys.refuse(value, format!("{path}.{key}"), "every, keep, keep_hourly, keep_daily, keep_weekly or group");
+        }
+        // Compose's own durations have no days.
+        let days = |text: &str| text.strip_suffix('d')?.parse::<u64>().ok()?.checked_mul(86_400_000);
+        let interval =
+            |text: &str| days(text).or_else(|| parse_millis(text)).filter(|ms| SNAPSHOT_INTERVAL_RANGE_MS.contains(ms));
+        let count = |text: &str| text.parse::<u32>().ok().filter(|count| *count <= KEEP_MAX);
+        let every_ms = keys.read("every", "a duration from 10s to 366d", interval);
+        let group = keys.read("group", "true or false", parse_switch).unwrap_or(false);
+        let counts = KEEP_KEYS.map(|key| keys.read(key, "a number from 0 to 1000", count));
+        let [keep, keep_hourly, keep_daily, keep_weekly] = counts.map(Option::unwrap_or_default);
+        let keep = if counts == [None; 4] { KEEP_DEFAULT } else { keep };
+        if keep + keep_hourly + keep_daily + keep_weekly == 0 {
+            keys.refuse(node, path.to_owned(), "at least one snapshot to keep");
+        }
+        Some(SnapshotOptions { every_ms: every_ms?, keep, keep_hourly, keep_daily, keep_weekly, group })
+    }
+
+    /// A schedule that keeps everything that either of the two would.
+    fn max_each(self, other: Self) -> Self {
+        SnapshotOptions {
+            every_ms: [self.every_ms, other.every_ms].into_iter().filter(|ms| *ms > 0).min().unwrap_or(0),
+            keep: self.keep.max(other.keep),
+            keep_hourly: self.keep_hourly.max(other.keep_hourly),
+            keep_daily: self.keep_daily.max(other.keep_daily),
+            keep_weekly: self.keep_weekly.max(other.keep_weekly),
+            group: self.group || other.group,
+        }
+    }
 }
 
 impl VolumeOptions {
@@ -35,36 +156,29 @@ impl VolumeOptions {
     /// Parses the options from a volume, mount or service definition. `path` is the definition's key path, for
     /// diagnostics.
     pub fn parse(node: &Node, path: &str, diagnostics: &mut Vec<Diagnostic>) -> Self {
-        let mut read = |found: Option<&Node>, key: &str, rule: &str, value: fn(&str) -> Option<u64>| {
-            let found = found?;
-            let value = found.text().and_then(value);
-            if value.is_none() {
-                let path = format!("{path}.{key}");
-                diagnostics.push(Diagnostic::at(Level::Refused, &found.location, path, format!("expected {rule}")));
-            }
-            value
-        };
-        let size = |text: &str| {
-            values::parse_size(text).and_then(|bytes| u64::try_from(bytes).ok()).filter(|b| SIZE_RANGE.contains(b))
-        };
+        let mut keys = Keys { node, path, diagnostics };
         let copies = |text: &str| text.parse::<u64>().ok().filter(|copies| *copies <= COPIES_MAX);
         let max_loss = |text: &str| match text {
             "any" => Some(Self::ANY_LOSS),
-            _ => u64::try_from(values::parse_duration(text)?.as_millis()).ok().filter(|ms| *ms <= MAX_LOSS_MS_MAX),
+            _ => parse_millis(text).filter(|ms| *ms <= MAX_LOSS_MS_MAX),
         };
+        let verify_first = |text: &str| ["background", "first"].contains(&text).then_some(text == "first");
+        let grow_to = |text: &str| if text == "none" { Some(0) } else { parse_size(text) };
         let size_rule = "a size from 16MiB to 15TiB, such as 40GiB";
         let option = node.get("driver_opts").and_then(|options| options.get("size"));
-        let option = read(option, "driver_opts.size", size_rule, size);
-        VolumeOptions {
-            size_bytes: read(node.get("x-size"), "x-size", size_rule, size).or(option),
-            copies: read(node.get("x-copies"), "x-copies", "a number of copies from 0 to 4", copies),
-            max_loss_ms: read(
-                node.get("x-max-loss"),
-                "x-max-loss",
-                "a duration up to a year, such as 5m, or `any`",
-                max_loss,
-            ),
-        }
+        let option = keys.read_node(option, "driver_opts.size", size_rule, parse_size);
+        let options = VolumeOptions {
+            size_bytes: keys.read("x-size", size_rule, parse_size).or(option),
+            copies: keys.read("x-copies", "a number of copies from 0 to 4", copies),
+            max_loss_ms: keys.read("x-max-loss", "a duration up to a year, such as 5m, or `any`", max_loss),
+            verify_first: keys.read("x-verify", "`background` or `first`", verify_first),
+            throttle: keys.read("x-throttle", "`on` or `off`", parse_switch),
+            grow_to_bytes: keys.read("x-grow-to", "a size from 16MiB to 15TiB, or `none`", grow_to),
+            snapshots: None,
+        };
+        let Some(node) = node.get("x-snapshots") else { return options };
+        let path = &format!("{path}.x-snapshots");
+        VolumeOptions { snapshots: SnapshotOptions::parse(Keys { node, path, diagnostics }), ..options }
     }
 
     /// Fills unset fields from `other`.
@@ -73,6 +187,10 @@ impl VolumeOptions {
             size_bytes: self.size_bytes.or(other.size_bytes),
             copies: self.copies.or(other.copies),
             max_loss_ms: self.max_loss_ms.or(other.max_loss_ms),
+            verify_first: self.verify_first.or(other.verify_first),
+            throttle: self.throttle.or(other.throttle),
+            grow_to_bytes: self.grow_to_bytes.or(other.grow_to_bytes),
+            snapshots: self.snapshots.or(other.snapshots),
         }
     }
 
@@ -82,6 +200,10 @@ impl VolumeOptions {
             size_bytes: self.size_bytes.max(other.size_bytes),
             copies: self.copies.max(other.copies),
             max_loss_ms: self.max_loss_ms.into_iter().chain(other.max_loss_ms).min(),
+            verify_first: self.verify_first.max(other.verify_first),
+            throttle: self.throttle.max(other.throttle),
+            grow_to_bytes: self.grow_to_bytes.max(other.grow_to_bytes),
+            snapshots: self.snapshots.into_iter().chain(other.snapshots).reduce(SnapshotOptions::max_each),
         }
     }
 }

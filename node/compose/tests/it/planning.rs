@@ -207,6 +207,27 @@ volumes: {data: {driver_opts: {size: 40g}, x-copies: 2}}
 }
 
 #[test]
+fn volume_maintenance_keys_are_parsed_and_checked() {
+    let plan_with =
+        |keys: &str| plan_for(&format!("services: {{a: {{image: a, volumes: ['d:/d']}}}}\nvolumes: {{d: {{{keys}}}}}"));
+    let wanted =
+        plan_with("x-verify: first, x-throttle: off, x-grow-to: 20g, x-snapshots: {every: 1d}").volumes[0].wanted;
+    assert_eq!((wanted.verify_first, wanted.throttle, wanted.grow_to_bytes), (Some(true), Some(false), Some(20 << 30)));
+    assert_eq!(wanted.snapshots.map(|it| (it.every_ms, it.keep)), Some((86_400_000, 7)));
+    assert!(plan_with("x-snapshots: off").volumes[0].wanted.snapshots.unwrap().is_off());
+    for (keys, error) in [
+        ("x-verify: never", "x-verify: expected `background`"),
+        ("x-snapshots: {keep: 3}", "x-snapshots: expected `off`"),
+        ("x-snapshots: {every: 1s}", "x-snapshots.every: expected a duration"),
+        ("x-snapshots: {every: 1h, keep: 0}", "x-snapshots: expected at least one"),
+        ("x-snapshots: {every: 1h, kep: 3}", "x-snapshots.kep: expected every"),
+    ] {
+        let errors = messages(&plan_with(keys), Level::Refused).join("\n");
+        assert!(errors.contains(error), "{keys}: {errors}");
+    }
+}
+
+#[test]
 fn unsupported_settings_are_reported_with_their_location() {
     let text = "
 services:

@@ -8,9 +8,12 @@ use fabric::human;
 use fabric::model::{VolumeMount, round_volume_size};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
-use smartnode_api_types::types::{CreateVolume, PlannedAction, PlannedChange, UpdateVolume, Volume};
+use smartnode_api_types::types::{
+    CreateVolume, PlannedAction, PlannedChange, SnapshotSchedule, UpdateSnapshotSchedule, UpdateVolume, Volume,
+    VolumeVerification,
+};
 use smartnode_compose::plan::names::{fnv1a, per_machine_volume};
-use smartnode_compose::plan::{self, Plan, Service, VolumeOptions};
+use smartnode_compose::plan::{self, Plan, Service, SnapshotOptions, VolumeOptions};
 use smartnode_project::mount_source;
 
 use super::images::Images;
@@ -181,23 +184,52 @@ enum VolumeAction {
     Update(UpdateVolume),
 }
 
+/// The changes that give `existing`, or a new volume, the configured verification, throttling, growth and snapshots.
+fn changed_settings(wanted: VolumeOptions, existing: Option<&Volume>) -> UpdateVolume {
+    let schedule = |options: SnapshotOptions| {
+        let SnapshotOptions { every_ms, keep, keep_hourly, keep_daily, keep_weekly, group } = options;
+        let schedule = SnapshotSchedule { every_ms, keep, keep_hourly, keep_daily, keep_weekly, group, last_ms: None };
+        if options.is_off() { UpdateSnapshotSchedule::off() } else { schedule.as_update() }
+    };
+    let verify = existing.and_then(|it| it.verify).unwrap_or(VolumeVerification::Background);
+    let throttle = existing.and_then(|it| it.throttle).unwrap_or(true);
+    let limit = existing.and_then(|it| it.grow_to_bytes).unwrap_or(0);
+    let current =
+        existing.and_then(|it| it.snapshot_schedule).map_or(UpdateSnapshotSchedule::off(), |it| it.as_update());
+    UpdateVolume {
+        verify: wanted.verify_first.map(VolumeVerification::new).filter(|it| *it != verify),
+        throttle: wanted.throttle.filter(|it| *it != throttle),
+        grow_to_bytes: wanted.grow_to_bytes.map(round_volume_size).filter(|it| *it != limit),
+        snapshot_schedule: wanted.snapshots.map(schedule).filter(|it| *it != current),
+        ..UpdateVolume::default()
+    }
+}
+
 /// Lists the requests that create folder volumes and apply configured sizes and copy counts, as `(planned volume,
 /// cluster name, action)`.
 fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volume, String, VolumeAction)> {
     let mut all = vec![];
     for volume in plan.volumes.iter().filter(|volume| !volume.external) {
         let is_folder = volume.folder.is_some() || volume.filled_from.is_some();
-        let VolumeOptions { size_bytes, copies, max_loss_ms } = volume.wanted;
+        let VolumeOptions { size_bytes, copies, max_loss_ms, .. } = volume.wanted;
         let max_loss = max_loss_ms.map(|ms| match ms {
             VolumeOptions::ANY_LOSS => fabric::model::MaxLoss::Any.to_string(),
             ms => fabric::model::MaxLoss::Millis(ms).to_string(),
         });
         let (size, copies) = (size_bytes.map(round_volume_size), copies.and_then(|copies| u32::try_from(copies).ok()));
         for name in volume_names(volume, plan) {
+            let settings = changed_settings(volume.wanted, existing.get(&name));
             let action = match existing.get(&name) {
                 None if volume.wanted == VolumeOptions::default() && !is_folder => continue,
                 None => {
-                    let new = CreateVolume::named(&name);
+                    let UpdateVolume { verify, throttle, grow_to_bytes, snapshot_schedule, .. } = settings;
+                    let new = CreateVolume {
+                        verify,
+                        throttle,
+                        grow_to_bytes,
+                        snapshot_schedule,
+                        ..CreateVolume::named(&name)
+                    };
                     let (size_bytes, copies) = (size.unwrap_or(new.size_bytes), copies.unwrap_or_default());
                     VolumeAction::Create(CreateVolume { size_bytes, copies, max_loss: max_loss.clone(), ..new })
                 }
@@ -206,7 +238,7 @@ fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volu
                     size_bytes: size.filter(|size| *size > existing.size_bytes),
                     copies: copies.filter(|copies| *copies != existing.copies_wanted),
                     max_loss: max_loss.clone().filter(|_| max_loss != existing.max_loss),
-                    ..UpdateVolume::default()
+                    ..settings
                 }),
             };
             if !matches!(&action, VolumeAction::Update(update) if *update == UpdateVolume::default()) {
@@ -230,9 +262,10 @@ pub(crate) fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<S
         }
         for name in volume_names(volume, plan) {
             let current = existing.get(&name).map(|existing| existing.size_bytes);
-            if let Some((current, size)) =
-                current.zip(volume.wanted.size_bytes.map(round_volume_size)).filter(|(current, size)| size < current)
-            {
+            // A volume that grows automatically is expected to exceed its initial size.
+            let is_fixed = existing.get(&name).is_none_or(|existing| existing.grow_to_bytes.is_none());
+            let wanted = volume.wanted.size_bytes.map(round_volume_size).filter(|_| is_fixed);
+            if let Some((current, size)) = current.zip(wanted).filter(|(current, size)| size < current) {
                 let (current, size) = (human::bytes(current), human::bytes(size));
                 notes.push(format!("volume {name} cannot shrink to {size}; keeping {current}"));
             }
