@@ -201,7 +201,10 @@ fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
     findings.extend(apps::check_address_space(&facts::memory_map()));
     let kvm = NodeOptions::resolve(&global.place, NodeArgs::default()).map(|options| options.kvm).unwrap_or_default();
     findings.push(host::check_hypervisor(&smartnode_vm::host::probe(kvm)));
-    findings.extend(match facts::measure_syncs(data_dir) {
+    let syncs = facts::measure_syncs(data_dir);
+    // The probe for reflinks also writes files.
+    let reflinks = syncs.is_ok().then(|| host::check_reflinks(facts::has_reflinks(data_dir)));
+    findings.extend(match syncs {
         Ok(syncs) => host::check_sync_latency(&syncs, data_dir),
         Err(error) => {
             let message = format!("failed to write to {}: {error}", data_dir.display());
@@ -211,6 +214,7 @@ fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
     });
     findings.extend(facts::disk_space(data_dir).map(|space| host::check_disk_space(space, data_dir)));
     findings.extend(smartnode_storage::volumes::count_buffered_volumes(data_dir).map(host::check_btrfs));
+    findings.extend(reflinks);
     findings
 }
 

@@ -190,6 +190,11 @@ pub(crate) fn disk_space(data_dir: &Path) -> Option<smartnode_storage::space::Di
     smartnode_storage::space::space(&existing_ancestor(data_dir))
 }
 
+/// Whether the file system of the data directory can share blocks, even if the directory does not exist yet.
+pub(crate) fn has_reflinks(data_dir: &Path) -> bool {
+    smartnode_storage::volumes::supports_reflinks(&existing_ancestor(data_dir))
+}
+
 /// The expiry of the node's certificate; none if there is no certificate, or this process may not read it.
 pub(crate) fn certificate_expiry(data_dir: &Path) -> Option<CertificateExpiry> {
     if !smartnode_settings::config::is_member(data_dir) {

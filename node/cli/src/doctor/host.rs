@@ -143,6 +143,17 @@ pub(crate) fn check_btrfs(buffered: usize) -> Finding {
     Finding::warning("btrfs", message, "smartnode volume clone NAME NEW")
 }
 
+/// Reports whether files in the data directory can share blocks. Volumes work either way.
+pub(crate) fn check_reflinks(is_supported: bool) -> Finding {
+    if is_supported {
+        return Finding::ok("reflinks", "snapshots and clones share blocks with their source");
+    }
+    let message = "the data directory has no reflinks (XFS and btrfs do, ext4 does not): snapshots and clones are full \
+                   copies that take time and space, and a returning primary needs space for its retained data and \
+                   the new copy";
+    Finding::info("reflinks", message)
+}
+
 /// Checks the median fsync latency of the data directory's disk. Returns `None` if there are no samples.
 pub(crate) fn check_sync_latency(syncs: &[Duration], data_dir: &Path) -> Option<Finding> {
     let mut sorted = syncs.to_vec();
@@ -329,6 +340,12 @@ mod tests {
         assert_finding(&free(50), Level::Ok, "50 GiB of 100 GiB");
         assert_finding(&free(2), Level::Warning, "du -xhd1 /var/lib/smartnode");
         assert_finding(&free(0), Level::Problem, "machines cannot start");
+    }
+
+    #[test]
+    fn missing_reflinks_are_only_information() {
+        assert_finding(&check_reflinks(false), Level::Info, "full copies");
+        assert_finding(&check_reflinks(true), Level::Ok, "share blocks");
     }
 
     #[test]
