@@ -14,7 +14,6 @@ use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_runtime::ExecStream;
 use smartnode_runtime::session::{ExecSpec, Request};
-use smartnode_storage::volumes::flush_mounted;
 use tokio::time::Instant;
 
 use crate::lookup::{is_moving, running_writers};
@@ -90,10 +89,9 @@ pub(crate) async fn run_local(
     report: &(dyn Fn(u32) + Sync),
 ) -> Result<TrimResultV1, Refusal> {
     let volume = local_volume(manager, id, epoch).await?;
-    let (guests, is_written) = manager.cluster.ledger().read(|state| {
-        let writers = running_writers(state, &volume);
-        let guests = writers.iter().filter(|writer| writer.spec.options.kind == MachineKind::Vm);
-        (guests.map(|guest| (guest.id, guest.name.clone())).collect::<Vec<_>>(), !writers.is_empty())
+    let guests: Vec<_> = manager.cluster.ledger().read(|state| {
+        let guests = running_writers(state, &volume).into_iter().filter(|it| it.spec.options.kind == MachineKind::Vm);
+        guests.map(|guest| (guest.id, guest.name.clone())).collect()
     });
     let mut result = TrimResultV1::default();
     for (guest, name) in guests {
@@ -101,9 +99,6 @@ pub(crate) async fn run_local(
             let advice = "install qemu-guest-agent in it, or run fstrim there first";
             result.warnings.push(format!("the guest of machine {name} did not trim its file systems; {advice}"));
         }
-    }
-    if let Some(image) = manager.store.image_path(id).filter(|_| is_written) {
-        flush_mounted(image).await;
     }
     let mut next = Some(0);
     while let Some(from) = next {

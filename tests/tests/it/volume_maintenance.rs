@@ -1,6 +1,8 @@
 //! Volume settings, scheduled snapshots, trimming and automatic growth.
 #![expect(clippy::disallowed_methods, reason = "writes a compose file")]
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::{Cluster, poll};
@@ -105,7 +107,9 @@ fn volume_with_much_deleted_data_is_trimmed_automatically() {
     fill(&cluster, 32);
     wait_used(&cluster, |bytes| bytes > 30 * MIB);
     shell(&cluster, ": > /data/file");
-    wait_used(&cluster, |bytes| bytes < 16 * MIB);
+    // The node checks every 30 s.
+    let used = || volume(&cluster, "data")["used_bytes"].as_u64().filter(|bytes| *bytes < 16 * MIB);
+    poll::within("the volume is trimmed", Duration::from_secs(90), used);
 }
 
 #[test]

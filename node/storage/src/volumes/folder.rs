@@ -113,11 +113,6 @@ pub async fn percent_used(image: PathBuf) -> Option<u64> {
     mounted_usage(image).await?.percent()
 }
 
-/// Commits the journal of a mounted volume, since ext4 trims the blocks of deleted files only after that.
-pub async fn flush_mounted(image: PathBuf) {
-    let _ = blocking(move || mounted_root(&image).map(rustix::fs::syncfs)).await;
-}
-
 /// Whether a snapshot of a volume would share its blocks. Writes two small files to find out.
 pub async fn shares_blocks(image: PathBuf) -> bool {
     blocking(move || image.parent().is_some_and(super::supports_reflinks)).await.unwrap_or(false)
