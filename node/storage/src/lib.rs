@@ -5,6 +5,7 @@
 //! chosen by the caller.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code, unreachable_pub, unused_imports, reason = "omits node modules"))]
 
+pub mod ext4;
 pub mod images;
 pub mod logs;
 mod oci;
