@@ -1,40 +1,36 @@
 //! Backs up this node's volumes, on request and on schedule.
 //!
 //! Only a volume's primary backs it up. A backup captures one point in time, using the protocol that syncs volume
-//! copies. Most data is uploaded before the capture, while the volume is still changing. The capture then spools little
-//! to the local disk, and a slow target does not delay the volume's copies.
+//! copies. The first backup uploads most data before the capture, while the volume is still changing. Later ones read
+//! only the blocks written since the previous backup.
 //!
 //! Nodes can write backups but cannot read them: blocks are encrypted to a key that no node stores.
 
+mod capture;
+pub(crate) mod files;
 pub(crate) mod hooks;
 pub(crate) mod remote;
 pub(crate) mod schedule;
 pub(crate) mod secrets;
 pub(crate) mod staging;
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{BackupPlan, EpochOrigin, Retention, VolumeRecord, check_backup};
 use fabric::{Clock, Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
-use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup::targets::{StoredBackup, merge_warnings};
 use smartnode_cluster::{Cluster, Progress, Starting};
-use smartnode_storage::images::Pipe;
 use smartnode_storage::repository::{
     Backup, BackupEnv, BackupGroup, BackupKey, BackupWriter, LockEpoch, LockHolder, ObjectStore, RepoError, Repository,
-    S3Credentials, StoreConfig, VolumeCheckpoint, WriteKey, pre_copy, read_checkpoint,
+    S3Credentials, StoreConfig, VolumeCheckpoint, WriteKey,
 };
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::stream::StreamError;
-use smartnode_storage::volumes::pseudo_node_id;
 
+use self::capture::{Source, capture, unless_cancelled};
 use self::hooks::Hooks;
-use crate::controller::PIPE_BYTES;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::sets;
@@ -45,11 +41,6 @@ pub const BACKUP_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_MS: u64 = 900_000;
 /// How much the clocks of nodes may differ.
 const CLOCK_SKEW_MS: u64 = 3_600_000;
-const CAPTURE_ATTEMPTS: u32 = 5;
-/// Delay between capture attempts. A capture can be interrupted by a machine that starts with the volume.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// File next to a volume that spools blocks before upload.
-const SPOOL_FILE: &str = "backup";
 /// From this feature level on, every node understands requests for group backups.
 const GROUP_LEVEL: u32 = 5;
 /// From this feature level on, every node keeps backups by hour, day and week.
@@ -86,6 +77,7 @@ pub(crate) fn validated_hooks(before: &[String], after: &[String]) -> Result<Hoo
 pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
     router.on_with(remote::CHECK_DIRECTORY, starting, remote::serve_check);
     router.on_with(secrets::FETCH_SECRETS, starting, secrets::serve);
+    streams.on_with(files::COPY_FILES, starting, files::serve);
     streams.on_with(remote::BACKUP, starting, remote::serve);
     streams.on_with(staging::STAGE_BACKUP, starting, staging::serve);
 }
@@ -106,18 +98,6 @@ pub fn open_backup_target(target: &BackupTarget, clock: Arc<dyn Clock>) -> Resul
 /// Fails if a backup on this node could not open the target. Contacts no server.
 pub fn check_backup_target(cluster: &Cluster, target: &BackupTarget) -> Result<(), Refusal> {
     open_backup_target(target, cluster.seams().clock.clone()).map(drop).map_err(Refusal::from)
-}
-
-/// Awaits `work`, unless the client cancels the operation.
-async fn unless_cancelled<T>(
-    progress: &Progress,
-    work: impl Future<Output = Result<T, RepoError>>,
-) -> Result<T, Refusal> {
-    tokio::select! {
-        biased;
-        () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the backup was cancelled")),
-        done = work => Ok(done?),
-    }
 }
 
 /// The volumes of a group snapshot or backup: `volume`, then the others of its placement group by name.
@@ -144,14 +124,6 @@ pub(crate) fn group_sources(state: &State, volume: &VolumeRecord) -> Result<Vec<
         .retain(|member| member.primary.is_some_and(|primary| primary.settled || primary.origin != EpochOrigin::Empty));
     state.check_group_snapshot(&group)?;
     Ok(group.into_iter().cloned().collect())
-}
-
-/// A volume that is being backed up.
-struct Source {
-    volume: VolumeRecord,
-    epoch: u64,
-    path: PathBuf,
-    writer: BackupWriter,
 }
 
 /// Backs up a local volume or its group. An empty target is initialized only if `may_init` is set. A failure leaves
@@ -184,15 +156,15 @@ pub(crate) async fn create(
     for volume in members {
         // Always allow creating repositories for the other volumes, which may be new to the group. A replaced backup
         // target is still detected, because the requested volume is opened first.
-        let mut writer = open_writer(manager, &volume, (request, may_init || volume.id != id)).await?;
+        let writer = open_writer(manager, &volume, (request, may_init || volume.id != id)).await?;
         let Some(path) = manager.store.image_path(volume.id) else {
             return Err(Refusal::new("backup", "the volume storage on this node does not support backups"));
         };
-        if writer.is_empty() {
-            pre_upload(&mut writer, &path, progress).await?;
-        }
-        sources.push(Source { epoch: volume.primary.map_or(0, |primary| primary.epoch), volume, path, writer });
+        let mut source = Source { volume, path, writer, base: None };
+        source.prepare(manager, progress).await?;
+        sources.push(source);
     }
+    let corruption = sources.iter().find_map(corruption_warning);
     let capturing = capture(manager, &mut sources, progress);
     let (captures, hook_error) = hooks.run_around((manager, &volume), &progress.cancelled, capturing).await?;
     let backups = upload_and_commit(manager, &mut sources, captures, request.group, progress).await?;
@@ -206,7 +178,19 @@ pub(crate) async fn create(
             tracing::info!(volume = %volume.name, %error, "failed to release the backup lock; waiting for it to expire");
         }
     }
-    Ok(StoredBackup { created_ms: backups[0].made_ms, warning: merge_warnings(hook_error, prune_error) })
+    let warning = match (corruption, merge_warnings(hook_error, prune_error)) {
+        (Some(first), Some(second)) => {
+            Some(Refusal { message: format!("{}; {}", first.message, second.message), ..first })
+        }
+        (first, second) => first.or(second),
+    };
+    Ok(StoredBackup { created_ms: backups[0].made_ms, warning })
+}
+
+fn corruption_warning(source: &Source) -> Option<Refusal> {
+    let pack = source.base.as_ref()?.corrupt_pack.as_ref()?;
+    let message = format!("{pack} is corrupt; the new backup does not use it, but older backups may be damaged");
+    Some(Refusal::new("damaged", message).hint("smartnode volume backups verify"))
 }
 
 /// Uploads the captured blocks, then records a backup of each volume.
@@ -222,7 +206,7 @@ async fn upload_and_commit(
         id: VolumeId(random_bytes(&*manager.cluster.seams().entropy)).to_string(),
         folders: sources.iter().map(|source| source.volume.id.to_string()).collect(),
     });
-    let created_ms = manager.cluster.ledger().time_of(captures[0].stamp.at_ms);
+    let created_ms = manager.cluster.ledger().time_of(captures[0].commit.stamp.at_ms);
     let (meter, count, mut uploaded) = (progress.meter(), sources.len() as u64, Vec::new());
     for (source, captured) in sources.iter_mut().zip(captures) {
         let metadata = Backup {
@@ -230,7 +214,7 @@ async fn upload_and_commit(
             tenant: source.volume.tenant.to_string(),
             volume: source.volume.name.to_string(),
             made_ms: created_ms,
-            size_bytes: captured.size_bytes,
+            size_bytes: captured.commit.size_bytes,
             group: group.clone(),
             lineage: source.volume.options.lineage.clone(),
             ..Backup::default()
@@ -241,7 +225,13 @@ async fn upload_and_commit(
     }
     let mut backups = Vec::new();
     for (source, (metadata, content)) in sources.iter_mut().zip(uploaded) {
-        backups.push(source.writer.commit(metadata, &content).await?);
+        let backup = source.writer.commit(metadata, &content).await?;
+        if let Some(base) = source.base.take()
+            && let Err(error) = base.save(&backup, &content).await
+        {
+            tracing::info!(volume = %source.volume.name, %error, "failed to save the base of the next backup");
+        }
+        backups.push(backup);
     }
     Ok(backups)
 }
@@ -272,82 +262,6 @@ async fn open_writer(
         volume.primary.map(|primary| LockEpoch { lineage: volume.options.lineage.clone(), number: primary.epoch });
     let holder = LockHolder { id: cluster.me().to_string(), name: cluster.name().to_string(), epoch };
     Ok(BackupWriter::begin(repository, &holder).await?)
-}
-
-/// Uploads a volume's current content while it keeps changing.
-async fn pre_upload(writer: &mut BackupWriter, path: &Path, progress: &Progress) -> Result<(), Refusal> {
-    progress.set_phase("uploading the volume", 20);
-    let meter = progress.meter();
-    let report = |done: u64, all: u64| meter.set(20 + (done * 630 / all.max(1)) as u32);
-    unless_cancelled(progress, pre_copy(writer, path, &report)).await
-}
-
-/// Captures the volumes at one instant. If the changes do not fit in the spool file, uploads the volumes again and
-/// retries.
-async fn capture(
-    manager: &VolumeManager,
-    sources: &mut [Source],
-    progress: &Progress,
-) -> Result<Vec<VolumeCheckpoint>, Refusal> {
-    let mut attempts_left = CAPTURE_ATTEMPTS;
-    loop {
-        progress.set_phase("creating a checkpoint", 650);
-        let error = match try_capture(manager, sources, progress).await {
-            Ok(captures) => return Ok(captures),
-            Err(error) => error,
-        };
-        attempts_left -= 1;
-        if attempts_left == 0 || progress.cancelled.is_cancelled() {
-            return Err(error.into());
-        }
-        tracing::info!(volume = %sources[0].volume.name, %error, "failed to capture a volume's data for a backup; retrying");
-        tokio::time::sleep(RETRY_DELAY).await;
-        if matches!(error, RepoError::SpoolFull) {
-            // Upload the changes since the last pass. Each pass is shorter than the previous one, so it leaves fewer
-            // changes to spool.
-            for source in &mut *sources {
-                pre_upload(&mut source.writer, &source.path, progress).await?;
-            }
-        }
-    }
-}
-
-async fn try_capture(
-    manager: &VolumeManager,
-    sources: &[Source],
-    progress: &Progress,
-) -> Result<Vec<VolumeCheckpoint>, RepoError> {
-    let (mut senders, mut receivers) = (Vec::new(), Vec::new());
-    for source in sources {
-        let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
-        senders.push(((source.volume.id, source.epoch), Pipe::split(tx)));
-        receivers.push(async move {
-            let mut claim = manager.agent.incoming_bytes().claim();
-            let mut reserve =
-                |needed| manager.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
-            read_checkpoint(&source.writer, Pipe::split(rx), &source.path.with_file_name(SPOOL_FILE), &mut reserve)
-                .await
-        });
-    }
-    // Abort if any primary has changed since the backup began: a restore or move may have replaced only some of the
-    // volumes.
-    let is_unchanged = |state: &State| {
-        sources.iter().all(|it| state.volumes.get(&it.volume.id).and_then(|now| now.primary) == it.volume.primary)
-    };
-    let wanted = || !progress.cancelled.is_cancelled() && manager.cluster.ledger().read(is_unchanged);
-    let sending =
-        sets::export(manager, senders, pseudo_node_id(random_bytes(&*manager.cluster.seams().entropy)), &wanted);
-    let (sent, received) = tokio::join!(sending, join_all(receivers));
-    let mut captures = Vec::new();
-    for result in received {
-        match result {
-            // This stream error is only a consequence; the sender or another receiver reports the cause.
-            Err(RepoError::Stream(_)) if sent.is_err() => {}
-            result => captures.push(result?),
-        }
-    }
-    sent.map_err(StreamError::Refused)?;
-    Ok(captures)
 }
 
 /// When the next backup is due, in Unix milliseconds. Ignores a last backup time that is too far in the future, since

@@ -10,10 +10,10 @@ use fabric::Digest;
 use futures_util::{StreamExt, stream};
 
 use super::RepoError;
+use super::content::BackupContent;
 use super::keys::{BLOCK_BYTES_MAX, BackupKey};
-use super::repo::{Backup, BackupContent, Repository};
+use super::repo::{Backup, Repository};
 use super::writer::BackupWriter;
-use crate::stream::blocking;
 
 const CHUNK_BYTES_MIN: usize = 64 << 10;
 /// A chunk ends after a frame whose first digest byte is below this: about every eighth frame.
@@ -46,7 +46,8 @@ impl ArchiveBuilder {
     async fn end_chunk(&mut self, writer: &mut BackupWriter) -> Result<(), RepoError> {
         let chunk = std::mem::take(&mut self.chunk);
         if !chunk.is_empty() {
-            self.content.chunks.push(writer.put(&Digest::of(&chunk), chunk).await?);
+            let name = writer.put(&Digest::of(&chunk), chunk).await?;
+            self.content.set_chunk(self.content.chunks.len() as u64, name);
         }
         Ok(())
     }
@@ -66,20 +67,9 @@ impl Repository {
         backup: &Backup,
         to: &mut (dyn Write + Send),
     ) -> Result<(), RepoError> {
-        let (content, (mut index, _)) = (self.read_content(backup).await?, self.load_index().await?);
-        let chunks: Vec<_> = (0..).zip(content.chunks).collect();
-        let mut needed = self.locate(&mut index, &chunks).await?;
-        needed.sort_unstable_by_key(|block| block.chunk);
-        let index = &index;
-        let read = stream::iter(needed).map(|block| async move {
-            let object = self.pack_object_name(index.pack_digest(block.pack));
-            let range = u64::from(block.extent.offset)..u64::from(block.extent.offset) + u64::from(block.extent.bytes);
-            let encrypted = self.store.get(&object, Some(range)).await?;
-            let encrypted = encrypted.ok_or_else(|| RepoError::Missing(object.clone()))?;
-            let key = key.clone();
-            let chunk = blocking(move || key.decrypt(block.name, &encrypted)).await?;
-            chunk.ok_or(RepoError::Damaged(object))
-        });
+        let content = self.read_content(backup).await?;
+        let index = &self.index_for(&content).await?;
+        let read = stream::iter(content.chunks.into_values()).map(|name| self.fetch_block(key, index, name));
         let mut read = read.buffered(READ_AHEAD);
         while let Some(chunk) = read.next().await {
             to.write_all(&chunk?)?;

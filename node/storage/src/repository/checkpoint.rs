@@ -1,195 +1,261 @@
 //! Reads a consistent checkpoint of a volume from its primary, using the protocol that syncs volume copies.
 //!
-//! Chunks already in the repository are recognised by digest and not sent. New blocks are first spooled to a file near
-//! the volume, so that a slow backup target does not delay the volume's copies. If part of an already stored chunk
-//! changes during the transfer, only the changed blocks are received. They are stored as a patch on top of that chunk.
-#![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]
+//! A capture starts from the content list of the previous backup. If the primary knows the writes since then, it sends
+//! only those. Otherwise it compares all chunks, and those in the repository are recognised by digest and not sent.
+//! Changed parts of stored chunks become patches.
+//!
+//! Received blocks are spooled, and uploaded only while no sync holds the volume's lock. A slow backup target therefore
+//! does not delay the volume's copies.
 
-use std::fs::{self, File, OpenOptions};
+use std::collections::BTreeSet;
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::Digest;
 use fabric::wire::{self, Record};
+use tokio::sync::Mutex;
 
+use super::content::BackupContent;
 use super::keys::BlockName;
-use super::patch::encode_patch;
-use super::repo::BackupContent;
+use super::patch::{ChunkBitmap, Patch, block_at, blocks_in, encode_overlay};
+use super::spool::{Spool, SpoolLimits, UploadPolicy};
 use super::writer::BackupWriter;
 use super::{BackupProgress, RepoError};
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, read_block, read_frame, write_record};
 use crate::transfer::SpaceCheck;
-use crate::tree::write::{punch_hole, write_sparsely};
 use crate::volumes::{
-    BLOCK, BlockRunV1, BlockSet, CHUNK_BLOCKS, CommitAckV1, CommitV1, CompareRequestV1, CompareResponseV1, CopyHelloV1,
-    Image, Stamp, digest,
+    BLOCK, BlockRunV1, CHUNK_BLOCKS, CommitAckV1, CommitV1, CompareRequestV1, CompareResponseV1, CopyHelloV1, Image,
+    digest,
 };
 
-/// Timeout for each message from the primary, which may be busy syncing other copies.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
-/// Maximum blocks spooled for upload: 2 GiB.
-const SPOOL_BLOCKS_MAX: u64 = 524_288;
+const WHOLE_CHUNK: ChunkBitmap = [u64::MAX; 4];
+const ALL_CHUNKS: Range<u64> = 0..u64::MAX;
 
-/// A volume's content at one point in time.
-pub struct VolumeCheckpoint {
-    pub stamp: Stamp,
-    pub size_bytes: u64,
-    spool: ReceivedBlocks,
+/// The volume as far as it has been received: `content`, with the blocks of `spool` on top.
+struct Received {
+    content: BackupContent,
+    /// Whether the backup has format 2.
+    has_patches: bool,
+    spool: Spool,
+    policy: UploadPolicy,
+    /// Chunks that the primary must send in full.
+    awaited: BTreeSet<u64>,
+    /// The chunk of the last run. The next run may complete it.
+    last_chunk: u64,
 }
 
-/// The blocks of a volume that were received so far.
-struct ReceivedBlocks {
-    /// A file with the blocks at their positions in the volume.
-    file: Arc<File>,
-    received: BlockSet,
-    /// Number of received blocks, counting those that were sent again.
-    count: u64,
-    /// Each chunk's digest at comparison time; `None` for a chunk that is sent in full.
-    digests: Vec<Option<Digest>>,
+fn unexpected_end() -> RepoError {
+    StreamError::Io(io::ErrorKind::UnexpectedEof.into()).into()
 }
 
-/// Opens an unlinked file, which disappears when it is closed, even after a crash.
-fn open_unlinked(path: &Path) -> io::Result<File> {
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
-    fs::remove_file(path)?;
-    Ok(file)
-}
+impl Received {
+    fn forget(&mut self, chunks: Range<u64>) {
+        let mut known: Vec<u64> = self.content.chunks.range(chunks.clone()).map(|(chunk, _)| *chunk).collect();
+        known.extend(self.awaited.range(chunks.clone()));
+        known.extend(self.spool.chunks(chunks).into_iter().map(|(chunk, _)| chunk));
+        for chunk in known {
+            self.content.set_chunk(chunk, BlockName::ZEROS);
+            self.awaited.remove(&chunk);
+            self.spool.discard(chunk);
+        }
+    }
 
-impl ReceivedBlocks {
-    /// Returns the chunks that the primary must send. A chunk with blocks already in the spool is always requested in
-    /// full, since its digest already covers those blocks.
-    fn chunks_to_request(&mut self, request: &CompareRequestV1, writer: &BackupWriter) -> Vec<u64> {
-        let end = request.first as usize + request.digests.len();
-        self.digests.resize(self.digests.len().max(end), None);
-        let is_stored = |digest: &Digest| *digest == Digest::default() || writer.find(digest).is_some();
-        let mut needed = Vec::new();
-        for (chunk, digest) in (request.first..).zip(&request.digests) {
-            let is_reusable = self.received.chunk_bitmap(chunk * CHUNK_BLOCKS) == [0; 4] && is_stored(digest);
-            self.digests[chunk as usize] = is_reusable.then_some(*digest);
-            if !is_reusable {
-                needed.push(chunk);
+    /// Returns the chunks that the primary must send. The digests are newer than all blocks received so far.
+    fn compare(&mut self, request: &CompareRequestV1, writer: &BackupWriter) -> Vec<u64> {
+        let starts_over = request.first == 0 && !request.digests.is_empty();
+        if starts_over {
+            self.content = BackupContent::default();
+        }
+        self.forget(if starts_over { ALL_CHUNKS } else { request.first..request.first + request.digests.len() as u64 });
+        let (zeros, mut needed) = (Digest::default(), Vec::new());
+        for (chunk, digest) in (request.first..).zip(&request.digests).filter(|(_, digest)| **digest != zeros) {
+            match writer.find(digest) {
+                Some(name) => self.content.set_chunk(chunk, name),
+                None => needed.push(chunk),
             }
         }
+        self.awaited.extend(&needed);
         needed
     }
 
-    async fn receive_run(
-        &mut self,
-        part: &BlockRunV1,
-        primary: &mut Pipe,
-        space: SpaceCheck<'_>,
-    ) -> Result<(), RepoError> {
-        let (first, count) = (part.first, u64::from(part.count));
-        if !(1..=CHUNK_BLOCKS).contains(&count) {
-            return Err(StreamError::TooLarge(part.count).into());
-        }
-        let length = count * BLOCK;
-        let mut bytes = None;
-        if part.digest != Digest::default() {
-            if self.count + count > SPOOL_BLOCKS_MAX || space(length).is_some_and(|space| space < length) {
-                return Err(RepoError::SpoolFull);
+    /// Without `bytes`, the blocks are zeros.
+    async fn store(&mut self, blocks: Range<u64>, bytes: Option<&[u8]>) -> Result<(), RepoError> {
+        for chunk in blocks.start / CHUNK_BLOCKS..blocks.end.div_ceil(CHUNK_BLOCKS) {
+            let part = blocks.start.max(chunk * CHUNK_BLOCKS)..blocks.end.min((chunk + 1) * CHUNK_BLOCKS);
+            let (skipped, count) = (part.start - blocks.start, part.end - part.start);
+            let bytes = bytes.map(|bytes| &bytes[(skipped * BLOCK) as usize..][..(count * BLOCK) as usize]);
+            let may_have_data = self.content.chunks.contains_key(&chunk)
+                || self.awaited.contains(&chunk)
+                || self.spool.has_chunk(chunk);
+            if bytes.is_some() || (may_have_data && count < CHUNK_BLOCKS) {
+                self.policy.record(&part);
+                self.spool.store(part, bytes).await?;
+            } else if may_have_data {
+                self.forget(chunk..chunk + 1);
             }
-            let block =
-                read_block(&mut primary.reader, &part.digest).await?.filter(|block| block.len() as u64 == length);
-            bytes = Some(block.ok_or(StreamError::Corrupt { digest: part.digest })?);
+            self.last_chunk = chunk;
         }
-        let file = self.file.clone();
-        let written = blocking(move || match bytes {
-            Some(bytes) => write_sparsely(&file, first * BLOCK, &bytes),
-            None => punch_hole(&file, first * BLOCK, length as usize),
-        });
-        written.await??;
-        self.received.insert(first, count);
-        self.count += count;
+        if self.policy.is_outpaced() { Err(RepoError::Outpaced) } else { Ok(()) }
+    }
+
+    /// Whether a partly received chunk can be uploaded before the checkpoint. Format 1 allows only one overlay.
+    fn is_uploadable(&self, chunk: u64) -> bool {
+        self.has_patches && chunk != self.last_chunk && !self.awaited.contains(&chunk)
+    }
+
+    /// Moves spooled blocks to the repository: all of them if the checkpoint `is_complete`.
+    async fn upload(
+        &mut self,
+        writer: &mut BackupWriter,
+        is_complete: bool,
+        progress: BackupProgress<'_>,
+    ) -> Result<(), RepoError> {
+        let (total, mut patch) = (self.spool.block_count(), Patch::default());
+        for (chunk, bits) in self.spool.chunks(ALL_CHUNKS) {
+            if bits == WHOLE_CHUNK {
+                self.awaited.remove(&chunk);
+            } else if !is_complete && !self.is_uploadable(chunk) {
+                continue;
+            }
+            let bytes = self.spool.take(chunk, !is_complete).await?;
+            if bits == WHOLE_CHUNK || !self.content.chunks.contains_key(&chunk) {
+                self.content.set_chunk(chunk, upload_chunk(writer, bytes).await?);
+            } else if self.has_patches {
+                for index in blocks_in(bits) {
+                    patch.add(chunk * CHUNK_BLOCKS + index, block_at(&bytes, index));
+                    if patch.is_full() {
+                        self.upload_patch(writer, std::mem::take(&mut patch)).await?;
+                    }
+                }
+            } else {
+                self.content.overlays.insert(chunk, upload_chunk(writer, encode_overlay(bits, &bytes)).await?);
+            }
+            progress((total - self.spool.block_count()) * BLOCK, total * BLOCK);
+        }
+        self.upload_patch(writer, patch).await
+    }
+
+    async fn upload_patch(&mut self, writer: &mut BackupWriter, patch: Patch) -> Result<(), RepoError> {
+        let Patch { blocks, encoded } = patch;
+        if !blocks.is_empty() {
+            let name = writer.put(&Digest::of(&encoded), encoded).await?;
+            self.content.add_patch(name, &blocks);
+        }
         Ok(())
     }
 }
 
-/// Reads a checkpoint from the volume's primary, skipping blocks that the writer's repository has. Blocks are spooled
-/// in a temporary file at `spool_path` until they are stored.
-///
-/// # Errors
-/// [`RepoError::SpoolFull`] when too many blocks would be spooled; stream and disk errors.
-pub async fn read_checkpoint(
-    writer: &BackupWriter,
-    mut primary: Pipe,
-    spool_path: &Path,
-    space: SpaceCheck<'_>,
-) -> Result<VolumeCheckpoint, RepoError> {
-    let path = spool_path.to_owned();
-    let file = Arc::new(blocking(move || open_unlinked(&path)).await??);
-    let mut spool = ReceivedBlocks { file, received: BlockSet::default(), count: 0, digests: Vec::new() };
-    write_record(&mut primary.writer, &CopyHelloV1 { stamp: None }).await?;
-    stream::flush(&mut primary.writer).await?;
-    loop {
-        let frame = read_frame(&mut primary.reader, SYNC_TIMEOUT).await?;
-        let frame = frame.ok_or(StreamError::Io(io::ErrorKind::UnexpectedEof.into()))?;
-        stream::check_not_refused(&frame)?;
-        let kind = wire::verify(&frame).map_err(StreamError::from)?.0.kind;
-        if kind == CompareRequestV1::TYPE {
-            let chunks = spool.chunks_to_request(&stream::decode(&frame)?, writer);
-            write_record(&mut primary.writer, &CompareResponseV1 { chunks }).await?;
-            stream::flush(&mut primary.writer).await?;
-        } else if kind == CommitV1::TYPE {
-            let CommitV1 { stamp, size_bytes } = stream::decode(&frame)?;
-            write_record(&mut primary.writer, &CommitAckV1 { stamp }).await?;
-            stream::flush(&mut primary.writer).await?;
-            return Ok(VolumeCheckpoint { stamp, size_bytes, spool });
-        } else {
-            spool.receive_run(&stream::decode(&frame)?, &mut primary, &mut *space).await?;
+/// One attempt to read a checkpoint. After an error it must be dropped.
+pub struct Capture<'a>(Mutex<(&'a mut BackupWriter, Received)>);
+
+impl<'a> Capture<'a> {
+    /// With a `base`, which may be empty, the backup has format 2. `spool_path` names a temporary file.
+    pub async fn open(
+        writer: &'a mut BackupWriter,
+        base: Option<BackupContent>,
+        spool_path: &Path,
+        limits: SpoolLimits,
+    ) -> Result<Self, RepoError> {
+        let received = Received {
+            has_patches: base.is_some(),
+            content: base.unwrap_or_default(),
+            spool: Spool::open(spool_path, limits.memory_bytes).await?,
+            policy: UploadPolicy::new(limits.upload_bytes),
+            awaited: BTreeSet::new(),
+            last_chunk: 0,
+        };
+        Ok(Capture(Mutex::new((writer, received))))
+    }
+
+    /// Receives blocks until the primary commits a checkpoint. Waits without a timeout, since the primary is in this
+    /// process and sends nothing during an upload.
+    ///
+    /// # Errors
+    /// [`RepoError::SpoolFull`], [`RepoError::Outpaced`]; stream, disk and target errors.
+    pub async fn receive(&self, mut primary: Pipe, space: SpaceCheck<'_>) -> Result<CommitV1, RepoError> {
+        let stamp = self.0.lock().await.1.content.stamp;
+        write_record(&mut primary.writer, &CopyHelloV1 { stamp }).await?;
+        stream::flush(&mut primary.writer).await?;
+        loop {
+            let frame = read_frame(&mut primary.reader, Duration::MAX).await?.ok_or_else(unexpected_end)?;
+            stream::check_not_refused(&frame)?;
+            let kind = wire::verify(&frame).map_err(StreamError::from)?.0.kind;
+            if kind == CompareRequestV1::TYPE {
+                let request: CompareRequestV1 = stream::decode(&frame)?;
+                let (writer, received) = &mut *self.0.lock().await;
+                let chunks = received.compare(&request, writer);
+                write_record(&mut primary.writer, &CompareResponseV1 { chunks }).await?;
+                stream::flush(&mut primary.writer).await?;
+            } else if kind == CommitV1::TYPE {
+                let commit: CommitV1 = stream::decode(&frame)?;
+                write_record(&mut primary.writer, &CommitAckV1 { stamp: commit.stamp }).await?;
+                stream::flush(&mut primary.writer).await?;
+                return Ok(commit);
+            } else {
+                self.receive_run(stream::decode(&frame)?, &mut primary, &mut *space).await?;
+            }
         }
+    }
+
+    async fn receive_run(&self, run: BlockRunV1, primary: &mut Pipe, space: SpaceCheck<'_>) -> Result<(), RepoError> {
+        let count = u64::from(run.count);
+        let (blocks, length) = (run.first..run.first + count, count * BLOCK);
+        let (writer, received) = &mut *self.0.lock().await;
+        if run.digest == Digest::default() {
+            return received.store(blocks, None).await;
+        }
+        let bytes = read_block(&mut primary.reader, &run.digest).await?.filter(|bytes| bytes.len() as u64 == length);
+        let bytes = bytes.ok_or(StreamError::Corrupt { digest: run.digest })?;
+        let mut is_full = |spool: &Spool| !spool.fits_in_memory(count) && space(length).is_some_and(|it| it < length);
+        if is_full(&received.spool) {
+            // The sync has to wait for the target, which is better than no backup.
+            received.upload(writer, false, &|_, _| ()).await?;
+            if is_full(&received.spool) {
+                return Err(RepoError::SpoolFull);
+            }
+        }
+        received.store(blocks, Some(&bytes)).await
+    }
+
+    /// Uploads the spool if it is large. Call it between two syncs.
+    pub async fn upload_if_large(&self, progress: BackupProgress<'_>) -> Result<(), RepoError> {
+        let (writer, received) = &mut *self.0.lock().await;
+        if received.policy.should_upload(received.spool.block_count()) {
+            received.upload(writer, false, progress).await?;
+        }
+        Ok(())
+    }
+
+    /// `commit` is the result of [`Capture::receive`].
+    pub fn into_checkpoint(self, commit: CommitV1) -> VolumeCheckpoint {
+        VolumeCheckpoint { commit, received: self.0.into_inner().1 }
     }
 }
 
+/// A volume's content at one point in time.
+pub struct VolumeCheckpoint {
+    pub commit: CommitV1,
+    received: Received,
+}
+
 impl VolumeCheckpoint {
-    /// Adds the received blocks to the repository; returns the block names of the whole volume.
+    /// Adds the remaining blocks to the repository, and returns the content list of the whole volume.
     pub async fn upload(
         self,
         writer: &mut BackupWriter,
         progress: BackupProgress<'_>,
     ) -> Result<BackupContent, RepoError> {
-        let ReceivedBlocks { file, received, digests, .. } = self.spool;
-        let (blocks, total, zeros) = (self.size_bytes / BLOCK, received.count(), Digest::default());
-        let (mut content, mut done) = (BackupContent::default(), 0);
-        for chunk in 0..blocks.div_ceil(CHUNK_BLOCKS) {
-            let first = chunk * CHUNK_BLOCKS;
-            let (bits, count) = (received.chunk_bitmap(first), CHUNK_BLOCKS.min(blocks - first));
-            let new_blocks: u64 = bits.iter().map(|word| u64::from(word.count_ones())).sum();
-            // If the volume grew after the comparison, the added chunks started as zeros.
-            let before = digests.get(chunk as usize).copied().unwrap_or(Some(zeros));
-            let before = match before {
-                Some(digest) if digest == zeros => BlockName::ZEROS,
-                Some(digest) => writer.repository.key.block_name(&digest),
-                None if new_blocks >= count => BlockName::ZEROS,
-                None => return Err(StreamError::Io(io::ErrorKind::UnexpectedEof.into()).into()),
-            };
-            if new_blocks == 0 {
-                content.chunks.push(before);
-                continue;
-            }
-            let (from, length) = (file.clone(), (count * BLOCK) as usize);
-            let read = blocking(move || -> io::Result<Vec<u8>> {
-                let mut bytes = vec![0; length];
-                // Blocks that were not received read as zeros. They are holes in the spool file or lie past its end.
-                let readable = (from.metadata()?.len().saturating_sub(first * BLOCK) as usize).min(length);
-                from.read_exact_at(&mut bytes[..readable], first * BLOCK)?;
-                Ok(bytes)
-            });
-            let bytes = read.await??;
-            if new_blocks >= count || before == BlockName::ZEROS {
-                content.chunks.push(upload_chunk(writer, bytes).await?);
-            } else {
-                content.chunks.push(before);
-                content.patches.push((chunk, upload_chunk(writer, encode_patch(bits, &bytes)).await?));
-            }
-            done += new_blocks;
-            progress(done, total);
+        let VolumeCheckpoint { commit, mut received } = self;
+        received.upload(writer, true, progress).await?;
+        if !received.awaited.is_empty() {
+            return Err(unexpected_end());
         }
-        Ok(content)
+        received.content.stamp = received.has_patches.then_some(commit.stamp);
+        Ok(received.content)
     }
 }
 
@@ -200,22 +266,31 @@ async fn upload_chunk(writer: &mut BackupWriter, bytes: Vec<u8>) -> Result<Block
     }
 }
 
+/// Uploads the present content of some chunks of a volume that may be in use, and returns their names.
+pub(super) async fn upload_from_image(
+    writer: &mut BackupWriter,
+    volume: &Path,
+    chunks: &[u64],
+    progress: BackupProgress<'_>,
+) -> Result<Vec<BlockName>, RepoError> {
+    let path = volume.to_owned();
+    let image = Arc::new(blocking(move || Image::open(&path)).await??);
+    let (mut names, bytes_of) = (Vec::new(), |chunks: usize| chunks as u64 * CHUNK_BLOCKS * BLOCK);
+    for &chunk in chunks {
+        let from = image.clone();
+        names.push(match blocking(move || from.read_chunk(chunk)).await?? {
+            Some(bytes) => upload_chunk(writer, bytes).await?,
+            None => BlockName::ZEROS,
+        });
+        progress(bytes_of(names.len()), bytes_of(chunks.len()));
+    }
+    Ok(names)
+}
+
 /// Uploads a volume chunk by chunk while it may be in use, so that the following checkpoint has few blocks left to
 /// transfer.
 pub async fn pre_copy(writer: &mut BackupWriter, volume: &Path, progress: BackupProgress<'_>) -> Result<(), RepoError> {
     let path = volume.to_owned();
-    let image = Arc::new(blocking(move || Image::open(&path)).await??);
-    let blocks = image.block_count()?;
-    for first in (0..blocks).step_by(CHUNK_BLOCKS as usize) {
-        progress(first, blocks);
-        let (from, count) = (image.clone(), CHUNK_BLOCKS.min(blocks - first));
-        let read = blocking(move || -> io::Result<Option<Vec<u8>>> {
-            let is_hole = from.is_hole(first * BLOCK, (first + count) * BLOCK);
-            if is_hole { Ok(None) } else { from.read(first, count).map(Some) }
-        });
-        if let Some(bytes) = read.await?? {
-            upload_chunk(writer, bytes).await?;
-        }
-    }
-    Ok(())
+    let chunks = blocking(move || Image::open(&path)?.data_chunks(ALL_CHUNKS, usize::MAX)).await??;
+    upload_from_image(writer, volume, &chunks, progress).await.map(drop)
 }

@@ -11,6 +11,8 @@ use super::pack::{Extent, Table, take_table, write_table};
 
 /// A pack is rewritten when less than `1 / SPARSE_DIVISOR` of it is still needed.
 const SPARSE_DIVISOR: u64 = 2;
+/// No pack is rewritten unless that frees `1 / WASTE_DIVISOR` of the repository. Most sparse packs soon become unused.
+const WASTE_DIVISOR: u64 = 4;
 
 /// The header of an index object, which precedes its tables.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -81,6 +83,27 @@ impl Index {
         self.packs.get(number as usize).copied().unwrap_or_default()
     }
 
+    pub fn pack_of(&self, name: BlockName) -> Option<Digest> {
+        Some(self.pack_digest(self.find(name)?.0))
+    }
+
+    /// Adds the blocks that only `other` has. The others keep their positions, since a second copy may be corrupt.
+    pub fn fill_from(&mut self, other: &Index) {
+        let mut numbers: BTreeMap<Digest, u32> = self.packs.iter().copied().zip(0..).collect();
+        for (name, (pack, extent)) in &other.blocks {
+            let pack = other.pack_digest(*pack);
+            let number = *numbers.entry(pack).or_insert_with(|| {
+                self.packs.push(pack);
+                self.packs.len() as u32 - 1
+            });
+            self.blocks.entry(*name).or_insert((number, *extent));
+        }
+    }
+
+    pub fn remove_pack(&mut self, pack: Digest) {
+        self.blocks.retain(|_, (number, _)| self.packs.get(*number as usize) != Some(&pack));
+    }
+
     pub fn is_empty(&self) -> bool {
         self.blocks.is_empty()
     }
@@ -99,13 +122,19 @@ impl Index {
         tables.into_iter().map(|(pack, table)| (self.pack_digest(pack), table)).collect()
     }
 
-    /// Returns the mostly unused packs, each with its remaining blocks. `sizes` holds each pack's total size in bytes.
+    /// Returns the packs to rewrite, each with its remaining blocks. `sizes` holds each pack's total size in bytes.
     pub fn sparse_packs(&self, sizes: &BTreeMap<Digest, u64>) -> Vec<(Digest, Table)> {
-        let is_sparse = |(pack, table): &(Digest, Table)| {
+        let (mut sparse, mut total, mut wasted) = (Vec::new(), 0, 0);
+        for (pack, table) in self.tables() {
             let needed: u64 = table.iter().map(|(_, extent)| u64::from(extent.bytes)).sum();
-            needed * SPARSE_DIVISOR < sizes.get(pack).copied().unwrap_or_default()
-        };
-        self.tables().into_iter().filter(is_sparse).collect()
+            let size = sizes.get(&pack).copied().unwrap_or_default();
+            total += size;
+            if needed * SPARSE_DIVISOR < size {
+                wasted += size - needed;
+                sparse.push((pack, table));
+            }
+        }
+        if wasted * WASTE_DIVISOR >= total { sparse } else { Vec::new() }
     }
 }
 
@@ -147,5 +176,21 @@ mod tests {
         let sizes = [(a, 300), (b, 300)].into();
         assert_eq!(index.sparse_packs(&sizes), [(a, table(&[1]))]);
         assert_eq!(index.tables().len(), 2);
+        let large = Digest([3; 32]);
+        index.add(large, &table(&[7, 8, 9]));
+        assert!(index.sparse_packs(&[(a, 300), (b, 300), (large, 300)].into()).is_empty(), "too little to gain");
+    }
+
+    #[test]
+    fn a_removed_pack_supplies_only_blocks_without_another_copy() {
+        let [corrupt, good] = [1, 2].map(|n| Digest([n; 32]));
+        let (mut index, mut rebuilt) = (Index::default(), Index::default());
+        index.add(corrupt, &table(&[1, 2]));
+        index.remove_pack(corrupt);
+        assert!(index.is_empty());
+        index.add(good, &table(&[1]));
+        rebuilt.add(corrupt, &table(&[1, 2]));
+        index.fill_from(&rebuilt);
+        assert_eq!([1, 2].map(|n| index.pack_of(name(n))), [Some(good), Some(corrupt)]);
     }
 }

@@ -3,15 +3,15 @@
 //! A repository, `<target>/<volume>/`, contains:
 //! - `format`: the format version and the key's fingerprint
 //! - `backups/<id>`: one per backup; written last
-//! - `pieces/<id>`: a backup's block names, in volume order
+//! - `pieces/<id>`: a backup's content list
 //! - `packs/<id>`: blocks, encrypted to the operator's key
 //! - `index/<id>`: block locations; rebuilt from the packs if lost
 //! - `locks/<id>`: writer locks
 //! - `removed`: removed backups whose blocks are still to be deleted
 //!
 //! Blocks are 1 MiB chunks of the volume, named by a keyed hash of their content, so a stored block is never sent
-//! again. A volume in use is read with the same protocol as for its copies, so a backup is consistent at one point in
-//! time.
+//! again. Changes to parts of chunks are stored as patches. A volume in use is read with the same protocol as for its
+//! copies, so a backup is consistent at one point in time, and reads only what has changed since the previous one.
 //!
 //! Out of scope: backup scheduling, and which node has a volume. The target is not trusted: it can lose backups, but
 //! neither read nor alter them.
@@ -26,9 +26,12 @@ use crate::stream::StreamError;
 
 mod archive;
 pub mod aws_credentials;
+#[cfg(target_os = "linux")]
+mod base;
 mod bucket;
 #[cfg(target_os = "linux")]
 mod checkpoint;
+mod content;
 mod directory;
 mod index;
 mod keys;
@@ -37,10 +40,15 @@ mod lock;
 mod pack;
 mod patch;
 mod prune;
+mod random_access;
 mod read;
 mod repo;
 mod retention;
+#[cfg(target_os = "linux")]
+mod scrub;
 pub mod seal;
+#[cfg(target_os = "linux")]
+mod spool;
 mod store;
 mod target;
 #[cfg(test)]
@@ -49,17 +57,23 @@ mod writer;
 
 pub use archive::ArchiveBuilder;
 #[cfg(target_os = "linux")]
-pub use checkpoint::{VolumeCheckpoint, pre_copy, read_checkpoint};
+pub use base::BackupBase;
+#[cfg(target_os = "linux")]
+pub use checkpoint::{Capture, VolumeCheckpoint, pre_copy};
+pub use content::BackupContent;
 pub use keys::{BackupKey, KeyError, WriteKey};
 pub use lock::{LockEpoch, LockHolder};
+pub use random_access::BackupDevice;
 pub use read::VerifyReport;
-pub use repo::{Backup, BackupContent, BackupEnv, BackupGroup, CLUSTER_PREFIX, FORMAT, ORIGINAL_LINEAGE, Repository};
+pub use repo::{Backup, BackupEnv, BackupGroup, CLUSTER_PREFIX, FORMAT, ORIGINAL_LINEAGE, Repository};
 pub use smartnode_http_client::s3::S3Credentials;
+#[cfg(target_os = "linux")]
+pub use spool::SpoolLimits;
 pub use store::{ListError, Object, ObjectStore, StoreError};
 pub use target::StoreConfig;
 pub use writer::BackupWriter;
 
-/// Progress callback: `(done, total)`.
+/// Progress callback: `(done, total)`, in bytes of data without holes. Reads from a repository count stored bytes.
 pub type BackupProgress<'a> = &'a (dyn Fn(u64, u64) + Send + Sync);
 
 /// Why an operation on backups failed.
@@ -91,9 +105,11 @@ pub enum RepoError {
     /// Blocks of this backup were deleted while it was being written.
     #[error("data that this backup needs was deleted from the repository while the backup was running")]
     BlocksDeleted,
-    /// The volume changed so much during the backup that the changes do not fit in this node's spool file.
+    /// The volume changed so much during the backup that the changes do not fit on this node's disk.
     #[error("not enough disk space on the node to buffer volume changes during the backup")]
     SpoolFull,
+    #[error("the volume is changing faster than this node can read it")]
+    Outpaced,
     /// The stream from the volume's node failed.
     #[error("failed to transfer volume data")]
     Stream(#[from] StreamError),

@@ -53,9 +53,7 @@ impl Repository {
     /// Adds the blocks of a backup to `needed`.
     async fn add_needed(&self, id: &str, needed: &mut BTreeSet<BlockName>) -> Result<(), RepoError> {
         let content = self.read_content_by_id(id).await?;
-        needed.extend(content.chunks);
-        needed.extend(content.patches.into_iter().map(|(_, name)| name));
-        needed.remove(&BlockName::ZEROS);
+        needed.extend(content.names());
         Ok(())
     }
 
@@ -175,7 +173,8 @@ impl BackupWriter {
         let first_missing =
             |writer: &BackupWriter| needed.iter().find(|name| writer.index.find(**name).is_none()).copied();
         if first_missing(self).is_some() {
-            self.index = self.repository.rebuild_index().await?;
+            let rebuilt = self.repository.rebuild_index().await?;
+            self.index.fill_from(&rebuilt);
         }
         match first_missing(self) {
             Some(name) => Err(RepoError::Missing(self.repository.object_name(&format!("block {name:?}")))),

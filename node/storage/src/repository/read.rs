@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use fabric::{Digest, human, random_bytes};
@@ -13,10 +14,11 @@ use tokio::task::JoinHandle;
 
 use super::BackupProgress;
 use super::RepoError;
+use super::content::BackupContent;
 use super::index::Index;
 use super::keys::{BackupKey, BlockName};
 use super::pack::Extent;
-use super::patch::decode_patch;
+use super::patch::{decode_overlay, decode_patch};
 use super::repo::{Backup, Repository, id_of};
 use super::store::StoreError;
 use crate::stream::{blocking, finish, write_block, write_record};
@@ -28,17 +30,18 @@ const READ_AHEAD: usize = 4;
 /// Receives blocks while they are read.
 #[async_trait]
 pub(crate) trait BlockHandler: Send {
-    /// Handles one block; `chunks` are the volume chunks with this content. An error stops the read.
-    async fn handle(&mut self, chunks: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError>;
+    /// Handles one block; `numbers` are those under which it was located. An error stops the read.
+    async fn handle(&mut self, numbers: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError>;
 }
 
-/// The location of the block for one volume chunk.
+/// The location of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct BlockLocation {
-    pub pack: u32,
-    pub extent: Extent,
-    pub name: BlockName,
-    pub chunk: u64,
+struct BlockLocation {
+    pack: u32,
+    extent: Extent,
+    name: BlockName,
+    /// Identifies the block to its handler, for example as a chunk of the volume.
+    number: u64,
 }
 
 /// Groups consecutive items with the same `key`.
@@ -53,28 +56,45 @@ fn group_by<T: PartialEq>(needed: &[BlockLocation], key: impl Fn(&BlockLocation)
     ranges
 }
 
+/// The size of sorted blocks in their packs.
+fn stored_bytes(needed: &[BlockLocation]) -> u64 {
+    needed.chunk_by(|a, b| a.name == b.name).map(|same| u64::from(same[0].extent.bytes)).sum()
+}
+
 type Fetch = JoinHandle<Result<Option<Vec<u8>>, StoreError>>;
 
 impl Repository {
-    /// Looks up the positions of blocks. If a block is missing in the index, the index is rebuilt from the packs.
-    pub(super) async fn locate(
+    fn missing_block(&self, name: BlockName) -> RepoError {
+        RepoError::Missing(self.object_name(&format!("block {name:?}")))
+    }
+
+    /// Looks up the positions of numbered blocks, and sorts them by position.
+    fn locate(
         &self,
-        index: &mut Index,
-        blocks: &[(u64, BlockName)],
+        index: &Index,
+        blocks: impl IntoIterator<Item = (u64, BlockName)>,
     ) -> Result<Vec<BlockLocation>, RepoError> {
-        let is_stored = |name: BlockName| name != BlockName::ZEROS;
-        if blocks.iter().any(|(_, name)| is_stored(*name) && index.find(*name).is_none()) {
-            *index = self.rebuild_index().await?;
+        let mut needed = Vec::new();
+        for (number, name) in blocks {
+            let (pack, extent) = index.find(name).ok_or_else(|| self.missing_block(name))?;
+            needed.push(BlockLocation { pack, extent, name, number });
         }
-        let locate = |(chunk, name): &(u64, BlockName)| {
-            let missing = || RepoError::Missing(self.object_name(&format!("block {name:?}")));
-            let (pack, extent) = index.find(*name).ok_or_else(missing)?;
-            Ok::<_, RepoError>(BlockLocation { pack, extent, name: *name, chunk: *chunk })
-        };
-        let blocks = blocks.iter().filter(|(_, name)| is_stored(*name));
-        let mut needed: Vec<BlockLocation> = blocks.map(locate).collect::<Result<_, RepoError>>()?;
         needed.sort_unstable();
         Ok(needed)
+    }
+
+    /// Reads and decrypts a single block.
+    pub(super) async fn fetch_block(
+        &self,
+        key: &Arc<BackupKey>,
+        index: &Index,
+        name: BlockName,
+    ) -> Result<Vec<u8>, RepoError> {
+        let (pack, extent) = index.find(name).ok_or_else(|| self.missing_block(name))?;
+        let (object, start) = (self.pack_object_name(index.pack_digest(pack)), u64::from(extent.offset));
+        let encrypted = self.store.get(&object, Some(start..start + u64::from(extent.bytes))).await?;
+        let (encrypted, key) = (encrypted.ok_or_else(|| RepoError::Missing(object.clone()))?, key.clone());
+        blocking(move || key.decrypt(name, &encrypted)).await?.ok_or(RepoError::Damaged(object))
     }
 
     /// Starts to fetch the needed part of one pack in the background.
@@ -85,13 +105,13 @@ impl Repository {
         tokio::spawn(async move { store.get(&object, Some(part)).await })
     }
 
-    /// Reads blocks and passes them to `to`, each with its chunk numbers.
+    /// Reads blocks and passes them to `to`, each with its numbers. `on_read` receives the stored size of each.
     async fn read_blocks(
         &self,
         (key, index): (&Arc<BackupKey>, &Index),
         needed: &[BlockLocation],
         to: &mut dyn BlockHandler,
-        progress: BackupProgress<'_>,
+        on_read: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<(), RepoError> {
         let packs = group_by(needed, |item| item.pack);
         let mut in_flight: VecDeque<Fetch> = VecDeque::new();
@@ -112,10 +132,10 @@ impl Repository {
                 let key = key.clone();
                 let block = blocking(move || key.decrypt(name, &encrypted?)).await?;
                 let to_error = if content.is_some() { RepoError::Damaged } else { RepoError::Missing };
-                let chunks: Vec<u64> = needed[group].iter().map(|item| item.chunk).collect();
-                to.handle(&chunks, block.ok_or_else(|| to_error(pack.clone()))).await?;
+                let numbers: Vec<u64> = needed[group].iter().map(|item| item.number).collect();
+                to.handle(&numbers, block.ok_or_else(|| to_error(pack.clone()))).await?;
+                on_read(u64::from(extent.bytes));
             }
-            progress(at as u64 + 1, packs.len() as u64);
         }
         Ok(())
     }
@@ -130,12 +150,16 @@ impl Repository {
         progress: BackupProgress<'_>,
     ) -> Result<(), RepoError> {
         let content = self.read_content(backup).await?;
-        let (mut index, _) = self.load_index().await?;
-        let chunks: Vec<(u64, BlockName)> = (0..).zip(content.chunks).collect();
-        let needed = self.locate(&mut index, &chunks).await?;
-        self.read_blocks((key, &index), &needed, &mut ChunkSender(to), progress).await?;
-        let needed = self.locate(&mut index, &content.patches).await?;
-        self.read_blocks((key, &index), &needed, &mut PatchSender(to), &|_, _| ()).await?;
+        let index = self.index_for(&content).await?;
+        let chunks = self.locate(&index, content.chunks.clone())?;
+        let overlays = self.locate(&index, content.overlays.clone())?;
+        let patches = self.locate(&index, (0u64..).zip(content.patches.clone()))?;
+        let (total, done) =
+            (stored_bytes(&chunks) + stored_bytes(&overlays) + stored_bytes(&patches), AtomicU64::new(0));
+        let report = |bytes: u64| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes, total);
+        self.read_blocks((key, &index), &chunks, &mut ChunkSender(to), &report).await?;
+        self.read_blocks((key, &index), &overlays, &mut OverlaySender(to), &report).await?;
+        self.read_blocks((key, &index), &patches, &mut PatchSender { to, content: &content }, &report).await?;
         let nonce = u64::from_le_bytes(random_bytes(&*self.env.entropy));
         let stamp = Stamp { epoch: 1, at_ms: backup.made_ms, nonce };
         write_record(to, &CommitV1 { stamp, size_bytes: backup.size_bytes }).await?;
@@ -152,8 +176,7 @@ impl Repository {
         for backup in backups {
             match self.read_content(&backup).await {
                 Ok(content) => {
-                    let names = content.chunks.into_iter().chain(content.patches.into_iter().map(|(_, name)| name));
-                    let names: BTreeSet<BlockName> = names.filter(|name| *name != BlockName::ZEROS).collect();
+                    let names: BTreeSet<BlockName> = content.names().collect();
                     blocks.extend(&names);
                     used.insert(backup.id.clone(), (backup, names));
                 }
@@ -166,7 +189,7 @@ impl Repository {
         }
         let (mut index, _) = self.load_index().await?;
         if blocks.iter().any(|name| index.find(*name).is_none()) {
-            index = self.rebuild_index().await?;
+            index.fill_from(&self.rebuild_index().await?);
         }
         let (present, missing): (BTreeSet<BlockName>, BTreeSet<BlockName>) =
             blocks.into_iter().partition(|name| index.find(*name).is_some());
@@ -176,7 +199,9 @@ impl Repository {
             report.errors.insert(message);
         }
         let numbered: Vec<(u64, BlockName)> = (0..).zip(present).collect();
-        let needed = self.locate(&mut index, &numbered).await?;
+        let needed = self.locate(&index, numbered.clone())?;
+        let (total, done) = (stored_bytes(&needed), AtomicU64::new(0));
+        let on_read = |bytes: u64| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes, total);
         let mut verifier = BlockVerifier {
             bad_blocks: missing,
             numbered,
@@ -184,7 +209,7 @@ impl Repository {
             damaged_packs: BTreeSet::new(),
             bytes: 0,
         };
-        self.read_blocks((key, &index), &needed, &mut verifier, progress).await?;
+        self.read_blocks((key, &index), &needed, &mut verifier, &on_read).await?;
         report.errors.append(&mut verifier.errors);
         for object in verifier.damaged_packs {
             let content = self.store.get(&object, None).await?;
@@ -266,18 +291,50 @@ impl<W: AsyncWrite + Send + Unpin> BlockHandler for ChunkSender<'_, W> {
     }
 }
 
-/// Sends the blocks of patches, which replace parts of chunks.
-struct PatchSender<'a, W>(&'a mut W);
+/// Sends the blocks of overlays.
+struct OverlaySender<'a, W>(&'a mut W);
 
 #[async_trait]
-impl<W: AsyncWrite + Send + Unpin> BlockHandler for PatchSender<'_, W> {
+impl<W: AsyncWrite + Send + Unpin> BlockHandler for OverlaySender<'_, W> {
     async fn handle(&mut self, chunks: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError> {
-        let patch = block?;
-        let blocks = decode_patch(&patch).ok_or_else(|| RepoError::Damaged("a patch".into()))?;
+        let overlay = block?;
+        let blocks = decode_overlay(&overlay).ok_or_else(|| RepoError::Damaged("a patch".into()))?;
         for chunk in chunks {
             for (block, bytes) in &blocks {
                 send_block_run(self.0, chunk * CHUNK_BLOCKS + block, bytes).await?;
             }
+        }
+        Ok(())
+    }
+}
+
+/// Sends those blocks of patches that no newer patch or chunk has replaced.
+struct PatchSender<'a, W> {
+    to: &'a mut W,
+    content: &'a BackupContent,
+}
+
+/// Joins the blocks for which one of the numbered `patches` is the source into runs, each with its first block.
+fn current_runs(content: &BackupContent, patches: &[u64], patch: &[u8]) -> Option<Vec<(u64, Vec<u8>)>> {
+    let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
+    for (block, bytes) in decode_patch(patch)? {
+        if content.patch_of(block).is_none_or(|source| !patches.contains(&(source as u64))) {
+            continue;
+        }
+        match runs.last_mut() {
+            Some((first, run)) if *first + run.len() as u64 / BLOCK == block => run.extend_from_slice(bytes),
+            _ => runs.push((block, bytes.to_vec())),
+        }
+    }
+    Some(runs)
+}
+
+#[async_trait]
+impl<W: AsyncWrite + Send + Unpin> BlockHandler for PatchSender<'_, W> {
+    async fn handle(&mut self, patches: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError> {
+        let runs = current_runs(self.content, patches, &block?).ok_or_else(|| RepoError::Damaged("a patch".into()))?;
+        for (first, bytes) in runs {
+            send_block_run(self.to, first, &bytes).await?;
         }
         Ok(())
     }

@@ -9,13 +9,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::RepoError;
+use super::content::{BackupContent, ContentHeader};
 use super::index::{Index, IndexHeader, live_packs};
-use super::keys::{BlockName, WriteKey};
+use super::keys::WriteKey;
 use super::pack::{TAIL_BYTES, read_table};
 use super::store::{Object, ObjectStore};
 
-/// The repository format version that this build writes and reads.
-pub const FORMAT: u32 = 1;
+/// The newest repository format version that this build reads.
+pub const FORMAT: u32 = 2;
+/// A repository keeps this version until a backup needs a newer one.
+const FIRST_FORMAT: u32 = 1;
 /// Objects that are read at the same time.
 const PARALLEL_READS: usize = 16;
 /// Compression level for metadata objects.
@@ -85,15 +88,6 @@ pub struct BackupGroup {
     pub folders: Vec<String>,
 }
 
-/// The content of a backup: names of blocks.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BackupContent {
-    /// The block of each volume chunk, in order.
-    pub chunks: Vec<BlockName>,
-    /// Patches that replace parts of chunks, each with its chunk number.
-    pub patches: Vec<(u64, BlockName)>,
-}
-
 /// The backups of one volume, or of one cluster.
 #[derive(Clone)]
 pub struct Repository {
@@ -145,10 +139,22 @@ impl Repository {
     ) -> Result<Self, RepoError> {
         let folder = folder.to_owned();
         let repository = Repository { store: store.clone(), folder, key: key.clone(), env: env.clone() };
-        let format = FormatHeader { smartnode_volume_backups: FORMAT, key: key.fingerprint() };
-        let text = serde_json::to_vec(&format).map_err(std::io::Error::other)?;
-        store.put(&repository.object_name("format"), text).await?;
+        repository.write_format(FIRST_FORMAT).await?;
         Ok(repository)
+    }
+
+    async fn write_format(&self, version: u32) -> Result<(), RepoError> {
+        let format = FormatHeader { smartnode_volume_backups: version, key: self.key.fingerprint() };
+        let text = serde_json::to_vec(&format).map_err(std::io::Error::other)?;
+        Ok(self.store.put(&self.object_name("format"), text).await?)
+    }
+
+    /// Makes older versions reject the repository by its format, instead of reporting new backups as corrupt.
+    pub(super) async fn raise_format(&self) -> Result<(), RepoError> {
+        let object = self.object_name("format");
+        let text = self.store.get(&object, None).await?.ok_or_else(|| RepoError::Missing(object.clone()))?;
+        let format: FormatHeader = serde_json::from_slice(&text).map_err(|_| damaged(&object))?;
+        if format.smartnode_volume_backups < FORMAT { self.write_format(FORMAT).await } else { Ok(()) }
     }
 
     /// The target's volume repositories that use this key.
@@ -270,12 +276,8 @@ impl Repository {
 
     pub(super) async fn read_content_by_id(&self, id: &str) -> Result<BackupContent, RepoError> {
         let object = self.object_name(&format!("pieces/{id}"));
-        let (patches, chunks) = self.read::<Vec<(u64, [u8; 16])>>(&object).await?;
-        let chunks = chunks.chunks_exact(16).filter_map(|name| name.first_chunk().copied().map(BlockName)).collect();
-        Ok(BackupContent {
-            chunks,
-            patches: patches.into_iter().map(|(chunk, name)| (chunk, BlockName(name))).collect(),
-        })
+        let (header, entries) = self.read::<ContentHeader>(&object).await?;
+        BackupContent::decode(header, &entries).ok_or_else(|| damaged(&object))
     }
 
     /// The existing packs, with their sizes.
@@ -343,6 +345,15 @@ impl Repository {
             Some(index) if !index.is_empty() || existing.is_empty() => Ok((index, false)),
             _ => Ok((self.rebuild_index().await?, true)),
         }
+    }
+
+    /// Loads the index, and searches the packs for any block of `content` that it lacks.
+    pub(super) async fn index_for(&self, content: &BackupContent) -> Result<Index, RepoError> {
+        let (mut index, _) = self.load_index().await?;
+        if content.names().any(|name| index.find(name).is_none()) {
+            index.fill_from(&self.rebuild_index().await?);
+        }
+        Ok(index)
     }
 
     /// Rebuilds the index from the block tables of all packs, omitting packs whose table is corrupt.

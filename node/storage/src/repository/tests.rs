@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "looks at files of backups and volumes, and damages them")]
 
 mod buckets;
+mod incremental;
 mod lineages;
 #[path = "../../../../tests/src/bucket.rs"]
 #[expect(unreachable_pub, reason = "public in the end-to-end tests, which share the file")]
@@ -121,14 +122,13 @@ impl Operator {
         let mut writer = BackupWriter::begin(self.repository(store).await?, &holder("n1")).await?;
         let (near, far) = pipe_pair();
         let mut space = |_: u64| -> Option<u64> { None };
-        let spool = self.scratch.join("waiting");
-        let ((), result) = tokio::join!(
-            run_primary(near, content, concurrent, at_ms),
-            read_checkpoint(&writer, far, &spool, &mut space)
-        );
-        let checkpoint = result?;
-        let metadata =
-            Backup { volume: "data".into(), made_ms: at_ms, size_bytes: checkpoint.size_bytes, ..Backup::default() };
+        let capture =
+            Capture::open(&mut writer, None, &self.scratch.join("spool"), SpoolLimits::for_volumes(1)).await?;
+        let ((), commit) =
+            tokio::join!(run_primary(near, content, concurrent, at_ms), capture.receive(far, &mut space));
+        let checkpoint = capture.into_checkpoint(commit?);
+        let size_bytes = checkpoint.commit.size_bytes;
+        let metadata = Backup { volume: "data".into(), made_ms: at_ms, size_bytes, ..Backup::default() };
         let blocks = checkpoint.upload(&mut writer, &|_, _| ()).await?;
         let backup = writer.commit(metadata, &blocks).await?;
         writer.prune(keep_last(keep), &backup).await?;
@@ -301,9 +301,9 @@ async fn wrong_key_lock_and_damage_are_reported() {
     let report = repository.verify(&operator.key, &|_, _| ()).await.unwrap();
     assert_eq!((report.good.len(), report.damaged.len()), (2, 0), "blocks still in the volume are uploaded again");
 
-    let format = fs::read_to_string(path_of("format")).unwrap().replace("backups\":1", "backups\":2");
+    let format = fs::read_to_string(path_of("format")).unwrap().replace("backups\":1", "backups\":3");
     fs::write(path_of("format"), format).unwrap();
-    assert!(matches!(operator.repository(&store).await, Err(RepoError::NewerFormat(2))));
+    assert!(matches!(operator.repository(&store).await, Err(RepoError::NewerFormat(3))));
 }
 
 /// Backs up the volume during a write whose position and content derive from `at_ms`.
@@ -358,7 +358,9 @@ async fn backup_fails_if_its_blocks_are_deleted_meanwhile() {
     let mut writer = BackupWriter::begin(repository.clone(), &holder("n1")).await.unwrap();
     let name = writer.put(&digest(&content), content.clone()).await.unwrap();
     fs::remove_dir_all(target.path().join(VOLUME.to_string()).join("packs")).unwrap();
-    let result = writer.commit(Backup::default(), &BackupContent { chunks: vec![name], patches: vec![] }).await;
+    let mut list = BackupContent::default();
+    list.set_chunk(0, name);
+    let result = writer.commit(Backup::default(), &list).await;
     assert!(matches!(result, Err(RepoError::BlocksDeleted)), "{result:?}");
     writer.close().await.unwrap();
     assert_eq!(repository.list_backups().await.unwrap().0.len(), 1);

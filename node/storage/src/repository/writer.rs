@@ -3,6 +3,7 @@
 //! A backup exists once its last object is written. An interrupted backup leaves only blocks, which the next backup
 //! reuses. Earlier backups are not affected.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
@@ -10,11 +11,12 @@ use fabric::{Digest, random_bytes};
 use tokio::task::JoinSet;
 
 use super::RepoError;
+use super::content::BackupContent;
 use super::index::{Index, IndexHeader, encode_index};
 use super::keys::BlockName;
 use super::lock::{Lock, LockHolder};
 use super::pack::{FinishedPack, Pack, Table};
-use super::repo::{Backup, BackupContent, Repository, id_of};
+use super::repo::{Backup, Repository, id_of};
 use super::store::{Object, StoreError};
 
 /// Packs that are uploaded at the same time.
@@ -92,7 +94,7 @@ impl BackupWriter {
     }
 
     /// Finishes the current pack and starts to upload it.
-    async fn end_pack(&mut self) -> Result<(), RepoError> {
+    pub(super) async fn end_pack(&mut self) -> Result<(), RepoError> {
         if self.pack.is_empty() {
             return Ok(());
         }
@@ -186,16 +188,17 @@ impl BackupWriter {
         self.read_back().await?;
         self.append_index().await?;
         self.lock.check().await?;
-        let names = content.chunks.iter().chain(content.patches.iter().map(|(_, name)| name));
-        let packs = names.filter_map(|name| Some(self.index.pack_digest(self.index.find(*name)?.0))).collect();
-        if !self.repository.missing_packs(packs).await?.is_empty() {
+        let packs: Option<BTreeSet<Digest>> = content.names().map(|name| self.index.pack_of(name)).collect();
+        if !self.repository.missing_packs(packs.ok_or(RepoError::BlocksDeleted)?).await?.is_empty() {
             return Err(RepoError::BlocksDeleted);
         }
+        if content.stamp.is_some() {
+            self.repository.raise_format().await?;
+        }
         let backup = Backup { id: self.next_id(backup.made_ms).await?, sent_bytes: self.sent_bytes, ..backup };
-        let chunks = content.chunks.iter().flat_map(|name| name.0).collect::<Vec<u8>>();
-        let patches: Vec<(u64, [u8; 16])> = content.patches.iter().map(|(chunk, name)| (*chunk, name.0)).collect();
+        let (header, entries) = content.encode();
         let object = |kind: &str| self.repository.object_name(&format!("{kind}/{}", backup.id));
-        self.repository.write(&object("pieces"), &patches, &chunks).await?;
+        self.repository.write(&object("pieces"), &header, &entries).await?;
         self.repository.write(&object("backups"), &backup, &[]).await?;
         Ok(backup)
     }
