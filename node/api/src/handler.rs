@@ -5,11 +5,13 @@
 //! [`ResourcePath`] through [`ApiState`], or calls one of the `require_` and `check_` functions.
 
 pub use axum::body::Body;
+pub use axum::extract::Request as UpgradeRequest;
 pub use axum::http::{HeaderMap, StatusCode, header};
 pub use axum::response::Response;
 
 pub use crate::extract::{BulkBody, JsonBody, Params, PathParams, read_body};
 pub use crate::handlers::images::{download, stream_body};
+pub use crate::handlers::streams::PendingUpgrade;
 pub use crate::handlers::update::retry_on_conflict;
 pub use crate::respond::{Accepted, DeployResponse, Json, OrNoContent, WithEtag};
 pub use crate::rights::{check_cluster_read, check_node_choice, require_operator, require_operator_or_tenant};

@@ -237,6 +237,7 @@ fn general_bounds() -> Vec<(&'static str, Value)> {
     vec![
         ("Attachment.network", name_schema()),
         ("CopyFiles.path", json!({ "pattern": "^/", "maxLength": PATH_BYTES_MAX })),
+        ("CopyVolumeFiles.path", json!({ "pattern": "^/", "maxLength": PATH_BYTES_MAX })),
         ("CreateApiToken.from", items(API_TOKEN_SCOPE_ITEMS_MAX)),
         ("CreateApiToken.member", name_schema()),
         ("CreateApiToken.name", name_schema()),

@@ -83,9 +83,11 @@ pub(crate) async fn run(session: &mut Session, args: CopyArgs) -> Result<()> {
             let hint = format!("smartnode machine cp {from} - | smartnode machine cp - {to}");
             Err(CliError::new(Exit::Usage, "cannot copy between two machines in one step").hint(hint))
         }
-        (Location::Machine { name, path }, location) => {
+        (Location::Machine { name, path }, _) => {
+            let destination = Destination::open(&to, &format!("machine cp {name}:{path}"))?;
             let files = CopyFiles { path, follow, ..CopyFiles::default() };
-            copy_out(session, &name, &files, location, owners).await
+            let stream = open_copy_stream(session, &name, &files).await?;
+            destination.receive(session, ArchiveSource::Frames(stream), owners).await
         }
         (location, Location::Machine { name, path }) => {
             let files = CopyFiles { path, into: true, unpack: location == Location::Archive, owners, follow: false };
@@ -120,26 +122,72 @@ fn print_summary(session: &Session, CopyStats { files, bytes, skipped: skipped_c
     }
 }
 
-async fn copy_out(session: &mut Session, name: &str, files: &CopyFiles, to: Location, owners: bool) -> Result<()> {
-    let Location::Local(to) = to else {
+/// The producer of an archive that is copied to this host.
+pub(crate) enum ArchiveSource {
+    /// The output of a node.
+    Frames(Duplex),
+    /// Writes the archive on a blocking thread.
+    Local(Box<dyn FnOnce(BlockingStream) -> io::Result<()> + Send>),
+}
+
+fn is_closed(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
+}
+
+impl ArchiveSource {
+    /// Forwards the archive until it ends or `to` is closed.
+    async fn forward(self, to: &mut (impl AsyncWrite + Unpin)) -> Result<()> {
+        let pack = match self {
+            ArchiveSource::Frames(stream) => return receive_output(stream, to).await,
+            ArchiveSource::Local(pack) => pack,
+        };
+        let (mut async_end, blocking_end) = socket_pair()?;
+        let packing = spawn_blocking(move || pack(blocking_end));
+        let forwarded = tokio::io::copy(&mut async_end, to).await;
+        drop(async_end);
+        let packed = packing.await.map_err(io::Error::from)?;
+        match forwarded {
+            Err(error) if is_closed(&error) => Ok(()),
+            Err(error) => Err(error.into()),
+            Ok(_) => packed.map_err(|error| CliError::new(Exit::Failed, error.to_string())),
+        }
+    }
+}
+
+/// Where on this host an archive goes.
+pub(crate) enum Destination {
+    Stdout,
+    Local { to: String, tree: Tree, target: String },
+}
+
+impl Destination {
+    /// `command` is the command line up to the destination, for hints.
+    pub(crate) fn open(to: &str, command: &str) -> Result<Self> {
+        if to != "-" {
+            let (tree, target) = resolve_destination(to).map_err(|error| copy_error(to, &error))?;
+            return Ok(Destination::Local { to: to.to_owned(), tree, target });
+        }
         if io::stdout().is_terminal() {
             return Err(CliError::new(Exit::Usage, "refusing to write a tar archive to a terminal")
-                .hint(format!("smartnode machine cp {name}:{} - > files.tar", files.path)));
+                .hint(format!("smartnode {command} - > files.tar")));
         }
-        let stream = open_copy_stream(session, name, files).await?;
-        crate::output::mark_stdout_used();
-        return receive_output(stream, &mut tokio::io::stdout()).await;
-    };
-    let (tree, target) = resolve_destination(&to).map_err(|error| copy_error(&to, &error))?;
-    let stream = open_copy_stream(session, name, files).await?;
-    let (mut async_end, blocking_end) = socket_pair()?;
-    let options = UnpackOptions { keep_names: false, keep_owners: owners, keep_set_ids: owners };
-    let unpacked = spawn_blocking(move || unpack(&tree, &target, options, blocking_end));
-    receive_output(stream, &mut async_end).await?;
-    drop(async_end);
-    let copied = unpacked.await.map_err(io::Error::from)?.map_err(|error| copy_error(&to, &error))?;
-    print_summary(session, copied);
-    Ok(())
+        Ok(Destination::Stdout)
+    }
+
+    pub(crate) async fn receive(self, session: &mut Session, source: ArchiveSource, owners: bool) -> Result<()> {
+        let Destination::Local { to, tree, target } = self else {
+            crate::output::mark_stdout_used();
+            return source.forward(&mut tokio::io::stdout()).await;
+        };
+        let (mut async_end, blocking_end) = socket_pair()?;
+        let options = UnpackOptions { keep_names: false, keep_owners: owners, keep_set_ids: owners };
+        let unpacked = spawn_blocking(move || unpack(&tree, &target, options, blocking_end));
+        source.forward(&mut async_end).await?;
+        drop(async_end);
+        let copied = unpacked.await.map_err(io::Error::from)?.map_err(|error| copy_error(&to, &error))?;
+        print_summary(session, copied);
+        Ok(())
+    }
 }
 
 fn copy_error(path: &str, error: &io::Error) -> CliError {
@@ -173,9 +221,7 @@ async fn receive_output(mut from: impl AsyncRead + Unpin, to: &mut (impl AsyncWr
             .map_err(connection_lost)?
         {
             Some(ExecFrame::Stdout(bytes)) => match to.write_all(&bytes).await {
-                Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {
-                    return Ok(());
-                }
+                Err(error) if is_closed(&error) => return Ok(()),
                 written => written?,
             },
             Some(ExecFrame::Stderr(bytes)) if stderr.len() < STDERR_BYTES_MAX => stderr.extend(bytes),

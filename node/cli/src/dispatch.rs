@@ -168,6 +168,10 @@ pub(crate) fn check_dry_run(command: &Command) -> Result<(), CliError> {
         Command::Machine(MachineCommand::Console(_)) => "machine console",
         Command::Machine(MachineCommand::Cp(_)) => "machine cp",
         Command::Machine(MachineCommand::Forward { .. }) => "machine forward",
+        Command::Snapshot(volume::SnapshotCommand::Cp(_)) => "snapshot cp",
+        Command::Volume(volume::VolumeCommand::Backups(crate::repository::BackupsCommand::Cp(_))) => {
+            "volume backups cp"
+        }
         _ => return Ok(()),
     };
     Err(CliError::new(Exit::Usage, format!("smartnode {name} does not support --dry-run; nothing was done"))

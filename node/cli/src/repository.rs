@@ -1,9 +1,10 @@
-//! `volume backup` and `volume restore`; `volume backups list`, `verify`, `prune` and `key`.
+//! `volume backup` and `volume restore`; `volume backups list`, `verify`, `prune`, `cp` and `key`.
 //!
 //! Nodes only write backups. The client reads and decrypts them, so the secret key never reaches a node.
 #![expect(clippy::disallowed_methods, reason = "reads and makes key files of the user, which no seam covers")]
 
 mod copies;
+pub(crate) mod files;
 mod first_backup;
 mod group;
 pub(crate) mod lineage;
@@ -156,6 +157,10 @@ pub enum BackupsCommand {
     List(BackupSourceArgs),
     /// Verify backups by reading all their data
     Verify(BackupSourceArgs),
+    /// Copy files out of a backup
+    ///
+    /// Follows the rules of smartnode machine cp, and downloads only the blocks that it needs.
+    Cp(files::CopyBackupFilesArgs),
     /// Delete old backups
     ///
     /// Uses your local credentials, so nodes do not need permission to delete backups.
@@ -190,12 +195,16 @@ fn read_key_file(path: &Path) -> Result<String, CliError> {
 }
 
 impl RepositoryAccessArgs {
-    pub(crate) fn read_key(&self) -> Result<BackupKey, CliError> {
+    fn read_key_text(&self) -> Result<String, CliError> {
         let path = self.key.as_deref().ok_or_else(|| {
             CliError::new(Exit::Usage, "a backup encryption key is required")
                 .hint("pass --key PATH; create a key with: smartnode volume backups key PATH")
         })?;
-        read_key_file(path)?.parse::<BackupKey>().map_err(|error| CliError::from_error(Exit::Usage, &error))
+        read_key_file(path)
+    }
+
+    pub(crate) fn read_key(&self) -> Result<BackupKey, CliError> {
+        self.read_key_text()?.parse::<BackupKey>().map_err(|error| CliError::from_error(Exit::Usage, &error))
     }
 
     /// Builds the storage configuration for an S3 URL or a directory. For S3, includes the user's AWS credentials.
@@ -328,6 +337,7 @@ struct BackupRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<String>,
     lineage: String,
+    id: String,
 }
 
 impl From<StoredBackup> for BackupRow {
@@ -335,7 +345,7 @@ impl From<StoredBackup> for BackupRow {
         let (volume_id, backup) = (found.directory(), found.backup);
         let made = Timestamp::from_millisecond(backup.made_ms as i64).unwrap_or_default().to_string();
         let lineage = backup.lineage().to_owned();
-        let Backup { cluster, tenant, volume, made_ms, size_bytes, sent_bytes, group, .. } = backup;
+        let Backup { id, cluster, tenant, volume, made_ms, size_bytes, sent_bytes, group, .. } = backup;
         BackupRow {
             volume,
             tenant,
@@ -347,13 +357,14 @@ impl From<StoredBackup> for BackupRow {
             volume_id,
             group: group.map(|group| group.id),
             lineage,
+            id,
         }
     }
 }
 
 impl Row for BackupRow {
     const COLUMNS: &'static [&'static str] =
-        &["volume", "tenant", "created", "age", "size", "uploaded", "directory", "group", "lineage"];
+        &["volume", "tenant", "created", "age", "size", "uploaded", "directory", "group", "lineage", "id"];
     fn name(&self) -> String {
         self.made.clone()
     }
@@ -368,6 +379,7 @@ impl Row for BackupRow {
             self.volume_id.clone(),
             self.group.as_deref().unwrap_or("-").chars().take(8).collect(),
             self.lineage.clone(),
+            self.id.clone(),
         ]
     }
 }
@@ -396,6 +408,7 @@ pub(crate) async fn run_backups(session: &mut Session, command: BackupsCommand) 
             output::print_items(global.output, items)
         }
         BackupsCommand::Verify(args) => verify(global, &args).await,
+        BackupsCommand::Cp(args) => files::copy_from_backup(session, args).await,
         BackupsCommand::Prune { from, keep, periods } => prune::run(session, &from, periods.retention(keep)).await,
         BackupsCommand::Key { file } => create_key(global, &file),
     }

@@ -195,6 +195,10 @@ pub enum SnapshotCommand {
     /// List snapshots
     #[command(visible_alias = "ls")]
     List,
+    /// Copy files out of a snapshot
+    ///
+    /// Follows the rules of smartnode machine cp, and needs no machine.
+    Cp(repository::files::CopyFilesArgs),
     /// Roll a volume back to a snapshot
     ///
     /// Changes made since the snapshot are discarded.
@@ -350,7 +354,7 @@ impl SnapshotCommand {
     pub fn is_read_only(&self) -> bool {
         match self {
             SnapshotCommand::Schedule(args) => args.is_read_only(),
-            command => matches!(command, SnapshotCommand::List),
+            command => matches!(command, SnapshotCommand::List | SnapshotCommand::Cp(_)),
         }
     }
 }
@@ -561,6 +565,7 @@ pub(crate) async fn run_snapshot(session: &mut Session, command: SnapshotCommand
         }
         SnapshotCommand::Schedule(args) => settings::schedule(session, args).await,
         SnapshotCommand::List => list(session, true).await,
+        SnapshotCommand::Cp(args) => repository::files::copy_from_snapshot(session, args).await,
         SnapshotCommand::Restore { name, group: Some(true) } => group::restore(session, name).await,
         SnapshotCommand::Restore { name, group } => destructive::restore_snapshot(session, &name, group).await,
         SnapshotCommand::Delete { name, group: true } => group::delete(session, &name).await,

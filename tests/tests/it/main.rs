@@ -7,6 +7,7 @@ mod alerts;
 mod api_tokens;
 mod apps;
 mod backup_drills;
+mod backup_files;
 mod backups;
 mod balancing;
 mod billing;

@@ -1,7 +1,7 @@
 //! Operations on volumes, their backups and retained volumes.
 
-use super::content::{Binary, Empty, Item, Json, Page};
-use super::options::{ListOptions, ReadOptions, WriteOptions};
+use super::content::{Binary, Empty, Item, Json, Page, Upgrade};
+use super::options::{ListOptions, ReadOptions, UpgradeOptions, WriteOptions};
 use super::permission::{MANAGE, OPERATOR_ONLY, USE, VIEW, allow};
 use crate::types;
 
@@ -105,6 +105,13 @@ operations! {
     RestoreVolumeBackup(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/volumes/{name}/backups/restore" {
         id: "restore_backup", permission: allow("restore", "backup", USE), options: [WriteOptions],
         request: Json<types::RestoreBackup>, response: 202 Json<types::Operation>,
+    }
+
+    /// Copy files out of a snapshot, or out of a backup in the target of a volume's schedule. Upgrades to
+    /// `smartnode-stream` with the frames of `exec`: a tar archive is sent as stdout, then exit code 0 or a failure.
+    CopyVolumeFiles(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/volumes/{name}/copy" {
+        id: "copy", permission: allow("cp", "volume", USE), options: [ReadOptions, UpgradeOptions],
+        request: Json<types::CopyVolumeFiles>, response: 101 Upgrade = "Upgraded to a frame stream",
     }
 
     /// Create a volume on this node from backup content. Operators only.

@@ -238,7 +238,7 @@ impl Exec {
     }
 }
 
-fn check_machine_path(field: &str, path: &str) -> Result<(), Failure> {
+pub(super) fn check_machine_path(field: &str, path: &str) -> Result<(), Failure> {
     if !path.starts_with('/') || path.len() > PATH_BYTES_MAX || path.contains('\0') {
         return Err(Failure::invalid(field, path, format!("an absolute path of at most {PATH_BYTES_MAX} bytes")));
     }

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::BackupTarget;
+use super::stream::check_machine_path;
+use crate::failure::Failure;
 
 /// Unset retention counts are omitted, since nodes before version 0.6 reject the fields.
 pub(super) fn is_unset(count: &u32) -> bool {
@@ -86,6 +88,41 @@ pub struct RestoreBackup {
     /// replaced data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
+}
+
+/// Files to copy out of a snapshot or backup, as a tar archive.
+#[derive(Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CopyVolumeFiles {
+    /// Absolute path from the root of the volume.
+    pub path: String,
+    /// Follow a symlink at `path`.
+    #[serde(default)]
+    pub follow: bool,
+    /// Content of the backup key file, to read a backup of the volume. The responding node keeps it in memory until the
+    /// copy ends. Absent for a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// Backup id; requires `key`. Absent selects the newest backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
+}
+
+impl CopyVolumeFiles {
+    pub fn validate(self) -> Result<Self, Failure> {
+        check_machine_path("path", &self.path)?;
+        if self.backup.is_some() && self.key.is_none() {
+            return Err(Failure::invalid("key", "absent", "the backup key"));
+        }
+        Ok(self)
+    }
+}
+
+impl std::fmt::Debug for CopyVolumeFiles {
+    /// Omits the key, so that it cannot appear in logs.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CopyVolumeFiles").field("path", &self.path).finish_non_exhaustive()
+    }
 }
 
 impl std::fmt::Debug for RestoreBackup {

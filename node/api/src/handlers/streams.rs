@@ -289,6 +289,23 @@ where
     response
 }
 
+/// A request for a frame stream, in a handler of another package.
+pub struct PendingUpgrade(OnUpgrade);
+
+impl PendingUpgrade {
+    pub async fn with_body<T: serde::de::DeserializeOwned>(mut request: Request) -> Result<(Self, T)> {
+        let upgrade = take_upgrade(&mut request)?;
+        let body = <JsonBody<T> as axum::extract::FromRequest<()>>::from_request(request, &()).await;
+        let JsonBody(body) = body.map_err(|error| error.0)?;
+        Ok((PendingUpgrade(upgrade), body))
+    }
+
+    /// Responds with 101, and connects the client to `stream`.
+    pub fn relay(self, slot: StreamSlot, stream: Duplex) -> Response {
+        switch_protocols(self.0, slot, |upgraded| relay_session(upgraded, stream))
+    }
+}
+
 /// Copies in both directions and stops as soon as either side closes. Clients never half-close a session, so EOF means
 /// a disconnect, which must also terminate the client's process.
 async fn relay_session(upgraded: Upgraded, machine: Duplex) {

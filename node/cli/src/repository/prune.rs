@@ -25,7 +25,7 @@ fn report(backup: &Backup, count: usize, action: &str) {
 }
 
 /// `None` without a cluster, or without the right to read its lineage.
-async fn own_lineage(session: &mut Session) -> Result<Option<BackupLineage>> {
+pub(super) async fn own_lineage(session: &mut Session) -> Result<Option<BackupLineage>> {
     let response = tokio::time::timeout(LOOKUP_TIMEOUT, lineage::of_cluster(session)).await;
     match response {
         Ok(Ok(own)) => Ok(own),

@@ -3,6 +3,7 @@
 mod backups;
 mod deletion_forecast;
 mod failover;
+mod files;
 mod group_snapshots;
 mod repair;
 mod retained;
@@ -18,5 +19,5 @@ use smartnode_api::handler::Route;
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<crate::manager::VolumeManager>) -> Vec<Route> {
-    [backups::routes(handle), retained::routes(handle), trim::routes(handle)].concat()
+    [backups::routes(handle), files::routes(handle), retained::routes(handle), trim::routes(handle)].concat()
 }

@@ -38,10 +38,19 @@ pub(super) fn no_schedule(name: &Name) -> Failure {
         .hint(format!("an operator can set one: smartnode volume backup {name} --to TARGET --every 1d"))
 }
 
+/// Fails unless the key decrypts the backups in `target`.
+pub(super) fn parse_backup_key(text: &str, target: &BackupTarget) -> Result<BackupKey> {
+    let key = text.parse::<BackupKey>().map_err(|error| Failure::new(codes::INVALID, error.to_string()))?;
+    if *key.write_key() != backup::parse_write_key(target)? {
+        return Err(Failure::new(codes::INVALID, "the backups are encrypted with a different key"));
+    }
+    Ok(key)
+}
+
 impl VolumeManager {
     /// Tenants and restored clusters may share a target and its key, so this returns only the backups of `tenant` that
     /// this cluster or one of its ancestors wrote.
-    async fn backups_in(&self, repository: &Repository, tenant: &Name) -> Result<Vec<Backup>> {
+    pub(super) async fn backups_in(&self, repository: &Repository, tenant: &Name) -> Result<Vec<Backup>> {
         let (mut backups, _) = repository.list_backups().await.map_err(Refusal::from)?;
         let lineages = self.cluster.ledger().read(backup::schedule::backup_lineages);
         backups.retain(|backup| backup.tenant == tenant.as_str() && lineages.iter().any(|it| it == backup.lineage()));
@@ -185,10 +194,7 @@ impl VolumeManager {
         if write.if_revision.is_some_and(|revision| revision != volume.revision) {
             return Err(Failure::new(codes::REVISION, format!("volume {name} has changed")));
         }
-        let key = params.key.parse::<BackupKey>().map_err(|error| Failure::new(codes::INVALID, error.to_string()))?;
-        if *key.write_key() != backup::parse_write_key(&place)? {
-            return Err(Failure::new(codes::INVALID, "the backups are encrypted with a different key"));
-        }
+        let key = parse_backup_key(&params.key, &place)?;
         let steps = self.plan_restore(&volume, &place, &params).await?;
         self.check_steps(write, &steps)?;
         self.check_no_transfer(tenant)?;
