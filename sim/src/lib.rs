@@ -6,6 +6,8 @@
 
 pub mod actor;
 pub mod ambient;
+#[cfg(test)]
+mod block_engine;
 pub mod clock;
 pub mod coverage;
 pub mod disk;

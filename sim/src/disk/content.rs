@@ -35,7 +35,7 @@ enum Change {
 }
 
 /// The bytes of one file.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Content {
     /// The bytes that survive a power cut.
     synced: Vec<u8>,
@@ -45,10 +45,17 @@ pub(crate) struct Content {
     pending: Vec<Change>,
 }
 
+/// Like [`Vec::resize`], which fills byte by byte in unoptimized builds.
+fn resize(bytes: &mut Vec<u8>, length: usize) {
+    bytes.truncate(length);
+    let mut zeros = vec![0; length - bytes.len()];
+    bytes.append(&mut zeros);
+}
+
 fn write_at(bytes: &mut Vec<u8>, at: u64, data: &[u8]) {
     let (start, end) = (at as usize, at as usize + data.len());
     if bytes.len() < end {
-        bytes.resize(end, 0);
+        resize(bytes, end);
     }
     bytes[start..end].copy_from_slice(data);
 }
@@ -72,7 +79,7 @@ impl Content {
 
     /// Truncates the file or extends it with zeros, without a sync.
     pub(crate) fn set_len(&mut self, length: u64) {
-        self.cached.resize(length as usize, 0);
+        resize(&mut self.cached, length as usize);
         self.pending.push(Change::Length(length));
     }
 
@@ -94,7 +101,7 @@ impl Content {
         for change in &self.pending {
             match change {
                 Change::Write { at, data } => write_at(&mut self.cached, *at, data),
-                Change::Length(length) => self.cached.resize(*length as usize, 0),
+                Change::Length(length) => resize(&mut self.cached, *length as usize),
             }
         }
     }
@@ -127,7 +134,7 @@ impl Content {
     fn persist(&mut self, change: Change) {
         match change {
             Change::Write { at, data } => write_at(&mut self.synced, at, &data),
-            Change::Length(length) => self.synced.resize(length as usize, 0),
+            Change::Length(length) => resize(&mut self.synced, length as usize),
         }
     }
 

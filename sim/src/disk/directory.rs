@@ -19,7 +19,7 @@ enum Change {
 }
 
 /// The directory entries of one disk.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Directory {
     synced: BTreeMap<String, Inode>,
     cached: BTreeMap<String, Inode>,
@@ -69,6 +69,14 @@ impl Directory {
     /// Makes all changes durable.
     pub(crate) fn sync(&mut self) {
         for change in std::mem::take(&mut self.pending) {
+            apply(&mut self.synced, &change);
+        }
+    }
+
+    /// Makes a new file's name durable, and with it all earlier changes.
+    pub(crate) fn sync_link(&mut self, inode: Inode) {
+        let position = self.pending.iter().position(|change| matches!(change, Change::Link(_, it) if *it == inode));
+        for change in self.pending.drain(..position.map_or(0, |position| position + 1)) {
             apply(&mut self.synced, &change);
         }
     }

@@ -23,10 +23,12 @@ use rand::seq::IndexedRandom;
 
 mod content;
 mod directory;
+mod file_system;
 
 use content::Content;
 pub use content::WriteLoss;
 use directory::{Directory, Inode};
+pub use file_system::{FileSystem, Interruption, Operation, Trigger};
 
 use crate::limits::{DISK_BYTES, HEADROOM_BYTES, SMALL_FILE_BYTES_MAX, SYNC_US};
 use crate::power::{PowerSupply, PowerSwitch};
