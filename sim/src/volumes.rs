@@ -2,9 +2,11 @@
 //!
 //! Like real volumes, they survive daemon restarts and power cuts. A copy applies each sync atomically. The bit rot
 //! fault also damages copies: truncation is detected on open, but corruption only by comparison with the primary. A
-//! full disk rejects syncs.
+//! full disk rejects syncs. In some runs the volumes count as large, and are verified in the background
+//! (`verification`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::volumes::traits::VolumeInventory;
-use smartnode_storage::volumes::{LocalVolume, RetainedContent, RetentionInfo, Stamp, VolumeError};
+use smartnode_storage::volumes::{LocalVolume, RetainedContent, RetentionInfo, Stamp, VolumeActivity, VolumeError};
 
 use crate::invariants::volumes::VolumeContents;
 use crate::kernel::FakeRuntime;
@@ -29,9 +31,11 @@ mod replication;
 mod retention;
 mod sets;
 mod sites;
+mod verification;
 mod writes;
 
 pub use sites::LastWrite;
+pub use verification::Deferral;
 
 const SYNC_DURATION: Duration = Duration::from_millis(20);
 /// How long a copy waits for the next sync.
@@ -57,6 +61,10 @@ struct StoredVolume {
     stamp: Option<Stamp>,
     content: u64,
     damage: Option<Damage>,
+    /// Set on a new primary until it is verified or repaired.
+    verification: Option<verification::Verification>,
+    /// Set on a copy while its primary is unverified.
+    earlier: Option<verification::Earlier>,
 }
 
 impl StoredVolume {
@@ -86,6 +94,9 @@ struct AllVolumes {
     /// Nonces of the checkpoints taken for snapshots and restores. Such a checkpoint carries the source volume's epoch,
     /// which cannot be compared with the target volume's epoch.
     local_checkpoints: BTreeSet<u64>,
+    /// Nonces of the checkpoints of sets that have an unverified member.
+    unverified_checkpoints: BTreeSet<u64>,
+    deferral: Deferral,
     writes: writes::Writes,
     /// The last content id assigned to a new, empty volume.
     last_content_id: u64,
@@ -201,13 +212,14 @@ pub struct FakeVolumes {
     machines: Arc<FakeRuntime>,
     copies: tokio::sync::Mutex<BTreeMap<(VolumeId, NodeId), Pipe>>,
     receivers: tokio::sync::Mutex<BTreeMap<VolumeId, sets::Receiver>>,
+    feature_level: AtomicU32,
 }
 
 impl FakeVolumes {
     pub fn new(store: VolumeStore, me: NodeId, recorder: Recorder, machines: Arc<FakeRuntime>) -> Self {
         store.lock().writes.runtimes.insert(me, machines.clone());
-        let (copies, receivers) = Default::default();
-        FakeVolumes { store, me, recorder, machines, copies, receivers }
+        let (copies, receivers, feature_level) = Default::default();
+        FakeVolumes { store, me, recorder, machines, copies, receivers, feature_level }
     }
 
     /// The volume as stored on this node. A truncated volume counts as absent.
@@ -249,6 +261,10 @@ impl VolumeInventory for FakeVolumes {
             }
         };
         Ok(retained.into_values().map(to_info).collect())
+    }
+
+    async fn activity(&self, volume: VolumeId) -> VolumeActivity {
+        VolumeActivity { verification: self.verification_progress(volume), ..VolumeActivity::default() }
     }
 }
 

@@ -8,6 +8,7 @@
 //!
 //! A volume rolls back together with a damaged sibling, and its copy is verified only afterwards. Until the rollback
 //! settles, the former primary counts as good while its data is on disk, from where `volume retained restore` gets it.
+//! Unlisted and retained data counts in the same way after a corrupt copy was promoted without verification.
 
 use std::collections::BTreeSet;
 

@@ -39,6 +39,7 @@ pub mod own_disk;
 pub mod roles;
 pub mod routes;
 pub mod same_state;
+pub mod scheduled_snapshots;
 pub mod services;
 pub mod sink_delivery;
 pub mod site_convergence;

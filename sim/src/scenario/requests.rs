@@ -15,15 +15,24 @@ pub enum DatabaseRequest {
     Stop,
     Update,
     Repair,
+    /// Makes all volumes large, so that a failover finds a copy's corruption only after the start.
+    Enlarge,
+    /// Makes a failover verify the first volume before the start.
+    VerifyFirst,
+    /// Schedules snapshots of the first volume.
+    ScheduleSnapshots,
 }
 
 impl DatabaseRequest {
-    pub const ALL: [(Self, &str); 5] = [
+    pub const ALL: [(Self, &str); 8] = [
         (Self::Deploy, "deploy"),
         (Self::Start, "start"),
         (Self::Stop, "stop"),
         (Self::Update, "update"),
         (Self::Repair, "repair"),
+        (Self::Enlarge, "enlarge"),
+        (Self::VerifyFirst, "verify-first"),
+        (Self::ScheduleSnapshots, "schedule-snapshots"),
     ];
 }
 

@@ -1,5 +1,5 @@
 //! Damages the database workload's volumes, and checks their content against invariants I11
-//! (`write_order`) and I12 (`good_copies`).
+//! (`write_order`), I12 (`good_copies`) and I47 (`scheduled_snapshots`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,10 +7,10 @@ use fabric::model::VolumeRecord;
 use fabric::{NodeId, VolumeId};
 use raft_store::state::State;
 
-use super::{AllVolumes, COUNTER_BITS, Damage, RetainedEntry, StoredVolume, VolumeStore};
+use super::{AllVolumes, COUNTER_BITS, Damage, Deferral, RetainedEntry, StoredVolume, VolumeStore};
 use crate::invariants::good_copies::GoodCopies;
 use crate::invariants::lost_writes::WRITE_INTERVAL_MS;
-use crate::invariants::write_order;
+use crate::invariants::{scheduled_snapshots, write_order};
 
 /// Maximum number of recent changes listed in a violation message.
 const HISTORY_MAX: usize = 24;
@@ -90,6 +90,19 @@ impl AllVolumes {
         contents.any(|it| it.epoch == epoch && it.damage.is_none()).then_some(node)
     }
 
+    /// The nodes with intact data from before a corrupt copy was promoted. The ledger lists no other copy until the new
+    /// primary's first sync.
+    fn nodes_with_earlier_data(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
+        let on_primary = volume.primary.and_then(|primary| self.stored(primary.node, volume.id));
+        let is_corrupt = self.deferral == Deferral::All && on_primary.is_some_and(|stored| stored.damage.is_some());
+        let has_data = |node: &NodeId| {
+            let retained = self.retained.get(node).into_iter().flat_map(BTreeMap::values);
+            let retained = retained.filter(|it| it.volume == volume.id).map(|it| &it.stored);
+            retained.chain(self.stored(*node, volume.id)).any(|it| it.epoch > 0 && it.damage.is_none())
+        };
+        self.disks.keys().copied().filter(|node| is_corrupt && has_data(node)).collect()
+    }
+
     /// Counts the changes that scenarios reach only by exact timing, so that they fail once their timing is outdated.
     fn record_situations(&mut self, before: &VolumeRecord, volume: &VolumeRecord, group: &[&VolumeRecord]) {
         let node_of = |record: &VolumeRecord| record.primary.map(|primary| primary.node);
@@ -136,6 +149,9 @@ impl VolumeStore {
                 all.record_coverage("only-former-primary-intact");
                 good.insert(node);
             }
+            if good.is_empty() {
+                good = all.nodes_with_earlier_data(volume);
+            }
             let entry = all.observer.volumes.entry(volume.id);
             let (record, copies) = entry.or_insert_with(|| (volume.clone(), GoodCopies::default()));
             violation = violation.or(copies.check(volume, good, |node| state.nodes.contains_key(&node)));
@@ -144,6 +160,22 @@ impl VolumeStore {
                 all.record_situations(&before, volume, volumes);
                 all.observer.log(describe_volume(volume));
             }
+        }
+        all.report_first(violation)
+    }
+
+    /// Checks the scheduled snapshots of a volume (I47).
+    pub fn check_snapshots(&self, state: &State, volume: &VolumeRecord) -> Option<String> {
+        let schedule = volume.options.snapshot_schedule.as_deref()?;
+        let (mut all, nodes) = (self.lock(), scheduled_snapshots::nodes_of_finished(state, volume));
+        let has_data =
+            |(snapshot, node): &(VolumeId, NodeId)| all.stored(*node, *snapshot).is_some_and(|it| it.epoch > 0);
+        let violation = scheduled_snapshots::check(schedule.keep.last, &nodes.iter().map(has_data).collect::<Vec<_>>());
+        if nodes.windows(2).any(|pair| pair[0].1 != pair[1].1) {
+            all.record_coverage("snapshots-on-two-nodes");
+        }
+        if state.volumes.values().any(VolumeRecord::is_expired_snapshot) {
+            all.record_coverage("snapshot-expired");
         }
         all.report_first(violation)
     }

@@ -1,9 +1,11 @@
 //! Detects damage, and rejects operations on damaged or mounted volumes, as the real store does.
 
+use std::sync::atomic::Ordering;
+
 use async_trait::async_trait;
 use fabric::VolumeId;
 use smartnode_storage::volumes::traits::VolumeIntegrity;
-use smartnode_storage::volumes::{self, ScrubResult, VolumeError};
+use smartnode_storage::volumes::{self, ScrubResult, VerifyFirst, VolumeError};
 
 use super::{Damage, FakeVolumes};
 
@@ -37,6 +39,10 @@ impl FakeVolumes {
 
 #[async_trait]
 impl VolumeIntegrity for FakeVolumes {
+    fn set_feature_level(&self, level: u32) {
+        self.feature_level.store(level, Ordering::Relaxed);
+    }
+
     async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
         let copies = self.copies.lock().await;
         let mut all = self.store.lock();
@@ -51,8 +57,13 @@ impl VolumeIntegrity for FakeVolumes {
         Ok(result)
     }
 
-    async fn verify(&self, volume: VolumeId, _: u64) -> Result<(), VolumeError> {
-        self.verify_copy(volume)
+    async fn verify(&self, volume: VolumeId, epoch: u64, first: VerifyFirst) -> Result<(), VolumeError> {
+        let is_deferred = first != VerifyFirst::Everything && self.defer_verification(volume, epoch);
+        if is_deferred || first == VerifyFirst::Nothing { self.check_intact(volume) } else { self.verify_copy(volume) }
+    }
+
+    async fn verify_next(&self, volume: VolumeId) -> Result<bool, VolumeError> {
+        self.verify_batch(volume).await
     }
 
     async fn damage(&self, volume: VolumeId) -> Option<volumes::Damage> {

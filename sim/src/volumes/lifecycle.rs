@@ -26,7 +26,7 @@ impl VolumeLifecycle for FakeVolumes {
                     all.last_content_id += 1;
                     all.last_content_id
                 };
-                stored = StoredVolume { epoch, stamp: None, content: content_id << COUNTER_BITS, damage: None };
+                stored = StoredVolume { epoch, content: content_id << COUNTER_BITS, ..StoredVolume::default() };
             }
             EpochOrigin::Epoch(before) if (before..epoch).contains(&stored.epoch) => {
                 stored.epoch = epoch;
@@ -34,7 +34,7 @@ impl VolumeLifecycle for FakeVolumes {
             }
             _ => return Err(VolumeError::WrongEpoch { epoch, local: stored.epoch }),
         }
-        self.save(volume, stored);
+        self.save(volume, StoredVolume { earlier: None, ..stored });
         Ok(())
     }
 

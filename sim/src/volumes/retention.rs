@@ -29,6 +29,10 @@ impl VolumeRetention for FakeVolumes {
         self.retain_duplicate(id, info, has_space)
     }
 
+    async fn retain_earlier(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
+        self.retain_earlier_checkpoint(id, info, has_space)
+    }
+
     async fn restore(
         &self,
         retained: VolumeId,
@@ -38,7 +42,7 @@ impl VolumeRetention for FakeVolumes {
         let taken = self.store.lock().retained.entry(self.me).or_default().remove(&retained);
         let stored = taken.ok_or(VolumeError::NotRetained)?.stored;
         self.retain(volume, retention, false).await?;
-        self.save(volume, StoredVolume { epoch, stamp: None, ..stored });
+        self.save(volume, StoredVolume { epoch, stamp: None, verification: None, earlier: None, ..stored });
         self.store.lock().content_checker.pin(volume, stored.content_id());
         Ok(())
     }

@@ -24,8 +24,12 @@ impl FakeVolumes {
     /// Captures all volumes of the set at the same instant.
     fn checkpoint(&self, set: &SetSync<'_>) -> Result<Vec<CommitV1>, VolumeError> {
         let mut commits = Vec::new();
+        let is_unverified = set.members.iter().any(|member| self.stored(member.volume).verification.is_some());
         for member in &set.members {
             self.check_intact(member.volume)?;
+            if is_unverified {
+                self.store.lock().unverified_checkpoints.insert(member.stamp.nonce);
+            }
             if member.copies.iter().any(|copy| copy.0.ends_with(&[0; 16])) {
                 self.store.lock().local_checkpoints.insert(member.stamp.nonce);
             }
@@ -156,7 +160,12 @@ impl FakeVolumes {
             lost.into_iter().for_each(|violation| self.recorder.violation(&violation));
         }
         let (epoch, stamp) = (commit.stamp.epoch, Some(commit.stamp));
-        self.save(volume, StoredVolume { epoch, stamp, content: commit.size_bytes, damage: None });
+        let is_unverified = self.store.lock().unverified_checkpoints.contains(&commit.stamp.nonce);
+        let earlier = local.earlier_checkpoint().filter(|_| is_unverified && !self.is_local_checkpoint(commit));
+        self.save(
+            volume,
+            StoredVolume { epoch, stamp, content: commit.size_bytes, earlier, ..StoredVolume::default() },
+        );
     }
 }
 

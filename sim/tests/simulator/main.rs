@@ -8,3 +8,4 @@ mod runs;
 mod scenarios;
 mod sites;
 mod swarm;
+mod volumes;

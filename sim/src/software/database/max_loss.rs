@@ -1,10 +1,10 @@
 //! A tight maximum loss for the database, and an operator who accepts the failovers that it blocks.
 
 use fabric::model::{MAX_LOSS_LEVEL, MaxLoss};
-use raft_store::command::{Command, ConfigureVolume, FailoverCommand};
+use raft_store::command::{Command, FailoverCommand};
 use raft_store::state::State;
 
-use super::commands;
+use super::{commands, settings};
 
 /// Close to the usual loss, so that some failovers are blocked and others are not.
 const TIGHT: MaxLoss = MaxLoss::Millis(7_000);
@@ -12,17 +12,7 @@ const TIGHT: MaxLoss = MaxLoss::Millis(7_000);
 /// Lowers the limit before the first failover, since invariant I32 compares every loss with the current limit.
 pub(super) fn tighten(state: &State) -> Option<Command> {
     let volume = commands::volumes(state).into_iter().next()?;
-    let request = Box::new(ConfigureVolume {
-        new_id: None,
-        tenant: volume.tenant.clone(),
-        name: volume.name.clone(),
-        size_bytes: None,
-        copies: None,
-        sync_interval_ms: None,
-        constraints: None,
-        preferences: None,
-        expected_revision: Some(volume.revision),
-    });
+    let request = settings::unchanged(volume, Some(volume.revision));
     let is_due =
         state.settings.feature_level >= MAX_LOSS_LEVEL && volume.primary.is_none() && volume.options.max_loss != TIGHT;
     is_due.then(|| FailoverCommand::Configure { request, max_loss: TIGHT }.into())

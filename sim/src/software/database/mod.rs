@@ -7,6 +7,7 @@
 mod commands;
 mod max_loss;
 mod script;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use crate::scenario::Layout;
 use crate::software::budget::Budget;
 use crate::software::history::is_full_replica;
 use crate::software::roster::Roster;
-use crate::volumes::VolumeStore;
+use crate::volumes::{Deferral, VolumeStore};
 
 /// The feature level required to sync several volumes atomically.
 const REQUIRED_LEVEL: u32 = 5;
@@ -92,6 +93,7 @@ struct Workload {
     rng: StdRng,
     layout: Layout,
     has_tight_limit: bool,
+    verifies_first: bool,
     volume_store: VolumeStore,
     budget: Budget,
     steps: VecDeque<Step>,
@@ -129,6 +131,9 @@ impl Workload {
             return commands::end_dedication(state).or_else(recover);
         }
         if let Some(command) = max_loss::tighten(state).filter(|_| self.has_tight_limit) {
+            return Some(command);
+        }
+        if let Some(command) = settings::verify_new_volume_first(state).filter(|_| self.verifies_first) {
             return Some(command);
         }
         if let Some(command) = commands::deploy(state, self.layout) {
@@ -196,11 +201,17 @@ impl Database {
     pub fn new(seed: u64, volume_store: VolumeStore, budget: Budget) -> Self {
         let mut rng = random::stream(seed, "database", &[]);
         let layout = Layout { is_service: rng.random(), copies: rng.random_range(1..=2) };
+        // Scenarios pass the seed 0, and so keep small volumes.
+        let has_large_volumes = seed % 5 >= 3;
+        if has_large_volumes {
+            volume_store.set_deferral(Deferral::IntactOnly);
+        }
         let (steps, triggers, machines) = Default::default();
         let workload = Workload {
             rng,
             layout,
             has_tight_limit: seed.is_multiple_of(2),
+            verifies_first: has_large_volumes && seed.is_multiple_of(3),
             volume_store,
             budget,
             steps,
@@ -231,7 +242,8 @@ impl Database {
             let violation = ledger.read(|state| {
                 workload.max_applied = state.settings.index;
                 workload.machines.extend(commands::machines(state).map(|machine| machine.id));
-                workload.volume_store.check_good_copies(state, &commands::volumes(state))
+                let (store, volumes) = (&workload.volume_store, commands::volumes(state));
+                store.check_good_copies(state, &volumes).or_else(|| store.check_snapshots(state, volumes.first()?))
             });
             violation.into_iter().for_each(|violation| boot.recorder.violation(&violation));
         }

@@ -17,14 +17,14 @@ use smartnode_api_types::types::DrainNode;
 use smartnode_daemon::Node;
 use tokio::time::sleep;
 
-use super::commands;
+use super::{commands, settings};
 use crate::actor::{Boot, HostId};
 use crate::disk::WriteLoss;
 use crate::faults::Action;
 use crate::scenario::{DatabaseRequest, HostRequest, Layout, Request};
 use crate::software::handles::root_write;
 use crate::software::roster::Roster;
-use crate::volumes::VolumeStore;
+use crate::volumes::{Deferral, VolumeStore};
 
 /// Shorter than the start of a machine, so that a host can be cut off during one.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -126,12 +126,19 @@ impl ScriptedOperator {
     }
 
     async fn change_database(&self, node: &Node, request: DatabaseRequest) -> Result<(), Refusal> {
+        if request == DatabaseRequest::Enlarge {
+            self.volume_store.set_deferral(Deferral::All);
+            return Ok(());
+        }
         let next = |state: &State| match request {
             DatabaseRequest::Deploy => commands::deploy(state, self.layout),
             DatabaseRequest::Start => commands::set_desired(state, Desired::Running),
             DatabaseRequest::Stop => commands::set_desired(state, Desired::Stopped),
             DatabaseRequest::Update => commands::update(state),
             DatabaseRequest::Repair => commands::repair(state),
+            DatabaseRequest::VerifyFirst => settings::verify_first(state),
+            DatabaseRequest::ScheduleSnapshots => settings::schedule_snapshots(state),
+            DatabaseRequest::Enlarge => None,
         };
         let cluster = node.cluster();
         cluster.submit(cluster.ledger().read(next).ok_or_else(no_effect)?).await?;
