@@ -371,6 +371,8 @@ pub(crate) struct Checkpoint {
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum SendCommand {
     Sync,
+    /// Syncs until the standby has a new checkpoint, even if writes outpace the link. Needs feature level 6.
+    Checkpoint,
     Verify,
     PrepareStop,
     /// Waits until the machines have stopped for the transfer at this ledger index, then syncs for the last time.
@@ -386,4 +388,6 @@ pub(crate) enum SendResult {
     Current(Vec<u64>),
     /// The standby may still lack this many bytes.
     Behind(u64),
+    /// The standby has a new checkpoint, which is this many milliseconds old.
+    Earlier(u64),
 }

@@ -14,21 +14,25 @@ use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{LEDGER_RETRY_DELAY, wait_for_topics};
-use smartnode_storage::volumes::{SyncResult, VolumeError};
+use smartnode_storage::volumes::{SetSync, SyncResult, VolumeError};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::copy_lag::ERRORS;
+use crate::copy_lag::{CopyStatus, ERRORS};
 use crate::manager::VolumeManager;
 use crate::sets::{self, Member, RUN_TO_PAUSE_RATIO};
 use crate::{copy_placement, damage};
 
+mod lag_limit;
 mod listing;
 
 /// Opens a stream that brings a copy of a volume up to date.
 pub(crate) const COPY: RpcKind = 365;
 /// Minimum time between syncs.
 const SYNC_GAP_MIN: Duration = Duration::from_secs(1);
+/// Minimum time before a sync that a growing backlog requests.
+const EARLY_SYNC_GAP_MIN: Duration = Duration::from_millis(100);
 /// From this feature level on, all nodes can compare their copies with the volume.
 const COMPARE_LEVEL: u32 = 4;
 /// A bulk transfer yields after this time, because a sync blocks moves, snapshots and the volume's other copies.
@@ -136,8 +140,32 @@ pub(crate) async fn run(manager: Arc<VolumeManager>) {
     }
 }
 
-/// Syncs one set until its configuration changes.
+/// The records and the tracked copies of a set's volumes.
+fn with_copies(manager: &VolumeManager, ids: impl Iterator<Item = VolumeId>) -> Vec<(VolumeRecord, Vec<CopyStatus>)> {
+    let volumes: Vec<VolumeRecord> =
+        manager.cluster.ledger().read(|state| ids.filter_map(|id| state.volumes.get(&id).cloned()).collect());
+    volumes.into_iter().map(|volume| (volume.clone(), manager.tracked_copies(volume.id).all)).collect()
+}
+
+/// Syncs one set, and bounds its lag, until its configuration changes.
 async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<MemberConfig> {
+    let ids: Vec<VolumeId> = set.iter().filter(|member| member.is_replicated).map(|member| member.volume).collect();
+    let limit = || {
+        let up = manager.cluster.membership().active();
+        let is_bounded = set.iter().all(|member| member.confirms_syncs);
+        lag_limit::lag_limit(&with_copies(&manager, ids.iter().copied()), |node| is_bounded && up.contains_key(&node))
+    };
+    let backlog = Notify::new();
+    tokio::select! {
+        biased;
+        () = sync_regularly(&manager, &set, &backlog) => {}
+        () = manager.store.limit_lag(&ids, &limit, &backlog) => {}
+    }
+    set
+}
+
+/// `backlog` is notified while the copies lack so much that a sync cannot wait for its interval.
+async fn sync_regularly(manager: &VolumeManager, set: &[MemberConfig], backlog: &Notify) {
     let cluster = &manager.cluster;
     // Sync as often as possible for a stranded machine, which can start on another node once the copies there are
     // complete.
@@ -145,10 +173,10 @@ async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<Me
     let every_ms = set.iter().filter(|member| member.is_replicated).map(interval_ms).min().unwrap_or_default();
     let topics = [Topic::Node(cluster.me()), Topic::Nodes, Topic::Tenants, Topic::Settings];
     let signal = manager.replication.sync_signal();
-    while cluster.ledger().read(|state| is_current(state, &set, cluster.me())) {
+    while cluster.ledger().read(|state| is_current(state, set, cluster.me())) {
         // A request that arrives during this sync starts another.
         let (started, requested) = (Instant::now(), signal.notified());
-        let updated = update_copies(&manager, &set).await;
+        let updated = update_copies(manager, set).await;
         let remaining = Duration::from_millis(every_ms).saturating_sub(started.elapsed());
         let delay = match updated {
             Ok(UpdateOutcome::Done { pause }) => remaining.max(pause * RUN_TO_PAUSE_RATIO),
@@ -162,10 +190,10 @@ async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<Me
             biased;
             () = tokio::time::sleep(delay.max(SYNC_GAP_MIN)) => {}
             () = requested => {}
-            () = wait_for_topics(cluster, &topics, |state| !is_current(state, &set, cluster.me())) => {}
+            () = wait_for_topics(cluster, &topics, |state| !is_current(state, set, cluster.me())) => {}
+            () = async { backlog.notified().await; tokio::time::sleep_until(started + EARLY_SYNC_GAP_MIN).await } => {}
         }
     }
-    set
 }
 
 /// Whether a machine that writes to the volume is waiting for a node while none of its writers is placed, for example
@@ -377,8 +405,11 @@ async fn catch_up(
     is_current: &(dyn Fn() -> bool + Sync),
 ) -> Result<UpdateOutcome, Refusal> {
     while is_current() {
-        let (at_ms, results) = match sets::sync(manager, &plan.members, Some(PASS_TIME_LIMIT), false, is_current).await
-        {
+        let tracked = with_copies(manager, plan.members.iter().map(|member| member.volume));
+        let rebuild = lag_limit::node_to_rebuild(&tracked, manager.cluster.ledger().stamp_ms());
+        let pass_time_limit = Some(PASS_TIME_LIMIT);
+        let options = SetSync { pass_time_limit, may_spool: true, rebuild, is_current, ..SetSync::new(Vec::new()) };
+        let (at_ms, results) = match sets::sync(manager, &plan.members, options).await {
             Err(VolumeError::Preempted) => break,
             result => result?,
         };
@@ -460,11 +491,11 @@ async fn publish_all(manager: &VolumeManager, plan: &SyncPlan, results: &[SyncRe
             .into_iter()
             .filter(|node| !result.incomplete.contains(node))
             .collect(),
-        committed: result.copies.iter().copied().collect(),
+        committed: result.copies.iter().chain(result.advanced.keys()).copied().collect(),
     };
     let members: Vec<_> = plan.volumes.iter().zip(results).map(members).collect();
     for (index, copies) in listing::publish_steps(&members, &plan.chosen) {
-        publish_copies(manager, &plan.volumes[index], copies, !results[index].copies.is_empty()).await?;
+        publish_copies(manager, &plan.volumes[index], copies, !members[index].committed.is_empty()).await?;
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ pub(crate) const ERRORS: &str = "errors";
 /// Lag code: the node is down. This does not cause the node to be avoided after it returns.
 pub(crate) const NODE_DOWN: &str = "node-down";
 /// Lag code: the node's disk is full.
-const DISK_FULL: &str = "disk-full";
+pub(crate) const DISK_FULL: &str = "disk-full";
 /// Occurs in the error of a sync whose stream broke, as after a restart of the peer. It has no code of its own.
 const INTERRUPTED: &str = "stream interrupted";
 
@@ -82,7 +82,7 @@ pub struct CopyStatusV2 {
 pub(crate) type CopyStatus = CopyStatusV2;
 
 impl CopyStatusV2 {
-    fn new(node: NodeId) -> Self {
+    pub(crate) fn new(node: NodeId) -> Self {
         CopyStatus { node, at_ms: None, behind_bytes: 0, pause_us: 0, pause_bytes: 0, lag: None }
     }
 
@@ -149,6 +149,7 @@ impl CopyTracker {
                 *copy = CopyStatus { at_ms: Some(at_ms), pause_us, pause_bytes: bytes, ..CopyStatus::new(*node) };
                 continue;
             }
+            copy.at_ms = sync.advanced.get(node).map(|stamp| stamp.at_ms).max(copy.at_ms);
             let behind = sync.lagging.get(node);
             let measured = behind.or(sync.failed_lag.get(node)).copied();
             copy.behind_bytes = measured.unwrap_or(copy.behind_bytes.saturating_add(sync.written_bytes));

@@ -1,4 +1,4 @@
-//! Reports damaged volumes to the ledger, keeps machines off them, and verifies copies before a failover uses them.
+//! Reports damaged volumes to the ledger, keeps machines off them, and verifies the copies that a failover uses.
 
 use std::time::Duration;
 
@@ -13,11 +13,15 @@ use smartnode_storage::volumes::{Damage, VolumeError};
 use crate::lookup::{group_volumes, local_primary};
 use crate::manager::VolumeManager;
 
+pub(crate) mod background;
+
+/// From this feature level on, a large copy is verified after its machines have started.
+const BACKGROUND_LEVEL: u32 = 6;
 /// Interval between two checks of this node's primaries.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Passes the feature level to the storage layer. Returns whether the ledger records damage.
-fn propagate_feature_level(manager: &VolumeManager) -> bool {
+pub(crate) fn propagate_feature_level(manager: &VolumeManager) -> bool {
     let level = manager.cluster.ledger().read(|state| state.settings.feature_level);
     manager.store.set_feature_level(level);
     level >= VOLUME_DAMAGE_LEVEL
@@ -32,10 +36,16 @@ async fn stored_epoch(manager: &VolumeManager, id: VolumeId) -> Result<u64, Volu
     Ok(manager.store.list_local().await?.get(&id).map_or(0, |stored| stored.epoch))
 }
 
-/// Keeps the ledger's damage reports current until the node stops.
+/// Runs until the node stops.
 pub(crate) async fn run(manager: &VolumeManager) {
+    tokio::join!(report_regularly(manager), background::run(manager));
+}
+
+/// Keeps the ledger's damage reports current.
+async fn report_regularly(manager: &VolumeManager) {
     let cluster = &manager.cluster;
     loop {
+        propagate_feature_level(manager);
         let volumes: Vec<VolumeRecord> =
             cluster.ledger().read(|state| state.volumes_on(cluster.me()).cloned().collect());
         for volume in &volumes {
@@ -162,6 +172,26 @@ fn may_be_unseen_sibling(volume: &VolumeRecord, other: &VolumeRecord) -> bool {
         && ((ours.lost && theirs.lost) || (is_promoted_together && is_unverified))
 }
 
+/// Verifies the first part of a new primary's content. The caller finds any damage.
+async fn verify_copy(
+    manager: &VolumeManager,
+    volume: &VolumeRecord,
+    primary: VolumePrimary,
+    is_moved: bool,
+) -> Result<(), VolumeError> {
+    // The promotion would discard the earlier checkpoint. Without space for it, a repair is still better than none.
+    if manager.cluster.ledger().read(|state| background::is_group_damaged(state, volume))
+        && let Err(refusal) = background::retain_earlier(manager, volume).await
+    {
+        tracing::warn!(volume = %volume.name, reason = %refusal, "failed to retain a copy's earlier checkpoint");
+    }
+    let first = background::first_part(manager, volume, is_moved).await;
+    match manager.store.verify(volume.id, primary.epoch, first).await {
+        Err(VolumeError::Damaged(_)) => Ok(()),
+        verified => verified,
+    }
+}
+
 async fn verify(
     manager: &VolumeManager,
     volume: &VolumeRecord,
@@ -172,10 +202,9 @@ async fn verify(
     let Some(primary) = local_primary(&manager.cluster, volume).filter(has_content) else { return Ok(()) };
     let is_copy = !primary.settled && is_failover(primary);
     if is_copy {
-        match manager.store.verify(volume.id, primary.epoch).await {
-            Ok(()) | Err(VolumeError::Damaged(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        verify_copy(manager, volume, primary, false).await?;
+    } else if !primary.settled && volume.desired_copies > 0 && !volume.options.verify_first {
+        verify_copy(manager, volume, primary, true).await?;
     }
     if let Some(damage) = repair_and_report(manager, volume, primary).await? {
         return Err(reject_damaged(manager, volume, primary, &damage).await);

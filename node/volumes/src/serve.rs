@@ -18,7 +18,7 @@ use crate::status::{
     self, VOLUMES, VOLUMES_MAX, VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2,
 };
 use crate::volume_move::{self, MOVE_VOLUME};
-use crate::{backup, external, handover, retained, sizes, trim};
+use crate::{activity, backup, external, handover, retained, sizes, trim};
 
 /// Asks a voter which node may send an unused volume to the caller, since a worker has no record of it yet.
 const VOLUME_SENDER: RpcKind = 959;
@@ -34,6 +34,7 @@ pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &S
     streams.on_with(COPY, starting, serve_copy);
     crate::failover::register(router, starting);
     sizes::register(router, starting);
+    activity::register(router, starting);
     external::register(router, starting);
     router.on_with(VOLUME_TARGETS, starting, evacuation::serve);
     streams.on_with(MOVE_VOLUME, starting, volume_move::serve);

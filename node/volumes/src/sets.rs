@@ -5,13 +5,12 @@
 //! listed copy on that node. A copy is listed only after such a commit.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use fabric::model::VolumeRecord;
 use fabric::{MachineId, NodeId, Refusal, VolumeId, random_bytes};
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
-use smartnode_storage::volumes::{SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};
+use smartnode_storage::volumes::{CloneOf, SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};
 use tokio::time::Instant;
 
 use crate::manager::VolumeManager;
@@ -105,13 +104,12 @@ async fn find_detached(manager: &VolumeManager, member: &Member) -> Option<Detac
     Some(period)
 }
 
-/// Runs one sync to the copies on other nodes. Returns the checkpoint time and a result for each member.
+/// Runs one sync to the copies on other nodes. Returns the checkpoint time and a result for each member. The
+/// members and the commit mode of `options` are replaced.
 pub(crate) async fn sync(
     manager: &VolumeManager,
     members: &[Member],
-    pass_time: Option<Duration>,
-    is_idle: bool,
-    is_current: &(dyn Fn() -> bool + Sync),
+    options: SetSync<'_>,
 ) -> Result<(u64, Vec<SyncResult>), VolumeError> {
     let mut periods = Vec::new();
     for member in members {
@@ -125,11 +123,11 @@ pub(crate) async fn sync(
             .iter()
             .any(|node| member.copies.contains(node) && !member.required.contains(node))
     };
-    let is_current = || is_current() && !members.iter().any(is_newly_listed);
+    let is_current = || (options.is_current)() && !members.iter().any(is_newly_listed);
     let atomic = manager.cluster.ledger().read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
-    let set =
-        SetSync { members: members.clone(), atomic, pass_time_limit: pass_time, is_idle, is_current: &is_current };
+    let set = SetSync { members: members.clone(), atomic, is_current: &is_current, ..options };
     let (results, mut syncs) = (manager.store.sync_set(&set).await?, Vec::new());
+    confirm_advanced(manager, &members, &results);
     for ((member, result), detached) in members.iter().zip(&results).zip(periods) {
         let (volume, epoch) = (member.volume, member.stamp.epoch);
         let confirmed = |&node: &NodeId| ConfirmedSyncV1 { volume, node, epoch, at_ms: synced_ms, detached };
@@ -137,6 +135,34 @@ pub(crate) async fn sync(
     }
     manager.sync_times.confirm(&manager.cluster, syncs, began.elapsed().as_millis() as u64);
     Ok((at_ms, results))
+}
+
+/// Confirms the checkpoints that earlier syncs took, and that have been committed only now.
+fn confirm_advanced(manager: &VolumeManager, members: &[SetMember], results: &[SyncResult]) {
+    for (member, result) in members.iter().zip(results) {
+        for (&node, stamp) in &result.advanced {
+            let Some(at_ms) = clocks::confirmed_time_ms(*stamp) else { continue };
+            let sync = ConfirmedSyncV1 { volume: member.volume, node, epoch: stamp.epoch, at_ms, detached: None };
+            manager.sync_times.confirm(&manager.cluster, vec![sync], confirmed_stamp_ms(manager).saturating_sub(at_ms));
+        }
+    }
+}
+
+/// Creates local clones that share their blocks with the sources, all as of one instant. Each is `(source, its epoch,
+/// clone)`. Returns false if the host has no reflinks.
+pub(crate) async fn reflink(
+    manager: &VolumeManager,
+    clones: &[(VolumeId, u64, VolumeId)],
+    wanted: &(dyn Fn() -> bool + Sync),
+) -> Result<bool, Refusal> {
+    if clones.iter().any(|(source, ..)| manager.store.image_path(*source).is_none()) {
+        return Ok(false);
+    }
+    let _incoming = Vec::from_iter(clones.iter().map(|(.., volume)| manager.replication.mark_incoming(*volume)));
+    let now = new_stamp(manager, 0);
+    let clones =
+        clones.iter().map(|&(source, epoch, volume)| CloneOf { source, volume, stamp: Stamp { epoch, ..now } });
+    Ok(manager.store.reflink_all(&Vec::from_iter(clones), wanted).await?)
 }
 
 /// Sends volumes to receivers on this node, all as of one instant, and returns that instant in Unix milliseconds. Each
@@ -174,10 +200,13 @@ async fn send_locally(
 ) -> Result<u64, Refusal> {
     while wanted() {
         let (at_ms, members) = stamp_members(manager, members, &|_| vec![copy]);
-        let set = SetSync { members, atomic: false, pass_time_limit: None, is_idle: false, is_current: &|| true };
+        let set = SetSync { atomic: false, may_spool: true, ..SetSync::new(members) };
         let syncs = manager.store.sync_set(&set).await?;
         if syncs.iter().all(|result| result.copies.contains(&copy)) {
             return Ok(at_ms);
+        }
+        if let Some(stamp) = syncs.first().and_then(|result| result.advanced.get(&copy)) {
+            return Ok(stamp.at_ms);
         }
         if !syncs.iter().all(|result| result.lagging.contains_key(&copy)) {
             return Err(Refusal::new("volume", "the copy was interrupted"));

@@ -50,6 +50,8 @@ pub enum SiteSync {
     Current(Vec<Stamp>),
     /// The standby may still lack this many bytes.
     Behind(u64),
+    /// The standby has reached a checkpoint of this age, but lacks later writes.
+    Earlier(Duration),
 }
 
 /// Sends a group's volumes to its standby. Dropping it closes the streams.
@@ -106,6 +108,22 @@ impl SiteSender {
 
     /// Runs one sync. A final one requires that the machines have stopped.
     pub async fn sync(&self, is_final: bool) -> Result<SiteSync, Refusal> {
+        Ok(self.sync_once(is_final, false).await?.0)
+    }
+
+    /// Syncs until the standby has a new checkpoint, however fast the machines write. It stays behind only if this
+    /// node cannot spool one.
+    pub async fn reach_checkpoint(&self) -> Result<SiteSync, Refusal> {
+        loop {
+            match self.sync_once(false, true).await? {
+                (SiteSync::Behind(_), false) => {}
+                (result, _) => return Ok(result),
+            }
+        }
+    }
+
+    /// Also returns whether writes outpace the sync for good.
+    async fn sync_once(&self, is_final: bool, may_spool: bool) -> Result<(SiteSync, bool), Refusal> {
         let (manager, mut members) = (&self.manager, Vec::new());
         let now = sets::new_stamp(manager, 0);
         for volume in self.volumes.iter().copied() {
@@ -117,10 +135,14 @@ impl SiteSender {
             members.push(SetMember { volume, stamp, copies: vec![self.copy], required: vec![self.copy] });
         }
         let (stamps, pass_time_limit) = (members.iter().map(|member| member.stamp).collect(), Some(PASS_TIME_LIMIT));
-        let set = SetSync { members, atomic: true, pass_time_limit, is_idle: is_final, is_current: &|| true };
+        let set = SetSync { pass_time_limit, is_idle: is_final, may_spool, ..SetSync::new(members) };
         let results = manager.store.sync_remote(&set, &self.remote_ids).await?;
         if results.iter().all(|result| result.copies.contains(&self.copy)) {
-            return Ok(SiteSync::Current(stamps));
+            return Ok((SiteSync::Current(stamps), false));
+        }
+        if let Some(stamp) = results.first().and_then(|result| result.advanced.get(&self.copy)) {
+            let age_ms = manager.cluster.ledger().stamp_ms().saturating_sub(stamp.at_ms);
+            return Ok((SiteSync::Earlier(Duration::from_millis(age_ms)), false));
         }
         if !results.iter().all(|result| result.lagging.contains_key(&self.copy)) {
             let reason = results.iter().find_map(|result| result.failed.get(&self.copy).cloned());
@@ -129,12 +151,17 @@ impl SiteSender {
         if !is_final {
             tokio::time::sleep(sets::max_pause(&results) * sets::RUN_TO_PAUSE_RATIO).await;
         }
-        Ok(SiteSync::Behind(results.iter().flat_map(|result| result.lagging.values()).sum()))
+        let bytes = results.iter().flat_map(|result| result.lagging.values()).sum();
+        Ok((SiteSync::Behind(bytes), results.iter().any(|result| !result.outpaced.is_empty())))
     }
 
-    /// Checks the standby against its checksums and repairs it, since a move sends only changed blocks.
+    /// Checks the standby against its checksums and repairs it, since a move sends only changed blocks. A large volume is
+    /// verified after the move instead.
     pub async fn verify(&self) -> Result<(), Refusal> {
         for volume in self.volumes.iter().copied() {
+            if !damage::background::is_verified_before_move(&self.manager, volume).await {
+                continue;
+            }
             let (mut chunk, mut attempts) = (0, 0);
             loop {
                 match self.manager.store.check_copy(volume, self.copy, chunk).await? {
@@ -320,9 +347,8 @@ impl VolumeManager {
                 ));
             };
             let epoch = volume.primary.map_or(0, |primary| primary.epoch).max(stored).saturating_add(1);
-            if should_verify {
-                self.store.verify(id, epoch).await?;
-            }
+            let first = damage::background::first_part(self, &volume, !should_verify).await;
+            self.store.verify(id, epoch, first).await?;
             self.store.begin_epoch(id, epoch, EpochOrigin::Epoch(stored), volume.size_bytes).await?;
             Ok(epoch)
         };

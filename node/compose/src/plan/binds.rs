@@ -18,7 +18,7 @@ const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 /// The cluster's substitute for a bind-mounted host path.
 pub(crate) enum BindSource {
     /// A volume with the content of a folder.
-    Volume(Volume),
+    Volume(Box<Volume>),
     /// The content of a file.
     File(Vec<u8>),
     /// The mount is not needed.
@@ -54,13 +54,13 @@ impl ServiceContext<'_> {
             found => {
                 let filled_from = found.filter(|_| !SCRATCH_FOLDERS.contains(&source)).map(|_| source.to_owned());
                 let legacy_name = sanitize(&format!("{}-{owner}-from-{display_path}", self.project.name));
-                Ok(BindSource::Volume(Volume {
+                Ok(BindSource::Volume(Box::new(Volume {
                     filled_from,
                     sources: [self.project_relative_path(source)].into(),
                     folder: Some(source.to_owned()),
                     formerly: [(self.key.clone(), legacy_name)].into(),
                     ..Volume::named(self.folder_volume_name(source, display_path))
-                }))
+                })))
             }
         }
     }

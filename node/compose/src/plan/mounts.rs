@@ -132,7 +132,7 @@ impl ServiceContext<'_> {
                 Err(error) => return report(Level::Refused, error.to_string()),
             },
             ("bind", Some(source)) => match self.resolve_bind(source, target, owner) {
-                Ok(BindSource::Volume(volume)) => volume,
+                Ok(BindSource::Volume(volume)) => *volume,
                 Ok(BindSource::File(text)) => {
                     if let Some(warning) = self.lost_writes_warning(source).filter(|_| !read_only) {
                         report(Level::Warning, warning);

@@ -88,6 +88,7 @@ impl Sites {
     ) -> Result<SendResult> {
         let synced = match command {
             SendCommand::Sync => sender.sync(false).await,
+            SendCommand::Checkpoint => sender.reach_checkpoint().await,
             SendCommand::Verify => sender.verify().await.map(|()| SiteSync::Current(Vec::new())),
             SendCommand::PrepareStop => {
                 sender.prepare_stop().await;
@@ -101,6 +102,7 @@ impl Sites {
         match synced {
             Ok(SiteSync::Current(stamps)) => Ok(SendResult::Current(stamps.iter().map(|stamp| stamp.nonce).collect())),
             Ok(SiteSync::Behind(bytes)) => Ok(SendResult::Behind(bytes)),
+            Ok(SiteSync::Earlier(age)) => Ok(SendResult::Earlier(age.as_millis() as u64)),
             Err(refusal) if refusal.code == "disk-full" => Err(at_site(site, refusal.into())),
             Err(refusal) => Err(refusal.into()),
         }

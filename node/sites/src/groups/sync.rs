@@ -23,6 +23,8 @@ use crate::remote::{Remote, found};
 pub(super) const TWO_PRIMARIES: &str = "two-primaries";
 /// A sync gives up after this many passes in a row that leave no less to send.
 const STALLED_PASSES_MAX: u32 = 5;
+/// From this feature level on, nodes can spool a checkpoint.
+const SPOOL_LEVEL: u32 = 6;
 const SPEC_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The last attempt to update the standby's specs.
@@ -66,6 +68,16 @@ impl Sender {
             });
         }
         Ok(None)
+    }
+
+    /// Takes a checkpoint first and sends it afterwards, and returns its time. `None` if the node cannot spool it.
+    async fn reach_checkpoint(&mut self) -> Result<Option<Instant>> {
+        let start = Instant::now();
+        Ok(match self.run(SendCommand::Checkpoint).await? {
+            SendResult::Current(_) => Some(start),
+            SendResult::Earlier(age_ms) => Some(start + start.elapsed().saturating_sub(Duration::from_millis(age_ms))),
+            SendResult::Behind(_) => None,
+        })
     }
 }
 
@@ -228,7 +240,12 @@ impl Sites {
             return Err(error.clone());
         }
         job.iter().for_each(|job| job.phase("copying volumes", 100));
-        let start = self.open_sender(group).await?.catch_up(job).await?;
+        let mut sender = self.open_sender(group).await?;
+        let mut start = sender.catch_up(job).await?;
+        if start.is_none() && self.cluster.ledger().read(|state| state.settings.feature_level >= SPOOL_LEVEL) {
+            start = sender.reach_checkpoint().await?;
+        }
+        drop(sender);
         self.confirm_sync(group, start.ok_or_else(|| too_slow(group))?, error).await?;
         error.filter(|_| job.is_some()).cloned().map_or(Ok(()), Err)
     }

@@ -48,7 +48,7 @@ impl BlockSet {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.count() == 0
+        self.0.values().all(|words| words.iter().all(|word| *word == 0))
     }
 
     /// A bitmap of the 256 blocks that begin with `first`, which must be a multiple of 256.
@@ -58,14 +58,45 @@ impl BlockSet {
         words.copied().unwrap_or_default()
     }
 
-    /// Removes and returns the first `count` blocks, rounded up to whole sections.
-    pub(crate) fn take_first(&mut self, count: u64) -> BlockSet {
-        let mut taken = BlockSet::default();
-        while taken.count() < count {
-            let Some((section, words)) = self.0.pop_first() else { break };
-            taken.0.insert(section, words);
+    /// Removes the blocks of another set.
+    pub(crate) fn subtract(&mut self, other: &BlockSet) {
+        for (section, words) in &mut self.0 {
+            let removed = other.0.get(section).into_iter().flat_map(|removed| removed.iter());
+            words.iter_mut().zip(removed).for_each(|(word, removed)| *word &= !removed);
         }
-        taken
+    }
+
+    /// The first chunk at or after `first` that has a block of this set.
+    pub(crate) fn next_chunk(&self, first: u64) -> Option<u64> {
+        const CHUNKS_PER_SECTION: u64 = BLOCKS_PER_SECTION / CHUNK_BLOCKS;
+        let sections = self.0.range(first / CHUNKS_PER_SECTION..).map(|(section, _)| section * CHUNKS_PER_SECTION);
+        let mut chunks = sections.flat_map(|start| start.max(first)..start + CHUNKS_PER_SECTION);
+        chunks.find(|chunk| self.chunk_bitmap(chunk * CHUNK_BLOCKS) != [0; 4])
+    }
+
+    /// Removes and returns the runs of the first chunks, until they have at least `count` blocks. No run spans two chunks.
+    pub(crate) fn pop_runs(&mut self, count: u64) -> Vec<(u64, u64)> {
+        let (mut runs, mut taken) = (Vec::<(u64, u64)>::new(), 0);
+        while let Some(mut entry) = self.0.first_entry() {
+            let start = entry.key() * BLOCKS_PER_SECTION;
+            for (word, base) in entry.get_mut().iter_mut().zip((start..).step_by(64)) {
+                if taken >= count && base.is_multiple_of(CHUNK_BLOCKS) {
+                    return runs;
+                }
+                while *word != 0 {
+                    let bit = u64::from(word.trailing_zeros());
+                    let (first, length) = (base + bit, u64::from((*word >> bit).trailing_ones()));
+                    *word &= !mask(bit, length);
+                    taken += length;
+                    match runs.last_mut() {
+                        Some(run) if run.0 + run.1 == first && !first.is_multiple_of(CHUNK_BLOCKS) => run.1 += length,
+                        _ => runs.push((first, length)),
+                    }
+                }
+            }
+            entry.remove();
+        }
+        runs
     }
 
     /// The blocks as ascending runs of at most `longest` blocks, each with its first block and its length.
@@ -118,13 +149,17 @@ mod tests {
     }
 
     #[test]
-    fn take_first_removes_the_leading_blocks() {
+    fn pop_runs_takes_whole_chunks_from_the_front() {
         let mut blocks = BlockSet::default();
-        blocks.insert(0, 100);
+        blocks.insert(200, 100);
         blocks.insert(5 * BLOCKS_PER_SECTION, 7);
-        let first = blocks.take_first(50);
-        assert_eq!((first.count(), blocks.runs(256)), (100, vec![(5 * BLOCKS_PER_SECTION, 7)]));
-        assert_eq!((blocks.take_first(50).count(), blocks.is_empty()), (7, true));
+        assert_eq!(
+            (blocks.next_chunk(0), blocks.next_chunk(2)),
+            (Some(0), Some(5 * BLOCKS_PER_SECTION / CHUNK_BLOCKS))
+        );
+        assert_eq!(blocks.pop_runs(50), [(200, 56)]);
+        assert_eq!(blocks.pop_runs(50), [(256, 44), (5 * BLOCKS_PER_SECTION, 7)]);
+        assert_eq!((blocks.pop_runs(50), blocks.is_empty(), blocks.next_chunk(0)), (vec![], true, None));
     }
 
     proptest! {

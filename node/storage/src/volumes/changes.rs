@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use super::blocks::BlockSet;
 use super::device::Device;
 use super::dir::VolumeDir;
-use super::history::History;
+use super::gate::PAUSE_MAX;
+use super::history::{History, Pin};
 use super::image::{CHUNK_BLOCKS, Image};
 use super::messages::Stamp;
 use super::trace::Tracer;
@@ -39,8 +40,6 @@ pub(crate) enum ChangeTracker {
     },
 }
 
-/// Longest pause of writers while the last blocks for a copy are read.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Longest pause of writers if the whole volume has to be scanned meanwhile.
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(20);
 
@@ -63,7 +62,7 @@ impl ChangeTracker {
             ChangeTracker::Traced { tracer, .. } => tracer.lock().open_log(dir, device),
             ChangeTracker::Scanned { .. } => History::default(),
         };
-        if let Some(stamp) = current.filter(|stamp| history.since(*stamp).is_none()) {
+        if let Some(stamp) = current.filter(|stamp| !history.has(*stamp)) {
             history.add_checkpoint(stamp);
             self.log_checkpoint(stamp);
         }
@@ -74,6 +73,12 @@ impl ChangeTracker {
     pub(crate) fn log_checkpoint(&self, stamp: Stamp) {
         if let ChangeTracker::Traced { tracer, device } = self {
             tracer.lock().log_checkpoint(*device, stamp);
+        }
+    }
+
+    pub(crate) fn log_pin(&self, pin: Pin) {
+        if let ChangeTracker::Traced { tracer, device } = self {
+            tracer.lock().log_pin(*device, pin);
         }
     }
 

@@ -3,17 +3,16 @@
 //!
 //! The file is sparse: a header, then eight bytes per block. The header identifies the checkpoint that the checksums
 //! describe, so they become invalid when a machine or an older smartnode version changes the image.
-#![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]
 
-use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::sync::Arc;
 
 use fabric::{Digest, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::blocks::BLOCK;
+use super::blocks::{BLOCK, BlockSet};
 use super::dir::{CHECKSUMS, IMAGE, VolumeDir};
+use super::files::{BlockFile, OpenMode};
 use super::image::{CHUNK_BLOCKS, Image, digest};
 use super::messages::{Stamp, StampV1};
 use crate::zeros::is_zero;
@@ -52,7 +51,16 @@ pub struct CheckedChunksV1 {
 
 records!(ChecksumHeaderV1 = (604, 1), CheckChunksV1 = (605, 1), CheckedChunksV1 = (606, 1));
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The result of checking a part of an image.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    pub corrupt: BlockSet,
+    pub read_bytes: u64,
+    /// Where to continue; `None` at the end of the image.
+    pub next_chunk: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Integrity {
     Intact,
     Unknown,
@@ -75,16 +83,16 @@ fn blocks_in(image: &Image, chunk: u64) -> io::Result<u64> {
 /// The checksum file of one copy.
 #[derive(Debug)]
 pub(crate) struct Checksums {
-    file: File,
+    pub(super) file: Arc<dyn BlockFile>,
     header: ChecksumHeaderV1,
 }
 
 impl Checksums {
     /// Opens the checksums of the copy at `stamp`, if there are any.
     pub(crate) fn find(dir: &VolumeDir, stamp: Stamp) -> Option<Self> {
-        let file = OpenOptions::new().read(true).write(true).open(dir.file(CHECKSUMS)).ok()?;
+        let file = dir.open(CHECKSUMS, OpenMode::Write).ok()?;
         let mut frame = wire::encode(&ChecksumHeaderV1::default());
-        file.read_exact_at(&mut frame, 0).ok()?;
+        file.read_into(&mut frame, 0).ok()?;
         let header: ChecksumHeaderV1 = wire::decode(&frame).ok()?;
         let is_valid = [header.current, header.previous].contains(&Some(stamp));
         is_valid.then_some(Checksums { file, header: ChecksumHeaderV1 { current: Some(stamp), ..header } })
@@ -96,11 +104,10 @@ impl Checksums {
             return Ok(found);
         }
         dir.remove(CHECKSUMS)?;
-        let path = dir.file(CHECKSUMS);
-        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
-        let is_complete = fs::metadata(dir.file(IMAGE))?.len() == 0;
+        let file = dir.open(CHECKSUMS, OpenMode::Create)?;
+        let is_complete = dir.open(IMAGE, OpenMode::Read)?.length()? == 0;
         let header = ChecksumHeaderV1 { current: stamp, previous: None, is_complete };
-        file.write_all_at(&wire::encode(&header), 0)?;
+        file.write_from(&wire::encode(&header), 0)?;
         Ok(Checksums { file, header })
     }
 
@@ -110,20 +117,20 @@ impl Checksums {
             Some(bytes) => bytes.chunks(BLOCK as usize).map(checksum).collect(),
             None => vec![ZEROS; count as usize],
         };
-        self.file.write_all_at(sums.as_flattened(), checksum_offset(first))
+        self.file.write_from(sums.as_flattened(), checksum_offset(first))
     }
 
     /// Assigns the checksums to the next checkpoint. [`VolumeDir::flush_with_meta`] flushes them with the image.
     pub(crate) fn advance(&mut self, stamp: Stamp) -> io::Result<()> {
         self.header.previous = self.header.current.replace(stamp);
-        self.file.write_all_at(&wire::encode(&self.header), 0)
+        self.file.write_from(&wire::encode(&self.header), 0)
     }
 
-    fn read_stored(&self, chunk: u64, count: u64) -> io::Result<Vec<Checksum>> {
-        let (mut sums, start) = (vec![UNKNOWN; count as usize], checksum_offset(chunk * CHUNK_BLOCKS));
+    fn read_stored(&self, first: u64, count: u64) -> io::Result<Vec<Checksum>> {
+        let (mut sums, start) = (vec![UNKNOWN; count as usize], checksum_offset(first));
         let bytes = sums.as_flattened_mut();
-        let length = self.file.metadata()?.len().saturating_sub(start).min(bytes.len() as u64);
-        self.file.read_exact_at(&mut bytes[..length as usize], start)?;
+        let length = self.file.length()?.saturating_sub(start).min(bytes.len() as u64);
+        self.file.read_into(&mut bytes[..length as usize], start)?;
         Ok(sums)
     }
 
@@ -133,41 +140,48 @@ impl Checksums {
             return Ok(());
         }
         let count = blocks_in(image, chunk)?;
-        if count == 0 || !self.read_stored(chunk, count)?.contains(&UNKNOWN) {
+        if count == 0 || !self.read_stored(chunk * CHUNK_BLOCKS, count)?.contains(&UNKNOWN) {
             return Ok(());
         }
         let bytes = image.read(chunk * CHUNK_BLOCKS, count)?;
         if digest(&bytes) == expected { self.record(chunk * CHUNK_BLOCKS, count as u32, Some(&bytes)) } else { Ok(()) }
     }
 
-    fn verify_chunk(&self, image: &Image, chunk: u64) -> io::Result<Integrity> {
-        let count = blocks_in(image, chunk)?;
-        if count == 0 {
+    /// Checks some blocks of the image, and adds the corrupt ones to `found`.
+    fn verify_run(&self, image: &Image, (first, count): (u64, u64), found: &mut Findings) -> io::Result<Integrity> {
+        let stored = self.read_stored(first, count)?;
+        if count == 0 || (!self.header.is_complete && is_zero(stored.as_flattened())) {
             return Ok(Integrity::Unknown);
         }
-        let (first, stored) = (chunk * CHUNK_BLOCKS, self.read_stored(chunk, count)?);
-        if is_zero(stored.as_flattened()) {
-            if !self.header.is_complete {
-                return Ok(Integrity::Unknown);
+        let bytes = match image.read_data(first, count) {
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+                found.corrupt.insert(first, count);
+                return Ok(Integrity::Corrupt);
             }
-            if image.is_hole(first * BLOCK, (first + count) * BLOCK) {
-                return Ok(Integrity::Intact);
-            }
-        }
-        let bytes = match image.read(first, count) {
-            Err(error) if error.raw_os_error() == Some(libc::EIO) => return Ok(Integrity::Corrupt),
-            read => read?,
+            read => read?.unwrap_or_default(),
         };
+        found.read_bytes += bytes.len() as u64;
+        let actual = bytes.chunks(BLOCK as usize).map(checksum).chain(std::iter::repeat(ZEROS));
         let mut integrity = Integrity::Intact;
-        for (block, stored) in bytes.chunks(BLOCK as usize).zip(stored) {
+        for ((block, stored), actual) in (first..).zip(stored).zip(actual) {
             match stored {
-                UNKNOWN if !self.header.is_complete => integrity = Integrity::Unknown,
-                UNKNOWN if is_zero(block) => {}
-                stored if stored == checksum(block) => {}
-                _ => return Ok(Integrity::Corrupt),
+                UNKNOWN if !self.header.is_complete => integrity = integrity.max(Integrity::Unknown),
+                UNKNOWN if actual == ZEROS => {}
+                stored if stored == actual => {}
+                _ => {
+                    found.corrupt.insert(block, 1);
+                    integrity = Integrity::Corrupt;
+                }
             }
         }
         Ok(integrity)
+    }
+
+    fn verify_chunk(&self, image: &Image, chunk: u64, found: &mut Findings) -> io::Result<Integrity> {
+        match blocks_in(image, chunk)? {
+            0 => Ok(Integrity::Unknown),
+            count => self.verify_run(image, (chunk * CHUNK_BLOCKS, count), found),
+        }
     }
 
     /// Serves a request of the primary.
@@ -175,7 +189,7 @@ impl Checksums {
         request.matching.iter().try_for_each(|(chunk, digest)| self.backfill(image, *chunk, *digest))?;
         let mut checked = CheckedChunksV1::default();
         for chunk in &request.differing {
-            match self.verify_chunk(image, *chunk)? {
+            match self.verify_chunk(image, *chunk, &mut Findings::default())? {
                 Integrity::Intact => checked.intact.push(*chunk),
                 Integrity::Corrupt => checked.corrupt.push(*chunk),
                 Integrity::Unknown => {}
@@ -184,19 +198,62 @@ impl Checksums {
         Ok(checked)
     }
 
-    /// Reads the whole copy, and returns the byte offset of its first corrupt chunk.
-    pub(crate) fn first_corrupt(&self, image: &Image) -> io::Result<Option<u64>> {
-        for chunk in 0..image.block_count()?.div_ceil(CHUNK_BLOCKS) {
-            if self.verify_chunk(image, chunk)? == Integrity::Corrupt {
-                return Ok(Some(chunk * CHUNK_BLOCKS * BLOCK));
+    /// Checks these runs, as far as they are within the image.
+    pub(crate) fn verify_runs(&self, image: &Image, runs: &[(u64, u64)]) -> io::Result<Findings> {
+        let (mut found, end) = (Findings::default(), image.block_count()?);
+        for &(first, count) in runs.iter().filter(|(first, _)| *first < end) {
+            self.verify_run(image, (first, count.min(CHUNK_BLOCKS).min(end - first)), &mut found)?;
+        }
+        Ok(found)
+    }
+
+    /// Checks the next chunks that have data or checksums, starting at `first`.
+    pub(crate) fn verify_batch(&self, image: &Image, first: u64) -> io::Result<Findings> {
+        const READ_BYTES_MAX: u64 = 32 << 20;
+        const CHUNKS_MAX: usize = 1_024;
+        let end = image.block_count()?.div_ceil(CHUNK_BLOCKS);
+        let next = |chunk: u64| -> io::Result<Option<u64>> {
+            let offset = self.file.next_data(checksum_offset(chunk * CHUNK_BLOCKS));
+            let with_sums = offset.map(|offset| (offset - BLOCK) / size_of::<Checksum>() as u64 / CHUNK_BLOCKS);
+            Ok(image.next_data_chunk(chunk)?.into_iter().chain(with_sums).min().filter(|chunk| *chunk < end))
+        };
+        let mut found = Findings { next_chunk: next(first)?, ..Findings::default() };
+        for _ in 0..CHUNKS_MAX {
+            let Some(chunk) = found.next_chunk.filter(|_| found.read_bytes < READ_BYTES_MAX) else { break };
+            self.verify_chunk(image, chunk, &mut found)?;
+            found.next_chunk = next(chunk + 1)?;
+        }
+        Ok(found)
+    }
+
+    /// Reads the whole copy, and returns the byte offset of its first corrupt chunk. Reports the bytes of each batch.
+    pub(crate) fn first_corrupt(&self, image: &Image, on_read: &dyn Fn(u64)) -> io::Result<Option<u64>> {
+        let mut next = Some(0);
+        while let Some(first) = next {
+            let found = self.verify_batch(image, first)?;
+            if let Some(offset) = found.first_corrupt() {
+                return Ok(Some(offset));
             }
+            on_read(found.read_bytes);
+            next = found.next_chunk;
         }
         Ok(None)
     }
 }
 
+impl Findings {
+    /// The byte offset of the first corrupt chunk.
+    pub(crate) fn first_corrupt(&self) -> Option<u64> {
+        self.corrupt.next_chunk(0).map(|chunk| chunk * CHUNK_BLOCKS * BLOCK)
+    }
+}
+
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "makes a volume's files")]
 mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::FileExt;
+
     use super::*;
 
     const DATA: [u8; BLOCK as usize] = [7; BLOCK as usize];
@@ -207,7 +264,7 @@ mod tests {
 
     fn empty_copy() -> (tempfile::TempDir, VolumeDir, File, Image) {
         let directory = tempfile::tempdir().unwrap();
-        let dir = VolumeDir(directory.path().to_owned());
+        let dir = VolumeDir::new(directory.path().to_owned());
         let (file, image) = (File::create(dir.file(IMAGE)).unwrap(), Image::open(&dir.file(IMAGE)).unwrap());
         (directory, dir, file, image)
     }
@@ -219,12 +276,12 @@ mod tests {
         file.set_len(4 << 20).unwrap();
         file.write_all_at(&DATA, 1 << 20).unwrap();
         sums.record(CHUNK_BLOCKS, 1, Some(&DATA)).unwrap();
-        assert_eq!(sums.first_corrupt(&image).unwrap(), None);
+        assert_eq!(sums.first_corrupt(&image, &drop).unwrap(), None);
         file.write_all_at(b"x", 3 << 20).unwrap();
-        assert_eq!(sums.first_corrupt(&image).unwrap(), Some(3 << 20));
+        assert_eq!(sums.first_corrupt(&image, &drop).unwrap(), Some(3 << 20));
         file.set_len(0).unwrap();
         file.set_len(4 << 20).unwrap();
-        assert_eq!(sums.first_corrupt(&image).unwrap(), Some(1 << 20));
+        assert_eq!(sums.first_corrupt(&image, &drop).unwrap(), Some(1 << 20));
     }
 
     #[test]

@@ -6,10 +6,10 @@ use fabric::{human, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::checksums::Checksums;
-use super::dir::{CHECKSUMS, CORRUPT, DIRTY, IMAGE, UNVERIFIED, VolumeDir};
+use super::dir::{CHECKSUMS, CORRUPT, DIRTY, UNVERIFIED, VERIFYING, VolumeDir};
 use super::dirty_log::{DETACHED, DirtyLog};
-use super::image::Image;
 use super::messages::VolumeMeta;
+use super::recent;
 
 /// Damage that prevents a node from sending a volume or starting machines with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,13 +52,23 @@ pub(crate) fn mark_primary_corrupt(dir: &VolumeDir, bytes: u64) -> io::Result<()
     forget_checkpoint(dir)
 }
 
-/// Checks a copy against its checksums, and records a mismatch.
-pub(crate) fn verify_copy(dir: &VolumeDir) -> io::Result<()> {
-    let meta = dir.meta()?;
-    let Some(checksums) = meta.stamp.and_then(|stamp| Checksums::find(dir, stamp)) else { return Ok(()) };
-    let Some(offset) = checksums.first_corrupt(&Image::open(&dir.file(IMAGE))?)? else { return Ok(()) };
+/// Checks a copy against its checksums, and records a mismatch. Reports the bytes that it reads.
+pub(crate) fn verify_copy(dir: &VolumeDir, on_read: &dyn Fn(u64)) -> io::Result<()> {
+    let Some(checksums) = dir.meta()?.stamp.and_then(|stamp| Checksums::find(dir, stamp)) else { return Ok(()) };
+    checksums.first_corrupt(&dir.image()?, on_read)?.map_or(Ok(()), |offset| mark_mismatch(dir, offset))
+}
+
+/// Like [`verify_copy`], but only for the start of the file system and the blocks of the latest syncs.
+pub(crate) fn verify_recent(dir: &VolumeDir) -> io::Result<()> {
+    let Some(checksums) = dir.meta()?.stamp.and_then(|stamp| Checksums::find(dir, stamp)) else { return Ok(()) };
+    let found = checksums.verify_runs(&dir.image()?, &recent::to_verify(dir))?;
+    found.first_corrupt().map_or(Ok(()), |offset| mark_mismatch(dir, offset))
+}
+
+/// Records that the chunk at a byte offset fails its checksums.
+pub(crate) fn mark_mismatch(dir: &VolumeDir, offset: u64) -> io::Result<()> {
     let reason = format!("checksum mismatch at offset {}", human::bytes(offset));
-    dir.write(CORRUPT, &CorruptionV1 { epoch: meta.epoch, reason })
+    dir.write(CORRUPT, &CorruptionV1 { epoch: dir.meta()?.epoch, reason })
 }
 
 /// Discards the checkpoint, dirty log and checksums, so that the next sync compares the whole image.
@@ -73,13 +83,14 @@ pub(crate) fn forget_checkpoint(dir: &VolumeDir) -> io::Result<()> {
 /// Clears the corruption marker and accepts the current content.
 pub(crate) fn clear(dir: &VolumeDir) -> io::Result<()> {
     forget_checkpoint(dir)?;
+    dir.remove(VERIFYING)?;
     dir.remove(CORRUPT)
 }
 
 /// Prepares the directory for receiving a copy. Suspect content is compared in full.
 pub(crate) fn prepare_for_copy(dir: &VolumeDir) -> io::Result<()> {
-    let is_suspect = dir.file(CORRUPT).try_exists()? || dir.file(UNVERIFIED).try_exists()?;
-    if is_suspect { clear(dir) } else { dir.remove(DIRTY) }
+    let is_suspect = dir.has(CORRUPT)? || dir.has(UNVERIFIED)?;
+    if is_suspect { clear(dir) } else { [DIRTY, VERIFYING].into_iter().try_for_each(|name| dir.remove(name)) }
 }
 
 /// Detects an image that was modified while it had no loop device, based on its mtime.

@@ -20,6 +20,7 @@ use rustix::mount::{
 };
 
 use super::btrfs;
+use super::gate::Gate;
 use super::superblock::{self, Superblock};
 
 /// Major number of loop devices.
@@ -102,6 +103,7 @@ pub(crate) struct Device {
     pub path: PathBuf,
     /// Minor number.
     pub number: u32,
+    pub gate: Gate,
 }
 
 impl Device {
@@ -204,7 +206,12 @@ impl Device {
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(Device { file: OpenOptions::new().read(true).write(writable).open(&path)?, path, number })
+        Ok(Device {
+            file: OpenOptions::new().read(true).write(writable).open(&path)?,
+            path,
+            number,
+            gate: Gate::default(),
+        })
     }
 
     /// Whether the device's file system is mounted anywhere.
@@ -232,6 +239,16 @@ impl Device {
         let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(rustix::fs::openat(&mount, ".", flags, rustix::fs::Mode::empty())?)
+    }
+
+    /// Like [`Device::mount_root`], but only if the file system is mounted already.
+    pub(crate) fn root_if_mounted(&self) -> io::Result<Option<OwnedFd>> {
+        self.is_mounted().then(|| self.mount_root()).transpose()
+    }
+
+    /// Writes the dirty pages of a mounted file system to the device.
+    pub(crate) fn flush(&self) -> io::Result<()> {
+        Ok(self.root_if_mounted()?.map_or(Ok(()), rustix::fs::syncfs)?)
     }
 
     /// Extends the mounted file system after its backing file has grown, and flushes the change.

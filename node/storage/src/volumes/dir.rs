@@ -4,14 +4,19 @@
 //! - `note`: a framed `VolumeMeta` with the content's epoch and checkpoint
 //! - `round`: the journal of blocks that a copy has received since its last checkpoint
 //! - `decision`: commits the journals of a volume set; one file, linked into all its directories
+//! - `applying`: how much of a large journal is in the image already
+//! - `checksums`, `recent`: a copy's block checksums, and the blocks of its latest syncs
+//! - `earlier`, `earlier-blocks`: a copy's checkpoint from before its primary changed
+//! - `dirty`, `verifying`, `scrubbed`: a primary's dirty log, and the progress of its verification and scrubs
 //! - `damaged`: a file system that could not be repaired, and was replaced by a copy
 #![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use fabric::human;
@@ -20,10 +25,11 @@ use fabric::wire::{self, Readable, Record};
 use rustix::fs::AtFlags;
 
 use super::device::Device;
+use super::files::{BlockFile, Files, HostFiles, OpenMode};
+use super::image::Image;
 use super::messages::{CommitV1, Stamp, VolumeMeta};
 use super::superblock::{self, Superblock};
 use super::{VolumeError, btrfs, journal};
-use crate::tree::flush;
 
 /// The file with the file system.
 pub(crate) const IMAGE: &str = "image";
@@ -37,15 +43,22 @@ pub(crate) const DIRTY: &str = "dirty";
 pub(crate) const CORRUPT: &str = "corrupt";
 /// Marks an image that may have been modified outside its device.
 pub(crate) const UNVERIFIED: &str = "unverified";
+/// Marks a primary whose blocks are still being checked against the checksums that it had as a copy.
+pub(crate) const VERIFYING: &str = "verifying";
+pub(crate) const EARLIER_DATA: &str = "earlier";
+pub(crate) const EARLIER_BLOCKS: &str = "earlier-blocks";
+/// The state of the last backup. While it exists, writes are tracked even without copies.
+pub(crate) const BACKUP_BASE: &str = "backup-base";
 pub(crate) const META: &str = "note";
 /// A quarantined image that could not be mounted.
 const DAMAGED: &str = "damaged";
+const TEMPORARY: &str = "tmp";
 /// A file system that is being created.
 const NEW_IMAGE: &str = "image.new";
 
 /// The directory of a volume on this node.
 #[derive(Debug, Clone)]
-pub(crate) struct VolumeDir(pub PathBuf);
+pub(crate) struct VolumeDir(pub PathBuf, Arc<dyn Files>);
 
 /// An image that still matches a checkpoint. The checkpoint was removed from the metadata in advance, because a machine
 /// may be about to write.
@@ -82,18 +95,43 @@ pub(crate) fn with_context<T>(what: &str, path: &Path, result: io::Result<T>) ->
 }
 
 impl VolumeDir {
+    pub(crate) fn new(path: PathBuf) -> Self {
+        VolumeDir(path, Arc::new(HostFiles))
+    }
+
+    /// A directory on another file system. Only the functions that a copy needs work there.
+    pub(crate) fn on(files: Arc<dyn Files>, path: PathBuf) -> Self {
+        VolumeDir(path, files)
+    }
+
+    pub(crate) fn files(&self) -> &dyn Files {
+        &*self.1
+    }
+
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
+    pub(crate) fn open(&self, name: &str, mode: OpenMode) -> io::Result<Arc<dyn BlockFile>> {
+        self.1.open(&self.file(name), mode)
+    }
+
+    pub(crate) fn image(&self) -> io::Result<Image> {
+        Ok(Image { file: self.open(IMAGE, OpenMode::ReadDirect)?, path: self.file(IMAGE) })
+    }
+
+    pub(crate) fn has(&self, name: &str) -> io::Result<bool> {
+        Ok(fabric::if_found(self.1.modified(&self.file(name)))?.is_some())
+    }
+
+    /// Makes renames, links and removals durable.
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        self.1.sync_dir(&self.0)
+    }
+
     /// Creates the directory if it does not exist.
     pub(crate) fn create_dir(&self) -> io::Result<()> {
-        if self.0.is_dir() {
-            return Ok(());
-        }
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-        // Without flushing the parent directories, a power failure could remove this one with its content.
-        self.0.ancestors().skip(1).take(2).try_for_each(|parent| File::open(parent)?.sync_all())
+        self.1.create_dir(&self.0)
     }
 
     /// Reads a framed record. Returns `None` if the file does not exist, and an `InvalidData` error if it is corrupt.
@@ -101,45 +139,47 @@ impl VolumeDir {
     where
         T::Archived: Readable<T>,
     {
-        match fs::read(self.file(name)) {
-            Ok(frame) => {
-                wire::decode(&frame).map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let Some(file) = fabric::if_found(self.open(name, OpenMode::Read))? else { return Ok(None) };
+        let mut frame = vec![0; file.length()? as usize];
+        file.read_into(&mut frame, 0)?;
+        wire::decode(&frame).map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
     /// Writes a framed record durably and atomically.
     pub(crate) fn write<T: Record>(&self, name: &str, record: &T) -> io::Result<()> {
-        self.write_with(name, record, Vec::new())
+        self.write_with(name, record, &[])
     }
 
-    /// Like [`Self::write`], and also flushes the `files` that the record describes.
-    fn write_with<T: Record>(&self, name: &str, record: &T, files: Vec<File>) -> io::Result<()> {
-        let temporary = self.file("tmp");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(&wire::encode(record))?;
-        flush::fsync_all(files.into_iter().chain([file]).map(Into::into).collect())?;
-        fs::rename(&temporary, self.file(name))?;
-        File::open(&self.0)?.sync_all()
+    /// Overwrites a record without flushing it. After a power cut it may be old, missing or corrupt.
+    pub(crate) fn write_unsynced<T: Record>(&self, name: &str, record: &T) -> io::Result<Arc<dyn BlockFile>> {
+        let (file, frame) = (self.open(name, OpenMode::Create)?, wire::encode(record));
+        file.write_from(&frame, 0)?;
+        file.resize(frame.len() as u64).map(|()| file)
+    }
+
+    /// Like [`Self::write`], and first flushes the `files` that the record describes.
+    pub(crate) fn write_with<T: Record>(&self, name: &str, record: &T, files: &[&dyn BlockFile]) -> io::Result<()> {
+        let temporary = self.write_unsynced(TEMPORARY, record)?;
+        self.1.sync_files(&[files, &[&*temporary]].concat())?;
+        self.1.rename(&self.file(TEMPORARY), &self.file(name))?;
+        self.sync()
     }
 
     /// Reads the volume metadata. The epoch is 0 if the content is damaged.
     pub(crate) fn meta(&self) -> io::Result<VolumeMeta> {
         // Without the image, stale metadata would describe content that is gone.
-        let is_usable = self.file(IMAGE).try_exists()? && self.structural_damage()?.is_none();
+        let is_usable = self.has(IMAGE)? && self.structural_damage()?.is_none();
         if is_usable { Ok(self.read(META)?.unwrap_or_default()) } else { Ok(VolumeMeta::default()) }
     }
 
     /// Whether the image was written to after its last sync. Unlike [`Self::meta`], this also covers damaged content.
     pub(crate) fn has_unsynced_writes(&self) -> io::Result<bool> {
-        if !self.file(IMAGE).try_exists()? {
+        if !self.has(IMAGE)? {
             return Ok(false);
         }
         if self.has_bad_meta() {
             // Only a primary has a dirty log.
-            return self.file(DIRTY).try_exists();
+            return self.has(DIRTY);
         }
         Ok(self.read::<VolumeMeta>(META)?.is_some_and(|meta| meta.epoch > 0 && meta.stamp.is_none()))
     }
@@ -181,9 +221,9 @@ impl VolumeDir {
 
     /// Returns the image's length and its superblock, which is `None` if the image has no file system.
     pub(crate) fn read_superblock(&self) -> io::Result<(u64, Option<Superblock>)> {
-        let image = File::open(self.file(IMAGE))?;
-        let (length, mut block) = (image.metadata()?.len(), [0; superblock::BYTES]);
-        match image.read_exact_at(&mut block, superblock::OFFSET) {
+        let image = self.open(IMAGE, OpenMode::Read)?;
+        let (length, mut block) = (image.length()?, [0; superblock::BYTES]);
+        match image.read_into(&mut block, superblock::OFFSET) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok((length, None)),
             read => read.map(|()| (length, Superblock::parse(&block))),
         }
@@ -207,17 +247,26 @@ impl VolumeDir {
     }
 
     /// Writes the metadata of a changed image, and flushes the image and its checksums.
-    pub(crate) fn flush_with_meta(&self, meta: VolumeMeta, image: File) -> io::Result<()> {
-        let files = match File::open(self.file(CHECKSUMS)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => vec![image],
-            checksums => vec![image, checksums?],
-        };
-        self.write_with(META, &meta, files)
+    pub(crate) fn flush_with_meta(&self, meta: VolumeMeta, image: &dyn BlockFile) -> io::Result<()> {
+        match fabric::if_found(self.open(CHECKSUMS, OpenMode::Read))? {
+            Some(checksums) => self.write_with(META, &meta, &[image, &*checksums]),
+            None => self.write_with(META, &meta, &[image]),
+        }
     }
 
     /// Removes a file if it exists.
     pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
-        fabric::ignore_not_found(fs::remove_file(self.file(name)))
+        fabric::ignore_not_found(self.1.remove(&self.file(name)))
+    }
+
+    /// Durably stops keeping a copy's earlier checkpoint. This must precede any write that does not save old blocks.
+    pub(crate) fn remove_earlier(&self) -> io::Result<()> {
+        if self.has(EARLIER_BLOCKS)? || self.has(EARLIER_DATA)? {
+            self.remove(EARLIER_BLOCKS)?;
+            self.remove(EARLIER_DATA)?;
+            self.sync()?;
+        }
+        Ok(())
     }
 
     /// Requires a comparison with a copy before the next sync.
@@ -227,7 +276,7 @@ impl VolumeDir {
 
     /// Whether the image was modified later than the file `name`.
     pub(crate) fn is_modified_after(&self, name: &str) -> io::Result<bool> {
-        let modified = |name: &str| fs::metadata(self.file(name))?.modified();
+        let modified = |name: &str| self.1.modified(&self.file(name));
         Ok(modified(IMAGE)? > modified(name)?)
     }
 
@@ -295,6 +344,7 @@ impl VolumeDir {
         }
         let mut unwritten = None;
         if stored.epoch != epoch {
+            with_context("remove an earlier checkpoint in", &self.0, self.remove_earlier())?;
             // Check now for writes since the checkpoint. The check compares mtimes, so it cannot detect them once the
             // metadata is rewritten.
             let stamp = with_context("read volume metadata in", &self.0, self.checkpoint())?;
@@ -393,7 +443,7 @@ mod tests {
 
     /// A volume's directory with a small file system.
     fn new_volume_dir(directory: &Path) -> VolumeDir {
-        let dir = VolumeDir(directory.join("v"));
+        let dir = VolumeDir::new(directory.join("v"));
         dir.create_dir().unwrap();
         fs::write(dir.file(IMAGE), superblock::fake(4096)).unwrap();
         dir

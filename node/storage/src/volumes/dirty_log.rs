@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
 use super::blocks::{BLOCK, BlockSet};
 use super::dir::{DIRTY, IMAGE, VolumeDir};
-use super::history::History;
+use super::history::{History, Pin, Reader};
 use super::messages::Stamp;
 
 const FORMAT: u64 = 1;
@@ -27,6 +27,8 @@ pub(crate) const DETACHED: u64 = u64::MAX;
 const WRITTEN: u64 = 1;
 const CHECKPOINT: u64 = 2;
 const OVERFLOW: u64 = 3;
+/// Versions before 0.6 read this as an overflow, so their first sync compares the volume.
+const PIN: u64 = 4;
 
 fn encode(words: &[u64]) -> Vec<u8> {
     words.iter().flat_map(|word| word.to_le_bytes()).collect()
@@ -118,6 +120,10 @@ impl DirtyLog {
         self.unsaved.extend([CHECKPOINT, stamp.epoch, stamp.at_ms, stamp.nonce]);
     }
 
+    pub(crate) fn log_pin(&mut self, (Reader(reader), [first, second]): Pin) {
+        self.unsaved.extend([PIN, reader, first, second]);
+    }
+
     /// Writes the buffered entries, then the header that makes them valid. The log must be dropped after an error.
     pub(crate) fn save(&mut self, cursor: u64) -> io::Result<()> {
         if self.unsaved.is_empty() && cursor == self.cursor {
@@ -155,6 +161,7 @@ impl DirtyLog {
                     history.record_writes(Some(&std::mem::take(&mut written)));
                     history.add_checkpoint(Stamp { epoch, at_ms, nonce });
                 }
+                [PIN, reader, first, second] => history.pin((Reader(reader), [first, second])),
                 _ => history.record_writes(None),
             }
         }
@@ -169,7 +176,9 @@ impl DirtyLog {
             return Ok(());
         }
         self.save(self.cursor)?;
-        for (stamp, blocks) in self.replay()?.checkpoints() {
+        let history = self.replay()?;
+        history.pins().iter().for_each(|pin| self.log_pin(*pin));
+        for (stamp, blocks) in history.checkpoints() {
             self.log_checkpoint(*stamp);
             self.log_writes(blocks);
         }
@@ -191,7 +200,7 @@ mod tests {
 
     fn new_log() -> (tempfile::TempDir, DirtyLog) {
         let directory = tempfile::tempdir().unwrap();
-        let dir = VolumeDir(directory.path().to_owned());
+        let dir = VolumeDir::new(directory.path().to_owned());
         File::create(dir.file(IMAGE)).unwrap().set_len(1_000 * BLOCK).unwrap();
         (directory, DirtyLog::create(&dir).unwrap())
     }

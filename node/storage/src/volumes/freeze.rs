@@ -21,6 +21,11 @@ use super::device::ioctl;
 const FIFREEZE: u32 = 0xC004_5877;
 const FITHAW: u32 = 0xC004_5878;
 
+// Requests to the watcher. It responds to each with one byte: 1 if the file system was frozen until then, or is again.
+const THAW: u8 = 1;
+const RENEW: u8 = 2;
+const CHECK: u8 = 3;
+
 /// Thaws a file system if it is frozen.
 pub(crate) fn thaw(root: impl AsFd) {
     // Fails if it is not frozen.
@@ -74,15 +79,32 @@ impl FreezeGuard {
         self.release()
     }
 
+    /// Restarts the time limit, after a moment in which each waiting writer can start one call. Returns whether the file
+    /// system is frozen.
+    pub(crate) fn renew(&mut self) -> bool {
+        self.since = boottime();
+        self.request(RENEW).unwrap_or(false)
+    }
+
+    /// Whether writers have been paused since the freeze or its last renewal.
+    pub(crate) fn is_held(&mut self) -> bool {
+        self.request(CHECK).unwrap_or(false)
+    }
+
+    fn request(&mut self, request: u8) -> io::Result<bool> {
+        let mut response = [0];
+        self.socket.write_all(&[request])?;
+        self.socket.read_exact(&mut response).map(|()| response == [1])
+    }
+
     fn release(&mut self) -> bool {
         let Some(watcher) = self.watcher.take() else { return false };
-        let mut in_time = [0];
-        let reply = self.socket.write_all(&[1]).and_then(|()| self.socket.read_exact(&mut in_time));
+        let in_time = self.request(THAW);
         let _ = waitpid(watcher, None);
-        if reply.is_err() {
+        if in_time.is_err() {
             thaw(&self.root);
         }
-        reply.is_ok() && in_time == [1]
+        in_time.unwrap_or(false)
     }
 }
 
@@ -113,13 +135,26 @@ fn run_watcher(root: RawFd, socket: RawFd, limit_ms: c_int) -> ! {
         let errno = if frozen < 0 { *libc::__errno_location() } else { 0 };
         libc::write(socket, (&raw const errno).cast(), 4);
         let mut poll_fd = libc::pollfd { fd: socket, events: libc::POLLIN, revents: 0 };
-        let mut byte = 0u8;
-        let woken = errno != 0 || libc::poll(&raw mut poll_fd, 1, limit_ms) > 0;
-        if errno == 0 {
+        let (mut is_frozen, yes) = (errno == 0, 1u8);
+        let request = loop {
+            // Only a received byte counts as a request; the daemon's exit does not.
+            let mut request = 0u8;
+            if errno != 0 || libc::poll(&raw mut poll_fd, 1, limit_ms) > 0 {
+                libc::read(socket, (&raw mut request).cast(), 1);
+            }
+            if is_frozen && request == RENEW {
+                libc::ioctl(root, FITHAW as _, 0);
+                is_frozen = libc::ioctl(root, FIFREEZE as _, 0) == 0;
+            }
+            if !is_frozen || (request != RENEW && request != CHECK) {
+                break request;
+            }
+            libc::write(socket, (&raw const yes).cast(), 1);
+        };
+        if is_frozen {
             libc::ioctl(root, FITHAW as _, 0);
         }
-        // Only a received byte counts as a thaw request; the daemon's exit does not.
-        let in_time = u8::from(woken && libc::read(socket, (&raw mut byte).cast(), 1) == 1);
+        let in_time = u8::from(request == THAW);
         libc::write(socket, (&raw const in_time).cast(), 1);
         libc::_exit(0)
     }

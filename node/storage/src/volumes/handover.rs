@@ -80,7 +80,7 @@ fn invalid(problem: &str) -> VolumeError {
 }
 
 fn content_dir(root: &Path, ContentId { volume, retained }: ContentId) -> VolumeDir {
-    VolumeDir(retained.map_or_else(|| root.join(volume.to_string()), |id| retained_path(root, volume, id)))
+    VolumeDir::new(retained.map_or_else(|| root.join(volume.to_string()), |id| retained_path(root, volume, id)))
 }
 
 fn read_manifest(dir: &VolumeDir) -> io::Result<ContentManifestV1> {
@@ -102,11 +102,11 @@ fn read_manifest(dir: &VolumeDir) -> io::Result<ContentManifestV1> {
 /// The first chunk at or after `from` that is not all zeros, with its offset.
 fn next_chunk(path: &Path, from: u64, length: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
     let image = Image::open(path)?;
-    for offset in (from..length).step_by(CHUNK_BYTES as usize) {
+    let mut next = from / CHUNK_BYTES;
+    while let Some(chunk) = image.next_data_chunk(next)?.filter(|chunk| chunk * CHUNK_BYTES < length) {
+        let offset = chunk * CHUNK_BYTES;
         let size = CHUNK_BYTES.min(length - offset);
-        if image.is_hole(offset, offset + size) {
-            continue;
-        }
+        next = chunk + 1;
         let bytes = if size.is_multiple_of(BLOCK) {
             image.read(offset / BLOCK, size / BLOCK)?
         } else {
@@ -175,7 +175,9 @@ fn write_chunk(file: &File, offset: u64, bytes: &[u8], mut writeback: Writeback)
     for (index, part) in bytes.chunks(HOLE_BYTES).enumerate().filter(|(_, part)| !is_zero(part)) {
         file.write_all_at(part, offset + (index * HOLE_BYTES) as u64)?;
     }
-    writeback.record(file, Some(bytes))?;
+    if writeback.is_due(Some(bytes)) {
+        super::writeback::start(file)?;
+    }
     Ok(writeback)
 }
 

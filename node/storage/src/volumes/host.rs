@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -19,19 +19,22 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use super::changes::SharedTracer;
 use super::damage;
 use super::device::Device;
-use super::dir::{DIRTY, IMAGE, VolumeDir};
+use super::dir::{DIRTY, IMAGE, VERIFYING, VolumeDir};
 use super::freeze::thaw;
 use super::incoming::{recover, replay};
 use super::journal;
+use super::lag::meter::SharedMeter;
 use super::primary::LiveVolume;
-use super::scrub::ScrubProgress;
+use super::scrub::{self, ScrubProgress};
 use super::throttle::ScrubThrottle;
 use super::trace::Tracer;
 use super::traits::VolumeInventory;
-use super::{LocalVolume, RetainedContent, VolumeError, fsck, retained};
+use super::{LocalVolume, RetainedContent, VolumeActivity, VolumeError, WorkDone, boottime, fsck, retained};
 use crate::stream::blocking;
 
+mod clones;
 mod integrity;
+mod lag;
 mod lifecycle;
 mod receiving;
 mod replication;
@@ -58,12 +61,15 @@ pub struct HostVolumes {
     throttle: Arc<Mutex<ScrubThrottle>>,
     /// This node's own files and folders, which no host folder volume may contain.
     node_paths: Vec<PathBuf>,
-    handles_damage: AtomicBool,
+    feature_level: AtomicU32,
+    /// The last reading of the host's dirtied bytes, after its time since boot.
+    dirtied: Mutex<(Duration, u64)>,
 }
 
 #[derive(Default)]
 struct VolumeState {
     live: Arc<tokio::sync::Mutex<LiveVolume>>,
+    meter: SharedMeter,
     preempt: watch::Sender<usize>,
     /// Scrub progress for each copy.
     scrub_progress: tokio::sync::Mutex<BTreeMap<NodeId, ScrubProgress>>,
@@ -138,8 +144,8 @@ impl HostVolumes {
         let root = std::path::absolute(&root).unwrap_or(root);
         let node_paths = root.parent().map(PathBuf::from).into_iter().collect();
         let (tracer, states, throttle) = (OnceLock::new(), Mutex::default(), Arc::default());
-        let volumes =
-            HostVolumes { root, name, tracer, states, throttle, node_paths, handles_damage: AtomicBool::new(false) };
+        let (feature_level, dirtied) = Default::default();
+        let volumes = HostVolumes { root, name, tracer, states, throttle, node_paths, feature_level, dirtied };
         for volume in volumes.volume_ids().unwrap_or_default() {
             let image = volumes.dir(volume).file(IMAGE);
             let used = Device::find(&image).ok().flatten().filter(|device| device.is_mounted());
@@ -164,7 +170,7 @@ impl HostVolumes {
     }
 
     fn dir(&self, volume: VolumeId) -> VolumeDir {
-        VolumeDir(self.root.join(volume.to_string()))
+        VolumeDir::new(self.root.join(volume.to_string()))
     }
 
     fn volume_ids(&self) -> io::Result<Vec<VolumeId>> {
@@ -208,7 +214,12 @@ impl HostVolumes {
     }
 
     fn state(&self, volume: VolumeId) -> Arc<VolumeState> {
-        self.states.lock().entry(volume).or_default().clone()
+        let create = || {
+            let meter = SharedMeter::default();
+            let live = Arc::new(tokio::sync::Mutex::new(LiveVolume::new(meter.clone())));
+            Arc::new(VolumeState { live, meter, ..VolumeState::default() })
+        };
+        self.states.lock().entry(volume).or_insert_with(create).clone()
     }
 
     /// Runs blocking work on a volume's files, preempting any wait for copies. The volume stays locked until the
@@ -361,6 +372,18 @@ impl VolumeInventory for HostVolumes {
     async fn size(&self, volume: VolumeId) -> Option<u64> {
         let dir = self.dir(volume);
         blocking(move || dir.size()).await.ok()?.ok()?
+    }
+
+    async fn activity(&self, volume: VolumeId) -> VolumeActivity {
+        let state = self.states.lock().get(&volume).cloned();
+        let measured = state.map(|state| state.meter.lock().activity(boottime())).unwrap_or_default();
+        let (dir, fallback) = (self.dir(volume), measured.clone());
+        let complete = move || {
+            let waiting = || WorkDone { total_bytes: dir.disk_usage(), ..WorkDone::default() };
+            let verification = measured.verification.or_else(|| dir.has(VERIFYING).unwrap_or(true).then(waiting));
+            VolumeActivity { verification, scrubbed_ms: scrub::finished_ms(&dir), ..measured }
+        };
+        blocking(complete).await.unwrap_or(fallback)
     }
 
     fn image_path(&self, volume: VolumeId) -> Option<PathBuf> {

@@ -1,41 +1,39 @@
-//! A volume's image file: reads blocks and computes chunk digests.
-#![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]
+//! A volume's image file: reads blocks, finds data between holes, and computes digests.
 
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use fabric::Digest;
-use rustix::fs::SeekFrom;
-use rustix::io::Errno;
 
-use super::blocks::BLOCK;
 pub(crate) use super::blocks::CHUNK_BLOCKS;
+use super::blocks::{BLOCK, BlockSet};
+use super::files::{BlockFile, Files, HostFiles, OpenMode};
+use crate::zeros::is_zero;
 
-const CHUNK_BYTES: u64 = CHUNK_BLOCKS * BLOCK;
+pub(crate) const CHUNK_BYTES: u64 = CHUNK_BLOCKS * BLOCK;
+
+/// Identifies a block's content in a comparison.
+pub(crate) type BlockHash = [u8; 16];
 
 /// A volume's file, open for reading.
 #[derive(Debug)]
 pub(crate) struct Image {
-    file: File,
+    pub(super) file: Arc<dyn BlockFile>,
+    pub(super) path: PathBuf,
 }
 
 impl Image {
     /// Opens the file, with `O_DIRECT` if supported. Reads then see the loop device's direct writes, and do not evict
     /// other data from the page cache.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path);
-        let file = match direct {
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => File::open(path)?,
-            opened => opened?,
-        };
-        Ok(Image { file })
+        Ok(Image { file: HostFiles.open(path, OpenMode::ReadDirect)?, path: path.to_owned() })
     }
 
     /// The number of whole blocks.
     pub(crate) fn block_count(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len() / BLOCK)
+        Ok(self.file.length()? / BLOCK)
     }
 
     /// Reads `count` blocks starting at `first`. Fails if the range extends past the end of the file.
@@ -44,97 +42,119 @@ impl Image {
         // Reads that bypass the page cache need page-aligned memory.
         let mut bytes = vec![0; length + BLOCK as usize];
         let start = bytes.as_ptr().align_offset(BLOCK as usize);
-        self.file.read_exact_at(&mut bytes[start..start + length], first * BLOCK)?;
+        self.file.read_into(&mut bytes[start..start + length], first * BLOCK)?;
         bytes.copy_within(start..start + length, 0);
         bytes.truncate(length);
         Ok(bytes)
     }
 
+    /// Like [`Image::read`], but returns `None` for a hole.
+    pub(crate) fn read_data(&self, first: u64, count: u64) -> io::Result<Option<Vec<u8>>> {
+        let end = first + count;
+        let is_hole = self.is_hole(first * BLOCK, end * BLOCK) && end <= self.block_count()?;
+        if is_hole { Ok(None) } else { self.read(first, count).map(Some) }
+    }
+
+    /// Reads a chunk, which is shorter at the end of the file. Returns `None` for a hole, or beyond the end.
+    pub(crate) fn read_chunk(&self, chunk: u64) -> io::Result<Option<Vec<u8>>> {
+        let first = chunk.saturating_mul(CHUNK_BLOCKS);
+        match CHUNK_BLOCKS.min(self.block_count()?.saturating_sub(first)) {
+            0 => Ok(None),
+            count => self.read_data(first, count),
+        }
+    }
+
     /// Whether the range was never written to, according to the file system.
     pub(crate) fn is_hole(&self, from: u64, to: u64) -> bool {
-        match rustix::fs::seek(&self.file, SeekFrom::Data(from)) {
-            Ok(next) => next >= to,
-            Err(error) => error == Errno::NXIO,
-        }
+        self.file.next_data(from).is_none_or(|next| next >= to)
     }
 
     /// Whether a part of the range has no disk space allocated yet, according to the file system.
     pub(crate) fn has_hole(&self, from: u64, to: u64) -> bool {
-        match rustix::fs::seek(&self.file, SeekFrom::Hole(from)) {
-            Ok(next) => next < to,
-            // The range begins after the end of the file.
-            Err(error) => error == Errno::NXIO,
+        self.file.next_hole(from) < to
+    }
+
+    /// The first chunk at or after `first` that may hold data.
+    pub(crate) fn next_data_chunk(&self, first: u64) -> io::Result<Option<u64>> {
+        let (from, length) = (first.saturating_mul(CHUNK_BYTES), self.file.length()?);
+        let next = if from < length { self.file.next_data(from) } else { None };
+        Ok(next.map(|offset| offset / CHUNK_BYTES))
+    }
+
+    /// Up to `count` chunks of a range that may hold data.
+    pub(crate) fn data_chunks(&self, mut chunks: Range<u64>, count: usize) -> io::Result<Vec<u64>> {
+        let mut found = Vec::new();
+        while found.len() < count
+            && let Some(chunk) = self.next_data_chunk(chunks.start)?.filter(|chunk| *chunk < chunks.end)
+        {
+            found.push(chunk);
+            chunks.start = chunk + 1;
         }
+        Ok(found)
+    }
+
+    /// Adds the blocks of a range of chunks that may hold data to `blocks`.
+    pub(crate) fn add_data_blocks(&self, chunks: Range<u64>, blocks: &mut BlockSet) -> io::Result<()> {
+        let end = chunks.end.saturating_mul(CHUNK_BLOCKS).min(self.block_count()?);
+        let mut at = chunks.start.saturating_mul(CHUNK_BLOCKS);
+        while at < end
+            && let Some(offset) = self.file.next_data(at * BLOCK).filter(|offset| offset / BLOCK < end)
+        {
+            let first = offset / BLOCK;
+            at = self.file.next_hole(offset).div_ceil(BLOCK).clamp(first + 1, end);
+            blocks.insert(first, at - first);
+        }
+        Ok(())
     }
 
     /// Returns the digests of up to `count` chunks starting at `first`. An all-zero chunk has `Digest::default()`.
     pub(crate) fn digests(&self, first: u64, count: u64) -> io::Result<Vec<Digest>> {
-        let blocks = self.block_count()?;
-        (first..(first + count).min(blocks.div_ceil(CHUNK_BLOCKS)))
-            .map(|chunk| self.chunk_digest(chunk, blocks))
-            .collect()
+        let end = first.saturating_add(count).min(self.block_count()?.div_ceil(CHUNK_BLOCKS));
+        let mut digests = vec![Digest::default(); end.saturating_sub(first) as usize];
+        for chunk in self.data_chunks(first..end, usize::MAX)? {
+            digests[(chunk - first) as usize] = self.chunk_digest(chunk)?;
+        }
+        Ok(digests)
     }
 
     /// Returns the digests of `chunks`. Chunks that are all zeros or past the end have `Digest::default()`.
     pub(crate) fn chunk_digests(&self, chunks: &[u64]) -> io::Result<Vec<Digest>> {
-        let blocks = self.block_count()?;
-        chunks.iter().map(|chunk| self.chunk_digest(*chunk, blocks)).collect()
+        chunks.iter().map(|chunk| self.chunk_digest(*chunk)).collect()
     }
 
     /// The number of chunks from `first` up to `end` to compare in one request. Holes need no reading, so a sparse range
     /// takes fewer round trips.
-    pub(crate) fn batch_length(&self, first: u64, end: u64) -> u64 {
+    pub(crate) fn batch_length(&self, first: u64, end: u64) -> io::Result<u64> {
         const CHUNKS_MAX: u64 = 1_024;
         const DATA_CHUNKS_MAX: usize = 64;
         let end = end.min(first + CHUNKS_MAX);
-        let mut with_data = (first..end).filter(|chunk| !self.is_hole(chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES));
-        with_data.nth(DATA_CHUNKS_MAX).unwrap_or(end) - first
+        Ok(self.data_chunks(first..end, DATA_CHUNKS_MAX + 1)?.get(DATA_CHUNKS_MAX).unwrap_or(&end) - first)
     }
 
-    fn chunk_digest(&self, chunk: u64, blocks: u64) -> io::Result<Digest> {
-        let start = chunk.saturating_mul(CHUNK_BYTES);
-        if start >= blocks * BLOCK || self.is_hole(start, start + CHUNK_BYTES) {
-            return Ok(Digest::default());
-        }
-        Ok(digest(&self.read(chunk * CHUNK_BLOCKS, CHUNK_BLOCKS.min(blocks - chunk * CHUNK_BLOCKS))?))
+    fn chunk_digest(&self, chunk: u64) -> io::Result<Digest> {
+        Ok(self.read_chunk(chunk)?.map_or_else(Digest::default, |bytes| digest(&bytes)))
     }
 }
 
 /// Hashes `bytes`, or returns `Digest::default()` if they are all zeros.
 pub(crate) fn digest(bytes: &[u8]) -> Digest {
-    let is_zero = crate::zeros::is_zero(bytes);
-    if is_zero { Digest::default() } else { Digest::of(bytes) }
+    if is_zero(bytes) { Digest::default() } else { Digest::of(bytes) }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Hashes each block of `bytes`. A block of zeros has the default hash.
+pub(crate) fn block_hashes(bytes: &[u8]) -> Vec<BlockHash> {
+    bytes.chunks(BLOCK as usize).map(|block| digest(block).0.first_chunk().copied().unwrap_or_default()).collect()
+}
 
-    #[test]
-    fn chunk_digests_depend_only_on_content() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("image");
-        let file = File::create(&path).unwrap();
-        file.set_len(3 * CHUNK_BYTES + BLOCK).unwrap();
-        file.write_all_at(b"data", CHUNK_BYTES + 5).unwrap();
-        file.write_all_at(&[0; 4096], 2 * CHUNK_BYTES).unwrap();
-        let image = Image::open(&path).unwrap();
-        assert_eq!(image.block_count().unwrap(), 3 * CHUNK_BLOCKS + 1);
-        let digests = image.digests(0, 100).unwrap();
-        let zeros = Digest::default();
-        assert_eq!((digests.len(), digests[0], digests[2], digests[3]), (4, zeros, zeros, zeros));
-        assert_eq!(digests[1], Digest::of(&image.read(CHUNK_BLOCKS, CHUNK_BLOCKS).unwrap()));
-        assert_eq!(&image.read(CHUNK_BLOCKS, 1).unwrap()[..10], b"\0\0\0\0\0data\0");
-        assert!(image.read(3 * CHUNK_BLOCKS, 2).is_err(), "beyond its end");
-        assert_eq!(image.chunk_digests(&[1, u64::MAX, 0]).unwrap(), [digests[1], zeros, zeros]);
+/// Writes some blocks of a volume; without `bytes` they are zeros. Blocks of zeros become holes.
+pub(crate) fn write_blocks(image: &dyn BlockFile, first: u64, count: u32, bytes: Option<&[u8]>) -> io::Result<()> {
+    let Some(mut rest) = bytes else { return image.punch_hole(first * BLOCK, u64::from(count) * BLOCK) };
+    let mut offset = first * BLOCK;
+    while let Some(is_hole) = rest.chunks(BLOCK as usize).next().map(is_zero) {
+        let same = rest.chunks(BLOCK as usize).take_while(|block| is_zero(block) == is_hole);
+        let (run, after) = rest.split_at(same.map(<[u8]>::len).sum());
+        if is_hole { image.punch_hole(offset, run.len() as u64) } else { image.write_from(run, offset) }?;
+        (offset, rest) = (offset + run.len() as u64, after);
     }
-
-    #[test]
-    fn holes_extend_a_comparison_batch() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        file.as_file().set_len(2_000 * CHUNK_BYTES).unwrap();
-        (0..70).for_each(|chunk| file.as_file().write_all_at(b"data", chunk * CHUNK_BYTES).unwrap());
-        let image = Image::open(file.path()).unwrap();
-        assert_eq!([0, 64, 1_088].map(|first| image.batch_length(first, 2_000)), [64, 1_024, 912]);
-    }
+    Ok(())
 }

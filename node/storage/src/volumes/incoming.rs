@@ -6,24 +6,28 @@
 //!
 //! A checkpoint is acknowledged as soon as it is durable. The blocks are applied to the image afterwards, since a
 //! moving machine is down until its destination has acknowledged.
-#![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]
 
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::sync::Arc;
 
 use fabric::Digest;
 
 use super::blocks::{BLOCK, BlockSet};
 use super::checksums::{CheckChunksV1, CheckedChunksV1, Checksums};
 use super::damage::prepare_for_copy;
-use super::decision;
 use super::dir::{COMMIT, IMAGE, VolumeDir};
-use super::image::{CHUNK_BLOCKS, Image};
-use super::journal::{self, Journal, write_blocks};
-use super::messages::{BlockRunV1, CommitV1, CompareRequestV1, Stamp, VolumeMeta};
+use super::earlier::Earlier;
+use super::files::{BlockFile, OpenMode};
+use super::image::{CHUNK_BLOCKS, Image, block_hashes, write_blocks};
+use super::journal::{self, Journal, Run};
+use super::messages::{
+    BlockRunV1, CommitV1, CompareRequestV1, DescribeRequestV1, DescribeResponseV1, Stamp, VolumeMeta,
+};
 use super::writeback::Writeback;
+use super::{decision, recent};
 
+/// Maximum chunks in a description.
+pub(crate) const DESCRIBED_CHUNKS_MAX: usize = 32;
 /// The journal may hold twice its number of distinct blocks, plus this many (1 GiB). Duplicates arise because a busy
 /// volume sends the same blocks repeatedly before the next checkpoint.
 const WASTED_BLOCKS_MAX: u64 = 262_144;
@@ -32,7 +36,7 @@ const WASTED_BLOCKS_MAX: u64 = 262_144;
 pub(crate) struct IncomingCopy {
     dir: VolumeDir,
     meta: VolumeMeta,
-    image: File,
+    image: Arc<dyn BlockFile>,
     writeback: Writeback,
     /// The image, opened for reading.
     reader: Image,
@@ -49,6 +53,11 @@ pub(crate) struct IncomingCopy {
     received_max: u64,
     /// Additional disk space that the image needs for the received blocks.
     reserved_bytes: u64,
+    /// The step in which a larger journal is freed while it is applied; `None` below feature level 6.
+    step_bytes: Option<u64>,
+    keeps_earlier: bool,
+    /// Older content of the volume, from which an incomplete copy fills its holes before they are compared.
+    seed: Option<Image>,
 }
 
 /// Like [`replay`], and also removes the journal.
@@ -68,18 +77,33 @@ pub(crate) fn replay(dir: &VolumeDir) -> io::Result<()> {
         None => journal::sealed_commit(dir, dir.meta()?.stamp)?,
     };
     if let Some(commit) = commit {
-        let image = OpenOptions::new().write(true).open(dir.file(IMAGE))?;
-        apply_journal(dir, image, &mut Checksums::open(dir, dir.meta()?.stamp)?, &commit)?;
+        let (image, since) = (dir.open(IMAGE, OpenMode::Write)?, dir.meta()?.stamp);
+        // A killed daemon may have extended the image without flushing its length.
+        image.sync_content()?;
+        apply_journal(dir, &*image, &mut Checksums::open(dir, since)?, (since, &commit))?;
         dir.remove(COMMIT)?;
     }
     Ok(())
 }
 
 /// Applies a sealed journal to an image.
-fn apply_journal(dir: &VolumeDir, image: File, checksums: &mut Checksums, commit: &CommitV1) -> io::Result<()> {
-    journal::apply(dir, &image, commit, |first, count, bytes| checksums.record(first, count, bytes))?;
+fn apply_journal(
+    dir: &VolumeDir,
+    image: &dyn BlockFile,
+    checksums: &mut Checksums,
+    (since, commit): (Option<Stamp>, &CommitV1),
+) -> io::Result<()> {
+    let (earlier, reader, mut written) = (Earlier::find(dir)?, dir.image()?, recent::Runs::default());
+    journal::apply(dir, (image, &*checksums.file), (since, commit), |runs: &[Run]| {
+        let ranges = || runs.iter().map(|run| (run.first, u64::from(run.count)));
+        earlier.iter().try_for_each(|earlier| earlier.save(&reader, ranges()))?;
+        written.extend(ranges());
+        runs.iter().try_for_each(|run| checksums.record(run.first, run.count, run.bytes.as_deref()))
+    })?;
     checksums.advance(commit.stamp)?;
-    dir.flush_with_meta(VolumeMeta { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) }, image)
+    dir.flush_with_meta(VolumeMeta { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) }, image)?;
+    written.save(dir);
+    Ok(())
 }
 
 impl IncomingCopy {
@@ -87,11 +111,13 @@ impl IncomingCopy {
     /// and is compared completely.
     pub(crate) fn open(dir: VolumeDir) -> io::Result<Self> {
         dir.create_dir()?;
+        // A killed daemon may have replaced the metadata without flushing the directory.
+        dir.sync()?;
         let damage = dir.structural_damage()?;
         if let Some(damage) = &damage {
             tracing::warn!(volume = %dir.0.display(), damage, "rebuilding a corrupt volume copy");
         }
-        if damage.is_some() || !dir.file(IMAGE).try_exists()? {
+        if damage.is_some() || !dir.has(IMAGE)? {
             // Stale metadata would misdescribe the new content.
             dir.set_meta(VolumeMeta::default())?;
             dir.remove(COMMIT)?;
@@ -99,10 +125,16 @@ impl IncomingCopy {
         }
         recover(&dir)?;
         prepare_for_copy(&dir)?;
-        let path = dir.file(IMAGE);
-        let image = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
-        super::btrfs::disable_checksums(&image);
-        let (meta, reader) = (VolumeMeta { stamp: dir.checkpoint()?, ..dir.meta()? }, Image::open(&path)?);
+        let image = dir.open(IMAGE, OpenMode::Create)?;
+        image.host_file().into_iter().for_each(super::btrfs::disable_checksums);
+        let (meta, reader) = (VolumeMeta { stamp: dir.checkpoint()?, ..dir.meta()? }, dir.image()?);
+        if meta.stamp.is_none() {
+            dir.remove_earlier()?;
+        }
+        let earlier = Earlier::find(&dir)?;
+        // A killed daemon may have written the header without flushing it.
+        earlier.iter().try_for_each(Earlier::sync)?;
+        let keeps_earlier = earlier.is_some();
         let (journal, sealed, staged) = (None, None, BlockSet::default());
         let checksums = Checksums::open(&dir, meta.stamp)?;
         Ok(IncomingCopy {
@@ -118,6 +150,9 @@ impl IncomingCopy {
             received_blocks: 0,
             received_max: WASTED_BLOCKS_MAX,
             reserved_bytes: 0,
+            step_bytes: None,
+            keeps_earlier,
+            seed: None,
         })
     }
 
@@ -129,7 +164,87 @@ impl IncomingCopy {
     /// Disk space needed to apply the journal to the image. It must be free before more blocks are accepted; otherwise
     /// a committed journal could never be applied, and would leave the disk full.
     pub(crate) fn reserved_bytes(&self) -> u64 {
-        self.reserved_bytes
+        // A step may exceed its size by one run, and is freed only after it is written.
+        self.reserved_bytes.min(self.step_bytes.map_or(u64::MAX, |step| 2 * step))
+    }
+
+    /// Lets a journal with more than `step_bytes` of new data be freed while it is applied. Needs feature level 6.
+    pub(crate) fn free_journal_in_steps(&mut self, step_bytes: u64) {
+        if self.reserved_bytes == 0 {
+            self.step_bytes = Some(step_bytes);
+        }
+    }
+
+    /// Starts or stops keeping the present checkpoint recoverable. One that is kept already stays.
+    pub(crate) fn keep_earlier(&mut self, keeps: bool) -> io::Result<()> {
+        match self.meta.stamp.filter(|_| keeps) {
+            Some(_) if self.keeps_earlier => {}
+            Some(stamp) => Earlier::begin(&self.dir, stamp, self.image.length()?)?,
+            None => self.dir.remove_earlier()?,
+        }
+        self.keeps_earlier = keeps && self.meta.stamp.is_some();
+        Ok(())
+    }
+
+    /// Gives up the checkpoint, so that the following blocks need no journal. Does nothing once blocks have arrived.
+    pub(crate) fn update_in_place(&mut self) -> io::Result<()> {
+        if self.meta.stamp.is_some() && self.staged.is_empty() && !self.keeps_earlier {
+            tracing::warn!(volume = %self.dir.0.display(), "updating a volume copy in place, because its disk has no space for a journal");
+            self.mark_incomplete()?;
+            self.journal = None;
+            journal::remove(&self.dir)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn set_seed(&mut self, seed: Option<Image>) {
+        self.seed = seed.filter(|_| self.meta.stamp.is_none());
+    }
+
+    pub(crate) fn disk_usage(&self) -> u64 {
+        self.dir.disk_usage()
+    }
+
+    /// Whether a description may use disk space.
+    pub(crate) fn has_seed(&self) -> bool {
+        self.seed.is_some()
+    }
+
+    /// Describes the next chunks that are not zeros.
+    pub(crate) fn describe(&mut self, request: &DescribeRequestV1) -> io::Result<DescribeResponseV1> {
+        let (mut chunks, mut next) = (Vec::new(), request.first);
+        while chunks.len() < DESCRIBED_CHUNKS_MAX {
+            // A seed that cannot be read only costs a transfer.
+            let seeded = self.seed.as_ref().and_then(|seed| seed.next_data_chunk(next).ok()?);
+            let found = [self.reader.next_data_chunk(next)?, self.staged.next_chunk(next), seeded];
+            let Some(chunk) = found.into_iter().flatten().min().filter(|chunk| *chunk < request.end) else {
+                return Ok(DescribeResponseV1 { end: request.end, chunks });
+            };
+            let is_hashed = request.with_hashes && !self.is_staged(chunk);
+            chunks.push((chunk, if is_hashed { block_hashes(&self.read_or_seed(chunk)?) } else { Vec::new() }));
+            next = chunk + 1;
+        }
+        Ok(DescribeResponseV1 { end: next, chunks })
+    }
+
+    /// The content of a chunk; empty if unknown.
+    fn read_or_seed(&mut self, chunk: u64) -> io::Result<Vec<u8>> {
+        let first = chunk * CHUNK_BLOCKS;
+        let own = match self.reader.read_chunk(chunk) {
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => return Ok(Vec::new()),
+            read => read?,
+        };
+        let is_seeded = own.is_none();
+        let bytes = own.or_else(|| self.seed.as_ref()?.read_chunk(chunk).ok()?).unwrap_or_default();
+        if self.meta.stamp.is_none() && !bytes.is_empty() {
+            let run = BlockRunV1 { first, count: (bytes.len() as u64 / BLOCK) as u32, digest: Digest::default() };
+            match is_seeded {
+                true => self.store_run(&run, Some(&bytes))?,
+                // The primary either confirms each block, or sends it.
+                false => self.checksums.record(first, run.count, Some(&bytes))?,
+            }
+        }
+        Ok(bytes)
     }
 
     /// Whether a block of this chunk was received since the last checkpoint.
@@ -174,14 +289,18 @@ impl IncomingCopy {
         let Some(since) = self.meta.stamp else {
             self.mark_incomplete()?;
             self.checksums.record(run.first, run.count, bytes)?;
-            write_blocks(&self.image, run.first, run.count, bytes)?;
-            return self.writeback.record(&self.image, bytes);
+            write_blocks(&*self.image, run.first, run.count, bytes)?;
+            return if self.writeback.is_due(bytes) { self.image.start_writeback() } else { Ok(()) };
         };
         self.ensure_journal(since)?.add(run, bytes)?;
         let (first, end) = (run.first, run.first + u64::from(run.count));
         let new = self.staged.insert(first, end - first);
-        if bytes.is_some() && self.reader.has_hole(first * BLOCK, end * BLOCK) {
-            self.reserved_bytes += new * BLOCK;
+        if bytes.is_some() && (self.keeps_earlier || self.reader.has_hole(first * BLOCK, end * BLOCK)) {
+            let reserved = self.reserved_bytes..self.reserved_bytes + new * BLOCK;
+            self.reserved_bytes = reserved.end;
+            if let Some(step_bytes) = self.step_bytes.filter(|step| reserved.contains(&(2 * step))) {
+                journal::free_while_applying(&self.dir, since, step_bytes)?;
+            }
         }
         self.received_blocks += u64::from(run.count);
         if self.received_blocks > self.received_max {
@@ -244,18 +363,19 @@ impl IncomingCopy {
             self.sealed = Some(*commit);
             return Ok(());
         }
-        if self.image.metadata()?.len() < commit.size_bytes {
-            self.image.set_len(commit.size_bytes)?;
+        if self.image.length()? < commit.size_bytes {
+            self.image.resize(commit.size_bytes)?;
         }
+        self.seed = None;
         self.meta = VolumeMeta { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) };
         self.checksums.advance(commit.stamp)?;
-        self.dir.flush_with_meta(self.meta, self.image.try_clone()?)
+        self.dir.flush_with_meta(self.meta, &*self.image)
     }
 
     /// Applies the committed journal to the image. If this fails, the journal is replayed when the copy is next used.
     pub(crate) fn apply(&mut self) -> io::Result<()> {
         let Some(commit) = self.sealed.take() else { return Ok(()) };
-        apply_journal(&self.dir, self.image.try_clone()?, &mut self.checksums, &commit)?;
+        apply_journal(&self.dir, &*self.image, &mut self.checksums, (self.meta.stamp, &commit))?;
         (self.staged, self.received_blocks, self.received_max, self.reserved_bytes) =
             (BlockSet::default(), 0, WASTED_BLOCKS_MAX, 0);
         self.meta = self.dir.meta()?;
@@ -264,7 +384,10 @@ impl IncomingCopy {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "damages a volume's files")]
 mod tests {
+    use std::fs::OpenOptions;
+
     use super::super::superblock;
     use super::*;
 
@@ -292,7 +415,7 @@ mod tests {
     #[test]
     fn complete_copy_advances_between_checkpoints() {
         let directory = tempfile::tempdir().unwrap();
-        let dir = VolumeDir(directory.path().join("v"));
+        let dir = VolumeDir::new(directory.path().join("v"));
         let mut copy = IncomingCopy::open(dir.clone()).unwrap();
         assert_eq!(copy.stamp(), None);
         let block = |byte: u8| vec![byte; BLOCK as usize];
@@ -330,7 +453,7 @@ mod tests {
     #[test]
     fn repeated_blocks_do_not_fill_the_disk() {
         let directory = tempfile::tempdir().unwrap();
-        let mut copy = complete_copy(&VolumeDir(directory.path().join("v")));
+        let mut copy = complete_copy(&VolumeDir::new(directory.path().join("v")));
         let repeated = BlockRunV1 { first: 0, count: CHUNK_BLOCKS as u32, digest: Digest::default() };
         let times = WASTED_BLOCKS_MAX / CHUNK_BLOCKS + 2;
         assert!(
@@ -341,7 +464,7 @@ mod tests {
     #[test]
     fn space_is_reserved_for_journaled_blocks() {
         let directory = tempfile::tempdir().unwrap();
-        let mut copy = complete_copy(&VolumeDir(directory.path().join("v")));
+        let mut copy = complete_copy(&VolumeDir::new(directory.path().join("v")));
         let bytes = vec![7; BLOCK as usize];
         // The volume has grown, and its machine writes to the new part repeatedly.
         (0..2).for_each(|_| copy.store_run(&block_run(300, Some(&bytes)), Some(&bytes)).unwrap());
@@ -354,7 +477,7 @@ mod tests {
     #[test]
     fn sealed_journal_is_replayed_after_a_power_cut() {
         let directory = tempfile::tempdir().unwrap();
-        let dir = VolumeDir(directory.path().join("v"));
+        let dir = VolumeDir::new(directory.path().join("v"));
         let mut copy = complete_copy(&dir);
         let (head, bytes) = (superblock::fake(1 << 20), vec![7; BLOCK as usize]);
         copy.store_run(&block_run(0, Some(&head)), Some(&head)).unwrap();
@@ -379,7 +502,7 @@ mod tests {
     #[test]
     fn damaged_copy_counts_as_incomplete() {
         let directory = tempfile::tempdir().unwrap();
-        let dir = VolumeDir(directory.path().join("v"));
+        let dir = VolumeDir::new(directory.path().join("v"));
         for damage in ["cut off", "without its note", "cut off while a round was put into it"] {
             drop(complete_copy(&dir));
             if damage.contains("note") {
@@ -402,7 +525,7 @@ mod tests {
     #[test]
     fn content_being_replaced_has_no_epoch() {
         let directory = tempfile::tempdir().unwrap();
-        let dir = VolumeDir(directory.path().join("v"));
+        let dir = VolumeDir::new(directory.path().join("v"));
         dir.create_dir().unwrap();
         dir.set_meta(VolumeMeta { epoch: 5, stamp: None }).unwrap();
         let mut copy = IncomingCopy::open(dir.clone()).unwrap();

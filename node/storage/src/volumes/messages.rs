@@ -105,7 +105,45 @@ pub struct DigestResponseV1 {
     pub digests: Vec<Digest>,
 }
 
+/// How the copy handles the following blocks. Needs feature level 6.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SyncOptionsV1 {
+    /// The primary's set is not verified yet, so the copy keeps its present checkpoint recoverable.
+    pub keeps_earlier: bool,
+    /// Permits giving up the checkpoint, if the changes fit on the disk only in place.
+    pub rebuild: Option<RebuildV1>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RebuildV1 {
+    /// The primary's disk usage.
+    pub data_bytes: u64,
+    /// The size of the changes.
+    pub changed_bytes: u64,
+}
+
+/// Requests a description of the copy's next chunks. Unlike a [`CompareRequestV1`], it costs nothing for holes, and finds
+/// single blocks that differ. Needs feature level 6.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DescribeRequestV1 {
+    pub first: u64,
+    pub end: u64,
+    /// Otherwise the copy only lists the chunks that may hold data.
+    pub with_hashes: bool,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct DescribeResponseV1 {
+    /// The chunks before this one are described. Those that are not listed hold zeros.
+    pub end: u64,
+    /// Ascending, each with the hashes of its blocks. A block without a hash is unknown.
+    pub chunks: Vec<(u64, Vec<[u8; 16]>)>,
+}
+
 records!(
+    SyncOptionsV1 = (1052, 1),
+    DescribeRequestV1 = (1053, 1),
+    DescribeResponseV1 = (1054, 1),
     VolumeMetaV1 = (480, 1),
     CopyHelloV1 = (481, 1),
     CompareRequestV1 = (482, 1),

@@ -23,23 +23,29 @@ mod blocks;
 mod btrfs;
 mod changes;
 mod checksums;
+mod copy_store;
 mod damage;
 mod decision;
 mod device;
 mod dir;
 mod dirty_log;
+mod earlier;
+mod files;
 mod folder;
 mod freeze;
 mod fsck;
+mod gate;
 mod handover;
 mod history;
 mod host;
 mod image;
 mod incoming;
 mod journal;
+mod lag;
 mod messages;
 mod page_cache;
 mod primary;
+mod recent;
 mod retained;
 mod scrub;
 mod set;
@@ -49,17 +55,25 @@ mod tests;
 mod throttle;
 mod trace;
 pub mod traits;
+mod trim;
 mod writeback;
 
 pub(crate) use blocks::{BLOCK, BlockSet};
+pub use copy_store::{CopyDir, CopyStore};
 pub use damage::Damage;
 pub use dir::count_buffered_volumes;
-pub use folder::percent_used;
+pub use files::{BlockFile, Files, OpenMode};
+pub use folder::{VolumeUsage, mounted_usage, percent_used, shares_blocks};
 pub use handover::{ContentId, ContentIdV1};
 pub use host::HostVolumes;
 pub(crate) use image::{CHUNK_BLOCKS, Image, digest};
+pub use lag::{LagLimit, Throttle};
 pub(crate) use messages::{BlockRunV1, CompareRequestV1, CompareResponseV1};
-pub use messages::{CommitAckV1, CommitV1, CopyHelloV1, DecideV1, PrepareV1, Stamp, StampV1};
+pub use messages::{
+    CommitAckV1, CommitV1, CopyHelloV1, DecideV1, DescribeRequestV1, DescribeResponseV1, PrepareV1, PreparedV1, Stamp,
+    StampV1, SyncOptionsV1,
+};
+pub use primary::reflink::supports_reflinks;
 pub use retained::{
     RetainedContent, RetainedContentV1, RetentionInfo, RetentionInfoV1, VolumeIdentity, VolumeIdentityV1,
     names_in_data_dir,
@@ -67,6 +81,7 @@ pub use retained::{
 pub use scrub::{CopyCheck, ScrubResult};
 pub use set::{PendingCommit, SET_VOLUMES_MAX, SetMember, SetSync, commit_set, member_failed_error};
 pub use traits::Volumes;
+pub use trim::TrimStep;
 
 /// Why an operation on a volume failed.
 #[derive(Debug, Error)]
@@ -159,6 +174,18 @@ pub fn remote_node_id(id: [u8; 16]) -> NodeId {
     copy
 }
 
+/// Creates a placeholder node id for a backup. The writes since its last checkpoint stay known.
+pub fn backup_node_id(mut id: [u8; 16]) -> NodeId {
+    id[..BACKUP_PREFIX.len()].copy_from_slice(BACKUP_PREFIX);
+    pseudo_node_id(id)
+}
+
+const BACKUP_PREFIX: &[u8] = b"backup::";
+
+fn is_backup(copy: &NodeId) -> bool {
+    !is_real_node(copy) && copy.0.starts_with(BACKUP_PREFIX)
+}
+
 fn is_remote(copy: &NodeId) -> bool {
     copy.0[16..] == [0xff; 16]
 }
@@ -194,8 +221,12 @@ pub struct SyncResult {
     pub copies: Vec<NodeId>,
     /// Copies that did not reach the checkpoint, each with the bytes that it may lack.
     pub lagging: BTreeMap<NodeId, u64>,
+    /// Lagging copies that reached an earlier checkpoint, which a previous sync had spooled for them.
+    pub advanced: BTreeMap<NodeId, Stamp>,
     /// Lagging copies that have no earlier complete checkpoint either.
     pub incomplete: Vec<NodeId>,
+    /// Lagging copies that writes outpace, and for which this node cannot spool a checkpoint.
+    pub outpaced: Vec<NodeId>,
     /// Copies that have failed, with the reasons.
     pub failed: BTreeMap<NodeId, Refusal>,
     /// The bytes that each of the failed copies may lack.
@@ -208,6 +239,50 @@ pub struct SyncResult {
     pub pause: Duration,
     /// Bytes read during the pause.
     pub pause_bytes: u64,
+}
+
+/// The progress of long work.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct WorkDone {
+    pub done_bytes: u64,
+    /// An estimate, which grows while the volume is written to.
+    pub total_bytes: u64,
+    pub elapsed: Duration,
+}
+
+/// What this node is doing with a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumeActivity {
+    /// Set from the promotion of a copy until all of it is verified, or its damage is repaired.
+    pub verification: Option<WorkDone>,
+    /// By node, or by the placeholder id of a clone, backup or standby.
+    pub transfers: BTreeMap<NodeId, WorkDone>,
+    /// Set while writers are being slowed.
+    pub throttle: Option<Throttle>,
+    /// When each copy's last complete scrub ended, in Unix milliseconds by the host's clock.
+    pub scrubbed_ms: BTreeMap<NodeId, u64>,
+}
+
+/// How much of a copy is verified before it becomes the primary. The rest follows in the background.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VerifyFirst {
+    /// For a move, whose latest blocks have just arrived.
+    Nothing,
+    /// The blocks of the latest syncs, or all of a small volume.
+    Recent,
+    Everything,
+}
+
+/// A volume with at most this much data is always verified before it is used, since that takes no noticeable time.
+pub const SMALL_VOLUME_BYTES: u64 = 32 << 20;
+
+/// A snapshot or clone to create.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CloneOf {
+    pub source: fabric::VolumeId,
+    pub volume: fabric::VolumeId,
+    /// A new checkpoint in the source's epoch.
+    pub stamp: Stamp,
 }
 
 /// A volume that is ready for a machine.

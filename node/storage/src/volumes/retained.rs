@@ -21,7 +21,8 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::device::Device;
-use super::dir::{IMAGE, VolumeDir, with_context};
+use super::dir::{IMAGE, VERIFYING, VolumeDir, with_context};
+use super::image::Image;
 use super::incoming::recover;
 use super::messages::VolumeMeta;
 use super::{VolumeError, btrfs, handover};
@@ -99,7 +100,7 @@ pub(crate) fn save_record(dir: &VolumeDir, record: &VolumeRecord) -> io::Result<
 
 /// The record saved with retained content. An unreadable record counts as missing, so the data stays recoverable.
 pub(crate) fn saved_record(root: &Path, id: VolumeId) -> Option<VolumeRecord> {
-    let saved: SavedRecordV1 = VolumeDir(find_dir(root, id).ok()?).read(RECORD_FILE).ok()??;
+    let saved: SavedRecordV1 = VolumeDir::new(find_dir(root, id).ok()?).read(RECORD_FILE).ok()??;
     extension::decode(&saved.frames).ok()
 }
 
@@ -134,7 +135,7 @@ pub(super) fn sync_dir(directory: &Path) -> io::Result<()> {
 
 fn read_retained(dir: PathBuf) -> Option<RetainedContent> {
     let (volume, id) = parse_ids(&dir)?;
-    let volume_dir = VolumeDir(dir);
+    let volume_dir = VolumeDir::new(dir);
     let image = fs::metadata(volume_dir.file(IMAGE)).ok()?;
     // The retention record may be missing after a crash. Fall back to the image's last write time.
     let written_ms = image.modified().ok()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
@@ -209,6 +210,14 @@ pub(crate) fn seed_copy(volume_dir: &VolumeDir, volume: VolumeId, id: VolumeId) 
     reflink().inspect_err(|_| drop(fs::remove_dir_all(&volume_dir.0)))
 }
 
+/// The most recently written content that is retained of a volume. A new copy takes its unchanged blocks from there.
+pub(crate) fn find_seed(root: &Path, volume: VolumeId) -> Option<Image> {
+    let dirs = list_dir(root).ok()?.into_iter().filter(|dir| parse_ids(dir).is_some_and(|(of, _)| of == volume));
+    let latest =
+        dirs.map(|dir| dir.join(IMAGE)).max_by_key(|image| fs::metadata(image).and_then(|it| it.modified()).ok());
+    Image::open(&latest?).ok()
+}
+
 fn find_dir(root: &Path, id: VolumeId) -> Result<PathBuf, VolumeError> {
     let found = list_dir(root)?.into_iter().find(|dir| parse_ids(dir).is_some_and(|(_, other)| other == id));
     found.ok_or(VolumeError::NotRetained)
@@ -223,9 +232,11 @@ pub(crate) fn restore(
     retention: &RetentionInfo,
 ) -> Result<(), VolumeError> {
     let root = volume_dir.0.parent().unwrap_or(&volume_dir.0);
-    let retained = VolumeDir(find_dir(root, id)?);
+    let retained = VolumeDir::new(find_dir(root, id)?);
     let exchange = || -> io::Result<()> {
         recover_if_intact(volume_dir)?;
+        retained.remove_earlier()?;
+        retained.remove(VERIFYING)?;
         retained.set_meta(VolumeMeta { epoch, stamp: None })?;
         if is_disposable(volume_dir)? {
             if volume_dir.0.is_dir() {
@@ -256,7 +267,7 @@ pub fn names_in_data_dir(data_dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     for dir in list_dir(&root).unwrap_or_default() {
         let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let (Ok(volume), volume_dir) = (name.parse::<VolumeId>(), VolumeDir(dir.clone())) else { continue };
+        let (Ok(volume), volume_dir) = (name.parse::<VolumeId>(), VolumeDir::new(dir.clone())) else { continue };
         if volume_dir.meta().is_ok_and(|meta| meta.epoch > 0) {
             let identity = volume_dir.read::<VolumeIdentity>(IDENTITY_FILE).ok().flatten();
             names.push(
@@ -270,7 +281,7 @@ pub fn names_in_data_dir(data_dir: &Path) -> Vec<String> {
 
 /// Moves content from another file system to `target` in `root`. The source is removed once the copy is durable.
 fn move_by_copy(source: &VolumeDir, root: &Path, target: &Path) -> Result<(), VolumeError> {
-    let staging = VolumeDir(root.join(ADOPTION_DIR));
+    let staging = VolumeDir::new(root.join(ADOPTION_DIR));
     if staging.0.try_exists()? {
         fs::remove_dir_all(&staging.0)?;
     }
@@ -301,7 +312,7 @@ pub(crate) fn adopt(root: &Path, data_dir: &Path, retention: &RetentionInfo) -> 
         if Device::find(&dir.join(IMAGE))?.is_some_and(|device| device.is_mounted()) {
             return Err(VolumeError::InUse);
         }
-        let volume_dir = VolumeDir(dir.clone());
+        let volume_dir = VolumeDir::new(dir.clone());
         with_context("read", &dir, recover(&volume_dir))?;
         if with_context("read volume metadata in", &dir, volume_dir.meta())?.epoch == 0 {
             continue;
@@ -340,7 +351,7 @@ mod tests {
 
     /// A volume's directory with this text in its content.
     fn create_volume(root: &Path, epoch: u64, content: &str) -> VolumeDir {
-        let volume_dir = VolumeDir(root.join(VOLUME.to_string()));
+        let volume_dir = VolumeDir::new(root.join(VOLUME.to_string()));
         volume_dir.create_dir().unwrap();
         // The bytes before the superblock are unused.
         let mut image = superblock::fake(4096);

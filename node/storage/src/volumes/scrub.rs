@@ -6,25 +6,30 @@
 //! a write reaches the disk before the kernel reports it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{Digest, NodeId};
+use fabric::{Digest, NodeId, records};
 use futures_util::future::join_all;
+use rkyv::{Archive, Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use super::blocks::BLOCK;
 use super::checksums::{CheckChunksV1, CheckedChunksV1};
+use super::dir::VolumeDir;
 use super::image::{CHUNK_BLOCKS, Image};
-use super::messages::{DigestRequestV1, DigestResponseV1};
+use super::messages::{DescribeRequestV1, DigestRequestV1, DigestResponseV1};
 use super::primary::{LiveVolume, Preemption, Replica, preemptible};
 use super::{VolumeError, boottime, is_real_node};
 use crate::stream::{self, blocking, read_record, write_record};
 
 /// Chunks compared per batch: 64 MiB.
-const BATCH_CHUNKS: u64 = 64;
+const BATCH_CHUNKS: usize = 64;
+const SCRUBBED: &str = "scrubbed";
 /// Requests for up to this many chunks bypass the copy's scrub throttle, so that rechecks are not delayed.
 pub(crate) const RECHECK_CHUNKS: usize = 4;
+const COPIES_REMEMBERED: usize = 8;
 /// Interval between two complete comparisons of a copy.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(86_400);
 /// Timeout for a copy to read a batch.
@@ -60,6 +65,40 @@ pub(crate) struct ScrubProgress {
     started_at: Option<Duration>,
     /// Chunks that differed once.
     suspects: Vec<u64>,
+    /// When the last complete comparison ended, in Unix milliseconds by the host's clock.
+    finished_ms: Option<u64>,
+}
+
+/// For each copy's node, the next chunk and the end of the last complete comparison.
+#[derive(Archive, Serialize, Deserialize, Debug, Default)]
+struct ScrubbedV1 {
+    copies: Vec<(NodeId, u64, Option<u64>)>,
+}
+
+records!(ScrubbedV1 = (1057, 1));
+
+/// The progress that was last saved. A large volume takes longer to scrub than a daemon runs.
+pub(crate) fn load_progress(dir: &VolumeDir) -> BTreeMap<NodeId, ScrubProgress> {
+    let saved = dir.read::<ScrubbedV1>(SCRUBBED).ok().flatten().unwrap_or_default().copies.into_iter();
+    saved
+        .map(|(node, next_chunk, finished_ms)| (node, ScrubProgress { next_chunk, finished_ms, ..Default::default() }))
+        .collect()
+}
+
+pub(crate) fn finished_ms(dir: &VolumeDir) -> BTreeMap<NodeId, u64> {
+    load_progress(dir).into_iter().filter_map(|(node, progress)| Some((node, progress.finished_ms?))).collect()
+}
+
+fn save_progress(dir: &VolumeDir, all: &BTreeMap<NodeId, ScrubProgress>) {
+    let copies = all.iter().map(|(node, progress)| (*node, progress.next_chunk, progress.finished_ms)).collect();
+    if let Err(error) = dir.write_unsynced(SCRUBBED, &ScrubbedV1 { copies }) {
+        tracing::debug!(volume = %dir.0.display(), %error, "failed to save the progress of a scrub");
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "scrubs of volume files are not simulated")]
+fn wall_ms() -> u64 {
+    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 impl ScrubProgress {
@@ -72,19 +111,14 @@ impl ScrubProgress {
         self.next_chunk > 0 || self.started_at.is_none_or(|started| now.saturating_sub(started) >= SCRUB_INTERVAL)
     }
 
-    /// The next batch, for a volume of `chunks` chunks.
-    fn next_batch(&self, chunks: u64) -> Vec<u64> {
-        (self.next_chunk..chunks.min(self.next_chunk + BATCH_CHUNKS)).collect()
-    }
-
-    /// Records that `batch` was compared, in a volume of `chunks` chunks.
-    fn advance(&mut self, batch: &[u64], chunks: u64, now: Duration) {
-        if self.next_chunk == 0 {
+    /// Records that the chunks before `end` were compared, in a volume of `chunks` chunks.
+    fn advance(&mut self, end: u64, chunks: u64, (now, wall_ms): (Duration, u64)) {
+        if self.next_chunk == 0 || self.started_at.is_none() {
             self.started_at = Some(now);
         }
-        self.next_chunk = batch.last().map_or(0, |last| last + 1);
-        if self.next_chunk >= chunks {
-            self.next_chunk = 0;
+        self.next_chunk = end;
+        if end >= chunks {
+            (self.next_chunk, self.finished_ms) = (0, Some(wall_ms));
         }
     }
 }
@@ -118,12 +152,7 @@ fn partition_chunks(found: &[ChunkDigests], node: NodeId) -> CheckChunksV1 {
 
 /// A request to check the next chunks that contain data; `None` after the last.
 async fn next_check(image: Arc<Image>, first: u64) -> Result<Option<CheckChunksV1>, VolumeError> {
-    let batch = blocking(move || {
-        let has_data = |chunk: &u64| !image.is_hole(chunk * CHUNK_BLOCKS * BLOCK, (chunk + 1) * CHUNK_BLOCKS * BLOCK);
-        let chunks = |blocks: u64| first..blocks.div_ceil(CHUNK_BLOCKS);
-        image.block_count().map(|blocks| chunks(blocks).filter(has_data).take(BATCH_CHUNKS as usize).collect())
-    });
-    let differing: Vec<u64> = batch.await??;
+    let differing = blocking(move || image.data_chunks(first..u64::MAX, BATCH_CHUNKS)).await??;
     Ok((!differing.is_empty()).then_some(CheckChunksV1 { matching: Vec::new(), differing }))
 }
 
@@ -169,6 +198,32 @@ impl Replica {
 }
 
 impl LiveVolume {
+    /// Up to `count` chunks from the start of a range that may have data here or on `node`, and the chunk at which to
+    /// continue.
+    async fn next_batch(
+        &mut self,
+        node: NodeId,
+        (chunks, count): (Range<u64>, usize),
+        preempt: &mut Preemption,
+    ) -> Result<(Vec<u64>, u64), VolumeError> {
+        let image = self.image.clone().ok_or(VolumeError::Preempted)?;
+        let mut replica = self.replicas.remove(&node).ok_or(VolumeError::Preempted)?;
+        let (mut batch, mut end) = (Vec::from_iter(chunks.clone().take(count + 1)), chunks.end);
+        if replica.is_extended && !chunks.is_empty() {
+            let request = DescribeRequestV1 { first: chunks.start, end, with_hashes: false };
+            let described = preemptible(preempt, replica.describe(request)).await??;
+            end = described.end;
+            batch = blocking(move || image.data_chunks(chunks.start..end, count + 1)).await??;
+            batch.extend(described.chunks.into_iter().map(|(chunk, _)| chunk));
+            batch.sort_unstable();
+            batch.dedup();
+        }
+        self.replicas.insert(node, replica);
+        let end = batch.get(count).copied().unwrap_or(end);
+        batch.truncate(count);
+        Ok((batch, end))
+    }
+
     /// Returns each chunk's digest on the primary and on the copies in `nodes`. A copy is omitted for any chunk that
     /// was written after that copy's last checkpoint.
     async fn collect_digests(
@@ -194,15 +249,15 @@ impl LiveVolume {
         if responses.is_empty() {
             return Ok(Vec::new());
         }
-        let (wanted, shared) = (chunks.to_vec(), watch.clone());
+        let wanted = chunks.to_vec();
         let guard = self.device_lock.clone().lock_owned().await;
         let primary = blocking(move || {
             let _guard = guard;
             let primary = image.chunk_digests(&wanted)?;
-            shared.lock().collect_changes(&image).map(|_| primary)
+            watch.lock().collect_changes(&image).map(|_| primary)
         });
         let primary = primary.await??;
-        self.record_writes(&watch);
+        self.record_pending();
         let written_since =
             |node: &NodeId| self.replicas.get(node)?.checkpoint.and_then(|stamp| self.history.since(stamp));
         let responses: Vec<_> =
@@ -257,11 +312,10 @@ impl LiveVolume {
         preempt: &mut Preemption,
     ) -> Result<Option<u64>, VolumeError> {
         let written = self.replicas.get(&node).and_then(|replica| self.history.since(replica.checkpoint?));
-        let is_traced = self.watch.as_ref().is_some_and(|watch| watch.lock().changes.is_traced());
-        let Some(image) = self.image.clone().filter(|_| written.is_some() && is_traced) else { return Ok(None) };
+        let Some(image) = self.image.clone().filter(|_| written.is_some() && self.is_traced()) else { return Ok(None) };
         let chunks = blocking(move || image.block_count()).await??.div_ceil(CHUNK_BLOCKS);
         while *next < chunks {
-            let mut differing: Vec<u64> = (*next..chunks).take(RECHECK_CHUNKS).collect();
+            let (mut differing, end) = self.next_batch(node, (*next..chunks, RECHECK_CHUNKS), preempt).await?;
             // The second pass rules out writes that the kernel had not reported yet.
             for _ in 0..2 {
                 if !differing.is_empty() {
@@ -280,23 +334,24 @@ impl LiveVolume {
                     return Ok(Some(primary_chunks * CHUNK_BLOCKS * BLOCK));
                 }
             }
-            *next += RECHECK_CHUNKS as u64;
+            *next = end;
         }
         Ok(Some(0))
     }
 
-    /// Compares a batch of chunks with one complete copy. Does nothing without kernel write tracing.
+    /// Compares a batch of chunks with one complete copy. Does nothing without kernel write tracing, or
+    /// while the primary is unverified and could pass its corruption on as a repair.
     ///
     /// # Errors
     /// Fails if the volume cannot be read, or an urgent operation preempts the comparison.
     pub(crate) async fn scrub_batch(
         &mut self,
-        progress: &mut BTreeMap<NodeId, ScrubProgress>,
+        (dir, all): (&VolumeDir, &mut BTreeMap<NodeId, ScrubProgress>),
         has_checksums: bool,
         preempt: &mut Preemption,
     ) -> Result<ScrubResult, VolumeError> {
-        let is_traced = self.watch.as_ref().is_some_and(|watch| watch.lock().changes.is_traced());
-        let Some(image) = self.image.clone().filter(|_| is_traced) else { return Ok(ScrubResult::default()) };
+        let is_possible = self.is_traced() && self.verification.is_none();
+        let Some(image) = self.image.clone().filter(|_| is_possible) else { return Ok(ScrubResult::default()) };
         let complete = |(node, replica): &(&NodeId, &Replica)| is_real_node(node) && replica.checkpoint.is_some();
         let nodes: Vec<NodeId> = self
             .replicas
@@ -306,28 +361,31 @@ impl LiveVolume {
             .map(|(node, _)| *node)
             .collect();
         let chunks = blocking(move || image.block_count()).await??.div_ceil(CHUNK_BLOCKS);
-        progress.retain(|node, _| nodes.contains(node));
         let now = boottime();
-        let suspected = nodes.iter().find(|node| progress.get(node).is_some_and(ScrubProgress::is_urgent));
+        let suspected = nodes.iter().find(|node| all.get(node).is_some_and(ScrubProgress::is_urgent));
         if let Some(node) = suspected {
-            let suspects = std::mem::take(&mut progress.entry(*node).or_default().suspects);
+            let suspects = std::mem::take(&mut all.entry(*node).or_default().suspects);
             return self.recheck(&nodes, &suspects, has_checksums, preempt).await;
         }
+        // A copy that is down for a while keeps its position.
+        let has_many = all.len() > COPIES_REMEMBERED;
+        all.retain(|node, progress| nodes.contains(node) || !(has_many || progress.is_urgent()));
         // The copy that has waited longest.
-        let due = nodes.iter().filter(|node| progress.get(node).is_none_or(|progress| progress.is_due(now)));
+        let due = nodes.iter().filter(|node| all.get(node).is_none_or(|progress| progress.is_due(now)));
         let Some(node) =
-            due.min_by_key(|node| progress.get(node).map(|progress| (progress.started_at, progress.next_chunk)))
+            due.min_by_key(|node| all.get(node).map(|progress| (progress.started_at, progress.next_chunk)))
         else {
             return Ok(ScrubResult::default());
         };
-        let progress = progress.entry(*node).or_default();
-        let batch = progress.next_batch(chunks);
+        let progress = all.entry(*node).or_default();
+        let (batch, end) = self.next_batch(*node, (progress.next_chunk..chunks, BATCH_CHUNKS), preempt).await?;
         let found = self.collect_digests(&[*node], &batch, preempt).await?;
-        if !found.is_empty() {
-            progress.advance(&batch, chunks, now);
-        }
         let mut request = partition_chunks(&found, *node);
         progress.suspects = std::mem::take(&mut request.differing);
+        if !found.is_empty() || batch.is_empty() {
+            progress.advance(end, chunks, (now, wall_ms()));
+            save_progress(dir, all);
+        }
         if has_checksums && !request.matching.is_empty() {
             self.request_check(*node, &request, preempt).await?;
         }
@@ -374,14 +432,12 @@ mod tests {
     #[test]
     fn whole_copy_is_compared_once_a_day() {
         let (mut progress, day) = (ScrubProgress::default(), SCRUB_INTERVAL);
-        for first in [0, 64, 128] {
-            assert!(progress.is_due(day));
-            let window = progress.next_batch(130);
-            assert_eq!(window.first(), Some(&first));
-            progress.advance(&window, 130, day);
+        for end in [64, 128, 130] {
+            assert!(progress.is_due(day) && progress.finished_ms.is_none());
+            progress.advance(end, 130, (day, 7));
         }
         assert!(!progress.is_due(day + day / 2) && progress.is_due(day + day));
-        assert_eq!(progress.next_batch(10).len(), 10);
+        assert_eq!((progress.next_chunk, progress.finished_ms), (0, Some(7)));
     }
 
     #[test]

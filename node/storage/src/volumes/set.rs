@@ -40,12 +40,30 @@ pub struct SetSync<'a> {
     pub pass_time_limit: Option<Duration>,
     /// Whether all machines that use the volumes are stopped or paused, so that freezing them is usually unnecessary.
     pub is_idle: bool,
+    /// Whether a copy that writes outpace may be brought to an earlier checkpoint: see [`super::SyncResult::advanced`].
+    pub may_spool: bool,
+    /// A node that may give up its checkpoints during the sync, if the changes fit on its disk only in place.
+    pub rebuild: Option<NodeId>,
     /// Whether the request is still valid. Called between the checkpoint and its commit, because a machine may have
     /// started to write to an additional volume by then.
     pub is_current: &'a (dyn Fn() -> bool + Sync),
 }
 
 impl SetSync<'_> {
+    /// An atomic sync to the present instant, without a time limit.
+    pub fn new(members: Vec<SetMember>) -> Self {
+        let (pass_time_limit, rebuild) = (None, None);
+        SetSync {
+            members,
+            atomic: true,
+            pass_time_limit,
+            is_idle: false,
+            may_spool: false,
+            rebuild,
+            is_current: &|| true,
+        }
+    }
+
     /// The nodes that receive any member, in ascending order.
     pub fn nodes(&self) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = self.members.iter().flat_map(|member| member.copies.iter().copied()).collect();
@@ -126,7 +144,7 @@ mod tests {
             required: required.to_vec(),
         };
         let members = vec![member(0, &[node]), member(1, &[node]), member(2, &[])];
-        let mut set = SetSync { members, atomic: true, pass_time_limit: None, is_idle: false, is_current: &|| true };
+        let mut set = SetSync::new(members);
         assert_eq!(set.committable_members(node, &|_| true), [0, 1, 2]);
         assert_eq!(
             set.committable_members(node, &|index| index != 2),

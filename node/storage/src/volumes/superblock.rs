@@ -24,7 +24,7 @@ pub(crate) struct Superblock {
 }
 
 /// Size of a block group. A remainder shorter than `LAST_GROUP_BYTES_MIN` at the end of a device is not used.
-const GROUP_BYTES: u64 = 128 << 20;
+pub(crate) const GROUP_BYTES: u64 = 128 << 20;
 const LAST_GROUP_BYTES_MIN: u64 = 8 << 20;
 
 impl Superblock {

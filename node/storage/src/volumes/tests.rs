@@ -20,6 +20,7 @@ use super::*;
 use crate::images::Pipe;
 
 mod btrfs;
+mod large;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const COPY: NodeId = NodeId([2; 32]);
@@ -311,13 +312,7 @@ async fn a_paused_first_copy_resumes_and_commits_only_when_complete() {
         primary.connect_copy(VOLUME, COPY, near).await.unwrap();
         for syncs in 1..100 {
             let members = vec![SetMember { volume: VOLUME, stamp: stamp(syncs), copies: vec![COPY], required: vec![] }];
-            let set = SetSync {
-                members,
-                atomic: true,
-                pass_time_limit: Some(Duration::ZERO),
-                is_idle: false,
-                is_current: &|| true,
-            };
+            let set = SetSync { pass_time_limit: Some(Duration::ZERO), ..SetSync::new(members) };
             if primary.sync_set(&set).await.unwrap()[0].copies == [COPY] {
                 assert!(syncs > 3, "the transfer did not pause");
                 return primary.disconnect_copy(VOLUME, COPY).await;
@@ -348,7 +343,7 @@ async fn idle_volume_is_copied_without_a_freeze() {
         for nonce in 2..20 {
             fs::write(mounted.0.join(nonce.to_string()), "not flushed").unwrap();
             let members = vec![SetMember { volume: VOLUME, stamp: stamp(nonce), copies: vec![COPY], required: vec![] }];
-            let set = SetSync { members, atomic: true, pass_time_limit: None, is_idle: true, is_current: &|| true };
+            let set = SetSync { is_idle: true, ..SetSync::new(members) };
             let result = primary.sync_set(&set).await.unwrap().remove(0);
             if result.copies == [COPY] && result.pause.is_zero() {
                 primary.wait_applied(VOLUME, COPY).await;

@@ -24,6 +24,7 @@ use super::blocks::{BLOCK, BlockSet};
 use super::device::{Device, MAJOR};
 use super::dir::VolumeDir;
 use super::dirty_log::DirtyLog;
+use super::lag::meter::SharedMeter;
 
 mod dirty_logs;
 
@@ -41,6 +42,7 @@ struct DeviceWrites {
     /// Some writes may be missing.
     has_lost_events: bool,
     log: Option<DirtyLog>,
+    meter: Option<SharedMeter>,
     /// Whether `unwatch` was called. Writes still go to the dirty log until the device is detached.
     is_released: bool,
 }
@@ -63,10 +65,12 @@ pub(crate) struct Tracer {
 }
 
 /// The meaning of a line in the trace.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Line {
     /// `sectors` sectors of a loop device were written, starting at `first`.
     Written { device: u32, first: u64, sectors: u64 },
+    /// Like `Written`, but the sectors became a hole, which takes no time to send.
+    Discarded { device: u32, first: u64, sectors: u64 },
     /// The line is not about a write.
     Other,
     /// Events were lost, or the line cannot be parsed.
@@ -96,7 +100,11 @@ impl Line {
             // A flush writes no blocks.
             return (plus == "+").then_some(Line::Other);
         }
-        Some(Line::Written { device: minor.parse().ok()?, first: first.parse().ok()?, sectors })
+        let (device, first) = (minor.parse().ok()?, first.parse().ok()?);
+        Some(match rest.starts_with('D') {
+            true => Line::Discarded { device, first, sectors },
+            false => Line::Written { device, first, sectors },
+        })
     }
 }
 
@@ -184,7 +192,13 @@ impl Tracer {
         fsconfig_create(&context)?;
         let tracefs = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
         let name = instance_prefix(root) + name;
-        remove_stale_instances(&tracefs, &name)?;
+        // Removing an instance takes over 100 ms, and a machine may be waiting to start.
+        let (root_copy, own) = (tracefs.try_clone()?, name.clone());
+        tokio::spawn(crate::stream::blocking(move || {
+            if let Err(error) = remove_stale_instances(&root_copy, &own) {
+                tracing::debug!(%error, "failed to remove stale trace instances");
+            }
+        }));
         // Retry once: another node that is starting may remove the new instance as stale before it is opened.
         let (instance, events) = open_instance(&tracefs, &name).or_else(|_| open_instance(&tracefs, &name))?;
         let counts = open_cpu_stats(&instance)?;
@@ -239,6 +253,11 @@ impl Tracer {
         self.devices.insert(device, DeviceWrites { log, ..DeviceWrites::default() });
     }
 
+    /// Also counts a watched device's writes in its volume's meter.
+    pub(crate) fn set_meter(&mut self, device: u32, meter: SharedMeter) {
+        self.devices.entry(device).and_modify(|writes| writes.meter = Some(meter));
+    }
+
     /// Stops recording writes to a device once it is detached.
     pub(crate) fn unwatch(&mut self, device: u32) {
         self.devices.entry(device).and_modify(|writes| writes.is_released = true);
@@ -278,12 +297,15 @@ impl Tracer {
                 match Line::parse(line) {
                     Line::Other => {}
                     Line::Lost => self.mark_lost(),
-                    Line::Written { device, first, sectors } => {
+                    line @ (Line::Written { device, first, sectors } | Line::Discarded { device, first, sectors }) => {
                         let Some(written) = self.devices.get_mut(&device) else { continue };
                         let (start, end) =
                             (first / SECTORS_PER_BLOCK, first.saturating_add(sectors).div_ceil(SECTORS_PER_BLOCK));
                         written.blocks.insert(start, end - start);
                         written.log.iter_mut().for_each(|log| log.log_write(start, end - start));
+                        if let (Some(meter), Line::Written { .. }) = (&written.meter, line) {
+                            meter.lock().record_write(start, end - start);
+                        }
                     }
                 }
             }
@@ -373,7 +395,10 @@ mod tests {
                 "  kworker/1:1-9  [001] d..1.  7.1: block_rq_complete: 7,3 WFS () 2048 + 8 none,0,0 [0]",
                 written(3, 2048, 8),
             ),
-            ("  rw-9  [000] d..1  7.1: block_rq_complete: 7,0 D (ab cd) 16 + 24 [0]", written(0, 16, 24)),
+            (
+                "  rw-9  [000] d..1  7.1: block_rq_complete: 7,0 D (ab cd) 16 + 24 [0]",
+                Line::Discarded { device: 0, first: 16, sectors: 24 },
+            ),
             ("  rw-9  [000] d..1  7.1: block_rq_complete: 7,0 RA () 16 + 24 [0]", Line::Other),
             ("  rw-9  [000] d..1  7.1: block_rq_complete: 254,0 W () 16 + 24 [0]", Line::Other),
             (

@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::{NodeId, Refusal, VolumeId, codes};
+use tokio::sync::Notify;
 
 use super::{
-    AttachedVolume, ContentId, CopyCheck, Damage, LocalVolume, RetainedContent, RetentionInfo, ScrubResult, SetSync,
-    Stamp, SyncResult, VolumeError, VolumeIdentity,
+    AttachedVolume, CloneOf, ContentId, CopyCheck, Damage, LagLimit, LocalVolume, RetainedContent, RetentionInfo,
+    ScrubResult, SetSync, Stamp, SyncResult, TrimStep, VerifyFirst, VolumeActivity, VolumeError, VolumeIdentity,
 };
 use crate::images::Pipe;
 use crate::transfer::SpaceCheck;
@@ -34,6 +35,11 @@ pub trait VolumeInventory: Send + Sync {
     async fn size(&self, volume: VolumeId) -> Option<u64> {
         let _ = volume;
         None
+    }
+
+    /// The long work on a volume. Never waits for a sync.
+    async fn activity(&self, _volume: VolumeId) -> VolumeActivity {
+        VolumeActivity::default()
     }
 
     /// The file with the volume's content, which can be read while a machine writes to it; none if the content is not in a
@@ -91,6 +97,18 @@ pub trait VolumeLifecycle: VolumeInventory {
     /// Turns content that was received as a copy of another volume into this volume's own content, in `epoch`.
     async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError>;
 
+    /// Creates clones that share their blocks with the sources, all as of one instant. Each is a complete copy that
+    /// [`VolumeLifecycle::promote_clone`] can promote. Returns false, and changes nothing, if the host has no reflinks.
+    async fn reflink_all(&self, _: &[CloneOf], _is_wanted: &(dyn Fn() -> bool + Sync)) -> Result<bool, VolumeError> {
+        Ok(false)
+    }
+
+    /// Frees the unused blocks of the next few block groups, starting at the byte offset `from`. An unused volume is
+    /// mounted for that, so this node must be its primary.
+    async fn trim(&self, _volume: VolumeId, _from: u64) -> Result<TrimStep, VolumeError> {
+        Ok(TrimStep::default())
+    }
+
     /// Extends a volume: at once or, if the host cannot do that, before the next machine uses it.
     async fn grow(&self, volume: VolumeId, size: u64) -> Result<(), VolumeError>;
 
@@ -140,6 +158,12 @@ pub trait VolumeReplication: VolumeInventory {
     async fn sync_remote(&self, set: &SetSync<'_>, remote_ids: &[VolumeId]) -> Result<Vec<SyncResult>, VolumeError> {
         let _ = remote_ids;
         self.sync_set(set).await
+    }
+
+    /// Keeps the copies of a set within `limit` until the future is dropped: requests early syncs through `sync_now`,
+    /// and slows writers.
+    async fn limit_lag(&self, _volumes: &[VolumeId], _limit: &(dyn Fn() -> LagLimit + Sync), _sync_now: &Notify) {
+        std::future::pending().await
     }
 
     /// Waits until the copy on `node` has applied its last checkpoint to its image. A copy acknowledges a checkpoint
@@ -192,12 +216,21 @@ pub trait VolumeIntegrity: VolumeInventory {
         Ok(ScrubResult::default())
     }
 
-    /// Checks a copy against its checksums before it becomes the primary of `epoch`.
+    /// Checks a copy against its checksums before it becomes the primary of `epoch`, and leaves the rest to
+    /// [`VolumeIntegrity::verify_next`].
     ///
     /// # Errors
     /// [`VolumeError::Damaged`], which [`VolumeIntegrity::damage`] reports from then on.
-    async fn verify(&self, _volume: VolumeId, _epoch: u64) -> Result<(), VolumeError> {
+    async fn verify(&self, _volume: VolumeId, _epoch: u64, _first: VerifyFirst) -> Result<(), VolumeError> {
         Ok(())
+    }
+
+    /// Verifies some more of a primary that may be in use. Returns whether more is left.
+    ///
+    /// # Errors
+    /// [`VolumeError::Damaged`], from when the verification has failed until the repair.
+    async fn verify_next(&self, _volume: VolumeId) -> Result<bool, VolumeError> {
+        Ok(false)
     }
 
     /// The known damage of the content on this node. Damaged content is never sent.
@@ -244,6 +277,12 @@ pub trait VolumeRetention: VolumeInventory {
         retention: RetentionInfo,
         has_space: bool,
     ) -> Result<bool, VolumeError>;
+
+    /// Retains the checkpoint that a copy has kept while its primary was unverified, and returns whether it had one.
+    /// Needs space like [`VolumeRetention::retain_checkpoint`].
+    async fn retain_earlier(&self, _: VolumeId, _: RetentionInfo, _has_space: bool) -> Result<bool, VolumeError> {
+        Ok(false)
+    }
 
     /// Replaces a volume's content with retained content, for the given epoch. The replaced content is retained in
     /// turn. Fails if a machine uses the volume.

@@ -10,26 +10,30 @@ use std::os::fd::AsRawFd;
 /// One batch is written to the disk while the next one is collected.
 const BATCH_BYTES: usize = 4 << 20;
 
+/// Waits for the previous batch, and submits the next. The data is not durable until the file is flushed.
+///
+/// # Errors
+/// Returns write errors, which a later `fsync` does not report again.
+pub(super) fn start(file: &File) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+    // SAFETY: the descriptor is open, and no pointers are passed.
+    let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Writeback {
     dirty_bytes: usize,
 }
 
 impl Writeback {
-    /// Counts a write to `file`. After a full batch, waits for the previous batch and submits this one. The data is not
-    /// durable until the file is flushed.
-    ///
-    /// # Errors
-    /// Returns write errors, which a later `fsync` does not report again.
-    pub(super) fn record(&mut self, file: &File, written: Option<&[u8]>) -> io::Result<()> {
+    /// Counts a write. Returns whether it completes a batch.
+    pub(super) fn is_due(&mut self, written: Option<&[u8]>) -> bool {
         self.dirty_bytes += written.map_or(0, <[u8]>::len);
-        if self.dirty_bytes < BATCH_BYTES {
-            return Ok(());
+        let is_due = self.dirty_bytes >= BATCH_BYTES;
+        if is_due {
+            self.dirty_bytes = 0;
         }
-        self.dirty_bytes = 0;
-        let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
-        // SAFETY: the descriptor is open, and no pointers are passed.
-        let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) };
-        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+        is_due
     }
 }

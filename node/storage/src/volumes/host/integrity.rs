@@ -13,15 +13,19 @@ use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, write_record};
 use crate::volumes::changes::SharedTracer;
 use crate::volumes::checksums::CheckChunksV1;
-use crate::volumes::dir::{UNVERIFIED, VolumeDir};
+use crate::volumes::dir::{UNVERIFIED, VERIFYING, VolumeDir};
 use crate::volumes::incoming::replay;
-use crate::volumes::primary::LiveVolume;
-use crate::volumes::scrub::{CopyCheck, ScrubProgress, ScrubResult, check_remote_copy};
+use crate::volumes::lag::meter::Work;
+use crate::volumes::primary::{LiveVolume, verification};
+use crate::volumes::scrub::{CopyCheck, ScrubProgress, ScrubResult, check_remote_copy, load_progress};
 use crate::volumes::traits::VolumeIntegrity;
-use crate::volumes::{Damage, VolumeError, boottime, damage, is_real_node, is_remote};
+use crate::volumes::{Damage, SMALL_VOLUME_BYTES, VerifyFirst, VolumeError, boottime, damage, is_real_node, is_remote};
 
 #[cfg(test)]
 mod tests;
+
+/// From this feature level on, copies describe their blocks, and keep an earlier checkpoint for an unverified primary.
+const EXTENDED_LEVEL: u32 = 6;
 
 pub(super) fn start_tracing(
     dir: &VolumeDir,
@@ -38,7 +42,11 @@ pub(super) fn start_tracing(
 impl HostVolumes {
     /// Whether the cluster's feature level allows checksum requests and damage reports.
     pub(super) fn handles_damage(&self) -> bool {
-        self.handles_damage.load(Ordering::Relaxed)
+        self.feature_level.load(Ordering::Relaxed) >= VOLUME_DAMAGE_LEVEL
+    }
+
+    pub(super) fn is_extended(&self) -> bool {
+        self.feature_level.load(Ordering::Relaxed) >= EXTENDED_LEVEL
     }
 
     pub(super) async fn find_damage(&self, volume: VolumeId) -> io::Result<Option<Damage>> {
@@ -88,16 +96,32 @@ impl HostVolumes {
 
     /// Verifies the local copy against its checksums. Runs once per epoch, even if several machines of the placement
     /// group start.
-    pub(super) async fn verify_copy(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
+    async fn verify_copy(&self, volume: VolumeId, epoch: u64, first: VerifyFirst) -> Result<(), VolumeError> {
         let state = self.state(volume);
+        // Background verification has to know the blocks that the machine writes.
+        let can_defer = first != VerifyFirst::Everything && self.is_extended() && self.get_or_open_tracer().is_some();
         let verified = self.with_volume(volume, move |dir, live| {
             let is_done = state.verified_epoch.load(Ordering::Relaxed) == epoch || dir.meta()?.epoch >= epoch;
-            if !is_done && !is_in_use(dir)? {
-                live.close();
-                replay(dir)?;
-                damage::verify_copy(dir)?;
-                state.verified_epoch.store(epoch, Ordering::Relaxed);
+            if is_done || is_in_use(dir)? {
+                return Ok(());
             }
+            live.close();
+            replay(dir)?;
+            let left_bytes = dir.disk_usage();
+            let is_deferred = can_defer && left_bytes > SMALL_VOLUME_BYTES && verification::request(dir)?;
+            match first {
+                VerifyFirst::Nothing => {}
+                _ if is_deferred => damage::verify_recent(dir)?,
+                _ => {
+                    state.meter.lock().verification = Some(Work { left_bytes, ..Work::begin(boottime()) });
+                    let verified = damage::verify_copy(dir, &|bytes| {
+                        state.meter.lock().verification.iter_mut().for_each(|work| work.advance(bytes));
+                    });
+                    state.meter.lock().verification = None;
+                    verified?;
+                }
+            }
+            state.verified_epoch.store(epoch, Ordering::Relaxed);
             Ok(())
         });
         let _locked = verified.await?;
@@ -115,7 +139,7 @@ impl HostVolumes {
 #[async_trait]
 impl VolumeIntegrity for HostVolumes {
     fn set_feature_level(&self, level: u32) {
-        self.handles_damage.store(level >= VOLUME_DAMAGE_LEVEL, Ordering::Relaxed);
+        self.feature_level.store(level, Ordering::Relaxed);
     }
 
     async fn check_copy(&self, volume: VolumeId, node: NodeId, first_chunk: u64) -> Result<CopyCheck, VolumeError> {
@@ -132,14 +156,18 @@ impl VolumeIntegrity for HostVolumes {
 
     async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
         let state = self.state(volume);
-        let mut progress = state.scrub_progress.lock().await;
+        let (dir, mut progress) = (self.dir(volume), state.scrub_progress.lock().await);
+        if progress.is_empty() {
+            *progress = load_progress(&dir);
+        }
         let throttle = || self.throttle.lock();
         if !progress.values().any(ScrubProgress::is_urgent) && !throttle().is_due(boottime()) {
             return Ok(ScrubResult::default());
         }
         let mut live = state.live.clone().lock_owned().await;
         let started = boottime();
-        let result = live.scrub_batch(&mut progress, self.handles_damage(), &mut state.preempt.subscribe()).await;
+        let result =
+            live.scrub_batch((&dir, &mut progress), self.handles_damage(), &mut state.preempt.subscribe()).await;
         let now = boottime();
         throttle().record(now.saturating_sub(started), now);
         let result = result?;
@@ -149,8 +177,34 @@ impl VolumeIntegrity for HostVolumes {
         Ok(result)
     }
 
-    async fn verify(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
-        self.verify_copy(volume, epoch).await
+    async fn verify(&self, volume: VolumeId, epoch: u64, first: VerifyFirst) -> Result<(), VolumeError> {
+        self.verify_copy(volume, epoch, first).await
+    }
+
+    async fn verify_next(&self, volume: VolumeId) -> Result<bool, VolumeError> {
+        let (state, dir) = (self.state(volume), self.dir(volume));
+        if !dir.has(VERIFYING)? {
+            return Ok(false);
+        }
+        self.check_undamaged(volume).await?;
+        let (tracer, can_verify) = (self.get_or_open_tracer(), self.handles_damage());
+        let watched = self.run_locked(volume, state.live.clone().lock_owned().await, move |dir, live| {
+            // The volume may have become a copy meanwhile.
+            if dir.has(VERIFYING)? {
+                start_tracing(dir, live, tracer.as_ref(), can_verify)?;
+            }
+            Ok(())
+        });
+        let ((), mut live) = watched.await?;
+        if live.watch.is_none() {
+            return Ok(false);
+        }
+        let verified = live.verify_batch(&dir).await;
+        let is_pending = live.verification.is_some();
+        if !is_pending || verified.is_err() {
+            live.close_if_unused();
+        }
+        verified.map(|()| is_pending)
     }
 
     async fn damage(&self, volume: VolumeId) -> Option<Damage> {

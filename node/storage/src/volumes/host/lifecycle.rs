@@ -1,6 +1,7 @@
 //! Creates, attaches, grows and removes volume images.
 
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -8,16 +9,43 @@ use async_trait::async_trait;
 use fabric::model::EpochOrigin;
 use fabric::{Refusal, VolumeId};
 
-use super::{HostVolumes, integrity, is_in_use};
+use super::{FS_ERRORS_MESSAGE, HostVolumes, integrity, is_in_use};
 use crate::stream::blocking;
-use crate::volumes::dir::DIRTY;
+use crate::volumes::changes::SharedTracer;
+use crate::volumes::device::Device;
+use crate::volumes::dir::{BACKUP_BASE, CHECKSUMS, DIRTY, IMAGE, VERIFYING, VolumeDir};
 use crate::volumes::messages::VolumeMeta;
+use crate::volumes::primary::LiveVolume;
 use crate::volumes::traits::VolumeLifecycle;
-use crate::volumes::{AttachedVolume, VolumeError, VolumeIdentity, folder, page_cache, retained};
+use crate::volumes::{
+    AttachedVolume, CloneOf, TrimStep, VolumeError, VolumeIdentity, boottime, folder, page_cache, retained, trim,
+};
 
 /// The kernel does not report unmounts, so they are polled for.
 const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Records that the image is about to change, and returns its device. Writes are tracked if `tracer` is set.
+fn open_for_writes(
+    (dir, live): (&VolumeDir, &mut LiveVolume),
+    tracer: Option<Option<SharedTracer>>,
+    can_verify: bool,
+) -> io::Result<Arc<Device>> {
+    if let Some(tracer) = &tracer {
+        let log = fs::File::open(dir.file(DIRTY));
+        integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?;
+        // Flush the dirty log. Otherwise, after a disk failure and remount, it could still show the volume as unused.
+        log.iter().try_for_each(fs::File::sync_data)?;
+    } else if live.watch.is_none() {
+        dir.remove(DIRTY)?;
+    }
+    live.unwritten = None;
+    let (device, meta) = (live.open_device(dir)?, dir.meta()?);
+    if meta.stamp.is_some() {
+        dir.set_meta(VolumeMeta { stamp: None, ..meta })?;
+    }
+    Ok(device)
+}
 
 #[async_trait]
 impl VolumeLifecycle for HostVolumes {
@@ -42,24 +70,10 @@ impl VolumeLifecycle for HostVolumes {
     }
 
     async fn attach(&self, volume: VolumeId, has_copies: bool) -> Result<AttachedVolume, VolumeError> {
-        let (tracer, can_verify) = (has_copies.then(|| self.get_or_open_tracer()), self.handles_damage());
-        let attached = self.with_volume(volume, move |dir, live| {
-            if let Some(tracer) = &tracer {
-                let log = fs::File::open(dir.file(DIRTY));
-                integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?;
-                // Flush the dirty log. Otherwise, after a disk failure and remount, it could still show the volume as
-                // unused.
-                log.iter().try_for_each(fs::File::sync_data)?;
-            } else if live.watch.is_none() {
-                dir.remove(DIRTY)?;
-            }
-            live.unwritten = None;
-            let (device, meta) = (live.open_device(dir)?, dir.meta()?);
-            if meta.stamp.is_some() {
-                dir.set_meta(VolumeMeta { stamp: None, ..meta })?;
-            }
-            Ok(device)
-        });
+        let dir = self.dir(volume);
+        let is_tracked = has_copies || dir.has(BACKUP_BASE)? || dir.has(VERIFYING)?;
+        let (tracer, can_verify) = (is_tracked.then(|| self.get_or_open_tracer()), self.handles_damage());
+        let attached = self.with_volume(volume, move |dir, live| Ok(open_for_writes((dir, live), tracer, can_verify)?));
         let (device, live) = attached.await?;
         // Keep this mount open: the machine's own mount then reuses it instead of loading the file system again.
         let root = self.mount(volume, &device).await?;
@@ -81,6 +95,7 @@ impl VolumeLifecycle for HostVolumes {
     }
 
     async fn wait_unmounted(&self, volume: VolumeId) {
+        self.state(volume).meter.lock().release(boottime() + UNMOUNT_TIMEOUT);
         let Some(device) = self.state(volume).live.clone().lock_owned().await.device.clone() else { return };
         let unmounted = async {
             while matches!(device.open_exclusive(), Ok(None)) {
@@ -95,9 +110,40 @@ impl VolumeLifecycle for HostVolumes {
     async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
         let promoted = self.with_volume(volume, move |dir, live| {
             live.close();
-            Ok(dir.set_meta(VolumeMeta { epoch, stamp: None })?)
+            dir.remove_earlier()?;
+            dir.set_meta(VolumeMeta { epoch, stamp: None })?;
+            Ok(dir.remove(CHECKSUMS)?)
         });
         promoted.await.map(drop)
+    }
+
+    async fn reflink_all(
+        &self,
+        clones: &[CloneOf],
+        is_wanted: &(dyn Fn() -> bool + Sync),
+    ) -> Result<bool, VolumeError> {
+        self.reflink_set(clones, is_wanted).await
+    }
+
+    async fn trim(&self, volume: VolumeId, from: u64) -> Result<TrimStep, VolumeError> {
+        let live = self.state(volume).live.clone().lock_owned().await;
+        self.check_undamaged(volume).await?;
+        let is_tracked = live.watch.is_some() || self.dir(volume).has(DIRTY)?;
+        let (tracer, can_verify) = (is_tracked.then(|| self.get_or_open_tracer()), self.handles_damage());
+        let trimmed = self.run_locked(volume, live, move |dir, live| {
+            if let Some(root) = Device::find(&dir.file(IMAGE))?.map(|it| it.root_if_mounted()).transpose()?.flatten() {
+                return Ok(trim::step(dir, &root, from)?);
+            }
+            let device = open_for_writes((dir, live), tracer, can_verify)?;
+            let step = match device.has_errors()? {
+                true => Err(VolumeError::Damaged(FS_ERRORS_MESSAGE.to_owned())),
+                false => device.mount_root().and_then(|root| trim::step(dir, &root, from)).map_err(Into::into),
+            };
+            drop(device);
+            live.close_if_unused();
+            step
+        });
+        Ok(trimmed.await?.0)
     }
 
     async fn grow(&self, volume: VolumeId, size: u64) -> Result<(), VolumeError> {

@@ -12,8 +12,8 @@ use crate::stream::{self, StreamError, blocking, read_block, write_record};
 use crate::transfer::SpaceCheck;
 use crate::volumes::blocks::BLOCK;
 use crate::volumes::checksums::CheckChunksV1;
-use crate::volumes::image::CHUNK_BLOCKS;
-use crate::volumes::incoming::IncomingCopy;
+use crate::volumes::image::{CHUNK_BLOCKS, CHUNK_BYTES};
+use crate::volumes::incoming::{DESCRIBED_CHUNKS_MAX, IncomingCopy};
 use crate::volumes::messages::*;
 use crate::volumes::primary::LiveVolume;
 use crate::volumes::scrub::RECHECK_CHUNKS;
@@ -22,6 +22,9 @@ use crate::volumes::{VolumeError, boottime};
 
 /// Maximum blocks per volume: 16 TiB.
 const BLOCKS_MAX: u64 = 1 << 32;
+
+/// Free space without which a copy that is updated in place might not finish.
+const REBUILD_SPARE_BYTES: u64 = 32 << 20;
 
 /// Maximum chunks in one request from the primary.
 pub(crate) const REQUEST_CHUNKS_MAX: usize = 256;
@@ -52,6 +55,40 @@ impl ReceivingCopy {
         write_record(&mut primary.writer, &DigestResponseV1 { digests }).await?;
         stream::flush(&mut primary.writer).await?;
         Ok(receiving)
+    }
+
+    async fn describe(
+        mut self,
+        mut request: DescribeRequestV1,
+        primary: &mut Pipe,
+        space: SpaceCheck<'_>,
+    ) -> Result<Self, VolumeError> {
+        request.end = request.end.min(BLOCKS_MAX / CHUNK_BLOCKS);
+        request.first = request.first.min(request.end);
+        let needed = DESCRIBED_CHUNKS_MAX as u64 * CHUNK_BYTES;
+        if self.copy.has_seed() && space(needed).is_some_and(|space| space < needed) {
+            self.copy.set_seed(None);
+        }
+        let (receiving, response) = self.with_copy(move |copy| copy.describe(&request)).await?;
+        write_record(&mut primary.writer, &response).await?;
+        stream::flush(&mut primary.writer).await?;
+        Ok(receiving)
+    }
+
+    async fn configure(self, options: SyncOptionsV1, space: SpaceCheck<'_>) -> Result<Self, VolumeError> {
+        let mut fits = |bytes: u64| {
+            let needed = bytes.saturating_add(REBUILD_SPARE_BYTES);
+            space(needed).is_none_or(|space| space >= needed)
+        };
+        // A busy volume sends blocks more than once, and the journal holds each of them.
+        let is_in_place = options.rebuild.is_some_and(|RebuildV1 { data_bytes, changed_bytes }| {
+            !fits(changed_bytes.saturating_mul(2)) && fits(data_bytes.saturating_sub(self.copy.disk_usage()))
+        });
+        let configured = self.with_copy(move |copy| {
+            copy.keep_earlier(options.keeps_earlier)?;
+            if is_in_place { copy.update_in_place() } else { Ok(()) }
+        });
+        Ok(configured.await?.0)
     }
 
     /// Runs blocking work on the copy's files. Fails with `Preempted` if another operation has taken over the volume.
@@ -93,6 +130,12 @@ impl ReceivingCopy {
             stream::flush(&mut primary.writer).await?;
             // Apply after the acknowledgement, so that the primary does not wait for it.
             return Ok(receiving.with_copy(IncomingCopy::apply).await?.0);
+        }
+        if kind == DescribeRequestV1::TYPE {
+            return self.describe(stream::decode(frame)?, primary, space).await;
+        }
+        if kind == SyncOptionsV1::TYPE {
+            return self.configure(stream::decode(frame)?, space).await;
         }
         if kind == CheckChunksV1::TYPE {
             return self.handle_check_chunks(stream::decode(frame)?, primary).await;

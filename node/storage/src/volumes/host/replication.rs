@@ -2,6 +2,7 @@
 
 use async_trait::async_trait;
 use fabric::{NodeId, Refusal, VolumeId};
+use tokio::sync::Notify;
 
 use super::receiving::ReceivingCopy;
 use super::{HostVolumes, SYNC_TIMEOUT, integrity, is_in_use};
@@ -11,7 +12,9 @@ use crate::transfer::SpaceCheck;
 use crate::volumes::incoming::{IncomingCopy, replay};
 use crate::volumes::messages::VolumeMeta;
 use crate::volumes::traits::VolumeReplication;
-use crate::volumes::{CopyHelloV1, SetSync, Stamp, SyncResult, VolumeError};
+use crate::volumes::{
+    CopyHelloV1, LagLimit, SetSync, Stamp, SyncResult, VolumeError, is_backup, is_remote, journal, retained,
+};
 
 #[async_trait]
 impl VolumeReplication for HostVolumes {
@@ -23,7 +26,10 @@ impl VolumeReplication for HostVolumes {
             Ok(integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?)
         });
         let ((), mut live) = watched.await?;
-        let mut joined = live.connect_copy(node, copy, &mut state.preempt.subscribe()).await;
+        // The version of another site is unknown.
+        let is_extended = self.is_extended() && !is_remote(&node) && !is_backup(&node);
+        let mut joined =
+            live.connect_copy(&self.dir(volume), (node, is_extended), copy, &mut state.preempt.subscribe()).await;
         if joined.is_ok() {
             joined = self.verify_primary(volume, &mut live, node).await;
         }
@@ -49,6 +55,10 @@ impl VolumeReplication for HostVolumes {
         self.send_to_site(set, ids).await
     }
 
+    async fn limit_lag(&self, volumes: &[VolumeId], limit: &(dyn Fn() -> LagLimit + Sync), sync_now: &Notify) {
+        self.run_lag_policy(volumes, limit, sync_now).await;
+    }
+
     async fn wait_applied(&self, volume: VolumeId, node: NodeId) {
         let state = self.state(volume);
         let mut live = state.live.lock().await;
@@ -68,13 +78,21 @@ impl VolumeReplication for HostVolumes {
     }
 
     async fn receive(&self, volume: VolumeId, mut primary: Pipe, space: SpaceCheck<'_>) -> Result<(), VolumeError> {
+        let (root, is_extended) = (self.root.clone(), self.is_extended());
         let opened = self.with_volume(volume, move |dir, live| {
             if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
             live.close();
             live.received_generation = live.generation;
-            Ok((IncomingCopy::open(dir.clone())?, live.generation))
+            let mut copy = IncomingCopy::open(dir.clone())?;
+            if copy.stamp().is_none() {
+                copy.set_seed(retained::find_seed(&root, volume));
+            }
+            if is_extended {
+                copy.free_journal_in_steps(journal::STEP_BYTES);
+            }
+            Ok((copy, live.generation))
         });
         let ((copy, generation), live) = opened.await?;
         drop(live);

@@ -3,14 +3,16 @@
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use fabric::VolumeId;
 use fabric::model::VolumeRecord;
+use fabric::{Digest, VolumeId};
 
 use super::{HostVolumes, is_in_use};
 use crate::images::Pipe;
 use crate::stream::blocking;
 use crate::transfer::SpaceCheck;
-use crate::volumes::dir::VolumeDir;
+use crate::volumes::dir::{EARLIER_BLOCKS, VolumeDir};
+use crate::volumes::earlier::Earlier;
+use crate::volumes::incoming::replay;
 use crate::volumes::traits::{VolumeLifecycle, VolumeRetention};
 use crate::volumes::{ContentId, RetentionInfo, VolumeError, handover, retained};
 
@@ -48,7 +50,25 @@ impl VolumeRetention for HostVolumes {
     }
 
     async fn retain_checkpoint(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
-        Ok(self.with_volume(id, move |dir, _| retained::checkpoint::retain(dir, id, &info, has_space)).await?.0)
+        Ok(self.with_volume(id, move |dir, _| retained::checkpoint::retain((dir, None), id, &info, has_space)).await?.0)
+    }
+
+    async fn retain_earlier(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
+        if !self.dir(id).has(EARLIER_BLOCKS)? {
+            return Ok(false);
+        }
+        let retained = self.with_volume(id, move |dir, live| {
+            live.close();
+            replay(dir)?;
+            let Some(earlier) = Earlier::find(dir)? else { return Ok(false) };
+            // Derived, so that an interrupted attempt retains the checkpoint only once.
+            let hash = Digest::of(&[&id.0[..], &earlier.stamp.nonce.to_le_bytes()].concat());
+            let info = RetentionInfo { id: VolumeId(hash.0.first_chunk().copied().unwrap_or_default()), ..info };
+            retained::checkpoint::retain((dir, Some(&earlier)), id, &info, has_space)?;
+            dir.remove_earlier()?;
+            Ok(true)
+        });
+        Ok(retained.await?.0)
     }
 
     async fn restore(
@@ -83,7 +103,7 @@ impl VolumeRetention for HostVolumes {
         pipe: &mut Pipe,
         space: SpaceCheck<'_>,
     ) -> Result<(), VolumeError> {
-        let (root, received) = (self.root.clone(), VolumeDir(self.dir(staging).file("received")));
+        let (root, received) = (self.root.clone(), VolumeDir::new(self.dir(staging).file("received")));
         let mut result = handover::receive(&received, pipe, space).await;
         if result.is_ok() {
             let locked = content.retained.map_or(content.volume, |_| staging);

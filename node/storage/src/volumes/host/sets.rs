@@ -96,10 +96,7 @@ impl HostVolumes {
     pub(crate) async fn sync_one(&self, volume: VolumeId, stamp: Stamp) -> Result<SyncResult, VolumeError> {
         let copies = self.state(volume).live.lock().await.replicas.keys().copied().collect();
         let members = vec![crate::volumes::SetMember { volume, stamp, copies, required: Vec::new() }];
-        Ok(self
-            .send_set(&SetSync { members, atomic: true, pass_time_limit: None, is_idle: false, is_current: &|| true })
-            .await?
-            .remove(0))
+        Ok(self.send_set(&SetSync::new(members)).await?.remove(0))
     }
 
     /// Handles a message from the primary. After a `PrepareV1`, the next message must be the commit decision.

@@ -2,20 +2,20 @@
 //! and commits the checkpoint on each receiving node.
 
 use std::io;
-use std::time::Duration;
 
 use fabric::{NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use tokio::sync::OwnedMutexGuard;
 
 use super::pause::{self, Capture, Delta, Target};
-use super::{LiveVolume, Preemption, Replica, preemptible};
+use super::replica::BlockRun;
+use super::{LiveVolume, Preemption, Replica, preemptible, spool};
 use crate::stream::blocking;
 use crate::volumes::blocks::BlockSet;
 use crate::volumes::dir::VolumeDir;
-use crate::volumes::messages::{CommitV1, VolumeMeta};
+use crate::volumes::messages::{CommitV1, Stamp, VolumeMeta};
 use crate::volumes::set::{PendingCommit, SetMember, SetSync, commit_set, member_failed_error};
-use crate::volumes::{SyncResult, VolumeError, is_real_node};
+use crate::volumes::{SyncResult, VolumeError, is_backup, is_real_node};
 
 /// Maximum passes per sync before writers are paused.
 const PASSES_MAX: usize = 3;
@@ -38,11 +38,15 @@ impl<'a> Source<'a> {
     }
 
     /// Sends missing blocks. Returns whether all copies have caught up.
-    async fn run_pass(&mut self, limit: Option<Duration>, mut preempt: Preemption) -> Result<bool, VolumeError> {
+    async fn run_pass(&mut self, options: (&SetSync<'_>, bool), mut preempt: Preemption) -> Result<bool, VolumeError> {
         let Some(handles) = self.live.handles() else { return Ok(true) };
-        self.chunks = self.live.run_pass(&handles, &self.member.copies, limit, &mut preempt).await?;
+        self.chunks = self.live.run_pass((&self.dir, &handles), &self.member.copies, options, &mut preempt).await?;
         let mut replicas = self.member.copies.iter().filter_map(|node| self.live.replicas.get(node));
         Ok(replicas.all(|replica| replica.is_ready(self.chunks) && replica.missing.is_empty()))
+    }
+
+    fn spool(&self, node: NodeId) -> Option<&spool::Spool> {
+        self.live.spool(node).filter(|_| self.member.copies.contains(&node))
     }
 
     fn is_ready(&self, node: NodeId) -> bool {
@@ -55,7 +59,9 @@ impl<'a> Source<'a> {
         // is unchanged.
         let last = self.live.history.unchanged_checkpoint().filter(|last| last.epoch == self.member.stamp.epoch);
         let is_equal = |replica: &Replica| replica.checkpoint == last && !replica.is_damaged;
-        if last.is_none() || !self.ready_copies.iter().all(|node| is_equal(&self.live.replicas[node])) {
+        // A backup records a checkpoint of its own.
+        let needs_none = |node: &NodeId| !is_backup(node) && is_equal(&self.live.replicas[node]);
+        if last.is_none() || !self.ready_copies.iter().all(needs_none) {
             return Ok(false);
         }
         if self.live.device.as_ref().is_some_and(|device| device.is_mounted()) {
@@ -100,17 +106,22 @@ pub(crate) async fn sync(
 ) -> Result<Vec<SyncResult>, VolumeError> {
     drop_blocked_copies(set, &mut sources);
     for _ in 0..PASSES_MAX {
+        // The earlier checkpoints of a set are useful only together.
+        let keeps_earlier = sources.iter().any(|source| source.live.verification.is_some());
         let mut passes = Vec::new();
         for source in &mut sources {
-            passes.push(source.run_pass(set.pass_time_limit, preempt.clone()));
+            passes.push(source.run_pass((set, keeps_earlier), preempt.clone()));
         }
         let caught_up = join_all(passes).await.into_iter().collect::<Result<Vec<bool>, _>>()?;
         drop_blocked_copies(set, &mut sources);
-        if !caught_up.contains(&false) {
+        let is_spooling = |source: &Source<'_>| source.member.copies.iter().any(|node| source.spool(*node).is_some());
+        if !caught_up.contains(&false) || sources.iter().any(is_spooling) {
             break;
         }
     }
-    for node in set.nodes() {
+    let (spooling, streaming): (Vec<NodeId>, Vec<NodeId>) =
+        set.nodes().into_iter().partition(|node| sources.iter().any(|source| source.spool(*node).is_some()));
+    for node in streaming {
         let committable = set.committable_members(node, &|index| sources[index].is_ready(node));
         committable.into_iter().for_each(|index| sources[index].ready_copies.push(node));
     }
@@ -127,8 +138,70 @@ pub(crate) async fn sync(
             return Err(VolumeError::Preempted);
         }
         commit(set, &mut active, &deltas, preempt).await?;
+    } else {
+        for source in active {
+            let ready = source.live.replicas.iter_mut().filter(|(node, _)| source.ready_copies.contains(node));
+            ready.for_each(|(_, replica)| replica.mark_outpaced());
+        }
+    }
+    for (index, node) in spooling.into_iter().enumerate() {
+        advance_spools(set, &mut sources, (index, node), preempt).await?;
     }
     Ok(sources.into_iter().map(Source::finish).collect())
+}
+
+/// Takes the next step for a node whose copies are updated from spools: fills these, or commits them once they are sent.
+async fn advance_spools(
+    set: &SetSync<'_>,
+    sources: &mut [Source<'_>],
+    (index, node): (usize, NodeId),
+    preempt: &Preemption,
+) -> Result<(), VolumeError> {
+    let sealed = |source: &Source<'_>| source.spool(node).and_then(|spool| spool.commit);
+    let is_sealed = sources.iter().any(|source| sealed(source).is_some());
+    if sources.iter().any(|source| sealed(source).is_some() && !source.spool(node).is_some_and(spool::Spool::is_sent)) {
+        return Ok(());
+    }
+    let is_member = |source: &Source<'_>| match is_sealed {
+        true => sealed(source).is_some(),
+        false => source.live.replicas.get(&node).is_some_and(|replica| replica.is_between_rounds(source.chunks)),
+    };
+    let indexes = set.committable_members(node, &|index| is_member(&sources[index]));
+    if !is_sealed {
+        // Each checkpoint needs its own stamp. The lowest bit of the nonce has a meaning.
+        let stamp = |stamp: Stamp| Stamp { nonce: stamp.nonce.wrapping_add(2 * (index as u64 + 1)), ..stamp };
+        let members = sources.iter_mut().enumerate().filter(|(at, _)| indexes.contains(at));
+        let mut members = Vec::from_iter(members.map(|(_, source)| (&mut *source.live, stamp(source.member.stamp))));
+        return spool::fill(&mut members, node, set.is_current).await;
+    }
+    if !(set.is_current)() {
+        return Err(VolumeError::Preempted);
+    }
+    let mut transfers = Vec::new();
+    for (index, source) in sources.iter_mut().enumerate() {
+        let Some(commit) = sealed(source) else { continue };
+        let Some(mut replica) = source.live.replicas.remove(&node) else { continue };
+        replica.abandon_spool();
+        if indexes.contains(&index) {
+            transfers.push(Transfer { index, volume: source.member.volume, commit, runs: &[], replica });
+        } else {
+            // A member that is required now has missed the checkpoint. The next one includes the blocks sent so far.
+            source.live.replicas.insert(node, replica);
+        }
+    }
+    let (transfers, result) = preemptible(&mut preempt.clone(), commit_on_node(transfers, set.atomic)).await?;
+    for Transfer { index, commit, mut replica, .. } in transfers {
+        let source = &mut sources[index];
+        if let Err(reason) = &result {
+            source.live.failed.insert(node, reason.clone());
+            continue;
+        }
+        replica.reach(commit.stamp);
+        replica.mark_outpaced();
+        source.live.replicas.insert(node, replica);
+        source.result.advanced.insert(node, commit.stamp);
+    }
+    Ok(())
 }
 
 /// Disconnects all of the set's copies on a node if a required volume has no stream to that node, since the node cannot
@@ -160,9 +233,7 @@ async fn capture_deltas(sources: &mut [&mut Source<'_>], is_idle: bool) -> Resul
     });
     let Capture { deltas, pause } = captured.await??;
     for source in sources {
-        if let Some(watch) = source.live.watch.clone() {
-            source.live.record_writes(&watch);
-        }
+        source.live.record_pending();
         source.result.pause = pause;
     }
     Ok(deltas)
@@ -174,7 +245,7 @@ struct Transfer<'a> {
     index: usize,
     volume: VolumeId,
     commit: CommitV1,
-    delta: &'a Delta,
+    runs: &'a [BlockRun],
     replica: Replica,
 }
 
@@ -184,7 +255,7 @@ async fn commit(
     deltas: &[Delta],
     preempt: &Preemption,
 ) -> Result<(), VolumeError> {
-    sources.iter_mut().for_each(|source| source.live.begin_checkpoint(source.member.stamp));
+    sources.iter_mut().for_each(|source| source.live.begin_checkpoint(source.member.stamp, &source.ready_copies));
     let (nodes, mut commits) = (set.nodes(), Vec::new());
     for node in &nodes {
         let mut transfers = Vec::new();
@@ -193,7 +264,8 @@ async fn commit(
                 && let Some(replica) = source.live.replicas.remove(node)
             {
                 let commit = CommitV1 { stamp: source.member.stamp, size_bytes: delta.size_bytes };
-                transfers.push(Transfer { index, volume: source.member.volume, commit, delta, replica });
+                replica.update_meter(|meter, now| meter.begin_round(replica.missing.count(), now));
+                transfers.push(Transfer { index, volume: source.member.volume, commit, runs: &delta.runs, replica });
             }
         }
         commits.push(commit_on_node(transfers, set.atomic));
@@ -207,8 +279,8 @@ async fn commit(
                 source.live.failed.insert(node, reason.clone());
                 continue;
             }
-            (replica.checkpoint, replica.missing, replica.is_damaged) =
-                (Some(commit.stamp), BlockSet::default(), false);
+            replica.reach(commit.stamp);
+            (replica.missing, replica.is_damaged) = (BlockSet::default(), false);
             source.live.replicas.insert(node, replica);
             source.result.copies.push(node);
         }
@@ -236,8 +308,8 @@ async fn commit_on_node(mut transfers: Vec<Transfer<'_>>, atomic: bool) -> (Vec<
 
 async fn send_and_commit(transfers: &mut [Transfer<'_>], atomic: bool) -> Result<(), VolumeError> {
     let mut pending = Vec::new();
-    for Transfer { volume, commit, delta, replica, .. } in transfers {
-        for run in &delta.runs {
+    for Transfer { volume, commit, runs, replica, .. } in transfers {
+        for run in *runs {
             replica.send(run).await?;
         }
         pending.push(PendingCommit { volume: *volume, commit: *commit, pipe: &mut replica.pipe });

@@ -2,10 +2,12 @@
 
 use std::fs::File;
 use std::io;
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use super::{BlockRun, VolumeHandles};
+use super::VolumeHandles;
+use super::replica::BlockRun;
 use crate::volumes::blocks::{BLOCK, BlockSet};
 use crate::volumes::boottime;
 use crate::volumes::device::Device;
@@ -40,37 +42,44 @@ pub(super) struct Capture {
     pub pause: Duration,
 }
 
-/// A volume that cannot be written to.
-enum Paused {
-    Frozen(FreezeGuard),
-    /// The device is unmounted, and this exclusive handle prevents mounting it.
-    Claimed(File),
+/// A volume that cannot be written to. Dropping this resumes its writers.
+pub(super) struct Paused {
+    /// Taken when the writers resume.
+    device: Option<Arc<Device>>,
+    frozen: Option<FreezeGuard>,
+    /// An exclusive handle, which prevents mounting an unmounted device.
+    _claimed: Option<File>,
 }
 
 impl Paused {
-    fn begin(device: &Device, limit: Duration) -> io::Result<Self> {
-        match device.open_exclusive()? {
-            Some(claimed) => Ok(Paused::Claimed(claimed)),
-            None => FreezeGuard::freeze(device.mount_root()?, limit).map(Paused::Frozen),
+    pub(super) fn begin(device: &Arc<Device>, limit: Duration) -> io::Result<Self> {
+        let mut paused = Paused { device: Some(device.clone()), frozen: device.gate.lend(), _claimed: None };
+        if paused.frozen.is_none() {
+            match device.open_exclusive()? {
+                None => paused.frozen = Some(FreezeGuard::freeze(device.mount_root()?, limit)?),
+                claimed => paused._claimed = claimed,
+            }
         }
+        Ok(paused)
     }
 
-    fn frozen_since(&self) -> Option<Duration> {
-        match self {
-            Paused::Frozen(frozen) => Some(frozen.since),
-            Paused::Claimed(_) => None,
-        }
+    pub(super) fn frozen_since(&self) -> Option<Duration> {
+        self.frozen.as_ref().map(|frozen| frozen.since)
     }
 
     /// Resumes writing. Returns false if writers may have resumed earlier.
-    fn resume(self) -> bool {
-        match self {
-            Paused::Frozen(frozen) => frozen.thaw(),
-            Paused::Claimed(claimed) => {
-                drop(claimed);
-                true
-            }
-        }
+    pub(super) fn resume(mut self) -> bool {
+        self.release()
+    }
+
+    fn release(&mut self) -> bool {
+        self.device.take().is_some_and(|device| device.gate.give_back(self.frozen.take()))
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.release();
     }
 }
 
@@ -79,10 +88,8 @@ impl Paused {
 pub(super) fn capture(mut targets: Vec<Target>, is_idle: bool) -> io::Result<Capture> {
     let (mut limit, mut are_traced) = (Duration::ZERO, true);
     for Target { handles: (device, _, watch), .. } in &targets {
-        if device.is_mounted() {
-            // Flush now. Otherwise the freeze would have to flush all dirty pages while writers are blocked.
-            rustix::fs::syncfs(device.mount_root()?)?;
-        }
+        // Flush now. Otherwise the freeze would have to flush all dirty pages while writers are blocked.
+        device.flush()?;
         let watch = watch.lock();
         limit = limit.max(watch.changes.pause_max());
         are_traced &= watch.changes.is_traced();
@@ -97,7 +104,7 @@ pub(super) fn capture(mut targets: Vec<Target>, is_idle: bool) -> io::Result<Cap
     {
         return Ok(Capture { deltas: Some(deltas), pause: Duration::ZERO });
     }
-    let paused = pause_all(&targets, limit)?;
+    let paused = pause_all(targets.iter().map(|target| &target.handles.0), limit)?;
     let since = paused.iter().filter_map(Paused::frozen_since).min();
     let deltas = read_deltas(&mut targets, &paused);
     // `all` stops at the first freeze that timed out; the remaining volumes resume when they are dropped.
@@ -107,14 +114,17 @@ pub(super) fn capture(mut targets: Vec<Target>, is_idle: bool) -> io::Result<Cap
 }
 
 /// Pauses in parallel, because each freeze waits for the disk.
-fn pause_all(targets: &[Target], limit: Duration) -> io::Result<Vec<Paused>> {
-    let Some((first, others)) = targets.split_first() else { return Ok(Vec::new()) };
+pub(super) fn pause_all<'a>(
+    mut devices: impl Iterator<Item = &'a Arc<Device>>,
+    limit: Duration,
+) -> io::Result<Vec<Paused>> {
+    let Some(first) = devices.next() else { return Ok(Vec::new()) };
     thread::scope(|scope| {
         let mut threads = Vec::new();
-        for target in others {
-            threads.push(thread::Builder::new().spawn_scoped(scope, move || Paused::begin(&target.handles.0, limit))?);
+        for device in devices {
+            threads.push(thread::Builder::new().spawn_scoped(scope, move || Paused::begin(device, limit))?);
         }
-        let mut paused = vec![Paused::begin(&first.handles.0, limit)?];
+        let mut paused = vec![Paused::begin(first, limit)?];
         for thread in threads {
             paused.push(thread.join().map_err(|_| io::Error::other("a thread panicked while freezing a volume"))??);
         }
@@ -158,7 +168,8 @@ fn read_unfrozen(targets: &[Target]) -> io::Result<Option<Vec<Delta>>> {
         deltas.push(read_delta(target, false)?);
     }
     for Target { handles: (_, image, watch), .. } in targets {
-        if watch.lock().collect_changes(image)? {
+        let mut watch = watch.lock();
+        if !watch.collect_changes(image)?.is_empty() || watch.overflowed {
             return Ok(None);
         }
     }

@@ -11,6 +11,8 @@ use futures_util::future::join_all;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::pause::{self, Capture, Delta, Target};
+use super::replica::Pass;
+use super::spool::{self, Spool};
 use super::{LiveVolume, Replica};
 use crate::stream::blocking;
 use crate::volumes::blocks::BlockSet;
@@ -38,7 +40,7 @@ pub(crate) struct RemoteSource<'a> {
 impl LiveVolume {
     pub(crate) fn detach(&mut self, node: NodeId) -> Result<Replica, VolumeError> {
         let replica = self.replicas.remove(&node).ok_or(VolumeError::Preempted)?;
-        self.detached.insert(node, DetachedWrites::default());
+        self.buffer_writes(node);
         Ok(replica)
     }
 
@@ -57,17 +59,19 @@ impl LiveVolume {
 impl RemoteSource<'_> {
     /// Sends a batch of missing blocks. Returns the volume's size in chunks.
     async fn run_pass(&self, node: NodeId, set: &SetSync<'_>) -> Result<u64, VolumeError> {
-        let (mut replica, image, watch, chunks) = {
-            let mut live = self.live.lock().await;
-            let handles = live.handles().ok_or(VolumeError::Preempted)?;
-            let chunks = live.collect_writes(&handles).await?;
-            // Weak, because a closed volume must stop watching its device at once.
-            (live.detach(node)?, handles.1, Arc::downgrade(&handles.2), chunks)
-        };
+        let mut live = self.live.lock().await;
+        let handles = live.handles().ok_or(VolumeError::Preempted)?;
+        let verified_chunks = live.verify_for(&self.dir, &[node]).await?;
+        let (chunks, may_spool) = (live.collect_writes(&handles).await?, set.may_spool && live.is_traced());
+        // Weak, because a closed volume must stop watching its device at once.
+        let (mut replica, image, watch) = (live.detach(node)?, handles.1.clone(), Arc::downgrade(&handles.2));
+        drop((handles, live));
         let record_read = |chunk, digest: &_| {
             watch.upgrade().into_iter().for_each(|watch| watch.lock().changes.record_read(chunk, digest));
         };
-        let outcome = replica.run_pass(image, &record_read, chunks, set.pass_time_limit).await;
+        let limit = set.pass_time_limit;
+        let pass = Pass { image, record_read: &record_read, chunks, verified_chunks, limit, may_spool };
+        let outcome = replica.run_pass(&pass).await;
         let replica = replica.or_error(outcome).await?;
         self.live.lock().await.reattach(node, replica)?;
         Ok(chunks)
@@ -75,7 +79,8 @@ impl RemoteSource<'_> {
 
     async fn finish(&self, node: NodeId, mut replica: Replica, is_final: bool) -> Result<(), VolumeError> {
         let (stamp, mut live) = (self.member.stamp, self.live.lock().await);
-        (replica.checkpoint, replica.missing, replica.is_damaged) = (Some(stamp), BlockSet::default(), false);
+        replica.reach(stamp);
+        (replica.missing, replica.is_damaged) = (BlockSet::default(), false);
         live.reattach(node, replica)?;
         if is_final && live.history.unchanged_checkpoint() == Some(stamp) {
             // The stamp lets the new primary send only its changes back.
@@ -115,9 +120,8 @@ async fn capture(
     });
     let capture = captured.await??;
     for live in locked {
-        if let Some(watch) = live.watch.clone() {
-            live.record_writes(&watch);
-        }
+        live.record_pending();
+        live.replicas.get_mut(&node).filter(|_| capture.deltas.is_none()).into_iter().for_each(Replica::mark_outpaced);
     }
     Ok(capture)
 }
@@ -132,6 +136,45 @@ async fn commit(sources: &[RemoteSource<'_>], replicas: &mut [Replica], deltas: 
         pending.push(PendingCommit { volume: source.remote_id, commit, pipe: &mut replica.pipe });
     }
     commit_set(&mut pending, true).await
+}
+
+/// Fills the spools of all volumes, or commits them once they are sent. Updates the volumes' results.
+async fn advance_spools(
+    (set, sources): (&SetSync<'_>, &[RemoteSource<'_>]),
+    mut locked: Vec<OwnedMutexGuard<LiveVolume>>,
+    node: NodeId,
+    results: &mut [SyncResult],
+) -> Result<(), VolumeError> {
+    let commits: Option<Vec<CommitV1>> = locked.iter().map(|live| live.spool(node)?.commit).collect();
+    let Some(commits) = commits else {
+        let stamps = sources.iter().map(|source| source.member.stamp);
+        let mut members = Vec::from_iter(locked.iter_mut().map(|live| &mut **live).zip(stamps));
+        return spool::fill(&mut members, node, set.is_current).await;
+    };
+    if !locked.iter().all(|live| live.spool(node).is_some_and(Spool::is_sent)) {
+        return Ok(());
+    }
+    let mut replicas = locked.into_iter().map(|mut live| live.detach(node)).collect::<Result<Vec<_>, _>>()?;
+    let mut pending = Vec::new();
+    for ((source, replica), commit) in sources.iter().zip(&mut replicas).zip(&commits) {
+        pending.push(PendingCommit { volume: source.remote_id, commit: *commit, pipe: &mut replica.pipe });
+    }
+    if let Err(error) = commit_set(&mut pending, true).await {
+        return Err(prefer_refusal(&mut replicas, error).await);
+    }
+    for (((source, mut replica), commit), result) in sources.iter().zip(replicas).zip(commits).zip(results) {
+        replica.abandon_spool();
+        replica.reach(commit.stamp);
+        replica.mark_outpaced();
+        source.live.lock().await.reattach(node, replica)?;
+        result.advanced.insert(node, commit.stamp);
+    }
+    Ok(())
+}
+
+/// The error that the other site sent, or else `error`.
+async fn prefer_refusal(replicas: &mut [Replica], error: VolumeError) -> VolumeError {
+    join_all(replicas.iter_mut().map(Replica::read_refusal)).await.into_iter().flatten().next().unwrap_or(error)
 }
 
 /// Locks in id order, like a machine start. Returns the guards in the order of `sources`.
@@ -158,11 +201,18 @@ pub(crate) async fn sync(
     let sizes = passes.into_iter().collect::<Result<Vec<u64>, _>>()?;
     let mut locked = lock_all(sources).await;
     let mut results = vec![SyncResult::default(); sources.len()];
-    let mut is_ready = true;
+    let (mut is_ready, mut is_spooling, mut can_spool) = (true, false, true);
     for ((live, chunks), result) in locked.iter().zip(sizes).zip(&mut results) {
         let replica = live.replicas.get(&node).ok_or(VolumeError::Preempted)?;
         result.lagging.insert(node, replica.lag_bytes(chunks));
+        result.outpaced.extend(replica.is_outpaced().then_some(node));
         is_ready &= replica.is_ready(chunks);
+        is_spooling |= replica.spool.is_some();
+        can_spool &= replica.is_between_rounds(chunks) || replica.spool.as_ref().is_some_and(|it| it.commit.is_some());
+    }
+    if is_spooling && can_spool {
+        advance_spools((set, sources), locked, node, &mut results).await?;
+        return Ok(results);
     }
     let current = SyncResult { copies: vec![node], ..SyncResult::default() };
     if !is_ready {
@@ -178,15 +228,11 @@ pub(crate) async fn sync(
     }
     let mut replicas = Vec::new();
     for (source, mut live) in sources.iter().zip(locked) {
-        let replica = live.detach(node)?;
-        // If the acknowledgement is lost, the copy is at either checkpoint.
-        live.history.pin([replica.checkpoint, Some(source.member.stamp)]);
-        live.begin_checkpoint(source.member.stamp);
-        replicas.push(replica);
+        live.begin_checkpoint(source.member.stamp, &[node]);
+        replicas.push(live.detach(node)?);
     }
     if let Err(error) = commit(sources, &mut replicas, &deltas).await {
-        let refusals = join_all(replicas.iter_mut().map(Replica::read_refusal)).await;
-        return Err(refusals.into_iter().flatten().next().unwrap_or(error));
+        return Err(prefer_refusal(&mut replicas, error).await);
     }
     for (source, replica) in sources.iter().zip(replicas) {
         source.finish(node, replica, set.is_idle).await?;

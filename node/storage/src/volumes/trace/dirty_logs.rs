@@ -5,7 +5,7 @@ use std::io;
 use super::super::device::Device;
 use super::super::dir::{DIRTY, IMAGE, VolumeDir};
 use super::super::dirty_log::{DETACHED, DirtyLog};
-use super::super::history::History;
+use super::super::history::{History, Pin};
 use super::super::messages::Stamp;
 use super::{DeviceWrites, Tracer};
 
@@ -81,6 +81,15 @@ impl Tracer {
         writes.log.iter_mut().for_each(|log| log.log_checkpoint(stamp));
         writes.log_pending();
         self.save_logs();
+    }
+
+    /// Logs a pin. It is saved with the next entry.
+    pub(crate) fn log_pin(&mut self, device: u32, pin: Pin) {
+        self.devices
+            .get_mut(&device)
+            .and_then(|writes| writes.log.as_mut())
+            .into_iter()
+            .for_each(|log| log.log_pin(pin));
     }
 
     pub(super) fn save_logs(&mut self) {

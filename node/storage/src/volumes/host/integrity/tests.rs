@@ -114,7 +114,7 @@ async fn restart_syncs_downtime_writes_but_not_corruption() {
     assert!(matches!(pair.sync(0).await, Err(VolumeError::Damaged(_))));
     assert!(!is_corrupted(&pair.copy));
 
-    pair.copy.verify(VOLUME, 2).await.unwrap();
+    pair.copy.verify(VOLUME, 2, VerifyFirst::Recent).await.unwrap();
     pair.copy.begin_epoch(VOLUME, 2, EpochOrigin::Epoch(1), SIZE).await.unwrap();
     let resumed = mount(&pair.copy).await;
     for name in ["before", "during"] {
@@ -164,8 +164,8 @@ async fn truncated_primary_is_neither_extended_nor_sent() {
 async fn corrupt_copy_fails_verification_until_it_is_synced_again() {
     let mut pair = Pair::synced().await;
     corrupt_image(&pair.copy);
-    assert!(matches!(pair.copy.verify(VOLUME, 2).await, Err(VolumeError::Damaged(_))));
+    assert!(matches!(pair.copy.verify(VOLUME, 2, VerifyFirst::Recent).await, Err(VolumeError::Damaged(_))));
     pair.sync(0).await.unwrap();
-    pair.copy.verify(VOLUME, 3).await.unwrap();
+    pair.copy.verify(VOLUME, 3, VerifyFirst::Recent).await.unwrap();
     assert!(!is_corrupted(&pair.copy));
 }

@@ -1,0 +1,111 @@
+//! Slows a volume's writers by freezing its file system for a part of the time.
+//!
+//! Cgroup v1 cannot limit buffered writes, and a limit on the device would also delay reads and the syncs' own flushes.
+//! A freeze works on every host, leaves reads alone, and ends by itself if the daemon dies.
+#![expect(clippy::disallowed_methods, reason = "runs on a blocking thread, and is not simulated")]
+
+use std::io;
+use std::thread::sleep;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::meter::Meter;
+use crate::volumes::boottime;
+use crate::volumes::device::Device;
+use crate::volumes::trace::Tracer;
+
+/// Each waiting writer completes a call at least this often.
+const HOLD_MAX: Duration = Duration::from_secs(1);
+/// The window is sized so that a cycle takes about this long.
+const CYCLE: Duration = Duration::from_millis(400);
+const WINDOW_MIN: Duration = Duration::from_micros(200);
+const WINDOW_INITIAL: Duration = Duration::from_millis(20);
+/// How often a hold checks whether the throttle has ended.
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Divides time into windows in which writers run, and holds that pay for their writes.
+#[derive(Debug)]
+struct Cycle {
+    window: Duration,
+    /// The time at which the writes so far would have ended at the permitted rate.
+    paid_until: Duration,
+}
+
+impl Cycle {
+    /// Charges the writes of a window that began at `opened_at`, and sizes the next one.
+    fn charge(&mut self, bytes: u64, bytes_per_sec: u64, opened_at: Duration) {
+        let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_sec.max(1) as f64);
+        self.paid_until = self.paid_until.max(opened_at) + cost;
+        self.window = self.window.mul_f64(CYCLE.div_duration_f64(cost.max(CYCLE / 2))).clamp(WINDOW_MIN, CYCLE);
+    }
+}
+
+/// Enforces the meter's throttle until it ends, or the volume is unmounted.
+pub(crate) fn run(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>) {
+    if let Err(error) = run_cycles(device, tracer, meter) {
+        tracing::warn!(device = %device.path.display(), %error, "failed to throttle writes to a volume");
+        device.gate.open();
+        // The next attempt would follow at once.
+        sleep(HOLD_MAX);
+    }
+    device.gate.open();
+    meter.lock().is_braking = false;
+}
+
+fn run_cycles(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>) -> io::Result<()> {
+    let mut cycle = Cycle { window: WINDOW_INITIAL, paid_until: Duration::ZERO };
+    let added = |node| meter.lock().copies.get(&node).map_or(0, |copy| copy.added_bytes);
+    let (throttle, close) = (|| meter.lock().throttle, || device.gate.close(|| device.root_if_mounted()));
+    let (mut counted, mut opened_at) = (None, boottime());
+    while let Some(limit) = throttle() {
+        // Both flush the page cache, which makes its writes visible. A writer within the limit needs no freeze.
+        let is_flushed = match cycle.window < CYCLE {
+            true => close()?,
+            false => device.root_if_mounted()?.map(rustix::fs::syncfs).transpose()?.is_some(),
+        };
+        if !is_flushed {
+            break;
+        }
+        tracer.lock().poll();
+        let total = added(limit.node);
+        if let Some((_, before)) = counted.replace((limit.node, total)).filter(|(node, _)| *node == limit.node) {
+            cycle.charge(total.saturating_sub(before), limit.bytes_per_sec, opened_at);
+        }
+        while boottime() < cycle.paid_until && throttle().is_some() && (device.gate.is_fresh() || close()?) {
+            meter.lock().held_at = Some(boottime());
+            sleep(cycle.paid_until.saturating_sub(boottime()).min(HOLD_POLL_INTERVAL));
+        }
+        device.gate.open();
+        opened_at = boottime();
+        sleep(cycle.window);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cycles_hold_a_writer_to_the_permitted_rate() {
+        let (limit, writer) = (10 << 20, 500u64 << 20);
+        let mut cycle = Cycle { window: WINDOW_INITIAL, paid_until: Duration::ZERO };
+        let (mut now, mut total, mut last_cycle) = (Duration::ZERO, 0, Duration::ZERO);
+        while now < Duration::from_secs(60) {
+            let (written, ended) = ((writer as f64 * cycle.window.as_secs_f64()) as u64, now + cycle.window);
+            cycle.charge(written, limit, now);
+            (last_cycle, now, total) =
+                (ended.max(cycle.paid_until) - now, ended.max(cycle.paid_until), total + written);
+        }
+        assert!((59 * limit..62 * limit).contains(&total), "{total}");
+        assert!(last_cycle < HOLD_MAX, "{last_cycle:?}");
+    }
+
+    #[test]
+    fn window_opens_fully_for_a_slow_writer() {
+        let mut cycle = Cycle { window: WINDOW_MIN, paid_until: Duration::ZERO };
+        (0..12).for_each(|_| cycle.charge(0, 1, Duration::ZERO));
+        assert_eq!(cycle.window, CYCLE);
+    }
+}

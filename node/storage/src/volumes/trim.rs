@@ -1,0 +1,53 @@
+//! Returns the space of deleted files to the host.
+//!
+//! ext4 discards its free blocks, and the loop device punches holes for them. Discards are traced like writes, so the
+//! copies follow. Block groups without data in the image are skipped: they would only add work for the next sync.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use super::boottime;
+use super::device::ioctl;
+use super::dir::VolumeDir;
+use super::superblock::GROUP_BYTES;
+
+/// From linux/fs.h.
+const FITRIM: u32 = 0xC018_5879;
+/// Smaller holes would fragment the image for little gain.
+const HOLE_BYTES_MIN: u64 = 32 << 10;
+/// Syncs wait for a step.
+const STEP_TIME_LIMIT: Duration = Duration::from_millis(250);
+
+/// The result of one step of a trim.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TrimStep {
+    /// The offset at which to continue; `None` at the end of the volume.
+    pub next: Option<u64>,
+    pub freed_bytes: u64,
+}
+
+#[repr(C)]
+struct TrimRange {
+    start: u64,
+    length: u64,
+    minimum: u64,
+}
+
+/// Trims the next block groups of the file system at `root`, starting at the byte offset `from`.
+pub(crate) fn step(dir: &VolumeDir, root: &OwnedFd, from: u64) -> io::Result<TrimStep> {
+    if from == 0 {
+        // Blocks become free only when the journal commits their deletion.
+        rustix::fs::syncfs(root)?;
+    }
+    let (image, used_bytes) = (dir.image()?, dir.disk_usage());
+    let end = dir.read_superblock()?.1.map_or(0, |superblock| superblock.bytes);
+    let next_group = |at: u64| image.file.next_data(at).filter(|at| *at < end).map(|at| at - at % GROUP_BYTES);
+    let (deadline, mut next) = (boottime() + STEP_TIME_LIMIT, next_group(from));
+    while let Some(start) = next.filter(|_| boottime() < deadline) {
+        // Before Linux 6.6, trimming a part of a group marks all of it as trimmed.
+        ioctl(root, FITRIM, Some(&mut TrimRange { start, length: GROUP_BYTES, minimum: HOLE_BYTES_MIN }))?;
+        next = next_group(start + GROUP_BYTES);
+    }
+    Ok(TrimStep { next, freed_bytes: used_bytes.saturating_sub(dir.disk_usage()) })
+}
