@@ -34,6 +34,9 @@ pub trait VolumeHooks: Send + Sync {
 
     /// Removes some retained volume content to free disk space. Returns an event if anything was removed.
     async fn evict_retained(&self) -> Option<NewEvent>;
+
+    /// The wait reason of each machine whose start waits for the verification of its volumes.
+    async fn verification_waits(&self, machines: &[&MachineRecord]) -> BTreeMap<MachineId, String>;
 }
 
 #[async_trait]

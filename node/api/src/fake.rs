@@ -197,6 +197,7 @@ impl Fake {
             image_reference: None,
             status: state.statuses.get(&record.name).cloned(),
             lacks_requirement: record.wait_reason.as_deref().is_some_and(fabric::MissingRequirement::is_stored_in),
+            awaits_verification: false,
         }
     }
 
@@ -238,6 +239,7 @@ impl Fake {
             state: OperationState::Running,
             phase: "sync".into(),
             progress_permille: 500,
+            progress: None,
             predicted_outage_ms: Some(300),
             outage_ms: None,
             moves: vec![],

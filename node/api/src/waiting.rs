@@ -111,7 +111,7 @@ pub(crate) fn machine_wait_reason(
             }
             None => Some(describe("waiting to start")),
             Some(node) if current.unreachable.contains(node) => Some(describe_unreachable(view, node)),
-            Some(_) if has_failed && why.is_some() => Some(describe("waiting to start")),
+            Some(_) if (has_failed || view.awaits_verification) && why.is_some() => Some(describe("waiting to start")),
             Some(node) => Some(describe_without_status(awaited, name, node)),
         });
     };

@@ -43,6 +43,7 @@ enum Format {
     Micros,
     Millis,
     Permille,
+    Rate,
     Thousandths,
 }
 
@@ -138,6 +139,7 @@ fn format_lines(tree: &OrderedJson, format: Format, now_ms: u64) -> Vec<String> 
                         if key == "max_loss"
                             && format != Format::Verbatim
                             && fields.iter().any(|it| it.0 == "max_loss_ms") => {}
+                    (OrderedJson::Number(0), _) if key == "scrubbed_ms" => out.push(format!("{label}: never")),
                     // Counters without names mean nothing to a reader.
                     (OrderedJson::List(_), _) if key == "machines_by_state" => {}
                     (_, []) if format != Format::Verbatim => {}
@@ -166,6 +168,9 @@ fn label_and_format(key: &str, outer: Format) -> (&str, Format) {
     if key == "limits" {
         return (key, Format::Limits);
     }
+    if key == "bytes_per_sec" {
+        return ("rate", Format::Rate);
+    }
     if key == "cpu_micros" {
         return ("cpu_time", Format::Micros);
     }
@@ -185,6 +190,7 @@ fn format_number(number: u64, format: Format, now_ms: u64) -> String {
         Format::Millis if number >= TIMESTAMP_MS_MIN => format_time(number, now_ms),
         Format::Millis => human::duration(Duration::from_millis(number)),
         Format::Permille => format!("{}%", number / 10),
+        Format::Rate => format!("{}/s", human::bytes(number)),
         Format::Thousandths => (number as f64 / 1000.0).to_string(),
     }
 }
@@ -201,6 +207,12 @@ fn format_time(at_ms: u64, now_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rates_and_missing_scrubs_are_readable() {
+        let lines = describe(r#"{"bytes_per_sec": 11534336, "scrubbed_ms": 0}"#, 0).unwrap();
+        assert_eq!(lines, ["rate: 11 MiB/s", "scrubbed: never"]);
+    }
 
     #[test]
     fn units_are_readable_and_user_data_is_unchanged() {

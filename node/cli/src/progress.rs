@@ -1,14 +1,20 @@
-//! Progress output: a spinner on a terminal, otherwise one line per change.
+//! Progress output: a spinner on a terminal, otherwise one line per change, and a measurement every few seconds.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io::{IsTerminal, Write};
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use smartnode_api_types::types::{INITIAL_PHASE, Operation, OperationState};
+use smartnode_api_types::types::{ByteProgress, INITIAL_PHASE, Operation, OperationState, Volume};
+use tokio::time::Instant;
 
 /// Number of printed lines that are remembered, to avoid repeating them.
 const REMEMBERED_LINES_MAX: usize = 64;
+/// Without a terminal, a measurement is printed this often.
+const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(5);
+const COUNTER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Starts the phase of an operation whose moves are blocked. The causes follow, separated by semicolons.
 const WAITING_PHASE: &str = "waiting: ";
 
@@ -18,6 +24,7 @@ pub(crate) struct Progress {
     quiet: bool,
     /// Recently printed lines, normalized by `stable_words`.
     printed: RefCell<Vec<String>>,
+    measured_at: Cell<Option<Instant>>,
 }
 
 impl Progress {
@@ -29,7 +36,7 @@ impl Progress {
             bar.enable_steady_tick(Duration::from_millis(120));
             bar
         });
-        Progress { bar, quiet, printed: RefCell::default() }
+        Progress { bar, quiet, printed: RefCell::default(), measured_at: Cell::default() }
     }
 
     pub(crate) fn update(&self, message: &str) {
@@ -39,6 +46,25 @@ impl Progress {
             None if self.quiet || !self.is_new(message) => {}
             None => drop(writeln!(anstream::stderr(), "{message}")),
         }
+    }
+
+    /// Like [`Progress::update`], for a line whose numbers keep changing.
+    pub(crate) fn update_measured(&self, message: &str) {
+        let message = smartnode_settings::escape::plain(message);
+        match &self.bar {
+            Some(bar) => bar.set_message(message),
+            None if self.quiet || !self.is_due(Instant::now()) => {}
+            None => drop(writeln!(anstream::stderr(), "{message}")),
+        }
+    }
+
+    /// Records a measurement. Returns false if it follows the last printed one too closely.
+    fn is_due(&self, now: Instant) -> bool {
+        let is_due = self.measured_at.get().is_none_or(|at| now >= at + MEASUREMENT_INTERVAL);
+        if is_due {
+            self.measured_at.set(Some(now));
+        }
+        is_due
     }
 
     /// Records a line. Returns false if it has been printed before.
@@ -73,6 +99,13 @@ impl Progress {
             for cause in wait_causes(phase) {
                 self.update(&format!("{kind} {subject}: {WAITING_PHASE}{cause}"));
             }
+            if let Some(progress) = operation.progress {
+                self.update_measured(&format!("{kind} {subject}: {progress}"));
+            }
+            return;
+        }
+        if let Some(progress) = operation.progress.filter(|_| operation.state == OperationState::Running) {
+            self.update_measured(&format!("{kind} {subject}: {phase}, {progress}{outage}"));
             return;
         }
         self.update(&match operation.state {
@@ -82,6 +115,44 @@ impl Progress {
             OperationState::Cancelled => format!("{kind} {subject}: cancelled (phase: {phase})"),
         });
     }
+}
+
+/// Counts the bytes of work that this process does itself.
+#[derive(Default)]
+pub(crate) struct ByteCounter {
+    done_bytes: AtomicU64,
+    total_bytes: AtomicU64,
+}
+
+impl ByteCounter {
+    pub(crate) fn set(&self, done_bytes: u64, total_bytes: u64) {
+        self.total_bytes.store(total_bytes, Ordering::Relaxed);
+        self.done_bytes.store(done_bytes, Ordering::Relaxed);
+    }
+
+    /// Runs `work`, and shows a percentage at first, then bytes, rate and time left.
+    pub(crate) async fn show_during<T>(&self, quiet: bool, label: &str, work: impl Future<Output = T>) -> T {
+        let (progress, started) = (Progress::new(quiet), Instant::now());
+        let mut work = pin!(work);
+        loop {
+            let (done, total) = (self.done_bytes.load(Ordering::Relaxed), self.total_bytes.load(Ordering::Relaxed));
+            let counted = ByteProgress::new(done, total, started.elapsed());
+            if counted.bytes_per_sec.is_some() {
+                progress.update_measured(&format!("{label}: {counted}"));
+            } else {
+                progress.update(&format!("{label}: {}%", done * 100 / counted.total_bytes.max(1)));
+            }
+            if let Ok(result) = tokio::time::timeout(COUNTER_POLL_INTERVAL, &mut work).await {
+                return result;
+            }
+        }
+    }
+}
+
+/// Describes a volume's long tasks, if it has any.
+pub(crate) fn describe_tasks(volume: &Volume) -> Option<String> {
+    let tasks: Vec<String> = volume.tasks.iter().filter(|it| it.progress.is_long()).map(ToString::to_string).collect();
+    (!tasks.is_empty()).then(|| tasks.join("; "))
 }
 
 fn wait_causes(phase: &str) -> Vec<&str> {
@@ -102,14 +173,15 @@ pub(crate) fn phase_label(phase: &str) -> &str {
     if phase == INITIAL_PHASE { "starting" } else { phase }
 }
 
-/// Splits text into words and drops durations, percentages and sizes, so that lines differing only in those count as
-/// duplicates.
+/// Splits text into words and drops durations, percentages, sizes and rates, so that lines differing only in those
+/// count as duplicates.
 fn stable_words(words: &str) -> Vec<&str> {
-    const UNITS: [&str; 7] = ["%", "B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+    const UNITS: [&str; 10] = ["%", "B", "KiB", "MiB", "GiB", "TiB", "PiB", "s", "min", "h"];
+    let is_unit = |word: &&str| UNITS.contains(&word.trim_end_matches("/s"));
     let words: Vec<&str> = words.split([' ', ',', ';', '(', ')']).filter(|word| !word.is_empty()).collect();
     let is_measurement = |at: usize| {
         words[at].starts_with(|first: char| first.is_ascii_digit())
-            && (words[at].ends_with(char::is_alphabetic) || words.get(at + 1).is_some_and(|unit| UNITS.contains(unit)))
+            && (words[at].ends_with(char::is_alphabetic) || words.get(at + 1).is_some_and(is_unit))
     };
     (0..words.len()).filter(|at| !is_measurement(*at)).map(|at| words[at]).collect()
 }
@@ -124,7 +196,14 @@ impl Drop for Progress {
 
 #[cfg(test)]
 mod tests {
-    use super::{Progress, phase_label, stable_words, timeout_hint, wait_causes};
+    use super::{Duration, Instant, Progress, phase_label, stable_words, timeout_hint, wait_causes};
+
+    #[test]
+    fn measurements_are_printed_every_five_seconds() {
+        let (progress, start) = (Progress::new(true), Instant::now());
+        let printed = [0, 4, 5, 9].map(|seconds| progress.is_due(start + Duration::from_secs(seconds)));
+        assert_eq!(printed, [true, false, true, false]);
+    }
 
     #[test]
     fn blocked_drain_shows_each_cause_once_and_suggests_force() {
@@ -157,6 +236,7 @@ mod tests {
         assert!(same("move web: sync, 31 %, outage about 1.2s", "move web: sync, 32 %, outage about 900ms"));
         assert!(!same("move web: sync, 31 %", "move web: switch, 31 %"));
         assert!(same("12 MiB of 80 MiB", "13 MiB of 80 MiB"));
+        assert!(same("110 MiB/s, 9 s left", "108 MiB/s, 8 s left"));
         assert!(!same("", "starting"));
     }
 }

@@ -18,9 +18,7 @@ use std::fs::OpenOptions;
 use std::io::{IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -49,7 +47,7 @@ use self::schedule::ScheduleFlags;
 use super::files::{check_private, file_error};
 use super::flags::{Global, Output};
 use super::output::{self, Row};
-use super::progress::Progress;
+use super::progress::ByteCounter;
 use super::session::Session;
 use super::waiting::{copies_complete, wait_for_volume};
 use crate::arg_error::ArgError;
@@ -57,7 +55,6 @@ use crate::arg_error::ArgError;
 const KEY_FILE_BYTES_MAX: u64 = 4096;
 /// Size of the in-memory pipe between reading a backup and uploading it to a node during a restore.
 const PIPE_BYTES: usize = 1 << 20;
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of backups that a schedule retains by default.
 pub(crate) const DEFAULT_KEEP: u32 = 7;
 /// The default backup interval.
@@ -384,18 +381,6 @@ impl Row for BackupRow {
     }
 }
 
-/// Runs `work` while displaying its progress, which is read from `permille` (0 to 1000).
-async fn with_progress<T>(quiet: bool, label: &str, permille: &AtomicU64, work: impl Future<Output = T>) -> T {
-    let progress = Progress::new(quiet);
-    let mut work = pin!(work);
-    loop {
-        progress.update(&format!("{label}: {}%", permille.load(Ordering::Relaxed) / 10));
-        if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
-            return result;
-        }
-    }
-}
-
 pub(crate) async fn run_backups(session: &mut Session, command: BackupsCommand) -> Result<(), CliError> {
     let global = &session.global;
     match command {
@@ -430,13 +415,13 @@ async fn verify(global: &Global, args: &BackupSourceArgs) -> Result<(), CliError
     let key = Arc::new(args.access.read_key()?);
     let found = one_per_repository(global, args, &key).await?;
     let is_text = matches!(global.output, Output::Table | Output::Name);
-    let (mut damaged, mut packs, mut reports, permille) = (0, BTreeSet::new(), Vec::new(), AtomicU64::new(0));
-    let on_progress = |done: u64, all: u64| permille.store(done * 1000 / all.max(1), Ordering::Relaxed);
+    let (mut damaged, mut packs, mut reports) = (0, BTreeSet::new(), Vec::new());
     for StoredBackup { repository, backup } in found {
         let label = format!("verifying the backups of {}", backup.volume);
-        let report = with_progress(global.quiet, &label, &permille, repository.verify(&key, &on_progress))
-            .await
-            .map_err(repository_error)?;
+        let counter = ByteCounter::default();
+        let on_progress = |done: u64, all: u64| counter.set(done, all);
+        let report = counter.show_during(global.quiet, &label, repository.verify(&key, &on_progress)).await;
+        let report = report.map_err(repository_error)?;
         let (good, bad) = (human::count(report.good.len(), "backup"), report.damaged.len());
         let mut message = format!("{}: {good} intact, {} read\n", backup.volume, human::bytes(report.bytes));
         report.errors.iter().for_each(|fault| message.push_str(&format!("  {fault}\n")));
@@ -627,8 +612,8 @@ async fn restore_volume(
         return Ok(None);
     }
     let (writer, reader) = tokio::io::duplex(PIPE_BYTES);
-    let permille = AtomicU64::new(0);
-    let on_progress = |packs: u64, all: u64| permille.store(packs * 1000 / all.max(1), Ordering::Relaxed);
+    let counter = ByteCounter::default();
+    let on_progress = |done: u64, all: u64| counter.set(done, all);
     // Move the writer into the future: dropping it on completion signals the end of the data to the node.
     let sending = async {
         let mut writer = writer;
@@ -636,7 +621,7 @@ async fn restore_volume(
     };
     let uploading = session.client.call_upload(call, Body::from_stream(ReaderStream::new(reader)));
     let both = async { tokio::join!(sending, uploading) };
-    let volume = match with_progress(session.global.quiet, "restoring", &permille, both).await {
+    let volume = match counter.show_during(session.global.quiet, "restoring", both).await {
         // A rejection by the node also breaks the stream. In that case, report the node's error.
         (Err(error), uploaded) if uploaded.is_ok() || !matches!(error, RepoError::Stream(_)) => {
             return Err(repository_error(error));

@@ -1,6 +1,7 @@
 //! `volume create`, `list`, `inspect`, `grow`, `copies`, `clone` and `delete`; `snapshot create`, `list`, `restore` and
 //! `delete`. Backups are in [`super::repository`], and retained content in [`super::retained_volumes`].
 
+mod activity;
 pub(crate) mod destructive;
 mod failover;
 mod group;
@@ -17,6 +18,7 @@ use smartnode_api_types::types::{CreateVolume, MachineSpec, UpdateVolume, Volume
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
+use self::activity::{TaskProgress, print_notes};
 use self::destructive::delete;
 use self::settings::{ReplicationFlags, SnapshotScheduleArgs};
 use super::constraint_flags::ConstraintFlags;
@@ -442,9 +444,11 @@ async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume,
     if session.should_wait() {
         let timeout = session.global.timeout;
         let wait = async {
+            let mut progress = TaskProgress::new(&session.global);
             while !volume.ready {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 volume = session.client.call(ops::GetVolume::at(session.tenant(), &volume.name)).await?.item;
+                progress.show(&volume);
                 if volume.lost && !volume.ready {
                     let problem = volume.problem.as_deref().unwrap_or("no node has its data");
                     return Err(CliError::new(Exit::Failed, format!("volume {} failed: {problem}", volume.name))
@@ -500,7 +504,16 @@ fn pending_resize_note(volume: &Volume) -> Option<String> {
 async fn list(session: &mut Session, snapshots_only: bool) -> Result<(), CliError> {
     let mut volumes = list_all(session, ops::ListVolumes::at(session.tenant()).full_page()).await?;
     volumes.items.retain(|volume| !snapshots_only || volume.snapshot_of.is_some());
-    output::print_list(session.global.output, &volumes)
+    output::print_list(session.global.output, &volumes)?;
+    print_notes(session, &volumes.items);
+    Ok(())
+}
+
+async fn inspect(session: &mut Session, name: &str) -> Result<(), CliError> {
+    let volume = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?;
+    output::print_details(session.global.output, &volume, &volume.item.name)?;
+    print_notes(session, std::slice::from_ref(&volume.item));
+    Ok(())
 }
 
 pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), CliError> {
@@ -521,10 +534,7 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
         VolumeCommand::Repair { name, accept_damage } => repair::run(session, &name, accept_damage).await,
         VolumeCommand::AcceptLoss { name } => failover::accept_loss(session, &name).await,
         VolumeCommand::List => list(session, false).await,
-        VolumeCommand::Inspect { name } => {
-            let volume = session.client.call(ops::GetVolume::at(session.tenant(), &name)).await?;
-            output::print_details(session.global.output, &volume, &volume.item.name)
-        }
+        VolumeCommand::Inspect { name } => inspect(session, &name).await,
         VolumeCommand::Grow { name, size, grow_to } => {
             let update = UpdateVolume { size_bytes: size, grow_to_bytes: grow_to, ..UpdateVolume::default() };
             patch_volume(session, &name, update, &resize_complete).await

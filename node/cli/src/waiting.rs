@@ -7,12 +7,12 @@ use smartnode_api_types::client::Client;
 use smartnode_api_types::limits::VM_STOP_TIMEOUT_MS;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    ItemResponse, LogLine, Machine, MachineSpec, MachineState, Rollout, ServiceMachine, Volume,
+    ItemResponse, LogLine, Machine, MachineSpec, MachineState, Rollout, ServiceMachine, Volume, VolumeTaskKind,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
 
-use super::progress::Progress;
+use super::progress::{Progress, describe_tasks};
 use super::session::Session;
 
 /// Number of log lines that are shown when a machine does not stay up.
@@ -40,12 +40,24 @@ impl Poller {
 
     /// Shows the current `state` and sleeps until the next poll. Fails once `--timeout` has expired.
     pub(crate) async fn pause(&self, state: &str) -> Result<()> {
+        self.pause_with(state, None).await
+    }
+
+    /// Like [`Poller::pause`], and also shows the progress of the volume's long tasks.
+    pub(crate) async fn pause_for_volume(&self, state: &str, volume: &Volume) -> Result<()> {
+        self.pause_with(state, describe_tasks(volume)).await
+    }
+
+    async fn pause_with(&self, state: &str, measurement: Option<String>) -> Result<()> {
         if self.started.elapsed() >= self.timeout {
             let message = format!("timed out after {}: {state}", fabric::human::duration(self.timeout));
             return Err(CliError::new(Exit::Timeout, message)
                 .hint("the change remains in effect; use --timeout 10m to wait longer"));
         }
-        self.progress.update(state);
+        match measurement {
+            Some(measurement) => self.progress.update_measured(&format!("{state}; {measurement}")),
+            None => self.progress.update(state),
+        }
         sleep(POLL_INTERVAL).await;
         Ok(())
     }
@@ -64,7 +76,7 @@ pub(crate) async fn wait_for_volume(session: &mut Session, volume: Volume, goal:
     loop {
         let volume = session.client.call(ops::GetVolume::at(session.tenant(), &volume.name)).await?.item;
         match goal(&volume)? {
-            Some(state) => poller.pause(&state).await?,
+            Some(state) => poller.pause_for_volume(&state, &volume).await?,
             None => return Ok(volume),
         }
     }
@@ -74,7 +86,10 @@ pub(crate) async fn wait_for_volume(session: &mut Session, volume: Volume, goal:
 /// and meets it immediately.
 pub(crate) fn copies_complete(volume: &Volume) -> Result<Option<String>> {
     let (complete, wanted) = (volume.copies.iter().filter(|copy| copy.complete).count(), volume.copies_wanted);
-    let problem = volume.problem.as_ref().map(|problem| format!(" ({problem})")).unwrap_or_default();
+    // The problem of a slow first sync would only repeat its progress.
+    let copying = volume.tasks.iter().filter(|task| task.kind == VolumeTaskKind::Copy).count();
+    let problem = volume.problem.as_ref().filter(|_| copying == 0 || complete + copying < wanted as usize);
+    let problem = problem.map(|problem| format!(" ({problem})")).unwrap_or_default();
     let is_pending = volume.node.is_some() && complete < wanted as usize;
     Ok(is_pending.then(|| format!("{}: {complete}/{wanted} copies complete{problem}", volume.name)))
 }

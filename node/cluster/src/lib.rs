@@ -72,8 +72,9 @@ pub use liveness::liveness;
 #[cfg(any(test, feature = "fixtures"))]
 pub use merge_store::{MemoryDisk, StoreNetwork};
 pub use merge_store::{MergeStore, STORE_FILE, STORE_VALUE_BYTES_MAX, StoreEntry, StoreKey, StoreReader, StoreRestore};
+pub use operations::bytes::{ByteProgressV1, PROGRESS_LEVEL, ProgressMeter};
 pub use operations::remote::{OperationRequestV1, find_operation, find_operation_on};
-pub use operations::{BeginOutcome, IdempotentRequest, Operations, Progress, ProgressMeter};
+pub use operations::{BeginOutcome, IdempotentRequest, Operations, Progress};
 pub use owner_state::{OwnerState, has_planned_absence, owner_states};
 pub use raft_store::state::STORE_LEVEL;
 pub use requests::Requests;
@@ -107,6 +108,7 @@ pub mod messages {
     pub use crate::handover::{HandoverRequestV1, HandoverResponseV1};
     pub use crate::host_checks::{HostCheckResponseV1, HostNeedV1};
     pub use crate::merge_store::StoreMessageV1;
+    pub use crate::operations::bytes::ByteProgressV1;
     pub use crate::operations::remote::{OperationRequestV1, OperationResponseV1};
     pub use crate::rpc::{
         ConnectRequestV1, ConnectRequestV2, ExecRequestV1, FindNodeRequestV1, FindNodeResponseV1, ImageRefsRequestV1,

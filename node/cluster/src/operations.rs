@@ -2,11 +2,11 @@
 //!
 //! An operation's ID starts with bytes of its node's ID, so that any node can route requests for it ([`remote`]).
 
+pub(crate) mod bytes;
 pub(crate) mod remote;
 mod tenants;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use fabric::limits::OPERATIONS_MAX;
@@ -26,8 +26,6 @@ const NODE_PREFIX_BYTES: usize = 5;
 /// Maximum number of machines, and of volumes, listed per operation.
 const MOVES_MAX: usize = 256;
 const NOTES_MAX: usize = 1_000;
-/// Progress within a phase is shown in steps of this size, in thousandths.
-const PROGRESS_STEP_PERMILLE: u32 = 10;
 
 /// This node's running and recently finished operations.
 #[derive(Debug)]
@@ -48,6 +46,8 @@ struct Entry {
     request: Option<IdempotentRequest>,
     /// The number of [`Progress`] handles. A request and its retry can overlap.
     handles: usize,
+    /// The operation whose bytes include this one's.
+    parent: Option<OperationId>,
 }
 
 /// A request with an `Idempotency-Key`. A retry returns the original operation as long as this registry holds it. After
@@ -80,24 +80,6 @@ pub enum BeginOutcome {
     New(Progress),
     /// An identical earlier request started the operation.
     Existing(Box<OperationView>),
-}
-
-/// Reports progress within an operation's current phase.
-#[derive(Debug)]
-pub struct ProgressMeter {
-    id: OperationId,
-    operations: Arc<Operations>,
-    reported: AtomicU32,
-}
-
-impl ProgressMeter {
-    /// Cheap to call often: watchers are woken only once per percent.
-    pub fn set(&self, permille: u32) {
-        if permille >= self.reported.load(Ordering::Relaxed) + PROGRESS_STEP_PERMILLE {
-            self.reported.store(permille, Ordering::Relaxed);
-            self.operations.update(self.id, |view| view.progress_permille = permille.min(1000));
-        }
-    }
 }
 
 /// The handle through which a task reports on the operation that it runs. Dropping the last handle of an unfinished
@@ -235,6 +217,7 @@ impl Operations {
             state: OperationState::Running,
             phase: INITIAL_PHASE.into(),
             progress_permille: 0,
+            progress: None,
             predicted_outage_ms: None,
             outage_ms: None,
             moves: Vec::new(),
@@ -247,7 +230,7 @@ impl Operations {
         };
         let cancel = CancellationToken::new();
         let handles = entries.get(&id).map_or(0, |entry| entry.handles) + 1;
-        entries.insert(id, Entry { view, cancel: cancel.clone(), incarnation, request, handles });
+        entries.insert(id, Entry { view, cancel: cancel.clone(), incarnation, request, handles, parent: None });
         Ok(Progress { id, operations: self.clone(), cancelled: cancel })
     }
 
@@ -309,15 +292,14 @@ impl Progress {
 
     pub fn set_phase(&self, phase: &str, permille: u32) {
         tracing::debug!(operation = %self.id.short(), phase, permille, "operation");
+        let is_new = self.operations.entries.lock().get(&self.id).is_some_and(|entry| entry.view.phase != phase);
+        if is_new {
+            self.set_bytes(None);
+        }
         self.operations.update(self.id, |view| {
             view.phase = phase.into();
             view.progress_permille = permille.min(1000);
         });
-    }
-
-    /// Returns a meter for reporting progress within the current phase.
-    pub fn meter(&self) -> ProgressMeter {
-        ProgressMeter { id: self.id, operations: self.operations.clone(), reported: AtomicU32::new(0) }
     }
 
     pub fn set_predicted_outage(&self, outage_ms: u64) {
@@ -371,6 +353,7 @@ impl Progress {
     }
 
     fn set_final_state(&self, state: OperationState, error: Option<Refusal>) {
+        self.set_bytes(None);
         self.operations.update(self.id, |view| {
             if state == OperationState::Done {
                 view.progress_permille = 1000;
@@ -388,7 +371,7 @@ impl Drop for Progress {
         let Some(entry) = entries.get_mut(&self.id) else { return };
         entry.handles -= 1;
         if entry.handles == 0 && entry.view.state == OperationState::Running {
-            entry.view.state = OperationState::Failed;
+            (entry.view.state, entry.view.progress) = (OperationState::Failed, None);
             entry.view.error = Some(Refusal::new("internal", "the operation was interrupted"));
             drop(entries);
             self.operations.update(self.id, |_| {});

@@ -74,7 +74,6 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(EvictionRequestV1, EvictionStatusV1);
     feed!(EstimateRequestV1, EstimateResponseV1, OperationRequestV1, OperationResponseV1);
     feed!(StoreRequestV1, smartnode_kv::request::KvResponseV1);
-    feed!(BootingNodesV1);
     feed!(HandoverRequestV1, HandoverResponseV1, ChunkListV1, HostNeedV1, HostCheckResponseV1);
     feed!(
         VolumeMoveRequestV1,
@@ -95,9 +94,10 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(AuthCheckRequestV1, AuthCheckResponseV1, PeerEventsRequestV1, PeerEventsResponseV1);
     feed!(PortConflictRequestV1, PortConflictResponseV1, DhcpLeaseRequestV1, DhcpLeaseResponseV1);
     feed!(VolumesRequestV2, VolumesResponseV2, HoldersRequestV2, DegradedRequestV1, TrimRequestV1, TrimProgressV1);
+    feed!(ActivityRequestV1, ActivityResponseV1, VerificationRequestV1, VerificationResponseV1, ByteProgressV1);
     feed!(BackupRequestV1, BackupProgressV1, TargetRequestV1, TargetResponseV1);
     feed!(DecryptRequestV1, EncryptRequestV1, EncryptResponseV1, MatchingVersionsV1, smartnode_runtime::SecretFiles);
-    feed!(RatesV1, WakeRequestV1, ClockResponseV1);
+    feed!(RatesV1, WakeRequestV1, ClockResponseV1, BootingNodesV1);
 }
 
 proptest! {

@@ -28,6 +28,7 @@ pub(crate) fn stored_view(record: &DeploymentRecord, request: &DeploymentRequest
         state,
         phase: phase.to_owned(),
         progress_permille: if state == OperationState::Done { 1000 } else { 0 },
+        progress: None,
         predicted_outage_ms: None,
         outage_ms: None,
         moves: Vec::new(),

@@ -23,8 +23,8 @@ use smartnode_agent::{MachineGuard, MarkerV1, Phase, local_machine, quarantine_t
 use smartnode_api_types::failure;
 use smartnode_api_types::types::MachineMove;
 use smartnode_cluster::{
-    Cluster, LEDGER_RETRY_DELAY, MOVE_STREAM, Progress, Starting, read_frame, require_started, require_voter,
-    wait_for_ledger,
+    Cluster, LEDGER_RETRY_DELAY, MOVE_STREAM, PROGRESS_LEVEL, Progress, Starting, read_frame, require_started,
+    require_voter, wait_for_ledger,
 };
 use smartnode_runtime::ObservedMachine;
 use tokio::io::AsyncWriteExt;
@@ -208,6 +208,7 @@ async fn forward_to_owner(
     let mut stream = opened.map_err(|error| cluster.to_refusal(error))?;
     loop {
         let update = match read_frame(&mut stream).await {
+            Ok(Some(frame)) if progress.relay_bytes(&frame) => continue,
             Ok(Some(frame)) => {
                 wire::decode::<MoveProgressV1>(&frame).map_err(|error| Refusal::internal(error.to_string()))?
             }
@@ -255,7 +256,8 @@ pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) 
         Err(refusal) => return request.refuse(refusal).await,
     };
     let Ok(mut stream) = request.accept().await else { return };
-    let mut steps = migrator.requests.operations().watch();
+    let (mut steps, mut sent_bytes) = (migrator.requests.operations().watch(), None);
+    let relays_bytes = migrator.cluster.ledger().read(|state| state.settings.feature_level) >= PROGRESS_LEVEL;
     let outcome = {
         let max_outage = header.options.max_outage_ms.map(Duration::from_millis);
         let params = MoveParams { to: header.to, key: header.key, max_outage, cold: header.options.cold };
@@ -269,6 +271,9 @@ pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) 
                 _ = steps.changed() => {
                     // The requester may be gone. The move continues, since the ledger decides its outcome.
                     let _ = send_progress(&mut stream, &progress, None).await;
+                    if let Some(frame) = progress.next_bytes_frame(&mut sent_bytes).filter(|_| relays_bytes) {
+                        let _ = stream.write_all(&frame).await;
+                    }
                 }
             }
         }

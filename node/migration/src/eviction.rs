@@ -232,6 +232,7 @@ pub(crate) async fn move_one(
         }
     };
     let step = migrator.requests.operations().begin("move", Some(record.tenant.clone()), record.name.as_str())?;
+    step.add_bytes_to(parent);
     let moved = {
         let mut moving = migrator.migrate_with(record, MoveParams { to, key: None, max_outage: None, cold }, &step);
         let is_reserved = |state: &State| {

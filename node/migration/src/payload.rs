@@ -220,6 +220,7 @@ pub(crate) async fn send_all(
         () = progress.cancelled.cancelled() => return Err(cancelled_error()),
         () = wait_for_abort(&migrator.cluster, first, params.begin_index) => return Err(cancelled_error()),
         ready = ready => ready?,
+        never = migrator.volumes.report_machine_move(&group.machines, params.to, progress) => match never {},
     };
     if let Some(mut guest) = guest {
         let stopped = tokio::select! {
@@ -329,6 +330,7 @@ fn progress_callback(progress: &Progress) -> ProgressCallback {
             let share =
                 u128::from(now.bytes_done) * u128::from(STOP_PERMILLE - SYNC_PERMILLE) / u128::from(now.bytes_total);
             meter.set(SYNC_PERMILLE + share as u32);
+            meter.set_bytes(now.bytes_done, now.bytes_total);
         }
     })
 }

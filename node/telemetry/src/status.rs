@@ -48,6 +48,22 @@ fn register_throttles(registry: &mut Registry, throttles: &[smartnode_runtime::T
     registry.register("tenant_cpu_yielding", "1 while other tenants' machines preempt this tenant's", yielding);
 }
 
+async fn add_write_limits(registry: &mut Registry, telemetry: &Telemetry) {
+    let cluster = &telemetry.cluster;
+    let limits = telemetry.volumes.throttled_on([cluster.me()].into()).await;
+    let series = LabelledGauge::default();
+    for (id, limit) in limits {
+        let labels = cluster.ledger().read(|state| {
+            let volume = state.volumes.get(&id)?;
+            Some(vec![("tenant", volume.tenant.to_string()), ("volume", volume.name.to_string())])
+        });
+        if let Some(labels) = labels {
+            series.get_or_create(&labels).set(limit.bytes_per_sec as i64);
+        }
+    }
+    registry.register("volume_write_limit_bytes_per_second", "Write limit of a throttled volume", series);
+}
+
 /// Whether this node is ready: it is not stopping, its ledger has not halted, and the ledger's records have arrived.
 fn check_ready(cluster: &Cluster) -> Result<(), Failure> {
     if cluster.shutdown().is_cancelled() {
@@ -214,6 +230,7 @@ async fn render_metrics(telemetry: &Telemetry) -> String {
     registry.register("alerts", "Active alerts in the cluster", by_kind.clone());
     registry.register("unwell", "Alias of smartnode_alerts", by_kind);
     registry.register("alert_firing", "1 for each active alert", firing_series(&alerts));
+    add_write_limits(&mut registry, telemetry).await;
     add_link_metrics(&mut registry, cluster);
     register_throttles(&mut registry, &runtime.tenant_throttles());
     smartnode_agent::add_metrics(&mut registry, cluster, &observed);

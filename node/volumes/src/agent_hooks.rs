@@ -1,11 +1,14 @@
 //! The volume steps that the agent runs when it starts a machine or runs out of disk space.
 
+use std::collections::BTreeMap;
+
 use async_trait::async_trait;
 use fabric::model::{MachineRecord, MachineSpec};
-use fabric::{NewEvent, Refusal};
+use fabric::{MachineId, NewEvent, Refusal};
 use smartnode_agent::VolumeHooks;
 use smartnode_storage::volumes::AttachedVolume;
 
+use crate::activity::verification;
 use crate::manager::VolumeManager;
 use crate::{eviction, prepare};
 
@@ -21,5 +24,9 @@ impl VolumeHooks for VolumeManager {
 
     async fn evict_retained(&self) -> Option<NewEvent> {
         eviction::evict_next(self).await
+    }
+
+    async fn verification_waits(&self, machines: &[&MachineRecord]) -> BTreeMap<MachineId, String> {
+        verification::wait_reasons(self, machines).await
     }
 }

@@ -207,7 +207,7 @@ async fn upload_and_commit(
         folders: sources.iter().map(|source| source.volume.id.to_string()).collect(),
     });
     let created_ms = manager.cluster.ledger().time_of(captures[0].commit.stamp.at_ms);
-    let (meter, count, mut uploaded) = (progress.meter(), sources.len() as u64, Vec::new());
+    let (count, mut uploaded) = (sources.len() as u64, Vec::new());
     for (source, captured) in sources.iter_mut().zip(captures) {
         let metadata = Backup {
             cluster: manager.cluster.id().to_string(),
@@ -219,8 +219,11 @@ async fn upload_and_commit(
             lineage: source.volume.options.lineage.clone(),
             ..Backup::default()
         };
-        let index = uploaded.len() as u64;
-        let report = |done: u64, all: u64| meter.set(700 + ((index * 250 + done * 250 / all.max(1)) / count) as u32);
+        let (index, meter) = (uploaded.len() as u64, progress.meter());
+        let report = |done: u64, all: u64| {
+            meter.set(700 + ((index * 250 + done * 250 / all.max(1)) / count) as u32);
+            meter.set_bytes(done, all);
+        };
         uploaded.push((metadata, unless_cancelled(progress, captured.upload(&mut source.writer, &report)).await?));
     }
     let mut backups = Vec::new();

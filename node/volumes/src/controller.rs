@@ -11,10 +11,11 @@ use raft_store::state::{State, Topic};
 use smartnode_agent::QUARANTINE;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
-use smartnode_storage::volumes::{LocalVolume, VolumeError, percent_used, pseudo_node_id};
+use smartnode_storage::volumes::{LocalVolume, VolumeError, percent_used, pseudo_node_id, supports_reflinks};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::activity::verification;
 use crate::fs_errors::FsckRestarts;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
@@ -201,7 +202,9 @@ async fn restore_snapshot(
     // An attempt that filled the disk could evict the content that was just retained.
     let stored = manager.store.list_local().await?;
     let bytes = |id: VolumeId| stored.get(&id).map_or(0, |stored| stored.bytes);
-    let needed = bytes(snapshot).saturating_sub(bytes(volume.id));
+    let is_shared =
+        manager.store.image_path(snapshot).is_some_and(|image| image.parent().is_some_and(supports_reflinks));
+    let needed = if is_shared { 0 } else { bytes(snapshot).saturating_sub(bytes(volume.id)) };
     if manager.agent.host().disk().is_some_and(|disk| usable_bytes(disk) < needed) {
         return Err(VolumeError::NoSpace.into());
     }
@@ -209,7 +212,7 @@ async fn restore_snapshot(
 }
 
 /// Shows as the volume's problem whether its clone or restore waits for disk space.
-fn report_fill_space(manager: &VolumeManager, volume: &VolumeRecord, is_full: bool) {
+pub(crate) fn report_fill_space(manager: &VolumeManager, volume: &VolumeRecord, is_full: bool) {
     let mut problems = manager.replication.problems();
     problems.remove(&volume.id);
     if is_full {
@@ -258,7 +261,7 @@ pub(crate) async fn send_capture(
     sets::export(manager, vec![((from, epoch), to)], copy, wanted).await.map(drop)
 }
 
-/// Fills a volume from a point-in-time capture of another local volume, using the copy protocol.
+/// Fills a volume from a point-in-time capture of another local volume, with reflinks or else the copy protocol.
 async fn clone_content(manager: &VolumeManager, to: VolumeId, from: VolumeId, epoch: u64) -> Result<(), Refusal> {
     let (volumes, source) = (&manager.store, manager.cluster.ledger().read(|state| state.volumes.get(&from).cloned()));
     let source = source.and_then(|source| local_primary(&manager.cluster, &source));
@@ -268,6 +271,9 @@ async fn clone_content(manager: &VolumeManager, to: VolumeId, from: VolumeId, ep
     let is_wanted =
         |volume: &VolumeRecord| !volume.deleted && volume.primary.is_some_and(|primary| primary.epoch == epoch);
     let wanted = || manager.cluster.ledger().read(|state| state.volumes.get(&to).is_some_and(is_wanted));
+    if sets::reflink(manager, &[(from, source.epoch, to)], &wanted).await? {
+        return Ok(volumes.promote_clone(to, epoch).await?);
+    }
     let sending = send_capture(manager, (from, source.epoch), (copy, Pipe::split(tx)), &wanted);
     let _incoming = manager.replication.mark_incoming(to);
     let mut claim = manager.agent.incoming_bytes().claim();
@@ -385,7 +391,11 @@ async fn sweep(
             tracing::warn!(volume = %id.short(), reason = %refusal, "failed to retain an unused volume copy; keeping it");
             continue;
         }
-        // The voter's response or the previous removal may have been slow, so check again.
+        // If the new primary turns out to be damaged, this copy may be the only good one.
+        if verification::is_verifying(manager, id).await != Some(false) {
+            continue;
+        }
+        // The responses or the previous removal may have been slow, so check again.
         if assigned().contains(&id) || retained::is_lost(manager, id) {
             continue;
         }

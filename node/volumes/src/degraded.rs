@@ -64,11 +64,14 @@ pub(crate) fn list_local(manager: &VolumeManager, limit: usize) -> Vec<VolumeSta
 }
 
 impl VolumeManager {
-    /// The degraded volumes whose primary is this node.
+    /// The degraded and throttled volumes whose primary is this node.
     pub fn degraded_here(&self) -> Vec<VolumeId> {
         /// Maximum volumes in the gossiped node condition.
         const GOSSIPED_MAX: usize = 16;
-        list_local(self, GOSSIPED_MAX).into_iter().map(|report| report.volume).collect()
+        let mut volumes: Vec<VolumeId> = list_local(self, GOSSIPED_MAX).iter().map(|report| report.volume).collect();
+        volumes.extend(self.throttles.lock().keys().copied());
+        volumes.truncate(GOSSIPED_MAX);
+        volumes
     }
 
     /// The degraded volumes on the given primaries, each with a message. Nodes that are down or run an older version report

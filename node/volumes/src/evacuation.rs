@@ -19,6 +19,7 @@ use smartnode_cluster::{Cluster, Progress, Starting, decode_message, require_sta
 use smartnode_scheduler::Inventory;
 use tokio_util::sync::CancellationToken;
 
+use crate::activity::operations::with_move_progress;
 use crate::copy_placement::HoldersResponseV1;
 use crate::manager::VolumeManager;
 use crate::volume_move::{move_volume, promote_copy, wait_settled};
@@ -355,7 +356,8 @@ async fn evacuate_all(
         tried.insert(volume.id);
         progress.set_phase(&format!("moving volume {}", volume.name), 900);
         let entry = describe_move(cluster, &volume, node);
-        match evacuate_one(manager, &volume, node).await {
+        let moving = Box::pin(evacuate_one(manager, &volume, node));
+        match with_move_progress(manager, volume.id, progress, moving).await {
             Ok(to) => {
                 let group = cluster.ledger().read(|state| Some(state.standby_group(&volume)?.volumes.clone()));
                 for name in group.unwrap_or_else(|| vec![volume.name.clone()]) {

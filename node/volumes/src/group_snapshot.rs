@@ -11,7 +11,8 @@ use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::pseudo_node_id;
 
-use crate::controller::PIPE_BYTES;
+use crate::controller::{PIPE_BYTES, report_fill_space};
+use crate::copy_lag::DISK_FULL;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::settle::settle;
@@ -48,7 +49,10 @@ pub(crate) async fn fill(manager: &VolumeManager, group: VolumeId) -> Result<boo
         stored.get(&it.id).is_some_and(|stored| stored.epoch == FIRST_EPOCH && stored.stamp.is_none())
     };
     if !any_settled && !pending.iter().any(is_promoted) {
-        capture(manager, group, &pending).await?;
+        let captured = capture(manager, group, &pending).await;
+        let is_full = captured.as_ref().is_err_and(|refusal| refusal.code == DISK_FULL);
+        pending.iter().for_each(|member| report_fill_space(manager, member, is_full));
+        captured?;
     } else if let Some(missing) = pending.iter().find(|it| stored.get(&it.id).is_none_or(|stored| stored.epoch == 0)) {
         return Err(Refusal::new("volume", format!("the data of snapshot {} is missing", missing.name)));
     }
@@ -102,11 +106,14 @@ async fn capture(manager: &VolumeManager, group: VolumeId, members: &[VolumeReco
             manager.store.receive(member.id, Pipe::split(rx), &mut reserve).await
         });
     }
+    let clones = sources.iter().zip(members).map(|(((source, epoch), _), member)| (*source, *epoch, member.id));
+    let clones = Vec::from_iter(clones);
+    if sets::reflink(manager, &clones, &wanted).await? {
+        return Ok(());
+    }
     let (sent, received) =
         tokio::join!(sets::export(manager, sources, pseudo_node_id(group.0), &wanted), join_all(receivers));
-    // Return a receiver's error first, since it causes the sender's error.
-    for result in received {
-        result?;
-    }
-    sent.map(drop)
+    // Return a receiver's error first, since it causes the sender's error. A full disk also interrupts other receivers.
+    let failures = received.into_iter().filter_map(Result::err).map(Refusal::from);
+    failures.min_by_key(|refusal| refusal.code != DISK_FULL).map_or(sent.map(drop), Err)
 }

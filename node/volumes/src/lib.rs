@@ -21,6 +21,7 @@
 //! | its files are deleted | free their disk space | `trim` |
 //! | a volume has a standby at another site | send it checkpoints; promote it | `sites` |
 //! | a client lists problems | report volumes with missing or stale copies | `degraded` |
+//! | it is transferred, verified or throttled | report the progress; keep older data until it is verified | `activity` |
 //! | always | create snapshots and clones, grow volumes, remove unused content | `controller` |
 //!
 //! `smartnode_storage::volumes` manages the files on disk. Only the ledger decides which node is a volume's primary.
@@ -29,6 +30,7 @@
 //! new epoch, so no node mistakes old or missing content for the volume's. Copies replicate blocks rather than files,
 //! because a database changes single pages of large files and a copy must be consistent at one instant.
 
+mod activity;
 mod agent_hooks;
 mod api;
 mod backup;
@@ -89,6 +91,8 @@ pub use sync_times::SYNC_TIMES_FILE;
 /// Peer messages, for the test that decodes malformed input.
 #[doc(hidden)]
 pub mod messages {
+    pub use crate::activity::verification::{VerificationRequestV1, VerificationResponseV1};
+    pub use crate::activity::{ActivityRequestV1, ActivityResponseV1};
     pub use crate::backup::remote::{BackupProgressV1, BackupRequestV1};
     pub use crate::backup::secrets::{TargetRequestV1, TargetResponseV1};
     pub use crate::copier::CopyRequestV1;

@@ -1,5 +1,6 @@
 //! The [`VolumeManager`] handle. Most of its methods are defined in the feature modules.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
@@ -8,7 +9,7 @@ use fabric::{NodeId, Refusal, VolumeId};
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Progress, Requests};
 use smartnode_runtime::traits::{MachineLifecycle, MachineSessions};
-use smartnode_storage::volumes::Volumes;
+use smartnode_storage::volumes::{Throttle, Volumes};
 
 use crate::copy_lag::CopyTracker;
 use crate::replication::ReplicationState;
@@ -47,6 +48,8 @@ pub struct VolumeManager {
     pub(crate) retained_move_lock: tokio::sync::Mutex<()>,
     /// Wakes the task that reports damage.
     pub(crate) damage_found: tokio::sync::Notify,
+    /// The throttled local volumes, as of the last poll.
+    pub(crate) throttles: parking_lot::Mutex<BTreeMap<VolumeId, Throttle>>,
     mover: OnceLock<Weak<dyn MachineMover>>,
     this: Weak<Self>,
 }
@@ -76,6 +79,7 @@ impl VolumeManager {
             standby_move_lock: Arc::default(),
             retained_move_lock: tokio::sync::Mutex::default(),
             damage_found: tokio::sync::Notify::new(),
+            throttles: parking_lot::Mutex::default(),
             mover: OnceLock::new(),
             this: this.clone(),
         })

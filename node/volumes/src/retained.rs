@@ -20,6 +20,7 @@ use smartnode_storage::volumes::{
     LocalVolume, RetainedContent, RetainedContentV1, RetentionInfo, VolumeError, VolumeIdentity,
 };
 
+use crate::activity::verification;
 use crate::manager::VolumeManager;
 
 /// Lists a node's retained volumes.
@@ -363,9 +364,20 @@ fn may_need_restore(state: &State, id: VolumeId) -> bool {
     group.any(|member| state.is_lost(member) || member.damage_or_loss().is_some())
 }
 
-/// Whether the content must outlast its retention period and a full disk: it may be its group's last good data, or a
-/// restore is about to use it. `None` on a worker whose view omits the volume, if no voter responds.
+/// Whether the content must outlast its retention period and a full disk: a restore may need it, or the primary that
+/// replaced it is still being verified. `None` if a node that could tell does not respond.
 pub(crate) async fn is_protected(manager: &VolumeManager, content: &RetainedContent) -> Option<bool> {
+    match is_needed_for_restore(manager, content).await {
+        Some(false) if content.retention.reason == LEFT_BEHIND => {
+            verification::is_verifying(manager, content.volume).await
+        }
+        is_needed => is_needed,
+    }
+}
+
+/// Whether the content may be its group's last good data, or a restore is about to use it. `None` on a worker whose
+/// view omits the volume, if no voter responds.
+async fn is_needed_for_restore(manager: &VolumeManager, content: &RetainedContent) -> Option<bool> {
     let (cluster, ledger, volume) = (&manager.cluster, manager.cluster.ledger(), content.volume);
     if ledger.read(|state| may_need_restore(state, volume) || is_restore_source(state, content.retention.id)) {
         return Some(true);

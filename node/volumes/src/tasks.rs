@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use fabric::{BoxFuture, VolumeId};
 
+use crate::activity::throttles;
 use crate::manager::VolumeManager;
 use crate::{
     backup, colocate, controller, copier, damage, evacuation, failover, growth, snapshot_schedule, stranded, trim,
@@ -33,7 +34,7 @@ async fn run(manager: Arc<VolumeManager>) {
     let maintenance = async {
         let measuring = async {
             if manager.store.image_path(VolumeId::default()).is_some() {
-                tokio::join!(growth::run(&manager), trim::regular::run(&manager));
+                tokio::join!(growth::run(&manager), trim::regular::run(&manager), throttles::run(&manager));
             }
         };
         tokio::join!(snapshot_schedule::run(&manager), measuring);

@@ -14,12 +14,14 @@ use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{
-    Cluster, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter, wait_for_ledger,
+    Cluster, PROGRESS_LEVEL, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
+    wait_for_ledger,
 };
 use smartnode_storage::transfer::SendError;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
+use crate::activity::verification::blocking_progress;
 use crate::handover::standbys::{self, StandbyMoveV1};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
@@ -30,7 +32,7 @@ pub(crate) const MOVE_VOLUME: RpcKind = 368;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the new primary may take to confirm the volume.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The new primary first verifies its content, which extends the timeout at this rate.
+/// A new primary that first verifies or fills its content extends the timeout at this rate.
 const VERIFY_BYTES_PER_SECOND: u64 = 50 << 20;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,18 +69,39 @@ fn check_can_settle(state: &State, id: VolumeId) -> Result<(), Refusal> {
         .hint(format!("smartnode --tenant {tenant} volume repair {name}")))
 }
 
+/// The time that a volume may take to settle. It depends on the size only if all data is read first.
+fn settle_timeout(volume: &VolumeRecord, feature_level: u32) -> Duration {
+    let is_filling = volume.primary.is_some_and(|it| !it.settled && matches!(it.origin, EpochOrigin::Volume(_)));
+    let reads_all = is_filling || volume.options.verify_first || feature_level < PROGRESS_LEVEL;
+    SETTLE_TIMEOUT + Duration::from_secs(if reads_all { volume.size_bytes / VERIFY_BYTES_PER_SECOND } else { 0 })
+}
+
 /// Waits, with a timeout, until a volume has settled on its primary.
 pub(crate) async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
     let is_decided = |state: &State| {
         let primary = state.volumes.get(&volume.id).and_then(|volume| volume.primary);
         primary.is_none_or(|primary| primary.settled) || check_can_settle(state, volume.id).is_err()
     };
-    let limit = SETTLE_TIMEOUT + Duration::from_secs(volume.size_bytes / VERIFY_BYTES_PER_SECOND);
+    let limit = cluster.ledger().read(|state| settle_timeout(volume, state.settings.feature_level));
     timeout(limit, wait_for_ledger(cluster, is_decided)).await.map_err(|_| {
         Refusal::new("timeout", format!("timed out waiting for the data of volume {} to reach its node", volume.name))
             .hint(format!("smartnode volume inspect {}", volume.name))
     })?;
     cluster.ledger().read(|state| check_can_settle(state, volume.id))
+}
+
+/// Like [`wait_settled`], but keeps waiting while a verification advances. A primary that must grow the volume, or
+/// cannot trace writes, verifies it first whatever the setting.
+async fn wait_arrived(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
+    let (cluster, mut verified_bytes) = (&manager.cluster, 0);
+    loop {
+        let Err(refusal) = wait_settled(cluster, volume).await else { return Ok(()) };
+        let current = cluster.ledger().read(|state| state.volumes.get(&volume.id).cloned());
+        match blocking_progress(manager, Vec::from_iter(current)).await.remove(&volume.id) {
+            Some(progress) if progress.done_bytes > verified_bytes => verified_bytes = progress.done_bytes,
+            _ => return Err(refusal),
+        }
+    }
 }
 
 /// Moves a volume to another node. Dropping the future cancels the move. On error the volume stays in place.
@@ -111,7 +134,7 @@ pub(crate) async fn move_volume(
         };
         decode_message::<VolumeMoveResponseV1>(&frame)?.refusal.map_or(Ok(()), Err)?;
     }
-    wait_settled(cluster, volume).await
+    wait_arrived(manager, volume).await
 }
 
 /// Promotes a good copy of a volume whose primary is gone.
@@ -123,7 +146,7 @@ pub(crate) async fn promote_copy(manager: &VolumeManager, volume: &VolumeRecord,
     crate::failover::screen(manager, &group, vec![node]).await.map_err(|reason| Refusal::new("in-use", reason))?;
     let epoch = volume.primary.map_or(0, |primary| primary.epoch);
     cluster.submit(set_primary_command(VolumeMoveRequestV1 { volume: volume.id, epoch, to: node })).await?;
-    wait_settled(cluster, volume).await
+    wait_arrived(manager, volume).await
 }
 
 /// Serves [`MOVE_VOLUME`] on the primary.

@@ -122,6 +122,7 @@ mod update;
 mod volume_damage;
 mod volume_failover;
 mod volume_maintenance;
+mod volume_progress;
 mod volume_rollbacks;
 mod volume_sets;
 mod volumes;

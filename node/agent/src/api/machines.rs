@@ -37,6 +37,18 @@ impl Agent {
         self.observed_view(self.requests.written_record(outcome, &fallback)).await
     }
 
+    /// Marks the machines whose start waits for the verification of a volume, and shows its progress.
+    async fn add_verification_waits(&self, views: &mut [MachineView]) {
+        let Ok(volumes) = self.volumes() else { return };
+        let records: Vec<&MachineRecord> = views.iter().map(|view| &view.record).collect();
+        let mut reasons = volumes.verification_waits(&records).await;
+        for view in views {
+            if let Some(reason) = reasons.remove(&view.record.id) {
+                (view.record.wait_reason, view.awaits_verification) = (Some(reason), true);
+            }
+        }
+    }
+
     /// Schedules the machine right away, without waiting for the rescheduler. The rescheduler takes over if this node
     /// fails first.
     async fn place(&self, id: MachineId) {
@@ -116,7 +128,9 @@ impl MachineBackend for Agent {
             let Some(next) = next else { break };
             (after, batch) = (next, (batch * 4).min(LIST_BATCH_MAX));
         }
-        Ok(Page { unreachable, staleness_ms: age.ms(), ..self.requests.paginate(query, views.into_iter()) })
+        let mut page = self.requests.paginate(query, views.into_iter());
+        self.add_verification_waits(&mut page.items).await;
+        Ok(Page { unreachable, staleness_ms: age.ms(), ..page })
     }
 
     async fn machine(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<MachineView>> {
@@ -127,6 +141,7 @@ impl MachineBackend for Agent {
         let status = observed.statuses.remove(&record.id);
         let mut item = machine_view(&self.cluster, record, status);
         item.lacks_requirement |= super::requirements::lacks_hypervisor(self, &item.record);
+        self.add_verification_waits(std::slice::from_mut(&mut item)).await;
         Ok(One { item, staleness_ms: age.ms(), unreachable: observed.unreachable })
     }
 

@@ -44,7 +44,16 @@ pub fn machine_view(cluster: &Cluster, mut record: MachineRecord, status: Option
         _ => {}
     }
     let status = with_exit_status(&record, status);
-    MachineView { record, node, pinned_node: pinned, moving_to, image_reference, status, lacks_requirement }
+    MachineView {
+        record,
+        node,
+        pinned_node: pinned,
+        moving_to,
+        image_reference,
+        status,
+        lacks_requirement,
+        awaits_verification: false,
+    }
 }
 
 /// Adds the exit code from the ledger to a machine's status. The node cannot report the code if it is down, or if the

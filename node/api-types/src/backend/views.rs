@@ -9,7 +9,7 @@ use fabric::{ClusterId, IdempotencyKey, NodeId, OperationId, Refusal, TokenId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::failure::Failure;
-use crate::types::{AlertSummary, Balancing, MachineMove, VolumeMove, Voter};
+use crate::types::{AlertSummary, Balancing, ByteProgress, MachineMove, VolumeMove, Voter};
 
 pub type Result<T> = std::result::Result<T, Failure>;
 
@@ -231,6 +231,8 @@ pub struct MachineView {
     pub status: Option<MachineStatus>,
     /// The machine cannot start until an operator adds a package, module or device that `record.wait_reason` names.
     pub lacks_requirement: bool,
+    /// The start waits for the verification of a volume, whose progress is in `record.wait_reason`.
+    pub awaits_verification: bool,
 }
 
 /// The status of this node and its view of the cluster.
@@ -324,6 +326,8 @@ pub struct OperationView {
     pub phase: String,
     /// 0 to 1000.
     pub progress_permille: u32,
+    /// Set during a long transfer.
+    pub progress: Option<ByteProgress>,
     /// Predicted outage of a move.
     pub predicted_outage_ms: Option<u64>,
     /// Measured outage of a move.

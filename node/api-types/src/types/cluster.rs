@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use fabric::model::Name;
 use serde::{Deserialize, Serialize};
 
-use super::{MachineMove, Problem, RaftRole, Role, VolumeMove};
+use super::{ByteProgress, MachineMove, Problem, RaftRole, Role, VolumeMove};
 use crate::backend::views::{self, OperationView, StatusView};
 use crate::failure::Failure;
 
@@ -421,6 +421,9 @@ pub struct Operation {
     pub phase: String,
     /// 0 to 1000.
     pub progress_permille: u32,
+    /// Bytes, rate and time left, once the current phase has transferred data for two seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<ByteProgress>,
     /// Predicted outage of a move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub predicted_outage_ms: Option<u64>,
@@ -463,6 +466,7 @@ impl From<OperationView> for Operation {
             },
             phase: view.phase,
             progress_permille: view.progress_permille,
+            progress: view.progress,
             predicted_outage_ms: view.predicted_outage_ms,
             outage_ms: view.outage_ms,
             moves: view.moves,
@@ -492,6 +496,7 @@ impl Operation {
             },
             phase: self.phase,
             progress_permille: self.progress_permille,
+            progress: self.progress,
             predicted_outage_ms: self.predicted_outage_ms,
             outage_ms: self.outage_ms,
             moves: self.moves,
@@ -556,6 +561,7 @@ mod tests {
             state: OperationState::Failed,
             phase: "sync".into(),
             progress_permille: 300,
+            progress: Some(ByteProgress { done_bytes: 3, total_bytes: 10, ..ByteProgress::default() }),
             predicted_outage_ms: Some(40),
             outage_ms: None,
             moves: vec![MachineMove { machine: "web".into(), to: Some("n2".into()), ..MachineMove::default() }],

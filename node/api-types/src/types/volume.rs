@@ -6,7 +6,9 @@ use fabric::NodeId;
 use fabric::model::{self, BackupPlan, ExternalSource, Name, VOLUME_BYTES_DEFAULT, VOLUME_SYNC_INTERVAL_MS};
 use serde::{Deserialize, Serialize};
 
-use super::{NodeName, SnapshotSchedule, UpdateSnapshotSchedule, VolumeVerification, parse_name};
+use super::{
+    NodeName, SnapshotSchedule, UpdateSnapshotSchedule, VolumeTask, VolumeVerification, WriteLimit, parse_name,
+};
 use crate::failure::Failure;
 
 fn size_bytes() -> u64 {
@@ -492,6 +494,9 @@ pub struct VolumeCopy {
     pub pause_us: u64,
     /// Whether a machine can fail over to this copy.
     pub complete: bool,
+    /// When the copy was last compared in full with the primary; 0 if never. Absent if the primary does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrubbed_ms: Option<u64>,
     /// Why the copy is not syncing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
@@ -520,6 +525,12 @@ pub struct Volume {
     /// The current problem, such as file system errors, or missing or stale copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// The verification of a new primary, and transfers that have run for at least two seconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tasks: Vec<VolumeTask>,
+    /// Set while the throttle slows the volume's writers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_limit: Option<WriteLimit>,
     /// Disk usage on the volume's node, if reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,

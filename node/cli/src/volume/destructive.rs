@@ -7,6 +7,7 @@ use smartnode_api_types::types::{RestoreVolume, SNAPSHOT_IN_TRANSIT, Volume};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::Instant;
 
+use super::activity::TaskProgress;
 use super::{external_location, resync, wait_ready};
 use crate::lists::list_all;
 use crate::output;
@@ -83,6 +84,16 @@ pub(crate) async fn request_restore(session: &mut Session, volume: &str, body: &
     if session.global.dry_run {
         return session.write(ops::RestoreVolume::at(session.tenant(), volume).body(body)).await;
     }
+    let (client, tenant) = (session.client.duplicate(), session.tenant().to_owned());
+    let watching = TaskProgress::new(&session.global).watch(client, tenant, &body.snapshot);
+    tokio::select! {
+        biased;
+        started = retry_restore(session, volume, body) => started,
+        never = watching => match never {},
+    }
+}
+
+async fn retry_restore(session: &mut Session, volume: &str, body: &RestoreVolume) -> Result<Volume> {
     let started = Instant::now();
     loop {
         match session.client.call(ops::RestoreVolume::at(session.tenant(), volume).body(body)).await {

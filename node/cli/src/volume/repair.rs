@@ -6,6 +6,7 @@ use smartnode_api_types::types::{RepairVolume, Volume, VolumeDamage};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::POLL_INTERVAL;
+use super::activity::TaskProgress;
 use crate::output;
 use crate::session::Session;
 
@@ -37,9 +38,11 @@ pub(super) async fn run(session: &mut Session, name: &str, accept_damage: bool) 
     let mut volume = session.write(ops::RepairVolume::at(session.tenant(), name).body(&request)).await?;
     let timeout = session.global.timeout;
     let repaired = async {
+        let mut progress = TaskProgress::new(&session.global);
         while !session.global.dry_run && (volume.damage.is_some() || !volume.ready) {
             tokio::time::sleep(POLL_INTERVAL).await;
             volume = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?.item;
+            progress.show(&volume);
         }
         Ok::<_, CliError>(())
     };

@@ -12,7 +12,7 @@ use crate::waiting::{Poller, copies_complete};
 pub(super) async fn wait_or_warn(session: &mut Session, mut volume: Volume) -> Volume {
     let poller = Poller::new(session);
     while let Some(state) = copies_complete(&volume).ok().flatten().filter(|_| !session.global.dry_run) {
-        if !session.should_wait() || poller.pause(&state).await.is_err() {
+        if !session.should_wait() || poller.pause_for_volume(&state, &volume).await.is_err() {
             drop(poller);
             output::print_diagnostic(&format!(
                 "warning: the restored data is not synced yet, and a failover needs a complete copy; {state}"

@@ -105,9 +105,10 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
     let degraded_primaries: BTreeSet<NodeId> = nodes.iter().filter_map(with_degraded).collect();
     let alive: BTreeSet<NodeId> =
         nodes.iter().filter(|(_, view)| view.liveness == Liveness::Alive).map(|(node, _)| *node).collect();
-    let (Observations { statuses, unreachable }, volumes, retained_checkpoints, failing_routes) = tokio::join!(
+    let (Observations { statuses, unreachable }, volumes, limits, retained_checkpoints, failing_routes) = tokio::join!(
         telemetry.agent.observe(&polled),
-        telemetry.volumes.degraded_on(degraded_primaries),
+        telemetry.volumes.degraded_on(degraded_primaries.clone()),
+        Box::pin(telemetry.volumes.throttled_on(degraded_primaries)),
         Box::pin(telemetry.volumes.superseded_on(alive)),
         Box::pin(failing_routes(telemetry))
     );
@@ -122,6 +123,7 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
         machines: statuses,
         volumes: volumes.problems,
         volumes_at_risk: volumes.at_risk,
+        write_limits: limits,
         retained_checkpoints,
         failing_routes,
         quorum,

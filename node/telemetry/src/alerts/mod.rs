@@ -46,7 +46,7 @@ use fabric::{MachineId, NodeId, VolumeId};
 use raft_store::command::AlertKey;
 use raft_store::state::State;
 use smartnode_api_types::backend::Liveness;
-use smartnode_api_types::types::{self, AlertIdentity, AlertKind};
+use smartnode_api_types::types::{self, AlertIdentity, AlertKind, WriteLimit};
 
 use crate::outbox::View;
 use crate::outbox::alerts::ReportedAlerts;
@@ -175,6 +175,8 @@ pub(crate) struct Observed {
     pub volumes: BTreeMap<VolumeId, String>,
     /// Volumes whose copies are too old for an automatic failover.
     pub volumes_at_risk: BTreeMap<VolumeId, String>,
+    /// Volumes whose writers are being slowed.
+    pub write_limits: BTreeMap<VolumeId, WriteLimit>,
     /// Standby volumes whose newer data a sync has overwritten, each with the id and time of its retention.
     pub retained_checkpoints: BTreeMap<VolumeId, (VolumeId, u64)>,
     pub failing_routes: Vec<FailingRouteV1>,
@@ -215,6 +217,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
         .iter()
         .chain(observed.volumes.keys())
         .chain(observed.volumes_at_risk.keys())
+        .chain(observed.write_limits.keys())
         .copied()
         .collect();
     let volumes: Vec<_> = volume_ids.iter().filter_map(|id| state.volumes.get(id)).collect();

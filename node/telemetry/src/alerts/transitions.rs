@@ -20,7 +20,7 @@ const FIRE_DELAY: Duration = Duration::from_secs(4);
 /// An alert resolves once its problem has been absent this long.
 const RESOLVE_DELAY: Duration = Duration::from_secs(10);
 /// Codes of problems that often come and go. They resolve only after `INTERMITTENT_DELAY`.
-const INTERMITTENT_CODES: [&str; 9] = [
+const INTERMITTENT_CODES: [&str; 10] = [
     "crashes",
     "unhealthy",
     "machines",
@@ -29,6 +29,7 @@ const INTERMITTENT_CODES: [&str; 9] = [
     "memory",
     "copies",
     "failover-at-risk",
+    "throttled",
     "error-rate",
 ];
 const INTERMITTENT_DELAY: Duration = Duration::from_secs(60);

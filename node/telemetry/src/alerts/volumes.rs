@@ -1,4 +1,4 @@
-//! Alerts for volumes with lost data, too few or stale copies, or late backups or snapshots.
+//! Alerts for volumes with lost data, too few or stale copies, slowed writers, or late backups or snapshots.
 
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord, backup_warning};
 use raft_store::state::State;
@@ -62,6 +62,10 @@ pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observ
         let backups = backups.map(|message| ("backup", message));
         for (code, reason) in loss.into_iter().chain(copies).chain(backups).chain(snapshots) {
             all.push(Alert::for_volume(volume, code, reason, &format!("volume inspect {}", volume.name)));
+        }
+        if let Some(limit) = observed.write_limits.get(&volume.id).filter(|_| is_available) {
+            let command = format!("volume copies {} {} --throttle off", volume.name, volume.desired_copies);
+            all.push(Alert::for_volume(volume, "throttled", limit.to_string(), &command));
         }
     }
     all

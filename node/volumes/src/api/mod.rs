@@ -1,5 +1,6 @@
 //! Implements the admin API for volumes, backups and retained data.
 
+mod activity;
 mod backups;
 mod deletion_forecast;
 mod failover;

@@ -22,6 +22,7 @@ use smartnode_api_types::types::{MoveVolume, RetainedVolume};
 use smartnode_cluster::{BeginOutcome, IdempotentRequest, Progress, find_node, liveness};
 use smartnode_storage::volumes::RetainedContent;
 
+use crate::activity::operations::with_move_progress;
 use crate::evacuation;
 use crate::manager::VolumeManager;
 use crate::retained::{
@@ -214,13 +215,16 @@ async fn move_to_node(
         return Ok(());
     }
     progress.set_phase(&format!("moving {} to {}", volume.name, cluster.node_name(to)), 100);
-    let Some(user) = user else { return move_volume(manager, volume, to).await };
+    let Some(user) = user else {
+        return with_move_progress(manager, volume.id, progress, Box::pin(move_volume(manager, volume, to))).await;
+    };
     if user.desired == fabric::model::Desired::Running {
         // While the machine runs, the ledger refuses the restore with a suitable hint.
         return Ok(());
     }
     let mover = manager.mover()?;
     let step = manager.requests.operations().begin("move", Some(user.tenant.clone()), user.name.as_str())?;
+    step.add_bytes_to(progress);
     let moved = mover.move_machine_to(&user, to, &step).await;
     step.finish(moved.clone());
     moved
@@ -457,7 +461,8 @@ impl VolumeManager {
             ("move-volume", Some(tenant), name.as_str()),
             move |progress| async move {
                 progress.set_phase("sync", 100);
-                let result = move_volume(&manager, &volume, to).await;
+                let moving = Box::pin(move_volume(&manager, &volume, to));
+                let result = with_move_progress(&manager, volume.id, &progress, moving).await;
                 progress.finish(result);
             },
         )?;

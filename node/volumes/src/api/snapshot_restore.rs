@@ -12,6 +12,7 @@ use smartnode_api_types::limits::API_WAIT_MAX;
 use smartnode_api_types::types::SNAPSHOT_IN_TRANSIT;
 use smartnode_cluster::{IdempotentRequest, liveness};
 
+use crate::activity::operations::with_move_progress;
 use crate::manager::VolumeManager;
 use crate::status::{self, VolumeStatus};
 use crate::volume_move::{move_volume, wait_settled};
@@ -82,7 +83,8 @@ impl VolumeManager {
         let subject = ("move-volume", Some(&snapshot.tenant), snapshot.name.as_str());
         let started = self.requests.spawn_operation((write, Some(request)), subject, move |progress| async move {
             progress.set_phase("sync", 100);
-            let result = move_volume(&manager, &record, to).await;
+            let moving = Box::pin(move_volume(&manager, &record, to));
+            let result = with_move_progress(&manager, record.id, &progress, moving).await;
             progress.finish(result);
         })?;
         let operations = self.requests.operations();

@@ -13,8 +13,10 @@ use smartnode_api_types::types::{
 };
 use smartnode_cluster::{HostNeedV1, find_node, liveness};
 
+use super::activity::add_activity;
 use super::settings::configure_command;
 use super::{deletion_forecast, failover, repair};
+use crate::activity::{self, ActivityV1};
 use crate::copy_lag::{self, find_shortfall};
 use crate::manager::VolumeManager;
 use crate::status::{self, VolumeStatus};
@@ -26,6 +28,10 @@ fn nodes_of(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
 }
 
 type NodeReports = BTreeMap<NodeId, Vec<VolumeStatus>>;
+
+fn primary_report<'a>(volume: &VolumeRecord, reports: &'a NodeReports) -> Option<&'a VolumeStatus> {
+    reports.get(&volume.primary?.node)?.iter().find(|report| report.volume == volume.id)
+}
 
 /// A volume's copies as reported by its primary or, if that does not respond, by their own nodes.
 fn copy_views(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(NodeId) -> String) -> Vec<VolumeCopy> {
@@ -47,6 +53,7 @@ fn copy_views(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(Nod
             pause_us: tracked.map_or(0, |copy| copy.pause_us),
             // A node reports epoch 0 if its copy was damaged after the ledger listed it.
             complete: complete.contains(&node) && report_of(node).is_none_or(|report| report.epoch > 0),
+            scrubbed_ms: None,
             problem: tracked
                 .filter(|copy| copy.lag.is_some())
                 .and_then(|copy| copy_lag::describe_problem(copy, &name_of)),
@@ -91,9 +98,7 @@ impl VolumeManager {
     }
 
     pub fn volume_view(&self, volume: &VolumeRecord, reports: &NodeReports) -> Volume {
-        let primary = volume
-            .primary
-            .and_then(|primary| reports.get(&primary.node)?.iter().find(|report| report.volume == volume.id));
+        let primary = primary_report(volume, reports);
         let (machines, source) = self.cluster.ledger().read(|state| {
             let machines = state.users_of(volume).iter().map(|user| user.name.to_string()).collect();
             let source = volume
@@ -122,6 +127,8 @@ impl VolumeManager {
             size_bytes: volume.size_bytes,
             present_bytes: primary.and_then(|report| report.size_bytes).filter(|bytes| *bytes < volume.size_bytes),
             problem: self.describe_problems(volume, primary),
+            tasks: Vec::new(),
+            write_limit: None,
             used_bytes: primary.map(|report| report.bytes),
             host_path: host.map(|(_, path)| path),
             nfs,
@@ -154,6 +161,20 @@ impl VolumeManager {
             created_ms: volume.created_ms,
             revision: volume.revision,
         }
+    }
+
+    fn view_with_activity(
+        &self,
+        volume: &VolumeRecord,
+        reports: &NodeReports,
+        activities: &BTreeMap<VolumeId, ActivityV1>,
+    ) -> Volume {
+        let mut view = self.volume_view(volume, reports);
+        if let Some(activity) = activities.get(&volume.id) {
+            let tracked = primary_report(volume, reports).map(|report| report.copies.as_slice()).unwrap_or_default();
+            add_activity(&self.cluster, &mut view, activity, tracked);
+        }
+        view
     }
 
     /// Writes a volume command to the ledger. For a restore, first checks the snapshot and moves it to the volume's
@@ -236,8 +257,9 @@ impl VolumeBackend for VolumeManager {
             all.map(|volume| (volume.name.to_string(), volume.clone())).collect::<Vec<_>>()
         });
         let Page { items, has_more: more, staleness_ms, partial, .. } = self.requests.paginate(query, all.into_iter());
-        let (reports, unreachable) = self.volume_reports(&items).await;
-        let items = items.iter().map(|volume| self.volume_view(volume, &reports)).collect();
+        let ((reports, unreachable), activities) =
+            tokio::join!(self.volume_reports(&items), activity::query_all(self, &items));
+        let items = items.iter().map(|volume| self.view_with_activity(volume, &reports, &activities)).collect();
         Ok(Page { items, has_more: more, staleness_ms, unreachable, partial })
     }
 
@@ -246,13 +268,15 @@ impl VolumeBackend for VolumeManager {
         let found = self.cluster.ledger().read(|state| state.volume_by_name(tenant, name).cloned());
         let volume = found.ok_or_else(|| Failure::not_found("volume", name))?;
         let age = self.requests.read_age();
-        let (reports, unreachable) = self.volume_reports(std::slice::from_ref(&volume)).await;
+        let queried = std::slice::from_ref(&volume);
+        let ((reports, unreachable), activities) =
+            tokio::join!(self.volume_reports(queried), activity::query_all(self, queried));
         let on_delete = Some(deletion_forecast::forecast(&self.cluster, &volume, &reports));
         Ok(One {
             item: Volume {
                 on_delete,
                 backups: self.schedule_view(read, &volume).await,
-                ..self.volume_view(&volume, &reports)
+                ..self.view_with_activity(&volume, &reports, &activities)
             },
             staleness_ms: age.ms(),
             unreachable,

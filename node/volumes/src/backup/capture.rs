@@ -16,6 +16,7 @@ use smartnode_storage::space::usable_bytes;
 use smartnode_storage::stream::StreamError;
 use smartnode_storage::volumes::{SetMember, SetSync, Stamp, SyncResult, backup_node_id};
 
+use crate::activity::operations::report_transfers;
 use crate::controller::PIPE_BYTES;
 use crate::manager::VolumeManager;
 use crate::sets;
@@ -57,7 +58,10 @@ impl Source {
             let mut base = unless_cancelled(progress, BackupBase::load(&mut self.writer, &self.path, lineage)).await?;
             progress.set_phase("merging earlier changes", 20);
             let meter = progress.meter();
-            let report = |done: u64, all: u64| meter.set(20 + (done * 280 / all.max(1)) as u32);
+            let report = |done: u64, all: u64| {
+                meter.set(20 + (done * 280 / all.max(1)) as u32);
+                meter.set_bytes(done, all);
+            };
             unless_cancelled(progress, base.rewrite_chunks(&mut self.writer, &report)).await?;
             self.base = Some(base);
         }
@@ -68,7 +72,10 @@ impl Source {
     async fn pre_upload(&mut self, progress: &Progress) -> Result<(), Refusal> {
         progress.set_phase("uploading the volume", 20);
         let meter = progress.meter();
-        let report = |done: u64, all: u64| meter.set(20 + (done * 630 / all.max(1)) as u32);
+        let report = |done: u64, all: u64| {
+            meter.set(20 + (done * 630 / all.max(1)) as u32);
+            meter.set_bytes(done, all);
+        };
         unless_cancelled(progress, pre_copy(&mut self.writer, &self.path, &report)).await
     }
 }
@@ -154,7 +161,12 @@ struct Export<'a> {
 
 impl Export<'_> {
     async fn run(&self, pipes: Vec<(VolumeId, Pipe)>, captures: &[Capture<'_>]) -> Result<(), RepoError> {
-        let sent = self.send(pipes, captures).await;
+        let ids: Vec<VolumeId> = self.volumes.iter().map(|volume| volume.id).collect();
+        let sent = tokio::select! {
+            biased;
+            sent = self.send(pipes, captures) => sent,
+            never = report_transfers(self.manager, ids, self.copy, self.progress) => match never {},
+        };
         for volume in self.volumes {
             self.manager.store.disconnect_copy(volume.id, self.copy).await;
         }

@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup::targets::StoredBackup;
 use smartnode_cluster::{
-    Progress, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
+    PROGRESS_LEVEL, Progress, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
 };
 use tokio::io::AsyncWriteExt;
 
@@ -113,6 +113,9 @@ pub(crate) async fn run_on_primary(
 
 async fn relay_progress(stream: &mut Stream, progress: &Progress) -> Result<(), Refusal> {
     while let Ok(Some(frame)) = read_frame(stream).await {
+        if progress.relay_bytes(&frame) {
+            continue;
+        }
         let BackupProgressV1 { phase, permille, outcome } = decode_message(&frame)?;
         progress.set_phase(&phase, permille);
         match outcome {
@@ -145,7 +148,8 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
     let Some((mut stream, (manager, volume, params, progress))) = accept_or_refuse(request, prepared).await else {
         return;
     };
-    let mut steps = manager.requests.operations().watch();
+    let (mut steps, mut sent_bytes) = (manager.requests.operations().watch(), None);
+    let relays_bytes = manager.cluster.ledger().read(|state| state.settings.feature_level) >= PROGRESS_LEVEL;
     let result = {
         let (backup, abandoned) = (create_on_request(&manager, volume, &params, &progress), stream.writer.abandoned());
         tokio::pin!(backup, abandoned);
@@ -154,7 +158,12 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
                 biased;
                 created = &mut backup => break to_result(created),
                 () = &mut abandoned, if !progress.cancelled.is_cancelled() => progress.cancelled.cancel(),
-                _ = steps.changed() => drop(send_progress(&mut stream, &progress, None).await),
+                _ = steps.changed() => {
+                    let _ = send_progress(&mut stream, &progress, None).await;
+                    if let Some(frame) = progress.next_bytes_frame(&mut sent_bytes).filter(|_| relays_bytes) {
+                        let _ = stream.write_all(&frame).await;
+                    }
+                }
             }
         }
     };

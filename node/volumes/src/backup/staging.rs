@@ -31,7 +31,10 @@ pub(crate) async fn stage(
 ) -> Result<(), Refusal> {
     let (writer, reader) = tokio::io::duplex(PIPE_BYTES);
     let meter = progress.meter();
-    let report = |done: u64, all: u64| meter.set((done * 900 / all.max(1)) as u32);
+    let report = |done: u64, all: u64| {
+        meter.set((done * 900 / all.max(1)) as u32);
+        meter.set_bytes(done, all);
+    };
     let sending = async {
         // Dropping the writer ends the content, after which the receiver removes an incomplete transfer.
         let mut writer = writer;
