@@ -2,6 +2,7 @@
 import { cli, get, items, may, one } from './state.js';
 import { h, acts, command, missing, note, opens, section, table } from './parts.js';
 import { sentences, simple, warning } from './form.js';
+import { changedPeriods, periodFields, periodFlags, retentionText } from './volume-settings.js';
 import { bytes, date, duration, many, named, span, whole } from './words.js';
 
 /** @type {(name: string, rest?: string) => string} */
@@ -42,7 +43,7 @@ export function backupSection({ name, backups: schedule, backup_group: isGroup }
   return section('Backups', buttons,
     h('p.soft', schedule.paused
       ? `Backups to ${schedule.to} are paused since the cluster was restored.`
-      : `Backed up to ${schedule.to} every ${span(schedule.every_ms)}${scope}.`),
+      : `Backed up to ${schedule.to} every ${span(schedule.every_ms)}${scope}, keeping ${retentionText(schedule)}.`),
     backupTable(name),
     command(cli('volume', 'list-backups', name)));
 }
@@ -80,6 +81,7 @@ function scheduleForm(name) {
         help: 'No node stores it. To create one, run: smartnode volume backups key FILE' },
       { id: 'every', label: 'Interval', needed: true, start: interval },
       { id: 'keep', label: 'Backups to keep', needed: true, start: String(current?.keep ?? 7) },
+      ...periodFields(current),
       { id: 'group', label: 'Whole placement group', check: true, start: volume.backup_group },
       { id: 'endpoint', label: 'S3 endpoint', start: current?.endpoint, help: 'Leave empty for AWS' },
       { id: 'region', label: 'S3 region', start: current?.region },
@@ -92,12 +94,13 @@ function scheduleForm(name) {
       place: changesTarget(values) ? target(values) : undefined,
       every_ms: current && values.every === interval ? undefined : duration(values.every),
       keep: whole(values.keep),
+      ...changedPeriods(values, current),
       group: !!values.group,
       before: hook('before', values.before),
       after: hook('after', values.after),
     }],
     line: (values) => cli('volume', 'backup', name, '--key', 'FILE', !!values.group && '--group',
-      !!current && '--replace',
+      !!current && '--replace', periodFlags(changedPeriods(values)),
       ['to', 'every', 'keep', 'endpoint', 'region', 'before', 'after']
         .filter((id) => values[id]).map((id) => [`--${id}`, values[id]])),
   };

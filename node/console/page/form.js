@@ -9,7 +9,7 @@
 //   deletesFirst: [{ label, path }]: resources to delete before the request is sent
 import { S, change, get, io, refusal, seesCluster } from './state.js';
 import { h, action, acts, button, command, icon, mark, note, page, progress, told } from './parts.js';
-import { Mistake, capital, span } from './words.js';
+import { Mistake, capital, phaseText, shareDone, span } from './words.js';
 
 const line = (tone, ...text) => h('li.line', tone ? mark(tone) : icon('done'), h('span.lines', ...text));
 
@@ -39,9 +39,9 @@ export function operation(begun) {
   if (S.known.get(path)?.problem?.status === 404) return h('ul.checks', line('unknown', 'The operation status is no longer available. Check the resource for the result.'));
   const last = S.known.get(path)?.value || begun, op = last.state === 'running' ? get(path, 500) || begun : last;
   const end = { done: ['', op.outage_ms == null ? 'Done.' : `Done. Downtime: ${op.outage_ms} ms.`], cancelled: ['off', 'Cancelled.'],
-    failed: ['bad', op.error && told(op.error)], running: ['busy', `In progress for ${span(S.now - op.created_ms)}: ${op.phase}`] }[op.state];
+    failed: ['bad', op.error && told(op.error)], running: ['busy', `In progress for ${span(S.now - op.created_ms)}: ${phaseText(op)}`] }[op.state];
   return [h('ul.checks', (op.notes || []).slice(-50).map((text) => line('', text)), (op.moves || []).slice(-50).map(move), line(...end)),
-    op.state === 'running' && op.progress_permille > 0 && progress(op.progress_permille / 1000, 'Progress')];
+    op.state === 'running' && shareDone(op) > 0 && progress(shareDone(op), 'Progress')];
 }
 export function move({ tenant, machine, from, to, reason, predicted_outage_ms: outage, checks = [] }) {
   const name = seesCluster() ? `${tenant}/${machine}` : machine, route = seesCluster() ? `${from} → ${to}` : 'to another node';

@@ -21,6 +21,7 @@ import * as secrets from './secrets.js';
 import * as services from './services.js';
 import * as usage from './usage.js';
 import * as volumes from './volumes.js';
+import * as volumeSettings from './volume-settings.js';
 import * as backups from './backups.js';
 import * as lifecycle from './lifecycle.js';
 import * as maintenance from './maintenance.js';
@@ -41,7 +42,7 @@ const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
   nodes: ['Nodes', nodes.nodesPage, 'node'], alerts: ['Alerts', alarms.alarms], events: ['Events', events], logs: ['Logs', search], usage: ['Usage', usage.usage],
   tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
 export const FORMS = new Map([alarms, apps, certificates, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes,
-  backups, lifecycle, maintenance, registries, releases, routes, secretForms, tenantPolicy].flatMap((part) => Object.entries(part.forms)));
+  backups, lifecycle, maintenance, registries, releases, routes, secretForms, tenantPolicy, volumeSettings].flatMap((part) => Object.entries(part.forms)));
 export const pages = () => [...PAGES].filter(([kind]) => (kind !== 'nodes' || seesCluster()) && (kind !== 'sites' || items(SITES)?.length > 0));
 
 function view() {

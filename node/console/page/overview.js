@@ -7,7 +7,7 @@ import { zones } from './nodes.js';
 import { quota } from './people.js';
 import { plots } from './plots.js';
 import { serviceState } from './services.js';
-import { capital, many } from './words.js';
+import { capital, many, phaseText, shareDone } from './words.js';
 
 const PAGES = { machine: 'machines', node: 'nodes', project: 'projects', service: 'services', volume: 'volumes', tenant: 'tenants' };
 // The form that resolves an alert, by the alert's code.
@@ -50,7 +50,7 @@ function underWay() {
   const replaced = (s) => s.machines.filter((m) => m.ready && m.template === s.template).length;
   return operations.length + updates.length > 0 && section('In progress', null,
     updates.slice(0, 10).map((s) => link(['services', s.name], task(`${s.name}: ${serviceState(s)[1]}`, `${replaced(s)}/${s.wanted}`), progress(replaced(s) / (s.wanted || 1), s.name))),
-    operations.slice(0, 10).map((op) => h('div.node', task(`${capital(op.kind)} ${op.subject}`, age(op.created_ms)), progress(op.progress_permille / 1000, op.subject), note(op.phase))));
+    operations.slice(0, 10).map((op) => h('div.node', task(`${capital(op.kind)} ${op.subject}`, age(op.created_ms)), progress(shareDone(op), op.subject), note(phaseText(op)))));
 }
 
 export function overview() {

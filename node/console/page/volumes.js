@@ -2,9 +2,10 @@
 import { S, T, cli, get, items, one, seesCluster, unreached } from './state.js';
 import { h, acts, age, answer, joined, listing, mark, meter, missing, note, onNode, opens, page, section, state, table, to, worstFirst } from './parts.js';
 import { sentences, simple, warning } from './form.js';
-import { bytes, date, exact, many, named, size, span, whole } from './words.js';
+import { bytes, date, exact, many, named, size, span, transferred, whole } from './words.js';
 import { backupSection } from './backups.js';
 import { placementFields } from './placement.js';
+import { retentionText, scrubAge, settingsSection, taskName, taskSection, writeLimitNotice } from './volume-settings.js';
 import * as spec from './spec.js';
 
 // A logarithmic axis, from now to 30 days ago: seconds matter for copies, days for backups.
@@ -22,7 +23,10 @@ export function volumeState(v) {
   if (v.damage) return ['bad', 'damaged'];
   if (v.unavailable_since_ms != null) return ['bad', 'unavailable'];
   if (unreached().has(v.node)) return ['unknown', 'unreachable'];
-  return v.problem ? ['warn', 'degraded'] : v.machines.length ? ['ok', 'in use'] : ['off', 'unused'];
+  if (v.problem) return ['warn', 'degraded'];
+  if (v.write_limit) return ['warn', 'throttled'];
+  if (v.tasks?.length) return ['busy', taskName(v.tasks[0])];
+  return v.machines.length ? ['ok', 'in use'] : ['off', 'unused'];
 }
 
 function ifItFails(v) {
@@ -42,9 +46,9 @@ function lanes(v, snapshots) {
     h('div.axis', { 'aria-hidden': 'true' }, points.map((at) => h('i', { style: place(S.now - at) }, mark(tone)))), h('div.num', !points.length ? 'none yet' : points[0] === S.now ? 'now' : age(points[0], ' old')));
   const isDown = v.unavailable_since_ms != null || out.has(v.node);
   return h('ul.rows', v.node && lane(nodeOr(v.node, 'Primary'), isDown ? 'unavailable' : v.machines.length ? 'in use' : 'unused', isDown ? 'unknown' : 'ok', [v.unavailable_since_ms ?? S.now]),
-    v.copies.map((c) => lane(nodeOr(c.node, 'Copy'), c.problem || (c.complete ? 'copy' : 'copy, incomplete'), out.has(c.node) ? 'unknown' : c.problem || !c.complete ? 'warn' : 'ok', c.as_of_ms ? [c.as_of_ms] : [])),
+    v.copies.map((c) => lane(nodeOr(c.node, 'Copy'), [c.problem || (c.complete ? 'copy' : 'copy, incomplete'), scrubAge(c)], out.has(c.node) ? 'unknown' : c.problem || !c.complete ? 'warn' : 'ok', c.as_of_ms ? [c.as_of_ms] : [])),
     snapshots.length > 0 && lane('Snapshots', many(snapshots.length, 'snapshot'), 'off', snapshots.map((s) => s.created_ms)),
-    v.backups && lane('Last backup', v.backups.problem || `every ${span(v.backups.every_ms)}, keeping the last ${v.backups.keep}`, v.backups.problem ? 'warn' : 'off', v.backups.last_ms ? [v.backups.last_ms] : []),
+    v.backups && lane('Last backup', v.backups.problem || `every ${span(v.backups.every_ms)}, keeping ${retentionText(v.backups)}`, v.backups.problem ? 'warn' : 'off', v.backups.last_ms ? [v.backups.last_ms] : []),
     h('li.lane.ticks', { 'aria-hidden': 'true' }, h('p'), h('div.axis', Object.entries(TICKS).map(([label, t]) => h('span', { style: place(t * 1000) }, label)))));
 }
 
@@ -99,13 +103,16 @@ function volume(name) {
   const v = get(one('volumes', name), 2e3), snapshots = (items(T('volumes')) || []).filter((s) => s.snapshot_of === name).sort((a, b) => b.created_ms - a.created_ms);
   if (!v) return page(name, { up: ['volumes'] }, missing(one('volumes', name)));
   const isOwn = !v.nfs && !v.host_path, where = isOwn ? `${v.used_bytes == null ? '' : `${bytes(v.used_bytes)} of `}${bytes(v.size_bytes)}` : v.nfs || v.host_path;
+  const isWritable = isOwn && !v.snapshot_of;
+  const scheduling = isWritable && acts(v.snapshot_schedule && opens('Disable schedule', 'member', ['snapshot-unschedule', name]), opens('Schedule', 'member', ['snapshot-schedule', name]));
   return page(name, { up: ['volumes'], mood: volumeState(v), sub: [where, onNode(v.node, ' on '), v.machines.length > 0 && [', used by ', joined(v.machines.slice(0, 10).map((m) => to('machines', m)))]],
-    acts: [isOwn && opens('New snapshot', 'member', ['snapshot-create', name]), isOwn && opens('Placement', 'member', ['volume-placement', name]), opens('Delete', 'member', ['volume-delete', name]), isOwn && opens('Edit', 'member', ['volume-change', name], 'main')] },
+    acts: [isOwn && opens('New snapshot', 'member', ['snapshot-create', name]), isOwn && opens('Placement', 'member', ['volume-placement', name]),
+      isWritable && opens('Settings', 'member', ['volume-settings', name]), isWritable && opens('Trim', 'member', ['volume-trim', name]), opens('Delete', 'member', ['volume-delete', name]), isOwn && opens('Edit', 'member', ['volume-change', name], 'main')] },
   failoverNotices(name),
-  v.damage ? damageNotice(name, v.damage) : v.problem && answer('warn', v.problem), ifItFails(v), isOwn && [section('Recovery points', null, lanes(v, snapshots)),
-    section('Snapshots', null, snapshots.length ? table('Snapshots', ['Snapshot', 'Created', ''], snapshots, (s) => [[s.name, s.snapshot_group && note(` group: ${s.snapshot_group.join(', ')}`)], age(s.created_ms, ' ago'),
+  v.damage ? damageNotice(name, v.damage) : v.problem && answer('warn', v.problem), writeLimitNotice(v), ifItFails(v), taskSection(v), isOwn && [section('Recovery points', null, lanes(v, snapshots)),
+    section('Snapshots', scheduling, snapshots.length ? table('Snapshots', ['Snapshot', 'Created', ''], snapshots, (s) => [[s.name, s.snapshot_group && note(` group: ${s.snapshot_group.join(', ')}`)], age(s.created_ms, ' ago'),
       acts(opens('Restore', 'member', [s.snapshot_group ? 'snapshot-restore-group' : 'snapshot-restore', name, s.name]), opens('Delete', 'member', ['snapshot-delete', name, s.name]))]) : h('p.soft', 'No snapshots yet.')),
-    backupSection(v)], kept(name));
+    backupSection(v), isWritable && settingsSection(v)], kept(name));
 }
 
 export function volumes(name) {
@@ -114,7 +121,7 @@ export function volumes(name) {
   return listing('Volumes', { path: T('volumes'), list: all && worstFirst(all.filter((v) => !v.snapshot_of), volumeState), line: cli('volume', 'list'), acts: opens('New volume', 'member', ['volume-create'], 'main'),
     none: ['No volumes yet', 'A volume stores data that persists when machines are replaced.', cli('volume', 'create', 'data', '--copies', 1)],
     heads: ['Volume', 'State', 'Used', '#Size', seesCluster() && 'Node', 'Latest copy', 'Last backup', '~Used by'],
-    row: (v) => [to('volumes', v.name), state(...volumeState(v)), v.size_bytes > 0 && meter('', v.used_bytes, v.size_bytes), v.size_bytes > 0 && bytes(v.size_bytes), onNode(v.node),
+    row: (v) => [to('volumes', v.name), [state(...volumeState(v)), v.tasks?.length > 0 && h('p.note', transferred(v.tasks[0].progress))], v.size_bytes > 0 && meter('', v.used_bytes, v.size_bytes), v.size_bytes > 0 && bytes(v.size_bytes), onNode(v.node),
       age(newest(v)?.as_of_ms, ' old') || note('none'), age(v.backups?.last_ms, ' ago') || note('none'), joined(v.machines.slice(0, 3).map((m) => to('machines', m)))] }, kept());
 }
 

@@ -14,6 +14,18 @@ export function span(ms) {
   const [size, unit] = s < 60 ? [1, 's'] : s < 3600 ? [60, 'min'] : s < 172800 ? [3600, 'h'] : [86400, 'd'];
   return `${Math.floor(s / size)} ${unit}`;
 }
+/** @param {{done_bytes: number, total_bytes: number, bytes_per_sec?: number, left_ms?: number}} progress */
+export function transferred({ done_bytes: done, total_bytes: total, bytes_per_sec: rate, left_ms: left }) {
+  const parts = [`${bytes(done)} of ${bytes(total)}`, rate != null && `${bytes(rate)}/s`, left != null && `${span(left)} left`];
+  return parts.filter(Boolean).join(', ');
+}
+/**
+ * How far an operation's transfer is, or else the whole operation, from 0 to 1.
+ * @param {{progress?: {done_bytes: number, total_bytes: number}, progress_permille: number}} operation
+ */
+export const shareDone = ({ progress, progress_permille: permille }) => (progress ? progress.done_bytes / (progress.total_bytes || 1) : permille / 1000);
+/** @type {(operation: {phase: string, progress?: object}) => string} */
+export const phaseText = ({ phase, progress }) => (progress ? `${phase}, ${transferred(progress)}` : phase);
 const two = (n) => String(n).padStart(2, '0');
 export const time = (at, d = new Date(at)) => [d.getHours(), d.getMinutes(), d.getSeconds()].map(two).join(':');
 export const date = (at, d = new Date(at)) => `${d.getFullYear()}-${two(d.getMonth() + 1)}-${two(d.getDate())} ${time(at)}`;
