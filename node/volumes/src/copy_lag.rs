@@ -217,8 +217,21 @@ pub(crate) fn find_shortfall(
     }
     let is_short = complete < wanted && short_since_ms.is_some_and(|since| now_ms.saturating_sub(since) > tolerance_ms);
     let is_listed = |copy: &&CopyStatus| volume.copies.iter().any(|listed| listed.node == copy.node);
+    // A throttle holds such a copy within the maximum loss, and has its own warning.
+    let is_bounded = |copy: &CopyStatus| {
+        !volume.options.no_throttle
+            && copy.lag.as_ref().is_some_and(|lag| lag.code == BUSY)
+            && copy
+                .at_ms
+                .zip(volume.max_loss_ms())
+                .is_some_and(|(at_ms, max_ms)| now_ms.saturating_sub(at_ms) <= max_ms)
+    };
     let due_ms = now_ms.saturating_sub(volume.interval_ms.saturating_add(tolerance_ms));
-    let stale = copies.iter().filter(is_listed).filter_map(|copy| Some((copy.node, copy.at_ms?)));
+    let stale = copies
+        .iter()
+        .filter(is_listed)
+        .filter(|copy| !is_bounded(copy))
+        .filter_map(|copy| Some((copy.node, copy.at_ms?)));
     let stale: Vec<(NodeId, u64)> = stale.filter(|(_, at_ms)| *at_ms < due_ms).collect();
     if !is_short && stale.is_empty() {
         return None;

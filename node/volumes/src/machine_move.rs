@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use smartnode_agent::mounted_volumes;
 use smartnode_storage::stream::StreamError;
 use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
-use smartnode_storage::volumes::{CopyCheck, SyncResult, VolumeError};
+use smartnode_storage::volumes::{CopyCheck, SetSync, SyncResult, VolumeError};
 use tokio::time::Instant;
 
 use crate::lookup::local_primary;
@@ -120,7 +120,13 @@ impl SetTransfer {
                     self.connected.insert(member.volume);
                 }
             }
-            let syncs = match sets::sync(&self.manager, &self.members, None, self.is_idle, &|| true).await {
+            let syncs = match sets::sync(
+                &self.manager,
+                &self.members,
+                SetSync { is_idle: self.is_idle, ..SetSync::new(Vec::new()) },
+            )
+            .await
+            {
                 // The sync was preempted, because another machine attached a volume or a volume grew. Empty results
                 // make all copies reconnect.
                 Err(VolumeError::Preempted) => vec![SyncResult::default(); self.members.len()],
@@ -149,9 +155,12 @@ impl SetTransfer {
     }
 
     /// Verifies and repairs an existing copy on the destination while the machine still runs. A move sends only changed
-    /// blocks, so corruption in that copy would otherwise end up in the new primary.
+    /// blocks, so corruption in that copy would otherwise end up in the new primary. A large volume is verified
+    /// after the move instead.
     async fn verify_destination(&mut self, volume: VolumeId) -> Result<(), SendError> {
-        if !sets::listed_copies(&self.manager, volume).contains(&self.to) {
+        if !sets::listed_copies(&self.manager, volume).contains(&self.to)
+            || !damage::background::is_verified_before_move(&self.manager, volume).await
+        {
             return Ok(());
         }
         let (mut chunk, mut failures) = (0, 0);

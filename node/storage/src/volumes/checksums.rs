@@ -113,11 +113,15 @@ impl Checksums {
 
     /// Records blocks that are written to the image; without `bytes` they are zeros.
     pub(crate) fn record(&self, first: u64, count: u32, bytes: Option<&[u8]>) -> io::Result<()> {
+        let (start, end) = (checksum_offset(first), checksum_offset(first + u64::from(count)));
+        if bytes.is_none() && self.header.is_complete && self.file.next_data(start).is_none_or(|next| next >= end) {
+            return Ok(());
+        }
         let sums = match bytes {
             Some(bytes) => bytes.chunks(BLOCK as usize).map(checksum).collect(),
             None => vec![ZEROS; count as usize],
         };
-        self.file.write_from(sums.as_flattened(), checksum_offset(first))
+        self.file.write_from(sums.as_flattened(), start)
     }
 
     /// Assigns the checksums to the next checkpoint. [`VolumeDir::flush_with_meta`] flushes them with the image.

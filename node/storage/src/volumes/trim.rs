@@ -1,12 +1,14 @@
 //! Returns the space of deleted files to the host.
 //!
 //! ext4 discards its free blocks, and the loop device punches holes for them. Discards are traced like writes, so the
-//! copies follow. Block groups without data in the image are skipped: they would only add work for the next sync.
+//! copies follow. Only the span of each block group that has data in the image is trimmed: the rest would just add work
+//! for the next sync.
 
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use super::blocks::BLOCK;
 use super::boottime;
 use super::device::ioctl;
 use super::dir::VolumeDir;
@@ -42,12 +44,17 @@ pub(crate) fn step(dir: &VolumeDir, root: &OwnedFd, from: u64) -> io::Result<Tri
     }
     let (image, used_bytes) = (dir.image()?, dir.disk_usage());
     let end = dir.read_superblock()?.1.map_or(0, |superblock| superblock.bytes);
-    let next_group = |at: u64| image.file.next_data(at).filter(|at| *at < end).map(|at| at - at % GROUP_BYTES);
-    let (deadline, mut next) = (boottime() + STEP_TIME_LIMIT, next_group(from));
+    let next_data = |at: u64| image.file.next_data(at).filter(|at| *at < end);
+    let (deadline, mut next) = (boottime() + STEP_TIME_LIMIT, next_data(from));
     while let Some(start) = next.filter(|_| boottime() < deadline) {
-        // Before Linux 6.6, trimming a part of a group marks all of it as trimmed.
-        ioctl(root, FITRIM, Some(&mut TrimRange { start, length: GROUP_BYTES, minimum: HOLE_BYTES_MIN }))?;
-        next = next_group(start + GROUP_BYTES);
+        // One call for each group, since before Linux 6.6 it marks the whole group as trimmed.
+        let (group_end, mut data_end) = ((start / GROUP_BYTES + 1) * GROUP_BYTES, start);
+        while let Some(at) = next.filter(|at| *at < group_end) {
+            data_end = image.file.next_hole(at).clamp(at + 1, group_end);
+            next = next_data(data_end);
+        }
+        let length = (data_end - start).next_multiple_of(BLOCK);
+        ioctl(root, FITRIM, Some(&mut TrimRange { start, length, minimum: HOLE_BYTES_MIN }))?;
     }
     Ok(TrimStep { next, freed_bytes: used_bytes.saturating_sub(dir.disk_usage()) })
 }

@@ -108,7 +108,9 @@ impl HostVolumes {
             live.close();
             replay(dir)?;
             let left_bytes = dir.disk_usage();
-            let is_deferred = can_defer && left_bytes > SMALL_VOLUME_BYTES && verification::request(dir)?;
+            // The source of a move has verified a small volume, but it measured its own disk usage.
+            let small_bytes = if first == VerifyFirst::Nothing { SMALL_VOLUME_BYTES / 2 } else { SMALL_VOLUME_BYTES };
+            let is_deferred = can_defer && left_bytes > small_bytes && verification::request(dir)?;
             match first {
                 VerifyFirst::Nothing => {}
                 _ if is_deferred => damage::verify_recent(dir)?,

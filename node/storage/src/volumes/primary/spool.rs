@@ -16,7 +16,7 @@ use super::converge::{self, Job, Method, Outcome, Pace};
 use crate::space::{space, usable_bytes};
 use crate::stream::blocking;
 use crate::volumes::VolumeError;
-use crate::volumes::blocks::BlockSet;
+use crate::volumes::blocks::{BLOCK, BlockSet};
 use crate::volumes::image::Image;
 use crate::volumes::messages::{CommitV1, Stamp};
 
@@ -32,13 +32,17 @@ pub(super) struct Spool {
     pace: Pace,
 }
 
+fn has_space(image: &Image, bytes: u64) -> bool {
+    image.path.parent().and_then(space).is_none_or(|disk| usable_bytes(disk) >= bytes)
+}
+
 impl Spool {
     /// Creates a spool on the file system of `image`. Returns `None` unless that has space for `bytes` twice, since the
     /// volume keeps growing meanwhile.
     pub(super) fn create(image: &Image, bytes: u64) -> Option<Self> {
         let created = || -> io::Result<File> {
             let dir = image.path.parent().ok_or(io::ErrorKind::NotFound)?;
-            if space(dir).is_some_and(|disk| usable_bytes(disk) < 2 * bytes) {
+            if !has_space(image, 2 * bytes) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
@@ -79,7 +83,8 @@ pub(super) async fn fill(
         let (to, missing) = (spool.image.file.clone(), replica.missing.clone());
         jobs.push(Job { handles, to, missing, copied: BlockSet::default() });
     }
-    let is_whole = jobs.len() == members.len();
+    let needed_bytes = jobs.iter().map(|job| job.missing.count() * BLOCK).sum();
+    let is_whole = jobs.len() == members.len() && jobs.iter().all(|job| has_space(&job.handles.1, needed_bytes));
     let filled = blocking(move || {
         let _guards = guards;
         let outcome = is_whole.then(|| converge::run(&mut jobs, Method::Copy, FILL_TIME_LIMIT, is_outpaced));
