@@ -327,8 +327,10 @@ async fn check_primaries(
     let is_small = |(_, volume, stored): &(VolumeId, &VolumeRecord, &LocalVolume)| {
         stored.size_bytes.is_some_and(|bytes| bytes < volume.size_bytes)
     };
-    for (id, ..) in local().filter(is_small) {
+    for (id, volume, _) in local().filter(is_small) {
         sizes.remove(&id);
+        let size = fabric::human::bytes(volume.size_bytes);
+        problems.entry(id).and_modify(|it| *it = format!("nearly full; restart its machines to grow it to {size}"));
     }
     problems.extend(local().filter_map(|(id, _, stored)| Some((id, stored.problem.clone()?))));
     let is_filling = |id: &VolumeId| volumes.iter().any(|it| it.id == *id && fill_source(cluster.me(), it).is_some());

@@ -153,7 +153,8 @@ async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<Me
     let limit = || {
         let up = manager.cluster.membership().active();
         let is_bounded = set.iter().all(|member| member.confirms_syncs);
-        lag_limit::lag_limit(&with_copies(&manager, ids.iter().copied()), |node| is_bounded && up.contains_key(&node))
+        let (members, moving_to) = (with_copies(&manager, ids.iter().copied()), move_destinations(&manager, &set));
+        lag_limit::lag_limit(&members, &moving_to, |node| is_bounded && up.contains_key(&node))
     };
     let backlog = Notify::new();
     tokio::select! {

@@ -129,9 +129,14 @@ fn returning_primary_on_ext4_receives_only_differences_and_retains_its_writes() 
     write_random(&cluster, 1);
     let content = read(&cluster, "db", "file");
 
+    // The cordoned n1 holds the copy until n3 is back. Its first sync must not be counted.
+    cluster.wait_copies_current(0, "data", deadline());
     let before = cluster.total_sent_bytes();
     cluster.start_and_wait(2);
-    cluster.wait_copies_current(0, "data", deadline());
+    poll::until("n3 has the copy", || {
+        let copies = cluster.get(0, "/v1/tenants/default/volumes/data")?["copies"].take();
+        copies.as_array()?.iter().any(|copy| copy["node"] == "n3" && copy["complete"] == true).then_some(())
+    });
     let sent = cluster.total_sent_bytes() - before;
     assert!(sent < 12 * MIB, "sent {sent} bytes after a change of 1 MiB in 32 MiB");
 

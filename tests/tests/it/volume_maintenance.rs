@@ -119,7 +119,7 @@ fn nearly_full_volume_grows_within_its_limit_and_quota() {
     cluster.run_ok("tenant update default --volumes 96MiB");
     // This ends when the volume is full, unless the volume grows first.
     shell(&cluster, "dd if=/dev/zero of=/data/file bs=1M count=30; true");
-    cluster.wait_output(0, "events", "grew to 96 MiB");
+    cluster.wait_output(0, "events", "is growing to 96 MiB");
     cluster.run_ok("machine restart db --wait");
     poll::until_true("the growth is applied", || volume(&cluster, "data")["present_bytes"].is_null());
     shell(&cluster, "dd if=/dev/zero of=/data/more bs=1M count=16 conv=fsync");

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_the_time_and_room_for_a_member_number() {
+    fn names_have_the_time_and_space_for_a_member_number() {
         assert_eq!(volume("data").snapshot_name(1_704_067_261_000), "data-20240101-000101");
         let long = volume(&"x".repeat(63)).snapshot_name(u64::MAX);
         assert!(format!("{long}-63").parse::<Name>().is_ok(), "{long}");

@@ -6,7 +6,7 @@ use fabric::{human, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::checksums::Checksums;
-use super::dir::{CHECKSUMS, CORRUPT, DIRTY, UNVERIFIED, VERIFYING, VolumeDir};
+use super::dir::{ABANDONED, CHECKSUMS, CORRUPT, DIRTY, UNVERIFIED, VERIFYING, VolumeDir};
 use super::dirty_log::{DETACHED, DirtyLog};
 use super::messages::VolumeMeta;
 use super::recent;
@@ -90,7 +90,11 @@ pub(crate) fn clear(dir: &VolumeDir) -> io::Result<()> {
 /// Prepares the directory for receiving a copy. Suspect content is compared in full.
 pub(crate) fn prepare_for_copy(dir: &VolumeDir) -> io::Result<()> {
     let is_suspect = dir.has(CORRUPT)? || dir.has(UNVERIFIED)?;
-    if is_suspect { clear(dir) } else { [DIRTY, VERIFYING].into_iter().try_for_each(|name| dir.remove(name)) }
+    if is_suspect {
+        clear(dir)
+    } else {
+        [DIRTY, VERIFYING, ABANDONED].into_iter().try_for_each(|name| dir.remove(name))
+    }
 }
 
 /// Detects an image that was modified while it had no loop device, based on its mtime.

@@ -45,6 +45,10 @@ pub(crate) const CORRUPT: &str = "corrupt";
 pub(crate) const UNVERIFIED: &str = "unverified";
 /// Marks a primary whose blocks are still being checked against the checksums that it had as a copy.
 pub(crate) const VERIFYING: &str = "verifying";
+/// Marks a primary whose verification could not be finished. It has content once that has been reported.
+pub(crate) const ABANDONED: &str = "abandoned";
+/// Marks a copy whose earlier checkpoint is to be retained.
+pub(crate) const EARLIER_WANTED: &str = "earlier-wanted";
 pub(crate) const EARLIER_DATA: &str = "earlier";
 pub(crate) const EARLIER_BLOCKS: &str = "earlier-blocks";
 /// The state of the last backup. While it exists, writes are tracked even without copies.
@@ -264,6 +268,7 @@ impl VolumeDir {
         if self.has(EARLIER_BLOCKS)? || self.has(EARLIER_DATA)? {
             self.remove(EARLIER_BLOCKS)?;
             self.remove(EARLIER_DATA)?;
+            self.remove(EARLIER_WANTED)?;
             self.sync()?;
         }
         Ok(())

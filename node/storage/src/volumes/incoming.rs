@@ -15,7 +15,7 @@ use fabric::Digest;
 use super::blocks::{BLOCK, BlockSet};
 use super::checksums::{CheckChunksV1, CheckedChunksV1, Checksums};
 use super::damage::prepare_for_copy;
-use super::dir::{COMMIT, IMAGE, VolumeDir};
+use super::dir::{COMMIT, EARLIER_WANTED, IMAGE, VolumeDir};
 use super::earlier::Earlier;
 use super::files::{BlockFile, OpenMode};
 use super::image::{CHUNK_BLOCKS, Image, block_hashes, write_blocks};
@@ -28,6 +28,8 @@ use super::{decision, recent};
 
 /// Maximum chunks in a description.
 pub(crate) const DESCRIBED_CHUNKS_MAX: usize = 32;
+/// Maximum chunks in a description without hashes, which needs no reading.
+const LISTED_CHUNKS_MAX: usize = 128;
 /// The journal may hold twice its number of distinct blocks, plus this many (1 GiB). Duplicates arise because a busy
 /// volume sends the same blocks repeatedly before the next checkpoint.
 const WASTED_BLOCKS_MAX: u64 = 262_144;
@@ -186,6 +188,14 @@ impl IncomingCopy {
         Ok(())
     }
 
+    /// Marks the earlier checkpoint for retention. Returns whether there is one.
+    pub(crate) fn request_retention(&mut self) -> io::Result<bool> {
+        if self.keeps_earlier {
+            self.dir.open(EARLIER_WANTED, OpenMode::Create)?;
+        }
+        Ok(self.keeps_earlier)
+    }
+
     /// Gives up the checkpoint, so that the following blocks need no journal. Does nothing once blocks have arrived.
     pub(crate) fn update_in_place(&mut self) -> io::Result<()> {
         if self.meta.stamp.is_some() && self.staged.is_empty() && !self.keeps_earlier {
@@ -213,7 +223,7 @@ impl IncomingCopy {
     /// Describes the next chunks that are not zeros.
     pub(crate) fn describe(&mut self, request: &DescribeRequestV1) -> io::Result<DescribeResponseV1> {
         let (mut chunks, mut next) = (Vec::new(), request.first);
-        while chunks.len() < DESCRIBED_CHUNKS_MAX {
+        while chunks.len() < if request.with_hashes { DESCRIBED_CHUNKS_MAX } else { LISTED_CHUNKS_MAX } {
             // A seed that cannot be read only costs a transfer.
             let seeded = self.seed.as_ref().and_then(|seed| seed.next_data_chunk(next).ok()?);
             let found = [self.reader.next_data_chunk(next)?, self.staged.next_chunk(next), seeded];

@@ -110,6 +110,8 @@ pub struct DigestResponseV1 {
 pub struct SyncOptionsV1 {
     /// The primary's set is not verified yet, so the copy keeps its present checkpoint recoverable.
     pub keeps_earlier: bool,
+    /// The set's verification could not be finished, so the copy turns its earlier checkpoint into retained data.
+    pub retains_earlier: bool,
     /// Permits giving up the checkpoint, if the changes fit on the disk only in place.
     pub rebuild: Option<RebuildV1>,
 }

@@ -120,6 +120,9 @@ pub enum VolumeError {
     /// The content is no longer retained.
     #[error("the retained volume data no longer exists")]
     NotRetained,
+    /// Reported once for each verification that could not be finished.
+    #[error("its verification was abandoned, because its recent writes are unknown")]
+    VerificationAbandoned,
     /// Other work on the volume has started meanwhile.
     #[error("interrupted by another operation on the volume")]
     Preempted,

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use self::replica::Pass;
 pub(crate) use self::replica::Replica;
+use self::writes::{VolumeHandles, WriteWatch};
 use super::blocks::{BLOCK, BlockSet};
 use super::changes::{ChangeTracker, SharedTracer};
 use super::device::Device;
@@ -32,12 +33,14 @@ use crate::stream::{IDLE_TIMEOUT, blocking, read_record};
 
 pub(crate) mod checkpoint;
 mod converge;
+mod filling;
 mod pause;
 pub(crate) mod reflink;
 pub(crate) mod remote;
 mod replica;
 mod spool;
 pub(crate) mod verification;
+mod writes;
 
 /// How long a pass verifies a new primary for a copy that waits for that.
 const VERIFICATION_PER_PASS: Duration = Duration::from_secs(1);
@@ -54,27 +57,6 @@ pub(super) async fn preemptible<T>(preempt: &mut Preemption, work: impl Future<O
         biased;
         () = preempted => Err(VolumeError::Preempted),
         output = work => Ok(output),
-    }
-}
-
-/// Buffers a volume's writes until they are added to the missing blocks of every copy.
-#[derive(Debug)]
-pub(super) struct WriteWatch {
-    pub(super) changes: ChangeTracker,
-    /// Written blocks not yet recorded for the copies.
-    pending: BlockSet,
-    /// Write events were lost, so any block may have changed.
-    overflowed: bool,
-}
-
-impl WriteWatch {
-    /// Returns the known writes since the last call.
-    pub(super) fn collect_changes(&mut self, image: &Image) -> io::Result<BlockSet> {
-        let changed = self.changes.take(image)?;
-        self.overflowed |= changed.is_none();
-        let changed = changed.unwrap_or_default();
-        self.pending.union_with(&changed);
-        Ok(changed)
     }
 }
 
@@ -109,6 +91,8 @@ pub(crate) struct LiveVolume {
     written_blocks: u64,
     /// Set while blocks from before this epoch are unverified.
     pub(super) verification: Option<verification::VerificationV1>,
+    /// Whether the verification was abandoned.
+    is_unproven: bool,
     pub meter: SharedMeter,
 }
 
@@ -309,7 +293,7 @@ impl LiveVolume {
         &mut self,
         (dir, handles): (&VolumeDir, &VolumeHandles),
         copies: &[NodeId],
-        (set, keeps_earlier): (&SetSync<'_>, bool),
+        (set, options): (&SetSync<'_>, SyncOptionsV1),
         preempt: &mut Preemption,
     ) -> Result<u64, VolumeError> {
         let verified_chunks = self.verify_for(dir, copies).await?;
@@ -328,9 +312,9 @@ impl LiveVolume {
             let pass =
                 Pass { image: image.clone(), record_read: &record_read, chunks, verified_chunks, limit, may_spool };
             let changed_bytes = replica.lag_bytes(chunks).min(data_bytes);
-            let rebuild =
-                (set.rebuild == Some(node) && !keeps_earlier).then_some(RebuildV1 { data_bytes, changed_bytes });
-            let mut outcome = replica.configure(SyncOptionsV1 { keeps_earlier, rebuild }).await;
+            let rebuild = (set.rebuild == Some(node) && !options.keeps_earlier)
+                .then_some(RebuildV1 { data_bytes, changed_bytes });
+            let mut outcome = replica.configure(SyncOptionsV1 { rebuild, ..options }).await;
             if outcome.is_ok() {
                 outcome = replica.run_pass(&pass).await;
             }
@@ -373,6 +357,3 @@ impl LiveVolume {
         SyncResult { written_bytes: std::mem::take(&mut self.written_blocks) * BLOCK, ..result }
     }
 }
-
-/// A volume's device, its file, and the record of its writes.
-pub(super) type VolumeHandles = (Arc<Device>, Arc<Image>, Arc<Mutex<WriteWatch>>);

@@ -229,6 +229,7 @@ pub trait VolumeIntegrity: VolumeInventory {
     ///
     /// # Errors
     /// [`VolumeError::Damaged`], from when the verification has failed until the repair.
+    /// [`VolumeError::VerificationAbandoned`].
     async fn verify_next(&self, _volume: VolumeId) -> Result<bool, VolumeError> {
         Ok(false)
     }
@@ -282,6 +283,11 @@ pub trait VolumeRetention: VolumeInventory {
     /// Needs space like [`VolumeRetention::retain_checkpoint`].
     async fn retain_earlier(&self, _: VolumeId, _: RetentionInfo, _has_space: bool) -> Result<bool, VolumeError> {
         Ok(false)
+    }
+
+    /// Whether a copy's primary has requested [`VolumeRetention::retain_earlier`].
+    fn is_earlier_wanted(&self, _volume: VolumeId) -> bool {
+        false
     }
 
     /// Replaces a volume's content with retained content, for the given epoch. The replaced content is retained in

@@ -222,7 +222,7 @@ fn describe_entry<'a>(
         "back-up-volume" => ("volume-backed-up", format!("volume {subject} backed up by {node}")),
         "miss-backup" => ("backup-failed", format!("backup of {subject} failed on {node}")),
         "miss-snapshot" => ("snapshot-failed", format!("scheduled snapshot of {subject} failed on {node}")),
-        "grow-volume" => ("volume-grown", format!("volume {subject} was nearly full, and grew to {details}")),
+        "grow-volume" => ("volume-grown", format!("volume {subject} was nearly full, and is growing to {details}")),
         "begin-trouble" => ("unwell", format!("ALERT {details}")),
         "end-trouble" => ("well-again", format!("RESOLVED {details}")),
         "remove-node" if !details.is_empty() => {

@@ -1,5 +1,6 @@
 //! Decides which copies may slow a set's writers, and which may be updated in place. No IO.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::NodeId;
@@ -26,8 +27,13 @@ fn default_max_age_ms(volume: &VolumeRecord) -> Option<u64> {
     volume.max_loss_ms()
 }
 
-/// The limit for a set, given each member's tracked copies and the nodes that are up.
-pub(super) fn lag_limit(members: &[(VolumeRecord, Vec<CopyStatus>)], is_up: impl Fn(NodeId) -> bool) -> LagLimit {
+/// The limit for a set, given each member's tracked copies and the nodes that are up. `moving_to` has the nodes whose
+/// copies a move updates, so that their tracked state is outdated.
+pub(super) fn lag_limit(
+    members: &[(VolumeRecord, Vec<CopyStatus>)],
+    moving_to: &BTreeSet<NodeId>,
+    is_up: impl Fn(NodeId) -> bool,
+) -> LagLimit {
     let every_ms = members.iter().map(|(volume, _)| volume.interval_ms).min().unwrap_or_default();
     let mut limit = LagLimit { copies: Vec::new(), allowance: Duration::MAX };
     for (volume, tracked) in members.iter().filter(|(volume, _)| !volume.options.no_throttle) {
@@ -37,7 +43,7 @@ pub(super) fn lag_limit(members: &[(VolumeRecord, Vec<CopyStatus>)], is_up: impl
         limit.allowance = limit.allowance.min(allowance.max(ALLOWANCE_MIN));
         let has_failed = |node: NodeId| {
             let lag = tracked.iter().find(|copy| copy.node == node).and_then(|copy| copy.lag.as_ref());
-            lag.is_some_and(|lag| ![BUSY, SLOW].contains(&lag.code.as_str()))
+            !moving_to.contains(&node) && lag.is_some_and(|lag| ![BUSY, SLOW].contains(&lag.code.as_str()))
         };
         let nodes = volume.copies.iter().map(|copy| copy.node).filter(|node| is_up(*node) && !has_failed(*node));
         limit.copies.extend(nodes.map(|node| (volume.id, node)));
@@ -46,13 +52,20 @@ pub(super) fn lag_limit(members: &[(VolumeRecord, Vec<CopyStatus>)], is_up: impl
 }
 
 /// The node whose copies may be updated in place: its disk has no space for the journal, and its checkpoint has become
-/// too old for a failover. Only one node at a time gives up its checkpoint.
+/// too old for a failover. Another node must keep a complete copy meanwhile.
 pub(super) fn node_to_rebuild(members: &[(VolumeRecord, Vec<CopyStatus>)], now_ms: u64) -> Option<NodeId> {
     let stuck = members.iter().flat_map(|(volume, tracked)| {
         let max_ms = max_age_ms(volume).max(default_max_age_ms(volume)).unwrap_or(0);
         tracked.iter().filter(move |copy| {
             let is_full = copy.lag.as_ref().is_some_and(|lag| lag.code == DISK_FULL);
-            is_full && copy.at_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) > max_ms)
+            // A copy with another kind of lag may be in the middle of its own rebuild.
+            let is_spare = |other: &CopyStatus| {
+                let is_listed = volume.copies.iter().any(|listed| listed.node == other.node);
+                other.node != copy.node && is_listed && other.lag.as_ref().is_none_or(|lag| lag.code == DISK_FULL)
+            };
+            is_full
+                && tracked.iter().any(is_spare)
+                && copy.at_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) > max_ms)
         })
     });
     stuck.min_by_key(|copy| (copy.at_ms, copy.node)).map(|copy| copy.node)
@@ -82,15 +95,27 @@ mod tests {
 
     #[test]
     fn only_responding_copies_slow_a_writer() {
-        let limit = lag_limit(&[member([Some(BUSY), Some("unreachable"), None])], |node| node != NODES[2]);
+        let limit =
+            lag_limit(&[member([Some(BUSY), Some("unreachable"), None])], &BTreeSet::new(), |node| node != NODES[2]);
         assert_eq!(limit, LagLimit { copies: vec![(VolumeId([7; 16]), NODES[0])], allowance: Duration::from_secs(44) });
+    }
+
+    #[test]
+    fn destination_of_a_move_slows_a_writer_despite_an_earlier_error() {
+        let limit = lag_limit(&[member([Some("volume"); 3])], &[NODES[1]].into(), |_| true);
+        assert_eq!(limit.copies, [(VolumeId([7; 16]), NODES[1])]);
+    }
+
+    #[test]
+    fn last_complete_copy_keeps_its_checkpoint() {
+        assert_eq!(node_to_rebuild(&[member([Some(DISK_FULL), Some(BUSY), Some("node-down")])], u64::MAX), None);
     }
 
     #[test]
     fn volume_can_opt_out() {
         let (mut unthrottled, mut unbounded) = (member([None; 3]), member([None; 3]));
         (unthrottled.0.options.no_throttle, unbounded.0.options.max_loss) = (true, MaxLoss::Any);
-        assert_eq!(lag_limit(&[unthrottled, unbounded], |_| true).copies, []);
+        assert_eq!(lag_limit(&[unthrottled, unbounded], &BTreeSet::new(), |_| true).copies, []);
     }
 
     #[test]

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How much of a copy to verify before it becomes the primary. `is_moved` is whether its former primary has just
 /// updated it, and verified it if [`is_verified_before_move`].
 pub(crate) async fn first_part(manager: &VolumeManager, volume: &VolumeRecord, is_moved: bool) -> VerifyFirst {
-    // Growing an unmounted file system changes blocks untraced, which ends a background verification.
+    // Otherwise the growth would have to wait for the verification, and for another restart.
     let will_grow = async || manager.store.size(volume.id).await.is_some_and(|bytes| bytes < volume.size_bytes);
     if (volume.options.verify_first && !is_moved) || will_grow().await {
         VerifyFirst::Everything
@@ -52,7 +52,7 @@ pub(super) async fn run(manager: &VolumeManager) {
         let (primaries, copies): (Vec<VolumeRecord>, Vec<VolumeRecord>) = cluster.ledger().read(|state| {
             let is_relevant = |volume: &&VolumeRecord| match local_primary(cluster, volume) {
                 Some(primary) => primary.settled,
-                None => is_group_damaged(state, volume),
+                None => is_group_damaged(state, volume) || manager.store.is_earlier_wanted(volume.id),
             };
             let relevant = state.volumes_on(cluster.me()).filter(is_relevant).cloned();
             relevant.partition(|volume| local_primary(cluster, volume).is_some())
@@ -79,6 +79,7 @@ async fn verify_for_a_while(manager: &VolumeManager, mut volumes: Vec<VolumeReco
                     tokio::time::sleep(started.elapsed()).await;
                 }
                 Err(VolumeError::Damaged(reason)) => stop_machines(manager, volume.id, &reason).await,
+                Err(error @ VolumeError::VerificationAbandoned) => report_abandoned(manager, &volume, &error),
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
                     tracing::warn!(volume = %volume.name, error, "failed to verify a volume; retrying");
@@ -86,6 +87,15 @@ async fn verify_for_a_while(manager: &VolumeManager, mut volumes: Vec<VolumeReco
             }
         }
     }
+}
+
+fn report_abandoned(manager: &VolumeManager, volume: &VolumeRecord, error: &VolumeError) {
+    let (name, node) = (&volume.name, manager.cluster.name());
+    let advice = "its copies retain their earlier data: `smartnode volume retained list`";
+    let message = format!("volume {name} on {node} may have corrupt blocks: {error}; {advice}");
+    tracing::warn!("{message}");
+    let subject = name.to_string();
+    manager.cluster.events().record(NewEvent { kind: "volume-errors", subject, message, data: vec![] });
 }
 
 /// Kills the machines of a damaged volume's placement group. They cannot start again until the repair.
@@ -137,7 +147,7 @@ pub(super) async fn retain_earlier(manager: &VolumeManager, volume: &VolumeRecor
     let has_space = manager.agent.host().disk().is_none_or(|disk| usable_bytes(disk) >= bytes);
     let retention = retained::new_retention(manager, LEFT_BEHIND);
     if manager.store.retain_earlier(volume.id, retention, has_space).await? {
-        tracing::info!(volume = %volume.name, "retained the checkpoint from before the damaged primary was used");
+        tracing::info!(volume = %volume.name, "retained the checkpoint from before an unverified primary was used");
     }
     Ok(())
 }

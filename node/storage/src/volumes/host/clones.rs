@@ -9,11 +9,11 @@ use fabric::VolumeId;
 
 use super::{HostVolumes, integrity, is_in_use};
 use crate::stream::blocking;
-use crate::volumes::dir::IMAGE;
+use crate::volumes::dir::{IMAGE, VERIFYING};
 use crate::volumes::files::{BlockFile, OpenMode};
 use crate::volumes::messages::VolumeMeta;
 use crate::volumes::primary::reflink::{self, supports_reflinks};
-use crate::volumes::traits::VolumeReplication;
+use crate::volumes::traits::{VolumeIntegrity, VolumeReplication};
 use crate::volumes::{CloneOf, VolumeError, btrfs, pseudo_node_id};
 
 impl HostVolumes {
@@ -67,6 +67,12 @@ impl HostVolumes {
         for clone in clones {
             let (state, tracer, can_verify) =
                 (self.state(clone.source), self.get_or_open_tracer(), self.handles_damage());
+            // A clone has no checksums, so it would hide the corruption of an unverified source.
+            while self.dir(clone.source).has(VERIFYING)? && self.verify_next(clone.source).await? {
+                if !is_wanted() {
+                    return Err(VolumeError::Preempted);
+                }
+            }
             self.check_undamaged(clone.source).await?;
             let (image, generation) = self.create_empty_image(clone.volume).await?;
             let (live, epoch) = (state.live.clone().lock_owned().await, clone.stamp.epoch);

@@ -130,11 +130,17 @@ impl HostVolumes {
         self.check_undamaged(volume).await
     }
 
-    /// Prepares a resize. Fails for a damaged image, since extending it would hide a truncation.
+    /// Prepares a resize. Fails for a damaged image, since extending it would hide a truncation. An unmounted
+    /// image also waits for its verification, which needs the dirty log.
     pub(super) async fn prepare_resize(&self, volume: VolumeId) -> Result<(), VolumeError> {
         self.check_undamaged(volume).await?;
         let dir = self.dir(volume);
-        Ok(blocking(move || if is_in_use(&dir)? { Ok(()) } else { damage::forget_checkpoint(&dir) }).await??)
+        blocking(move || match is_in_use(&dir)? {
+            true => Ok(()),
+            false if dir.has(VERIFYING)? => Err(VolumeError::Preempted),
+            false => Ok(damage::forget_checkpoint(&dir)?),
+        })
+        .await?
     }
 }
 
@@ -186,7 +192,11 @@ impl VolumeIntegrity for HostVolumes {
     async fn verify_next(&self, volume: VolumeId) -> Result<bool, VolumeError> {
         let (state, dir) = (self.state(volume), self.dir(volume));
         if !dir.has(VERIFYING)? {
-            return Ok(false);
+            return if verification::take_abandoned(&dir)? {
+                Err(VolumeError::VerificationAbandoned)
+            } else {
+                Ok(false)
+            };
         }
         self.check_undamaged(volume).await?;
         let (tracer, can_verify) = (self.get_or_open_tracer(), self.handles_damage());

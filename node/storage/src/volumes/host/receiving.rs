@@ -85,7 +85,8 @@ impl ReceivingCopy {
             !fits(changed_bytes.saturating_mul(2)) && fits(data_bytes.saturating_sub(self.copy.disk_usage()))
         });
         let configured = self.with_copy(move |copy| {
-            copy.keep_earlier(options.keeps_earlier)?;
+            let is_retained = options.retains_earlier && copy.request_retention()?;
+            copy.keep_earlier(options.keeps_earlier || is_retained)?;
             if is_in_place { copy.update_in_place() } else { Ok(()) }
         });
         Ok(configured.await?.0)

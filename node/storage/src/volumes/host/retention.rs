@@ -10,11 +10,11 @@ use super::{HostVolumes, is_in_use};
 use crate::images::Pipe;
 use crate::stream::blocking;
 use crate::transfer::SpaceCheck;
-use crate::volumes::dir::{EARLIER_BLOCKS, VolumeDir};
+use crate::volumes::dir::{EARLIER_BLOCKS, EARLIER_WANTED, VolumeDir};
 use crate::volumes::earlier::Earlier;
 use crate::volumes::incoming::replay;
 use crate::volumes::traits::{VolumeLifecycle, VolumeRetention};
-use crate::volumes::{ContentId, RetentionInfo, VolumeError, handover, retained};
+use crate::volumes::{ContentId, RetentionInfo, VolumeError, handover, retained, supports_reflinks};
 
 #[async_trait]
 impl VolumeRetention for HostVolumes {
@@ -57,6 +57,10 @@ impl VolumeRetention for HostVolumes {
         if !self.dir(id).has(EARLIER_BLOCKS)? {
             return Ok(false);
         }
+        // Checked first, since locking the copy interrupts its sync.
+        if !has_space && !supports_reflinks(&self.root) {
+            return Err(VolumeError::NoSpace);
+        }
         let retained = self.with_volume(id, move |dir, live| {
             live.close();
             replay(dir)?;
@@ -69,6 +73,10 @@ impl VolumeRetention for HostVolumes {
             Ok(true)
         });
         Ok(retained.await?.0)
+    }
+
+    fn is_earlier_wanted(&self, volume: VolumeId) -> bool {
+        self.dir(volume).has(EARLIER_WANTED).unwrap_or(false)
     }
 
     async fn restore(

@@ -14,6 +14,12 @@ use crate::volumes::{VolumeActivity, WorkDone};
 
 /// A shorter transfer includes so much latency that it shows only a lower bound of the rate.
 const FIRM_SAMPLE: Duration = Duration::from_secs(1);
+/// A smaller transfer says little about the link's rate.
+const SAMPLE_BYTES_MIN: u64 = 2 << 20;
+/// Each confirmation costs a round trip, so it covers this many seconds at the known rate.
+const SAMPLE_SECS: u64 = 2;
+/// A link that has become slower is noticed after one or two of these.
+const WINDOW: Duration = Duration::from_millis(250);
 /// A throttle is reported for this long after it last paused writers.
 const HOLD_REPORTED: Duration = Duration::from_secs(10);
 /// A copy that no limit covers is forgotten after this long without a sync.
@@ -31,8 +37,26 @@ pub(crate) struct CopyMeter {
     round_blocks: u64,
     /// All additions to `written` so far.
     pub added_bytes: u64,
-    pub bytes_per_sec: Option<u64>,
+    bytes_per_sec: Option<u64>,
     pub progress_at: Duration,
+    /// The data that the copy has not confirmed yet.
+    unconfirmed: Span,
+    /// The latest part of that.
+    window: Span,
+}
+
+/// Bytes that were handed to the stream since some time. Its buffers hide how many have arrived.
+#[derive(Debug, Clone, Copy, Default)]
+struct Span {
+    bytes: u64,
+    since: Duration,
+}
+
+impl Span {
+    /// The rate if all bytes have arrived by now, and otherwise an upper bound.
+    fn rate(&self, now: Duration) -> u64 {
+        (u128::from(self.bytes) * 1_000_000 / now.saturating_sub(self.since).as_micros().max(1)) as u64
+    }
 }
 
 impl CopyMeter {
@@ -45,19 +69,47 @@ impl CopyMeter {
             (BlockSet::default(), 0, blocks, now);
     }
 
-    pub(crate) fn record_sent(&mut self, blocks: u64, now: Duration) {
-        (self.round_blocks, self.progress_at) = (self.round_blocks.saturating_sub(blocks), now);
+    /// The rate at which the copy receives, once it has been measured.
+    pub(crate) fn bytes_per_sec(&self, now: Duration) -> Option<u64> {
+        let is_telling = self.unconfirmed.bytes >= SAMPLE_BYTES_MIN && now >= self.unconfirmed.since + WINDOW;
+        self.bytes_per_sec.into_iter().chain(is_telling.then(|| self.unconfirmed.rate(now))).min()
     }
 
-    /// Records that the copy has confirmed `bytes` after this time.
-    pub(crate) fn record_delivery(&mut self, bytes: u64, took: Duration) {
-        let sample = (u128::from(bytes) * 1_000_000 / took.as_micros().max(1)) as u64;
-        self.bytes_per_sec = Some(match self.bytes_per_sec {
-            Some(known) if took < FIRM_SAMPLE => known.max(sample),
-            // Follow a slower link at once, since an overestimate breaks the bound.
-            Some(known) => sample.min(known.midpoint(sample)),
-            None => sample,
-        });
+    /// Starts to time a transfer.
+    pub(crate) fn begin_sending(&mut self, now: Duration) {
+        let span = Span { bytes: 0, since: now };
+        (self.unconfirmed, self.window, self.progress_at) = (span, span, now);
+    }
+
+    /// Records blocks of the round, of which `bytes` are data.
+    pub(crate) fn record_sent(&mut self, blocks: u64, bytes: u64, now: Duration) {
+        (self.round_blocks, self.progress_at) = (self.round_blocks.saturating_sub(blocks), now);
+        self.unconfirmed.bytes += bytes;
+        self.window.bytes += bytes;
+        if now >= self.window.since + WINDOW && self.window.bytes >= SAMPLE_BYTES_MIN / 2 {
+            self.bytes_per_sec = Some(self.window.rate(now).min(self.bytes_per_sec.unwrap_or(u64::MAX)));
+            self.window = Span { bytes: 0, since: now };
+        }
+    }
+
+    /// Whether to wait for a confirmation now. `is_last` is whether a pause in the transfer follows anyway.
+    pub(crate) fn needs_confirmation(&self, is_last: bool) -> bool {
+        let due_bytes = self.bytes_per_sec.filter(|_| !is_last).unwrap_or(0).saturating_mul(SAMPLE_SECS);
+        self.unconfirmed.bytes >= due_bytes.max(SAMPLE_BYTES_MIN)
+    }
+
+    /// Records that everything sent has arrived.
+    pub(crate) fn record_confirmation(&mut self, now: Duration) {
+        if self.unconfirmed.bytes >= SAMPLE_BYTES_MIN {
+            let (sample, is_firm) = (self.unconfirmed.rate(now), now >= self.unconfirmed.since + FIRM_SAMPLE);
+            self.bytes_per_sec = Some(sample.max(self.bytes_per_sec.filter(|_| !is_firm).unwrap_or(0)));
+        }
+        self.begin_sending(now);
+    }
+
+    pub(crate) fn end_round(&mut self, now: Duration) {
+        self.record_confirmation(now);
+        self.round_blocks = 0;
     }
 }
 
@@ -124,5 +176,29 @@ impl Meter {
             throttle: self.throttle.filter(|_| is_held),
             ..VolumeActivity::default()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn slower_link_is_noticed_before_any_confirmation() {
+        let (mut meter, ms) = (CopyMeter::default(), Duration::from_millis);
+        meter.begin_sending(ms(0));
+        meter.record_sent(0, 10 * MIB, ms(50));
+        meter.record_confirmation(ms(100));
+        assert_eq!(meter.bytes_per_sec(ms(5_000)), Some(100 * MIB));
+
+        // The stream buffers 8 MiB at once, and then accepts 2 MiB per second.
+        meter.begin_sending(ms(5_000));
+        meter.record_sent(0, 8 * MIB, ms(5_000));
+        assert_eq!(meter.bytes_per_sec(ms(5_400)), Some(20 * MIB));
+        [5_500, 6_000].into_iter().for_each(|at| meter.record_sent(0, MIB, ms(at)));
+        assert_eq!(meter.bytes_per_sec(ms(6_000)), Some(2 * MIB));
+        assert!(meter.needs_confirmation(false));
     }
 }

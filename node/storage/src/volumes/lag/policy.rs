@@ -17,7 +17,7 @@ const ASSUMED_BYTES_PER_SEC: u64 = 4 << 20;
 const SYNC_PRESSURE: f64 = 0.5;
 const RELEASE_PRESSURE: f64 = 0.4;
 /// The write rate, relative to the copy's. The minimum leaves a writer some progress while a returning copy catches up.
-const RATE_FACTORS: (f64, f64) = (0.25, 2.0);
+const RATE_FACTORS: (f64, f64) = (0.1, 2.0);
 /// A volume with a smaller share of its set's backlog is not slowed.
 const SHARE_MIN: f64 = 0.1;
 /// A copy that has received nothing for this long counts as unreachable.

@@ -7,13 +7,13 @@ use fabric::{NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use tokio::sync::OwnedMutexGuard;
 
-use super::pause::{self, Capture, Delta, Target};
-use super::replica::BlockRun;
-use super::{LiveVolume, Preemption, Replica, preemptible, spool};
+use super::pause::{self, BlockRun, Capture, Delta, Target};
+use super::{LiveVolume, Preemption, Replica, filling, preemptible, spool};
 use crate::stream::blocking;
 use crate::volumes::blocks::BlockSet;
 use crate::volumes::dir::VolumeDir;
-use crate::volumes::messages::{CommitV1, Stamp, VolumeMeta};
+use crate::volumes::lag::meter::CopyMeter;
+use crate::volumes::messages::{CommitV1, Stamp, SyncOptionsV1, VolumeMeta};
 use crate::volumes::set::{PendingCommit, SetMember, SetSync, commit_set, member_failed_error};
 use crate::volumes::{SyncResult, VolumeError, is_backup, is_real_node};
 
@@ -38,7 +38,11 @@ impl<'a> Source<'a> {
     }
 
     /// Sends missing blocks. Returns whether all copies have caught up.
-    async fn run_pass(&mut self, options: (&SetSync<'_>, bool), mut preempt: Preemption) -> Result<bool, VolumeError> {
+    async fn run_pass(
+        &mut self,
+        options: (&SetSync<'_>, SyncOptionsV1),
+        mut preempt: Preemption,
+    ) -> Result<bool, VolumeError> {
         let Some(handles) = self.live.handles() else { return Ok(true) };
         self.chunks = self.live.run_pass((&self.dir, &handles), &self.member.copies, options, &mut preempt).await?;
         let mut replicas = self.member.copies.iter().filter_map(|node| self.live.replicas.get(node));
@@ -108,9 +112,11 @@ pub(crate) async fn sync(
     for _ in 0..PASSES_MAX {
         // The earlier checkpoints of a set are useful only together.
         let keeps_earlier = sources.iter().any(|source| source.live.verification.is_some());
+        let retains_earlier = sources.iter().any(|source| source.live.is_unproven);
+        let options = SyncOptionsV1 { keeps_earlier, retains_earlier, rebuild: None };
         let mut passes = Vec::new();
         for source in &mut sources {
-            passes.push(source.run_pass((set, keeps_earlier), preempt.clone()));
+            passes.push(source.run_pass((set, options), preempt.clone()));
         }
         let caught_up = join_all(passes).await.into_iter().collect::<Result<Vec<bool>, _>>()?;
         drop_blocked_copies(set, &mut sources);
@@ -172,7 +178,7 @@ async fn advance_spools(
         let stamp = |stamp: Stamp| Stamp { nonce: stamp.nonce.wrapping_add(2 * (index as u64 + 1)), ..stamp };
         let members = sources.iter_mut().enumerate().filter(|(at, _)| indexes.contains(at));
         let mut members = Vec::from_iter(members.map(|(_, source)| (&mut *source.live, stamp(source.member.stamp))));
-        return spool::fill(&mut members, node, set.is_current).await;
+        return filling::fill(&mut members, node, set.is_current).await;
     }
     if !(set.is_current)() {
         return Err(VolumeError::Preempted);
@@ -309,6 +315,7 @@ async fn commit_on_node(mut transfers: Vec<Transfer<'_>>, atomic: bool) -> (Vec<
 async fn send_and_commit(transfers: &mut [Transfer<'_>], atomic: bool) -> Result<(), VolumeError> {
     let mut pending = Vec::new();
     for Transfer { volume, commit, runs, replica, .. } in transfers {
+        replica.update_meter(CopyMeter::begin_sending);
         for run in *runs {
             replica.send(run).await?;
         }

@@ -8,8 +8,8 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::VolumeHandles;
 use super::pause::{self, Paused};
+use super::writes::VolumeHandles;
 use crate::volumes::blocks::{BLOCK, BlockSet};
 use crate::volumes::boottime;
 use crate::volumes::device::ioctl;

@@ -6,18 +6,36 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use super::VolumeHandles;
-use super::replica::BlockRun;
+use fabric::Digest;
+
+use super::writes::VolumeHandles;
 use crate::volumes::blocks::{BLOCK, BlockSet};
 use crate::volumes::boottime;
 use crate::volumes::device::Device;
 use crate::volumes::freeze::FreezeGuard;
-use crate::volumes::image::CHUNK_BLOCKS;
+use crate::volumes::image::{CHUNK_BLOCKS, Image, digest};
 
 /// Maximum blocks of one volume read into memory during a pause: 64 MiB.
 const VOLUME_BLOCKS_MAX: u64 = 16_384;
 /// Maximum blocks of all volumes read during a pause: 256 MiB.
 const SET_BLOCKS_MAX: u64 = 65_536;
+
+/// A run of blocks with their content.
+#[derive(Debug)]
+pub(super) struct BlockRun {
+    pub first: u64,
+    pub count: u64,
+    pub digest: Digest,
+    /// Empty for a hole.
+    pub bytes: Vec<u8>,
+}
+
+impl BlockRun {
+    pub(super) fn read(image: &Image, (first, count): (u64, u64)) -> io::Result<Self> {
+        let bytes = image.read_data(first, count)?.unwrap_or_default();
+        Ok(BlockRun { first, count, digest: digest(&bytes), bytes })
+    }
+}
 
 /// A volume to pause.
 pub(super) struct Target {

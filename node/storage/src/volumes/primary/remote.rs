@@ -12,8 +12,8 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::pause::{self, Capture, Delta, Target};
 use super::replica::Pass;
-use super::spool::{self, Spool};
-use super::{LiveVolume, Replica};
+use super::spool::Spool;
+use super::{LiveVolume, Replica, filling};
 use crate::stream::blocking;
 use crate::volumes::blocks::BlockSet;
 use crate::volumes::dir::VolumeDir;
@@ -149,7 +149,7 @@ async fn advance_spools(
     let Some(commits) = commits else {
         let stamps = sources.iter().map(|source| source.member.stamp);
         let mut members = Vec::from_iter(locked.iter_mut().map(|live| &mut **live).zip(stamps));
-        return spool::fill(&mut members, node, set.is_current).await;
+        return filling::fill(&mut members, node, set.is_current).await;
     };
     if !locked.iter().all(|live| live.spool(node).is_some_and(Spool::is_sent)) {
         return Ok(());

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use fabric::{Digest, NodeId};
 
+use super::pause::BlockRun;
 use super::spool::Spool;
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, read_record, write_block, write_record};
@@ -28,31 +29,14 @@ const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// A copy joins the next checkpoint if it lacks at most this many blocks (32 MiB).
 const READY_BLOCKS_MAX: u64 = 8_192;
 const FAILED_SPOOLS_MAX: u32 = 2;
-/// A smaller transfer says little about the link's rate.
-const SAMPLE_BYTES_MIN: u64 = 2 << 20;
-/// Each sample costs a round trip, so it covers this many seconds at the known rate.
-const SAMPLE_SECS: u64 = 2;
+/// A round that would take longer than this is spooled.
+const SLOW_ROUND_SECS: u64 = 3;
+/// A larger round is spooled only if the rounds have stopped halving.
+const EAGER_SPOOL_BYTES_MAX: u64 = 4 << 30;
 /// Timeout for a copy's response. Long, because the copy may have to write to its disk first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time-out for reading why a copy closed its stream.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A run of blocks with their content.
-#[derive(Debug)]
-pub(super) struct BlockRun {
-    first: u64,
-    count: u64,
-    digest: Digest,
-    /// Empty for a hole.
-    pub bytes: Vec<u8>,
-}
-
-impl BlockRun {
-    pub(super) fn read(image: &Image, (first, count): (u64, u64)) -> io::Result<Self> {
-        let bytes = image.read_data(first, count)?.unwrap_or_default();
-        Ok(BlockRun { first, count, digest: digest(&bytes), bytes })
-    }
-}
 
 /// The state of the volume and of the sync during one pass.
 pub(super) struct Pass<'a> {
@@ -154,7 +138,7 @@ impl Replica {
     /// Records that the copy has committed everything that was sent.
     pub(super) fn reach(&mut self, stamp: Stamp) {
         (self.checkpoint, self.failed_spools) = (Some(stamp), 0);
-        self.update_meter(|meter, now| meter.record_sent(u64::MAX, now));
+        self.update_meter(CopyMeter::end_round);
         self.meter.shared.lock().transfers.remove(&self.meter.node);
     }
 
@@ -172,7 +156,17 @@ impl Replica {
             self.send_blocks((run.first, count), digest(data), data).await?;
             self.send_blocks((run.first + count, zero_blocks as u64), Digest::default(), &[]).await?;
         }
-        self.update_meter(|meter, now| meter.record_sent(run.count, now));
+        let bytes = if run.digest == Digest::default() { 0 } else { run.bytes.len() as u64 };
+        self.update_meter(|meter, now| meter.record_sent(run.count, bytes, now));
+        self.measure_link(false).await
+    }
+
+    /// Waits for the copy if its meter needs that, since send buffers hide the link's rate.
+    async fn measure_link(&mut self, is_last: bool) -> Result<(), VolumeError> {
+        if self.update_meter(|meter, _| meter.needs_confirmation(is_last)) == Some(true) {
+            self.wait_handled().await?;
+            self.update_meter(CopyMeter::record_confirmation);
+        }
         Ok(())
     }
 
@@ -235,8 +229,9 @@ impl Replica {
 
     /// Sends the options, unless the copy has them or cannot read them.
     pub(super) async fn configure(&mut self, options: SyncOptionsV1) -> Result<(), VolumeError> {
-        if self.is_extended && self.options.replace(options).is_none_or(|it| it.keeps_earlier != options.keeps_earlier)
-        {
+        // A rebuild is possible only before the first blocks.
+        let lasting = SyncOptionsV1 { rebuild: None, ..options };
+        if self.is_extended && self.options.replace(lasting) != Some(lasting) {
             write_record(&mut self.pipe.writer, &options).await?;
         }
         Ok(())
@@ -309,13 +304,17 @@ impl Replica {
         sent
     }
 
-    /// Starts to send the missing blocks, or to spool them if rounds have stopped halving. Returns whether the time
+    /// Starts to send the missing blocks, or to spool them if that is slow or no longer converges. Returns whether the time
     /// limit may cut the round short. Small rounds that no longer shrink are sent whole, so that a volume with constant
     /// writes still reaches a checkpoint.
     fn begin_round(&mut self, pass: &Pass<'_>) -> bool {
         let count = self.missing.count();
         let previous = std::mem::replace(&mut self.round_blocks, count);
-        if count.min(previous) > READY_BLOCKS_MAX && 2 * count > previous {
+        let rate = self.update_meter(|meter, now| meter.bytes_per_sec(now)).flatten();
+        let is_slow = rate.is_some_and(|rate| count * BLOCK / SLOW_ROUND_SECS > rate);
+        let is_outpaced = count.min(previous) > READY_BLOCKS_MAX && 2 * count > previous;
+        // A slow round without a checkpoint would double the copy's age.
+        if is_outpaced || (is_slow && self.checkpoint.is_some() && count * BLOCK <= EAGER_SPOOL_BYTES_MAX) {
             self.spool = pass.may_spool.then(|| Spool::create(&pass.image, count * BLOCK)).flatten();
             self.failed_spools += u32::from(self.spool.is_none() && count >= previous);
         }
@@ -338,7 +337,8 @@ impl Replica {
     ) -> Result<(), VolumeError> {
         let left_bytes = blocks.count() * BLOCK + self.uncompared_bytes;
         self.update_progress(|work| work.left_bytes = left_bytes);
-        let (mut sent_bytes, mut sample) = (0, (0, boottime()));
+        self.update_meter(CopyMeter::begin_sending);
+        let mut sent_bytes = 0;
         loop {
             let (runs, reader) = (blocks.pop_runs(CHUNK_BLOCKS), image.clone());
             let is_last = runs.is_empty();
@@ -346,19 +346,11 @@ impl Replica {
             for run in if is_last { Vec::new() } else { blocking(read).await?? } {
                 record_read(run.first / CHUNK_BLOCKS, &run.digest);
                 self.send(&run).await?;
-                let bytes = if run.digest == Digest::default() { 0 } else { run.bytes.len() as u64 };
-                (sent_bytes, sample.0) = (sent_bytes + bytes, sample.0 + bytes);
+                sent_bytes += run.bytes.len() as u64;
                 self.update_progress(|work| work.advance(run.count * BLOCK));
             }
-            let is_done = is_last || sent_bytes >= BYTES_PER_PASS || deadline.is_some_and(|at| boottime() >= at);
-            let due_bytes = self.update_meter(|meter, _| meter.bytes_per_sec.filter(|_| !is_done).unwrap_or(0));
-            if due_bytes.is_some_and(|rate| sample.0 >= (rate * SAMPLE_SECS).max(SAMPLE_BYTES_MIN)) {
-                // Send buffers hide the link's rate.
-                self.wait_handled().await?;
-                self.update_meter(|meter, now| meter.record_delivery(sample.0, now.saturating_sub(sample.1)));
-                sample = (0, boottime());
-            }
-            if is_done {
+            if is_last || sent_bytes >= BYTES_PER_PASS || deadline.is_some_and(|at| boottime() >= at) {
+                self.measure_link(true).await?;
                 return Ok(stream::flush(&mut self.pipe.writer).await?);
             }
         }

@@ -1,7 +1,8 @@
 //! Verifies a new primary while its machines run.
 //!
 //! The checksums describe the checkpoint at which the copy was promoted, so they apply to every block that has not been
-//! written since. The file `verifying` has the position. Like the dirty log, it is useless after a reboot.
+//! written since. The file `verifying` has the position. Like the dirty log, it is useless after a reboot. The
+//! verification is then abandoned, and the copies retain their earlier checkpoints.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use super::LiveVolume;
 use super::pause;
 use crate::stream::blocking;
 use crate::volumes::checksums::Checksums;
-use crate::volumes::dir::{VERIFYING, VolumeDir};
+use crate::volumes::dir::{ABANDONED, VERIFYING, VolumeDir};
+use crate::volumes::files::OpenMode;
 use crate::volumes::gate::PAUSE_MAX;
 use crate::volumes::history::Reader;
 use crate::volumes::lag::meter::Work;
@@ -37,15 +39,30 @@ pub(crate) fn request(dir: &VolumeDir) -> io::Result<bool> {
     dir.write_unsynced(VERIFYING, &VerificationV1 { stamp, next_chunk: 0, read_bytes: 0 }).map(|_| true)
 }
 
+/// Returns true once after a verification has been abandoned.
+pub(crate) fn take_abandoned(dir: &VolumeDir) -> io::Result<bool> {
+    let Some(marker) = fabric::if_found(dir.open(ABANDONED, OpenMode::Write))? else { return Ok(false) };
+    if marker.length()? > 0 { Ok(false) } else { marker.resize(1).map(|()| true) }
+}
+
 impl LiveVolume {
     /// Resumes a requested verification, once the history is restored.
     pub(super) fn load_verification(&mut self, dir: &VolumeDir) -> io::Result<()> {
         self.verification = dir.read::<VerificationV1>(VERIFYING).ok().flatten();
+        self.is_unproven = dir.has(ABANDONED)?;
         match self.verification {
             Some(VerificationV1 { stamp, .. }) => self.pin((Reader::VERIFICATION, [stamp.nonce; 2])),
-            None => dir.remove(VERIFYING)?,
+            None if dir.has(VERIFYING)? => self.abandon_verification(dir)?,
+            None => {}
         }
         Ok(())
+    }
+
+    /// Without the writes since the promotion, a corrupt block cannot be told from a written one.
+    fn abandon_verification(&mut self, dir: &VolumeDir) -> io::Result<()> {
+        dir.open(ABANDONED, OpenMode::Create)?.sync_content()?;
+        self.is_unproven = true;
+        self.end_verification(dir)
     }
 
     fn end_verification(&mut self, dir: &VolumeDir) -> io::Result<()> {
@@ -78,10 +95,7 @@ impl LiveVolume {
     pub(crate) async fn verify_batch(&mut self, dir: &VolumeDir) -> Result<(), VolumeError> {
         let (Some(state), Some((_, image, watch))) = (self.verification, self.handles()) else { return Ok(()) };
         let checksums = Checksums::find(dir, state.stamp).filter(|_| self.history.has(state.stamp));
-        let Some(checksums) = checksums.map(Arc::new) else {
-            tracing::warn!(volume = %dir.0.display(), "stopped verifying a volume because its recent writes are unknown");
-            return Ok(self.end_verification(dir)?);
-        };
+        let Some(checksums) = checksums.map(Arc::new) else { return Ok(self.abandon_verification(dir)?) };
         let (started, guard) = (boottime(), self.device_lock.clone().lock_owned().await);
         let checked = blocking(move || {
             let _guard = guard;

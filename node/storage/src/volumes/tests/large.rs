@@ -190,6 +190,33 @@ async fn corruption_is_found_after_the_start_and_reaches_no_copy() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
+async fn growth_waits_for_the_verification_and_an_abandoned_one_keeps_the_earlier_checkpoint() {
+    unshare_mounts();
+    let directory = tempfile::tempdir().unwrap();
+    let (a, mounted) = primary_with_data(directory.path(), 34).await;
+    let [b, c] = ["b", "c"].map(|name| node(directory.path(), name));
+    drop(mounted);
+    a.wait_unmounted(VOLUME).await;
+    sync((&a, 1), (&b, COPY)).await;
+    let [from, to] = ["b", "c"].map(|name| dir::VolumeDir::new(directory.path().join(name).join(VOLUME.to_string())));
+    handover::copy(&from, &to).unwrap();
+    let mounted = promote(&b, directory.path().join("mount-b")).await;
+    sync((&b, 2), (&c, OTHER)).await;
+    drop(mounted);
+    b.wait_unmounted(VOLUME).await;
+    b.grow(VOLUME, 2 * TIB).await.unwrap();
+    assert_eq!((b.size(VOLUME).await, b.activity(VOLUME).await.verification.is_some()), (Some(TIB), true));
+
+    // As after a reboot.
+    from.remove(dir::DIRTY).unwrap();
+    sync((&b, 2), (&c, OTHER)).await;
+    assert!(matches!(verify_rest(&b).await, Err(VolumeError::VerificationAbandoned)) && verify_rest(&b).await.is_ok());
+    assert!(c.is_earlier_wanted(VOLUME) && c.retain_earlier(VOLUME, retention(1), true).await.unwrap());
+    assert_eq!((c.list_retained().await.unwrap()[0].epoch, c.is_earlier_wanted(VOLUME)), (1, false));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
 async fn writes_during_the_verification_are_not_taken_for_corruption() {
     unshare_mounts();
     let directory = tempfile::tempdir().unwrap();
