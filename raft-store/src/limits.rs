@@ -37,7 +37,8 @@ pub const BACK_OFF_MAX: Duration = Duration::from_secs(3600);
 ///   volume damage and origins; copies outlast restores and deletions; updates check that a replacement can be placed;
 ///   reasons are stored as codes
 /// - 6: failovers have a maximum loss; stores are handed over before a node leaves; resources from other sites record
-///   their origin; routes have access control and a source address; ports can opt out of DNAT
+///   their origin; routes have access control and a source address; ports can opt out of DNAT; small clusters have short
+///   leases; volumes grow and take snapshots on a schedule
 pub const FEATURE_LEVEL: u32 = 6;
 /// The feature level from which a service's draining machines do not delay their replacements.
 pub const BACKGROUND_DRAIN_LEVEL: u32 = 4;

@@ -63,7 +63,7 @@ impl RetainedCommand {
 fn describe_reason(code: &str) -> &str {
     match code {
         "deleted" => "deleted",
-        "left-behind" => "failed over to a copy",
+        "left-behind" => "left by a failover or repair",
         "standby" => "standby was ahead of its primary",
         "replaced" => "replaced",
         "adopted" => "from a former node",

@@ -1,4 +1,6 @@
-use fabric::model::{AccessRole, Limit, ServiceChange, ServiceSpec, ServiceSpecUpdate};
+use fabric::model::{
+    AccessRole, Limit, ServiceChange, ServiceSpec, ServiceSpecUpdate, SnapshotSettings, VolumeSettings,
+};
 use fabric::wire::{decode, encode};
 use fabric::{Refusal, VolumeId, extension};
 
@@ -313,6 +315,27 @@ fn image_commands_keep_their_encoding() {
     ];
     let digests = commands.map(|command| Digest::of(&encode_envelope(command)).short());
     assert_eq!(digests.join(" "), "3dc88da1fd 4f853f873b 0b8e429d39 129a9e852b");
+}
+
+#[test]
+fn volume_maintenance_commands_keep_their_encoding() {
+    let volume = VolumeId([6; 16]);
+    let VolumeCommand::Configure(request) =
+        crate::state::tests::constraints::configure_volume("sub", "data", Some(volume), "zone==a")
+    else {
+        unreachable!()
+    };
+    let snapshots = Some(SnapshotSettings { interval_ms: Some(60_000), daily: Some(7), ..Default::default() });
+    let settings = VolumeSettings { verify_first: Some(true), grow_to_bytes: Some(9), snapshots, ..Default::default() };
+    let commands = [
+        MaintenanceCommand::Configure { request, settings },
+        MaintenanceCommand::Grow { volume, epoch: 3, from_bytes: 1 << 30 },
+        MaintenanceCommand::StartSnapshot { volume, epoch: 3 },
+        MaintenanceCommand::FinishSnapshot { volume, epoch: 3, snapshot: Some(volume), problem: Some("full".into()) },
+        MaintenanceCommand::HoldSnapshot { snapshot: volume },
+    ];
+    let digests = commands.map(|command| Digest::of(&encode_envelope(command.into())).short());
+    assert_eq!(digests.join(" "), "GOLDEN");
 }
 
 #[test]

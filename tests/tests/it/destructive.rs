@@ -46,6 +46,7 @@ fn check_undelete_settings(cluster: &Cluster) {
     poll::until("the first backup is complete", || inspect_volume(cluster, "db")["backups"]["last_ms"].as_u64());
     cluster.run_ok("machine delete db --yes --wait");
     cluster.run_ok("volume delete db --yes");
+    cluster.run("snapshot restore before --yes").expect(3, &["its volume was deleted", "volume clone before"]);
     let reply = undelete(cluster, "db", "n2");
     let restored = inspect_volume(cluster, "db");
     assert!(restored["copies_wanted"] == 1 && restored["backups"]["to"] == target, "{restored}");

@@ -63,12 +63,26 @@ pub(crate) async fn delete(session: &mut Session, kind: &str, name: &str) -> Res
     session.report_done(&format!("{kind} {name} deleted"))
 }
 
+/// The name of the volume that restoring `snapshot` would overwrite.
+pub(super) async fn source_of(session: &mut Session, snapshot: &Volume) -> Result<String> {
+    let name = &snapshot.name;
+    let Some(source) = snapshot.snapshot_of.clone() else {
+        return Err(CliError::new(Exit::Failed, format!("{name} is not a snapshot")).hint("smartnode snapshot list"));
+    };
+    match session.client.call(ops::GetVolume::at(session.tenant(), &source)).await.map_err(CliError::from) {
+        Ok(_) => Ok(source),
+        Err(error) if error.exit == Exit::NotFound => {
+            let message = format!("cannot restore snapshot {name}, because its volume was deleted");
+            Err(CliError::new(error.exit, message).hint(format!("smartnode volume clone {name} NEW_NAME")))
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Replaces a volume's content with one of its snapshots.
 pub(crate) async fn restore_snapshot(session: &mut Session, name: &str, group: Option<bool>) -> Result<()> {
     let snapshot = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?.item;
-    let Some(volume) = snapshot.snapshot_of else {
-        return Err(CliError::new(Exit::Failed, format!("{name} is not a snapshot")).hint("smartnode snapshot list"));
-    };
+    let volume = source_of(session, &snapshot).await?;
     let impact = format!(
         "snapshot {name} was created {}; restoring it discards all later writes to {volume}. {RETENTION_NOTE}",
         human::age(output::now_ms(), snapshot.created_ms)

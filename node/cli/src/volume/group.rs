@@ -5,7 +5,7 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{RestoreVolume, Volume};
 use smartnode_settings::error::{CliError, Exit};
 
-use super::destructive::{RETENTION_NOTE, request_restore, wait_restored};
+use super::destructive::{RETENTION_NOTE, request_restore, source_of, wait_restored};
 use crate::output;
 use crate::session::Session;
 
@@ -25,7 +25,8 @@ pub(crate) async fn restore(session: &mut Session, name: String) -> Result<(), C
     let snapshot = get_group_snapshot(session, &name).await?;
     let mut volumes = Vec::new();
     for member in &snapshot.snapshot_group {
-        volumes.extend(get_volume(session, member).await?.snapshot_of);
+        let member = get_volume(session, member).await?;
+        volumes.push(source_of(session, &member).await?);
     }
     let (list, age) = (volumes.join(", "), human::age(output::now_ms(), snapshot.created_ms));
     let impact = format!(

@@ -3,9 +3,11 @@
 
 mod deltas;
 
+use fabric::model::{SnapshotSettings, VolumeSettings};
 use proptest::prelude::*;
 
 use super::*;
+use crate::command::{ConfigureVolume, MaintenanceCommand};
 use crate::snapshot::{CaKeys, from_records, to_records};
 
 fn small_id() -> impl Strategy<Value = u8> {
@@ -134,6 +136,7 @@ fn volume_command() -> impl Strategy<Value = Command> {
         }),
         6 => damage_command(),
         3 => group_command(),
+        6 => maintenance_command().prop_map(|command| Maintenance(Box::new(command))),
         2 => (small_id(), epoch(), small_id())
             .prop_map(|(n, epoch, to)| SetPrimary { volume: VolumeId([n; 16]), epoch, to: node_id(to) }),
         2 => (small_id(), tenant(), volume(), small_id()).prop_map(|(n, tenant, name, node)| RestoreRetained(Box::new(
@@ -172,6 +175,46 @@ fn damage_command() -> impl Strategy<Value = crate::command::VolumeCommandV1> {
             Repair { tenant, name, accept_damage, to: Some(node_id(to)), expected_revision: None }
         }),
         (small_id(), epoch()).prop_map(|(n, epoch)| Lost { volume: VolumeId([n; 16]), epoch }),
+    ]
+}
+
+fn maintenance_command() -> impl Strategy<Value = MaintenanceCommand> {
+    use crate::command::MaintenanceCommandV1::*;
+    let id = || small_id().prop_map(|n| VolumeId([n; 16]));
+    let configure =
+        (tenant(), volume(), 0u64..4, 1u32..3, any::<bool>()).prop_map(|(tenant, name, gib, last, group)| {
+            let request = Box::new(ConfigureVolume {
+                new_id: None,
+                tenant,
+                name,
+                size_bytes: None,
+                copies: None,
+                sync_interval_ms: None,
+                constraints: None,
+                preferences: None,
+                expected_revision: None,
+            });
+            let schedule = SnapshotSettings {
+                interval_ms: Some(10_000),
+                last: Some(last),
+                is_group: Some(group),
+                ..SnapshotSettings::default()
+            };
+            let settings = VolumeSettings {
+                grow_to_bytes: Some(gib * GIB),
+                snapshots: Some(schedule),
+                ..VolumeSettings::default()
+            };
+            Configure { request, settings }
+        });
+    let problem = proptest::option::of(Just("the disk is full".to_owned()));
+    prop_oneof![
+        configure,
+        (id(), epoch()).prop_map(|(volume, epoch)| Grow { volume, epoch, from_bytes: GIB }),
+        (id(), epoch()).prop_map(|(volume, epoch)| StartSnapshot { volume, epoch }),
+        (id(), epoch(), proptest::option::of(id()), problem)
+            .prop_map(|(volume, epoch, snapshot, problem)| FinishSnapshot { volume, epoch, snapshot, problem }),
+        id().prop_map(|snapshot| HoldSnapshot { snapshot }),
     ]
 }
 
@@ -534,10 +577,7 @@ pub(super) fn make_plausible(state: &State, mut command: Command, actor: &mut Ac
             }
         }
         Volume(command) => {
-            if let VolumeCommandV1::ReportCopies { volume, epoch, .. }
-            | VolumeCommandV1::Damaged { volume, epoch, .. }
-            | VolumeCommandV1::Lost { volume, epoch }
-            | VolumeCommandV1::SetPrimary { volume, epoch, .. } = &mut **command
+            if let Some((volume, epoch)) = primary_fields(command)
                 && let Some(record) = state.volumes.values().find(|record| record.primary.is_some())
                 && let Some(primary) = record.primary
             {
@@ -552,6 +592,23 @@ pub(super) fn make_plausible(state: &State, mut command: Command, actor: &mut Ac
         _ => {}
     }
     command
+}
+
+/// The volume and epoch of a command that only a volume's primary may send.
+fn primary_fields(command: &mut VolumeCommand) -> Option<(&mut VolumeId, &mut u64)> {
+    match command {
+        VolumeCommand::ReportCopies { volume, epoch, .. }
+        | VolumeCommand::Damaged { volume, epoch, .. }
+        | VolumeCommand::Lost { volume, epoch }
+        | VolumeCommand::SetPrimary { volume, epoch, .. } => Some((volume, epoch)),
+        VolumeCommand::Maintenance(command) => match &mut **command {
+            MaintenanceCommand::Grow { volume, epoch, .. }
+            | MaintenanceCommand::StartSnapshot { volume, epoch }
+            | MaintenanceCommand::FinishSnapshot { volume, epoch, .. } => Some((volume, epoch)),
+            _ => None,
+        },
+        _ => None,
+    }
 }
 
 #[derive(Debug, Clone)]

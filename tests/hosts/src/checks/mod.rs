@@ -10,6 +10,7 @@ mod kvm;
 mod mixed;
 mod reloads;
 mod requirements;
+mod throttle;
 mod upgrades;
 
 use crate::host::Host;
@@ -57,5 +58,6 @@ pub(crate) const CHECKS: &[Check] = &[
     check!(X86_HOSTS, kvm::cold_drain),
     check!(X86_HOSTS, kvm::failover),
     check!(X86_HOSTS, kvm::linux_guest),
+    check!(X86_HOSTS, throttle::copy_stays_within_the_maximum_loss),
     check!(ALL_HOSTS, basics::volume_copy),
 ];
