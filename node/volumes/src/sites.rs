@@ -155,13 +155,10 @@ impl SiteSender {
         Ok((SiteSync::Behind(bytes), results.iter().any(|result| !result.outpaced.is_empty())))
     }
 
-    /// Checks the standby against its checksums and repairs it, since a move sends only changed blocks. A large volume is
-    /// verified after the move instead.
+    /// Checks the standby against its checksums and repairs it, since a move sends only changed blocks. The other site may
+    /// run a release that cannot verify it afterwards.
     pub async fn verify(&self) -> Result<(), Refusal> {
         for volume in self.volumes.iter().copied() {
-            if !damage::background::is_verified_before_move(&self.manager, volume).await {
-                continue;
-            }
             let (mut chunk, mut attempts) = (0, 0);
             loop {
                 match self.manager.store.check_copy(volume, self.copy, chunk).await? {

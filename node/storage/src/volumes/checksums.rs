@@ -130,6 +130,16 @@ impl Checksums {
         self.file.write_from(&wire::encode(&self.header), 0)
     }
 
+    /// Assigns the checksums to a later checkpoint, without those of the blocks that were `written` in between.
+    pub(crate) fn carry_over(mut self, written: &BlockSet, stamp: Stamp) -> io::Result<()> {
+        for (first, count) in written.runs(CHUNK_BLOCKS) {
+            self.file.write_from(vec![UNKNOWN; count as usize].as_flattened(), checksum_offset(first))?;
+        }
+        self.file.sync_content()?;
+        self.header.is_complete = false;
+        self.advance(stamp)
+    }
+
     fn read_stored(&self, first: u64, count: u64) -> io::Result<Vec<Checksum>> {
         let (mut sums, start) = (vec![UNKNOWN; count as usize], checksum_offset(first));
         let bytes = sums.as_flattened_mut();

@@ -83,8 +83,7 @@ pub(crate) fn forget_checkpoint(dir: &VolumeDir) -> io::Result<()> {
 /// Clears the corruption marker and accepts the current content.
 pub(crate) fn clear(dir: &VolumeDir) -> io::Result<()> {
     forget_checkpoint(dir)?;
-    dir.remove(VERIFYING)?;
-    dir.remove(CORRUPT)
+    [VERIFYING, ABANDONED, CORRUPT].into_iter().try_for_each(|name| dir.remove(name))
 }
 
 /// Prepares the directory for receiving a copy. Suspect content is compared in full.

@@ -195,13 +195,17 @@ impl Entries {
         Ok(())
     }
 
-    /// The next runs, of about `bytes` in total. Empty after the last.
+    /// The next runs, of about `bytes` in total. Empty after the last. Zeros count too, since the blocks that they replace
+    /// may have to be saved.
     fn next_step(&mut self, bytes: u64) -> io::Result<Vec<Run>> {
-        let (mut runs, end) = (Vec::new(), self.offset + bytes);
-        while self.offset < end || runs.is_empty() {
+        let (mut runs, mut total) = (Vec::new(), 0);
+        while total < bytes || runs.is_empty() {
             let offset = self.offset;
             match self.next()? {
-                Some(Entry::Run(run)) => runs.push(run),
+                Some(Entry::Run(run)) => {
+                    total += u64::from(run.count) * BLOCK;
+                    runs.push(run);
+                }
                 Some(Entry::Since(_)) => {}
                 Some(Entry::Seal(_)) | None => {
                     self.offset = offset;

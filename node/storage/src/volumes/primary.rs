@@ -231,7 +231,7 @@ impl LiveVolume {
         for replica in self.replicas.values_mut() {
             replica.missing.union_with(&pending);
             if overflowed {
-                replica.compared_chunks = 0;
+                replica.restart_comparison();
             }
         }
     }

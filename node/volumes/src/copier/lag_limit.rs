@@ -52,20 +52,22 @@ pub(super) fn lag_limit(
 }
 
 /// The node whose copies may be updated in place: its disk has no space for the journal, and its checkpoint has become
-/// too old for a failover. Another node must keep a complete copy meanwhile.
+/// too old for a failover. Another node must keep a complete copy of each member meanwhile.
 pub(super) fn node_to_rebuild(members: &[(VolumeRecord, Vec<CopyStatus>)], now_ms: u64) -> Option<NodeId> {
+    let has_spare = |(volume, tracked): &(VolumeRecord, Vec<CopyStatus>), node: NodeId| {
+        let is_listed = |node: NodeId| volume.copies.iter().any(|listed| listed.node == node);
+        // A copy with another kind of lag may be in the middle of its own rebuild.
+        let is_spare = |other: &CopyStatus| {
+            other.node != node && is_listed(other.node) && other.lag.as_ref().is_none_or(|lag| lag.code == DISK_FULL)
+        };
+        !is_listed(node) || tracked.iter().any(is_spare)
+    };
     let stuck = members.iter().flat_map(|(volume, tracked)| {
         let max_ms = max_age_ms(volume).max(default_max_age_ms(volume)).unwrap_or(0);
         tracked.iter().filter(move |copy| {
-            let is_full = copy.lag.as_ref().is_some_and(|lag| lag.code == DISK_FULL);
-            // A copy with another kind of lag may be in the middle of its own rebuild.
-            let is_spare = |other: &CopyStatus| {
-                let is_listed = volume.copies.iter().any(|listed| listed.node == other.node);
-                other.node != copy.node && is_listed && other.lag.as_ref().is_none_or(|lag| lag.code == DISK_FULL)
-            };
-            is_full
-                && tracked.iter().any(is_spare)
+            copy.lag.as_ref().is_some_and(|lag| lag.code == DISK_FULL)
                 && copy.at_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) > max_ms)
+                && members.iter().all(|member| has_spare(member, copy.node))
         })
     });
     stuck.min_by_key(|copy| (copy.at_ms, copy.node)).map(|copy| copy.node)
@@ -109,6 +111,13 @@ mod tests {
     #[test]
     fn last_complete_copy_keeps_its_checkpoint() {
         assert_eq!(node_to_rebuild(&[member([Some(DISK_FULL), Some(BUSY), Some("node-down")])], u64::MAX), None);
+    }
+
+    #[test]
+    fn only_copy_of_another_member_keeps_its_checkpoint() {
+        let (data, mut wal) = (member([Some(DISK_FULL), None, None]), member([None; 3]));
+        wal.0.copies.truncate(1);
+        assert_eq!(node_to_rebuild(&[data, wal], u64::MAX), None);
     }
 
     #[test]

@@ -99,7 +99,8 @@ impl HostVolumes {
     async fn verify_copy(&self, volume: VolumeId, epoch: u64, first: VerifyFirst) -> Result<(), VolumeError> {
         let state = self.state(volume);
         // Background verification has to know the blocks that the machine writes.
-        let can_defer = first != VerifyFirst::Everything && self.is_extended() && self.get_or_open_tracer().is_some();
+        let is_extended = self.is_extended();
+        let can_defer = first != VerifyFirst::Everything && is_extended && self.get_or_open_tracer().is_some();
         let verified = self.with_volume(volume, move |dir, live| {
             let is_done = state.verified_epoch.load(Ordering::Relaxed) == epoch || dir.meta()?.epoch >= epoch;
             if is_done || is_in_use(dir)? {
@@ -110,9 +111,10 @@ impl HostVolumes {
             let left_bytes = dir.disk_usage();
             // The source of a move has verified a small volume, but it measured its own disk usage.
             let small_bytes = if first == VerifyFirst::Nothing { SMALL_VOLUME_BYTES / 2 } else { SMALL_VOLUME_BYTES };
-            let is_deferred = can_defer && left_bytes > small_bytes && verification::request(dir)?;
+            let is_large = left_bytes > small_bytes;
+            let is_deferred = can_defer && is_large && verification::request(dir)?;
             match first {
-                VerifyFirst::Nothing => {}
+                VerifyFirst::Nothing if is_deferred || !is_large || !is_extended => {}
                 _ if is_deferred => damage::verify_recent(dir)?,
                 _ => {
                     state.meter.lock().verification = Some(Work { left_bytes, ..Work::begin(boottime()) });

@@ -86,9 +86,12 @@ impl<'a> Source<'a> {
     async fn save_stamp(&mut self) {
         let (dir, stamp) = (self.dir.clone(), self.member.stamp);
         let guard = self.live.device_lock.clone().lock_owned().await;
+        // After a move, this image is a copy. Corruption that its verification has not reached must stay detectable.
+        let unchecked = self.live.unchecked_checksums(&dir);
         tokio::spawn(blocking(move || {
             let _guard = guard;
-            dir.set_meta(VolumeMeta { epoch: stamp.epoch, stamp: Some(stamp) })
+            let carried = unchecked.map_or(Ok(()), |(checksums, written)| checksums.carry_over(&written, stamp));
+            dir.set_meta(VolumeMeta { epoch: stamp.epoch, stamp: Some(stamp) }).and(carried)
         }));
     }
 

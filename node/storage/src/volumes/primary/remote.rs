@@ -49,7 +49,7 @@ impl LiveVolume {
         let writes = self.detached.remove(&node).ok_or(VolumeError::Preempted)?;
         replica.missing.union_with(&writes.blocks);
         if writes.overflowed {
-            replica.compared_chunks = 0;
+            replica.restart_comparison();
         }
         self.replicas.insert(node, replica);
         Ok(())

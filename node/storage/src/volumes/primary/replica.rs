@@ -375,6 +375,14 @@ impl Replica {
         self.failed_spools >= FAILED_SPOOLS_MAX && self.spool.is_none()
     }
 
+    /// Call this when writes were lost. An unsealed spool may have older versions of their blocks, and would be sent last.
+    pub(super) fn restart_comparison(&mut self) {
+        self.compared_chunks = 0;
+        if self.spool.as_ref().is_some_and(|spool| spool.commit.is_none()) {
+            self.abandon_spool();
+        }
+    }
+
     pub(super) fn abandon_spool(&mut self) {
         self.spool.take().into_iter().for_each(|spool| self.missing.union_with(&spool.blocks));
     }

@@ -13,6 +13,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::LiveVolume;
 use super::pause;
 use crate::stream::blocking;
+use crate::volumes::blocks::BlockSet;
 use crate::volumes::checksums::Checksums;
 use crate::volumes::dir::{ABANDONED, VERIFYING, VolumeDir};
 use crate::volumes::files::OpenMode;
@@ -56,6 +57,12 @@ impl LiveVolume {
             None => {}
         }
         Ok(())
+    }
+
+    /// The checksums of an unfinished verification, and the blocks to which they no longer apply.
+    pub(super) fn unchecked_checksums(&self, dir: &VolumeDir) -> Option<(Checksums, BlockSet)> {
+        let stamp = self.verification?.stamp;
+        Checksums::find(dir, stamp).zip(self.history.since(stamp))
     }
 
     /// Without the writes since the promotion, a corrupt block cannot be told from a written one.

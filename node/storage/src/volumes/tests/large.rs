@@ -94,8 +94,12 @@ async fn sync(primary: (&HostVolumes, u64), copy: (&HostVolumes, NodeId)) -> u64
 }
 
 async fn promote(node: &HostVolumes, at: PathBuf) -> Mounted {
-    node.verify(VOLUME, 2, VerifyFirst::Recent).await.unwrap();
-    node.begin_epoch_in_use(VOLUME, 2, EpochOrigin::Epoch(1), TIB).await.unwrap();
+    promote_to(node, 2, at).await
+}
+
+async fn promote_to(node: &HostVolumes, epoch: u64, at: PathBuf) -> Mounted {
+    node.verify(VOLUME, epoch, VerifyFirst::Recent).await.unwrap();
+    node.begin_epoch_in_use(VOLUME, epoch, EpochOrigin::Epoch(epoch - 1), TIB).await.unwrap();
     Mounted::new(node, VOLUME, at).await
 }
 
@@ -213,6 +217,31 @@ async fn growth_waits_for_the_verification_and_an_abandoned_one_keeps_the_earlie
     assert!(matches!(verify_rest(&b).await, Err(VolumeError::VerificationAbandoned)) && verify_rest(&b).await.is_ok());
     assert!(c.is_earlier_wanted(VOLUME) && c.retain_earlier(VOLUME, retention(1), true).await.unwrap());
     assert_eq!((c.list_retained().await.unwrap()[0].epoch, c.is_earlier_wanted(VOLUME)), (1, false));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn move_during_the_verification_leaves_a_copy_with_checksums() {
+    unshare_mounts();
+    for is_corrupt in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let ((a, mounted), b) = (primary_with_data(directory.path(), 34).await, node(directory.path(), "b"));
+        drop(mounted);
+        a.wait_unmounted(VOLUME).await;
+        sync((&a, 1), (&b, COPY)).await;
+        if is_corrupt {
+            corrupt(&b, &noise(0, 34 * MIB));
+        }
+        let mounted = promote(&b, directory.path().join("mount-b")).await;
+        fs::write(mounted.0.join("later"), noise(1, MIB)).unwrap();
+        drop(mounted);
+        b.wait_unmounted(VOLUME).await;
+        sync((&b, 2), (&a, OTHER)).await;
+        drop(promote_to(&a, 3, directory.path().join("mount-a")).await);
+        a.wait_unmounted(VOLUME).await;
+        sync((&a, 3), (&b, COPY)).await;
+        assert_eq!(b.verify(VOLUME, 4, VerifyFirst::Everything).await.is_err(), is_corrupt);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
