@@ -395,7 +395,7 @@ impl Row for Volume {
             _ if self.damage.is_some() => format!("{node} (damaged)"),
             (_, true) => node.to_string(),
             _ if self.failover.is_some() => format!("{node} (failing over)"),
-            (_, false) => format!("{node} (comes)"),
+            (_, false) => format!("{node} (preparing)"),
         });
         vec![
             self.name.clone(),

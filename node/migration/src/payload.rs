@@ -45,6 +45,8 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const QUIET_BYTES: u64 = 1 << 20;
 /// Maximum number of syncs while waiting for unsent data to drop to [`QUIET_BYTES`].
 const QUIET_SYNCS_MAX: usize = 8;
+/// Shorter syncs are repeated even without progress, since the machine may be in a brief burst of writes.
+const LONG_SYNC: Duration = Duration::from_secs(2);
 /// Progress at the beginning of each phase, in thousandths.
 const SYNC_PERMILLE: u32 = 50;
 const STOP_PERMILLE: u32 = 700;
@@ -125,13 +127,15 @@ impl Payload {
         Ok(unsent)
     }
 
-    /// Syncs until the machine has written little since the last sync.
+    /// Syncs until the machine has written little since the last sync, or long syncs no longer shrink the remainder.
     async fn sync_until_quiet(&mut self) -> Result<(), Refusal> {
+        let (mut previous, mut took) = (u64::MAX, Duration::ZERO);
         for _ in 0..QUIET_SYNCS_MAX {
-            if self.unsent_bytes().await? <= QUIET_BYTES {
+            let unsent = self.unsent_bytes().await?;
+            if unsent <= QUIET_BYTES || (took > LONG_SYNC && unsent > previous / 4 * 3) {
                 break;
             }
-            self.sync_once().await?;
+            (previous, took) = (unsent, self.sync_once().await?);
         }
         Ok(())
     }

@@ -37,6 +37,8 @@ const EARLY_SYNC_GAP_MIN: Duration = Duration::from_millis(100);
 const COMPARE_LEVEL: u32 = 4;
 /// A bulk transfer yields after this time, because a sync blocks moves, snapshots and the volume's other copies.
 const PASS_TIME_LIMIT: Duration = Duration::from_secs(3);
+/// While a set keeps syncing to some copies, the broken streams of the others are reopened this often.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
 /// How long another node may take to open the stream of a copy.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -405,6 +407,7 @@ async fn catch_up(
     plan: &SyncPlan,
     is_current: &(dyn Fn() -> bool + Sync),
 ) -> Result<UpdateOutcome, Refusal> {
+    let mut connected_at = Instant::now();
     while is_current() {
         let tracked = with_copies(manager, plan.members.iter().map(|member| member.volume));
         let rebuild = lag_limit::node_to_rebuild(&tracked, manager.cluster.ledger().stamp_ms());
@@ -424,12 +427,31 @@ async fn catch_up(
         publish_all(manager, plan, &results).await?;
         let pause = sets::max_pause(&results);
         let is_replaced = is_unfit && has_alternative(manager, plan).await;
-        if is_replaced || (results.iter().all(|sync| sync.lagging.is_empty()) && !scrub_members(manager, plan).await) {
+        // Under a fast writer, a copy keeps lagging although it reaches one spooled checkpoint after another.
+        let has_checkpoints =
+            results.iter().all(|sync| sync.lagging.keys().all(|node| sync.advanced.contains_key(node)));
+        let needs_repair = !is_replaced && has_checkpoints && scrub_members(manager, plan).await;
+        if is_replaced || (results.iter().all(|sync| sync.lagging.is_empty()) && !needs_repair) {
             return Ok(UpdateOutcome::Done { pause });
+        }
+        if connected_at.elapsed() >= RECONNECT_INTERVAL {
+            reconnect(manager, plan, &results).await;
+            connected_at = Instant::now();
         }
         tokio::time::sleep(pause * RUN_TO_PAUSE_RATIO).await;
     }
     Ok(UpdateOutcome::Interrupted)
+}
+
+/// Opens the streams that a sync lacked.
+async fn reconnect(manager: &VolumeManager, plan: &SyncPlan, results: &[SyncResult]) {
+    let mut connecting = Vec::new();
+    for (member, sync) in plan.members.iter().zip(results) {
+        let missing =
+            member.nodes.iter().filter(|node| !sync.copies.contains(node) && !sync.lagging.contains_key(node));
+        missing.for_each(|node| connecting.push(connect_copy(manager, member, *node)));
+    }
+    join_all(connecting).await;
 }
 
 /// Whether a new plan would use other nodes. If not, a slow copy must continue in this update: every new update

@@ -229,18 +229,15 @@ pub(crate) async fn reject_damaged(
     let has_copy = manager.cluster.ledger().read(|state| !state.secondary_nodes(volume).is_empty());
     let (name, reason) = (&volume.name, &damage.reason);
     let remedy = match (has_copy, damage.is_mountable) {
-        // A repair or failover has promoted a damaged copy.
-        (false, is_mountable) if !primary.settled => {
+        // A repair, failover or move may have promoted a damaged copy.
+        (false, is_mountable) if !primary.settled || is_mountable => {
             let accept = is_mountable.then(|| format!(", or run `smartnode volume repair {name} --accept-damage`"));
             format!(
-                "restore retained data (`smartnode volume retained list`) or a backup{}",
+                "restore retained data (`smartnode volume retained list`), a snapshot or a backup{}",
                 accept.unwrap_or_default()
             )
         }
-        (false, false) => "no other node has a copy, so restore a snapshot or a backup".to_owned(),
-        (false, true) => {
-            format!("restore a snapshot or a backup, or run smartnode volume repair {name} --accept-damage")
-        }
+        (false, _) => "no other node has a copy, so restore a snapshot or a backup".to_owned(),
         (true, true) if primary.settled && !primary.lost => {
             format!("to switch to another node's copy, run `smartnode volume repair {name}`")
         }

@@ -101,7 +101,7 @@ pub mod messages {
     pub use crate::evacuation::VolumeTargetsRequestV1;
     pub use crate::external::{FolderRequestV1, FolderResponseV1};
     pub use crate::failover::{TimesRequestV1, TimesResponseV1};
-    pub use crate::handover::retained::{RetainedTargetsRequestV1, RetainedTransferV1};
+    pub use crate::handover::retained::{RetainedMoveV1, RetainedTargetsRequestV1, RetainedTransferV1};
     pub use crate::handover::standbys::{StandbyContentV1, StandbyMoveV1, StandbyVolumesV1};
     pub use crate::retained::{ListRetainedResponseV1, RemoveRetainedRequestV1, RetainedRecordRequestV1};
     pub use crate::retained::{UnusedCopyRequestV1, UnusedCopyResponseV1};

@@ -38,6 +38,8 @@ struct SetTransfer {
     sent_bytes: u64,
     /// Whether the machines of all members are stopped or paused.
     is_idle: bool,
+    /// Whether the moving machines are stopped or paused, so that the destination needs all of their writes.
+    is_final: bool,
 }
 
 /// Creates the transfer of one local volume to another node, with or without a machine.
@@ -61,6 +63,7 @@ fn set_transfer(manager: &Arc<VolumeManager>, members: Vec<Member>, to: NodeId) 
         connected: BTreeSet::new(),
         sent_bytes: 0,
         is_idle: false,
+        is_final: false,
     })
 }
 
@@ -123,7 +126,7 @@ impl SetTransfer {
             let syncs = match sets::sync(
                 &self.manager,
                 &self.members,
-                SetSync { is_idle: self.is_idle, ..SetSync::new(Vec::new()) },
+                SetSync { is_idle: self.is_idle, may_spool: !self.is_final, ..SetSync::new(Vec::new()) },
             )
             .await
             {
@@ -140,7 +143,8 @@ impl SetTransfer {
                 }
             }
             if self.connected.len() == self.members.len() {
-                let behind = syncs.iter().flat_map(|result| result.lagging.values().copied());
+                let behind = syncs.iter().filter(|result| !result.advanced.contains_key(&self.to));
+                let behind = behind.flat_map(|result| result.lagging.values().copied());
                 return Ok(behind.reduce(u64::saturating_add).map(|bytes| (bytes, sets::max_pause(&syncs))));
             }
             let reason = syncs.iter().find_map(|result| result.failed.get(&self.to).cloned());
@@ -240,7 +244,7 @@ impl LayerSender for SetTransfer {
     }
 
     async fn finish_paused(mut self: Box<Self>) -> Result<PreparedLayer, SendError> {
-        self.is_idle = self.moving_count == self.members.len();
+        (self.is_idle, self.is_final) = (self.moving_count == self.members.len(), true);
         while self.sync_once().await?.is_some() {}
         // Dropping `self` detaches the copy in the background, so the stopped machine does not wait for that.
         Ok(PreparedLayer { digest: Digest::default(), sent_bytes: self.sent_bytes, passes: Vec::new() })

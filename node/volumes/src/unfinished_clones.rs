@@ -22,19 +22,24 @@ pub(crate) fn has_failed(volume: &VolumeRecord) -> bool {
     unfinished(volume).is_some_and(|(primary, _)| primary.lost)
 }
 
-/// Whether the source of an unfinished snapshot or clone has started another epoch since the request, even on the same
-/// node. False if the ledger has no record of the source.
+/// Whether the source of an unfinished snapshot or clone is damaged, or has started another epoch since the request, even
+/// on the same node. False if the ledger has no record of the source.
 pub(crate) fn is_source_replaced(state: &State, volume: &VolumeRecord) -> bool {
     let Some((own, source)) = unfinished(volume) else { return false };
     let Some(source) = state.volumes.get(&source) else { return false };
     // An epoch that began in the future predates a time correction.
     let is_later = |since_ms: u64| since_ms > own.since_ms && since_ms <= state.now_ms();
-    source.deleted || source.primary.is_none_or(|primary| primary.node != own.node || is_later(primary.since_ms))
+    source.deleted
+        || source.damage().is_some()
+        || source.primary.is_none_or(|primary| primary.node != own.node || is_later(primary.since_ms))
 }
 
 /// Why a snapshot or clone has failed or is about to fail.
 pub(crate) fn problem(state: &State, volume: &VolumeRecord) -> Option<String> {
-    let (primary, _) = unfinished(volume)?;
+    let (primary, source) = unfinished(volume)?;
+    if state.volumes.get(&source).is_some_and(|source| source.damage().is_some()) {
+        return Some("its source is damaged; delete it, repair the source and try again".to_owned());
+    }
     if primary.lost {
         return Some("its source failed over or was replaced before it was copied; delete it and try again".to_owned());
     }

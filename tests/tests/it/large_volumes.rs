@@ -60,10 +60,13 @@ fn start_on_third_node(cluster: &Cluster, size: &str, script: &str) -> String {
     created["id"].as_str().unwrap().to_owned()
 }
 
-#[test]
-#[ignore = "needs root and namespaces"]
-fn damage_found_after_a_failover_stops_the_machine_until_a_repair() {
-    let mut cluster = Cluster::with_image(3, "later");
+fn has_damage_alert(cluster: &Cluster) -> bool {
+    has_item(cluster, "/v1/alerts", |alert| alert["code"] == "damaged")
+}
+
+/// Fails `db` over to a corrupt copy on n2, and waits until that is noticed. Also returns the content of its file.
+fn fail_over_to_a_corrupt_copy(tag: &str) -> (Cluster, Vec<u8>) {
+    let mut cluster = Cluster::with_image(3, tag);
     let id = start_on_third_node(&cluster, "128MiB", HEARTBEAT);
     write_marked(&cluster, 72);
     cluster.run_ok("node uncordon n1");
@@ -88,18 +91,35 @@ fn damage_found_after_a_failover_stops_the_machine_until_a_repair() {
     cluster.run_ok("node uncordon n1");
     poll::until_true("the machine starts on the corrupt copy", || !cluster.heartbeats(1, &id).is_empty());
 
-    let has_alert = || has_item(&cluster, "/v1/alerts", |alert| alert["code"] == "damaged");
-    poll::until_true("the alert fires", has_alert);
+    poll::until_true("the alert fires", || has_damage_alert(&cluster));
     cluster.wait_machine(0, "db", "is stopped", |machine| machine["status"]["state"] != "running");
     poll::until_true("n1 retains its earlier state", || {
         has_item(&cluster, "/v1/kept-volumes", |retained| retained["volume"] == "data" && retained["node"] == "n1")
     });
     cluster.wait_output(0, "volume retained list", "n1");
+    (cluster, content)
+}
 
+#[test]
+#[ignore = "needs root and namespaces"]
+fn damage_found_after_a_failover_stops_the_machine_until_a_repair() {
+    let (cluster, content) = fail_over_to_a_corrupt_copy("later");
     cluster.run_ok("volume repair data --yes");
     cluster.wait_running_on(0, "db", 0);
     assert!(read(&cluster, "db", "file") == content, "the repaired volume has other data");
-    poll::until_true("the alert is resolved", || !has_alert());
+    poll::until_true("the alert is resolved", || !has_damage_alert(&cluster));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn damaged_volume_is_restored_from_an_earlier_checkpoint_on_another_node() {
+    let (cluster, content) = fail_over_to_a_corrupt_copy("earlier");
+    let id = wait_retained(&cluster, "data", "left-behind");
+    cluster.run_ok("machine stop db --wait");
+    cluster.run_ok(&format!("volume retained restore {id} --yes --wait"));
+    cluster.run_ok("machine start db --wait");
+    assert!(read(&cluster, "db", "file") == content, "the restored volume has other data");
+    poll::until_true("the alert is resolved", || !has_damage_alert(&cluster));
 }
 
 #[test]
@@ -191,6 +211,23 @@ fn copy_of_an_unthrottled_writer_above_the_link_speed_still_advances() {
     cluster.wait_copies_after(0, FastWriter::NAME, unix_ms() + 3_000, deadline());
     let rate = writer.bytes_per_sec();
     assert!(rate > 2.0 * LINK_BYTES_PER_SEC as f64, "the writer reached only {rate:.0} B/s");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn restarted_node_gets_syncs_again_while_another_copy_keeps_lagging() {
+    let mut cluster = Cluster::with_image(3, "rejoin");
+    let _writer = FastWriter::start(&cluster, 0, 4, "--max-loss 30s");
+    cluster.run_ok(&format!("volume copies {} 2", FastWriter::NAME));
+    let synced_ms = |cluster: &Cluster, node: &str| {
+        let copies = cluster.get(0, &format!("/v1/tenants/default/volumes/{}", FastWriter::NAME))?["copies"].take();
+        copies.as_array()?.iter().find(|copy| copy["node"] == node && copy["complete"] == true)?["as_of_ms"].as_u64()
+    };
+    poll::until("both copies are complete", || synced_ms(&cluster, "n2").zip(synced_ms(&cluster, "n3")));
+    cluster.kill_daemon(2);
+    cluster.start_and_wait(2);
+    let restarted_ms = unix_ms();
+    poll::until_true("n3 has a new checkpoint", || synced_ms(&cluster, "n3") > Some(restarted_ms));
 }
 
 #[test]

@@ -116,13 +116,16 @@ pub(super) async fn schedule(session: &mut Session, args: SnapshotScheduleArgs) 
     output::print_object(session.global.output, &volume, &volume.name, || describe_schedule(&volume))
 }
 
-/// Waits for the result, whatever the timeout. Ctrl-C cancels the trim.
+/// Waits for the result. Without `--timeout`, there is no deadline, and Ctrl-C cancels the trim.
 pub(super) async fn trim(session: &mut Session, name: &str) -> Result<(), CliError> {
     let operation = session.write(ops::TrimVolume::at(session.tenant(), name)).await?;
     if session.global.dry_run {
         return output::print_name(session.global.output, &operation, name);
     }
-    let operation = session.follow_or_cancel(operation).await?;
+    let operation = match session.global.default_timeout {
+        Some(_) => session.follow_or_cancel(operation).await?,
+        None => session.follow_operation(operation).await?,
+    };
     let Some((freed, warnings)) = operation.notes.split_first() else {
         return Err(CliError::new(Exit::Failed, format!("the trim of volume {name} ended without a result")));
     };

@@ -19,7 +19,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use super::changes::SharedTracer;
 use super::damage;
 use super::device::Device;
-use super::dir::{DIRTY, IMAGE, VERIFYING, VolumeDir};
+use super::dir::{CORRUPT, DIRTY, IMAGE, VERIFYING, VolumeDir};
 use super::freeze::thaw;
 use super::incoming::{recover, replay};
 use super::journal;
@@ -380,7 +380,8 @@ impl VolumeInventory for HostVolumes {
         let (dir, fallback) = (self.dir(volume), measured.clone());
         let complete = move || {
             let waiting = || WorkDone { total_bytes: dir.disk_usage(), ..WorkDone::default() };
-            let verification = measured.verification.or_else(|| dir.has(VERIFYING).unwrap_or(true).then(waiting));
+            let is_pending = dir.has(VERIFYING).unwrap_or(true) && !dir.has(CORRUPT).unwrap_or(false);
+            let verification = measured.verification.or_else(|| is_pending.then(waiting));
             VolumeActivity { verification, scrubbed_ms: scrub::finished_ms(&dir), ..measured }
         };
         blocking(complete).await.unwrap_or(fallback)

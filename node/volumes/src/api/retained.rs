@@ -23,12 +23,13 @@ use smartnode_cluster::{BeginOutcome, IdempotentRequest, Progress, find_node, li
 use smartnode_storage::volumes::RetainedContent;
 
 use crate::activity::operations::with_move_progress;
-use crate::evacuation;
+use crate::handover::retained::{RetainedMoveV1, request_move};
 use crate::manager::VolumeManager;
 use crate::retained::{
     self, ADOPTED, DELETED, LIST_RETAINED, ListRetainedResponseV1, REMOVE_RETAINED, RemoveRetainedRequestV1,
 };
 use crate::volume_move::{self, move_volume};
+use crate::{evacuation, handover};
 
 /// Timeout for listing a node's retained data.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -199,35 +200,40 @@ impl VolumeManager {
     }
 }
 
-/// Moves a volume, and any stopped machine that uses it, to the node that has its retained data.
-async fn move_to_node(
+/// Moves a volume, and any stopped machine that uses it, to the node that has its retained data. A damaged volume cannot
+/// move, so the retained data does. Returns the node that has both.
+async fn bring_together(
     manager: &Arc<VolumeManager>,
     volume: &VolumeRecord,
-    to: NodeId,
+    request: &RestoreRetained,
     progress: &Progress,
-) -> std::result::Result<(), Refusal> {
-    let cluster = &manager.cluster;
-    let (user, is_in_place) = cluster.ledger().read(|state| {
+) -> std::result::Result<NodeId, Refusal> {
+    let (cluster, at) = (&manager.cluster, request.node);
+    let (user, has_content, can_send) = cluster.ledger().read(|state| {
         let user = state.pinning_machine(volume).cloned();
-        (user, state.nodes_with_good_copy(volume).is_empty() || volume.primary.is_none_or(|primary| primary.node == to))
+        (user, !state.nodes_with_good_copy(volume).is_empty(), handover::is_enabled(state))
     });
-    if is_in_place {
-        return Ok(());
-    }
-    progress.set_phase(&format!("moving {} to {}", volume.name, cluster.node_name(to)), 100);
-    let Some(user) = user else {
-        return with_move_progress(manager, volume.id, progress, Box::pin(move_volume(manager, volume, to))).await;
-    };
-    if user.desired == fabric::model::Desired::Running {
+    let Some(primary) = volume.primary.filter(|primary| has_content && primary.node != at) else { return Ok(at) };
+    if user.as_ref().is_some_and(|user| user.desired == fabric::model::Desired::Running) {
         // While the machine runs, the ledger refuses the restore with a suitable hint.
-        return Ok(());
+        return Ok(at);
     }
+    if volume.damage().is_some() && !primary.lost && can_send {
+        progress.set_phase(&format!("moving the retained data to {}", cluster.node_name(primary.node)), 100);
+        request_move(manager, at, RetainedMoveV1 { retained: request.retained_id, to: primary.node }).await?;
+        return Ok(primary.node);
+    }
+    progress.set_phase(&format!("moving {} to {}", volume.name, cluster.node_name(at)), 100);
+    let Some(user) = user else {
+        with_move_progress(manager, volume.id, progress, Box::pin(move_volume(manager, volume, at))).await?;
+        return Ok(at);
+    };
     let mover = manager.mover()?;
     let step = manager.requests.operations().begin("move", Some(user.tenant.clone()), user.name.as_str())?;
     step.add_bytes_to(progress);
-    let moved = mover.move_machine_to(&user, to, &step).await;
+    let moved = mover.move_machine_to(&user, at, &step).await;
     step.finish(moved.clone());
-    moved
+    moved.map(|()| at)
 }
 
 /// The volume that the retained content originally belonged to.
@@ -285,16 +291,17 @@ impl OriginalVolume {
 async fn restore(
     manager: Arc<VolumeManager>,
     actor: raft_store::command::Actor,
-    request: RestoreRetained,
+    mut request: RestoreRetained,
     origin: OriginalVolume,
     progress: &Progress,
 ) -> std::result::Result<(), Refusal> {
     let cluster = &manager.cluster;
-    let lookup = || cluster.ledger().read(|state| state.volume_by_name(&request.tenant, &request.name).cloned());
-    let command = Command::Volume(Box::new(origin.restore_command(request.clone())));
-    cluster.ledger().read(|state| state.check_level(&command))?;
+    let (tenant, name) = (request.tenant.clone(), request.name.clone());
+    let lookup = || cluster.ledger().read(|state| state.volume_by_name(&tenant, &name).cloned());
+    let command = |request: &RestoreRetained| Command::Volume(Box::new(origin.restore_command(request.clone())));
+    cluster.ledger().read(|state| state.check_level(&command(&request)))?;
     if let Some(volume) = lookup() {
-        move_to_node(&manager, &volume, request.node, progress).await?;
+        request.node = bring_together(&manager, &volume, &request, progress).await?;
     }
     let listed = manager.query_retained(request.node).await;
     if listed.is_some_and(|all| all.iter().all(|it| it.retention.id != request.retained_id)) {
@@ -302,7 +309,7 @@ async fn restore(
             .hint("smartnode volume retained list"));
     }
     progress.set_phase("swapping volume data", 800);
-    let applied = cluster.ledger().write(actor.clone(), None, command).await?;
+    let applied = cluster.ledger().write(actor.clone(), None, command(&request)).await?;
     if let Some(command) = origin.deleted.as_ref().and_then(super::settings::restore_command) {
         cluster.ledger().write(actor, None, command).await?;
     }

@@ -146,6 +146,9 @@ pub(super) async fn retain_earlier(manager: &VolumeManager, volume: &VolumeRecor
     let bytes = manager.store.list_local().await?.get(&volume.id).map_or(0, |stored| stored.bytes);
     let has_space = manager.agent.host().disk().is_none_or(|disk| usable_bytes(disk) >= bytes);
     let retention = retained::new_retention(manager, LEFT_BEHIND);
+    if bytes > 0 && has_space {
+        manager.store.save_identity(volume.id, retained::identity_of(volume)).await?;
+    }
     if manager.store.retain_earlier(volume.id, retention, has_space).await? {
         tracing::info!(volume = %volume.name, "retained the checkpoint from before an unverified primary was used");
     }

@@ -28,6 +28,7 @@ pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, start
     streams.on_with(standbys::RECEIVE_STANDBY, starting, standbys::serve);
     router.on_with(retained::RETAINED_TARGETS, starting, retained::serve_targets);
     streams.on_with(retained::RECEIVE_RETAINED, starting, retained::serve);
+    streams.on_with(retained::MOVE_RETAINED, starting, retained::serve_move);
 }
 
 async fn receive(manager: &VolumeManager, content: ContentId, pipe: &mut Pipe) -> Result<(), Refusal> {
@@ -38,10 +39,10 @@ async fn receive(manager: &VolumeManager, content: ContentId, pipe: &mut Pipe) -
     Ok(manager.store.receive_content(content, staging, pipe, &mut reserve).await?)
 }
 
-/// Ends the receiver's side of a stream, and sends the reason for a failure.
+/// Ends the responding side of a stream, and sends the reason for a failure.
 async fn close(pipe: &mut Pipe, result: Result<(), Refusal>) {
     if let Err(refusal) = result {
-        tracing::info!(reason = %refusal, "failed to receive volume data from a departing node");
+        tracing::info!(reason = %refusal, "failed to transfer volume data between nodes");
         let _ = write_record(&mut pipe.writer, &refusal).await;
     }
     let _ = finish(&mut pipe.writer).await;

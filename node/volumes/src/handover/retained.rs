@@ -1,9 +1,10 @@
-//! Moves retained data off a departing node. It keeps its id and its expiry.
+//! Moves retained data off a departing node, or to the primary of a damaged volume. It keeps its id and its expiry.
 //!
 //! The old node deletes its data once another node has it, so that an id names data on one node. A node accepts nothing
 //! while it is sending, so two nodes with the same data never both delete it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use fabric::model::{Name, Role};
 use fabric::{ConnectionClass, NodeId, Peer, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
@@ -13,6 +14,7 @@ use raft_store::state::Purpose;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{
     Cluster, DEFAULT_TENANT, Departure, LastCopy, Starting, accept_or_refuse, decode_message, require_started,
+    require_voter,
 };
 use smartnode_storage::images::Pipe;
 use smartnode_storage::stream::{IDLE_TIMEOUT, read_frame};
@@ -27,6 +29,9 @@ use crate::retained::{RESTORED, is_restore_source, name_of, retain_orphans};
 pub(super) const RETAINED_TARGETS: RpcKind = 957;
 /// Sends retained data. The receiver confirms that it stays in the cluster by ending the stream.
 pub(super) const RECEIVE_RETAINED: RpcKind = 958;
+/// Makes a node send retained data to another. It ends the stream when that is done.
+pub(super) const MOVE_RETAINED: RpcKind = 1072;
+const MOVE_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3_600);
 const TARGETS_MAX: usize = 8;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -43,7 +48,13 @@ pub struct RetainedTransferV1 {
     pub retained: VolumeId,
 }
 
-records!(RetainedTargetsRequestV1 = (960, 1), RetainedTransferV1 = (961, 1));
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetainedMoveV1 {
+    pub retained: VolumeId,
+    pub to: NodeId,
+}
+
+records!(RetainedTargetsRequestV1 = (960, 1), RetainedTransferV1 = (961, 1), RetainedMoveV1 = (1072, 1));
 
 fn describe(content: &RetainedContent) -> String {
     format!("retained volume {} ({}, {})", content.retention.id.short(), name_of(content), content.retention.reason)
@@ -119,6 +130,41 @@ async fn move_to(manager: &VolumeManager, content: &RetainedContent, to: NodeId)
     }
     tracing::info!(volume = name_of(content), to = cluster.node_name(to), "moved retained volume data");
     Ok(())
+}
+
+async fn move_local(manager: &VolumeManager, request: RetainedMoveV1) -> Result<(), Refusal> {
+    let _sending = manager.retained_move_lock.lock().await;
+    let content = manager.store.list_retained().await?.into_iter().find(|it| it.retention.id == request.retained);
+    let content = content.ok_or_else(|| Refusal::new(codes::NOT_FOUND, "the retained data was moved or deleted"))?;
+    move_to(manager, &content, request.to).await
+}
+
+/// Serves [`MOVE_RETAINED`].
+pub(super) async fn serve_move(starting: Starting<VolumeManager>, request: StreamRequest) {
+    let prepared = require_voter(request.peer)
+        .and_then(|()| Ok((require_started(&starting)?, decode_message::<RetainedMoveV1>(&request.header)?)));
+    let Some((stream, (manager, params))) = accept_or_refuse(request, prepared).await else { return };
+    let mut pipe = Pipe::from(stream);
+    close(&mut pipe, move_local(&manager, params).await).await;
+}
+
+/// Moves retained data that is on the node `from`.
+pub(crate) async fn request_move(
+    manager: &VolumeManager,
+    from: NodeId,
+    request: RetainedMoveV1,
+) -> Result<(), Refusal> {
+    let cluster = &manager.cluster;
+    if from == cluster.me() {
+        return move_local(manager, request).await;
+    }
+    let header = wire::encode(&request);
+    let mut pipe =
+        Pipe::from(cluster.open_stream(from, ConnectionClass::Bulk, MOVE_RETAINED, header, OPEN_TIMEOUT).await?);
+    match read_frame(&mut pipe.reader, MOVE_TIMEOUT).await.map_err(VolumeError::from)? {
+        Some(frame) => Err(decode_message::<Refusal>(&frame)?),
+        None => Ok(()),
+    }
 }
 
 async fn move_one(manager: &VolumeManager, content: &RetainedContent, is_removal: bool) -> Result<(), Refusal> {
