@@ -299,6 +299,11 @@ impl IncomingCopy {
         let Some(since) = self.meta.stamp else {
             self.mark_incomplete()?;
             self.checksums.record(run.first, run.count, bytes)?;
+            let end_bytes = (run.first + u64::from(run.count)) * BLOCK;
+            // XFS preallocates space after a write that extends a file, and the next hole would keep that.
+            if bytes.is_some() && self.image.length()? < end_bytes {
+                self.image.resize(end_bytes)?;
+            }
             write_blocks(&*self.image, run.first, run.count, bytes)?;
             return if self.writeback.is_due(bytes) { self.image.start_writeback() } else { Ok(()) };
         };
