@@ -34,7 +34,6 @@ fn decode_as_all_types(body: &[u8]) {
     macro_rules! feed {
         ($($record:ty),+ $(,)?) => { $( let _ = decode_message::<$record>(&framed::<$record>(body)); )+ };
     }
-    feed!(InstallCaV1);
     feed!(
         StatusRequestV1,
         StatusResponseV1,
@@ -96,7 +95,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(PortConflictRequestV1, PortConflictResponseV1, DhcpLeaseRequestV1, DhcpLeaseResponseV1);
     feed!(VolumesRequestV2, VolumesResponseV2, HoldersRequestV2, DegradedRequestV1, TrimRequestV1, TrimProgressV1);
     feed!(ActivityRequestV1, ActivityResponseV1, VerificationRequestV1, VerificationResponseV1, ByteProgressV1);
-    feed!(RetainedMoveV1, CopyHelloV1, CommitV1, SyncOptionsV1, DescribeRequestV1, DescribeResponseV1);
+    feed!(InstallCaV1, RetainedMoveV1, CopyHelloV1, CommitV1, SyncOptionsV1, DescribeRequestV1, DescribeResponseV1);
     feed!(BackupRequestV1, BackupProgressV1, TargetRequestV1, TargetResponseV1);
     feed!(DecryptRequestV1, EncryptRequestV1, EncryptResponseV1, MatchingVersionsV1, smartnode_runtime::SecretFiles);
     feed!(RatesV1, WakeRequestV1, ClockResponseV1, BootingNodesV1);

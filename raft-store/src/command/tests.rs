@@ -335,7 +335,7 @@ fn volume_maintenance_commands_keep_their_encoding() {
         MaintenanceCommand::HoldSnapshot { snapshot: volume },
     ];
     let digests = commands.map(|command| Digest::of(&encode_envelope(command.into())).short());
-    assert_eq!(digests.join(" "), "GOLDEN");
+    assert_eq!(digests.join(" "), "fd598a196d 50fc133ede fe2148eb41 b6a62f78f7 be3a0ed940");
 }
 
 #[test]

@@ -136,7 +136,6 @@ fn volume_command() -> impl Strategy<Value = Command> {
         }),
         6 => damage_command(),
         3 => group_command(),
-        6 => maintenance_command().prop_map(|command| Maintenance(Box::new(command))),
         2 => (small_id(), epoch(), small_id())
             .prop_map(|(n, epoch, to)| SetPrimary { volume: VolumeId([n; 16]), epoch, to: node_id(to) }),
         2 => (small_id(), tenant(), volume(), small_id()).prop_map(|(n, tenant, name, node)| RestoreRetained(Box::new(
@@ -162,7 +161,7 @@ fn volume_command() -> impl Strategy<Value = Command> {
             sync_interval_ms: 10_000
         }),
     ];
-    commands.prop_map(|command| Command::Volume(Box::new(command)))
+    prop_oneof![5 => commands.prop_map(|it| Command::Volume(Box::new(it))), 1 => maintenance_command().prop_map_into()]
 }
 
 fn damage_command() -> impl Strategy<Value = crate::command::VolumeCommandV1> {

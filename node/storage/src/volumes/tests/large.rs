@@ -237,7 +237,7 @@ async fn move_during_the_verification_leaves_a_copy_with_checksums() {
         drop(mounted);
         b.wait_unmounted(VOLUME).await;
         sync((&b, 2), (&a, OTHER)).await;
-        drop(promote_to(&a, 3, directory.path().join("mount-a")).await);
+        drop(promote_to(&a, 3, directory.path().join("again")).await);
         a.wait_unmounted(VOLUME).await;
         sync((&a, 3), (&b, COPY)).await;
         assert_eq!(b.verify(VOLUME, 4, VerifyFirst::Everything).await.is_err(), is_corrupt);
