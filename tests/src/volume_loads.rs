@@ -103,7 +103,23 @@ impl FastWriter {
 
     /// Starts the writer on host `on`, once its volume has a copy. The file has `steps` times 2.5 MB, at most 400 MB.
     /// `flags` are for `volume create`. The cluster needs an image with `sh`, `dd` and `sleep`.
+    ///
+    /// The link becomes slow at the same instant, so the copy's age depends on how quickly the node notices both.
     pub fn start(cluster: &Cluster, on: usize, steps: u32, flags: &str) -> Self {
+        Self::prepare(cluster, on, steps, flags);
+        Self::release(cluster)
+    }
+
+    /// Like [`FastWriter::start`], but one sync crosses the slow link first.
+    pub fn start_on_known_link(cluster: &Cluster, on: usize, steps: u32, flags: &str) -> Self {
+        Self::prepare(cluster, on, steps, flags);
+        let script = "dd if=/dev/urandom of=/data/file bs=1M count=6 conv=fsync";
+        cluster.exec(0, Self::NAME, &["/bin/sh", "-c", script]).ok();
+        cluster.wait_copies_current(0, Self::NAME, fabric::testing::deadline());
+        Self::release(cluster)
+    }
+
+    fn prepare(cluster: &Cluster, on: usize, steps: u32, flags: &str) {
         let (name, block_bytes) = (Self::NAME, STEP_BYTES / 10);
         cluster.run_ok(&format!("volume create {name} --size 512MiB --copies 1 --every 1s {flags}"));
         let script = format!(
@@ -122,8 +138,11 @@ impl FastWriter {
         cluster.wait_copies_current(0, name, fabric::testing::deadline());
         let shaping = format!("qdisc add dev eth0 root tbf rate {LINK_BYTES_PER_SEC}bps burst 64kb latency 50ms");
         cluster.run_on(on, "tc", &words(&shaping)).ok();
-        let steps = cluster.machine_root(0, name).join("steps");
-        cluster.exec(0, name, &["/bin/sh", "-c", ": > /data/go"]).ok();
+    }
+
+    fn release(cluster: &Cluster) -> Self {
+        let steps = cluster.machine_root(0, Self::NAME).join("steps");
+        cluster.exec(0, Self::NAME, &["/bin/sh", "-c", ": > /data/go"]).ok();
         FastWriter { steps, started: Instant::now() }
     }
 

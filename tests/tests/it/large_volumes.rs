@@ -195,7 +195,7 @@ fn snapshot_on_xfs_shares_its_blocks_and_keeps_its_content() {
 fn writer_above_the_link_speed_leaves_its_copy_within_the_maximum_loss() {
     let cluster = Cluster::with_image(2, "lag");
     // The link needs 100 s for the whole file.
-    let writer = FastWriter::start(&cluster, 0, 100, "--max-loss 30s");
+    let writer = FastWriter::start_on_known_link(&cluster, 0, 100, "--max-loss 30s");
     let age = writer.greatest_copy_age(&cluster, Duration::from_secs(45));
     assert!(age <= Duration::from_secs(30), "the copy was {age:?} old");
     let rate = writer.bytes_per_sec();

@@ -43,6 +43,8 @@ pub(crate) struct CopyMeter {
     unconfirmed: Span,
     /// The latest part of that.
     window: Span,
+    /// Whether the rate was measured in this round. Its first sample is small, since the link may have become slower.
+    is_measured: bool,
 }
 
 /// Bytes that were handed to the stream since some time. Its buffers hide how many have arrived.
@@ -67,6 +69,7 @@ impl CopyMeter {
     pub(crate) fn begin_round(&mut self, blocks: u64, now: Duration) {
         (self.written, self.written_blocks, self.round_blocks, self.progress_at) =
             (BlockSet::default(), 0, blocks, now);
+        self.is_measured = false;
     }
 
     /// The rate at which the copy receives, once it has been measured.
@@ -94,15 +97,22 @@ impl CopyMeter {
 
     /// Whether to wait for a confirmation now. `is_last` is whether a pause in the transfer follows anyway.
     pub(crate) fn needs_confirmation(&self, is_last: bool) -> bool {
-        let due_bytes = self.bytes_per_sec.filter(|_| !is_last).unwrap_or(0).saturating_mul(SAMPLE_SECS);
+        let due_bytes =
+            self.bytes_per_sec.filter(|_| self.is_measured && !is_last).unwrap_or(0).saturating_mul(SAMPLE_SECS);
         self.unconfirmed.bytes >= due_bytes.max(SAMPLE_BYTES_MIN)
     }
 
     /// Records that everything sent has arrived.
     pub(crate) fn record_confirmation(&mut self, now: Duration) {
         if self.unconfirmed.bytes >= SAMPLE_BYTES_MIN {
-            let (sample, is_firm) = (self.unconfirmed.rate(now), now >= self.unconfirmed.since + FIRM_SAMPLE);
-            self.bytes_per_sec = Some(sample.max(self.bytes_per_sec.filter(|_| !is_firm).unwrap_or(0)));
+            let sample = self.unconfirmed.rate(now);
+            let upper_bound = match now.saturating_sub(self.unconfirmed.since) {
+                took if took >= FIRM_SAMPLE => sample,
+                took if took >= WINDOW => 2 * sample,
+                _ => u64::MAX,
+            };
+            self.bytes_per_sec = Some(self.bytes_per_sec.unwrap_or(0).clamp(sample, upper_bound));
+            self.is_measured = true;
         }
         self.begin_sending(now);
     }
@@ -200,5 +210,17 @@ mod tests {
         [5_500, 6_000].into_iter().for_each(|at| meter.record_sent(0, MIB, ms(at)));
         assert_eq!(meter.bytes_per_sec(ms(6_000)), Some(2 * MIB));
         assert!(meter.needs_confirmation(false));
+    }
+
+    #[test]
+    fn each_round_starts_with_a_small_sample() {
+        let (mut meter, ms) =
+            (CopyMeter { bytes_per_sec: Some(100 * MIB), ..CopyMeter::default() }, Duration::from_millis);
+        meter.begin_round(1 << 20, ms(0));
+        meter.record_sent(0, 2 * MIB, ms(0));
+        assert!(meter.needs_confirmation(false));
+        meter.record_confirmation(ms(500));
+        meter.record_sent(0, 2 * MIB, ms(500));
+        assert_eq!((meter.bytes_per_sec(ms(500)), meter.needs_confirmation(false)), (Some(8 * MIB), false));
     }
 }
