@@ -116,7 +116,7 @@ fn damaged_volume_is_restored_from_an_earlier_checkpoint_on_another_node() {
     let (cluster, content) = fail_over_to_a_corrupt_copy("earlier");
     let id = wait_retained(&cluster, "data", "left-behind");
     cluster.run_ok("machine stop db --wait");
-    cluster.run_ok(&format!("volume retained restore {id} --yes --wait"));
+    cluster.run_ok(&format!("volume retained restore {id} --yes"));
     cluster.run_ok("machine start db --wait");
     assert!(read(&cluster, "db", "file") == content, "the restored volume has other data");
     poll::until_true("the alert is resolved", || !has_damage_alert(&cluster));
