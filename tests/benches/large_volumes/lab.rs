@@ -76,7 +76,10 @@ impl VolumeLab {
         until_image_everywhere(&lab.cluster);
         lab.run("node cordon n1");
         lab.run("node cordon n3");
-        lab.run("volume create data --size 1TiB --every 1s --max-loss any");
+        // A cordon would not keep a replacement copy off the observer, and its transfer would count as the resync's.
+        lab.run("node update n2 --label use=data");
+        lab.run("node update n3 --label use=data");
+        lab.run("volume create data --size 1TiB --every 1s --max-loss any --constraint labels.use==data");
         let script = format!(
             "for n in 0 1 2 3; do : >> /data/$n; done; exec '{binary}' counter-server --port {PORT} --file /data/count"
         );

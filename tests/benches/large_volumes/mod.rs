@@ -2,7 +2,8 @@
 //! lag behind a writer that outruns its link. Needs about four times the largest size in free disk space.
 //!
 //! `SMARTNODE_BENCH_VOLUME_MIB` lists the sizes, such as `100,1024`. `SMARTNODE_BENCH_RESTIC_MIB` sets the largest one
-//! that is compared with restic, which takes minutes for 10 GiB.
+//! that is compared with restic, which takes minutes for 10 GiB, and `SMARTNODE_BENCH_BACKUP_MIB` the largest one that is
+//! backed up at all.
 
 mod lab;
 
@@ -178,7 +179,9 @@ fn measure_size(log: &ProgressLog, mebibytes: u64) -> Result<Vec<Row>> {
     log.info(&format!("wrote and copied {}", describe_size(mebibytes)));
     let mut samples = Samples { log, mebibytes, rows: Vec::new() };
     let rounds = if mebibytes <= REPEATED_MIB_MAX { ROUNDS } else { 1 };
-    measure_backups(&mut lab, &mut samples, rounds)?;
+    if mebibytes <= size_from_env("SMARTNODE_BENCH_BACKUP_MIB", usize::MAX)? as u64 {
+        measure_backups(&mut lab, &mut samples, rounds)?;
+    }
     for _ in 0..rounds {
         measure_failover_and_resync(&mut lab, &mut samples)?;
         // The number of moves is odd, so the primary ends on the ext4 node.
