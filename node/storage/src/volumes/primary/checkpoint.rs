@@ -53,8 +53,9 @@ impl<'a> Source<'a> {
         self.live.spool(node).filter(|_| self.member.copies.contains(&node))
     }
 
-    fn is_ready(&self, node: NodeId) -> bool {
-        self.live.replicas.get(&node).is_some_and(|replica| replica.is_ready(self.chunks))
+    fn is_ready(&self, node: NodeId, may_spool: bool) -> bool {
+        let is_ready = |replica: &Replica| replica.is_ready(self.chunks) && !(may_spool && replica.prefers_spool());
+        self.live.replicas.get(&node).is_some_and(is_ready)
     }
 
     /// Whether the ready copies already equal the volume.
@@ -131,7 +132,7 @@ pub(crate) async fn sync(
     let (spooling, streaming): (Vec<NodeId>, Vec<NodeId>) =
         set.nodes().into_iter().partition(|node| sources.iter().any(|source| source.spool(*node).is_some()));
     for node in streaming {
-        let committable = set.committable_members(node, &|index| sources[index].is_ready(node));
+        let committable = set.committable_members(node, &|index| sources[index].is_ready(node, set.may_spool));
         committable.into_iter().for_each(|index| sources[index].ready_copies.push(node));
     }
     let mut active: Vec<&mut Source<'_>> =

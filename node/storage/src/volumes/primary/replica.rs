@@ -365,6 +365,15 @@ impl Replica {
         self.is_between_rounds(chunks) && self.spool.is_none() && self.missing.count() <= READY_BLOCKS_MAX
     }
 
+    /// Whether the writes during the last round should be spooled by the next sync. A checkpoint is dated at the start of its
+    /// sync, so one that follows a slow round would be outdated before it is sent.
+    pub(super) fn prefers_spool(&self) -> bool {
+        let is_slow = |meter: &mut CopyMeter, now: Duration| {
+            meter.bytes_per_sec(now).is_some_and(|rate| meter.pending_bytes() / SLOW_ROUND_SECS > rate)
+        };
+        self.checkpoint.is_some() && self.failed_spools == 0 && self.update_meter(is_slow) == Some(true)
+    }
+
     /// Makes the next large round use a spool, since this one left too much for a checkpoint.
     pub(super) fn mark_outpaced(&mut self) {
         self.round_blocks = READY_BLOCKS_MAX + 1;
