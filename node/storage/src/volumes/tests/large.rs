@@ -321,7 +321,8 @@ async fn trim_frees_deleted_data_on_the_primary_and_its_copy() {
     assert!(fs::read(mounted.0.join("kept")).unwrap() == noise(1, MIB));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+// A worker thread would start blocking threads outside this test's mount namespace.
+#[tokio::test]
 #[ignore = "needs root, loop devices and xfsprogs"]
 async fn reflinked_clone_of_a_busy_volume_is_consistent_and_shares_its_blocks() {
     unshare_mounts();
@@ -340,11 +341,15 @@ async fn reflinked_clone_of_a_busy_volume_is_consistent_and_shares_its_blocks() 
     let writer = std::thread::spawn(move || write_randomly(&at, &until));
     let (free_bytes, clone) =
         (|| crate::space::space(&host.0).map(crate::space::usable_bytes).unwrap(), VolumeId([8; 16]));
-    let before = free_bytes();
     let cloned = a.reflink_all(&[CloneOf { source: VOLUME, volume: clone, stamp: stamp(1) }], &|| true).await;
     stop.store(true, Ordering::Relaxed);
     writer.join().unwrap();
-    assert!(cloned.unwrap() && before.saturating_sub(free_bytes()) < 100 << 20);
+    assert!(cloned.unwrap());
+    // The writer's own blocks take more space the longer a clone takes, so this one is measured without it.
+    rustix::fs::syncfs(File::open(&mounted.0).unwrap()).unwrap();
+    let (before, idle) = (free_bytes(), CloneOf { source: VOLUME, volume: VolumeId([9; 16]), stamp: stamp(2) });
+    assert!(a.reflink_all(&[idle], &|| true).await.unwrap());
+    assert!(before.saturating_sub(free_bytes()) < 100 << 20);
     a.promote_clone(clone, 1).await.unwrap();
     assert_eq!(dir::run_tool("e2fsck", &["-fn"], &a.image_path(clone).unwrap(), &[0, 4]).unwrap(), 0);
     let cloned = Mounted::new(&a, clone, host.0.join("clone")).await;
