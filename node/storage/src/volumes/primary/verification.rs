@@ -65,7 +65,7 @@ impl LiveVolume {
         Checksums::find(dir, stamp).zip(self.history.since(stamp))
     }
 
-    /// Without the writes since the promotion, a corrupt block cannot be told from a written one.
+    /// Without the writes since the promotion, corrupt and written blocks are indistinguishable.
     fn abandon_verification(&mut self, dir: &VolumeDir) -> io::Result<()> {
         dir.open(ABANDONED, OpenMode::Create)?.sync_content()?;
         self.is_unproven = true;
