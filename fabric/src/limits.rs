@@ -128,11 +128,11 @@ pub const LEASE_TTL: Duration = Duration::from_secs(6);
 /// A lease is renewed this often.
 pub const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Replaces [`LEASE_TTL`] in small clusters, where it speeds up failovers.
-pub const SHORT_LEASE_TTL: Duration = Duration::from_millis(4_500);
+pub const SHORT_LEASE_TTL: Duration = Duration::from_millis(4_250);
 /// A short lease that a machine depends on is renewed this often, so it tolerates the same outage as a long one.
-pub const SHORT_LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(500);
+pub const SHORT_LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum nodes in a cluster with short leases. They cause fewer renewals than [`NODES_MAX`] nodes with long ones.
-pub const SHORT_LEASE_NODES_MAX: usize = 100;
+pub const SHORT_LEASE_NODES_MAX: usize = 60;
 /// The supervisor freezes an exclusive machine this long before its lease expires.
 pub const LEASE_FREEZE_MARGIN: Duration = Duration::from_millis(1_500);
 /// The supervisor kills an exclusive machine that is not frozen this long before its lease expires.

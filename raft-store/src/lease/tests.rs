@@ -52,7 +52,7 @@ fn grant_lasts_for_ttl_plus_drift_margin() {
 
 #[test]
 fn leases_are_short_only_in_a_small_cluster_whose_nodes_all_support_them() {
-    let ttls = [(5, 3), (6, 3), (6, 100), (6, 101)].map(|(level, nodes)| ttl_for(level, nodes));
+    let ttls = [(5, 3), (6, 3), (6, 60), (6, 61)].map(|(level, nodes)| ttl_for(level, nodes));
     assert_eq!(ttls, [LEASE_TTL, SHORT_LEASE_TTL, SHORT_LEASE_TTL, LEASE_TTL]);
 }
 
@@ -61,10 +61,10 @@ fn short_grant_does_not_shorten_an_earlier_one() {
     let mut table = leader_table();
     table.grant(secs(110.0), HOLDER, 1).unwrap();
     table.set_ttl(secs(110.0), SHORT_LEASE_TTL);
-    assert_eq!(table.grant(secs(110.5), HOLDER, 1).unwrap().ttl_ms, 4_500);
+    assert_eq!(table.grant(secs(110.5), HOLDER, 1).unwrap().ttl_ms, 4_250);
     assert_eq!(table.check(secs(111.0), HOLDER, true), LeaseVerdict::Held { until: secs(116.18) });
     table.grant(secs(120.0), HOLDER, 1).unwrap();
-    let until = Duration::from_millis(124_635);
+    let until = Duration::from_micros(124_377_500);
     assert_eq!(table.check(secs(121.0), HOLDER, true), LeaseVerdict::Held { until });
 }
 
@@ -77,7 +77,7 @@ fn new_leader_outwaits_long_leases_if_the_ttl_has_just_decreased() {
         table.inherited_until().unwrap().as_millis()
     };
     let waits = [50.0, 99.0, 100.0].map(|short_since| inherited_ms(LeaseTable::default(), short_since));
-    assert_eq!(waits, [104_635, 105_180, 106_180]);
+    assert_eq!(waits, [104_377, 105_180, 106_180]);
     let mut restored = LeaseTable::default();
     restored.set_ttl(secs(50.0), SHORT_LEASE_TTL);
     restored.restore_ttl(secs(99.0), SHORT_LEASE_TTL);
