@@ -168,7 +168,10 @@ fn differing_blocks(image: &[u8], copy: &mut CopyStore) -> io::Result<BTreeSet<u
         described.extend(response.chunks);
     }
     let differs = |index: &usize| match described.get(&((index / CHUNK_BLOCKS) as u64)) {
-        Some(hashes) => hashes.get(index % CHUNK_BLOCKS) != Some(&block_hash(block(image, *index))),
+        Some(hashes) if hashes.is_empty() => true,
+        Some(hashes) => {
+            hashes.get(index % CHUNK_BLOCKS).copied().unwrap_or_default() != block_hash(block(image, *index))
+        }
         None => block(image, *index) != &ZEROS[..],
     };
     Ok((0..block_count).filter(differs).collect())

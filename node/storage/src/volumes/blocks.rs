@@ -1,6 +1,7 @@
 //! A sparse bitmap of volume block numbers.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Bytes of a block: the size of a page, and of the blocks of most file systems.
 pub(crate) const BLOCK: u64 = 4096;
@@ -63,6 +64,15 @@ impl BlockSet {
         for (section, words) in &mut self.0 {
             let removed = other.0.get(section).into_iter().flat_map(|removed| removed.iter());
             words.iter_mut().zip(removed).for_each(|(word, removed)| *word &= !removed);
+        }
+    }
+
+    /// Removes all blocks of these chunks.
+    pub(crate) fn remove_chunks(&mut self, chunks: Range<u64>) {
+        let blocks = chunks.start.saturating_mul(CHUNK_BLOCKS)..chunks.end.saturating_mul(CHUNK_BLOCKS);
+        for (section, words) in self.0.range_mut(blocks.start / BLOCKS_PER_SECTION..=blocks.end / BLOCKS_PER_SECTION) {
+            let numbered = words.iter_mut().zip((section * BLOCKS_PER_SECTION..).step_by(64));
+            numbered.filter(|(_, first)| blocks.contains(first)).for_each(|(word, _)| *word = 0);
         }
     }
 
@@ -146,6 +156,14 @@ mod tests {
         blocks.insert(BLOCKS_PER_SECTION + 256 + 62, 4);
         assert_eq!(blocks.chunk_bitmap(BLOCKS_PER_SECTION + 256), [3 << 62, 3, 0, 0]);
         assert_eq!((blocks.chunk_bitmap(BLOCKS_PER_SECTION), blocks.chunk_bitmap(0)), ([0; 4], [0; 4]));
+    }
+
+    #[test]
+    fn removal_of_chunks_keeps_their_neighbours() {
+        let mut blocks = BlockSet::default();
+        blocks.insert(250, BLOCKS_PER_SECTION + 10);
+        blocks.remove_chunks(1..BLOCKS_PER_SECTION / CHUNK_BLOCKS + 1);
+        assert_eq!(blocks.runs(256), [(250, 6), (BLOCKS_PER_SECTION + 256, 4)]);
     }
 
     #[test]

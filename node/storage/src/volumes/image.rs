@@ -141,9 +141,13 @@ pub(crate) fn digest(bytes: &[u8]) -> Digest {
     if is_zero(bytes) { Digest::default() } else { Digest::of(bytes) }
 }
 
-/// Hashes each block of `bytes`. A block of zeros has the default hash.
+/// Hashes each block of `bytes`. A block of zeros has the default hash. Trailing ones are left out, except a first block,
+/// since most chunks with file system metadata have only a few blocks.
 pub(crate) fn block_hashes(bytes: &[u8]) -> Vec<BlockHash> {
-    bytes.chunks(BLOCK as usize).map(|block| digest(block).0.first_chunk().copied().unwrap_or_default()).collect()
+    let hash = |block: &[u8]| digest(block).0.first_chunk().copied().unwrap_or_default();
+    let mut hashes: Vec<BlockHash> = bytes.chunks(BLOCK as usize).map(hash).collect();
+    hashes.truncate(hashes.iter().rposition(|hash| *hash != BlockHash::default()).unwrap_or(0) + 1);
+    hashes
 }
 
 /// Writes some blocks of a volume; without `bytes` they are zeros. Blocks of zeros become holes.

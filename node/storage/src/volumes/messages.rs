@@ -138,7 +138,7 @@ pub struct DescribeRequestV1 {
 pub struct DescribeResponseV1 {
     /// The chunks before this one are described. Those that are not listed hold zeros.
     pub end: u64,
-    /// Ascending, each with the hashes of its blocks. A block without a hash is unknown.
+    /// Ascending, each with the hashes of its blocks, up to the last that is not zeros. A chunk without any is unknown.
     pub chunks: Vec<(u64, Vec<[u8; 16]>)>,
 }
 

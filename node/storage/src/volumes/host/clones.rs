@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fabric::VolumeId;
 
@@ -14,7 +15,10 @@ use crate::volumes::files::{BlockFile, OpenMode};
 use crate::volumes::messages::VolumeMeta;
 use crate::volumes::primary::reflink::{self, supports_reflinks};
 use crate::volumes::traits::{VolumeIntegrity, VolumeReplication};
-use crate::volumes::{CloneOf, VolumeError, btrfs, pseudo_node_id};
+use crate::volumes::{CloneOf, VolumeError, boottime, btrfs, pseudo_node_id};
+
+/// For this long, a clone has priority over bulk transfers to the source's copies. Afterwards they take turns.
+const HURRY: Duration = Duration::from_secs(2);
 
 impl HostVolumes {
     /// See [`crate::volumes::traits::VolumeLifecycle::reflink_all`].
@@ -34,6 +38,9 @@ impl HostVolumes {
         }
         let Some(first) = clones.first() else { return Ok(true) };
         let reader = pseudo_node_id(first.volume.0);
+        for clone in clones {
+            self.state(clone.source).meter.lock().hurried_until = boottime() + HURRY;
+        }
         let cloned = self.run_reflinks(clones, reader, is_wanted).await;
         for clone in clones {
             self.disconnect_copy(clone.source, reader).await;

@@ -159,6 +159,8 @@ pub(crate) struct Meter {
     pub held_at: Option<Duration>,
     /// No throttle applies until then, since it would delay an unmount.
     pub released_until: Duration,
+    /// Until then, syncs hold the volume's lock only briefly.
+    pub hurried_until: Duration,
 }
 
 impl Meter {
@@ -168,6 +170,10 @@ impl Meter {
             copy.written_blocks += new;
             copy.added_bytes += new * BLOCK;
         }
+    }
+
+    pub(crate) fn is_hurried(&self, now: Duration) -> bool {
+        now < self.hurried_until
     }
 
     pub(crate) fn release(&mut self, until: Duration) {

@@ -15,7 +15,7 @@ use crate::volumes::dir::VolumeDir;
 use crate::volumes::lag::meter::CopyMeter;
 use crate::volumes::messages::{CommitV1, Stamp, SyncOptionsV1, VolumeMeta};
 use crate::volumes::set::{PendingCommit, SetMember, SetSync, commit_set, member_failed_error};
-use crate::volumes::{SyncResult, VolumeError, is_backup, is_real_node};
+use crate::volumes::{SyncResult, VolumeError, boottime, is_backup, is_real_node};
 
 /// Maximum passes per sync before writers are paused.
 const PASSES_MAX: usize = 3;
@@ -125,7 +125,8 @@ pub(crate) async fn sync(
         let caught_up = join_all(passes).await.into_iter().collect::<Result<Vec<bool>, _>>()?;
         drop_blocked_copies(set, &mut sources);
         let is_spooling = |source: &Source<'_>| source.member.copies.iter().any(|node| source.spool(*node).is_some());
-        if !caught_up.contains(&false) || sources.iter().any(is_spooling) {
+        let is_hurried = |source: &Source<'_>| source.live.meter.lock().is_hurried(boottime());
+        if !caught_up.contains(&false) || sources.iter().any(|source| is_spooling(source) || is_hurried(source)) {
             break;
         }
     }

@@ -11,7 +11,7 @@ use super::spool::Spool;
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, read_record, write_block, write_record};
 use crate::volumes::blocks::{BLOCK, BlockSet};
-use crate::volumes::image::{CHUNK_BLOCKS, CHUNK_BYTES, Image, block_hashes, digest};
+use crate::volumes::image::{BlockHash, CHUNK_BLOCKS, CHUNK_BYTES, Image, block_hashes, digest};
 use crate::volumes::lag::meter::{CopyMeter, SharedMeter, Work};
 use crate::volumes::messages::*;
 use crate::volumes::{VolumeError, boottime, is_backup};
@@ -264,6 +264,8 @@ impl Replica {
         let end = described.end;
         let found = blocking(move || find_differences(&reader, first, &described)).await??;
         self.backlog.union_with(&found.blocks);
+        // These writes were recorded before the comparison read their blocks, and would be sent twice.
+        self.missing.remove_chunks(first..end);
         self.uncompared_bytes = self.uncompared_bytes.saturating_sub(found.unread_bytes);
         self.compared_chunks = end;
         Ok(found.read_bytes)
@@ -293,7 +295,7 @@ impl Replica {
             };
             self.uncompared_bytes = self.uncompared_bytes.saturating_sub(read_bytes);
             self.update_progress(|work| work.done_bytes += read_bytes);
-            if deadline.is_some_and(|deadline| boottime() >= deadline) {
+            if self.is_past(deadline) {
                 break;
             }
         }
@@ -302,6 +304,12 @@ impl Replica {
         let sent = self.send_round(&pass.image, &mut blocks, deadline.filter(|_| may_pause), pass.record_read).await;
         self.backlog = blocks;
         sent
+    }
+
+    /// Whether a pass must end. One with a deadline also ends while a snapshot needs the volume.
+    fn is_past(&self, deadline: Option<Duration>) -> bool {
+        let now = boottime();
+        deadline.is_some_and(|deadline| now >= deadline || self.meter.shared.lock().is_hurried(now))
     }
 
     /// Starts to send the missing blocks, or to spool them if that is slow or no longer converges. Returns whether the time
@@ -349,7 +357,7 @@ impl Replica {
                 sent_bytes += run.bytes.len() as u64;
                 self.update_progress(|work| work.advance(run.count * BLOCK));
             }
-            if is_last || sent_bytes >= BYTES_PER_PASS || deadline.is_some_and(|at| boottime() >= at) {
+            if is_last || sent_bytes >= BYTES_PER_PASS || self.is_past(deadline) {
                 self.measure_link(true).await?;
                 return Ok(stream::flush(&mut self.pipe.writer).await?);
             }
@@ -424,7 +432,8 @@ fn find_differences(image: &Image, mut first: u64, described: &DescribeResponseV
         let bytes = image.read_chunk(*chunk)?.unwrap_or_default();
         let ours = block_hashes(&bytes);
         for (index, block) in (chunk * CHUNK_BLOCKS..end).take(CHUNK_BLOCKS as usize).enumerate() {
-            if theirs.get(index) != Some(&ours.get(index).copied().unwrap_or_default()) {
+            let hash = |hashes: &[BlockHash]| hashes.get(index).copied().unwrap_or_default();
+            if theirs.is_empty() || hash(theirs) != hash(&ours) {
                 differing.insert(block, 1);
             }
         }
