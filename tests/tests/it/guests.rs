@@ -223,6 +223,26 @@ fn fail_after_switch(cluster: &Cluster, at: usize, line: &str) {
         .expect_failure("failed to start on the destination");
 }
 
+/// Deletes a file in the guest, and checks that a trim frees its space on the host.
+fn check_trim(cluster: &Cluster) {
+    let used_mib = || Some(cluster.get(0, "/v1/tenants/default/volumes/db-disk")?["used_bytes"].as_u64()? >> 20);
+    let wait = |goal: &str, is_expected: &dyn Fn(u64) -> bool| {
+        poll::until(goal, || used_mib().filter(|it| is_expected(*it))).0
+    };
+    let trim = || assert!(!cluster.run_ok("volume trim db-disk").stderr.contains("did not trim"));
+    trim();
+    let before = wait("the usage is reported", &|_| true);
+    cluster.exec_in_guest(
+        0,
+        "db",
+        "yes | head -c 12000000 > /tmp/junk; dd if=/tmp/junk of=/disk/junk bs=4M; rm /tmp/junk",
+    );
+    let filled = wait("the file takes space", &|mib| mib >= before + 8);
+    cluster.exec_in_guest(0, "db", "rm /disk/junk");
+    trim();
+    wait("the space is free again", &|mib| mib + 6 <= filled);
+}
+
 #[test]
 #[ignore = "needs root, namespaces and QEMU"]
 fn a_virtual_machine_migrates_live_and_survives_host_loss() {
@@ -234,6 +254,7 @@ fn a_virtual_machine_migrates_live_and_survives_host_loss() {
     ));
     cluster.run_ok("node uncordon n1");
     let boot_id = cluster.exec_in_guest(0, "db", READ_BOOT_ID);
+    check_trim(&cluster);
     cluster.exec_in_guest(
         0,
         "db",

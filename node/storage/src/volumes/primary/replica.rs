@@ -444,3 +444,25 @@ fn find_differences(image: &Image, mut first: u64, described: &DescribeResponseV
     found.blocks.union_with(&differing);
     Ok(found)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn lost_writes_discard_a_spool_unless_it_is_sealed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let sealed = CommitV1 { stamp: Stamp { epoch: 1, at_ms: 1, nonce: 1 }, size_bytes: 0 };
+        for commit in [None, Some(sealed)] {
+            let copy = (NodeId([2; 32]), Pipe::split(tokio::io::duplex(1).0), None);
+            let mut replica = Replica::new(copy, Some(BlockSet::default()), 0, SharedMeter::default());
+            let mut spool = Spool { commit, ..Spool::create(&Image::open(file.path()).unwrap(), 0).unwrap() };
+            spool.blocks.insert(7, 2);
+            replica.spool = Some(spool);
+            replica.restart_comparison();
+            let expected = if commit.is_some() { (true, 0) } else { (false, 2) };
+            assert_eq!((replica.spool.is_some(), replica.missing.count()), expected);
+            assert!(!replica.is_between_rounds(1));
+        }
+    }
+}

@@ -157,7 +157,7 @@ async fn returning_primary_receives_only_the_blocks_that_differ() {
     drop((file, mounted));
     assert!(a.retain(VOLUME, retention(1), true).await.unwrap());
     let resync = sync((&b, 2), (&a, OTHER)).await;
-    assert!(resync * 100 < first_copy * 3, "{resync} of {first_copy} bytes");
+    assert!(resync * 100 < first_copy * 2, "{resync} of {first_copy} bytes");
     assert_identical(&a, &b);
     assert!(b.activity(VOLUME).await.verification.is_none(), "a comparison waits for the verification");
     a.verify(VOLUME, 3, VerifyFirst::Everything).await.unwrap();
