@@ -132,6 +132,11 @@ impl IncomingCopy {
         let (meta, reader) = (VolumeMeta { stamp: dir.checkpoint()?, ..dir.meta()? }, dir.image()?);
         if meta.stamp.is_none() {
             dir.remove_earlier()?;
+            // The rest of a truncated block would escape the comparison.
+            let length = image.length()?;
+            if length % BLOCK != 0 {
+                image.resize(length - length % BLOCK)?;
+            }
         }
         let earlier = Earlier::find(&dir)?;
         // A killed daemon may have written the header without flushing it.
@@ -535,6 +540,18 @@ mod tests {
             let length = std::fs::metadata(dir.file(IMAGE)).unwrap().len();
             assert_eq!(length == 16 << 10, !damage.contains("note"), "{damage}: nothing is filled with zeros");
         }
+    }
+
+    #[test]
+    fn copy_that_was_cut_within_a_block_keeps_none_of_that_block() {
+        let directory = tempfile::tempdir().unwrap();
+        let dir = VolumeDir::new(directory.path().join("v"));
+        drop(complete_copy(&dir));
+        let image = OpenOptions::new().write(true).open(dir.file(IMAGE)).unwrap();
+        write_blocks(&image, 4, 1, Some(&[7; BLOCK as usize])).unwrap();
+        image.set_len(4 * BLOCK + 100).unwrap();
+        IncomingCopy::open(dir.clone()).unwrap().commit(&CommitV1 { stamp: stamp(2), size_bytes: 1 << 20 }).unwrap();
+        assert_eq!(first_byte_of(&dir, 4), 0);
     }
 
     #[test]
