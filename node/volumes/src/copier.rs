@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::copy_lag::{CopyStatus, ERRORS};
+use crate::lookup::is_moving;
 use crate::manager::VolumeManager;
 use crate::sets::{self, Member, RUN_TO_PAUSE_RATIO};
 use crate::{copy_placement, damage};
@@ -476,7 +477,7 @@ async fn scrub_members(manager: &VolumeManager, plan: &SyncPlan) -> bool {
 /// Compares a sample of the copies' content with the volume. Returns whether a copy needs repair.
 async fn scrub_volume(manager: &VolumeManager, volume: &VolumeRecord) -> bool {
     let cluster = &manager.cluster;
-    if cluster.ledger().read(|state| state.settings.feature_level < COMPARE_LEVEL) {
+    if cluster.ledger().read(|state| state.settings.feature_level < COMPARE_LEVEL || is_moving(state, volume)) {
         return false;
     }
     let Ok(compared) = manager.store.scrub(volume.id).await else { return false };

@@ -223,7 +223,7 @@ impl Checksums {
 
     /// Checks the next chunks that have data or checksums, starting at `first`.
     pub(crate) fn verify_batch(&self, image: &Image, first: u64) -> io::Result<Findings> {
-        const READ_BYTES_MAX: u64 = 32 << 20;
+        const READ_BYTES_MAX: u64 = 8 << 20;
         const CHUNKS_MAX: usize = 1_024;
         let end = image.block_count()?.div_ceil(CHUNK_BLOCKS);
         let next = |chunk: u64| -> io::Result<Option<u64>> {

@@ -13,7 +13,7 @@ use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::{SMALL_VOLUME_BYTES, VerifyFirst, VolumeError};
 use tokio::time::Instant;
 
-use crate::lookup::local_primary;
+use crate::lookup::{is_moving, local_primary};
 use crate::manager::VolumeManager;
 use crate::retained::{self, LEFT_BEHIND};
 
@@ -71,6 +71,10 @@ async fn verify_for_a_while(manager: &VolumeManager, mut volumes: Vec<VolumeReco
     let deadline = Instant::now() + 12 * POLL_INTERVAL;
     while !volumes.is_empty() && Instant::now() < deadline {
         for volume in std::mem::take(&mut volumes) {
+            // Each step of a move would wait for a batch. A move that needs the verification continues it itself.
+            if manager.cluster.ledger().read(|state| is_moving(state, &volume)) {
+                continue;
+            }
             let started = Instant::now();
             match manager.store.verify_next(volume.id).await {
                 Ok(false) => {}

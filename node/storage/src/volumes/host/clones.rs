@@ -44,6 +44,7 @@ impl HostVolumes {
         let cloned = self.run_reflinks(clones, reader, is_wanted).await;
         for clone in clones {
             self.disconnect_copy(clone.source, reader).await;
+            self.state(clone.source).meter.lock().hurried_until = Duration::ZERO;
         }
         cloned.map(|()| true)
     }
