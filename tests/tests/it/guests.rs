@@ -21,6 +21,7 @@ const SMALL_VM_FLAGS: &str = "--kind vm --memory 192MiB --disk 128MiB --wait --t
 /// The same limit as for `machine move` of a guest.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(240);
 const READ_BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
+const START_COUNTER: &str = "(n=0; while :; do n=$((n+1)); echo $n >> /disk/count; sleep 0.1; done) > /dev/null 2>&1 &";
 const GUEST_PAGE: &str = "hello from the guest\n";
 
 /// Waits until a guest has left the node `from` and runs again.
@@ -255,11 +256,7 @@ fn a_virtual_machine_migrates_live_and_survives_host_loss() {
     cluster.run_ok("node uncordon n1");
     let boot_id = cluster.exec_in_guest(0, "db", READ_BOOT_ID);
     check_trim(&cluster);
-    cluster.exec_in_guest(
-        0,
-        "db",
-        "(n=0; while :; do n=$((n+1)); echo $n >> /disk/count; sleep 0.1; done) > /dev/null 2>&1 &",
-    );
+    cluster.exec_in_guest(0, "db", START_COUNTER);
     cluster.start_echo_client("db");
     let node_of = |cluster: &Cluster| owner(&cluster.inspect(0, "db").unwrap()).unwrap();
     let (first, second) = (node_of(&cluster), 3 - node_of(&cluster));
