@@ -235,6 +235,7 @@ impl State {
                 self.check_ingress_ports(Some(&service.spec.machine), &restored.spec.machine)?;
                 self.check_ports(MachineId::default(), tenant, &restored.spec.machine)?;
                 self.check_ingress_routes(RouteChange { tenant, name, spec: &restored.spec.machine })?;
+                self.check_site_template((tenant, name), &restored.spec.machine)?;
                 restored
             }
             ServiceChange::Resume => with_update_resumed(service, now_ms),

@@ -79,6 +79,20 @@ impl State {
         Ok(own_status)
     }
 
+    /// Rejects a service's template whose replicas would be refused only after the old ones have stopped.
+    pub(in crate::state) fn check_site_template(
+        &self,
+        (tenant, name): (&Name, &Name),
+        template: &MachineSpec,
+    ) -> Result<(), Refusal> {
+        let group = self.site_group_of(tenant, name).and_then(|record| record.site_group());
+        match group.filter(|_| self.has_site_safety()) {
+            Some(group) if template.options.has_per_replica_volumes() => Err(linked_error(name, group)),
+            Some(_) => self.check_site_machine((tenant, name), template, Desired::Stopped).map(drop),
+            None => Ok(()),
+        }
+    }
+
     /// Checks a command for a service. Returns whether the service is a standby, and so must be stopped.
     pub(in crate::state) fn check_site_service(
         &self,
@@ -92,6 +106,7 @@ impl State {
         let is_allowed = match command {
             ServiceCommand::Create(request) | ServiceCommand::Change { change: ServiceChange::Spec(request), .. } => {
                 self.check_site_machine((tenant, name), &request.spec.machine, Desired::Stopped)?;
+                self.check_site_template((tenant, name), &request.spec.machine)?;
                 // A job cannot be stopped.
                 request.spec.job.is_none()
             }
