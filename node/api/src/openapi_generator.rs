@@ -278,13 +278,13 @@ fn general_bounds() -> Vec<(&'static str, Value)> {
         ("MachineSpec.labels", labels_schema()),
         ("MachineSpec.memory_bytes", memory),
         ("MachineSpec.networks", items(NETWORKS_PER_MACHINE_MAX)),
-        ("MachineSpec.pids_max", between(1, 1_000_000)),
         ("MachineSpec.publish", items(PUBLISHED_PORTS_MAX)),
         ("DrainNode.job_timeout_ms", between(0, crate::types::JOB_TIMEOUT_MS_MAX)),
         ("DrainNode.max_unavailable", between(0, u64::from(fabric::model::REPLICAS_MAX))),
         ("UpdatePolicy.max_unavailable", between(0, u64::from(fabric::model::REPLICAS_MAX))),
         ("MoveMachine.max_outage_ms", between(1, MAX_OUTAGE_MS)),
         ("PrefetchImage.nodes", items(NODES_MAX)),
+        ("PromoteStandby.max_outage_ms", between(1, MAX_OUTAGE_MS)),
         ("Publish.host_port", between(1, u16::MAX.into())),
         ("Publish.machine_port", between(1, u16::MAX.into())),
         ("PullImage.reference", json!({ "maxLength": REFERENCE_BYTES_MAX })),
@@ -307,6 +307,7 @@ fn option_bounds() -> Vec<(&'static str, Value)> {
     let paths = |max: usize| json!({ "maxProperties": max, "propertyNames": { "pattern": "^/" } });
     vec![
         ("MachineSpec.cap_add", list()),
+        ("MachineSpec.pids_max", between(1, 1_000_000)),
         ("MachineSpec.cap_drop", list()),
         ("MachineSpec.cloud_init", json!({ "maxLength": 32 << 10 })),
         ("MachineSpec.cpu_model", json!({ "pattern": "^(x86-64-v[23])?$" })),

@@ -15,6 +15,7 @@ use crate::protocol::{Description, Envelope, GroupRequest, Identity, Lane, Reque
 const SUBJECT_CHARS_MAX: usize = 128;
 const SERVICES_MAX: usize = fabric::limits::API_TOKEN_SCOPE_ITEMS_MAX;
 
+#[derive(Clone)]
 pub(crate) struct Unchecked(Envelope);
 
 pub(crate) enum Authorized {
@@ -60,6 +61,16 @@ impl Unchecked {
     /// The other site acts on the response to a group's request, so that must not come from a stale replica.
     pub(crate) fn needs_linearizable_read(&self) -> bool {
         matches!(self.0.request, Request::Group(..))
+    }
+
+    /// Fails unless the request would still get the rights of its earlier authorization.
+    pub(crate) fn check_still_granted(&self, state: &State, before: &Granted) -> Result<()> {
+        match self.clone().authorize(state, &before.site)? {
+            Authorized::InTenant(now, _) if now.tenant == before.tenant && now.caller.role >= before.caller.role => {
+                Ok(())
+            }
+            _ => Err(Failure::denied("the link's grant has changed").hint("repeat the request")),
+        }
     }
 
     pub(crate) fn authorize(self, state: &State, site: &str) -> Result<Authorized> {
@@ -115,6 +126,16 @@ pub(crate) fn require_member(state: &State, site: &str, tenant: &Name) -> Result
         role => Err(Failure::denied(format!("the link grants the role {role}, and this request needs member"))
             .hint(format!("an operator there can run: smartnode site update {site} --role member"))),
     }
+}
+
+/// Either site of a group can stop the other's machines and replace its volumes, so each must grant the other.
+pub(crate) fn check_mutual(state: &State, site: &str, tenant: &Name) -> Result<()> {
+    require_member(state, site, tenant).map_err(|_| {
+        Failure::denied(format!(
+            "moves and standbys need a mutual grant, but site {site} is not a member of tenant {tenant} here"
+        ))
+        .hint(format!("an operator can run: smartnode site update {site} --tenant LIST --role member --allow volumes"))
+    })
 }
 
 /// An export is the tenant's own grant for one service.

@@ -9,8 +9,23 @@ use tokio::sync::mpsc;
 
 use crate::protocol::Event;
 
-pub(crate) struct Job {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct JobKind {
     pub is_transfer: bool,
+    /// Nodes of version 0.5 ignore this.
+    pub max_outage_ms: Option<u64>,
+}
+
+impl JobKind {
+    pub(crate) const SYNC: Self = JobKind { is_transfer: false, max_outage_ms: None };
+
+    pub(crate) fn transfer(max_outage_ms: Option<u64>) -> Self {
+        JobKind { is_transfer: true, max_outage_ms }
+    }
+}
+
+pub(crate) struct Job {
+    pub kind: JobKind,
     /// Closed when the client has cancelled the job.
     pub events: mpsc::UnboundedSender<Result<Event>>,
 }

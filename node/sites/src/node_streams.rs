@@ -46,7 +46,7 @@ impl Sites {
             match request {
                 NodeRequest::Relay { site, lane } => self.relay(peer, &site, lane, pipe).await,
                 NodeRequest::Status => pipe::finish(pipe, Ok(self.links.statuses())).await,
-                NodeRequest::Job { group, is_transfer } => self.serve_job(&group, is_transfer, pipe).await,
+                NodeRequest::Job { group, kind } => self.serve_job(&group, kind, pipe).await,
                 NodeRequest::Send { site, group, generation, local } => {
                     self.serve_send((&site, &group, generation), &local, pipe).await
                 }

@@ -14,6 +14,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{AccessRole, SiteGrant, SiteState};
 use smartnode_volumes::Ancestry;
 
+use crate::jobs::JobKind;
 use crate::pipe;
 
 /// The versions of the link protocol that this binary supports. Independent of the feature level, so that sites upgrade
@@ -128,6 +129,9 @@ pub(crate) struct Report {
     pub ownership: Ownership,
     #[serde(default)]
     pub has_lost_volume: bool,
+    /// Changes with the specs that the site has.
+    #[serde(default)]
+    pub specs: Option<Digest>,
 }
 
 /// A request about a group.
@@ -147,6 +151,8 @@ pub(crate) enum GroupRequest {
     Volume { generation: u64, name: Name, ancestry: Option<Ancestry> },
     /// Asks the primary for a transfer. [`Event`]s follow.
     Handover,
+    /// Like `Handover`, with a downtime limit. Sites of version 0.5 refuse it, and would ignore a new field.
+    LimitedHandover { max_outage_ms: u64 },
     /// Deletes the standby, or tells the primary that it is being deleted.
     Remove { is_from_primary: bool },
 }
@@ -263,6 +269,7 @@ impl Request {
 /// A request as it crosses a link.
 ///
 /// The path is one more field next to the request's `tenant`, where sites of version 0.5 ignore it.
+#[derive(Clone)]
 pub(crate) struct Envelope {
     pub request: Request,
     /// The tenant's path at the sending site: empty if that has no such tenant, and `None` if it runs version 0.5.
@@ -345,7 +352,11 @@ pub(crate) enum NodeRequest {
     /// Returns the [`LinkStatus`] by site.
     Status,
     /// Asks the leader to sync or transfer a group. [`Event`]s follow.
-    Job { group: GroupRef, is_transfer: bool },
+    Job {
+        group: GroupRef,
+        #[serde(flatten)]
+        kind: JobKind,
+    },
     /// Connects the volumes to the standby. [`SendCommand`]s follow.
     Send { site: String, group: GroupRef, generation: u64, local: LocalGroup },
     /// The volume sync protocol follows.

@@ -29,11 +29,14 @@ pub enum GroupAlert {
     Lost = 4,
     /// The standby has current data, but an old spec.
     Outdated = 5,
+    /// The standby has current data, but its machines could not start.
+    Unusable = 6,
 }
 
 impl GroupAlert {
     pub fn from_watermark(watermark: u64) -> Self {
-        let kinds = [Self::TwoPrimaries, Self::PromoteHere, Self::PromotePeer, Self::Lost, Self::Outdated];
+        let kinds =
+            [Self::TwoPrimaries, Self::PromoteHere, Self::PromotePeer, Self::Lost, Self::Outdated, Self::Unusable];
         kinds.into_iter().find(|kind| *kind as u64 == watermark).unwrap_or(Self::Behind)
     }
 }

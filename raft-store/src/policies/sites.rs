@@ -67,6 +67,14 @@ impl State {
         self.policies_of(PolicyKind::SiteDeployment).filter_map(|record| read_deployment(record))
     }
 
+    /// The other sites of each domain.
+    pub fn site_routes(&self) -> impl Iterator<Item = Stored<'_, &[Name]>> {
+        self.policies_of(PolicyKind::SiteRoute).filter_map(|record| match &record.policy {
+            Policy::SiteRoute(sites) => Some(stored(record, sites.as_slice())),
+            _ => None,
+        })
+    }
+
     /// The status and the revision of a link, group, deployment or route.
     pub fn site_status(&self, key: &PolicyKey) -> Option<Stored<'_, ()>> {
         Some(stored(self.policies.get(key)?, ()))

@@ -1,5 +1,7 @@
 //! Backend trait for linked sites.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use fabric::model::Name;
 
@@ -16,7 +18,14 @@ pub trait SiteBackend: Send + Sync {
     /// Connects a proxy service to a port of the export that it represents.
     async fn connect_import(&self, tenant: &Name, service: &Name, port: u16) -> Result<Duplex>;
 
-    async fn move_to_site(&self, write: &Write, tenant: &Name, name: &Name, site: &str) -> Result<OperationView>;
+    /// Starts to move a tenant's machine or service, with everything that shares its volumes.
+    async fn move_to_site(
+        &self,
+        write: &Write,
+        workload: (&Name, &Name),
+        site: &str,
+        max_outage: Option<Duration>,
+    ) -> Result<OperationView>;
 }
 
 /// Starts the audit subject of every request from another site.

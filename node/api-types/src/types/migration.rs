@@ -64,7 +64,7 @@ pub struct MoveMachine {
     /// moves between sites, are always cold.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cold: bool,
-    /// A linked site to move the machine to, with its placement group and their volumes. Excludes the other fields.
+    /// A linked site to move the machine to, with its placement group and their volumes. Excludes `to` and `graceful`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
 }
@@ -72,12 +72,15 @@ pub struct MoveMachine {
 impl MoveMachine {
     /// The validated downtime limit.
     pub fn max_outage(&self) -> Result<Option<Duration>, Failure> {
-        match self.max_outage_ms {
-            Some(ms) if !(1..=MAX_OUTAGE_MS).contains(&ms) => {
-                Err(Failure::invalid("max_outage_ms", ms, "1 ms to 1 hour"))
-            }
-            limit => Ok(limit.map(Duration::from_millis)),
-        }
+        parse_max_outage(self.max_outage_ms)
+    }
+}
+
+/// Validates a downtime limit.
+pub fn parse_max_outage(max_outage_ms: Option<u64>) -> Result<Option<Duration>, Failure> {
+    match max_outage_ms {
+        Some(ms) if !(1..=MAX_OUTAGE_MS).contains(&ms) => Err(Failure::invalid("max_outage_ms", ms, "1 ms to 1 hour")),
+        limit => Ok(limit.map(Duration::from_millis)),
     }
 }
 

@@ -77,6 +77,10 @@ pub struct Site {
     pub grant: SiteGrant,
     /// This site's grant there.
     pub remote_grant: SiteGrant,
+    /// The deployments, exports and domain routes that use the link, as `TENANT/KIND/NAME`. Only for operators, and not
+    /// in lists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deployments: Vec<String>,
     /// Creation time.
     pub created_ms: u64,
     /// Revision, as in the ETag.
@@ -267,7 +271,7 @@ pub struct SiteDeployment {
     /// The TCP ports of an export.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<u16>,
-    /// Why the key-value store is not being merged.
+    /// What was changed at another site, or why the key-value store is not being merged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -301,6 +305,9 @@ pub struct PromoteStandby {
     /// Start here from the last checkpoint, without stopping the other site first. Later writes are lost, and the
     /// machines may run at both sites until they reconnect.
     pub force: bool,
+    /// The machines are stopped only once the expected downtime is below this limit. Excludes `force`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_outage_ms: Option<u64>,
 }
 
 /// Machines and their volumes that exist at this site and one other, and run at one of them.

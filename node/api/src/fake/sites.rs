@@ -20,7 +20,13 @@ impl SiteBackend for Fake {
     async fn connect_import(&self, _: &Name, service: &Name, _: u16) -> Result<Duplex> {
         Err(Failure::not_found("import", service))
     }
-    async fn move_to_site(&self, _: &Write, _: &Name, _: &Name, site: &str) -> Result<OperationView> {
+    async fn move_to_site(
+        &self,
+        _: &Write,
+        _: (&Name, &Name),
+        site: &str,
+        _: Option<std::time::Duration>,
+    ) -> Result<OperationView> {
         missing(site)
     }
 }

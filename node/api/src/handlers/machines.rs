@@ -188,13 +188,12 @@ async fn move_machine(
 ) -> ApiResult<Accepted> {
     let (tenant, name) = api.authorize_resource(&write.caller, "machine", &path)?;
     if let Some(site) = &request.site {
-        if request.to.is_some() || request.max_outage_ms.is_some() || request.graceful {
-            let message = "a move between sites accepts no node and no downtime option";
-            return Err(Failure::malformed("site", site, message)
-                .hint("omit --to, --max-outage and --graceful")
-                .into());
+        if request.to.is_some() || request.graceful {
+            let message = "a move between sites accepts no node and cannot be graceful";
+            return Err(Failure::malformed("site", site, message).hint("omit --to and --graceful").into());
         }
-        return Ok(Accepted(api.backends.site.move_to_site(&write, &tenant, &name, site).await?.into()));
+        let view = api.backends.site.move_to_site(&write, (&tenant, &name), site, request.max_outage()?).await?;
+        return Ok(Accepted(view.into()));
     }
     rights::check_node_choice(&write.caller, request.to.is_some())?;
     let view = api.backends.migration.move_machine(&write, &tenant, &name, &request).await?;

@@ -183,7 +183,7 @@ impl Rollout {
                 return Err(CliError::new(Exit::Failed, format!("the rollout to site {} is {reason}", target.site)));
             }
             Err(CliError::new(Exit::Failed, format!("the rollout failed at site {}: {reason}", target.site))
-                .hint("this site has the change, and the rollout is retried; check with: smartnode site deployments"))
+                .hint("this site has the change; check with: smartnode site deployments"))
         })
     }
 

@@ -190,15 +190,27 @@ pub(crate) async fn run(session: &mut Session, command: SiteCommand) -> Result<(
             print_site(session, &site)
         }
         SiteCommand::Resume { name } => resume(session, name).await,
-        SiteCommand::Unlink { name, force } => {
-            session.confirm(&format!("Unlink site {name}"))?;
-            session.write_no_response(ops::UnlinkSite::at(&name).with(ops::UnlinkSiteQuery::FORCE, force)).await?;
-            session.report_done(&format!("site {name} unlinked; no workloads or data were deleted"))
-        }
+        SiteCommand::Unlink { name, force } => unlink(session, &name, force).await,
         SiteCommand::Deployments => {
             print_all(session, ops::ListSiteDeployments::at(session.tenant()).full_page()).await
         }
     }
+}
+
+async fn unlink(session: &mut Session, name: &str, force: bool) -> Result<()> {
+    let question = format!("Unlink site {name}");
+    // If this read fails, the deletion reports why.
+    let site = session.client.call(ops::GetSite::at(name)).await;
+    match site.map(|site| site.item.deployments).unwrap_or_default() {
+        deployments if deployments.is_empty() => session.confirm(&question)?,
+        deployments => {
+            let list = deployments.join("\n  ");
+            let consequences = format!("These will no longer use {name}, even if you link it again:\n  {list}");
+            session.explain_and_confirm(&consequences, &question)?;
+        }
+    }
+    session.write_no_response(ops::UnlinkSite::at(name).with(ops::UnlinkSiteQuery::FORCE, force)).await?;
+    session.report_done(&format!("site {name} unlinked; no workloads or data were deleted"))
 }
 
 async fn resume(session: &mut Session, name: Option<String>) -> Result<()> {

@@ -47,6 +47,9 @@ pub enum StandbyCommand {
         /// Start from the last sync because the primary's site is lost; later writes are lost
         #[arg(short, long)]
         force: bool,
+        /// Keep syncing, for up to five minutes, until the expected downtime is below this limit
+        #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, conflicts_with = "force")]
+        max_outage: Option<Duration>,
     },
     /// Delete a standby and its volumes; the primary stays
     #[command(visible_alias = "rm")]
@@ -95,15 +98,14 @@ pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Resul
         StandbyCommand::Inspect { name } => {
             output::print_details(session.global.output, &fetch(session, &name).await?, &name)
         }
-        StandbyCommand::Promote { name, force } => {
+        StandbyCommand::Promote { name, force, max_outage } => {
             // A forced promotion runs at the standby's site.
             let site = if force { None } else { session.client.site.take() };
             if force {
                 confirm_forced_promotion(session, &name).await?;
             }
-            let operation = session
-                .write(ops::PromoteStandby::at(session.tenant(), &name).body(&PromoteStandby { site, force }))
-                .await?;
+            let request = PromoteStandby { site, force, max_outage_ms: max_outage.map(|it| it.as_millis() as u64) };
+            let operation = session.write(ops::PromoteStandby::at(session.tenant(), &name).body(&request)).await?;
             follow(session, operation).await
         }
         StandbyCommand::Delete { name, force } => {

@@ -78,6 +78,7 @@ fn view(
         received_bytes: status.received_bytes,
         grant: grant_view(&link.grant),
         remote_grant: grant_view(&link.peer_grant),
+        deployments: Vec::new(),
         created_ms: link.created_ms,
         revision: record.revision,
     };
@@ -92,6 +93,16 @@ fn view(
         }
     }
     Some(site)
+}
+
+/// The deployments and routes that an unlink would remove a site from, as `TENANT/KIND/NAME`.
+pub(super) fn deployments_at(state: &State, site: &Name) -> Vec<String> {
+    let deployments = state.site_deployments().filter(|it| it.value.targets.iter().any(|target| target.site == *site));
+    let deployments = deployments.filter_map(|it| Some(format!("{}/{}", it.key.tenant.as_ref()?, it.key.name)));
+    let routes = state.site_routes().filter(|it| it.value.contains(site));
+    deployments
+        .chain(routes.filter_map(|it| Some(format!("{}/domain/{}", it.key.tenant.as_ref()?, it.key.name))))
+        .collect()
 }
 
 impl Sites {

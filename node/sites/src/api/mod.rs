@@ -5,6 +5,7 @@ mod links;
 mod standbys;
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::Name;
@@ -64,8 +65,14 @@ impl SiteBackend for Sites {
         self.open_import(tenant, service, port).await
     }
 
-    async fn move_to_site(&self, write: &Write, tenant: &Name, name: &Name, site: &str) -> Result<OperationView> {
-        self.move_group(write, (tenant, name), site).await
+    async fn move_to_site(
+        &self,
+        write: &Write,
+        workload: (&Name, &Name),
+        site: &str,
+        max_outage: Option<Duration>,
+    ) -> Result<OperationView> {
+        self.move_group(write, workload, site, max_outage).await
     }
 }
 
@@ -112,7 +119,11 @@ impl Sites {
         require_operator_or_tenant(&read.caller)?;
         let name = &parse_name("site", &site)?;
         self.parts.requests.prepare_read(&read).await?;
-        let one = self.parts.requests.single_item(self.site_view(&read.caller, name).await?);
+        let mut view = self.site_view(&read.caller, name).await?;
+        if matches!(read.caller.rights, Rights::Operator) {
+            view.deployments = self.read(|state| links::deployments_at(state, name));
+        }
+        let one = self.parts.requests.single_item(view);
         Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
     }
 

@@ -9,13 +9,15 @@ use raft_store::policies::sites::group_key;
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::{OperationView, Result, Write};
 use smartnode_api_types::failure::{Class, Failure};
-use smartnode_api_types::types::{PromoteStandby, PutStandby, SiteState, Standby};
+use smartnode_api_types::types::{PromoteStandby, PutStandby, SiteState, Standby, parse_max_outage};
 use smartnode_cluster::{IdempotentRequest, Progress, wait_for_topics};
 
 use super::deployments::check_target;
 use crate::access::{is_local_name, local_name};
-use crate::groups::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, is_running};
+use crate::grant::check_mutual;
+use crate::groups::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, is_running, is_unschedulable};
 use crate::handle::Sites;
+use crate::jobs::JobKind;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Event, GroupRequest, Report};
 use crate::remote::{found, is_transient};
@@ -43,24 +45,18 @@ fn has_unsettled_volume(state: &State, tenant: &Name, workload: &Name) -> bool {
 enum Task {
     Sync,
     /// Hand the group to the other site.
-    Give,
+    Give {
+        max_outage_ms: Option<u64>,
+    },
     /// Ask the other site for the group.
-    Take,
+    Take {
+        max_outage_ms: Option<u64>,
+    },
     Force,
 }
 
 fn conflict(message: String) -> Failure {
     Failure::new("conflict", message).hint("smartnode standby list")
-}
-
-/// Either site of a group can stop the other's machines and replace its volumes, so each must grant the other.
-fn check_mutual(state: &State, site: &str, tenant: &Name) -> Result<()> {
-    crate::grant::require_member(state, site, tenant).map_err(|_| {
-        Failure::denied(format!(
-            "moves and standbys need a mutual grant, but site {site} is not a member of tenant {tenant} here"
-        ))
-        .hint(format!("an operator can run: smartnode site update {site} --tenant LIST --role member --allow volumes"))
-    })
 }
 
 /// Shows a job's events as the progress of an operation.
@@ -158,10 +154,14 @@ impl Sites {
     async fn run_task(&self, task: Task, group: &Group, write: &Write, progress: &Progress) -> Result<()> {
         let (name, site) = (&group.key.name, group.site());
         match task {
-            Task::Sync => follow(self.start_job(group, false).await?, progress).await?,
-            Task::Give => follow(self.start_job(group, true).await?, progress).await?,
-            Task::Take => {
-                follow(self.open::<()>(site, &group.request(GroupRequest::Handover)).await?.1, progress).await?
+            Task::Sync => follow(self.start_job(group, JobKind::SYNC).await?, progress).await?,
+            Task::Give { max_outage_ms } => {
+                follow(self.start_job(group, JobKind::transfer(max_outage_ms)).await?, progress).await?
+            }
+            Task::Take { max_outage_ms } => {
+                let limited = max_outage_ms.map(|max_outage_ms| GroupRequest::LimitedHandover { max_outage_ms });
+                let request = group.request(limited.unwrap_or(GroupRequest::Handover));
+                follow(self.open::<()>(site, &request).await?.1, progress).await?
             }
             Task::Force => self.wait_until_running(group, write, progress).await?,
         }
@@ -172,10 +172,12 @@ impl Sites {
         });
         match task {
             Task::Sync => progress.add_note(format!("site {site} has a standby of {machines}")),
-            Task::Give => progress.add_note(format!("moved {machines} to site {site}")),
-            Task::Take | Task::Force => progress.add_note(format!("site {own_site} is now the primary of {machines}")),
+            Task::Give { .. } => progress.add_note(format!("moved {machines} to site {site}")),
+            Task::Take { .. } | Task::Force => {
+                progress.add_note(format!("site {own_site} is now the primary of {machines}"))
+            }
         }
-        if task == Task::Give && group.record.interval_ms == 0 {
+        if matches!(task, Task::Give { .. }) && group.record.interval_ms == 0 {
             progress.add_note(format!(
                 "site {own_site} keeps a stopped copy for a quick move back; to delete it: smartnode standby delete \
                  {name}"
@@ -290,19 +292,32 @@ impl Sites {
         }
     }
 
+    /// In a dry run, checks the standby's capacity. A real transfer does that after it has sent the current specs.
+    async fn rehearse_transfer(&self, write: &Write, group: &Group) -> Result<()> {
+        let obstacle = match group.phase() {
+            _ if !write.dry_run => None,
+            Phase::Primary => self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await.err(),
+            _ => self.read(|state| group.start_obstacle(state)),
+        };
+        obstacle.filter(is_unschedulable).map_or(Ok(()), Err)
+    }
+
     /// A planned transfer to `site`, or to whichever site is the standby.
     async fn plan_transfer(
         &self,
         write: &Write,
         (tenant, name): (&Name, &Name),
         site: Option<&str>,
+        max_outage: Option<Duration>,
     ) -> Result<(Task, Option<Group>, bool)> {
+        let max_outage_ms = max_outage.map(|limit| limit.as_millis() as u64);
+        let (give, take) = (Task::Give { max_outage_ms }, Task::Take { max_outage_ms });
         let existing = self.find_group(tenant, name);
         existing.iter().try_for_each(|group| self.check_has_primary(group))?;
         let is_local = site.map(|site| self.read(|state| is_local_name(state, site)));
         match (existing, is_local, site) {
             (Err(_), Some(false), Some(site)) => {
-                self.begin(write, (tenant, name), site, None).await.map(|(group, is_new)| (Task::Give, group, is_new))
+                self.begin(write, (tenant, name), site, None).await.map(|(group, is_new)| (give, group, is_new))
             }
             (Err(_), Some(true), _) => Err(self
                 .parts
@@ -322,12 +337,14 @@ impl Sites {
                 );
                 self.check_not_paused(group.site())?;
                 self.require_connected(group.site()).await.map_err(|failure| failure.hint(hint))?;
-                Ok((Task::Take, Some(group), false))
+                self.rehearse_transfer(write, &group).await?;
+                Ok((take, Some(group), false))
             }
-            (Ok(group), None | Some(false), _) if group.phase() == Phase::Primary => self
-                .begin(write, (tenant, name), site.unwrap_or(group.site()), None)
-                .await
-                .map(|(group, _)| (Task::Give, group, false)),
+            (Ok(group), None | Some(false), _) if group.phase() == Phase::Primary => {
+                let (begun, _) = self.begin(write, (tenant, name), site.unwrap_or(group.site()), None).await?;
+                self.rehearse_transfer(write, &group).await?;
+                Ok((give, begun, false))
+            }
             (Ok(group), ..) if group.phase() == Phase::Primary => {
                 Err(conflict(format!("{name} is already at this site")))
             }
@@ -343,9 +360,10 @@ impl Sites {
         write: &Write,
         (tenant, name): (&Name, &Name),
         site: &str,
+        max_outage: Option<Duration>,
     ) -> Result<OperationView> {
-        self.start_task(write, ("site-move", tenant, name, site), self.plan_transfer(write, (tenant, name), Some(site)))
-            .await
+        let prepare = self.plan_transfer(write, (tenant, name), Some(site), max_outage);
+        self.start_task(write, ("site-move", tenant, name, site), prepare).await
     }
 
     pub async fn promote(
@@ -354,10 +372,14 @@ impl Sites {
         (tenant, name): (&Name, &Name),
         request: PromoteStandby,
     ) -> Result<OperationView> {
+        let max_outage = parse_max_outage(request.max_outage_ms)?;
+        if let Some(ms) = request.max_outage_ms.filter(|_| request.force) {
+            return Err(Failure::invalid("max_outage_ms", ms, "no limit, since a forced promotion stops nothing"));
+        }
         let prepare = async {
             let group = self.find_group(tenant, name)?;
             match (request.force, request.site.as_deref()) {
-                (false, site) => self.plan_transfer(write, (tenant, name), site).await,
+                (false, site) => self.plan_transfer(write, (tenant, name), site, max_outage).await,
                 (true, Some(site)) if !self.read(|state| is_local_name(state, site)) => {
                     Err(Failure::invalid("site", site, "this site, since a forced promotion runs at the standby"))
                 }
@@ -384,6 +406,10 @@ impl Sites {
                 "this site has no complete copy of the volumes of {name}{}",
                 since.unwrap_or_default()
             )));
+        }
+        // The promotion would stop the primary, and start nothing here.
+        if let Some(obstacle) = self.read(|state| group.start_obstacle(state)).filter(|_| !group.phase().is_owner()) {
+            return Err(obstacle);
         }
         let peer = within(PEER_QUERY_TIMEOUT, "the other site", self.query_peer(group)).await;
         if let Some(failure) = peer.as_ref().err().filter(|_| !group.phase().is_owner()) {

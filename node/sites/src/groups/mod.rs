@@ -3,6 +3,7 @@
 //! [`raft_store::ownership`] decides, and both ledgers record, which site may run a group. The code here only drives
 //! those decisions, so it may crash or run twice at any step.
 
+mod outage;
 mod reconcile;
 pub(crate) mod record;
 mod standby;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use fabric::codes;
 use fabric::model::Desired;
 use raft_store::command::{
-    Command, GroupAlert, Ownership, Phase, PolicyKey, ServiceCommand, SiteAction, VolumeCommand,
+    Command, GroupAlert, Ownership, Phase, PolicyKey, SITE_SAFETY_LEVEL, ServiceCommand, SiteAction, VolumeCommand,
 };
 use raft_store::policies::sites::group_key;
 use raft_store::state::{State, Topic};
@@ -17,14 +17,15 @@ use smartnode_cluster::wait_for_topics;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::record::Group;
+use super::record::{Group, is_unschedulable};
 use super::status::{Facts, diagnose};
 use super::sync::{SentSpecs, TWO_PRIMARIES};
 use crate::grant::require_member;
 use crate::handle::Sites;
-use crate::jobs::Job;
+use crate::jobs::{Job, JobKind};
 use crate::pipe::{self, Pipe, within};
-use crate::protocol::{Event, GroupRef, NodeRequest, Report};
+use crate::protocol::{Event, GroupRef, GroupRequest, NodeRequest, Report};
+use crate::remote::is_transient;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the sites compare their states if no sync does.
@@ -40,27 +41,31 @@ struct Memory {
     exchanged: Option<(Ownership, Report)>,
     last_sync: Option<Instant>,
     last_error: Option<Failure>,
+    last_check: Option<Instant>,
+    /// Why the other site could not start the machines at the last check.
+    obstacle: Option<Failure>,
 }
 
 impl Sites {
     pub(crate) async fn run_group(self: Arc<Self>, key: PolicyKey) {
         let (mut jobs, mut memory) = (self.mailboxes.open(&key), Memory::default());
         while let Ok(group) = self.group(&key) {
-            let (error, exchanged) = (memory.last_error.clone(), memory.exchanged.take());
+            let (error, obstacle) = (memory.last_error.clone(), memory.obstacle.clone());
+            let exchanged = memory.exchanged.take();
             let step = async {
                 let mut result = self.reconcile(&group, &mut memory).await;
                 if result.as_ref().is_err_and(|failure| failure.class == Class::NotFound) {
                     result = self.check_single_primary(&group).await.and(result);
                 }
                 memory.last_error = result.as_ref().err().cloned();
-                self.report_problem(&key, memory.last_error.as_ref(), memory.exchanged).await;
+                self.report_problem(&key, memory.last_error.as_ref(), memory.obstacle.as_ref(), memory.exchanged).await;
                 result.unwrap_or_else(|_| Instant::now() + RETRY_DELAY)
             };
             // A slow sync must raise the alert too.
             let monitor = async {
                 loop {
                     sleep(EXCHANGE_INTERVAL).await;
-                    self.report_problem(&key, error.as_ref(), exchanged).await;
+                    self.report_problem(&key, error.as_ref(), obstacle.as_ref(), exchanged).await;
                 }
             };
             let pass = async {
@@ -105,12 +110,24 @@ impl Sites {
             .hint("smartnode standby list")
     }
 
-    async fn report_problem(&self, key: &PolicyKey, error: Option<&Failure>, exchanged: Option<(Ownership, Report)>) {
+    async fn report_problem(
+        &self,
+        key: &PolicyKey,
+        error: Option<&Failure>,
+        peer_obstacle: Option<&Failure>,
+        exchanged: Option<(Ownership, Report)>,
+    ) {
         let Ok(group) = self.group(key) else { return };
         if let Some(error) = error.filter(|error| error.refusal.code == TWO_PRIMARIES) {
             return self.set_status(key, Some(error.refusal.message.clone()), GroupAlert::TwoPrimaries as u64).await;
         }
+        let obstacle = match group.phase() {
+            Phase::Primary => peer_obstacle.cloned(),
+            Phase::Standby => self.read(|state| group.start_obstacle(state)),
+            _ => None,
+        };
         let facts = Facts {
+            obstacle: obstacle.as_ref(),
             sync: self.sync_status(&group).await,
             has_lost_volume: self.lost_volume(&group).is_some(),
             peer: exchanged.filter(|(sent, _)| *sent == group.record.ownership).map(|(_, report)| report),
@@ -168,11 +185,36 @@ impl Sites {
                 }
             }
         }
+        let is_check_due = memory.last_check.is_none_or(|last| last + EXCHANGE_INTERVAL <= start);
+        if own.phase == Phase::Primary && !interval.is_zero() && is_check_due {
+            self.check_standby(group, memory).await?;
+            memory.last_check = Some(start);
+        }
         Ok(match (own.phase, memory.last_sync) {
+            (Phase::Primary, None) if !interval.is_zero() => start + RETRY_DELAY,
             (Phase::Primary, Some(last)) if !interval.is_zero() => (last + interval).min(start + EXCHANGE_INTERVAL),
             (Phase::Primary | Phase::Standby, _) => start + EXCHANGE_INTERVAL,
             _ => start + RETRY_DELAY / 4,
         })
+    }
+
+    /// Checks whether the standby could take over. Requests a sync if its specs were changed or deleted at its site.
+    async fn check_standby(&self, group: &Group, memory: &mut Memory) -> Result<()> {
+        let report = self.exchange(group, None).await?;
+        memory.obstacle = None;
+        if report.ownership.phase != Phase::Standby {
+            return Ok(());
+        }
+        if memory.sent.as_ref().is_some_and(|sent| sent.at_standby != report.specs) {
+            (memory.sent, memory.last_sync) = (None, None);
+            return Ok(());
+        }
+        match self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await {
+            Err(failure) if is_transient(&failure) => return Err(failure),
+            // A site of version 0.5 reports a deleted standby only in this way.
+            checked => memory.obstacle = checked.err().filter(|it| is_unschedulable(it) || report.specs.is_none()),
+        }
+        Ok(())
     }
 
     async fn activate(&self, group: &Group) -> Result<()> {
@@ -230,7 +272,7 @@ impl Sites {
             let message = format!("this site is not the primary of {}", group.key.name);
             return Err(Failure::new(codes::STALE_EPOCH, message).hint("smartnode standby list"));
         }
-        if !job.is_transfer {
+        if !job.kind.is_transfer {
             tokio::select! {
                 biased;
                 () = job.events.closed() => return Err(Failure::new(codes::CANCELLED, "the sync was cancelled")),
@@ -249,20 +291,25 @@ impl Sites {
     }
 
     /// Starts a job on the leader, and returns the stream of its events.
-    pub(crate) async fn start_job(&self, group: &Group, is_transfer: bool) -> Result<Pipe> {
+    pub(crate) async fn start_job(&self, group: &Group, kind: JobKind) -> Result<Pipe> {
+        if kind.max_outage_ms.is_some() && self.read(|state| state.settings.feature_level < SITE_SAFETY_LEVEL) {
+            return Err(Failure::new(
+                "conflict",
+                "--max-outage between sites needs version 0.6 on all nodes of the primary's site",
+            )
+            .hint("finish the upgrade, or omit --max-outage"));
+        }
         let leader = self
             .cluster
             .ledger()
             .status()
             .leader
             .ok_or_else(|| Failure::new("no-leader", "the cluster has no leader"))?;
-        self.open_node(leader, &NodeRequest::Job { group: group.reference.clone(), is_transfer })
-            .await
-            .map(|((), pipe)| pipe)
+        self.open_node(leader, &NodeRequest::Job { group: group.reference.clone(), kind }).await.map(|((), pipe)| pipe)
     }
 
     /// Serves [`NodeRequest::Job`].
-    pub(crate) async fn serve_job(&self, group: &GroupRef, is_transfer: bool, mut pipe: Pipe) {
+    pub(crate) async fn serve_job(&self, group: &GroupRef, kind: JobKind, mut pipe: Pipe) {
         let (key, (events, mut received)) = (group_key(&group.tenant, &group.name), mpsc::unbounded_channel());
         let queue = async {
             let mailbox = loop {
@@ -272,7 +319,7 @@ impl Sites {
                 }
             };
             let busy = |_| Failure::new(codes::MOVING, format!("{} is already being moved or synced", group.name));
-            mailbox.try_send(Job { is_transfer, events }).map_err(busy)
+            mailbox.try_send(Job { kind, events }).map_err(busy)
         };
         let queued = within(TASK_START_TIMEOUT, "the leader", queue).await;
         if queued.is_err() {

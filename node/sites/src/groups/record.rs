@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::model::Name;
-use fabric::{Digest, NodeId};
+use fabric::model::{MachineRecord, Name};
+use fabric::{Digest, NodeId, codes};
 use raft_store::command::{Phase, PolicyKey, SITE_SAFETY_LEVEL, SiteGroup};
 use raft_store::state::State;
 use serde_json::Value;
@@ -39,6 +39,14 @@ pub(crate) struct SyncStatus {
     pub is_lost: bool,
     /// Why the sync did not update the specs.
     pub spec_error: Option<String>,
+}
+
+fn machine_text(state: &State, machine: &MachineRecord) -> String {
+    let mut spec = machine.spec.clone();
+    spec.options.history = Default::default();
+    let mut text = format!("{spec:?}{}", machine.image);
+    text.extend(state.variant_digests(&machine.tenant, machine.image).iter().skip(1).map(Digest::to_string));
+    text
 }
 
 impl Group {
@@ -108,18 +116,28 @@ impl Group {
 
     /// Changes with everything that the standby must know, except the content of volumes.
     pub(crate) fn version(&self, state: &State) -> Digest {
-        let mut text = format!("{:?}", self.offer(state));
-        for machine in state.site_machines(self.tenant(), &self.record) {
-            let mut spec = machine.spec.clone();
-            spec.options.history = Default::default();
-            text.push_str(&format!("{spec:?}{}", machine.image));
-            text.extend(state.variant_digests(&machine.tenant, machine.image).iter().skip(1).map(Digest::to_string));
-        }
+        let mut text = format!("{:?}{}", self.offer(state), self.spec_version(state));
+        // During a rollout, replicas differ from their service.
+        text.extend(state.site_machines(self.tenant(), &self.record).into_iter().map(|it| machine_text(state, it)));
+        Digest::of(text.as_bytes())
+    }
+
+    /// Changes with the specs of the group's machines and services, and not with a service's replicas.
+    pub(crate) fn spec_version(&self, state: &State) -> Digest {
+        let machines = state.site_machines(self.tenant(), &self.record).into_iter();
+        let standalone = machines.filter(|machine| self.record.machines.contains(&machine.name));
+        let mut text: String = standalone.map(|machine| machine_text(state, machine)).collect();
         for service in self.record.machines.iter().filter_map(|name| state.service(self.tenant(), name)) {
             text.push_str(&format!("{:?}{}", service.spec, service.image));
             text.extend(state.variant_digests(&service.tenant, service.image).iter().skip(1).map(Digest::to_string));
         }
         Digest::of(text.as_bytes())
+    }
+
+    /// Why this site could not start the group's machines now. Unknown while their volumes move within the site.
+    pub(crate) fn start_obstacle(&self, state: &State) -> Option<Failure> {
+        state.site_group_node(self.tenant(), &self.record).ok()?;
+        state.check_site_capacity(self.tenant(), &self.record).err().map(Failure::from)
     }
 
     /// The request that shows whether one of the group's machines or services runs. For a machine, it waits.
@@ -146,6 +164,11 @@ impl Group {
     fn sync_key(&self) -> String {
         format!("sites/{}/{}", self.tenant(), self.reference.id)
     }
+}
+
+/// Whether a capacity check found that the machines do not fit, as opposed to a standby that is incomplete or moving.
+pub(crate) fn is_unschedulable(failure: &Failure) -> bool {
+    [codes::CAPACITY, codes::NO_NODE, codes::QUOTA].contains(&failure.refusal.code.as_str())
 }
 
 /// Reads the response to [`Group::running_path`].

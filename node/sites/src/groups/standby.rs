@@ -19,6 +19,7 @@ use smartnode_volumes::Ancestry;
 use super::record::Group;
 use crate::grant::Granted;
 use crate::handle::Sites;
+use crate::jobs::JobKind;
 use crate::pipe::{truncate, within};
 use crate::protocol::{Checkpoint, GroupRef, GroupRequest, NodeRequest, Offer, Report, VolumeOffer};
 use crate::serve::{Continuation, reply};
@@ -75,7 +76,10 @@ impl Sites {
             GroupRequest::Volume { generation, name, ancestry } => {
                 Continuation::Splice(self.open_receiver(&group?, generation, &name, ancestry).await?)
             }
-            GroupRequest::Handover => Continuation::Splice(self.start_job(&group?, true).await?),
+            GroupRequest::Handover => Continuation::Splice(self.start_job(&group?, JobKind::transfer(None)).await?),
+            GroupRequest::LimitedHandover { max_outage_ms } => {
+                Continuation::Splice(self.start_job(&group?, JobKind::transfer(Some(max_outage_ms))).await?)
+            }
             GroupRequest::Remove { is_from_primary } => {
                 let group = group?;
                 // If both sites are standbys, this one may have the only current data.
@@ -171,7 +175,8 @@ impl Sites {
         let _ =
             tokio::time::timeout(ACTIVATION_WAIT, wait_for_topics(&self.cluster, &[Topic::Policies], is_settled)).await;
         let now = self.group(key)?;
-        Ok(Report { ownership: now.record.ownership, has_lost_volume: self.lost_volume(&now).is_some() })
+        let specs = Some(self.read(|state| now.spec_version(state)));
+        Ok(Report { ownership: now.record.ownership, has_lost_volume: self.lost_volume(&now).is_some(), specs })
     }
 
     /// The checkpoint of each of the group's volumes at this site; `None` for one that is incomplete.

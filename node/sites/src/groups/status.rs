@@ -22,6 +22,8 @@ pub(super) struct Facts<'a> {
     /// The other site's response to the group's current state.
     pub peer: Option<Report>,
     pub error: Option<&'a Failure>,
+    /// Why the standby's machines could not start.
+    pub obstacle: Option<&'a Failure>,
     pub now_ms: u64,
 }
 
@@ -31,7 +33,12 @@ pub(super) fn diagnose(group: &SiteGroup, facts: &Facts<'_>) -> Option<(GroupAle
         let cause = facts.sync.spec_error.as_ref()?;
         Some((GroupAlert::Outdated, format!("the standby's volumes are synced, but its spec is outdated: {cause}")))
     };
-    no_primary(group, facts).or_else(|| lost_copy(group, facts)).or_else(behind).or_else(outdated)
+    let unusable = || {
+        // A new standby gets its specs during the first sync, and the copy that a move leaves behind promises nothing.
+        let cause = facts.obstacle.filter(|_| facts.sync.age.is_some() && group.interval_ms > 0)?;
+        Some((GroupAlert::Unusable, format!("the standby could not start: {}", cause.refusal.message)))
+    };
+    no_primary(group, facts).or_else(|| lost_copy(group, facts)).or_else(behind).or_else(outdated).or_else(unusable)
 }
 
 /// These pairs of states arise only if a ledger has lost entries, and only a forced promotion ends them.
@@ -144,8 +151,20 @@ mod tests {
         assert!(after(STUCK_AFTER_MS).unwrap().starts_with("stopped at both sites"));
     }
 
+    #[test]
+    fn a_synced_standby_that_could_not_start_is_a_problem() {
+        let obstacle = Failure::new(fabric::codes::CAPACITY, "not enough memory");
+        let alert = |interval_ms, age| {
+            let sync = SyncStatus { age, ..SyncStatus::default() };
+            let facts = Facts { sync, obstacle: Some(&obstacle), ..Facts::default() };
+            diagnose(&group(Phase::Standby, interval_ms), &facts).map(|it| it.0)
+        };
+        assert_eq!(alert(1_000, Some(Duration::ZERO)), Some(GroupAlert::Unusable));
+        assert_eq!((alert(1_000, None), alert(0, Some(Duration::ZERO))), (None, None));
+    }
+
     fn report(phase: Phase, has_lost_volume: bool) -> Option<Report> {
-        Some(Report { ownership: group(phase, 0).ownership, has_lost_volume })
+        Some(Report { ownership: group(phase, 0).ownership, has_lost_volume, specs: None })
     }
 
     #[test]
@@ -162,7 +181,7 @@ mod tests {
         assert_eq!(alert(Phase::Standby, false, report(Phase::Primary, false)), None);
         assert_eq!(alert(Phase::Primary, false, report(Phase::Standby, false)), None);
         let ownership = Ownership { generation: 3, phase: Phase::Standby, attempt: 0 };
-        let newer = Some(Report { ownership, has_lost_volume: false });
+        let newer = Some(Report { ownership, has_lost_volume: false, specs: None });
         assert_eq!(alert(Phase::Primary, false, newer), Some(GroupAlert::PromotePeer));
     }
 }

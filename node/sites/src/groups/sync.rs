@@ -25,6 +25,7 @@ pub(super) const TWO_PRIMARIES: &str = "two-primaries";
 const STALLED_PASSES_MAX: u32 = 5;
 /// From this feature level on, nodes can spool a checkpoint.
 const SPOOL_LEVEL: u32 = 6;
+const SPEC_PASSES_MAX: u32 = 3;
 const SPEC_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The last attempt to update the standby's specs.
@@ -32,6 +33,8 @@ pub(super) struct SentSpecs {
     version: Digest,
     at: Instant,
     error: Option<Failure>,
+    /// The standby's [`Report::specs`] afterwards. A report that differs starts another sync.
+    pub at_standby: Option<Digest>,
 }
 
 impl SentSpecs {
@@ -56,7 +59,7 @@ impl Sender {
 
     /// Syncs until the standby has a new checkpoint, and returns the start of that last pass. Returns `None` if the
     /// machines write faster than the link carries.
-    pub(super) async fn catch_up(&mut self, job: Option<&Job>) -> Result<Option<Instant>> {
+    async fn catch_up(&mut self, job: Option<&Job>) -> Result<Option<Instant>> {
         let (mut most, mut least, mut stalled) = (0, u64::MAX, 0);
         while stalled < STALLED_PASSES_MAX {
             let start = Instant::now();
@@ -71,7 +74,7 @@ impl Sender {
     }
 
     /// Takes a checkpoint first and sends it afterwards, and returns its time. `None` if the node cannot spool it.
-    async fn reach_checkpoint(&mut self) -> Result<Option<Instant>> {
+    pub(super) async fn reach_checkpoint(&mut self) -> Result<Option<Instant>> {
         let start = Instant::now();
         Ok(match self.run(SendCommand::Checkpoint).await? {
             SendResult::Current(_) => Some(start),
@@ -200,6 +203,21 @@ impl Sites {
         Ok(())
     }
 
+    /// Returns the standby's [`Report::specs`], and why it refused a spec. Only a pass that changes nothing shows that
+    /// no edit at that site came in between.
+    async fn send_until_unchanged(&self, group: &Group, names: &[Name]) -> Result<(Option<Digest>, Option<Failure>)> {
+        let mut before = self.exchange(group, None).await?.specs;
+        for _ in 0..SPEC_PASSES_MAX {
+            let error = self.send_workloads(group, names).await.err();
+            let after = self.exchange(group, None).await?.specs;
+            if error.is_some() || after == before {
+                return Ok((after, error));
+            }
+            before = after;
+        }
+        Ok((None, None))
+    }
+
     pub(super) async fn open_sender(&self, group: &Group) -> Result<Sender> {
         let (node, local) =
             self.read(|state| (state.site_group_node(group.tenant(), &group.record), group.local(state)));
@@ -209,6 +227,14 @@ impl Sites {
             .open_node(node, &NodeRequest::Send { site, group: group.reference.clone(), generation, local })
             .await?;
         Ok(Sender(Some((node, pipe))))
+    }
+
+    /// Returns the time of the standby's new checkpoint; `None` if writes outpace the link and cannot be spooled.
+    pub(super) async fn sync_volumes(&self, sender: &mut Sender, job: Option<&Job>) -> Result<Option<Instant>> {
+        match sender.catch_up(job).await? {
+            None if self.read(|state| state.settings.feature_level >= SPOOL_LEVEL) => sender.reach_checkpoint().await,
+            start => Ok(start),
+        }
     }
 
     /// Tells both sites that the standby had all writes at `start`.
@@ -229,8 +255,8 @@ impl Sites {
         if job.is_some() || sent.as_ref().is_none_or(|sent| sent.version != current || sent.is_retry_due()) {
             job.iter().for_each(|job| job.phase("sending images and specs", 0));
             let (version, workloads) = self.send_offer(group, job.is_some()).await?;
-            let error = self.send_workloads(group, &workloads).await.err();
-            *sent = Some(SentSpecs { version, at: Instant::now(), error });
+            let (at_standby, error) = self.send_until_unchanged(group, &workloads).await?;
+            *sent = Some(SentSpecs { version, at: Instant::now(), error, at_standby });
         }
         let error = sent.as_ref().and_then(|sent| sent.error.as_ref());
         if let Some(error) = error.filter(|_| job.is_some())
@@ -241,10 +267,7 @@ impl Sites {
         }
         job.iter().for_each(|job| job.phase("copying volumes", 100));
         let mut sender = self.open_sender(group).await?;
-        let mut start = sender.catch_up(job).await?;
-        if start.is_none() && self.cluster.ledger().read(|state| state.settings.feature_level >= SPOOL_LEVEL) {
-            start = sender.reach_checkpoint().await?;
-        }
+        let start = self.sync_volumes(&mut sender, job).await?;
         drop(sender);
         self.confirm_sync(group, start.ok_or_else(|| too_slow(group))?, error).await?;
         error.filter(|_| job.is_some()).cloned().map_or(Ok(()), Err)

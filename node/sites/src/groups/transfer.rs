@@ -13,16 +13,15 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_cluster::wait_for_topics;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::outage::{CONVERGE_TIMEOUT, Forecast, Pass, Step};
 use super::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, is_running};
 use super::sync::Sender;
+use crate::grant::check_mutual;
 use crate::handle::Sites;
 use crate::jobs::Job;
 use crate::pipe::within;
 use crate::protocol::{Event, GroupRequest, SendCommand, SendResult};
 use crate::remote::{Remote, is_transient};
-
-/// Copying continues while a pass takes longer than this and still gets shorter.
-const FINAL_PASS_GOAL: Duration = Duration::from_millis(300);
 
 /// How long the stopped machines wait for their node to return its lease waivers.
 const WAIVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,23 +38,51 @@ impl Sites {
         // The other site may not have learned yet that the last transfer has ended.
         crate::remote::found(self.exchange(group, None).await)?;
         let version = self.send_specs(group, true).await?;
+        let asked = Instant::now();
         self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await?;
+        let limit = job.kind.max_outage_ms.map(Duration::from_millis);
+        let mut forecast = Forecast::new(limit, asked.elapsed())?;
         job.phase("copying volumes", 100);
         let mut sender = self.open_sender(group).await?;
-        if let Some(start) = sender.catch_up(Some(job)).await? {
+        if let Some(start) = self.sync_volumes(&mut sender, Some(job)).await? {
             self.confirm_sync(group, start, None).await?;
             sender.run(SendCommand::Verify).await?;
         }
         self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await?;
         sender.run(SendCommand::PrepareStop).await?;
-        let mut last = Duration::MAX;
+        let converged = timeout(
+            limit.map_or(Duration::MAX, |_| CONVERGE_TIMEOUT),
+            self.converge((group, job), &mut sender, &mut forecast),
+        )
+        .await;
+        converged.unwrap_or_else(|_| Err(forecast.limit_error()))?;
+        forecast.warning().into_iter().for_each(|warning| job.report(Event::Note(warning)));
+        Ok((sender, version))
+    }
+
+    /// Syncs until the machines may stop.
+    async fn converge(&self, (group, job): (&Group, &Job), sender: &mut Sender, forecast: &mut Forecast) -> Result<()> {
         loop {
             let start = Instant::now();
-            sender.run(SendCommand::Sync).await?;
-            if start.elapsed() < FINAL_PASS_GOAL || start.elapsed() > last - last / 10 {
-                return Ok((sender, version));
+            let behind_bytes = match sender.run(SendCommand::Sync).await? {
+                SendResult::Behind(bytes) => Some(bytes),
+                _ => None,
+            };
+            let synced_at = match forecast.next_step(Pass { took: start.elapsed(), behind_bytes }) {
+                Step::Stop => return Ok(()),
+                Step::Sync => continue,
+                Step::Wait => Some(start),
+                Step::Measure(bytes) => {
+                    let start = Instant::now();
+                    sender.reach_checkpoint().await?.inspect(|_| forecast.record_rate(bytes, start.elapsed()))
+                }
+            };
+            job.phase("waiting for fewer writes", 900);
+            if let Some(at) = synced_at {
+                self.confirm_sync(group, at, None).await?;
             }
-            last = start.elapsed();
+            // Each pass pauses the writers briefly.
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -68,6 +95,9 @@ impl Sites {
         };
         let node_of = |group: &Group| self.read(|state| state.site_group_node(group.tenant(), &group.record));
         let (node, start) = (sender.node(), Instant::now());
+        // The grant may have been withdrawn during the copy.
+        let check_grant = |group: &Group| self.read(|state| check_mutual(state, group.site(), group.tenant()));
+        check_grant(group)?;
         job.report(Event::Stopped);
         job.phase("stopping", 900);
         let index = self.submit(&group.key, SiteAction::Stop).await?;
@@ -94,6 +124,7 @@ impl Sites {
         let topics = Vec::from_iter(node.map(Topic::Node).into_iter().chain([Topic::Policies]));
         // The release is refused if this times out.
         let _ = timeout(WAIVER_TIMEOUT, wait_for_topics(&self.cluster, &topics, has_no_waiver)).await;
+        check_grant(&group)?;
         self.submit(&group.key, SiteAction::Release { attempt: ownership.attempt }).await?;
         job.phase("starting", 950);
         let outage = self.await_start(&group).await.map(|started| started - start);

@@ -88,6 +88,7 @@ fn group_alert(state: &State, group: Stored<'_, &SiteGroup>) -> Option<Alert> {
         GroupAlert::Behind => ("standby-behind", inspect),
         GroupAlert::Lost => ("standby-lost", inspect),
         GroupAlert::Outdated => ("standby-outdated", inspect),
+        GroupAlert::Unusable => ("standby-unusable", inspect),
         GroupAlert::TwoPrimaries => ("two-primaries", "machine list --site all".to_owned()),
         GroupAlert::PromoteHere => ("no-primary", promote),
         GroupAlert::PromotePeer => ("no-primary", format!("{promote} --site {site}")),

@@ -252,14 +252,14 @@ impl<'a> Client<'a> {
             }
             Request::DeleteStandby(group) => sites.end_standby(write, tenant, &name(group), true).await?,
             Request::Move { group, to } => {
-                let operation = self.backends.site.move_to_site(write, tenant, &name(group), to.name()).await?;
+                let operation = self.backends.site.move_to_site(write, (tenant, &name(group)), to.name(), None).await?;
                 let Records { observer, faults, .. } = &mut *self.workload.records.lock();
                 faults.reach(ReachedStep { group, source: to.peer(), step: TransferStep::Copying }, observer);
                 return Ok(Some(operation));
             }
             Request::Force(group) => {
                 self.workload.records.lock().observer.request_force(group, self.site);
-                let request = PromoteStandby { site: None, force: true };
+                let request = PromoteStandby { force: true, ..PromoteStandby::default() };
                 return sites.promote(write, (tenant, &name(group)), request).await.map(Some);
             }
         }

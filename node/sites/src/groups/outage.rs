@@ -1,0 +1,156 @@
+//! Predicts the downtime of a transfer, and decides when to stop the machines. Pure.
+
+use std::time::Duration;
+
+use fabric::human::duration;
+use smartnode_api_types::failure::Failure;
+
+/// Copying continues while a pass takes longer than this and still gets shorter.
+const FINAL_PASS_GOAL: Duration = Duration::from_millis(300);
+/// How long a transfer with a limit waits for the machines to write less.
+pub(super) const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Requests between the sites after the final sync: to prepare, to release and to see the start.
+const HANDOVER_ROUND_TRIPS: u32 = 3;
+/// Without a limit, a longer transfer of the last changes is reported.
+const REPORTED_OUTAGE: Duration = Duration::from_secs(5);
+
+/// One sync while the machines run.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pass {
+    pub took: Duration,
+    /// The bytes that the standby still lacks; `None` if it has caught up.
+    pub behind_bytes: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Stop,
+    /// The passes are still getting shorter.
+    Sync,
+    /// The limit would be exceeded, so wait until the machines write less.
+    Wait,
+    /// Time the transfer of this many bytes, and pass the result to [`Forecast::record_rate`].
+    Measure(u64),
+}
+
+#[derive(Debug)]
+pub(super) struct Forecast {
+    limit: Option<Duration>,
+    handover: Duration,
+    bytes_per_sec: Option<u64>,
+    last: Option<Pass>,
+}
+
+impl Forecast {
+    /// Fails if the handover alone would exceed the limit.
+    pub(super) fn new(limit: Option<Duration>, round_trip: Duration) -> Result<Self, Failure> {
+        let forecast = Forecast { limit, handover: round_trip * HANDOVER_ROUND_TRIPS, bytes_per_sec: None, last: None };
+        match limit.is_some_and(|limit| forecast.handover >= limit) {
+            true => Err(forecast.limit_error()),
+            false => Ok(forecast),
+        }
+    }
+
+    pub(super) fn record_rate(&mut self, bytes: u64, took: Duration) {
+        self.bytes_per_sec = Some(((bytes as f64 / took.as_secs_f64()) as u64).max(1));
+    }
+
+    /// `None` while the standby is behind and the link's rate is unknown.
+    fn outage(&self) -> Option<Duration> {
+        let sync = match self.last {
+            None => Duration::ZERO,
+            Some(Pass { took, behind_bytes: None }) => took,
+            Some(Pass { took, behind_bytes: Some(bytes) }) => {
+                took.max(Duration::from_millis(bytes.saturating_mul(1_000) / self.bytes_per_sec?))
+            }
+        };
+        Some(sync.saturating_add(self.handover))
+    }
+
+    pub(super) fn next_step(&mut self, pass: Pass) -> Step {
+        let is_shrinking = self.last.replace(pass).is_none_or(|last| pass.took <= last.took - last.took / 10);
+        match (self.limit, self.outage()) {
+            _ if pass.took >= FINAL_PASS_GOAL && is_shrinking => Step::Sync,
+            (None, _) => Step::Stop,
+            (Some(limit), Some(outage)) if outage <= limit => Step::Stop,
+            // Each measurement also gives the standby a new checkpoint.
+            (Some(_), _) => pass.behind_bytes.map_or(Step::Wait, Step::Measure),
+        }
+    }
+
+    /// For a transfer without a limit whose machines stop for unusually long.
+    pub(super) fn warning(&self) -> Option<String> {
+        let is_long = self.limit.is_none() && self.outage().is_none_or(|outage| outage > REPORTED_OUTAGE);
+        is_long.then(|| "writes outpaced the link, which lengthens the downtime; --max-outage limits it".to_owned())
+    }
+
+    pub(super) fn limit_error(&self) -> Failure {
+        let limit = duration(self.limit.unwrap_or_default());
+        let message = match self.outage() {
+            Some(outage) => format!("estimated downtime of {} exceeds the limit of {limit}", duration(outage)),
+            None => format!("writes outpace the link, so the downtime could exceed the limit of {limit}"),
+        };
+        Failure::new("outage", message)
+            .hint("increase --max-outage, or try again when the machine is writing less data")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+    const MIB: u64 = 1 << 20;
+
+    fn forecast(limit_ms: Option<u32>) -> Forecast {
+        Forecast::new(limit_ms.map(|ms| ms * MS), 100 * MS).unwrap()
+    }
+
+    fn current(took_ms: u32) -> Pass {
+        Pass { took: took_ms * MS, behind_bytes: None }
+    }
+
+    fn behind(bytes: u64) -> Pass {
+        Pass { took: 2_000 * MS, behind_bytes: Some(bytes) }
+    }
+
+    #[test]
+    fn machines_stop_once_passes_are_short_or_no_longer_shrink() {
+        let steps = |took_ms: [u32; 3]| {
+            let mut forecast = forecast(None);
+            (took_ms.map(|ms| forecast.next_step(current(ms))), forecast.warning())
+        };
+        assert_eq!(steps([1_000, 500, 299]), ([Step::Sync, Step::Sync, Step::Stop], None));
+        assert_eq!(steps([1_000, 900, 850]), ([Step::Sync, Step::Sync, Step::Stop], None));
+    }
+
+    #[test]
+    fn limit_below_the_handover_fails_at_once() {
+        let failure = Forecast::new(Some(300 * MS), 100 * MS).unwrap_err();
+        assert_eq!(failure.refusal.code, "outage");
+    }
+
+    #[test]
+    fn transfer_with_a_limit_waits_for_a_short_pass() {
+        let mut forecast = forecast(Some(500));
+        assert_eq!([250, 201, 200].map(|ms| forecast.next_step(current(ms))), [Step::Wait, Step::Wait, Step::Stop]);
+    }
+
+    #[test]
+    fn fast_writer_stops_only_if_its_backlog_fits_the_limit() {
+        let mut forecast = forecast(Some(10_000));
+        assert_eq!([48, 48].map(|mib| forecast.next_step(behind(mib * MIB))), [Step::Sync, Step::Measure(48 * MIB)]);
+        assert!(forecast.limit_error().refusal.message.starts_with("writes outpace the link"));
+        forecast.record_rate(48 * MIB, 48_000 * MS);
+        assert_eq!(forecast.next_step(behind(10 * MIB)), Step::Measure(10 * MIB));
+        assert!(forecast.limit_error().refusal.message.starts_with("estimated downtime of 10"));
+        assert_eq!((forecast.next_step(behind(9 * MIB)), forecast.warning()), (Step::Stop, None));
+    }
+
+    #[test]
+    fn fast_writer_without_a_limit_stops_with_a_warning() {
+        let mut forecast = forecast(None);
+        assert_eq!([48, 48].map(|mib| forecast.next_step(behind(mib * MIB))), [Step::Sync, Step::Stop]);
+        assert!(forecast.warning().is_some());
+    }
+}
