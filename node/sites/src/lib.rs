@@ -7,6 +7,7 @@
 //! | requests from another site | the voter that has the connection | `grant`, `serve` |
 //! | moves and standbys | the leader, and the node that has the volumes | `groups` |
 //! | services, projects, apps and exports at other sites | the leader | `deployments` |
+//! | shared key-value stores of apps | the leader | `kv` |
 //! | connections to machines at other sites | any node, through a voter | `traffic` |
 //!
 //! Start at `protocol`. The ledger stores only configuration and ownership; a link's state and a standby's lag stay
@@ -20,6 +21,7 @@ mod grant;
 mod groups;
 mod handle;
 mod jobs;
+mod kv;
 mod link_table;
 mod links;
 mod node_streams;

@@ -231,22 +231,33 @@ impl Remote<'_> {
         sent.await.map_err(|failure| at_site(self.site, failure))
     }
 
-    /// Returns the reference to the same value at the site.
-    async fn send_secret(&self, reference: &str, in_use: Option<&str>, is_new: bool) -> Result<String> {
+    /// The name and value of a secret at this site.
+    pub(crate) fn local_secret(&self, reference: &str) -> Result<(Name, Vec<u8>)> {
         let secret =
             SecretRef::parse(reference).ok_or_else(|| Failure::invalid("secrets", reference, "NAME@VERSION"))?;
         let value = self.sites.read(|state| smartnode_secrets::decrypt_secret(state, self.tenant, &secret))?;
+        Ok((secret.name, value))
+    }
+
+    /// Whether a secret at the site has this value. `None` if the site runs version 0.5, which lacks the request.
+    pub(crate) async fn has_secret(&self, reference: &str, value: &[u8]) -> Result<Option<bool>> {
+        let (tenant, digest) = (self.tenant.clone(), Digest::of(value));
+        match self.sites.call(self.site, &Request::HasSecret { tenant, reference: reference.to_owned(), digest }).await
+        {
+            Err(failure) if failure.refusal.code == "unknown-request" => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Returns the reference to the same value at the site.
+    async fn send_secret(&self, reference: &str, in_use: Option<&str>, is_new: bool) -> Result<String> {
+        let (name, value) = self.local_secret(reference)?;
         let current = in_use.and_then(SecretRef::parse).map(|it| it.name);
-        let names = self.names_for(&secret.name, current.as_ref())?;
-        if let Some(in_use) = in_use.filter(|_| names.first() == current.as_ref()) {
-            let (tenant, digest) = (self.tenant.clone(), Digest::of(&value));
-            let request = Request::HasSecret { tenant, reference: in_use.to_owned(), digest };
-            match self.sites.call::<bool>(self.site, &request).await {
-                Ok(true) => return Ok(in_use.to_owned()),
-                // Version 0.5 lacks the request.
-                Err(failure) if failure.refusal.code != "unknown-request" => return Err(failure),
-                _ => {}
-            }
+        let names = self.names_for(&name, current.as_ref())?;
+        if let Some(in_use) = in_use.filter(|_| names.first() == current.as_ref())
+            && self.has_secret(in_use, &value).await? == Some(true)
+        {
+            return Ok(in_use.to_owned());
         }
         self.store(Content::Secret(&value), &names, is_new).await
     }

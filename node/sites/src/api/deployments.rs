@@ -14,6 +14,7 @@ use smartnode_api_types::types::{
 };
 
 use crate::access::{check_outgoing, is_local_name, may_use, not_granted};
+use crate::deployments::drift::has_drifted;
 use crate::deployments::plan::{Deployment, is_from_backup, lineage_id};
 use crate::handle::Sites;
 use crate::protocol::LinkStatus;
@@ -21,6 +22,8 @@ use crate::traffic::EXPORT_PORTS_MAX;
 
 /// Maximum sites of one deployment or domain, including this one.
 const SITES_MAX: usize = 16;
+const HELD_CAUSE: &str = "held since this cluster was restored, because the site may have a newer version";
+const DRIFT_CAUSE: &str = "the deployment was changed at that site";
 
 /// Checks that a caller may place a tenant's work at a site, and that the site will accept it.
 pub(super) fn check_target(state: &State, caller: &Caller, tenant: &Name, site: &str) -> Result<Name> {
@@ -57,10 +60,13 @@ fn set_targets(state: &State, targets: &mut Vec<SiteTarget>, mode: TargetMode, s
     let mut old = std::mem::take(targets);
     for site in sites {
         let known = old.extract_if(.., |it| it.site == site).next().filter(|it| it.mode == mode);
-        // A repeated request retries a failed version at once, and releases a held one.
+        // A repeated request retries a failed version at once, releases a held one, and undoes changes at the site.
         let known = known.filter(|it| it.error.is_none() && !is_from_backup(state, it));
         let version = lineage_id(state, mode);
-        targets.push(known.unwrap_or(SiteTarget { site, mode, version, error: None, replicas: 0 }));
+        targets.push(match known {
+            Some(known) if mode == TargetMode::Export => known,
+            known => SiteTarget { site, mode, version, error: None, replicas: known.map_or(0, |it| it.replicas) },
+        });
     }
     old.iter_mut()
         .filter(|it| it.mode == mode)
@@ -133,29 +139,31 @@ fn apply_request(
     Ok(())
 }
 
-fn held_reason(target: &SiteTarget) -> String {
+/// Why a site keeps something other than the current version, and how to replace it.
+fn overwrite_reason(cause: &str, target: &SiteTarget) -> String {
     let flag = if target.mode == TargetMode::Overflow { "--overflow" } else { "--sites" };
-    format!(
-        "held since this cluster was restored, because the site may have a newer version; compare with --site {}, \
-         then deploy again with {flag} to overwrite it",
-        target.site
-    )
+    format!("{cause}; compare with --site {}, then deploy again with {flag} to overwrite it", target.site)
 }
 
 fn view(state: &State, deployment: &Deployment, links: &BTreeMap<String, LinkStatus>) -> SiteDeployment {
     let (mut sites, mut failed_at) = (Vec::new(), None);
-    for target in &deployment.record.targets {
+    let status = state.site_status(&deployment.key).filter(|status| status.revision == deployment.revision);
+    for (target, index) in deployment.record.targets.iter().zip(0..) {
+        let is_changed = status.as_ref().is_some_and(|status| has_drifted(status.watermark, index));
         let (version, is_copy) = (deployment.version(state, target), target.mode == TargetMode::Copy);
         let is_connected = links.get(target.site.as_str()).is_some_and(|link| link.state == SiteState::Connected);
         let (progress, reason) = match (&target.error, failed_at) {
-            _ if version.is_held => (SiteTargetState::Failed, Some(held_reason(target))),
+            _ if version.is_held => (SiteTargetState::Failed, Some(overwrite_reason(HELD_CAUSE, target))),
+            (None, _) if target.version == Some(version.id) && is_changed => {
+                (SiteTargetState::Failed, Some(overwrite_reason(DRIFT_CAUSE, target)))
+            }
             (None, _) if target.version == Some(version.id) => (SiteTargetState::Deployed, None),
             (Some(error), _) if target.version == Some(version.id) => (SiteTargetState::Failed, Some(error.clone())),
             (_, Some(site)) => (SiteTargetState::Blocked, Some(format!("the rollout failed at site {site}"))),
             _ if !is_connected => (SiteTargetState::Pending, Some("the site is unreachable".to_owned())),
             _ => (SiteTargetState::Deploying, (!version.is_proven).then(|| "waiting for the local rollout".to_owned())),
         };
-        let blocks_others = progress == SiteTargetState::Failed && is_copy && !version.is_held;
+        let blocks_others = progress == SiteTargetState::Failed && is_copy && !version.is_held && !is_changed;
         failed_at = failed_at.or(blocks_others.then_some(&target.site));
         let mode = match target.mode {
             TargetMode::Copy => "copy",
@@ -172,8 +180,7 @@ fn view(state: &State, deployment: &Deployment, links: &BTreeMap<String, LinkSta
             replicas: target.replicas,
         });
     }
-    let problem =
-        state.site_status(&deployment.key).and_then(|status| status.problem).map(|(problem, _)| problem.clone());
+    let problem = status.and_then(|status| status.problem).map(|(problem, _)| problem.clone());
     let (shared_kv, ports) = (deployment.record.shares_kv, deployment.record.ports.clone());
     SiteDeployment { kind: deployment.kind, name: deployment.name.clone(), sites, shared_kv, ports, problem }
 }

@@ -3,6 +3,7 @@
 //! The other site gets ordinary services, labelled with their origin. Only the current version is ever sent, so a site
 //! that was unreachable catches up in one step.
 
+pub(crate) mod drift;
 pub(crate) mod plan;
 pub(crate) mod preflight;
 mod reconcile;

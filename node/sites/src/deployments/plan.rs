@@ -122,7 +122,9 @@ impl Deployment {
 
     pub(crate) fn version(&self, state: &State, target: &SiteTarget) -> Version {
         let is_sent = matches!(target.mode, TargetMode::Copy | TargetMode::Overflow);
-        let services = if is_sent { self.services(state) } else { Vec::new() };
+        let mut services = if is_sent { self.services(state) } else { Vec::new() };
+        // With a shared store, each run of an app's schedule must happen once.
+        services.retain(|service| !self.record.shares_kv || service.spec.job.is_none());
         let replicas =
             (target.mode == TargetMode::Overflow).then(|| services.iter().map(|it| unplaced_replicas(state, it)).sum());
         let ports = if target.mode == TargetMode::Export && self.exists(state) {

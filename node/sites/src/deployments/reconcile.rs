@@ -5,22 +5,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::limits::FRAME_BYTES_MAX;
+use fabric::Refusal;
 use fabric::model::Name;
-use fabric::{BoxFuture, Refusal, RpcKind};
 use raft_store::command::{PolicyKey, SiteAction, SiteTarget, TargetMode};
 use raft_store::state::{State, Topic};
-use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::parse_name;
 use smartnode_cluster::poll_delay;
 use tokio::time::{Instant, sleep};
 
+use super::drift::Drift;
 use super::plan::{Deployment, Version};
 use crate::handle::Sites;
-use crate::links::streams::at_site;
-use crate::pipe::{self, within};
-use crate::protocol::Request;
 use crate::remote::is_transient;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +24,8 @@ const CHANGE_DELAY: Duration = Duration::from_millis(200);
 /// A failed version is tried again this often, since the cause may be fixed at the other site.
 const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const KV_INTERVAL: Duration = Duration::from_secs(1);
-const KV_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often deployed services are compared with their originals.
+const DRIFT_INTERVAL: Duration = Duration::from_secs(15);
 const ERROR_CHARS_MAX: usize = 400;
 
 /// The text of a failure for a target's record, which names the site already.
@@ -46,7 +42,7 @@ impl Sites {
     }
 
     pub(crate) async fn run_deployment(self: Arc<Self>, key: PolicyKey) {
-        tokio::join!(self.keep_deployed(&key), self.keep_merged(&key));
+        tokio::join!(self.keep_deployed(&key), self.keep_checked(&key));
     }
 
     async fn keep_deployed(&self, key: &PolicyKey) {
@@ -129,40 +125,34 @@ impl Sites {
         has_failed
     }
 
-    async fn keep_merged(&self, key: &PolicyKey) {
+    /// Merges the shared store, compares the sites with their deployed versions, and reports the problems of both.
+    async fn keep_checked(&self, key: &PolicyKey) {
+        let stored =
+            |state: &State| state.site_deployment(key).map(|it| Drift::from_watermark(it.watermark, &it.value.targets));
+        let (mut drift, mut compared) = (self.read(stored).unwrap_or_default(), None::<(u64, Instant)>);
         while let Some(deployment) = self.deployment(key) {
-            let mut problem = None;
-            let targets = deployment
-                .record
-                .targets
-                .iter()
-                .filter(|it| deployment.record.shares_kv && it.mode == TargetMode::Copy);
-            for target in targets {
-                let failure = self.merge_store(&deployment, target.site.as_str()).await.err();
-                problem =
-                    problem.or(failure.filter(|failure| !is_transient(failure)).map(|failure| failure.refusal.message));
+            let kv_problem = self.merge_shared_store(&deployment).await;
+            if compared.is_none_or(|(revision, at)| revision != deployment.revision || at.elapsed() >= DRIFT_INTERVAL) {
+                self.compare_sites(&deployment, &mut drift).await;
+                compared = Some((deployment.revision, Instant::now()));
             }
-            self.set_problem(key, problem).await;
+            // A rollout may have outdated the comparison.
+            if self.deployment(key).is_some_and(|now| now.revision == deployment.revision) {
+                let targets = &deployment.record.targets;
+                self.set_status(key, drift.problem().or(kv_problem), drift.watermark(targets)).await;
+            }
             poll_delay(&self.cluster, KV_INTERVAL).await;
         }
     }
 
-    async fn merge_store(&self, deployment: &Deployment, site: &str) -> Result<()> {
-        let (sites, tenant, store) = (self.to_arc(), &deployment.tenant, parse_name("name", &deployment.name)?);
-        let call = |kind: RpcKind, body: Vec<u8>| -> BoxFuture<std::result::Result<Vec<u8>, Refusal>> {
-            let (sites, site, key) = (sites.clone(), site.to_owned(), (tenant.clone(), store.clone()));
-            Box::pin(async move { sites.call_kv(&site, key, kind, &body).await.map_err(|failure| *failure.refusal) })
-        };
-        Ok(self.parts.kv.merge_with_site(tenant, &store, &call).await?)
-    }
-
-    async fn call_kv(&self, site: &str, (tenant, store): (Name, Name), kind: RpcKind, body: &[u8]) -> Result<Vec<u8>> {
-        let ((), mut pipe) = self.open(site, &Request::Kv { tenant, store, kind }).await?;
-        let exchange = async {
-            pipe::send_bytes(&mut pipe, body).await?;
-            pipe::receive_result::<()>(&mut pipe).await?;
-            pipe::receive_bytes(&mut pipe, FRAME_BYTES_MAX).await
-        };
-        within(KV_TIMEOUT, "a key-value response", exchange).await.map_err(|failure| at_site(site, failure))
+    /// Returns why the store is not being merged.
+    async fn merge_shared_store(&self, deployment: &Deployment) -> Option<String> {
+        let store: Name = deployment.name.parse().ok().filter(|_| deployment.record.shares_kv)?;
+        let mut problem = None;
+        for target in deployment.record.targets.iter().filter(|it| it.mode == TargetMode::Copy) {
+            let failure = self.merge_store(target.site.as_str(), (&deployment.tenant, &store)).await.err();
+            problem = problem.or(failure.filter(|it| !is_transient(it)).map(|failure| failure.refusal.message));
+        }
+        problem
     }
 }

@@ -1,0 +1,75 @@
+//! Merges an app's shared key-value store with its counterpart at another site.
+
+use std::time::Duration;
+
+use fabric::limits::FRAME_BYTES_MAX;
+use fabric::model::{Name, ServiceRecord};
+use fabric::{BoxFuture, Refusal, RpcKind, codes};
+use raft_store::command::SITE_ORIGIN_LABEL;
+use raft_store::state::State;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::APP_LABEL;
+use tokio::io::AsyncWriteExt;
+
+use crate::grant::Granted;
+use crate::handle::Sites;
+use crate::links::streams::at_site;
+use crate::pipe::{self, Pipe, within};
+use crate::protocol::Request;
+
+const KV_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Keeps a shared store from merging with that of an unrelated app of the same name.
+pub(crate) fn check_app_origin(state: &State, granted: &Granted, app: &Name) -> Result<()> {
+    let (site, tenant) = (granted.site(), granted.tenant());
+    let has_label = |service: &ServiceRecord, key: &str, value: &str| {
+        service.spec.machine.labels.get(key).is_some_and(|it| it == value)
+    };
+    match state
+        .services_of(tenant)
+        .all(|it| !has_label(it, APP_LABEL, app.as_str()) || has_label(it, SITE_ORIGIN_LABEL, site))
+    {
+        true => Ok(()),
+        false => {
+            Err(Failure::new(codes::EXISTS, format!("app {app} already exists, and site {site} did not create it")))
+        }
+    }
+}
+
+impl Sites {
+    pub(crate) async fn merge_store(&self, site: &str, (tenant, store): (&Name, &Name)) -> Result<()> {
+        let sites = self.to_arc();
+        let call = |kind: RpcKind, body: Vec<u8>| -> BoxFuture<std::result::Result<Vec<u8>, Refusal>> {
+            let (sites, site, key) = (sites.clone(), site.to_owned(), (tenant.clone(), store.clone()));
+            Box::pin(async move { sites.call_kv(&site, key, kind, &body).await.map_err(|failure| *failure.refusal) })
+        };
+        Ok(self.parts.kv.merge_with_site(tenant, store, &call).await?)
+    }
+
+    async fn call_kv(&self, site: &str, (tenant, store): (Name, Name), kind: RpcKind, body: &[u8]) -> Result<Vec<u8>> {
+        let ((), mut pipe) = self.open(site, &Request::Kv { tenant, store, kind }).await?;
+        let exchange = async {
+            pipe::send_bytes(&mut pipe, body).await?;
+            pipe::receive_result::<()>(&mut pipe).await?;
+            pipe::receive_bytes(&mut pipe, FRAME_BYTES_MAX).await
+        };
+        within(KV_TIMEOUT, "a key-value response", exchange).await.map_err(|failure| at_site(site, failure))
+    }
+
+    /// Serves the message that follows [`Request::Kv`].
+    pub(crate) async fn serve_kv(&self, (tenant, store): (&Name, &Name), kind: RpcKind, mut pipe: Pipe) {
+        let served = async {
+            let body = pipe::receive_bytes(&mut pipe, FRAME_BYTES_MAX).await?;
+            Ok(self.parts.kv.serve_site(tenant, store, kind, &body).await?)
+        };
+        match within(KV_TIMEOUT, "a key-value message", served).await {
+            Ok(response) => {
+                let _ = pipe::reply(&mut pipe, Ok(())).await;
+                let _ = pipe::send_bytes(&mut pipe, &response).await;
+                let _ = pipe.writer.shutdown().await;
+            }
+            Err(failure) => pipe::finish::<()>(pipe, Err(failure)).await,
+        }
+    }
+}
