@@ -6,9 +6,13 @@ use std::time::Duration;
 
 use fabric::{Digest, NodeId, RateLimiter, SiteConnection};
 use parking_lot::Mutex;
+use raft_store::command::SiteLink;
+use raft_store::state::State;
 use smartnode_api_types::types::SiteState;
 use tokio::sync::Semaphore;
 
+use crate::links::revocation::OpenRequests;
+use crate::links::secrets::terms;
 use crate::pipe::Budget;
 use crate::protocol::{Lane, LinkStatus};
 
@@ -32,6 +36,7 @@ pub(crate) struct SiteLimits {
     pub incoming: Arc<Budget>,
     pub outgoing: Arc<Budget>,
     pub requests: Arc<Semaphore>,
+    pub open: OpenRequests,
     pub rate: RateLimiter<Lane>,
     /// Slots for incoming images.
     pub transfers: Semaphore,
@@ -45,10 +50,20 @@ impl Default for SiteLimits {
             incoming: Arc::default(),
             outgoing: Arc::default(),
             requests,
+            open: OpenRequests::default(),
             rate: RateLimiter::new(window, window),
             transfers: Semaphore::new(TRANSFERS_MAX),
             last_description: Default::default(),
         }
+    }
+}
+
+impl SiteLimits {
+    /// Writes also keep to the peer's limit, so that its buffers stay empty.
+    fn set_rates(&self, link: &SiteLink) {
+        let (own, peer) = (link.grant.bytes_per_s, link.peer_grant.bytes_per_s);
+        self.incoming.set_rate(own);
+        self.outgoing.set_rate([own, peer].into_iter().filter(|rate| *rate > 0).min().unwrap_or(0));
     }
 }
 
@@ -91,13 +106,16 @@ impl LinkTable {
         }
     }
 
-    /// Closes the connections of links that were removed, or whose key or grant has changed.
-    pub(crate) fn enforce(&self, terms: impl Fn(&str) -> Option<Digest>) {
+    /// Closes the connections of links that were removed or whose key has changed, and applies the others' grants.
+    pub(crate) fn enforce(&self, state: &State) {
         self.0.lock().retain(|site, entry| {
-            let current = terms(site);
+            state.site_link(site).into_iter().for_each(|link| entry.limits.set_rates(link));
+            entry.limits.open.enforce(state, site);
+            let current = terms(state, site);
             let outdated = entry.connections.extract_if(.., |it| Some(it.terms) != current);
             outdated.for_each(|it| it.connection.close("the link was changed or removed"));
-            current.is_some()
+            // A node without the key may still have relayed streams.
+            state.site_link(site).is_some()
         });
     }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -129,26 +130,37 @@ pub(crate) async fn splice(a: Pipe, b: Pipe) {
 
 /// A byte rate that all streams of a link share in one direction.
 #[derive(Debug, Default)]
-pub(crate) struct Budget(Mutex<LeakyBucket<Instant>>);
+pub(crate) struct Budget {
+    bucket: Mutex<LeakyBucket<Instant>>,
+    /// 0 for no limit.
+    bytes_per_s: AtomicU64,
+}
 
 impl Budget {
-    /// Returns when the stream may continue.
-    fn charge(&self, bytes: usize, bytes_per_s: u64) -> Instant {
-        let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
-        self.0.lock().charge_with_slack(cost, Instant::now(), TURN)
+    pub(crate) fn set_rate(&self, bytes_per_s: u64) {
+        self.bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
+    }
+
+    fn rate(&self) -> Option<f64> {
+        Some(self.bytes_per_s.load(Ordering::Relaxed)).filter(|rate| *rate > 0).map(|rate| rate as f64)
+    }
+
+    /// Returns when the stream may continue; `None` if there is no limit.
+    fn charge(&self, bytes: usize) -> Option<Instant> {
+        let cost = Duration::from_secs_f64(bytes as f64 / self.rate()?);
+        Some(self.bucket.lock().charge_with_slack(cost, Instant::now(), TURN))
     }
 }
 
 pub(crate) struct Throttled<S> {
     stream: S,
     budget: Arc<Budget>,
-    bytes_per_s: u64,
     pause: Pin<Box<Sleep>>,
 }
 
 impl<S> Throttled<S> {
-    pub(crate) fn new(stream: S, budget: Arc<Budget>, bytes_per_s: u64) -> Self {
-        Throttled { stream, budget, bytes_per_s, pause: Box::pin(sleep_until(Instant::now())) }
+    pub(crate) fn new(stream: S, budget: Arc<Budget>) -> Self {
+        Throttled { stream, budget, pause: Box::pin(sleep_until(Instant::now())) }
     }
 
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -156,8 +168,9 @@ impl<S> Throttled<S> {
     }
 
     fn charge(&mut self, bytes: usize) {
-        let until = self.budget.charge(bytes, self.bytes_per_s);
-        self.pause.as_mut().reset(until);
+        if let Some(until) = self.budget.charge(bytes) {
+            self.pause.as_mut().reset(until);
+        }
     }
 }
 
@@ -174,7 +187,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Throttled<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_turn(cx));
-        let turn = (self.bytes_per_s as f64 * TURN.as_secs_f64()).ceil() as usize;
+        let turn = self.budget.rate().map_or(usize::MAX, |rate| (rate * TURN.as_secs_f64()).ceil() as usize);
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &bytes[..bytes.len().min(turn)]))?;
         self.charge(written);
         Poll::Ready(Ok(written))
@@ -196,8 +209,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn streams_of_a_link_share_its_bandwidth() {
         let (budget, start) = (Arc::new(Budget::default()), Instant::now());
-        let write = async || Throttled::new(tokio::io::sink(), budget.clone(), 100_000).write_all(&[0; 250_000]).await;
-        tokio::try_join!(write(), write()).unwrap();
+        let [mut first, mut second] = [(); 2].map(|()| Throttled::new(tokio::io::sink(), budget.clone()));
+        first.write_all(&[0; 250_000]).await.unwrap();
+        budget.set_rate(100_000);
+        tokio::try_join!(first.write_all(&[0; 250_000]), second.write_all(&[0; 250_000])).unwrap();
         assert!((4.9..5.1).contains(&start.elapsed().as_secs_f64()), "{:?}", start.elapsed());
     }
 

@@ -4,20 +4,20 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use fabric::Digest;
-use fabric::limits::{FRAME_BYTES_MAX, REQUEST_READ_TIMEOUT};
+use fabric::limits::REQUEST_READ_TIMEOUT;
 use fabric::model::{Name, SecretRef};
-use raft_store::command::SITE_ORIGIN_LABEL;
+use raft_store::state::State;
 use serde_json::Value;
 use smartnode_api_types::backend::{Caller, Method, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::redact::Redaction;
-use smartnode_api_types::types::APP_LABEL;
 use tokio::io::AsyncWriteExt;
 
 use crate::deployments::preflight::check_needs;
 use crate::grant::{Authorized, Granted, Unchecked};
 use crate::handle::Sites;
+use crate::kv::check_app_origin;
 use crate::link_table::SiteLimits;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Description, Lane, Request};
@@ -27,7 +27,6 @@ const REQUESTS_PER_SECOND: u64 = 500;
 const CONNECTIONS_PER_SECOND: u64 = 5_000;
 /// Each description can be a ledger write, and no tenant's limit applies to it.
 const DESCRIBE_PAUSE: Duration = Duration::from_secs(1);
-const KV_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What remains to be done with a stream after its request has succeeded.
 pub(crate) enum Continuation {
@@ -82,21 +81,27 @@ impl Sites {
             if request.needs_linearizable_read() && self.cluster.ledger().linearizable().await.is_err() {
                 return Err(disconnected());
             }
-            let (granted, request) = match self.read(|state| request.authorize(state, site))? {
-                Authorized::Describe(peer) => return self.serve_describe(site, &peer, from, limits).await.map(reply),
+            let (granted, authorized) = match self.read(|state| request.clone().authorize(state, site))? {
+                Authorized::Describe(peer) => {
+                    return Ok((reply(self.serve_describe(site, &peer, from, limits).await?), None));
+                }
                 Authorized::InTenant(granted, request) => (granted, request),
             };
             caller = Some(granted.caller().clone());
             // Waiting connections and long polls must not block other requests. The stream limit bounds them.
             let _permit = (lane != Lane::Traffic
-                && !matches!(&request, Request::Call { method, .. } if method == "GET"))
+                && !matches!(&authorized, Request::Call { method, .. } if method == "GET"))
             .then_some(permit);
-            self.dispatch(&granted, request).await
+            let continuation = self.dispatch(&granted, authorized).await?;
+            let check = move |state: &State| request.check_still_granted(state, &granted);
+            Ok((continuation, Some(self.watch_grant(site, check)?)))
         };
-        let continuation = match handled.await {
-            Ok(Continuation::Reply(value)) => return pipe::finish(pipe, Ok(value)).await,
+        let (continuation, mut pipe) = match handled.await {
+            Ok((Continuation::Reply(value), _)) => return pipe::finish(pipe, Ok(value)).await,
+            Ok((continuation, Some(open))) => (continuation, open.guard(pipe)),
+            // A description has no continuation.
+            Ok((_, None)) => return,
             Err(failure) => return pipe::finish::<()>(pipe, Err(self.redact(caller, failure))).await,
-            Ok(continuation) => continuation,
         };
         if pipe::reply(&mut pipe, Ok(())).await.is_ok() {
             self.continue_stream(continuation, limits, pipe).await;
@@ -153,24 +158,10 @@ impl Sites {
                 Continuation::Splice(self.connect_export(granted, &export, port).await?)
             }
             Request::Kv { store, kind, .. } => {
-                self.check_app_origin(granted, &store)?;
+                self.read(|state| check_app_origin(state, granted, &store))?;
                 Continuation::Kv(tenant.clone(), store, kind)
             }
         })
-    }
-
-    /// Keeps a shared store from merging with that of an unrelated app of the same name.
-    fn check_app_origin(&self, granted: &Granted, app: &Name) -> Result<()> {
-        let origins: Vec<Option<String>> = self.read(|state| {
-            let labels = state.services_of(granted.tenant()).map(|service| &service.spec.machine.labels);
-            let of_app = labels.filter(|labels| labels.get(APP_LABEL).is_some_and(|name| name == app.as_str()));
-            of_app.map(|labels| labels.get(SITE_ORIGIN_LABEL).cloned()).collect()
-        });
-        if origins.iter().all(|origin| origin.as_deref() == Some(granted.site())) {
-            return Ok(());
-        }
-        let message = format!("app {app} already exists, and site {} did not create it", granted.site());
-        Err(Failure::new(fabric::codes::EXISTS, message))
     }
 
     /// A node that is cut off from its cluster may have missed an unlink, so it stops serving links, as it does tokens.
@@ -242,18 +233,7 @@ impl Sites {
             }
             Continuation::Kv(tenant, store, kind) => {
                 let _permit = limits.requests.acquire().await;
-                let served = async {
-                    let body = pipe::receive_bytes(&mut pipe, FRAME_BYTES_MAX).await?;
-                    Ok(self.parts.kv.serve_site(&tenant, &store, kind, &body).await?)
-                };
-                match within(KV_TIMEOUT, "a key-value message", served).await {
-                    Ok(response) => {
-                        let _ = pipe::reply(&mut pipe, Ok(())).await;
-                        let _ = pipe::send_bytes(&mut pipe, &response).await;
-                        let _ = pipe.writer.shutdown().await;
-                    }
-                    Err(failure) => pipe::finish::<()>(pipe, Err(failure)).await,
-                }
+                self.serve_kv((&tenant, &store), kind, pipe).await;
             }
         }
     }

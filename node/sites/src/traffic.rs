@@ -189,7 +189,9 @@ impl Sites {
         // Any member can set these labels, so the exporting site must be trusted in this tenant.
         self.read(|state| require_member(state, site, tenant))?;
         let ((), pipe) = self.open(site, &Request::Export { tenant: tenant.clone(), export, port }).await?;
-        Ok(pipe::into_duplex(pipe))
+        let (exporter, tenant) = (site.clone(), tenant.clone());
+        let open = self.watch_grant(site, move |state| require_member(state, &exporter, &tenant))?;
+        Ok(pipe::into_duplex(open.guard(pipe)))
     }
 
     /// Creates, updates or deletes the service that gives another site's export a local name and address.

@@ -27,6 +27,8 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 const STAGGER: Duration = Duration::from_millis(300);
 /// How often this site checks whether its own addresses have changed.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(5);
+/// A peer that cannot dial sends no description when the deletion of a tenant changes its grant.
+const DESCRIPTION_TTL: Duration = Duration::from_secs(60);
 /// A link pauses once its claim has been refused for this long, so it cannot take over in a later outage of the
 /// other copy. The peer needs about 6 s to notice that a copy is gone.
 const REFUSED_CLAIM_TIMEOUT: Duration = Duration::from_secs(8);
@@ -122,18 +124,18 @@ impl Sites {
         }
     }
 
-    /// Exchanges descriptions now, and whenever this site's has changed.
+    /// Exchanges descriptions now, whenever this site's has changed, and when the peer's may have.
     async fn keep_described<T>(&self, site: &str, address: SocketAddr) -> T {
-        let mut sent = None;
+        let (mut sent, mut sent_at) = (None, Instant::now());
         loop {
             let own = self
                 .read(|state| state.site_link(site).map(|link| link.grant.clone()))
                 .map(|grant| self.describe(&grant));
-            if let Some(own) = own.filter(|own| sent.as_ref() != Some(own))
+            if let Some(own) = own.filter(|own| sent.as_ref() != Some(own) || sent_at.elapsed() >= DESCRIPTION_TTL)
                 && let Ok(peer) = self.call::<Description>(site, &Request::Describe(own.clone())).await
                 && self.learn(site, &peer, address).await.is_ok()
             {
-                sent = Some(own);
+                (sent, sent_at) = (Some(own), Instant::now());
             }
             sleep(DESCRIBE_INTERVAL).await;
         }

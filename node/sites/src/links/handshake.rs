@@ -272,7 +272,7 @@ impl Sites {
     }
 
     pub(crate) fn enforce_links(&self) {
-        self.read(|state| self.links.enforce(|site| terms(state, site)));
+        self.read(|state| self.links.enforce(state));
     }
 }
 

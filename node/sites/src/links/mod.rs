@@ -3,6 +3,7 @@
 pub(crate) mod claims;
 pub(crate) mod dial;
 pub(crate) mod handshake;
+pub(crate) mod revocation;
 pub(crate) mod secrets;
 pub(crate) mod streams;
 

@@ -51,5 +51,5 @@ pub(crate) fn is_valid_proof(secret: &[u8; 32], end: End, binding: &[u8; 32], pr
 pub(crate) fn terms(state: &State, site: &str) -> Option<Digest> {
     let link = state.site_link(site)?;
     let key = LinkSecrets::open(state, site, link).ok()?.key?;
-    Some(Digest::of(&[&key, format!("{:?}{:?}", link.grant, state.link_claims(site)).as_bytes()].concat()))
+    Some(Digest::of(&[&key, format!("{:?}", state.link_claims(site)).as_bytes()].concat()))
 }

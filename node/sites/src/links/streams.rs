@@ -37,19 +37,16 @@ impl Sites {
         voters
     }
 
-    /// Applies the bandwidth limits. Writes also keep to the peer's limit, so that its buffers stay empty.
-    pub(crate) fn throttle(&self, site: &str, lane: Lane, mut pipe: Pipe) -> Pipe {
-        let rates =
-            self.read(|state| state.site_link(site).map(|link| [link.grant.bytes_per_s, link.peer_grant.bytes_per_s]));
-        let ([own, peer], limits) =
-            (rates.filter(|_| lane != Lane::Control).unwrap_or_default(), self.links.limits(site));
-        if own > 0 {
-            pipe.reader = Box::new(Throttled::new(pipe.reader, limits.incoming.clone(), own));
+    /// Applies the link's bandwidth limits, including later changes.
+    pub(crate) fn throttle(&self, site: &str, lane: Lane, pipe: Pipe) -> Pipe {
+        if lane == Lane::Control {
+            return pipe;
         }
-        if let Some(rate) = [own, peer].into_iter().filter(|rate| *rate > 0).min() {
-            pipe.writer = Box::new(Throttled::new(pipe.writer, limits.outgoing.clone(), rate));
+        let limits = self.links.limits(site);
+        Pipe {
+            reader: Box::new(Throttled::new(pipe.reader, limits.incoming.clone())),
+            writer: Box::new(Throttled::new(pipe.writer, limits.outgoing.clone())),
         }
-        pipe
     }
 
     async fn open_direct(&self, site: &str, lane: Lane) -> Result<Pipe> {
