@@ -100,6 +100,7 @@ mod services;
 mod sharing;
 mod sink_losses;
 mod sinks;
+mod site_checks;
 mod site_safety;
 mod sites;
 mod slow_links;
