@@ -25,17 +25,20 @@ pub(super) fn copy_stays_within_the_maximum_loss(host: &Host) {
     host.use_clock(host.slow_clock());
     ensure_second_node(host);
     assert_eq!(host.run("stat --file-system --format=%T /sys/fs/cgroup"), "cgroup2fs");
-    host.defer("sn machine delete fast --wait; sn volume delete fast");
+    // The second node is a worker, which stores no copies, so the writer runs there.
+    host.defer("sn node uncordon n1; sn machine delete fast --wait; sn volume delete fast");
     host.run(&format!(
         "sn image from-host perl /usr/bin/perl; sn volume create fast --size 128MiB --copies 1 --every 1s --max-loss 30s
-        sn machine create fast --image perl --node n1 --network none --memory 256MiB -v fast:/data --wait \
-            -- /usr/bin/perl -e '{WRITER}'"
+        sn node cordon n1
+        sn machine create fast --image perl --network none --memory 256MiB -v fast:/data --wait \
+            -- /usr/bin/perl -e '{WRITER}'
+        sn node uncordon n1"
     ));
-    until_running(host, "fast", "n1");
-    assert_eq!(until_synced(host, "fast"), "n2");
-    host.defer("tc qdisc delete dev to-n2 root");
+    until_running(host, "fast", "n2");
+    assert_eq!(until_synced(host, "fast"), "n1");
+    host.defer("tc -n n2 qdisc delete dev eth0 root");
     host.run(&format!(
-        r#"tc qdisc replace dev to-n2 root tbf rate {LINK_BYTES_PER_SEC}bps burst 64kb latency 50ms
+        r#"tc -n n2 qdisc replace dev eth0 root tbf rate {LINK_BYTES_PER_SEC}bps burst 64kb latency 50ms
         sn machine exec fast -- /usr/bin/perl -e 'open F, ">", "/data/go" or die'"#
     ));
 
