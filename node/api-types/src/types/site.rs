@@ -271,7 +271,7 @@ pub struct SiteDeployment {
     /// The TCP ports of an export.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<u16>,
-    /// What was changed at another site, or why the key-value store is not being merged.
+    /// A change at another site, or the reason why the key-value store is not being merged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }

@@ -341,9 +341,9 @@ impl Sites {
                 Ok((take, Some(group), false))
             }
             (Ok(group), None | Some(false), _) if group.phase() == Phase::Primary => {
-                let (begun, _) = self.begin(write, (tenant, name), site.unwrap_or(group.site()), None).await?;
+                let (saved, _) = self.begin(write, (tenant, name), site.unwrap_or(group.site()), None).await?;
                 self.rehearse_transfer(write, &group).await?;
-                Ok((give, begun, false))
+                Ok((give, saved, false))
             }
             (Ok(group), ..) if group.phase() == Phase::Primary => {
                 Err(conflict(format!("{name} is already at this site")))

@@ -60,7 +60,7 @@ fn portable(mut template: MachineSpec) -> MachineSpec {
     template
 }
 
-/// What has happened to the copy of a service, apart from its secrets' values. `replicas` overrides the original's.
+/// Names the difference between a service and its copy, ignoring secret values. `replicas` overrides the original's.
 fn difference(original: &Deployed, copy: &Deployed, replicas: Option<u32>) -> Option<&'static str> {
     let scaling = original.spec.scaling.as_ref().filter(|_| replicas.is_none());
     let is_changed = portable(copy.spec.machine.clone()) != portable(original.spec.machine.clone())
