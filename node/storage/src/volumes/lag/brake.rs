@@ -30,12 +30,25 @@ struct Cycle {
     window: Duration,
     /// The time at which the writes so far would have ended at the permitted rate.
     paid_until: Duration,
+    bytes_per_sec: u64,
 }
 
 impl Cycle {
+    fn new(window: Duration, bytes_per_sec: u64) -> Self {
+        Cycle { window, paid_until: Duration::ZERO, bytes_per_sec: bytes_per_sec.max(1) }
+    }
+
+    /// Applies another rate to the rest of the hold, since the first estimates of a link can be far off.
+    fn set_rate(&mut self, bytes_per_sec: u64, now: Duration) {
+        let previous = std::mem::replace(&mut self.bytes_per_sec, bytes_per_sec.max(1));
+        if let Some(rest) = self.paid_until.checked_sub(now) {
+            self.paid_until = now + rest.mul_f64(previous as f64 / self.bytes_per_sec as f64);
+        }
+    }
+
     /// Charges the writes of a window that began at `opened_at`, and sizes the next one.
-    fn charge(&mut self, bytes: u64, bytes_per_sec: u64, opened_at: Duration) {
-        let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_sec.max(1) as f64);
+    fn charge(&mut self, bytes: u64, opened_at: Duration) {
+        let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_sec as f64);
         self.paid_until = self.paid_until.max(opened_at) + cost;
         self.window = self.window.mul_f64(CYCLE.div_duration_f64(cost.max(CYCLE / 2))).clamp(WINDOW_MIN, CYCLE);
     }
@@ -54,7 +67,7 @@ pub(crate) fn run(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>)
 }
 
 fn run_cycles(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>) -> io::Result<()> {
-    let mut cycle = Cycle { window: WINDOW_INITIAL, paid_until: Duration::ZERO };
+    let mut cycle = Cycle::new(WINDOW_INITIAL, 0);
     let added = |node| meter.lock().copies.get(&node).map_or(0, |copy| copy.added_bytes);
     let (throttle, close) = (|| meter.lock().throttle, || device.gate.close(|| device.root_if_mounted()));
     let (mut counted, mut opened_at) = (None, boottime());
@@ -69,10 +82,14 @@ fn run_cycles(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>) -> 
         }
         tracer.lock().poll();
         let total = added(limit.node);
+        cycle.set_rate(limit.bytes_per_sec, boottime());
         if let Some((_, before)) = counted.replace((limit.node, total)).filter(|(node, _)| *node == limit.node) {
-            cycle.charge(total.saturating_sub(before), limit.bytes_per_sec, opened_at);
+            cycle.charge(total.saturating_sub(before), opened_at);
         }
-        while boottime() < cycle.paid_until && throttle().is_some() && (device.gate.is_fresh() || close()?) {
+        while let Some(limit) = throttle().filter(|_| boottime() < cycle.paid_until)
+            && (device.gate.is_fresh() || close()?)
+        {
+            cycle.set_rate(limit.bytes_per_sec, boottime());
             meter.lock().held_at = Some(boottime());
             sleep(cycle.paid_until.saturating_sub(boottime()).min(HOLD_POLL_INTERVAL));
         }
@@ -90,11 +107,11 @@ mod tests {
     #[test]
     fn cycles_hold_a_writer_to_the_permitted_rate() {
         let (limit, writer) = (10 << 20, 500u64 << 20);
-        let mut cycle = Cycle { window: WINDOW_INITIAL, paid_until: Duration::ZERO };
+        let mut cycle = Cycle::new(WINDOW_INITIAL, limit);
         let (mut now, mut total, mut last_cycle) = (Duration::ZERO, 0, Duration::ZERO);
         while now < Duration::from_secs(60) {
             let (written, ended) = ((writer as f64 * cycle.window.as_secs_f64()) as u64, now + cycle.window);
-            cycle.charge(written, limit, now);
+            cycle.charge(written, now);
             (last_cycle, now, total) =
                 (ended.max(cycle.paid_until) - now, ended.max(cycle.paid_until), total + written);
         }
@@ -104,8 +121,16 @@ mod tests {
 
     #[test]
     fn window_opens_fully_for_a_slow_writer() {
-        let mut cycle = Cycle { window: WINDOW_MIN, paid_until: Duration::ZERO };
-        (0..12).for_each(|_| cycle.charge(0, 1, Duration::ZERO));
+        let mut cycle = Cycle::new(WINDOW_MIN, 1);
+        (0..12).for_each(|_| cycle.charge(0, Duration::ZERO));
         assert_eq!(cycle.window, CYCLE);
+    }
+
+    #[test]
+    fn higher_rate_shortens_a_running_hold() {
+        let mut cycle = Cycle::new(WINDOW_INITIAL, 1 << 10);
+        cycle.charge(9 << 10, Duration::ZERO);
+        cycle.set_rate(8 << 10, Duration::from_secs(1));
+        assert_eq!(cycle.paid_until, Duration::from_secs(2));
     }
 }

@@ -14,8 +14,10 @@ use crate::volumes::{VolumeActivity, WorkDone};
 
 /// A shorter transfer includes so much latency that it shows only a lower bound of the rate.
 const FIRM_SAMPLE: Duration = Duration::from_secs(1);
-/// A smaller transfer says little about the link's rate.
-const SAMPLE_BYTES_MIN: u64 = 2 << 20;
+/// A smaller transfer says little about the link's rate. A larger one would hide a slow link for seconds.
+const SAMPLE_BYTES_MIN: u64 = 256 << 10;
+/// A window with less data may have been spent on reading scattered blocks.
+const WINDOW_BYTES_MIN: u64 = 1 << 20;
 /// Each confirmation costs a round trip, so it covers this many seconds at the known rate.
 const SAMPLE_SECS: u64 = 2;
 /// A link that has become slower is noticed after one or two of these.
@@ -45,6 +47,8 @@ pub(crate) struct CopyMeter {
     window: Span,
     /// Whether the rate was measured in this round. Its first sample is small, since the link may have become slower.
     is_measured: bool,
+    /// The time that a confirmation takes without data. Measured before each round that is large enough for a sample.
+    latency: Option<Duration>,
 }
 
 /// Bytes that were handed to the stream since some time. Its buffers hide how many have arrived.
@@ -70,12 +74,29 @@ impl CopyMeter {
         (self.written, self.written_blocks, self.round_blocks, self.progress_at) =
             (BlockSet::default(), 0, blocks, now);
         self.is_measured = false;
+        self.latency = self.latency.filter(|_| blocks * BLOCK < SAMPLE_BYTES_MIN);
+    }
+
+    pub(crate) fn needs_latency(&self) -> bool {
+        self.latency.is_none()
+    }
+
+    /// Records a round trip without data. A long one means that the copy was busy, which says nothing about the next.
+    pub(crate) fn record_latency(&mut self, took: Duration, now: Duration) {
+        self.latency = Some(took.min(WINDOW));
+        self.begin_sending(now);
+    }
+
+    /// The rate that the unconfirmed data cannot have exceeded, once that is informative.
+    fn upper_bound(&self, now: Duration) -> Option<u64> {
+        let arrived_by = now.saturating_sub(self.latency.unwrap_or_default());
+        let is_telling = self.unconfirmed.bytes >= SAMPLE_BYTES_MIN && arrived_by >= self.unconfirmed.since + WINDOW;
+        is_telling.then(|| self.unconfirmed.rate(arrived_by))
     }
 
     /// The rate at which the copy receives, once it has been measured.
     pub(crate) fn bytes_per_sec(&self, now: Duration) -> Option<u64> {
-        let is_telling = self.unconfirmed.bytes >= SAMPLE_BYTES_MIN && now >= self.unconfirmed.since + WINDOW;
-        self.bytes_per_sec.into_iter().chain(is_telling.then(|| self.unconfirmed.rate(now))).min()
+        self.bytes_per_sec.into_iter().chain(self.upper_bound(now)).min()
     }
 
     /// Starts to time a transfer.
@@ -89,28 +110,29 @@ impl CopyMeter {
         (self.round_blocks, self.progress_at) = (self.round_blocks.saturating_sub(blocks), now);
         self.unconfirmed.bytes += bytes;
         self.window.bytes += bytes;
-        if now >= self.window.since + WINDOW && self.window.bytes >= SAMPLE_BYTES_MIN / 2 {
+        if now >= self.window.since + WINDOW && self.window.bytes >= WINDOW_BYTES_MIN {
             self.bytes_per_sec = Some(self.window.rate(now).min(self.bytes_per_sec.unwrap_or(u64::MAX)));
             self.window = Span { bytes: 0, since: now };
         }
     }
 
+    /// The data between two confirmations, in whole blocks.
+    pub(crate) fn sample_bytes(&self) -> u64 {
+        let due_bytes = self.bytes_per_sec.filter(|_| self.is_measured).unwrap_or(0).saturating_mul(SAMPLE_SECS);
+        due_bytes.max(SAMPLE_BYTES_MIN) / BLOCK * BLOCK
+    }
+
     /// Whether to wait for a confirmation now. `is_last` is whether a pause in the transfer follows anyway.
     pub(crate) fn needs_confirmation(&self, is_last: bool) -> bool {
-        let due_bytes =
-            self.bytes_per_sec.filter(|_| self.is_measured && !is_last).unwrap_or(0).saturating_mul(SAMPLE_SECS);
-        self.unconfirmed.bytes >= due_bytes.max(SAMPLE_BYTES_MIN)
+        self.unconfirmed.bytes >= if is_last { SAMPLE_BYTES_MIN } else { self.sample_bytes() }
     }
 
     /// Records that everything sent has arrived.
     pub(crate) fn record_confirmation(&mut self, now: Duration) {
         if self.unconfirmed.bytes >= SAMPLE_BYTES_MIN {
             let sample = self.unconfirmed.rate(now);
-            let upper_bound = match now.saturating_sub(self.unconfirmed.since) {
-                took if took >= FIRM_SAMPLE => sample,
-                took if took >= WINDOW => 2 * sample,
-                _ => u64::MAX,
-            };
+            let is_firm = now >= self.unconfirmed.since + FIRM_SAMPLE;
+            let upper_bound = if is_firm { sample } else { self.upper_bound(now).unwrap_or(u64::MAX) };
             self.bytes_per_sec = Some(self.bytes_per_sec.unwrap_or(0).clamp(sample, upper_bound));
             self.is_measured = true;
         }
@@ -223,10 +245,21 @@ mod tests {
         let (mut meter, ms) =
             (CopyMeter { bytes_per_sec: Some(100 * MIB), ..CopyMeter::default() }, Duration::from_millis);
         meter.begin_round(1 << 20, ms(0));
-        meter.record_sent(0, 2 * MIB, ms(0));
+        meter.record_latency(ms(50), ms(0));
+        meter.record_sent(0, meter.sample_bytes(), ms(0));
         assert!(meter.needs_confirmation(false));
-        meter.record_confirmation(ms(500));
-        meter.record_sent(0, 2 * MIB, ms(500));
-        assert_eq!((meter.bytes_per_sec(ms(500)), meter.needs_confirmation(false)), (Some(8 * MIB), false));
+        assert_eq!(meter.bytes_per_sec(ms(300)), Some(MIB));
+        meter.record_confirmation(ms(550));
+        assert_eq!((meter.bytes_per_sec(ms(550)), meter.sample_bytes()), (Some(MIB / 2), MIB));
+    }
+
+    #[test]
+    fn latency_does_not_lower_the_rate() {
+        let (mut meter, ms) =
+            (CopyMeter { bytes_per_sec: Some(100 * MIB), ..CopyMeter::default() }, Duration::from_millis);
+        meter.record_latency(ms(300), ms(0));
+        meter.record_sent(0, meter.sample_bytes(), ms(0));
+        meter.record_confirmation(ms(310));
+        assert_eq!(meter.bytes_per_sec(ms(310)), Some(100 * MIB));
     }
 }

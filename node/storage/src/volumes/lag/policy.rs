@@ -12,7 +12,7 @@ use super::Throttle;
 
 const ROUNDS_PER_ALLOWANCE: f64 = 4.0;
 /// Used until a transfer has been measured. It starts syncs, but slows no writer.
-const ASSUMED_BYTES_PER_SEC: u64 = 4 << 20;
+const ASSUMED_BYTES_PER_SEC: u64 = 1 << 20;
 /// Pressure is a node's backlog, relative to the backlog at which throttling starts.
 const SYNC_PRESSURE: f64 = 0.5;
 const RELEASE_PRESSURE: f64 = 0.4;

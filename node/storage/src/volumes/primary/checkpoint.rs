@@ -2,6 +2,7 @@
 //! and commits the checkpoint on each receiving node.
 
 use std::io;
+use std::time::Duration;
 
 use fabric::{NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
@@ -19,6 +20,8 @@ use crate::volumes::{SyncResult, VolumeError, boottime, is_backup, is_real_node}
 
 /// Maximum passes per sync before writers are paused.
 const PASSES_MAX: usize = 3;
+/// A spool's checkpoint is dated at the start of its sync. After this long, the next sync starts the spool.
+const SPOOL_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// A volume of the set, locked for this sync.
 pub(crate) struct Source<'a> {
@@ -51,6 +54,10 @@ impl<'a> Source<'a> {
 
     fn spool(&self, node: NodeId) -> Option<&spool::Spool> {
         self.live.spool(node).filter(|_| self.member.copies.contains(&node))
+    }
+
+    fn prefers_spool(&self) -> bool {
+        self.member.copies.iter().filter_map(|node| self.live.replicas.get(node)).any(Replica::prefers_spool)
     }
 
     fn is_ready(&self, node: NodeId, may_spool: bool) -> bool {
@@ -113,6 +120,7 @@ pub(crate) async fn sync(
     preempt: &Preemption,
 ) -> Result<Vec<SyncResult>, VolumeError> {
     drop_blocked_copies(set, &mut sources);
+    let started = boottime();
     for _ in 0..PASSES_MAX {
         // The earlier checkpoints of a set are useful only together.
         let keeps_earlier = sources.iter().any(|source| source.live.verification.is_some());
@@ -126,7 +134,10 @@ pub(crate) async fn sync(
         drop_blocked_copies(set, &mut sources);
         let is_spooling = |source: &Source<'_>| source.member.copies.iter().any(|node| source.spool(*node).is_some());
         let is_hurried = |source: &Source<'_>| source.live.meter.lock().is_hurried(boottime());
-        if !caught_up.contains(&false) || sources.iter().any(|source| is_spooling(source) || is_hurried(source)) {
+        let is_late = set.may_spool && boottime() > started + SPOOL_DELAY_MAX;
+        let must_end =
+            |source: &Source<'_>| is_spooling(source) || is_hurried(source) || (is_late && source.prefers_spool());
+        if !caught_up.contains(&false) || sources.iter().any(must_end) {
             break;
         }
     }

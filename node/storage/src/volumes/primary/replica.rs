@@ -142,22 +142,39 @@ impl Replica {
         self.meter.shared.lock().transfers.remove(&self.meter.node);
     }
 
-    /// Leaves out a long tail of zeros. Chunks with file system metadata consist of little else.
+    /// Divides the run if the meter needs a smaller sample.
     pub(super) async fn send(&mut self, run: &BlockRun) -> Result<(), VolumeError> {
-        let zero_blocks = match run.digest == Digest::default() {
-            true => 0,
-            false => run.bytes.rchunks(BLOCK as usize).take_while(|block| is_zero(block)).count(),
-        };
-        if zero_blocks < ZERO_TAIL_BLOCKS_MIN {
-            self.send_blocks((run.first, run.count), run.digest, &run.bytes).await?;
-        } else {
-            let count = run.count - zero_blocks as u64;
-            let data = &run.bytes[..(count * BLOCK) as usize];
-            self.send_blocks((run.first, count), digest(data), data).await?;
-            self.send_blocks((run.first + count, zero_blocks as u64), Digest::default(), &[]).await?;
+        if self.update_meter(|meter, _| meter.needs_latency()) == Some(true) {
+            let started = boottime();
+            self.wait_handled().await?;
+            self.update_meter(|meter, now| meter.record_latency(now.saturating_sub(started), now));
         }
-        let bytes = if run.digest == Digest::default() { 0 } else { run.bytes.len() as u64 };
-        self.update_meter(|meter, now| meter.record_sent(run.count, bytes, now));
+        let sample_bytes = self.update_meter(|meter, _| meter.sample_bytes()).unwrap_or(u64::MAX);
+        if run.digest == Digest::default() || run.bytes.len() as u64 <= sample_bytes {
+            return self.send_part((run.first, run.count), run.digest, &run.bytes).await;
+        }
+        let mut first = run.first;
+        for part in run.bytes.chunks(sample_bytes as usize) {
+            let count = (part.len() as u64).div_ceil(BLOCK);
+            self.send_part((first, count), digest(part), part).await?;
+            first += count;
+        }
+        Ok(())
+    }
+
+    /// Leaves out a long tail of zeros. Chunks with file system metadata consist of little else.
+    async fn send_part(&mut self, (first, count): (u64, u64), hash: Digest, bytes: &[u8]) -> Result<(), VolumeError> {
+        let mut data = if hash == Digest::default() { &[] } else { bytes };
+        let zero_blocks = data.rchunks(BLOCK as usize).take_while(|block| is_zero(block)).count();
+        if zero_blocks < ZERO_TAIL_BLOCKS_MIN {
+            self.send_blocks((first, count), hash, data).await?;
+        } else {
+            let data_blocks = count - zero_blocks as u64;
+            data = &data[..(data_blocks * BLOCK) as usize];
+            self.send_blocks((first, data_blocks), digest(data), data).await?;
+            self.send_blocks((first + data_blocks, zero_blocks as u64), Digest::default(), &[]).await?;
+        }
+        self.update_meter(|meter, now| meter.record_sent(count, data.len() as u64, now));
         self.measure_link(false).await
     }
 
