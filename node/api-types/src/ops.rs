@@ -31,6 +31,11 @@ mod cluster;
 pub mod content;
 mod disks;
 mod domains;
+mod drills;
+mod protection;
+mod survival;
+mod unit_backups;
+mod unit_standbys;
 mod images;
 mod kv;
 mod machines;
@@ -62,6 +67,11 @@ pub use cluster::*;
 pub use content::Content;
 pub use disks::*;
 pub use domains::*;
+pub use drills::*;
+pub use protection::*;
+pub use survival::*;
+pub use unit_backups::*;
+pub use unit_standbys::*;
 pub use images::*;
 pub use kv::*;
 pub use machines::*;
@@ -100,5 +110,5 @@ macro_rules! subjects {
 
 subjects! {
     machines, services, projects, apps, images, volumes, disks, networks, sites, vpn, secrets, kv, domains, tenants,
-    telemetry, usage, security, activity, nodes, cluster, sessions
+    protection, survival, unit_backups, unit_standbys, drills, telemetry, usage, security, activity, nodes, cluster, sessions
 }

@@ -100,6 +100,9 @@ pub enum Command {
     /// Keep copies of machines at another site, and promote them
     #[command(subcommand)]
     Standby(super::site::standbys::StandbyCommand),
+    /// Protect whole applications with copies, backups and standbys
+    #[command(subcommand)]
+    Protect(super::protect::ProtectCommand),
     /// Forward connections to another site (internal)
     #[command(hide = true)]
     SiteProxy {

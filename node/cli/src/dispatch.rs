@@ -273,6 +273,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
     match command {
         Command::Site(command) => site::run(session, command).await,
         Command::Standby(command) => super::targets::run_standby(session, command).await,
+        Command::Protect(command) => super::protect::run(session, command).await,
         Command::SiteProxy { .. } => Ok(()),
         Command::Status(status) => cluster::status(session, status).await,
         Command::Ui(args) => super::ui::run(session, args).await,

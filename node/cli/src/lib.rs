@@ -71,6 +71,7 @@ mod output;
 mod overview;
 mod password_hash;
 mod progress;
+mod protect;
 mod recover;
 mod repository;
 mod retained_volumes;

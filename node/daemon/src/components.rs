@@ -14,6 +14,7 @@ use smartnode_ingress::Ingress;
 use smartnode_kv_service::KvService;
 use smartnode_migration::Migrator;
 use smartnode_network::{Network, NetworkParts, Overlay, Ports};
+use smartnode_protect::{Protect, ProtectParts};
 use smartnode_recovery::ClusterBackups;
 use smartnode_runtime::Runtime;
 use smartnode_scheduler::Scheduler;
@@ -68,6 +69,7 @@ pub(crate) struct Components {
     pub backups: Arc<ClusterBackups>,
     pub deployer: Arc<Deployer>,
     pub sites: Arc<Sites>,
+    pub protect: Arc<Protect>,
     pub telemetry: Arc<Telemetry>,
     ports: Arc<dyn Ports>,
 }
@@ -89,6 +91,7 @@ pub(crate) fn package_routes(node: Option<&Components>) -> Vec<Route> {
         smartnode_recovery::routes(&weak(node.map(|node| &node.backups))),
         smartnode_deploy::routes(&weak(node.map(|node| &node.deployer))),
         smartnode_sites::routes(&weak(node.map(|node| &node.sites))),
+        smartnode_protect::routes(&weak(node.map(|node| &node.protect))),
         smartnode_telemetry::routes(&weak(node.map(|node| &node.telemetry))),
     ]
     .concat()
@@ -127,6 +130,18 @@ impl Components {
         let kv = KvService::new(cluster.clone(), &agent, runtime.clone());
         let ingress = Ingress::new(requests.clone(), tenancy.clone(), agent.clone(), scheduler.clone());
         let migrator = Migrator::new(requests.clone(), agent.clone(), runtime.clone(), volumes.clone(), images.clone());
+        let secrets = Secrets::new(requests.clone());
+        let deployer = Deployer::new(cluster.clone(), requests.clone(), tenancy.clone(), images.clone(), agent.clone());
+        let sites = Sites::new(SitesParts {
+            requests: requests.clone(),
+            scheduler: scheduler.clone(),
+            images: images.clone(),
+            auth: tenancy.clone(),
+            agent: agent.clone(),
+            volumes: volumes.clone(),
+            kv: kv.clone(),
+            ingress: ingress.clone(),
+        });
         Components {
             services: ServiceController::new(ServiceControllerParts {
                 cluster: cluster.clone(),
@@ -150,19 +165,20 @@ impl Components {
                 migrator: migrator.clone(),
                 sink_transport,
             }),
-            sites: Sites::new(SitesParts {
+            protect: Protect::new(ProtectParts {
                 requests: requests.clone(),
                 scheduler: scheduler.clone(),
+                secrets: secrets.clone(),
                 images: images.clone(),
-                auth: tenancy.clone(),
-                agent: agent.clone(),
                 volumes: volumes.clone(),
                 kv: kv.clone(),
-                ingress: ingress.clone(),
+                deployer: deployer.clone(),
+                sites: sites.clone(),
             }),
-            secrets: Secrets::new(requests.clone()),
+            sites,
+            secrets,
             backups: ClusterBackups::new(requests.clone(), images.clone(), kv.replica().clone()),
-            deployer: Deployer::new(cluster.clone(), requests.clone(), tenancy.clone(), images.clone(), agent.clone()),
+            deployer,
             requests: Arc::new(requests),
             scheduler,
             images,
@@ -232,6 +248,7 @@ impl Components {
         self.images.bind_deployments(Arc::downgrade(&self.deployer) as _);
         self.deployer.bind_api(Arc::downgrade(api) as _);
         self.sites.bind_api(Arc::downgrade(api) as _);
+        self.protect.bind_api(Arc::downgrade(api) as _);
         self.telemetry.bind_api(Arc::downgrade(api) as _);
     }
 
@@ -248,6 +265,7 @@ impl Components {
             self.kv.tasks(),
             self.deployer.tasks(),
             self.sites.tasks(),
+            self.protect.tasks(),
             self.telemetry.tasks(),
             self.tenancy.tasks(),
         ];

@@ -9,7 +9,9 @@ pub mod level_hold;
 pub mod log_retention;
 pub mod logins;
 pub mod mutes;
+pub mod protection;
 pub mod registries;
+pub mod units;
 pub mod sinks;
 pub mod sites;
 

@@ -23,7 +23,7 @@ const GROUPS: [(&str, &str); 12] = [
     ("Tenants and access", "context whoami can-i tenant member token sso ca audit"),
     ("Billing", "usage price budget"),
     ("Troubleshooting", "doctor debug"),
-    ("Disaster recovery", "backup restore recover"),
+    ("Disaster recovery", "protect backup restore recover"),
     ("Other", "demo completion version"),
 ];
 

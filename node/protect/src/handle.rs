@@ -1,0 +1,106 @@
+//! [`Protect`], the entry point of this package.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use fabric::BoxFuture;
+use raft_store::state::{State, Topic};
+use smartnode_api_types::backend::{LocalApi, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::{Cluster, Requests, poll_delay};
+use smartnode_deploy::Deployer;
+use smartnode_images::ImageService;
+use smartnode_kv_service::KvService;
+use smartnode_scheduler::Scheduler;
+use smartnode_secrets::Secrets;
+use smartnode_sites::Sites;
+use smartnode_volumes::VolumeManager;
+
+use crate::{backups, declarations, drills, standbys, survival};
+
+/// Changes of leadership are polled for, and only while something is declared.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct ProtectParts {
+    pub requests: Requests,
+    pub scheduler: Arc<Scheduler>,
+    pub secrets: Arc<Secrets>,
+    pub images: Arc<ImageService>,
+    pub volumes: Arc<VolumeManager>,
+    pub kv: Arc<KvService>,
+    pub deployer: Arc<Deployer>,
+    pub sites: Arc<Sites>,
+}
+
+/// This node's part in the protection of units.
+pub struct Protect {
+    pub(crate) cluster: Cluster,
+    pub(crate) parts: ProtectParts,
+    api: OnceLock<Weak<dyn LocalApi>>,
+    this: Weak<Protect>,
+}
+
+impl Protect {
+    pub fn new(parts: ProtectParts) -> Arc<Self> {
+        let cluster = parts.requests.cluster().clone();
+        Arc::new_cyclic(|this| Protect { cluster, parts, api: OnceLock::new(), this: this.clone() })
+    }
+
+    /// Sets the admin API through which units are changed. It holds this handle, so the reference is weak.
+    pub fn bind_api(&self, api: Weak<dyn LocalApi>) {
+        self.api.get_or_init(|| api);
+    }
+
+    /// The background tasks, which end when the node stops.
+    pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
+        let protect = self.clone();
+        vec![Box::pin(async move { _ = protect.cluster.shutdown().run_until_cancelled(protect.supervise()).await })]
+    }
+
+    pub(crate) fn api(&self) -> Result<Arc<dyn LocalApi>> {
+        self.api.get().and_then(Weak::upgrade).ok_or_else(|| Failure::new("not-ready", "the admin API is not running"))
+    }
+
+    pub(crate) fn to_arc(&self) -> Arc<Self> {
+        self.this.upgrade().expect("only created inside an Arc")
+    }
+
+    pub(crate) fn read<T>(&self, view: impl FnOnce(&State) -> T) -> T {
+        self.cluster.ledger().read(view)
+    }
+
+    /// Runs the controllers while this node is the leader and something is declared.
+    async fn supervise(self: &Arc<Self>) {
+        let mut ledger = self.cluster.ledger().watch(&[Topic::Policies]);
+        let is_leader = || self.cluster.ledger().status().leader == Some(self.cluster.me());
+        let is_due = || is_leader() && self.read(State::has_protection);
+        loop {
+            if is_due() {
+                let controllers = async {
+                    tokio::join!(
+                        declarations::run(self),
+                        survival::run(self),
+                        backups::run(self),
+                        standbys::run(self),
+                        drills::run(self)
+                    )
+                };
+                let until_relieved = async {
+                    while is_due() {
+                        tokio::time::sleep(POLL_INTERVAL).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    () = until_relieved => {}
+                    _ = controllers => {}
+                }
+            }
+            tokio::select! {
+                biased;
+                changed = ledger.changed() => if changed.is_err() { return },
+                () = poll_delay(&self.cluster, POLL_INTERVAL), if self.read(State::has_protection) => {}
+            }
+        }
+    }
+}
