@@ -214,6 +214,12 @@ async fn unlink(session: &mut Session, name: &str, force: bool) -> Result<()> {
 }
 
 async fn resume(session: &mut Session, name: Option<String>) -> Result<()> {
+    let resumed = resume_links(session, name).await?;
+    session.report_done(&format!("{} resumed", human::count(resumed, "link")))
+}
+
+/// Resumes one paused link, or all. Returns their number.
+pub(crate) async fn resume_links(session: &mut Session, name: Option<String>) -> Result<usize> {
     let sites = match name {
         Some(name) => vec![session.client.call(ops::GetSite::at(&name)).await?.item],
         None => session.client.call(ops::ListSites::at()).await?.items,
@@ -226,7 +232,7 @@ async fn resume(session: &mut Session, name: Option<String>) -> Result<()> {
             session.info(&format!("site {name} is not connected yet; see: smartnode site inspect {name}"));
         }
     }
-    session.report_done(&format!("{} resumed", human::count(paused.len(), "link")))
+    Ok(paused.len())
 }
 
 async fn invite(session: &mut Session, name: &str, request: &InviteSite) -> Result<()> {

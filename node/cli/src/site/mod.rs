@@ -6,4 +6,4 @@ mod links;
 pub(crate) mod proxy;
 pub(crate) mod standbys;
 
-pub(crate) use self::links::{SiteCommand, run};
+pub(crate) use self::links::{SiteCommand, resume_links, run};
