@@ -14,8 +14,8 @@ use crate::tenants::words;
 
 /// The speed of the link of a [`FastWriter`].
 pub const LINK_BYTES_PER_SEC: u64 = 2_500_000;
-/// A [`FastWriter`] writes this much ten times a second.
-const STEP_BYTES: u64 = LINK_BYTES_PER_SEC;
+/// A link that needs a second for one write call.
+pub const SLOW_LINK_BYTES_PER_SEC: u64 = 400_000;
 /// Frequent queries would slow the syncs that they observe.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -94,7 +94,17 @@ impl Cluster {
 pub struct FastWriter {
     /// Has one byte per finished step.
     steps: PathBuf,
+    /// The link carries one step per second.
+    step_bytes: u64,
     started: Instant,
+}
+
+/// Ten steps per second, which rewrite a file of `steps` steps.
+struct Load {
+    steps: u32,
+    step_bytes: u64,
+    /// Write calls per step.
+    calls: u64,
 }
 
 impl FastWriter {
@@ -106,27 +116,33 @@ impl FastWriter {
     ///
     /// The link becomes slow at the same instant, so the copy's age depends on how quickly the node notices both.
     pub fn start(cluster: &Cluster, on: usize, steps: u32, flags: &str) -> Self {
-        Self::prepare(cluster, on, steps, flags);
-        Self::release(cluster)
+        Self::prepare(cluster, on, Load { steps, step_bytes: LINK_BYTES_PER_SEC, calls: 10 }, flags);
+        Self::release(cluster, LINK_BYTES_PER_SEC)
+    }
+
+    /// Like [`FastWriter::start`], at [`SLOW_LINK_BYTES_PER_SEC`].
+    pub fn start_on_slow_link(cluster: &Cluster, on: usize, steps: u32, flags: &str) -> Self {
+        Self::prepare(cluster, on, Load { steps, step_bytes: SLOW_LINK_BYTES_PER_SEC, calls: 1 }, flags);
+        Self::release(cluster, SLOW_LINK_BYTES_PER_SEC)
     }
 
     /// Like [`FastWriter::start`], but one sync crosses the slow link first.
     pub fn start_on_known_link(cluster: &Cluster, on: usize, steps: u32, flags: &str) -> Self {
-        Self::prepare(cluster, on, steps, flags);
+        Self::prepare(cluster, on, Load { steps, step_bytes: LINK_BYTES_PER_SEC, calls: 10 }, flags);
         let script = "dd if=/dev/urandom of=/data/file bs=1M count=6 conv=fsync";
         cluster.exec(0, Self::NAME, &["/bin/sh", "-c", script]).ok();
         cluster.wait_copies_current(0, Self::NAME, fabric::testing::deadline());
-        Self::release(cluster)
+        Self::release(cluster, LINK_BYTES_PER_SEC)
     }
 
-    fn prepare(cluster: &Cluster, on: usize, steps: u32, flags: &str) {
-        let (name, block_bytes) = (Self::NAME, STEP_BYTES / 10);
+    fn prepare(cluster: &Cluster, on: usize, Load { steps, step_bytes, calls }: Load, flags: &str) {
+        let (name, block_bytes) = (Self::NAME, step_bytes / calls);
         cluster.run_ok(&format!("volume create {name} --size 512MiB --copies 1 --every 1s {flags}"));
         let script = format!(
             "trap exit TERM; : > /steps; until [ -e /data/go ]; do sleep 0.1; done; step=0
             while :; do
                 sleep 0.1 &
-                dd if=/dev/urandom of=/data/file bs={block_bytes} count=10 seek=$((step % {steps} * 10)) \
+                dd if=/dev/urandom of=/data/file bs={block_bytes} count={calls} seek=$((step % {steps} * {calls})) \
                     conv=notrunc status=none && echo >> /steps
                 step=$((step + 1))
                 wait
@@ -136,20 +152,20 @@ impl FastWriter {
         let placement = format!("--node n{} --memory 1GiB --volume {name}:/data", on + 1);
         cluster.create_machine(0, name, &words(&placement), &script);
         cluster.wait_copies_current(0, name, fabric::testing::deadline());
-        let shaping = format!("qdisc add dev eth0 root tbf rate {LINK_BYTES_PER_SEC}bps burst 64kb latency 50ms");
+        let shaping = format!("qdisc add dev eth0 root tbf rate {step_bytes}bps burst 64kb latency 50ms");
         cluster.run_on(on, "tc", &words(&shaping)).ok();
     }
 
-    fn release(cluster: &Cluster) -> Self {
+    fn release(cluster: &Cluster, step_bytes: u64) -> Self {
         let steps = cluster.machine_root(0, Self::NAME).join("steps");
         cluster.exec(0, Self::NAME, &["/bin/sh", "-c", ": > /data/go"]).ok();
-        FastWriter { steps, started: Instant::now() }
+        FastWriter { steps, step_bytes, started: Instant::now() }
     }
 
     /// The writer's average rate so far.
     pub fn bytes_per_sec(&self) -> f64 {
         let steps = std::fs::metadata(&self.steps).expect("the writer still runs").len();
-        (steps * STEP_BYTES) as f64 / self.started.elapsed().as_secs_f64()
+        (steps * self.step_bytes) as f64 / self.started.elapsed().as_secs_f64()
     }
 
     /// Watches the copy until the writer has run for `duration`, and returns its greatest age.

@@ -10,7 +10,7 @@ use fabric::testing::deadline;
 use serde_json::Value;
 use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::machines::{HEARTBEAT, IDLE, owner};
-use smartnode_tests::volume_loads::{FastWriter, LINK_BYTES_PER_SEC, unix_ms};
+use smartnode_tests::volume_loads::{FastWriter, LINK_BYTES_PER_SEC, SLOW_LINK_BYTES_PER_SEC, unix_ms};
 use smartnode_tests::{Cluster, poll};
 
 use crate::retained_volumes::wait_retained;
@@ -200,6 +200,17 @@ fn writer_above_the_link_speed_leaves_its_copy_within_the_maximum_loss() {
     assert!(age <= Duration::from_secs(30), "the copy was {age:?} old");
     let rate = writer.bytes_per_sec();
     assert!(rate > LINK_BYTES_PER_SEC as f64 / 4.0, "the writer was slowed to {rate:.0} B/s");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn large_write_calls_on_a_suddenly_slow_link_leave_the_copy_within_the_maximum_loss() {
+    let cluster = Cluster::with_image(2, "crawl");
+    let writer = FastWriter::start_on_slow_link(&cluster, 0, 100, "--max-loss 30s");
+    let age = writer.greatest_copy_age(&cluster, Duration::from_secs(60));
+    assert!(age <= Duration::from_secs(30), "the copy was {age:?} old");
+    let rate = writer.bytes_per_sec();
+    assert!(rate > SLOW_LINK_BYTES_PER_SEC as f64 / 4.0, "the writer was slowed to {rate:.0} B/s");
 }
 
 #[test]

@@ -86,7 +86,7 @@ impl FreezeGuard {
         self.request(RENEW).unwrap_or(false)
     }
 
-    /// Whether writers have been paused since the freeze or its last renewal.
+    /// Whether writers have been paused since the freeze or its last renewal. Restarts the time limit.
     pub(crate) fn is_held(&mut self) -> bool {
         self.request(CHECK).unwrap_or(false)
     }

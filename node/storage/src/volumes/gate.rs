@@ -12,9 +12,7 @@ use parking_lot::Mutex;
 use super::boottime;
 use super::freeze::FreezeGuard;
 
-/// The throttle renews its freeze at this age, which lets each waiting writer complete one call.
-const RENEWAL_AGE: Duration = Duration::from_secs(1);
-/// Longest pause of writers, for the throttle and for checkpoints of traced volumes.
+/// Longest pause of writers for a checkpoint of a traced volume. The throttle must extend its pause this often.
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -30,7 +28,8 @@ struct State {
 }
 
 impl Gate {
-    /// Pauses writers for the throttle, or renews the pause. Returns false if the file system is not mounted.
+    /// Pauses writers for the throttle. If they are paused already, each can complete one call first. Returns false if
+    /// the file system is not mounted.
     pub(crate) fn close(&self, root: impl FnOnce() -> io::Result<Option<OwnedFd>>) -> io::Result<bool> {
         let mut state = self.0.lock();
         state.is_closed = true;
@@ -42,11 +41,11 @@ impl Gate {
         Ok(state.frozen.is_some())
     }
 
-    /// Whether writers are paused, and the pause needs no renewal yet.
-    pub(crate) fn is_fresh(&self) -> bool {
-        let state = self.0.lock();
-        let is_recent = |frozen: &FreezeGuard| boottime() < frozen.since + RENEWAL_AGE;
-        state.is_closed && (state.is_lent || state.frozen.as_ref().is_some_and(is_recent))
+    /// Keeps writers paused. Returns false if they are not paused, or have been for `limit`.
+    pub(crate) fn extend(&self, limit: Duration) -> bool {
+        let mut state = self.0.lock();
+        let extend = |frozen: &mut FreezeGuard| boottime() < frozen.since + limit && frozen.is_held();
+        state.is_closed && (state.is_lent || state.frozen.as_mut().is_some_and(extend))
     }
 
     pub(crate) fn open(&self) {

@@ -15,8 +15,10 @@ use crate::volumes::boottime;
 use crate::volumes::device::Device;
 use crate::volumes::trace::Tracer;
 
-/// Each waiting writer completes a call at least this often.
-const HOLD_MAX: Duration = Duration::from_secs(1);
+/// During a hold, each waiting writer completes a call this often, unless those calls alone exceed the rate.
+const PAUSE: Duration = Duration::from_secs(1);
+/// A paused process cannot even be killed.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The window is sized so that a cycle takes about this long.
 const CYCLE: Duration = Duration::from_millis(400);
 const WINDOW_MIN: Duration = Duration::from_micros(200);
@@ -28,6 +30,8 @@ const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 struct Cycle {
     window: Duration,
+    /// The time between a writer's calls during a hold.
+    pause: Duration,
     /// The time at which the writes so far would have ended at the permitted rate.
     paid_until: Duration,
     bytes_per_sec: u64,
@@ -35,7 +39,7 @@ struct Cycle {
 
 impl Cycle {
     fn new(window: Duration, bytes_per_sec: u64) -> Self {
-        Cycle { window, paid_until: Duration::ZERO, bytes_per_sec: bytes_per_sec.max(1) }
+        Cycle { window, pause: PAUSE, paid_until: Duration::ZERO, bytes_per_sec: bytes_per_sec.max(1) }
     }
 
     /// Applies another rate to the rest of the hold, since the first estimates of a link can be far off.
@@ -46,10 +50,20 @@ impl Cycle {
         }
     }
 
+    fn cost(&self, bytes: u64) -> Duration {
+        Duration::from_secs_f64(bytes as f64 / self.bytes_per_sec as f64)
+    }
+
+    /// Charges the calls that completed during a hold, and spaces the next ones so that the debt does not grow.
+    fn charge_calls(&mut self, bytes: u64) {
+        let cost = self.cost(bytes);
+        (self.paid_until, self.pause) = (self.paid_until + cost, cost.clamp(PAUSE, PAUSE_MAX));
+    }
+
     /// Charges the writes of a window that began at `opened_at`, and sizes the next one.
     fn charge(&mut self, bytes: u64, opened_at: Duration) {
-        let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_sec as f64);
-        self.paid_until = self.paid_until.max(opened_at) + cost;
+        let cost = self.cost(bytes);
+        (self.paid_until, self.pause) = (self.paid_until.max(opened_at) + cost, PAUSE);
         self.window = self.window.mul_f64(CYCLE.div_duration_f64(cost.max(CYCLE / 2))).clamp(WINDOW_MIN, CYCLE);
     }
 }
@@ -60,7 +74,7 @@ pub(crate) fn run(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>)
         tracing::warn!(device = %device.path.display(), %error, "failed to throttle writes to a volume");
         device.gate.open();
         // The next attempt would follow at once.
-        sleep(HOLD_MAX);
+        sleep(PAUSE);
     }
     device.gate.open();
     meter.lock().is_braking = false;
@@ -69,12 +83,13 @@ pub(crate) fn run(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>)
 fn run_cycles(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>) -> io::Result<()> {
     let mut cycle = Cycle::new(WINDOW_INITIAL, 0);
     let added = |node| meter.lock().copies.get(&node).map_or(0, |copy| copy.added_bytes);
-    let (throttle, close) = (|| meter.lock().throttle, || device.gate.close(|| device.root_if_mounted()));
-    let (mut counted, mut opened_at) = (None, boottime());
+    let throttle = || meter.lock().throttle;
+    // `opened_at` is `None` while a hold continues.
+    let (mut counted, mut opened_at) = (None, Some(boottime()));
     while let Some(limit) = throttle() {
         // Both flush the page cache, which makes its writes visible. A writer within the limit needs no freeze.
-        let is_flushed = match cycle.window < CYCLE {
-            true => close()?,
+        let is_flushed = match cycle.window < CYCLE || opened_at.is_none() {
+            true => device.gate.close(|| device.root_if_mounted())?,
             false => device.root_if_mounted()?.map(rustix::fs::syncfs).transpose()?.is_some(),
         };
         if !is_flushed {
@@ -84,18 +99,22 @@ fn run_cycles(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>) -> 
         let total = added(limit.node);
         cycle.set_rate(limit.bytes_per_sec, boottime());
         if let Some((_, before)) = counted.replace((limit.node, total)).filter(|(node, _)| *node == limit.node) {
-            cycle.charge(total.saturating_sub(before), opened_at);
+            match opened_at {
+                Some(opened_at) => cycle.charge(total.saturating_sub(before), opened_at),
+                None => cycle.charge_calls(total.saturating_sub(before)),
+            }
         }
-        while let Some(limit) = throttle().filter(|_| boottime() < cycle.paid_until)
-            && (device.gate.is_fresh() || close()?)
-        {
+        let unpaid = |cycle: &Cycle| throttle().filter(|_| boottime() < cycle.paid_until);
+        while let Some(limit) = unpaid(&cycle).filter(|_| device.gate.extend(cycle.pause)) {
             cycle.set_rate(limit.bytes_per_sec, boottime());
             meter.lock().held_at = Some(boottime());
             sleep(cycle.paid_until.saturating_sub(boottime()).min(HOLD_POLL_INTERVAL));
         }
-        device.gate.open();
-        opened_at = boottime();
-        sleep(cycle.window);
+        opened_at = unpaid(&cycle).is_none().then(boottime);
+        if opened_at.is_some() {
+            device.gate.open();
+            sleep(cycle.window);
+        }
     }
     Ok(())
 }
@@ -116,7 +135,7 @@ mod tests {
                 (ended.max(cycle.paid_until) - now, ended.max(cycle.paid_until), total + written);
         }
         assert!((59 * limit..62 * limit).contains(&total), "{total}");
-        assert!(last_cycle < HOLD_MAX, "{last_cycle:?}");
+        assert!(last_cycle < PAUSE, "{last_cycle:?}");
     }
 
     #[test]
@@ -124,6 +143,15 @@ mod tests {
         let mut cycle = Cycle::new(WINDOW_MIN, 1);
         (0..12).for_each(|_| cycle.charge(0, Duration::ZERO));
         assert_eq!(cycle.window, CYCLE);
+    }
+
+    #[test]
+    fn large_calls_lengthen_the_pause() {
+        let mut cycle = Cycle::new(WINDOW_MIN, 100_000);
+        for (bytes, pause) in [(4_096, PAUSE), (400_000, Duration::from_secs(4)), (1 << 30, PAUSE_MAX)] {
+            cycle.charge_calls(bytes);
+            assert_eq!(cycle.pause, pause);
+        }
     }
 
     #[test]
