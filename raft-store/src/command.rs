@@ -26,6 +26,7 @@ mod secret;
 mod service;
 mod setting;
 mod site;
+mod site_unit;
 mod tenant_policy;
 mod volume;
 mod volume_failover;
@@ -56,6 +57,7 @@ pub use secret::*;
 pub use service::*;
 pub use setting::*;
 pub use site::*;
+pub use site_unit::{SiteUnit, SiteUnitV1};
 pub use tenant_policy::*;
 pub use volume::{
     ConfigureVolume, ConfigureVolumeV1, MountVolume, MountVolumeV1, RestoreRetained, RestoreRetainedV1, UNDELETE_LEVEL,
@@ -627,6 +629,7 @@ impl CommandV1 {
                 crate::limits::SERVICE_LIFECYCLE_LEVEL
             }
             CommandV1::Image(_) => IMAGE_RETENTION_LEVEL,
+            CommandV1::Policy(request) if request.is_protection() => crate::limits::PROTECTION_LEVEL,
             CommandV1::Policy(request) if site::needs_safety_level(request) => SITE_SAFETY_LEVEL,
             CommandV1::Policy(request) if request.key().is_some_and(|key| key.kind.is_site()) => SITES_LEVEL,
             CommandV1::Policy(request) if matches!(**request, PolicyCommand::Site { .. }) => SITES_LEVEL,

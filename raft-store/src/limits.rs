@@ -60,6 +60,8 @@ pub const SHORT_LEASE_LEVEL: u32 = 6;
 pub const STARTING_LEVEL: u32 = 6;
 /// From this feature level on, project versions record image digests, and a service update can select one.
 pub const RELEASE_LEVEL: u32 = 6;
+/// The feature level of protection declarations, named backup targets and drills.
+pub const PROTECTION_LEVEL: u32 = 6;
 /// The feature level from which operators cannot publish an ingress port by accident, and nodes gossip closed ones.
 pub const INGRESS_PORTS_LEVEL: u32 = 6;
 /// The feature level from which a job's machine is stopped at its deadline instead of deleted.

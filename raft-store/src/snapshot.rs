@@ -110,6 +110,13 @@ fn ingress_frames<'a>(
     certificates.map(certificate).chain(accounts.map(account))
 }
 
+fn policy_frame(record: &PolicyRecord, keys: CaKeys) -> Vec<u8> {
+    match (keys, record.without_credentials()) {
+        (CaKeys::Without, Some(stripped)) => wire::encode(&stripped),
+        _ => wire::encode(record),
+    }
+}
+
 fn metering_frames(metering: &Metering) -> impl Iterator<Item = Vec<u8>> + '_ {
     let lines = metering.lines.iter().map(|(key, amounts)| wire::encode(&BillLineV1(key.clone(), *amounts)));
     let batches = metering.last_batches.iter().map(|(node, batch)| wire::encode(&LastBatchV1(*node, *batch)));
@@ -180,7 +187,7 @@ fn body_frames(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '
         .chain(frames(deployments.values().map(|record| &**record)))
         .chain(frames(volume_origins.values().map(|record| &**record)))
         .chain(frames(tenant_policies.values()))
-        .chain(frames(policies.values().map(|record| &**record)))
+        .chain(policies.values().map(move |record| policy_frame(record, keys)))
         .chain(metering_frames(metering))
         .chain(frames(domains.values()))
         .chain(frames(image_variants.values()))

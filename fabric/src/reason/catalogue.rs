@@ -653,10 +653,15 @@ catalogue! {
     VolumeLost "the data of volume {1} was lost on {2:node}, and no other node has a copy"
     FailoverDelayed "{0}; failover is delayed for up to {1} after a cluster restart"
 
+    // Protection
+    BackupTargetInUse "backup target {0} is in use; declarations and defaults that name it: {1}"
+    ListTargetUsers "list them with `smartnode protect target list -o json`, and give them another --backup"
+
     // Linked sites
     SiteLinkNoun "site link"
     SiteDeploymentNoun "multi-site deployment"
     SiteRouteNoun "multi-site route"
+    RunAtOtherSite "the job has moved to another site"
     SiteNotLinked "site {0?} is not linked"
     SiteIsSelf "a cluster cannot be linked to itself, or to a cluster restored from its backup"
     SiteNameTaken "the name {0?} would refer to both this site and another"

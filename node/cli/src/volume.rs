@@ -49,9 +49,9 @@ pub enum VolumeCommand {
         grow_to: Option<u64>,
         #[command(flatten)]
         outside: ExternalFlags,
-        /// Number of copies to keep on other nodes; a failover uses the newest copy
-        #[arg(long, value_name = "N", default_value_t = 0)]
-        copies: u32,
+        /// Number of copies to keep on other nodes; a failover uses the newest copy [default: see `protect default`]
+        #[arg(long, value_name = "N")]
+        copies: Option<u32>,
         /// Interval at which the copies are synced [default: 10s]
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         every: Option<Duration>,
@@ -300,7 +300,11 @@ impl DiskFlags {
                     size_bytes: size.unwrap_or(new.size_bytes),
                     ..new
                 };
-                session.write(ops::CreateVolume::at(session.tenant()).body(&new)).await
+                let created = session.write(ops::CreateVolume::at(session.tenant()).body(&new)).await?;
+                if self.copies == Some(0) {
+                    decline_default_copies(session, name).await?;
+                }
+                Ok(created)
             }
             Err(error) => Err(error),
             Ok(existing) => {
@@ -319,6 +323,16 @@ impl DiskFlags {
             }
         }
     }
+}
+
+/// Records `--copies 0` for a new volume, since a request to create one does not distinguish that from no count.
+async fn decline_default_copies(session: &Session, name: &str) -> Result<(), CliError> {
+    if session.global.dry_run {
+        return Ok(());
+    }
+    let update = UpdateVolume { copies: Some(0), ..UpdateVolume::default() };
+    // A separate client has no idempotency key, which covers only one request.
+    Ok(session.client.duplicate().call_only(ops::UpdateVolume::at(session.tenant(), name).body(&update)).await?)
 }
 
 /// Warns about mounted volumes that `--copies` did not cover, such as those that already existed.
@@ -475,6 +489,10 @@ async fn patch_volume(
 ) -> Result<(), CliError> {
     let volume = session.write(ops::UpdateVolume::at(session.tenant(), name).body(&update)).await?;
     volume.max_loss_warning().into_iter().for_each(|warning| session.info(&warning));
+    if update.copies.is_some() && volume.managed_copies {
+        let copies = volume.copies_wanted;
+        session.info(&format!("volume {name} keeps the count {copies}, which `smartnode protect set` has declared"));
+    }
     let volume = wait_for_volume(session, volume, goal).await?;
     pending_resize_note(&volume).into_iter().for_each(|message| session.info(&message));
     output::print_name(session.global.output, &volume, &volume.name)
@@ -529,7 +547,14 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
             };
             let (size_bytes, every_ms) = (size.unwrap_or(new.size_bytes), every.map_or(new.every_ms, millis));
             let ExternalFlags { host_path, node, nfs } = outside;
-            create(session, CreateVolume { size_bytes, copies, every_ms, max_loss, host_path, node, nfs, ..new }).await
+            let (declines_copies, copies) = (copies == Some(0), copies.unwrap_or(0));
+            let new = CreateVolume { size_bytes, copies, every_ms, max_loss, host_path, node, nfs, ..new };
+            let declined = (declines_copies && !new.is_external()).then(|| new.name.clone());
+            create(session, new).await?;
+            match declined {
+                Some(name) => decline_default_copies(session, &name).await,
+                None => Ok(()),
+            }
         }
         VolumeCommand::Repair { name, accept_damage } => repair::run(session, &name, accept_damage).await,
         VolumeCommand::AcceptLoss { name } => failover::accept_loss(session, &name).await,

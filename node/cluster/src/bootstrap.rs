@@ -2,7 +2,7 @@
 //! rerun after a crash at any step.
 //!
 //! The node key is written first and never replaced. The `cluster` file is written last and is the commit point. On the
-//! first node, that file also stores the `InitCluster` command until the command is in the ledger.
+//! first node, that file also stores the `InitCluster` command and the default protection until they are in the ledger.
 
 mod local;
 
@@ -18,6 +18,7 @@ use fabric::{
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raft_store::command::{Actor, Ca, Command, Envelope};
+use raft_store::policies::protection::{Protection, set_default};
 use smartnode_api_types::failure::Class;
 use smartnode_settings::cluster_file::{ClusterFile, DataDirError, SavedOptions};
 use thiserror::Error;
@@ -106,7 +107,12 @@ pub enum BootstrapError {
 }
 
 /// Bootstraps a cluster, unless this directory already has one. Returns its ID.
-pub fn init_cluster(seams: &Seams, host: &dyn Host, options: &MemberOptions) -> Result<ClusterId, BootstrapError> {
+pub fn init_cluster(
+    seams: &Seams,
+    host: &dyn Host,
+    options: &MemberOptions,
+    default_copies: u32,
+) -> Result<ClusterId, BootstrapError> {
     let disk = &*seams.disk;
     if let Some(file) = ClusterFile::load(disk)? {
         return Ok(file.cluster);
@@ -126,10 +132,13 @@ pub fn init_cluster(seams: &Seams, host: &dyn Host, options: &MemberOptions) -> 
         node: Box::new(node),
         tenant: DEFAULT_TENANT.parse().expect("a valid name"),
     };
-    let envelope = Envelope { actor: Actor::system(key.id()), idempotency: None, at_ms: now_ms, command };
+    let default = Protection { copies: Some(default_copies), ..Protection::default() };
+    let commands = std::iter::once(command).chain((default_copies > 0).then(|| set_default(None, Some(&default))));
+    let envelope = |command| Envelope { actor: Actor::system(key.id()), idempotency: None, at_ms: now_ms, command };
+    let frames = commands.flat_map(|command| wire::encode(&envelope(command))).collect();
     Trust::new([ca.cert_der().to_vec()])?.save(disk)?;
     credentials.save(disk)?;
-    let file = ClusterFile { bootstrap_command: Some(wire::encode(&envelope)), ..options.cluster_file(cluster) };
+    let file = ClusterFile { bootstrap_command: Some(frames), ..options.cluster_file(cluster) };
     file.save(disk)?;
     Ok(cluster)
 }

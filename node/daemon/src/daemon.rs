@@ -396,9 +396,9 @@ async fn become_member(
             let contacted = refresh_peers(seams, &resolve_peers(&peers).await?).await;
             contacted.map_err(|error| bootstrap_error(&error, &options.data_dir))
         }
-        StartMode::Init => {
+        StartMode::Init { default_copies } => {
             let local = member_options(options, initial_advertise_address(options, None)?)?;
-            let created = init_cluster(seams, host, &local);
+            let created = init_cluster(seams, host, &local, default_copies);
             let cluster = created.map_err(|error| bootstrap_error(&error, &options.data_dir))?;
             tracing::info!(%cluster, advertise = %local.advertise, "cluster initialized");
             Ok(())
@@ -773,7 +773,7 @@ mod tests {
         assert_eq!(ClusterFile::load(&*seams.disk).unwrap(), Some(ClusterFile { removed: true, ..file }));
         let (peers, token) = (vec!["127.0.0.1:1".into()], "sn1-x".into());
         let join = StartMode::Join { peers, token, timeout: Duration::ZERO };
-        for start in [StartMode::Start { peers: vec![] }, StartMode::Init, join] {
+        for start in [StartMode::Start { peers: vec![] }, StartMode::Init { default_copies: 0 }, join] {
             let error = run(options.clone(), start).await.expect_err("its membership is over");
             assert!(error.exit == Exit::Denied && error.cause.contains("was removed from the cluster"), "{error}");
             let hint = error.hint.unwrap();

@@ -91,13 +91,22 @@ fn load_stored_state(seams: &Seams) -> Result<StoredState, StartError> {
     Ok(StoredState { file, credentials, trust, boot })
 }
 
-/// Writes the cluster's first ledger entry if `init` left it pending, then records in the cluster file that the ledger
-/// exists.
+/// Writes the cluster's first ledger entries if `init` left them pending, then records in the cluster file that the
+/// ledger exists.
 async fn bootstrap_if_pending(seams: &Seams, ledger: &Ledger, file: &mut ClusterFile) -> Result<(), StartError> {
-    if let Some(frame) = file.bootstrap_command.take() {
-        let first = fabric::wire::decode::<Envelope>(&frame)
-            .map_err(|source| DataDirError::Damaged { file: cluster_file::CLUSTER_FILE, source })?;
+    if let Some(frames) = file.bootstrap_command.take() {
+        let decode = |frame: &[u8]| {
+            let decoded = fabric::wire::decode::<Envelope>(frame);
+            decoded.map_err(|source| DataDirError::Damaged { file: cluster_file::CLUSTER_FILE, source })
+        };
+        let length = frames.first_chunk().and_then(|head| fabric::wire::frame_bytes(head).ok());
+        let (first, default) = length.and_then(|length| frames.split_at_checked(length)).unwrap_or((&frames, &[]));
+        let first = decode(first)?;
         ledger.init(first.actor, first.command).await?;
+        if !default.is_empty() {
+            let default = decode(default)?;
+            ledger.write(default.actor, None, default.command).await?;
+        }
     } else if file.has_ledger {
         return Ok(());
     }

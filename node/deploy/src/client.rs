@@ -10,9 +10,9 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure, wait_reason};
 use smartnode_api_types::ops::{self, Any, Call, JsonOperation, ListOptions, LongPoll, Paginated};
 use smartnode_api_types::types::{
-    CreateMachine, CreateNetwork, CreateService, CreateVolume, Domain, Image, InspectedImage, ItemResponse,
-    LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage, RollBackService, Secret,
-    ServiceChanges, SetSecret, Tenant, UpdateMachine, UpdateVolume, Volume,
+    CreateMachine, CreateNetwork, CreateService, CreateVolume, DeclaredProtection, Domain, Image, InspectedImage,
+    ItemResponse, LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage, RollBackService,
+    Secret, ServiceChanges, SetSecret, Tenant, UpdateMachine, UpdateProtection, UpdateVolume, Volume,
 };
 use tokio::time::Instant;
 
@@ -250,6 +250,20 @@ impl DeployJob<'_> {
 
     pub(crate) async fn update_volume(&self, name: &str, request: &UpdateVolume) -> Result<Volume> {
         self.call(ops::UpdateVolume::at(self.tenant_name(), name).body(request)).await
+    }
+
+    /// `None` if the unit does not exist yet.
+    pub(crate) async fn protection(&self, unit: &str) -> Result<Option<DeclaredProtection>> {
+        not_found_as_none(self.call(ops::GetProtection::at(self.tenant_name(), unit).linearizable()).await)
+    }
+
+    pub(crate) async fn set_protection(
+        &self,
+        unit: &str,
+        request: &UpdateProtection,
+        dry_run: bool,
+    ) -> Result<DeclaredProtection> {
+        self.call(ops::SetProtection::at(self.tenant_name(), unit).dry_run(dry_run).body(request)).await
     }
 
     pub(crate) async fn create_service(&self, request: &CreateService) -> Result<()> {

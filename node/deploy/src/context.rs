@@ -53,6 +53,8 @@ pub(crate) trait DeployContext: DeployImages + DeployVersions + DeployVolumes {
     fn tenant(&self) -> &Name;
     fn feature_level(&self) -> u32;
     fn node_count(&self) -> usize;
+    /// Whether a linked site knows this cluster by that name.
+    fn is_local_site(&self, name: &str) -> bool;
     /// Checks the tenant's limits as if `services` were deployed and the `removed` services deleted. Describes the
     /// first limit that would be exceeded.
     fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String>;

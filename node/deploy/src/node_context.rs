@@ -155,6 +155,12 @@ impl DeployContext for NodeDeployContext<'_> {
         self.deployer.cluster.ledger().read(|state| state.nodes.len())
     }
 
+    fn is_local_site(&self, name: &str) -> bool {
+        self.deployer.cluster.ledger().read(|state| {
+            state.stored_site_links().any(|link| link.value.cluster.is_some() && link.value.own_name.as_str() == name)
+        })
+    }
+
     fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String> {
         let token = self.deployer.requests.actor(&self.caller).ok()?.tenant;
         let state = self.deployer.cluster.ledger().read(Clone::clone);

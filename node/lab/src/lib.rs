@@ -84,6 +84,8 @@ pub struct Host {
     pub binary: PathBuf,
     /// A directory from which the daemon reads `loadavg` and `pressure/*` instead of `/proc`.
     pub load_dir: Option<PathBuf>,
+    /// Whether `init` keeps its default number of volume copies. Otherwise volumes have only their stated copies.
+    pub has_default_copies: bool,
     namespace: Option<String>,
     daemon: Option<Child>,
 }
@@ -169,6 +171,7 @@ impl Lab {
             log,
             binary: program,
             load_dir: None,
+            has_default_copies: false,
             namespace,
             daemon: None,
         });
@@ -343,6 +346,9 @@ impl Host {
             if key.as_encoded_bytes().starts_with(b"SMARTNODE_") && key != "SMARTNODE_LOG" {
                 command.env_remove(key);
             }
+        }
+        if !self.has_default_copies {
+            command.env("SMARTNODE_DEFAULT_COPIES", "0");
         }
         if let Some(directory) = &self.load_dir {
             command.env("SMARTNODE_TEST_LOAD_DIR", directory);

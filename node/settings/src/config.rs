@@ -291,7 +291,10 @@ pub struct NodeOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartMode {
     /// Create a cluster, or resume the one that this data directory created.
-    Init,
+    Init {
+        /// A new cluster's default number of copies per volume.
+        default_copies: u32,
+    },
     /// Join through one of the peers, or resume if this data directory is already a member.
     Join {
         /// `host:port` of members.

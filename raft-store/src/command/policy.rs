@@ -11,6 +11,7 @@ use fabric::{Digest, MachineId, NodeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::site::{SiteActionV1, SiteDeploymentV1, SiteGroupV1, SiteLinkV1};
+use super::site_unit::SiteUnitV1;
 
 /// The kinds of [`PolicyV1`]. The kind determines the meaning of [`PolicyKeyV1::name`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,12 +50,28 @@ pub enum PolicyKindV1 {
     SiteRoute,
     /// The origin of a volume, secret or image. The name is `KIND/NAME`. No command sets it directly.
     SiteOrigin,
+    /// A unit's protection, named `KIND/NAME`. The default of a tenant or the cluster has an empty name.
+    Protection,
+    /// A backup target. The name is chosen by an operator.
+    NamedTarget,
+    /// A drill whose clone may exist. The name is the drill's id.
+    Drill,
+    /// A unit that exists at two sites. The name is `KIND/NAME`.
+    SiteUnit,
 }
 pub type PolicyKind = PolicyKindV1;
 
 impl PolicyKindV1 {
     pub fn is_site(self) -> bool {
-        matches!(self, Self::SiteLink | Self::SiteGroup | Self::SiteDeployment | Self::SiteRoute | Self::SiteOrigin)
+        matches!(
+            self,
+            Self::SiteLink
+                | Self::SiteGroup
+                | Self::SiteDeployment
+                | Self::SiteRoute
+                | Self::SiteOrigin
+                | Self::SiteUnit
+        )
     }
 }
 
@@ -176,6 +193,18 @@ pub struct FloatingAddressV1 {
 }
 pub type FloatingAddress = FloatingAddressV1;
 
+/// A backup target that protection declarations refer to by name.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct NamedTargetV1 {
+    /// The location, schedule and retention, as JSON.
+    pub settings: String,
+    /// The tenants that may use the target; `None` for all.
+    pub tenants: Option<Vec<Name>>,
+    /// The credentials and the write key, encrypted with a key derived from the CA key.
+    pub sealed: Vec<u8>,
+    pub is_paused: bool,
+}
+
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PolicyV1 {
     Sink(SinkV1),
@@ -224,6 +253,12 @@ pub enum PolicyV1 {
     SiteRoute(Vec<Name>),
     /// The sites that may replace or mount the resource. Empty for a local one that another site's workload reads.
     SiteOrigin(Vec<Name>),
+    /// JSON, so that fields can be added.
+    Protection(String),
+    NamedTarget(Box<NamedTargetV1>),
+    /// JSON.
+    Drill(String),
+    SiteUnit(Box<SiteUnitV1>),
 }
 pub type Policy = PolicyV1;
 
@@ -247,6 +282,10 @@ impl PolicyV1 {
             Policy::SiteDeployment(_) => PolicyKind::SiteDeployment,
             Policy::SiteRoute(_) => PolicyKind::SiteRoute,
             Policy::SiteOrigin(_) => PolicyKind::SiteOrigin,
+            Policy::Protection(_) => PolicyKind::Protection,
+            Policy::NamedTarget(_) => PolicyKind::NamedTarget,
+            Policy::Drill(_) => PolicyKind::Drill,
+            Policy::SiteUnit(_) => PolicyKind::SiteUnit,
         }
     }
 }
@@ -325,7 +364,8 @@ impl PolicyCommandV1 {
                     | PolicyKind::SiteGroup
                     | PolicyKind::SiteDeployment
                     | PolicyKind::SiteRoute
-                    | PolicyKind::SiteOrigin,
+                    | PolicyKind::SiteOrigin
+                    | PolicyKind::SiteUnit,
                 ),
             ) => "set-sites",
             (PolicyCommand::SetGateway { .. }, _) => "carry-vpn-client",
@@ -337,6 +377,12 @@ impl PolicyCommandV1 {
             (PolicyCommand::Delete(_), Some(PolicyKind::Provider)) => "delete-sso",
             (PolicyCommand::Delete(_), Some(PolicyKind::IngressLogin)) => "drop-login",
             (PolicyCommand::Delete(_), Some(PolicyKind::RegistryLogin)) => "delete-registry-login",
+            (PolicyCommand::Delete(_), Some(PolicyKind::Protection)) => "unset-protection",
+            (PolicyCommand::Delete(_), Some(PolicyKind::NamedTarget)) => "delete-backup-target",
+            (PolicyCommand::Delete(_), Some(PolicyKind::Drill)) => "end-drill",
+            (_, Some(PolicyKind::Protection)) => "set-protection",
+            (_, Some(PolicyKind::NamedTarget)) => "put-backup-target",
+            (_, Some(PolicyKind::Drill)) => "start-drill",
             (_, Some(PolicyKind::RegistryLogin)) => "put-registry-login",
             (_, Some(PolicyKind::Sink)) => "put-sink",
             (_, Some(PolicyKind::Mute)) => "mute-alarm",
@@ -369,6 +415,11 @@ impl PolicyCommandV1 {
 
     pub(super) fn is_registry_login(&self) -> bool {
         self.key().is_some_and(|key| key.kind == PolicyKind::RegistryLogin)
+    }
+
+    pub(super) fn is_protection(&self) -> bool {
+        use PolicyKindV1::{Drill, NamedTarget, Protection, SiteUnit};
+        self.key().is_some_and(|key| matches!(key.kind, Protection | NamedTarget | Drill | SiteUnit))
     }
 
     pub fn audit_target(&self) -> String {

@@ -18,6 +18,8 @@ pub enum MaintenanceCommandV1 {
     FinishSnapshot { volume: VolumeId, epoch: u64, snapshot: Option<VolumeId>, problem: Option<String> },
     /// A voter keeps a scheduled snapshot from expiring while it is moved for a restore.
     HoldSnapshot { snapshot: VolumeId },
+    /// The leader sets the number of copies that follows from a protection declaration or default.
+    ManageCopies { tenant: Name, name: Name, copies: u32, expected_revision: Option<u64> },
 }
 pub type MaintenanceCommand = MaintenanceCommandV1;
 
@@ -25,7 +27,7 @@ impl MaintenanceCommandV1 {
     pub(super) fn verb(&self) -> &'static str {
         match self {
             Self::Configure { request, .. } if request.new_id.is_some() => "create-volume",
-            Self::Configure { .. } => "update-volume",
+            Self::Configure { .. } | Self::ManageCopies { .. } => "update-volume",
             Self::Grow { .. } => "grow-volume",
             Self::StartSnapshot { .. } => "start-snapshot",
             Self::FinishSnapshot { problem: None, .. } => "finish-snapshot",
@@ -37,13 +39,14 @@ impl MaintenanceCommandV1 {
     pub(super) fn qualified_name(&self) -> Option<(&Name, &Name)> {
         match self {
             Self::Configure { request, .. } => Some((&request.tenant, &request.name)),
+            Self::ManageCopies { tenant, name, .. } => Some((tenant, name)),
             _ => None,
         }
     }
 
     pub(super) fn volume(&self) -> Option<VolumeId> {
         match self {
-            Self::Configure { .. } => None,
+            Self::Configure { .. } | Self::ManageCopies { .. } => None,
             Self::Grow { volume, .. } | Self::StartSnapshot { volume, .. } | Self::FinishSnapshot { volume, .. } => {
                 Some(*volume)
             }

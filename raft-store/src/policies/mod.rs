@@ -5,15 +5,16 @@
 
 pub mod billing;
 pub mod connectivity;
+pub mod drills;
 pub mod level_hold;
 pub mod log_retention;
 pub mod logins;
 pub mod mutes;
 pub mod protection;
 pub mod registries;
-pub mod units;
 pub mod sinks;
 pub mod sites;
+pub mod units;
 
 use fabric::model::Name;
 

@@ -191,7 +191,7 @@ fn denied(message: Reason) -> Refusal {
 impl State {
     /// Tenant `name` and its ancestors, nearest first. Bounded by the maximum tree depth, even if the records are
     /// corrupt.
-    pub(super) fn self_and_ancestors(&self, name: &Name) -> Vec<Name> {
+    pub(crate) fn self_and_ancestors(&self, name: &Name) -> Vec<Name> {
         let mut names = Vec::new();
         let mut next = Some(name.clone());
         while let Some(name) = next.take() {

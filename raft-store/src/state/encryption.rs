@@ -38,6 +38,11 @@ pub fn registry_label(key: &PolicyKey) -> String {
     format!("registry {}/{}", key.tenant.as_ref().map_or("", |tenant| tenant.as_str()), key.name)
 }
 
+/// The associated data of a named backup target's credentials.
+pub fn target_label(name: &str) -> String {
+    format!("backup target {name}")
+}
+
 /// The associated data of a site link's secrets.
 pub fn site_label(site: &str) -> String {
     format!("site {site}")
@@ -86,6 +91,7 @@ impl KeyScope {
 fn encrypted_policy_field<'a>(key: &PolicyKey, policy: &'a mut Policy) -> Option<(KeyScope, &'a mut Vec<u8>)> {
     let (label, sealed) = match policy {
         Policy::RegistryLogin { sealed, .. } => (registry_label(key), sealed),
+        Policy::NamedTarget(target) => (target_label(&key.name), &mut target.sealed),
         Policy::SiteLink(link) => (site_label(&key.name), &mut link.sealed),
         Policy::Sink(sink) => (sink_label(key), &mut sink.sealed),
         Policy::Provider(provider) if !provider.sealed.is_empty() => (PROVIDER_LABEL.to_owned(), &mut provider.sealed),

@@ -49,6 +49,7 @@ mod node_locks;
 mod nodes;
 mod placement;
 mod policies;
+mod protection;
 mod reasons;
 mod records;
 mod resources;

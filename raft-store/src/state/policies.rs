@@ -12,7 +12,8 @@ use super::violation::{Invariant, Violation};
 use super::{State, retain, truncate};
 use crate::codes;
 use crate::command::{
-    Actor, Outcome, Policy, PolicyCommand, PolicyKey, PolicyKeyV1, PolicyKind, PolicyStatus, PolicyV1, Sink, Topic,
+    Actor, NamedTargetV1, Outcome, Policy, PolicyCommand, PolicyKey, PolicyKeyV1, PolicyKind, PolicyStatus, PolicyV1,
+    Sink, Topic,
 };
 use crate::limits::REASON_BYTES_MAX;
 
@@ -50,6 +51,13 @@ impl PolicyRecordV1 {
         if let Policy::Sink(sink) = &self.policy { Some(sink) } else { None }
     }
 
+    /// The record without a backup target's credentials; `None` for other policies.
+    pub(crate) fn without_credentials(&self) -> Option<Self> {
+        let Policy::NamedTarget(target) = &self.policy else { return None };
+        let policy = Policy::NamedTarget(Box::new(NamedTargetV1 { sealed: Vec::new(), ..(**target).clone() }));
+        Some(PolicyRecord { policy, ..self.clone() })
+    }
+
     /// Whether this is a sink for any of these topics.
     pub(crate) fn subscribes(&self, topics: &[Topic]) -> bool {
         self.sink().is_some_and(|sink| sink.topics.iter().any(|topic| topics.contains(topic)))
@@ -69,10 +77,13 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::Client => ("VPN client".into(), 250),
         PolicyKind::RegistryLogin => ("registry login".into(), 32),
         PolicyKind::SiteLink => (reason!(SiteLinkNoun), SITE_LINKS_MAX),
-        PolicyKind::SiteGroup => ("standby".into(), 500),
+        PolicyKind::SiteGroup | PolicyKind::SiteUnit => ("standby".into(), 500),
         PolicyKind::SiteDeployment => (reason!(SiteDeploymentNoun), 1_000),
         PolicyKind::SiteRoute => (reason!(SiteRouteNoun), 1_000),
         PolicyKind::SiteOrigin => ("origin".into(), 0),
+        PolicyKind::Protection => ("protection".into(), 2_000),
+        PolicyKind::NamedTarget => ("backup target".into(), 64),
+        PolicyKind::Drill => ("drill".into(), 32),
         PolicyKind::Floating => ("floating address".into(), 64),
         PolicyKind::Routes => (reason!(RouteListNoun), NETWORKS_PER_TENANT_MAX),
         PolicyKind::Lan => (reason!(LanNoun), NETWORKS_PER_TENANT_MAX),
@@ -168,6 +179,9 @@ impl State {
                 return Err(Refusal::new(codes::INVALID, reason!(PolicyPartOfNetwork)));
             }
             PolicyCommand::Delete(key) => {
+                if key.kind == PolicyKind::NamedTarget && self.policies.contains_key(key) {
+                    self.check_target_unused(key)?;
+                }
                 return self.policies.remove(key).map(|_| Outcome::Removed).ok_or_else(|| policy_not_found(key));
             }
             PolicyCommand::Test(key) => {
@@ -190,7 +204,10 @@ impl State {
         let (what, limit) = name_and_limit(key.kind);
         let is_valid_scope = match key.kind {
             PolicyKind::Sink | PolicyKind::Mute => true,
-            PolicyKind::Prices | PolicyKind::Provider | PolicyKind::SiteLink => key.tenant.is_none(),
+            PolicyKind::Prices | PolicyKind::Provider | PolicyKind::SiteLink | PolicyKind::NamedTarget => {
+                key.tenant.is_none()
+            }
+            PolicyKind::Protection => key.tenant.is_some() || key.name.is_empty(),
             _ => key.tenant.is_some(),
         };
         if !is_valid_scope || policy.kind() != key.kind {
@@ -246,6 +263,7 @@ impl State {
     pub(super) fn remove_tenant_policies(&mut self, tenant: &Name) {
         retain(&mut self.policies, |key, _| key.tenant.as_ref() != Some(tenant));
         self.remove_site_grants(tenant);
+        self.update_named_targets(|target| target.tenants.iter_mut().for_each(|all| all.retain(|it| it != tenant)));
         if let Some(record) = self.policies.get_mut(&PolicyKey::new(PolicyKind::Provider, None, ""))
             && let Policy::Provider(provider) = &mut Arc::make_mut(record).policy
         {

@@ -284,7 +284,7 @@ impl State {
     fn inherited_copies(&self, tenant: &Name, spec: &MachineSpec) -> (u32, u64) {
         let disk = spec.options.root_disk().and_then(|mount| self.volume_by_name(tenant, &mount.volume()?));
         disk.filter(|_| self.settings.feature_level >= INHERITED_COPIES_LEVEL)
-            .map_or((0, VOLUME_SYNC_INTERVAL_MS), |disk| (disk.desired_copies, disk.interval_ms))
+            .map_or((0, VOLUME_SYNC_INTERVAL_MS), |disk| (disk.stated_copies().unwrap_or(0), disk.interval_ms))
     }
 
     /// Like [`State::check_volumes`], for a machine whose spec changes.
@@ -402,9 +402,8 @@ impl State {
                 let volume = self.require_volume(tenant, name, *expected_revision)?;
                 let changed = VolumeRecord {
                     size_bytes: size_bytes.unwrap_or(volume.size_bytes),
-                    desired_copies: copies.unwrap_or(volume.desired_copies),
                     interval_ms: sync_interval_ms.unwrap_or(volume.interval_ms),
-                    ..volume.clone()
+                    ..self.with_stated_copies(volume.clone(), *copies)
                 };
                 self.change_volume(changed)
             }

@@ -341,7 +341,7 @@ impl Nodes {
             feature_level: feature_level_of(self.version(boot)).unwrap_or(FEATURE_LEVEL),
         };
         if boot.host == self.hosts(boot)[0] && installs == 0 {
-            init_cluster(&boot.seams, &IdleHost::new(boot, false), &identity)?;
+            init_cluster(&boot.seams, &IdleHost::new(boot, false), &identity, 0)?;
             return Ok(());
         }
         let peers: Vec<SocketAddr> = self

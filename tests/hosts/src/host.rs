@@ -141,6 +141,7 @@ impl Host {
 
     /// Runs a bash script as root, with `set -e`. In it, `sn` is the CLI with a long timeout and no prompts.
     pub(crate) fn try_run(&self, script: &str) -> Output {
+        let script = format!("export SMARTNODE_DEFAULT_COPIES=0; {script}");
         let script = format!("set -e; sn() {{ smartnode --timeout 10m --yes \"$@\"; }}; {script}");
         try_local(&format!("exec {SSH} {HOST_V6} {}", quote(&format!("timeout 850 bash -c {}", quote(&script)))))
     }

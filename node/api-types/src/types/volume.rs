@@ -33,7 +33,7 @@ pub struct CreateVolume {
     /// File system size, rounded up to whole MiB. Snapshots and clones have the size of their source.
     #[serde(default = "size_bytes")]
     pub size_bytes: u64,
-    /// Number of copies to keep on other nodes.
+    /// Number of copies to keep on other nodes. With 0, the default protection applies; an update to 0 overrides that.
     #[serde(default)]
     pub copies: u32,
     /// Sync interval of the copies, in milliseconds.
@@ -335,9 +335,12 @@ pub struct VolumeBackups {
     /// Whether backups cover the whole placement group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub group: bool,
-    /// Whether cluster backups include images.
+    /// Whether cluster backups include all images.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub images: bool,
+    /// Whether cluster backups omit even the images that no registry has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_images: bool,
     /// The command that runs before each backup. Shown only to operators, and not in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<String>,
@@ -551,6 +554,12 @@ pub struct Volume {
     pub damage: Option<VolumeDamage>,
     /// Desired number of copies on other nodes.
     pub copies_wanted: u32,
+    /// Whether a protection declaration or default has set `copies_wanted`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub managed_copies: bool,
+    /// The count that a user has stated for this volume, if it is 0 or a declaration has raised it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stated_copies: Option<u32>,
     /// Sync interval of the copies, in milliseconds.
     pub every_ms: u64,
     /// Required of the nodes that store copies, such as `zone==home` or `labels.disk!=hdd`. At most 16.

@@ -6,9 +6,9 @@ use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Network, internal_firewall};
+use smartnode_api_types::types::{Network, ProtectionRules, RULE_OFF, internal_firewall};
 use smartnode_compose::export::{self as file, RunningService};
-use smartnode_compose::plan;
+use smartnode_compose::{OrderedValue, plan};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::project::project_label;
@@ -76,7 +76,39 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
     };
     let networks: Vec<plan::Network> =
         networks.iter().filter(used).map(|resource| to_plan_network(session, resource)).collect();
-    output::print_compose_file(session.global.output, &file::export(name, &running, &networks), name)
+    let (name, mut exported) = (name.to_owned(), file::export(name, &running, &networks));
+    if let (Some(project), OrderedValue::Map(entries)) = (&args.project_name, &mut exported) {
+        let call = ops::GetProtection::at(session.tenant(), &format!("project/{project}"));
+        match session.client.call(call).await.map_err(CliError::from) {
+            Ok(protection) => entries.extend(to_extension(project, protection.declared)),
+            Err(error) if error.exit == Exit::NotFound => {}
+            Err(error) => session.info(&format!("warning: x-protect was not exported: {}", error.cause)),
+        }
+    }
+    output::print_compose_file(session.global.output, &exported, &name)
+}
+
+/// The `x-protect` entry for a project's declaration; `None` if there is none.
+fn to_extension(project: &str, rules: ProtectionRules) -> Option<(String, OrderedValue)> {
+    let text = |text: String| OrderedValue::Text(text.replace('$', "$$"));
+    let interval = |ms: u64| match ms {
+        0 => text(RULE_OFF.to_owned()),
+        _ if ms.is_multiple_of(1_000) => text(format!("{}s", ms / 1_000)),
+        _ => text(format!("{ms}ms")),
+    };
+    let key = |service: String| text(service.strip_prefix(&format!("{project}-")).unwrap_or(&service).to_owned());
+    let entries = [
+        ("copies", rules.copies.map(|copies| OrderedValue::Count(copies.into()))),
+        ("backup", rules.backup.map(text)),
+        ("standby_site", rules.standby_site.map(text)),
+        ("standby_every", rules.standby_every_ms.map(interval)),
+        ("wait_for_peer", rules.wait_for_peer.filter(|waits| *waits).map(OrderedValue::Flag)),
+        ("drill_every", rules.drill_every_ms.map(interval)),
+        ("drill_command", rules.drill_command.map(|words| OrderedValue::List(words.into_iter().map(text).collect()))),
+        ("drill_service", rules.drill_service.map(key)),
+    ];
+    let entries: Vec<_> = entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
+    (!entries.is_empty()).then(|| ("x-protect".to_owned(), OrderedValue::Map(entries)))
 }
 
 /// Converts a network. Compose files cannot express firewall rules other than `internal`, so any others cause a

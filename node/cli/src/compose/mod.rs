@@ -81,6 +81,15 @@ pub(crate) fn config(global: &Global, args: &ConfigArgs) -> Result<()> {
     output::print_compose_file(global.output, &project.to_printable(), &project.name)
 }
 
+/// The name of the current directory's project; `None` if there is no compose file.
+pub(crate) fn current_project_name(global: &Global) -> Result<Option<String>> {
+    let project = ProjectArgs::current(global);
+    if !project.load_options()?.identifies_project(&LocalFiles) {
+        return Ok(None);
+    }
+    Ok(Some(project.resolve()?.0))
+}
+
 /// The cluster-side name of a service in the current directory's project; `None` if there is no such project or
 /// service.
 pub(crate) fn service_name(global: &Global, service: &str) -> Result<Option<String>> {

@@ -11,6 +11,7 @@ mod memory_cost;
 mod mount_error;
 mod mounts;
 pub mod names;
+mod protection;
 mod routes;
 mod volume_options;
 
@@ -21,6 +22,7 @@ use serde::Serialize;
 pub use builds::{BUILDERS, Build};
 pub use machine::{Attachment, Health, Machine, Publish, RESERVED_LABELS};
 pub(crate) use machine::{DIRECT_FIELDS, MachineField};
+pub use protection::Protection;
 pub use volume_options::{SnapshotOptions, VolumeOptions};
 
 use crate::budget::{Budget, VALUE_BYTES};
@@ -57,6 +59,9 @@ pub struct Plan {
     pub builds: Vec<Build>,
     /// Services, each after its dependencies.
     pub services: Vec<Service>,
+    /// The rules in `x-protect`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub protection: Protection,
     /// Warnings and errors, in the order of the files.
     pub remarks: Vec<Diagnostic>,
 }
@@ -324,12 +329,22 @@ pub fn plan_services(disk: &dyn Files, full_project: &Project, services: &[Strin
     check_unique(services.iter().map(|service| &service.name))?;
     let networks = plan_networks(project, &mut findings);
     check_unique(networks.iter().map(|network| &network.name))?;
+    let protection = Protection::parse(full_project, &mut findings);
     findings.sort_by(|one, other| {
         (&one.location, &one.path, &one.message).cmp(&(&other.location, &other.path, &other.message))
     });
     findings.dedup();
     let (volumes, secrets) = storage.into_parts();
-    Ok(Plan { project: project.name.clone(), networks, volumes, secrets, builds, services, remarks: findings })
+    Ok(Plan {
+        project: project.name.clone(),
+        networks,
+        volumes,
+        secrets,
+        builds,
+        services,
+        protection,
+        remarks: findings,
+    })
 }
 
 fn check_unique<'a>(names: impl Iterator<Item = &'a String>) -> Result<()> {

@@ -11,7 +11,7 @@ use crate::yaml::Node;
 
 /// Smallest and largest volume, in bytes.
 const SIZE_RANGE: RangeInclusive<u64> = 16 << 20..=15 << 40;
-const COPIES_MAX: u64 = 4;
+pub(super) const COPIES_MAX: u64 = 4;
 /// 365 days.
 const MAX_LOSS_MS_MAX: u64 = 31_536_000_000;
 /// 10 seconds to 366 days.
@@ -55,18 +55,18 @@ pub struct SnapshotOptions {
 }
 
 /// Reads the keys of a mapping, and reports invalid values.
-struct Keys<'a> {
-    node: &'a Node,
-    path: &'a str,
-    diagnostics: &'a mut Vec<Diagnostic>,
+pub(super) struct Keys<'a> {
+    pub node: &'a Node,
+    pub path: &'a str,
+    pub diagnostics: &'a mut Vec<Diagnostic>,
 }
 
 impl Keys<'_> {
-    fn refuse(&mut self, at: &Node, path: String, rule: &str) {
+    pub(super) fn refuse(&mut self, at: &Node, path: String, rule: &str) {
         self.diagnostics.push(Diagnostic::at(Level::Refused, &at.location, path, format!("expected {rule}")));
     }
 
-    fn read<T>(&mut self, key: &str, rule: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+    pub(super) fn read<T>(&mut self, key: &str, rule: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
         let node = self.node;
         self.read_node(node.get(key), key, rule, parse)
     }
@@ -95,7 +95,13 @@ fn parse_millis(text: &str) -> Option<u64> {
     u64::try_from(values::parse_duration(text)?.as_millis()).ok()
 }
 
-fn parse_switch(text: &str) -> Option<bool> {
+/// Also accepts days, which Compose's own durations lack.
+pub(super) fn parse_interval(text: &str) -> Option<u64> {
+    let days = || text.strip_suffix('d')?.parse::<u64>().ok()?.checked_mul(86_400_000);
+    days().or_else(|| parse_millis(text))
+}
+
+pub(super) fn parse_switch(text: &str) -> Option<bool> {
     match text {
         "on" | "true" => Some(true),
         "off" | "false" => Some(false),
@@ -121,10 +127,7 @@ impl SnapshotOptions {
         for (key, value) in node.map().into_iter().flatten().filter(|(key, _)| !is_known(key)) {
             keys.refuse(value, format!("{path}.{key}"), "every, keep, keep_hourly, keep_daily, keep_weekly or group");
         }
-        // Compose's own durations have no days.
-        let days = |text: &str| text.strip_suffix('d')?.parse::<u64>().ok()?.checked_mul(86_400_000);
-        let interval =
-            |text: &str| days(text).or_else(|| parse_millis(text)).filter(|ms| SNAPSHOT_INTERVAL_RANGE_MS.contains(ms));
+        let interval = |text: &str| parse_interval(text).filter(|ms| SNAPSHOT_INTERVAL_RANGE_MS.contains(ms));
         let count = |text: &str| text.parse::<u32>().ok().filter(|count| *count <= KEEP_MAX);
         let every_ms = keys.read("every", "a duration from 10s to 366d", interval);
         let group = keys.read("group", "true or false", parse_switch).unwrap_or(false);

@@ -2,6 +2,7 @@
 //! rerun the request from the start.
 
 mod orphans;
+mod protection;
 mod rollout;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -288,6 +289,7 @@ impl Up {
             changes.push(PlannedChange::new(action, "network", &network.name));
         }
         changes.extend(storage::planned_changes(plan, volumes, &mut notes)?);
+        changes.extend(self.plan_protection(job, plan, spec, &mut notes).await?);
         if self.options.snapshot {
             notes.extend(snapshots::plan(job, name, machines, plan).await?);
         }
@@ -410,6 +412,7 @@ impl Up {
         self.stop_later_services(job, &state).await?;
         // Record claims again, since machines may have created volumes in the meantime.
         claims::record(job, plan).await?;
+        self.apply_protection(job, plan).await?;
         warn_missing_auth(job, plan.services.iter().flat_map(|it| it.machine.domains.clone()).collect()).await;
         report_problems(job, job.list(Some(&label_selector(name))).await?).await;
         let Some(version) = version else { return self.remove_unused(job, plan, &retained).await.map(|()| None) };

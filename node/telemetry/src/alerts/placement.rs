@@ -34,17 +34,18 @@ fn volume_alert(volume: &VolumeRecord, code: &'static str, reason: String, hint:
 }
 
 /// Alerts for each volume that has no copies while others in its placement group do, which prevents the group from
-/// failing over.
+/// failing over. Copies that a protection rule has added are covered by that rule's own alert.
 fn unprotected_alerts(state: &State, volumes: &[&VolumeRecord]) -> Vec<Alert> {
     let (mut visited, mut alerts) = (BTreeSet::new(), BTreeMap::new());
-    let copied = volumes.iter().filter(|volume| volume.desired_copies > 0);
+    let is_copied = |volume: &VolumeRecord| volume.stated_copies().is_some_and(|copies| copies > 0);
+    let copied = volumes.iter().filter(|volume| is_copied(volume));
     for machine in copied.flat_map(|volume| state.users_of(volume)) {
         if machine.desired != Desired::Running || !visited.insert(machine.id) {
             continue;
         }
         let group = state.scheduling_group(machine);
         visited.extend(group.ids());
-        let Some(copied) = group.volumes().find(|volume| volume.desired_copies > 0) else { continue };
+        let Some(copied) = group.volumes().find(|volume| is_copied(volume)) else { continue };
         let machines = group.describe().unwrap_or_else(|| format!("machine {}", group.machines()[0].name));
         for volume in group.volumes().filter(|volume| volume.desired_copies == 0 && volume.options.outside.is_none()) {
             let (name, other) = (&volume.name, &copied.name);

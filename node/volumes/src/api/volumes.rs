@@ -138,6 +138,8 @@ impl VolumeManager {
             lost: self.cluster.ledger().read(|state| state.is_lost(volume)),
             damage: self.cluster.ledger().read(|state| repair::damage_view(state, volume)),
             copies_wanted: volume.desired_copies,
+            managed_copies: volume.options.has_managed_copies,
+            stated_copies: volume.options.stated_copies,
             every_ms: volume.interval_ms,
             max_loss: is_bounded.then(|| volume.options.max_loss.to_string()),
             max_loss_ms: volume.max_loss_ms().filter(|_| is_bounded),

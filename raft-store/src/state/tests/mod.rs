@@ -33,6 +33,7 @@ mod origins;
 mod placement;
 mod policies;
 mod primaries;
+mod protection;
 mod random;
 mod reasons;
 mod restores;

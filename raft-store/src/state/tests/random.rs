@@ -373,6 +373,10 @@ fn policy_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         proptest::option::of(tenant()).prop_map(|tenant| put_sink(tenant.as_ref().map(Name::as_str), Topic::Usage)),
         proptest::option::of(tenant()).prop_map(move |tenant| policy(PolicyCommand::Delete(key(tenant)))),
+        (proptest::option::of(tenant()), proptest::option::of(0..3_u32)).prop_map(|(tenant, copies)| {
+            let rules = crate::policies::protection::Protection { copies, ..Default::default() };
+            crate::policies::protection::set_default(tenant.as_ref(), copies.map(|_| &rules))
+        }),
         any::<u64>().prop_map(|export| policy(PolicyCommand::ReleaseUsage { export })),
         any::<u64>().prop_map(|copied_to| policy(PolicyCommand::HandOverSinks { copied_to })),
         (small_id(), tenant(), any::<u64>()).prop_map(|(batch, tenant, hour)| report_usage(

@@ -46,6 +46,7 @@ impl State {
     pub(crate) fn start_backup_lineage(&mut self, lineage: String) {
         self.settings.extension.lineages.push(lineage.clone());
         self.settings.extension.backup.iter_mut().for_each(|plan| plan.pause());
+        self.update_named_targets(|target| target.is_paused = true);
         for id in self.volumes.keys().copied().collect::<Vec<_>>() {
             if let Some(volume) = self.volumes.get_mut(&id) {
                 volume.options.lineage = Some(lineage.clone());

@@ -26,7 +26,8 @@ impl State {
         let mut volume = self.require_volume(tenant, name, expected)?.clone();
         self.check_not_external(&volume)?;
         volume.size_bytes = request.size_bytes.unwrap_or(volume.size_bytes);
-        volume.desired_copies = request.copies.unwrap_or(volume.desired_copies);
+        // A new volume already has its count, and 0 does not mean that a user stated one.
+        volume = self.with_stated_copies(volume, request.copies.filter(|_| request.new_id.is_none()));
         volume.interval_ms = request.sync_interval_ms.unwrap_or(volume.interval_ms);
         volume.options.constraints = constraints.clone().unwrap_or(volume.options.constraints);
         volume.options.preferences = preferences.clone().unwrap_or(volume.options.preferences);

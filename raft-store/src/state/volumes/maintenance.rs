@@ -3,6 +3,7 @@
 use fabric::model::{Name, VolumeRecord, VolumeSettings};
 use fabric::{NodeId, Refusal, VolumeId, reason};
 
+use super::super::protection::with_managed_copies;
 use super::super::{State, units};
 use super::{total_bytes, volume_error};
 use crate::codes;
@@ -35,6 +36,12 @@ impl State {
                 self.finish_snapshot(actor.node, (*volume, *epoch), *snapshot, problem.as_deref())
             }
             &MaintenanceCommand::HoldSnapshot { snapshot } => self.hold_snapshot(actor.node, snapshot),
+            MaintenanceCommand::ManageCopies { tenant, name, copies, expected_revision } => {
+                let volume = self.require_volume(tenant, name, *expected_revision)?;
+                self.check_not_external(volume)?;
+                let changed = with_managed_copies(volume.clone(), *copies);
+                self.change_volume(changed)
+            }
         }
     }
 

@@ -208,6 +208,7 @@ fn maintenance_cases(world: &World) -> Vec<GrowthCase> {
         case("scheduled volume", VOLUME_RESOURCES, schedule("new", Some(VolumeId([9; 16])))),
         case("scheduled snapshot", VOLUME_RESOURCES, MaintenanceCommand::StartSnapshot { volume, epoch }.into())
             .with_setup(schedule("old", None)),
+        case("managed copies", "VolumeBytes", crate::state::tests::protection::manage_copies("old", 1)),
         // Only the smallest growth is refused instead of reduced.
         case("automatic growth", "VolumeBytes", MaintenanceCommand::Grow { volume, epoch, from_bytes }.into())
             .with_setup(configure_settings("old", None, grow_up_to(from_bytes + 1))),

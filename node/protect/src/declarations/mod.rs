@@ -1,0 +1,18 @@
+//! Declarations and defaults, named backup targets, and the controller that gives volumes their copies.
+
+mod api;
+mod copies;
+mod rules;
+mod shared;
+mod targets;
+
+use std::sync::Weak;
+
+pub(crate) use copies::run;
+use smartnode_api::handler::Route;
+
+use crate::handle::Protect;
+
+pub(crate) fn routes(protect: &Weak<Protect>) -> Vec<Route> {
+    api::routes(protect).into_iter().chain(targets::routes(protect)).collect()
+}
