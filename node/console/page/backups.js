@@ -8,13 +8,13 @@ import { bytes, date, duration, many, named, span, whole } from './words.js';
 /** @type {(name: string, rest?: string) => string} */
 const backupsPath = (name, rest = '') => one('volumes', name, `/backups${rest}`);
 
-const KEY_FIELD = { id: 'key', label: 'Backup key', needed: true, secret: true };
+export const KEY_FIELD = { id: 'key', label: 'Backup key', needed: true, secret: true };
 
 /**
  * Extracts the key from a pasted key file, whose line ends a password field drops.
  * @type {(text: string) => string}
  */
-const secretKey = (text) => /AGE-SECRET-KEY-1[A-Z0-9]+/.exec(text)?.[0] ?? text;
+export const secretKey = (text) => /AGE-SECRET-KEY-1[A-Z0-9]+/.exec(text)?.[0] ?? text;
 
 /** @param {string} name */
 function backupTable(name) {

@@ -33,6 +33,8 @@ import { allTenantsPage } from './all-tenants.js';
 import { tenantBanner, tenantSwitcher } from './tenant-switcher.js';
 import { invalidDataPage, siteBadge, siteHref, siteProblemPage, siteSwitcher } from './site-switcher.js';
 import { sitesPage } from './sites.js';
+import { protectionPage } from './protection.js';
+import * as protectionForms from './protection-forms.js';
 import { groupedMenu } from './menu.js';
 
 const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
@@ -40,9 +42,9 @@ const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
   services: ['Services', services.services, 'service'], projects: ['Projects', projects.projects, 'project'], apps: ['Apps', apps.apps], volumes: ['Volumes', volumes.volumes, 'volume'],
   networks: ['Networks', networks.networks], domains: ['Domains', domains.domains, 'certificate'], images: ['Images', images.images], secrets: ['Secrets', secrets.secrets],
   nodes: ['Nodes', nodes.nodesPage, 'node'], alerts: ['Alerts', alarms.alarms], events: ['Events', events], logs: ['Logs', search], usage: ['Usage', usage.usage],
-  tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
+  protection: ['Protection', protectionPage], tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
 export const FORMS = new Map([alarms, apps, certificates, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes,
-  backups, lifecycle, maintenance, registries, releases, routes, secretForms, tenantPolicy, volumeSettings].flatMap((part) => Object.entries(part.forms)));
+  backups, lifecycle, maintenance, protectionForms, registries, releases, routes, secretForms, tenantPolicy, volumeSettings].flatMap((part) => Object.entries(part.forms)));
 export const pages = () => [...PAGES].filter(([kind]) => (kind !== 'nodes' || seesCluster()) && (kind !== 'sites' || items(SITES)?.length > 0));
 
 function view() {

@@ -74,10 +74,11 @@ async function mend(entry, slow) {
 }
 
 /**
- * Backup lists, project versions and lists of sites are expensive to read, and few events change them.
+ * Backup lists, project versions, predictions and lists of sites are expensive to read, and few events change them.
  * @type {(path: string, event: {kind: string}) => boolean}
  */
 const isUnaffected = (path, { kind }) => (/\/backups\?/.test(path) && !/back/.test(kind)) || (/\/versions\/\d+$/.test(path) && !/deployment/.test(kind))
+  || (/\/survival(\?|$)/.test(path) && !/protection|drill|backup|standby|site/.test(kind))
   || (path.startsWith(SITES) && !/site/.test(kind)) || (path.startsWith('v1/events?') && !/sink/.test(kind)) || (/\/members\?/.test(path) && !/member|tenant/.test(kind));
 
 // Marks as out of date what an event may have changed. What was read after it has it already.

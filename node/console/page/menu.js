@@ -5,7 +5,7 @@ const GROUPS = [
   ['', ['overview', 'sites']],
   ['Workloads', ['projects', 'apps', 'services', 'machines']],
   ['Resources', ['volumes', 'networks', 'domains', 'images', 'secrets']],
-  ['Monitoring', ['alerts', 'events', 'logs', 'usage']],
+  ['Monitoring', ['alerts', 'events', 'logs', 'protection', 'usage']],
   ['Administration', ['nodes', 'tenants', 'people']],
 ];
 

@@ -6,6 +6,7 @@ import { eventList, notableEvents } from './events.js';
 import { zones } from './nodes.js';
 import { quota } from './people.js';
 import { plots } from './plots.js';
+import { unitRisks } from './protection.js';
 import { serviceState } from './services.js';
 import { capital, many, phaseText, shareDone } from './words.js';
 
@@ -33,12 +34,17 @@ function trouble(t) {
     h('div.do', acknowledgeButton(t) || (form && may(role) ? opens(label, role, form(own)) : h('a.button', { href: at }, 'View')), t.since_ms && note('for ', age(t.since_ms))));
 }
 
-function risks({ tolerance, voters }, all) {
+function clusterRisks({ tolerance, voters }, all) {
   const up = all.filter((n) => n.liveness === 'alive' && voters.some((v) => v.name === n.name)), inZones = [...new Set(up.map((n) => n.zone))].filter(Boolean);
   const found = [tolerance === 0 && [['nodes'], 'One voter failure would block all writes.'],
     ...inZones.filter((zone) => tolerance > 0 && up.filter((n) => n.zone !== zone).length <= voters.length / 2).map((zone) => [['nodes'], `Losing zone ${zone} would block all writes.`, 'The other zones have too few voters for a quorum.']),
     ...all.filter((n) => n.last_copies?.length).map((n) => [['nodes', n.name], `${n.name} has the only copy of ${many(n.last_copies.length, 'volume')}.`, n.last_copies.slice(0, 5).join(', ')])].filter(Boolean);
-  return found.length > 0 && section('Risks', 'single points of failure', h('ul.rows', found.slice(0, 20).map(([path, title, text]) => h('li', mark('warn'), h('p', link(path, title), h('span.soft', text))))));
+  return found.slice(0, 20).map(([path, title, text]) => h('li', mark('warn'), h('p', link(path, title), h('span.soft', text))));
+}
+
+function risks(cluster, all) {
+  const rows = [...unitRisks(), ...cluster && all ? clusterRisks(cluster, all) : []];
+  return rows.length > 0 && section('Risks', 'single points of failure', h('ul.rows', rows));
 }
 
 function underWay() {
@@ -63,7 +69,7 @@ export function overview() {
     : tenant?.used && `${tenant.name} has ${many(tenant.used.machines, 'machine')}.`;
   return page(title, { sub }, h('div.split', { key: 'split' }, h('div', found.length > 0 && h('ul.box.troubles', found.slice(0, 100).map(trouble)),
     cluster?.unreachable.length > 0 && h('p.answer', mark('unknown'), `No response from ${cluster.unreachable.join(', ')}: some alerts may be missing.`),
-    cluster && all && [!isOld && risks(cluster, all), zones(all)], tenant && section('Quota', null, quota(tenant)), use), side));
+    !isOld && risks(cluster, all), cluster && all && zones(all), tenant && section('Quota', null, quota(tenant)), use), side));
 }
 
 // At the head of every page, when this node is gone or cut off.

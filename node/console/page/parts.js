@@ -16,6 +16,7 @@ export const onNode = (name, before = '') => (name && seesCluster() ? [before, t
 
 // Icons: 16 px, strokes of 1.5 px
 const paths = {
+  protection: 'M8 2l5 2v4c0 3-2 5-5 6-3-1-5-3-5-6V4z',
   sites: 'M2.5 2.5h5v5h-5zM8.5 8.5h5v5h-5zM7.5 5H11v3.5M5 7.5V11h3.5',
   overview: 'M2.5 8.5h3l2-5 2.5 9 1.5-4h2', machines: 'M2.5 3.5h11v4h-11zM2.5 9h11v4h-11zM5 5.5h.01M5 11h.01',
   services: 'M8 2.2 13.5 5 8 7.8 2.5 5zM2.5 8 8 10.8 13.5 8M2.5 11 8 13.8 13.5 11', projects: 'M2.5 4.5v8h11V6h-6L6 4z',

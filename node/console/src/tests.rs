@@ -71,6 +71,11 @@ fn selected_site_limits_views_and_its_data_stays_text() {
 }
 
 #[test]
+fn protection_pages_show_risks_and_confirm_forced_promotions() {
+    run(include_str!("../tests/protection.js"));
+}
+
+#[test]
 fn input_is_parsed_and_copied_text_is_quoted() {
     run(include_str!("../tests/words.js"));
     run(include_str!("../tests/routes.js"));

@@ -7,7 +7,7 @@ import { HOSTILE, all, answerOf, check, checkBody, described, draw, healthy, tex
 const TENANT = { subject: 'member acme/anna', role: 'admin', tenant: 'acme' };
 const PARTS = { machines: ['log', 'terminal', 'console', 'screen', 'moves'], services: ['log'], projects: ['log', 'file', 'version'], apps: ['log'] };
 // What a field takes.
-const TYPED = { age: '1h', cpu: '2', memory: '1g', size: '20g', publish: '80:80', env: 'A=b', variables: 'A=b', labels: 'A=b', ttl: '1d', every: '1d', timeout: '1h', command: 'a "b c"' };
+const TYPED = { age: '1h', cpu: '2', memory: '1g', size: '20g', publish: '80:80', env: 'A=b', variables: 'A=b', labels: 'A=b', ttl: '1d', every: '1d', timeout: '1h', standby_every_ms: '5s', drill_every_ms: '7d', command: 'a "b c"' };
 
 function inspect(tree, where) {
   const slip = /.{0,60}(undefined|NaN|\[object|null).{0,20}/.exec(text(tree));
