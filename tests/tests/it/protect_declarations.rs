@@ -4,8 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, IMAGE};
-use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, CommandOutput, poll};
+use smartnode_tests::{Cluster, poll};
 
 const VOLUMES: [&str; 3] = ["shop-data", "shop-cache-at-cache-1", "shop-scratch"];
 
@@ -28,10 +27,6 @@ fn write_project(cluster: &Cluster, protect: Option<Value>) -> String {
     format!("up --yes --wait --stable-for 1s --file {}", file.display())
 }
 
-fn run(cluster: &Cluster, line: &str) -> CommandOutput {
-    cluster.cli(0, &words(line))
-}
-
 fn wait_counts(cluster: &Cluster, expected: [u64; 3]) {
     let count = |name: &str| cluster.get(0, &format!("/v1/tenants/default/volumes/{name}"))?["copies_wanted"].as_u64();
     poll::until_true(&format!("the volumes have the counts {expected:?}"), || VOLUMES.map(count) == expected.map(Some));
@@ -45,29 +40,29 @@ fn volumes_get_the_default_and_the_declared_number_of_copies() {
     cluster.init();
     cluster.pack_image(0);
     let up = write_project(&cluster, None);
-    run(&cluster, &up).ok();
+    cluster.run(&up).ok();
     cluster.cli(0, &["exec", "shop-cache", "--", "/bin/sh", "-c", "echo warm > /cache/state"]).ok();
     wait_counts(&cluster, [0, 0, 0]);
-    assert_eq!(run(&cluster, "alerts -o json").ok().json()["items"], json!([]));
+    assert_eq!(cluster.run("alerts -o json").ok().json()["items"], json!([]));
 
     cluster.join_all();
     wait_counts(&cluster, [1, 1, 0]);
-    let plan = run(&cluster, &format!("{up} --dry-run")).ok();
+    let plan = cluster.run(&format!("{up} --dry-run")).ok();
     assert!(!plan.stderr.contains("would be"), "{plan:?}");
 
     let up = write_project(&cluster, Some(json!({ "copies": 2 })));
-    run(&cluster, &up).expect(0, &["protection of project shop set: copies"]);
+    cluster.run(&up).expect(0, &["protection of project shop set: copies"]);
     wait_counts(&cluster, [2, 2, 2]);
-    let plan = run(&cluster, &format!("{up} --dry-run")).ok();
+    let plan = cluster.run(&format!("{up} --dry-run")).ok();
     assert!(!plan.stderr.contains("would be"), "{plan:?}");
-    assert!(run(&cluster, "export -p shop").ok().stdout.contains("x-protect"));
-    run(&cluster, "volume copies shop-data 1").expect(0, &["keeps the count 2"]);
+    assert!(cluster.run("export -p shop").ok().stdout.contains("x-protect"));
+    cluster.run("volume copies shop-data 1").expect(0, &["keeps the count 2"]);
 
-    run(&cluster, "down --yes -p shop").ok();
+    cluster.run("down --yes -p shop").ok();
     let up = write_project(&cluster, None);
-    run(&cluster, &up).ok();
-    assert_eq!(run(&cluster, "protect set shop -o json").ok().json()["declared"], json!({ "copies": 2 }));
-    run(&cluster, "protect unset shop").ok();
+    cluster.run(&up).ok();
+    assert_eq!(cluster.run("protect set shop -o json").ok().json()["declared"], json!({ "copies": 2 }));
+    cluster.run("protect unset shop").ok();
     wait_counts(&cluster, [1, 1, 0]);
 
     let volume = cluster.get(0, "/v1/tenants/default/volumes/shop-cache-at-cache-1").unwrap();
@@ -86,21 +81,21 @@ fn tenants_use_named_targets_within_their_roles() {
     let cluster = Cluster::with_image(1, "target");
     let (key, folder) = (cluster.path("backup.key"), cluster.path("backups"));
     fs::create_dir(&folder).unwrap();
-    run(&cluster, &format!("volume backups key {}", key.display())).ok();
-    run(&cluster, "tenant create other").ok();
+    cluster.run(&format!("volume backups key {}", key.display())).ok();
+    cluster.run("tenant create other").ok();
     let place = format!("--to {} --key {} --no-cluster-backup", folder.display(), key.display());
-    run(&cluster, &format!("protect target set nightly {place} --keep 3")).ok();
-    run(&cluster, &format!("protect target set private {place} --tenants other")).ok();
-    run(&cluster, "protect target set nightly --every 12h").ok();
-    run(&cluster, "protect target set nightly --every 1s").expect_failure("every");
+    cluster.run(&format!("protect target set nightly {place} --keep 3")).ok();
+    cluster.run(&format!("protect target set private {place} --tenants other")).ok();
+    cluster.run("protect target set nightly --every 12h").ok();
+    cluster.run("protect target set nightly --every 1s").expect_failure("every");
     let as_role = |role: &str, line: &str| {
         let file = cluster.path(&format!("{role}.token"));
         if !file.exists() {
-            let created = run(&cluster, &format!("token create --api --tenant default --role {role} -o json")).ok();
+            let created = cluster.run(&format!("token create --api --tenant default --role {role} -o json")).ok();
             fs::write(&file, created.json()["token"].as_str().unwrap()).unwrap();
             fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         }
-        run(&cluster, &format!("--token-file {} {line}", file.display()))
+        cluster.run(&format!("--token-file {} {line}", file.display()))
     };
     let expected = json!([{
         "name": "nightly", "every_ms": 43_200_000, "keep": 3, "keep_hourly": 0, "keep_daily": 0, "keep_weekly": 0,
@@ -112,7 +107,7 @@ fn tenants_use_named_targets_within_their_roles() {
 
     let up = write_project(&cluster, Some(json!({ "backup": "private" })));
     as_role("member", &up).expect(3, &["backup target private not found"]);
-    assert_eq!(run(&cluster, "volume list -o json").ok().json()["items"], json!([]));
+    assert_eq!(cluster.run("volume list -o json").ok().json()["items"], json!([]));
     let up = write_project(&cluster, Some(json!({ "backup": "nightly" })));
     as_role("member", &up).ok();
     as_role("deployer", &up).ok();
@@ -125,7 +120,7 @@ fn tenants_use_named_targets_within_their_roles() {
     as_role("admin", "protect default --backup nightly").ok();
     let rules = as_role("member", "protect set shop --backup none -o json").ok().json();
     assert_eq!(rules["effective"], json!({ "backup": "none" }));
-    run(&cluster, "protect target delete nightly").expect(5, &["in use"]);
+    cluster.run("protect target delete nightly").expect(5, &["in use"]);
     as_role("admin", "protect default --backup inherit").ok();
-    run(&cluster, "protect target delete nightly").ok();
+    cluster.run("protect target delete nightly").ok();
 }
