@@ -2,6 +2,7 @@
 //!
 //! Start with [`rank_nodes`] in `placement`, which ranks the nodes for a machine. `failover` decides which machines
 //! need a new node. Both are pure; `failover/driver.rs` proposes their results to the ledger.
+//! [`FailoverForecast`] predicts those results for nodes that have not failed.
 
 mod cluster_view;
 mod failover;
@@ -12,6 +13,7 @@ mod scheduler;
 
 pub use cluster_view::ClusterView;
 pub use failover::driver::reschedulers;
+pub use failover::forecast::{FailoverForecast, Obstacle, Outage};
 pub use failover::rescheduler_of;
 pub use placement::balance::{
     BalanceGoal, ImbalanceTimer, LOAD_PERCENT, MachineLoad, PendingMachine, PlannedMove, combine_loads, node_loads,

@@ -31,6 +31,8 @@ pub struct DegradedVolumes {
     pub problems: BTreeMap<VolumeId, String>,
     /// Volumes whose copies are too old for an automatic failover.
     pub at_risk: BTreeMap<VolumeId, String>,
+    /// The single copies that are too old for that.
+    pub stale_copies: BTreeSet<(VolumeId, NodeId)>,
 }
 
 /// Up to `limit` of this node's degraded volumes.
@@ -97,6 +99,12 @@ impl VolumeManager {
             Some((volume.id, find_failover_risk(volume, &reports.get(&volume.id)?.copies, now_ms)?))
         };
         let at_risk = volumes.iter().filter(|_| crate::sync_times::is_enabled(cluster)).filter_map(risk).collect();
+        let mut stale_copies = BTreeSet::new();
+        for volume in &volumes {
+            let copies = reports.get(&volume.id).into_iter().flat_map(|report| &report.copies);
+            let stale = copies.filter(|copy| find_failover_risk(volume, std::slice::from_ref(*copy), now_ms).is_some());
+            stale_copies.extend(stale.map(|copy| (volume.id, copy.node)));
+        }
         let degraded = volumes.into_iter().filter_map(|volume| {
             let report = reports.get(&volume.id)?;
             let short = find_shortfall(&volume, (&report.copies, report.short_since_ms), now_ms, name_of);
@@ -105,6 +113,6 @@ impl VolumeManager {
             let message = message.into_iter().flatten().collect::<Vec<_>>().join("; ");
             (!message.is_empty()).then_some((volume.id, message))
         });
-        DegradedVolumes { problems: degraded.collect(), at_risk }
+        DegradedVolumes { problems: degraded.collect(), at_risk, stale_copies }
     }
 }

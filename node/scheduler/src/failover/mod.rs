@@ -20,6 +20,7 @@ use smartnode_cluster::OwnerState;
 use crate::placement::{self, Inventory, ScheduleError};
 
 pub(crate) mod driver;
+pub(crate) mod forecast;
 mod proposals;
 
 /// Maximum placements, and maximum takeovers, per sweep. A node that dies meanwhile waits for the next sweep.

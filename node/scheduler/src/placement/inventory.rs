@@ -51,8 +51,43 @@ pub(crate) struct BatchInventory {
 }
 
 struct ObservedNode {
+    id: NodeId,
     reported: Option<Arc<NodeState>>,
     free: Capacity,
+}
+
+/// Decides how well a node suits one machine.
+struct MachineFit<'a> {
+    state: &'a State,
+    now_ms: u64,
+    machine: &'a MachineRecord,
+    image: Option<&'a ImageRecord>,
+    requirements: Requirements<'a>,
+}
+
+impl<'a> MachineFit<'a> {
+    fn new(state: &'a State, now_ms: u64, machine: &'a MachineRecord, group: &'a [&'a MachineRecord]) -> Self {
+        let (image, requirements) = (image_of(state, machine), Requirements::new(state, group));
+        MachineFit { state, now_ms, machine, image, requirements }
+    }
+
+    fn apply(&self, node: &mut Candidate, gossip: Option<&NodeState>) {
+        let MachineFit { state, now_ms, machine, image, .. } = *self;
+        // The scheduler reports missing capacity separately.
+        node.unschedulable = match state.check_eligibility(node.id, &machine.tenant, Purpose::Placement { now_ms }) {
+            Err(Ineligible::Cordoned) if state.is_witness(node.id) => Some(Unschedulable::Witness),
+            Err(reason) if reason != Ineligible::NoCapacity => Some(Unschedulable::Ineligible(reason)),
+            _ => gossip.is_some_and(reports_unreachable).then_some(Unschedulable::NoInbound),
+        };
+        node.mismatch = self.requirements.mismatch(node.id, gossip);
+        node.missed_preferences = self.requirements.missed_preferences(node.id);
+        let variant = machine.image_for(state.architecture_of(node.id));
+        node.has_image = gossip.is_some_and(|reported| reported.images.contains(&variant));
+        node.image_fit = image
+            .filter(|_| !node.has_image)
+            .zip(gossip)
+            .map_or(ImageFit::Enough, |(image, it)| estimate_fit(image, it));
+    }
 }
 
 impl BatchInventory {
@@ -65,7 +100,7 @@ impl BatchInventory {
         Self::new(ledger.read(State::clone), now_ms, &gossiped, &supplements, &is_alive)
     }
 
-    fn new(
+    pub(crate) fn new(
         state: State,
         now_ms: u64,
         gossiped: &GossipStates,
@@ -75,7 +110,7 @@ impl BatchInventory {
         let mut nodes = Vec::with_capacity(state.nodes.len());
         let mut candidate = |record: &NodeRecord| {
             let (gossip, free) = (gossiped.get(&record.id), state.free_capacity(record.id));
-            nodes.push(ObservedNode { reported: gossip.cloned(), free });
+            nodes.push(ObservedNode { id: record.id, reported: gossip.cloned(), free });
             Candidate {
                 id: record.id,
                 name: record.name.clone(),
@@ -111,6 +146,29 @@ impl BatchInventory {
         self.state.clone()
     }
 
+    /// Each node with its gossip. The fields that depend on a machine are not set.
+    pub(crate) fn observed_nodes(&self) -> impl Iterator<Item = (&Candidate, Option<&NodeState>)> {
+        self.candidates.values().zip(self.nodes.iter().map(|observed| observed.reported.as_deref()))
+    }
+
+    /// Whether `accepts` holds for one of `nodes` as a new owner of a scheduled machine. The fields that only affect
+    /// the ranking are not set.
+    pub(crate) fn any_candidate(
+        &self,
+        machine: &MachineRecord,
+        mut nodes: impl Iterator<Item = NodeId>,
+        mut accepts: impl FnMut(&Candidate) -> bool,
+    ) -> bool {
+        let group = self.state.migration_group(machine);
+        let fit = MachineFit::new(&self.state, self.now_ms, machine, group.machines());
+        nodes.any(|id| {
+            let Ok(at) = self.nodes.binary_search_by_key(&id, |observed| observed.id) else { return false };
+            let mut node = self.candidates[&id].clone();
+            fit.apply(&mut node, self.nodes[at].reported.as_deref());
+            accepts(&node)
+        })
+    }
+
     pub(crate) fn assume_placed(&mut self, machine: MachineRecord, node: NodeId) {
         if let Some(available) = self.candidates.get_mut(&node).and_then(|it| it.available_bytes.as_mut()) {
             *available = available.saturating_sub(machine.spec.resources.memory_bytes);
@@ -120,27 +178,12 @@ impl BatchInventory {
 
     pub(crate) fn candidates_for(&mut self, machine: &MachineRecord) -> &Inventory {
         let (state, now_ms) = (&*self.state, self.now_ms);
-        let (image, copy_nodes) = (image_of(state, machine), state.nodes_with_copies(machine));
+        let copy_nodes = state.nodes_with_copies(machine);
         let group =
             if machine.placement.is_some() { state.migration_group(machine) } else { state.scheduling_group(machine) };
-        let requirements = Requirements::new(state, group.machines());
+        let fit = MachineFit::new(state, now_ms, machine, group.machines());
         for (node, observed) in self.candidates.values_mut().zip(&self.nodes) {
-            let gossip = observed.reported.as_deref();
-            // The scheduler reports missing capacity separately.
-            node.unschedulable = match state.check_eligibility(node.id, &machine.tenant, Purpose::Placement { now_ms })
-            {
-                Err(Ineligible::Cordoned) if state.is_witness(node.id) => Some(Unschedulable::Witness),
-                Err(reason) if reason != Ineligible::NoCapacity => Some(Unschedulable::Ineligible(reason)),
-                _ => gossip.is_some_and(reports_unreachable).then_some(Unschedulable::NoInbound),
-            };
-            node.mismatch = requirements.mismatch(node.id, gossip);
-            node.missed_preferences = requirements.missed_preferences(node.id);
-            let variant = machine.image_for(state.architecture_of(node.id));
-            node.has_image = gossip.is_some_and(|reported| reported.images.contains(&variant));
-            node.image_fit = image
-                .filter(|_| !node.has_image)
-                .zip(gossip)
-                .map_or(ImageFit::Enough, |(image, it)| estimate_fit(image, it));
+            fit.apply(node, observed.reported.as_deref());
             node.failure_rank = machine.spec.options.history.failure_recency(node.id);
             node.has_copies = copy_nodes.contains(&node.id);
             (node.free, node.siblings) = (observed.free, 0);
