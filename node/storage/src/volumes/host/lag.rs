@@ -16,7 +16,7 @@ use crate::volumes::lag::{LagLimit, brake};
 use crate::volumes::{BLOCK, Throttle, boottime};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Used while a volume is written to.
+/// Used while a volume is written to, or a transfer may reveal a slow link.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The policy is not consulted for fewer bytes, so an idle volume costs almost nothing.
 const NEGLIGIBLE_BYTES: u64 = 256 << 10;
@@ -120,7 +120,7 @@ impl HostVolumes {
             let (Some(Some(tracer)), dirtied_bytes) = (self.tracer.get(), self.dirtied_bytes()) else { continue };
             let was_active = is_active;
             is_active = members.values().any(|member| member.pending_bytes() > NEGLIGIBLE_BYTES);
-            is_busy = false;
+            is_busy = is_active && members.values().any(|member| !member.meter.lock().transfers.is_empty());
             if !is_active && !was_active && dirtied_bytes < seen_bytes + NEGLIGIBLE_BYTES {
                 continue;
             }

@@ -69,7 +69,8 @@ impl Policy {
             if best.is_none() || now >= active_at + STALL_TIMEOUT {
                 continue;
             }
-            let factor = pressure.recip().clamp(RATE_FACTORS.0, RATE_FACTORS.1);
+            // An excess delays this checkpoint and the next, so writers give way more than in proportion.
+            let factor = (pressure * pressure.max(1.0).powi(2)).recip().clamp(RATE_FACTORS.0, RATE_FACTORS.1);
             for backlog in backlogs.iter().filter(|backlog| share(backlog) >= pressure * SHARE_MIN) {
                 let throttle = Throttle { node, bytes_per_sec: ((rate(backlog) * factor) as u64).max(1) };
                 let slowest = decision.throttles.entry(backlog.volume).or_insert(throttle);
@@ -97,8 +98,13 @@ mod tests {
 
     /// Runs a writer for ten minutes. Returns the copy's greatest age, and the bytes written.
     fn run_writer(bytes_per_sec: u64) -> (Duration, u64) {
+        run_writer_after_burst(bytes_per_sec, 0)
+    }
+
+    /// Half of the burst is in the first round, and the other half waits for the second.
+    fn run_writer_after_burst(bytes_per_sec: u64, burst_bytes: u64) -> (Duration, u64) {
         let (mut policy, tick) = (Policy::default(), Duration::from_millis(250));
-        let (mut unsent, mut round, mut total) = (0, 0u64, 0);
+        let (mut unsent, mut round, mut total) = (burst_bytes / 2, burst_bytes / 2, 0);
         let (mut captured_at, mut committed_at, mut oldest) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
         for now in (1..2_400).map(|ticks| tick * ticks) {
             let decision = policy.decide(&[backlog(unsent + round, now)], ALLOWANCE, now);
@@ -123,6 +129,12 @@ mod tests {
             assert!(oldest < ALLOWANCE, "{oldest:?} at {factor} times the link's rate");
             assert!((590 * LINK..630 * LINK).contains(&written), "{written} bytes at {factor} times");
         }
+    }
+
+    #[test]
+    fn writer_adds_little_to_a_burst_that_was_noticed_late() {
+        let (oldest, _) = run_writer_after_burst(10 * LINK, 36 * LINK);
+        assert!(oldest < Duration::from_secs(39), "{oldest:?}");
     }
 
     #[test]
