@@ -16,5 +16,6 @@ fn main() -> std::process::ExitCode {
         enroll: daemon::enroll,
         warnings: daemon::warnings,
         restore: smartnode_recovery::restore,
+        capacity: smartnode_recovery::host_capacity,
     })
 }

@@ -303,8 +303,8 @@ pub trait DenialBackend: Send + Sync {
 pub trait RecoveryBackend: Send + Sync {
     /// Recovers from the loss of a majority using this node's ledger replica. The `dead` nodes are removed permanently.
     async fn recover(&self, write: &Write, dead: &[String]) -> Result<Recovery>;
-    /// Streams a cluster backup as frames. With `images`, includes the content of all images.
-    async fn backup(&self, images: bool) -> Result<BoxStream<'static, Vec<u8>>>;
+    /// Streams a cluster backup as frames.
+    async fn backup(&self, request: crate::types::CreateBackup) -> Result<BoxStream<'static, Vec<u8>>>;
     /// The schedule of the cluster's own backups.
     async fn backup_schedule(&self) -> Result<VolumeBackups>;
 }

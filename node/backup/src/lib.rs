@@ -11,6 +11,8 @@
 //! buckets as volume backups. A backup contains no machine disks and no node-local state.
 
 pub mod audit;
+mod omissions;
+pub mod rebuild;
 pub mod targets;
 mod warnings;
 
@@ -33,6 +35,9 @@ use smartnode_storage::images::manifest::ImageManifestV1;
 use smartnode_storage::images::{Image, ImageError};
 use thiserror::Error;
 
+pub use self::omissions::{OmissionScanner, list_names};
+pub use self::warnings::RestoreScope;
+
 /// The first frame of a backup.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct BackupHeaderV1 {
@@ -51,7 +56,7 @@ pub struct BackupHeaderV1 {
     /// Whether a majority of voters confirmed that the ledger snapshot was up to date. If false, the snapshot may lack
     /// recent changes.
     pub is_current: bool,
-    /// Whether image content follows the ledger.
+    /// Whether image content was requested.
     pub includes_images: bool,
 }
 pub type BackupHeader = BackupHeaderV1;

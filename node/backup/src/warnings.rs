@@ -6,11 +6,21 @@ use fabric::human::count;
 
 use crate::Backup;
 
+/// The work that a restore does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RestoreScope {
+    /// Only the content of the cluster backup.
+    Cluster,
+    /// Also the volumes. The plan of such a rebuild reports those that it cannot restore.
+    All { resume: bool },
+}
+
 impl Backup {
     /// Returns warnings about credentials that become valid again if the backup is restored at `now_ms`, and about data
     /// that the backup lacks.
-    pub fn restore_warnings(&self, now_ms: u64) -> Vec<String> {
+    pub fn restore_warnings(&self, now_ms: u64, scope: RestoreScope) -> Vec<String> {
         let state = &self.state;
+        let stays_paused = scope != RestoreScope::All { resume: true };
         let api_tokens = state.api_tokens.values().filter(|token| token.expires_ms > now_ms).count();
         let join_tokens = state.tokens.values().filter(|token| token.expires_ms > now_ms);
         let join_tokens = join_tokens.filter(|token| token.admitted.len() < token.max_uses as usize).count();
@@ -34,12 +44,34 @@ impl Backup {
             );
         }
         let links = state.site_links().filter(|(_, link)| link.cluster.is_some()).count();
-        if links > 0 {
+        if links > 0 && stays_paused {
             warnings.push(format!(
                 "restoring pauses {}; unless this is a drill, resume with: smartnode site resume",
                 count(links, "site link")
             ));
         }
+        if scope == RestoreScope::Cluster {
+            warnings.extend(self.volume_warnings());
+        }
+        let schedules = state.volumes.values().filter(|volume| volume.backup.is_some() && !volume.deleted).count()
+            + usize::from(state.settings.extension.backup.is_some())
+            + state.named_targets().len();
+        if schedules > 0 && stays_paused {
+            warnings.push(format!(
+                "restoring pauses {}; unless this is a drill, resume with: smartnode backup --resume",
+                count(schedules, "backup schedule")
+            ));
+        }
+        warnings.push(
+            "restoring does not recover machine disks, changes made after the backup, or usage records for the hour \
+             in which it was taken"
+                .to_owned(),
+        );
+        warnings
+    }
+
+    fn volume_warnings(&self) -> Vec<String> {
+        let (state, mut warnings) = (&self.state, Vec::new());
         let standbys: BTreeSet<_> =
             state.volumes.values().filter_map(|it| Some((&it.tenant, state.standby_of(it)?))).collect();
         for (tenant, (name, site)) in standbys {
@@ -57,19 +89,6 @@ impl Backup {
                 count(volumes, "volume")
             ));
         }
-        let schedules = state.volumes.values().filter(|volume| volume.backup.is_some() && !volume.deleted).count()
-            + usize::from(state.settings.extension.backup.is_some());
-        if schedules > 0 {
-            warnings.push(format!(
-                "restoring pauses {}; unless this is a drill, resume with: smartnode backup --resume",
-                count(schedules, "backup schedule")
-            ));
-        }
-        warnings.push(
-            "restoring does not recover machine disks, changes made after the backup, or usage records for the hour \
-             in which it was taken"
-                .to_owned(),
-        );
         warnings
     }
 }

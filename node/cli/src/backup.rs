@@ -2,6 +2,8 @@
 //! key.
 #![expect(clippy::disallowed_methods, reason = "reads and writes files of the user, which no seam covers")]
 
+mod images;
+mod rebuild;
 mod targets;
 
 use std::fs::File;
@@ -16,12 +18,16 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::CreateBackup;
 use smartnode_backup as backup;
-use smartnode_backup::BackupScanner;
+use smartnode_backup::rebuild::{Gap, Plan};
+use smartnode_backup::{BackupScanner, OmissionScanner, RestoreScope};
 use smartnode_settings::config::{NodeArgs, NodeOptions, text};
 use smartnode_settings::error::{CliError, Exit};
 
+use self::images::Images;
+use self::rebuild::{Catalog, RebuildFlags};
+pub(crate) use self::targets::schedule_if_absent;
 use self::targets::{BackupTargetArgs, RestoreTargetArgs};
-use super::daemon::RestoreFn;
+use super::daemon::Daemon;
 use super::files::{AtomicFile, check_private, file_error};
 use super::flags::{Global, Output};
 use super::output;
@@ -39,9 +45,9 @@ pub struct BackupArgs {
     #[arg(value_name = "FILE", required_unless_present_any = ["to", "every", "schedule", "resume"])]
     #[arg(conflicts_with_all = ["to", "every", "schedule", "resume"])]
     file: Option<PathBuf>,
-    /// Include image data; otherwise restored machines cannot start until their images are pulled or imported again
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    images: Option<bool>,
+    /// Images to include; without a value, all [default: local, which are those that no registry has]
+    #[arg(long, value_name = "WHICH", num_args = 0..=1, require_equals = true, default_missing_value = "all")]
+    images: Option<Images>,
     /// Encrypt to this age public key instead of a passphrase (repeatable)
     #[arg(long = "recipient", value_name = "AGE1...", requires = "file")]
     recipients: Vec<String>,
@@ -78,12 +84,14 @@ pub struct RestoreArgs {
     #[arg(long = "force", alias = "even-if-alive")]
     even_if_alive: bool,
     #[command(flatten)]
+    rebuild: RebuildFlags,
+    #[command(flatten)]
     node: NodeArgs,
 }
 
 pub(crate) async fn run(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
-    let request = CreateBackup { images: args.images.unwrap_or_default() };
     let Some(name) = args.file.clone() else { return targets::run(session, args.images, args.place).await };
+    let request = args.images.unwrap_or_default().to_request(session).await?;
     if name == Path::new("-") {
         if io::stdout().is_terminal() {
             return Err(CliError::new(Exit::Usage, "refusing to write a backup to a terminal")
@@ -123,8 +131,10 @@ async fn download_backup<W: Write>(
     progress.update("downloading the backup");
     let mut response = session.client.call_stream(ops::BackUpCluster::at().body(request)).await?;
     let (mut encrypted, mut summary) = (encryptor.wrap_output(out)?, BackupScanner::default());
+    let mut omissions = OmissionScanner::default();
     while let Some(chunk) = response.next_chunk().await? {
         summary.push(&chunk)?;
+        omissions.push(&chunk);
         encrypted.write_all(&chunk)?;
     }
     if summary.end.is_none() {
@@ -132,7 +142,13 @@ async fn download_backup<W: Write>(
     }
     let mut out = encrypted.finish()?;
     out.flush()?;
+    drop(progress);
+    warn_about_omissions(session, &omissions);
     Ok((out, summary))
+}
+
+fn warn_about_omissions(session: &Session, omissions: &OmissionScanner) {
+    omissions.warnings().iter().for_each(|warning| session.info(&format!("warning: {warning}")));
 }
 
 fn warn_if_stale(session: &Session, summary: &BackupScanner) {
@@ -209,7 +225,10 @@ fn read_passphrase_file(path: &Path, prompts: Prompts) -> Result<String, CliErro
     Ok(line)
 }
 
-pub(crate) async fn restore(global: &Global, args: RestoreArgs, restore: RestoreFn) -> Result<(), CliError> {
+pub(crate) async fn restore(global: &Global, args: RestoreArgs, daemon: Daemon) -> Result<(), CliError> {
+    if args.rebuild.all {
+        return rebuild::run(global, args, daemon).await;
+    }
     if global.dry_run && !args.check {
         let (data_dir, _) = global.place.resolve()?;
         if smartnode_settings::config::is_member(&data_dir) {
@@ -221,7 +240,8 @@ pub(crate) async fn restore(global: &Global, args: RestoreArgs, restore: Restore
     let open = || source.open_reader();
     let check_only = args.check || global.dry_run;
     let warn = |backup: &backup::Backup| {
-        for warning in backup.restore_warnings(output::now_ms()).iter().filter(|_| !global.quiet) {
+        for warning in backup.restore_warnings(output::now_ms(), RestoreScope::Cluster).iter().filter(|_| !global.quiet)
+        {
             output::print_diagnostic(&format!("warning: {warning}"));
         }
     };
@@ -229,7 +249,7 @@ pub(crate) async fn restore(global: &Global, args: RestoreArgs, restore: Restore
         backup::read(&mut *open()?, |_| Ok::<_, CliError>(())).inspect(warn)?
     } else {
         let options = NodeOptions::resolve(&global.place, args.node)?;
-        restore(&options, &open, args.even_if_alive, &warn).await?
+        (daemon.restore)(&options, &open, args.even_if_alive, &warn).await?
     };
     let contents = backup.summary();
     if check_only || global.output != Output::Table {
@@ -238,19 +258,46 @@ pub(crate) async fn restore(global: &Global, args: RestoreArgs, restore: Restore
     if global.quiet {
         return Ok(());
     }
-    let mut message = format!("the backup is intact (created {})", human::age(output::now_ms(), contents.made_ms));
-    if !check_only {
+    let message = if check_only {
+        check_verdict(&backup, &args.source.place).await
+    } else {
         let data_dir_flag = global.place.data_dir.as_ref().map(|path| format!(" --data-dir {}", path.display()));
-        message = format!(
+        format!(
             "restored the cluster from a backup created {}, with this host as its first node\nstart it: smartnode \
              start --detach{} (or: systemctl start smartnode)\nrejoin the other hosts with a new token: smartnode \
              token create",
             human::age(output::now_ms(), contents.made_ms),
             data_dir_flag.unwrap_or_default()
-        );
-    }
+        )
+    };
     output::print_diagnostic(&message);
     Ok(())
+}
+
+/// The last message of `restore --check`, which names the data that the backup and its repository cannot bring back.
+async fn check_verdict(backup: &backup::Backup, place: &RestoreTargetArgs) -> String {
+    let now_ms = output::now_ms();
+    let mut message = format!("the backup is intact (created {})", human::age(now_ms, backup.header.created_ms));
+    let until_ms = place.at_ms().unwrap_or(u64::MAX);
+    let plan = match place.from {
+        Some(_) => async { Catalog::read(place, &[], true).await?.plan(backup, until_ms).await }.await,
+        None => Ok(Plan::new(backup, &[], until_ms)),
+    };
+    let gaps = match plan {
+        Ok(plan) => plan.gaps,
+        Err(error) => return format!("{message}, but its volume backups were not checked: {}", error.cause),
+    };
+    if !gaps.is_empty() {
+        message.push_str(", but cannot bring back:");
+    }
+    for gap in gaps {
+        let cause = match gap {
+            Gap::NoBackup { .. } if place.from.is_none() => "a backup file has no volume data".to_owned(),
+            _ => gap.describe(now_ms),
+        };
+        message.push_str(&format!("\n  {} {}: {cause}", gap.kind(), gap.name()));
+    }
+    message
 }
 
 /// A backup that can be read several times, each time from its beginning.
@@ -276,7 +323,7 @@ impl SourceArgs {
     pub(crate) async fn open(&self, quiet: bool) -> Result<Source, CliError> {
         match (&self.file, &self.place.from) {
             (Some(file), _) => Ok(Source::Encrypted(file.clone(), decryption_keys(file, self)?)),
-            (None, Some(from)) => Ok(Source::Unpacked(self.place.extract(from, quiet).await?)),
+            (None, Some(_)) => Ok(Source::Unpacked(self.place.extract(quiet).await?)),
             (None, None) => Err(CliError::new(Exit::Usage, "no backup specified")
                 .hint("pass a backup file, or a backup target with --from")),
         }

@@ -55,6 +55,8 @@ pub struct Daemon {
     pub warnings: fn(&NodeOptions) -> Vec<String>,
     /// Restores a cluster from a backup.
     pub restore: RestoreFn,
+    /// The capacity that a node would offer on this host.
+    pub capacity: fn(&NodeOptions) -> fabric::model::Capacity,
 }
 
 /// Opens a backup at its beginning. It is called twice, since a backup is read twice.
@@ -98,6 +100,10 @@ impl RunArgs {
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
+    /// Copies of each volume that has no stated count, once nodes and quota allow; used only for a new cluster
+    #[arg(long, env = "SMARTNODE_DEFAULT_COPIES", value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(fabric::model::VOLUME_COPIES_MAX)))]
+    default_copies: u32,
     #[command(flatten)]
     run: RunArgs,
 }
@@ -125,7 +131,7 @@ pub struct JoinArgs {
 
 impl InitArgs {
     pub fn into_launch(self) -> DaemonLaunch {
-        self.run.into_launch(StartMode::Init)
+        self.run.into_launch(StartMode::Init { default_copies: self.default_copies })
     }
 }
 
@@ -445,7 +451,7 @@ mod tests {
         let data = directory.path().join("file/data");
         let place = smartnode_settings::config::PathArgs { data_dir: Some(data.clone()), config: None };
         let options = NodeOptions::resolve(&place, smartnode_settings::config::NodeArgs::default()).unwrap();
-        let error = spawn_detached(&global, &options, &StartMode::Init).unwrap_err();
+        let error = spawn_detached(&global, &options, &StartMode::Init { default_copies: 0 }).unwrap_err();
         assert!(error.cause.contains(data.to_str().unwrap()), "{error}");
         assert!(error.hint.unwrap().contains("--data-dir"));
         let denied = CliError::unusable_path(&data, &std::io::ErrorKind::PermissionDenied.into());

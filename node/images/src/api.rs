@@ -267,6 +267,7 @@ impl ImageService {
         let existing = self.image_record(tenant, name).ok().filter(|existing| existing.source.reference == text);
         if let Some(existing) = existing.as_ref().filter(|_| pull.platform.is_none())
             && self.resolve_in_registry(tenant, pull.clone(), report).await? == existing.source.named
+            && self.is_stored(existing.digest).await
             && self.image_record(tenant, name).is_ok()
         {
             return Ok((existing.digest, existing.source.named.clone()));
@@ -319,6 +320,11 @@ impl ImageService {
             return Command::PutPulledImage { tenant: tenant.clone(), name: name.clone(), image };
         }
         image_command(tenant, name, ImageAction::Register { content, size_bytes, reference, resolved_digest })
+    }
+
+    /// Whether a node has the image. After a cluster restore, the ledger can name images that none has.
+    async fn is_stored(&self, digest: Digest) -> bool {
+        self.store.inspect_local_or_remote(digest, self.cluster.image_sources(digest)).await.is_ok()
     }
 
     async fn has_same_manifest(&self, existing: Digest, fresh: &ImageDetails) -> bool {

@@ -10,12 +10,14 @@ use smartnode_api::handler::*;
 use smartnode_api_types::backend::{Read, RecoveryBackend, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{BackUpCluster, BackupLineage, Recovery, UpdateBackupSchedule, VolumeBackups};
+use smartnode_api_types::types::{
+    BackUpCluster, BackupLineage, CreateBackup, Recovery, UpdateBackupSchedule, VolumeBackups,
+};
 use smartnode_volumes::{
     ScheduleSecrets, backup_lineages, build_backup_plan, check_backup_target, load_cluster_backup_secrets,
 };
 
-use crate::backup::{self, ClusterBackups};
+use crate::backup::{self, ClusterBackups, ImageScope};
 use crate::quorum_loss;
 
 fn no_schedule() -> Failure {
@@ -49,8 +51,8 @@ impl RecoveryBackend for ClusterBackups {
         quorum_loss::recover(self.requests.cluster(), actor, dead, write.dry_run).await
     }
 
-    async fn backup(&self, images: bool) -> Result<BoxStream<'static, Vec<u8>>> {
-        backup::create(self, images).await
+    async fn backup(&self, request: CreateBackup) -> Result<BoxStream<'static, Vec<u8>>> {
+        backup::create(self, ImageScope::new(request.images, request.no_images)?).await
     }
 
     async fn backup_schedule(&self) -> Result<VolumeBackups> {
@@ -74,10 +76,17 @@ impl ClusterBackups {
         JsonBody(params): JsonBody<BackUpCluster>,
     ) -> Result<OrNoContent<Json<VolumeBackups>>> {
         require_operator(&write.caller)?;
-        let BackUpCluster { place: target, every_ms, keep, keep_hourly, keep_daily, keep_weekly, images } = params;
+        let BackUpCluster { place: target, every_ms, keep, keep_hourly, keep_daily, keep_weekly, images, no_images } =
+            params;
+        ImageScope::new(images, no_images)?;
         let periods = Retention { last: 0, hourly: keep_hourly, daily: keep_daily, weekly: keep_weekly };
-        let config =
-            target.clone().map(|target| ScheduleSecrets { target, images, periods, ..ScheduleSecrets::default() });
+        let config = target.clone().map(|target| ScheduleSecrets {
+            target,
+            images,
+            no_images,
+            periods,
+            ..ScheduleSecrets::default()
+        });
         let cluster = self.requests.cluster();
         let plan = config
             .map(|config| build_backup_plan(cluster, &cluster.id().to_string(), config, (every_ms, keep)))
@@ -97,6 +106,7 @@ impl ClusterBackups {
         if let Some((field, _)) = for_volumes.into_iter().find(|(_, is_set)| *is_set) {
             return Err(Failure::invalid(field, "set", "no value for a cluster backup"));
         }
+        ImageScope::new(update.images.unwrap_or_default(), update.no_images)?;
         let cluster = self.requests.cluster();
         cluster.ledger().linearizable().await?;
         let current = self.plan().ok_or_else(no_schedule)?;

@@ -39,6 +39,34 @@ impl ClusterBackups {
     }
 }
 
+/// The images whose content a backup includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ImageScope {
+    All,
+    WithoutRegistry,
+    None,
+}
+
+impl ImageScope {
+    /// Converts the fields of a request or schedule.
+    pub(crate) fn new(images: bool, no_images: bool) -> Result<Self, Failure> {
+        match (images, no_images) {
+            (true, true) => Err(Failure::invalid("no_images", "true", "false if images is true")),
+            (true, false) => Ok(ImageScope::All),
+            (false, false) => Ok(ImageScope::WithoutRegistry),
+            (false, true) => Ok(ImageScope::None),
+        }
+    }
+
+    fn digests(self, state: &State) -> BTreeSet<Digest> {
+        match self {
+            ImageScope::All => referenced_images(state),
+            ImageScope::WithoutRegistry => state.images_without_registry(),
+            ImageScope::None => BTreeSet::new(),
+        }
+    }
+}
+
 /// Whether apps have data in key-value stores, or may write some.
 fn has_stores(state: &State, kv: &Replica) -> bool {
     let uses_kv = |options: &MachineOptions| !options.kv.is_empty();
@@ -47,13 +75,13 @@ fn has_stores(state: &State, kv: &Replica) -> bool {
         || state.services.values().any(|service| uses_kv(&service.spec.machine.options))
 }
 
-/// Backs up this node's ledger replica, the merge store, all key-value stores and, optionally, image contents.
+/// Backs up this node's ledger replica, the merge store, all key-value stores and the content of `images`.
 ///
 /// # Errors
 /// Fails if this node has only part of the ledger.
 pub(crate) async fn create(
     backups: &ClusterBackups,
-    include_images: bool,
+    images: ImageScope,
 ) -> Result<BoxStream<'static, Vec<u8>>, Failure> {
     let (cluster, kv) = (backups.requests.cluster(), &backups.kv);
     // Without a quorum, back up the possibly stale local replica anyway, since a backup is most needed then.
@@ -75,13 +103,13 @@ pub(crate) async fn create(
         term: cluster.ledger().status().term,
         index,
         is_current: current,
-        includes_images: include_images,
+        includes_images: images != ImageScope::None,
     };
     let (frames, receiver) = mpsc::channel(FRAMES_BUFFERED);
     let (image_service, merge_store) = (backups.images.clone(), cluster.merge_store().clone());
     tokio::spawn(async move {
         let out = FrameSink { frames, count: 0, hash: blake3::Hasher::new() };
-        if write_backup(out, &header, &state, &image_service, &merge_store, kv).await.is_none() {
+        if write_backup(out, &header, &state, (&image_service, images), &merge_store, kv).await.is_none() {
             tracing::warn!("client disconnected before the backup finished");
         }
     });
@@ -109,7 +137,7 @@ async fn write_backup(
     mut out: FrameSink,
     header: &BackupHeader,
     state: &State,
-    images: &ImageService,
+    (images, scope): (&ImageService, ImageScope),
     merge_store: &MergeStore,
     kv: Option<Replica>,
 ) -> Option<()> {
@@ -118,8 +146,7 @@ async fn write_backup(
         out.put(record).await?;
     }
     let (mut missing, mut sent) = (Vec::new(), BTreeSet::new());
-    let wanted = if header.includes_images { referenced_images(state) } else { BTreeSet::new() };
-    for image in wanted {
+    for image in scope.digests(state) {
         let included = match images.ensure_image(image).await {
             Ok(_) => put_image(&mut out, image, &mut sent, images).await?,
             Err(_) => false,

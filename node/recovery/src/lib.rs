@@ -9,4 +9,4 @@ mod restore;
 
 pub use api::routes;
 pub use backup::ClusterBackups;
-pub use restore::{OpenBackup, restore};
+pub use restore::{OpenBackup, host_capacity, restore};

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use fabric::limits::CERTIFICATE_TTL;
-use fabric::model::Role;
+use fabric::model::{Capacity, Role};
 use fabric::{Credentials, JoinError, NodeKey, Seams, Trust};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, stream};
@@ -140,6 +140,12 @@ fn restore_parts(seams: &Seams, images: &Path, (backup, open): (&Backup, OpenBac
     Ok(())
 }
 
+/// The capacity that a node with these options would offer on this host.
+pub fn host_capacity(options: &NodeOptions) -> Capacity {
+    let host = ThisHost::new(&options.data_dir).with_core_millis(options.core_millis);
+    offered_capacity(host.with_excluded_memory(options.reserved_memory).total())
+}
+
 async fn init_first_node(
     seams: &Seams,
     options: &NodeOptions,
@@ -151,13 +157,7 @@ async fn init_first_node(
     let key = NodeKey::generate(&*seams.entropy);
     let certificate = ca.issue(&key.public_key(), Role::Voter, now, CERTIFICATE_TTL);
     let credentials = Credentials::new(key.clone(), certificate, ca.cert_der().to_vec()).map_err(failed)?;
-    let capacity = offered_capacity(
-        ThisHost::new(&options.data_dir)
-            .with_core_millis(options.core_millis)
-            .with_excluded_memory(options.reserved_memory)
-            .total(),
-    );
-    let record = local.first_node_record(&key, capacity, now.as_millis() as u64);
+    let record = local.first_node_record(&key, host_capacity(options), now.as_millis() as u64);
     let restored = raft_store::ledger::restore(seams, backup.state.clone(), backup.header.term, &record).await;
     let mut trust = Trust::new(backup.state.cas.values().map(|ca| ca.cert_der.clone())).map_err(failed)?;
     for tombstone in restored.map_err(failed)? {

@@ -1,6 +1,6 @@
 //! Counts the references to each image from the differences between states, so that no reader has to scan the machines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::Digest;
 use fabric::model::Name;
@@ -75,6 +75,20 @@ impl ImageUses {
             count(image.digest, &image.tenant, ImageUser::Tag { has_layers: !image.source.layers.is_empty() }, is_new);
         }
         has_changed
+    }
+}
+
+impl State {
+    /// The referenced images that cannot be pulled again: built and imported ones, app code, and pulled content whose
+    /// tag has moved on, such as a rollback version. Scans all machines.
+    pub fn images_without_registry(&self) -> BTreeSet<Digest> {
+        let mut images: BTreeSet<Digest> = ImageUses::of(self).0.into_keys().map(|it| it.digest).collect();
+        for image in self.images.values().filter(|it| it.source.pulled && !it.source.reference.is_empty()) {
+            for digest in self.variant_digests(&image.tenant, image.digest) {
+                images.remove(&digest);
+            }
+        }
+        images
     }
 }
 

@@ -74,6 +74,9 @@ pub struct BackUpCluster {
     /// Include the content of all images.
     #[serde(default)]
     pub images: bool,
+    /// Include no image content. By default, backups include the images that no registry has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_images: bool,
 }
 
 /// A request to create a backup.
@@ -84,4 +87,7 @@ pub struct CreateBackup {
     /// Include the content of all images.
     #[serde(default)]
     pub images: bool,
+    /// Include no image content. By default, backups include the images that no registry has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_images: bool,
 }

@@ -59,9 +59,12 @@ pub struct UpdateBackupSchedule {
     /// The command to run after each backup; empty removes it. Only for volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<Vec<String>>,
-    /// Include the content of all images. Only for the cluster.
+    /// Include the content of all images, or only of those that no registry has. Only for the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub images: Option<bool>,
+    /// Include no image content. Only for the cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_images: bool,
     /// Resume a paused schedule.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resume: bool,

@@ -143,7 +143,7 @@ impl RecoveryBackend for Fake {
     async fn recover(&self, _: &Write, dead: &[String]) -> Result<Recovery> {
         Ok(Recovery { epoch: 2, dead: dead.to_vec(), ..Recovery::default() })
     }
-    async fn backup(&self, _: bool) -> Result<BoxStream<'static, Vec<u8>>> {
+    async fn backup(&self, _: crate::types::CreateBackup) -> Result<BoxStream<'static, Vec<u8>>> {
         Ok(stream::empty().boxed())
     }
     async fn backup_schedule(&self) -> Result<VolumeBackups> {

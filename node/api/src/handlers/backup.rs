@@ -29,7 +29,7 @@ async fn recover(api: ApiState, write: Write, JsonBody(request): JsonBody<Recove
 async fn backup(api: ApiState, read: Read, JsonBody(request): JsonBody<CreateBackup>) -> ApiResult<Response> {
     rights::require_operator(&read.caller)?;
     let StreamSlot { permit, revoked } = api.stream_slot(&read.caller)?;
-    let frames = api.backends.recovery.backup(request.images).await?;
+    let frames = api.backends.recovery.backup(request).await?;
     let body = Body::from_stream(frames.take_until(revoked).map(move |frame| {
         let _permit = &permit;
         Ok::<_, Infallible>(frame)

@@ -7,17 +7,21 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
+use fabric::model::Retention;
 use fabric::{Digest, KernelEntropy, Refusal, human, random_bytes};
-use futures_util::stream;
+use futures_util::{TryStreamExt, stream};
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{BackUpCluster, CreateBackup, TimeArg, UpdateBackupSchedule, VolumeBackups};
+use smartnode_api_types::types::{BackUpCluster, BackupTarget, TimeArg, UpdateBackupSchedule, VolumeBackups};
+use smartnode_backup::OmissionScanner;
 use smartnode_backup::targets::{BackupOptions, store_backup};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::repository::{Backup, BackupKey, LockHolder, Repository, StoreConfig};
 
+use super::images::Images;
 use crate::output;
 use crate::progress::Progress;
 use crate::repository::schedule::{self, ScheduleFlags};
@@ -47,7 +51,7 @@ pub(crate) struct RestoreTargetArgs {
     pub from: Option<String>,
     /// Restore the newest backup older than this time (2026-01-31T12:00:00Z) or age (2d)
     #[arg(long, value_name = "TIME", value_parser = repository::parse_time, requires = "from")]
-    at: Option<TimeArg>,
+    pub at: Option<TimeArg>,
     /// ID of the cluster to restore, if the repository holds several
     #[arg(long, value_name = "ID", requires = "from")]
     cluster: Option<String>,
@@ -55,17 +59,21 @@ pub(crate) struct RestoreTargetArgs {
     #[arg(long, value_name = "ID", requires = "from")]
     lineage: Option<String>,
     #[command(flatten)]
-    access: RepositoryAccessArgs,
+    pub access: RepositoryAccessArgs,
 }
 
 /// Creates a backup now, or changes the cluster's backup schedule.
-pub(crate) async fn run(session: &mut Session, images: Option<bool>, args: BackupTargetArgs) -> Result<(), CliError> {
+pub(crate) async fn run(session: &mut Session, images: Option<Images>, args: BackupTargetArgs) -> Result<(), CliError> {
     if args.flags.removes_schedule() {
         session.write_no_response(ops::SetClusterSchedule::at().partial_body(&serde_json::json!({}))).await?;
         return session.report_done("scheduled cluster backups disabled");
     }
     if args.flags.selects_schedule() {
-        let update = UpdateBackupSchedule { images, ..args.flags.to_update(args.to.as_deref(), &args.access)? };
+        let mut update = args.flags.to_update(args.to.as_deref(), &args.access)?;
+        if let Some(images) = images {
+            let request = images.to_request(session).await?;
+            (update.images, update.no_images) = (Some(request.images), request.no_images);
+        }
         return run_schedule(session, &args, update).await;
     }
     let to = args.to.ok_or_else(schedule::no_target)?;
@@ -87,8 +95,7 @@ async fn run_schedule(
         current => Some(current?),
     };
     if update.resume {
-        let message =
-            format!("resumed the backups of {}", human::count(schedule::resume_volumes(session).await?, "volume"));
+        let message = resume_backups(session).await?;
         if current.is_none() && update == (UpdateBackupSchedule { resume: true, ..UpdateBackupSchedule::default() }) {
             session.report_dry_run();
             return session.report_done(&message);
@@ -108,6 +115,7 @@ async fn run_schedule(
             keep_daily: update.keep_daily.unwrap_or(0),
             keep_weekly: update.keep_weekly.unwrap_or(0),
             images: update.images.unwrap_or_default(),
+            no_images: update.no_images,
         };
         session.write(ops::SetClusterSchedule::at().body(&request)).await?
     };
@@ -125,14 +133,56 @@ async fn run_schedule(
             target.endpoint = saved.endpoint.clone().or(target.endpoint).filter(|endpoint| !endpoint.is_empty());
             target.region = saved.region.clone().or(target.region).filter(|region| !region.is_empty());
             let options = BackupOptions { create_repository: false, keep: None };
-            back_up_now(session, &target, &key, update.images.unwrap_or(saved.images), options).await.map_err(
-                |error| {
-                    error.hint("the schedule is saved; check its settings, and that this host can reach the target")
-                },
-            )?;
+            back_up_now(session, &target, &key, Images::of_schedule(&saved), options).await.map_err(|error| {
+                error.hint("the schedule is saved; check its settings, and that this host can reach the target")
+            })?;
         }
     }
     schedule::print(session, &saved)
+}
+
+/// Resumes the schedules of volumes and named targets, and describes the result.
+pub(super) async fn resume_backups(session: &mut Session) -> Result<String, CliError> {
+    let volumes = human::count(schedule::resume_volumes(session).await?, "volume");
+    Ok(match crate::protect::declarations::resume_targets(session).await? {
+        0 => format!("resumed the backups of {volumes}"),
+        targets => format!("resumed the backups of {volumes} and {}", human::count(targets, "named target")),
+    })
+}
+
+/// Schedules cluster backups to a named target unless the cluster has a schedule, so that the target alone suffices
+/// for `restore --all`. A failure is only a warning, because the target is already saved.
+pub(crate) async fn schedule_if_absent(session: &mut Session, place: BackupTarget, every_ms: u64, keep: Retention) {
+    let to = place.to.clone();
+    // The idempotency key belongs to the request that saved the target.
+    let mut client = session.client.duplicate();
+    let result = match client.call(ops::GetClusterSchedule::at()).await {
+        Ok(schedule) if schedule.to == to => return,
+        Ok(schedule) => Ok(format!(
+            "cluster backups still go to {0}; a rebuild needs both: smartnode restore --all --from {0} --volumes-from \
+             {to}",
+            schedule.to
+        )),
+        Err(failure) if failure.class == Class::NotFound => {
+            let Retention { last: keep, hourly: keep_hourly, daily: keep_daily, weekly: keep_weekly } = keep;
+            let (place, images, no_images) = (Some(place), false, false);
+            let body = BackUpCluster { place, every_ms, keep, keep_hourly, keep_daily, keep_weekly, images, no_images };
+            let every = human::duration(Duration::from_millis(every_ms));
+            client.call_only(ops::SetClusterSchedule::at().body(&body)).await.map(|_| {
+                format!(
+                    "also scheduled cluster backups to {to} every {every}; they contain the cluster's CA key, so do \
+                     not give tenants both the backup key and access to the storage"
+                )
+            })
+        }
+        Err(failure) => Err(failure),
+    };
+    session.info(&result.unwrap_or_else(|failure| {
+        format!(
+            "warning: failed to schedule cluster backups: {}; run: smartnode backup --to {to} --every 1d",
+            failure.refusal.message
+        )
+    }));
 }
 
 /// Downloads a backup, and writes it to the target from this host.
@@ -140,18 +190,21 @@ async fn back_up_now(
     session: &mut Session,
     target: &StoreConfig,
     key: &BackupKey,
-    images: bool,
+    images: Images,
     options: BackupOptions,
 ) -> Result<(), CliError> {
     let env = repository::host_env();
     let store = target.open(env.clock.clone()).map_err(repository_error)?;
     let progress = Progress::new(session.global.quiet);
     progress.update("backing up the cluster");
-    let response = session.client.call_stream(ops::BackUpCluster::at().body(&CreateBackup { images })).await?;
+    let request = images.to_request(session).await?;
+    let response = session.client.call_stream(ops::BackUpCluster::at().body(&request)).await?;
     let chunks = stream::unfold(response, |mut response| async move {
         let chunk = response.next_chunk().await.map_err(CliError::from).transpose()?;
         Some((chunk.map(|chunk| chunk.to_vec()), response))
     });
+    let mut omissions = OmissionScanner::default();
+    let chunks = chunks.inspect_ok(|chunk| omissions.push(chunk));
     let holder = LockHolder {
         id: Digest(random_bytes(&KernelEntropy)).to_string(),
         name: "smartnode backup".into(),
@@ -159,6 +212,7 @@ async fn back_up_now(
     };
     let outcome = store_backup(chunks, (&store, key.write_key(), &env), &holder, options).await?;
     drop(progress);
+    super::warn_about_omissions(session, &omissions);
     if let Some(error) = outcome.warning {
         return Err(Refusal { message: format!("backup created with a warning: {}", error.message), ..error }.into());
     }
@@ -179,16 +233,27 @@ pub(crate) fn reopen(file: &File) -> std::io::Result<Box<dyn Read>> {
 }
 
 impl RestoreTargetArgs {
+    pub(super) fn at_ms(&self) -> Option<u64> {
+        self.at.map(|at| at.to_unix_ms(output::now_ms()))
+    }
+
     /// Extracts the chosen backup into an unnamed file.
-    pub(crate) async fn extract(&self, from: &str, quiet: bool) -> Result<File, CliError> {
-        let (key, env) = (Arc::new(self.access.read_key()?), repository::host_env());
+    pub(crate) async fn extract(&self, quiet: bool) -> Result<File, CliError> {
+        let at_ms = self.at_ms();
+        let (repository, backup) = self.find(&|backup| at_ms.is_none_or(|at_ms| backup.made_ms <= at_ms)).await?;
+        self.unpack(&repository, &backup, quiet).await
+    }
+
+    /// Finds the newest backup of the selected cluster and lineage that `filter` accepts.
+    pub(super) async fn find(&self, filter: &dyn Fn(&Backup) -> bool) -> Result<(Repository, Backup), CliError> {
+        let from = self.from.as_deref().unwrap_or_default();
+        let (key, env) = (self.access.read_key()?, repository::host_env());
         let store = self.access.store_config(from)?.open(env.clock.clone()).map_err(repository_error)?;
-        let at_ms = self.at.map(|at| at.to_unix_ms(output::now_ms()));
         let mut found: Vec<(Repository, Backup)> = Vec::new();
         for repository in Repository::list_clusters(&store, key.write_key(), &env).await.map_err(repository_error)? {
             let (backups, _) = repository.list_backups().await.map_err(repository_error)?;
             let is_wanted = |backup: &&Backup| {
-                at_ms.is_none_or(|at_ms| backup.made_ms <= at_ms)
+                filter(backup)
                     && self.cluster.as_ref().is_none_or(|cluster| backup.cluster == *cluster)
                     && self.lineage.as_ref().is_none_or(|lineage| lineage == backup.lineage())
             };
@@ -200,13 +265,15 @@ impl RestoreTargetArgs {
             let message = format!("{from} contains backups of several clusters: {}", ids.join(", "));
             return Err(CliError::new(Exit::Usage, message).hint("select one with --cluster ID"));
         }
-        let (repository, backup) = found
-            .pop()
-            .ok_or_else(|| CliError::new(Exit::NotFound, format!("no matching cluster backup found in {from}")))?;
+        found.pop().ok_or_else(|| CliError::new(Exit::NotFound, format!("no matching cluster backup found in {from}")))
+    }
+
+    pub(super) async fn unpack(&self, repository: &Repository, backup: &Backup, quiet: bool) -> Result<File, CliError> {
+        let key = Arc::new(self.access.read_key()?);
         let progress = Progress::new(quiet);
         progress.update(&format!("reading the backup: {}", human::bytes(backup.size_bytes)));
         let mut file = unnamed_file()?;
-        repository.extract(&key, &backup, &mut file).await.map_err(repository_error)?;
+        repository.extract(&key, backup, &mut file).await.map_err(repository_error)?;
         Ok(file)
     }
 }

@@ -13,7 +13,7 @@ use crate::output::now_ms;
 use crate::session::Session;
 
 /// `None` for a node before version 0.6.
-pub(super) async fn of_cluster(session: &mut Session) -> Result<Option<BackupLineage>> {
+pub(crate) async fn of_cluster(session: &mut Session) -> Result<Option<BackupLineage>> {
     match session.client.call(ops::GetLineage::at()).await {
         Err(failure) if failure.class == Class::NotFound => Ok(None),
         lineage => Ok(Some(lineage?)),

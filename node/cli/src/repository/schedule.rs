@@ -50,7 +50,7 @@ pub(crate) fn no_target() -> CliError {
 }
 
 /// The target to save in a schedule.
-fn scheduled_target(to: Option<&str>, access: &RepositoryAccessArgs) -> Result<Option<BackupTarget>> {
+pub(crate) fn scheduled_target(to: Option<&str>, access: &RepositoryAccessArgs) -> Result<Option<BackupTarget>> {
     let Some(to) = to else {
         let flags = [
             ("--key", "SMARTNODE_BACKUP_KEY", access.key.as_ref().map(|path| path.as_os_str())),
@@ -120,6 +120,7 @@ pub(crate) fn describe(schedule: &VolumeBackups) -> String {
     let mut text = format!("backing up to {} every {every}, keeping the {keep}", schedule.to);
     text.extend(schedule.group.then_some(", with the placement group"));
     text.extend(schedule.images.then_some(", with images"));
+    text.extend(schedule.no_images.then_some(", without any images"));
     text.extend((!schedule.before.is_empty()).then_some(", with a --before command"));
     text.extend((!schedule.after.is_empty()).then_some(", with an --after command"));
     let last = schedule.last_ms.map_or("none yet".to_owned(), |last| human::age(output::now_ms(), last));

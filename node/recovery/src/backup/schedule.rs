@@ -14,7 +14,7 @@ use smartnode_volumes::{
     BACKUP_POLL_INTERVAL, load_cluster_backup_secrets, next_backup_due_ms, open_backup_target, parse_write_key,
 };
 
-use super::ClusterBackups;
+use super::{ClusterBackups, ImageScope};
 
 impl ClusterBackups {
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
@@ -79,8 +79,8 @@ async fn create_and_upload(backups: &ClusterBackups, plan: &BackupPlan) -> Resul
     let key = parse_write_key(&config.target)?;
     let store = open_backup_target(&config.target, seams.clock.clone())?;
     let env = BackupEnv { clock: seams.clock.clone(), entropy: seams.entropy.clone() };
-    let frames = super::create(backups, config.images).await;
-    let frames = frames.map_err(|failure| *failure.refusal)?;
+    let images = ImageScope::new(config.images, config.no_images).map_err(|failure| *failure.refusal)?;
+    let frames = super::create(backups, images).await.map_err(|failure| *failure.refusal)?;
     let epoch = Some(LockEpoch { lineage: cluster.ledger().read(|state| state.backup_lineage()), number: term });
     let holder = LockHolder { id: cluster.me().to_string(), name: cluster.name().to_string(), epoch };
     let options = BackupOptions { create_repository: plan.last_ms.is_none(), keep: Some(config.retention(plan)) };

@@ -140,6 +140,16 @@ impl Repository {
         Ok(())
     }
 
+    /// Checks that the target has every block of a backup, without reading the blocks. Returns the size of its data.
+    pub async fn check_complete(&self, backup: &Backup) -> Result<u64, RepoError> {
+        let content = self.read_content(backup).await?;
+        let index = self.index_for(&content).await?;
+        if let Some(name) = content.names().find(|name| index.find(*name).is_none()) {
+            return Err(self.missing_block(name));
+        }
+        Ok(backup.size_bytes.min(content.chunks.len() as u64 * CHUNK_BLOCKS * BLOCK))
+    }
+
     /// Sends a backup over the volume sync protocol, as if filling a new, empty copy, then closes the stream. On error,
     /// the receiver is left without a valid volume.
     pub async fn send<W: AsyncWrite + Send + Unpin>(

@@ -96,7 +96,7 @@ impl VolumeManager {
         } = params;
         let periods = Retention { last: 0, hourly: keep_hourly, daily: keep_daily, weekly: keep_weekly };
         let hooks = backup::validated_hooks(&before, &after)?;
-        let config = target.clone().map(|target| ScheduleSecrets { target, hooks, images: false, periods });
+        let config = target.clone().map(|target| ScheduleSecrets { target, hooks, periods, ..Default::default() });
         let plan = config
             .map(|config| backup::build_backup_plan(&self.cluster, &volume.id.to_string(), config, (every_ms, keep)))
             .transpose()?;
@@ -247,7 +247,7 @@ impl VolumeManager {
     ) -> Result<WithEtag<Volume>> {
         require_operator(&write.caller)?;
         let (tenant, name) = &api.authorize_resource(&write.caller, "volume", &path)?;
-        if update.images.is_some() {
+        if update.images.is_some() || update.no_images {
             return Err(Failure::invalid("images", "set", "no value for a volume backup"));
         }
         let (manager, of, update) = (&*self, (tenant, name), &update);

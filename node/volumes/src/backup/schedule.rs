@@ -46,9 +46,9 @@ fn merge_target(current: &BackupTarget, mut new: BackupTarget) -> BackupTarget {
 impl ScheduleSecrets {
     /// Adds the settings that only operators may see: a command can contain a password.
     pub fn add_to(self, view: VolumeBackups) -> VolumeBackups {
-        let ScheduleSecrets { target: BackupTarget { endpoint, region, .. }, hooks, images, periods } = self;
+        let ScheduleSecrets { target: BackupTarget { endpoint, region, .. }, hooks, images, no_images, periods } = self;
         let view = with_periods(view, periods);
-        VolumeBackups { before: hooks.before, after: hooks.after, images, endpoint, region, ..view }
+        VolumeBackups { before: hooks.before, after: hooks.after, images, no_images, endpoint, region, ..view }
     }
 
     /// Applies an update to these secrets, and returns the plan that replaces `current`.
@@ -65,7 +65,7 @@ impl ScheduleSecrets {
             daily: update.keep_daily.unwrap_or(self.periods.daily),
             weekly: update.keep_weekly.unwrap_or(self.periods.weekly),
         };
-        let UpdateBackupSchedule { place, every_ms, keep, before, after, images, resume, .. } = update;
+        let UpdateBackupSchedule { place, every_ms, keep, before, after, images, no_images, resume, .. } = update;
         let stays_paused = current.is_paused() && !resume && place.is_none();
         if let Some(place) = place {
             self.target = merge_target(&self.target, place);
@@ -73,7 +73,9 @@ impl ScheduleSecrets {
         self.hooks.before = before.unwrap_or_else(|| self.hooks.before.clone());
         self.hooks.after = after.unwrap_or_else(|| self.hooks.after.clone());
         self.hooks.check()?;
-        self.images = images.unwrap_or(self.images);
+        if images.is_some() || no_images {
+            (self.images, self.no_images) = (images.unwrap_or_default(), no_images);
+        }
         let retention = (every_ms.unwrap_or(current.interval_ms), keep.unwrap_or(current.keep));
         let mut plan = build_backup_plan(cluster, owner_id, self.clone(), retention)?;
         if stays_paused {

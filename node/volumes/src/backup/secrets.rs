@@ -38,8 +38,10 @@ pub struct ScheduleSecrets {
     /// Includes credentials and keys.
     pub target: BackupTarget,
     pub hooks: Hooks,
-    /// Whether a backup of the cluster includes the content of images.
+    /// Whether a backup of the cluster includes the content of all images.
     pub images: bool,
+    /// Whether it omits even the images that no registry has.
+    pub no_images: bool,
     /// The hourly, daily and weekly counts, for which the released plan has no fields. `last` is 0.
     pub periods: Retention,
 }
@@ -55,13 +57,22 @@ impl ScheduleSecrets {
 #[serde(untagged)]
 enum StoredSecrets {
     /// Has no field `place`, so version 0.5 rejects it instead of pruning by the plan's count alone.
-    Periodic { target: BackupTarget, hooks: Hooks, images: bool, periods: Retention },
+    Periodic {
+        target: BackupTarget,
+        hooks: Hooks,
+        images: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        no_images: bool,
+        periods: Retention,
+    },
     More {
         place: BackupTarget,
         #[serde(default)]
         hooks: Hooks,
         #[serde(default)]
         images: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        no_images: bool,
     },
     /// The only form that version 0.3 supports.
     Plain(BackupTarget),
@@ -79,11 +90,15 @@ pub(crate) fn seal(
     entropy: &dyn Entropy,
 ) -> Result<Vec<u8>, Refusal> {
     let sealed = match secrets {
-        ScheduleSecrets { target, hooks, images, periods } if !periods.is_default() => {
-            StoredSecrets::Periodic { target, hooks, images, periods }
+        ScheduleSecrets { target, hooks, images, no_images, periods } if !periods.is_default() => {
+            StoredSecrets::Periodic { target, hooks, images, no_images, periods }
         }
-        ScheduleSecrets { target: place, hooks, images: false, .. } if hooks.is_empty() => StoredSecrets::Plain(place),
-        ScheduleSecrets { target: place, hooks, images, .. } => StoredSecrets::More { place, hooks, images },
+        ScheduleSecrets { target: place, hooks, images: false, no_images: false, .. } if hooks.is_empty() => {
+            StoredSecrets::Plain(place)
+        }
+        ScheduleSecrets { target: place, hooks, images, no_images, .. } => {
+            StoredSecrets::More { place, hooks, images, no_images }
+        }
     };
     let json = serde_json::to_vec(&sealed).map_err(|error| Refusal::internal(error.to_string()))?;
     let key = encryption_keys(cluster).into_iter().next().ok_or_else(|| {
@@ -112,11 +127,11 @@ fn decrypt_locally(cluster: &Cluster, label: &str, plan: &BackupPlan) -> Result<
 fn parse(json: &[u8]) -> Result<ScheduleSecrets, Refusal> {
     let unknown = |_| Refusal::new("backup", "the backup schedule was created by an incompatible smartnode version");
     Ok(match serde_json::from_slice(json).map_err(unknown)? {
-        StoredSecrets::Periodic { target, hooks, images, periods } => {
-            ScheduleSecrets { target, hooks, images, periods }
+        StoredSecrets::Periodic { target, hooks, images, no_images, periods } => {
+            ScheduleSecrets { target, hooks, images, no_images, periods }
         }
-        StoredSecrets::More { place, hooks, images } => {
-            ScheduleSecrets { target: place, hooks, images, periods: Retention::default() }
+        StoredSecrets::More { place, hooks, images, no_images } => {
+            ScheduleSecrets { target: place, hooks, images, no_images, periods: Retention::default() }
         }
         StoredSecrets::Plain(place) => ScheduleSecrets { target: place, ..ScheduleSecrets::default() },
     })

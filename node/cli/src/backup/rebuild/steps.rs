@@ -1,0 +1,163 @@
+//! The steps of a rebuild that run through the admin API. A failed step is reported, and the others still run.
+
+use std::collections::BTreeSet;
+
+use fabric::human;
+use serde_json::json;
+use smartnode_api_types::client::Body;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::Volume;
+use smartnode_backup::rebuild::{Gap, ImagePull, Plan, Resource, VolumeRestore};
+use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_storage::repository::RepoError;
+use tokio_util::io::ReaderStream;
+
+use super::Catalog;
+use super::report::{Outcome, Report};
+use crate::backup::targets::resume_backups;
+use crate::image;
+use crate::progress::ByteCounter;
+use crate::repository::repository_error;
+use crate::session::Session;
+
+/// Size of the pipe between reading a backup and uploading it.
+const PIPE_BYTES: usize = 1 << 20;
+
+/// The data that did not come back. Machines that need it cannot start.
+#[derive(Debug, Default)]
+pub(super) struct Missing {
+    pub volumes: BTreeSet<Resource>,
+    pub image_digests: BTreeSet<String>,
+}
+
+/// Removes the pins to lost nodes. Returns whether all are gone.
+pub(super) async fn unpin(session: &mut Session, plan: &Plan, report: &mut Report) -> bool {
+    let describe = |result: Result<_, Failure>| match result {
+        Err(failure) if failure.class != Class::NotFound => Err(CliError::from(failure)),
+        _ => Ok("unpinned".to_owned()),
+    };
+    let mut is_complete = true;
+    for service in &plan.pinned_services {
+        let patch = json!({ "spec": { "machine": { "node": null } } });
+        let call = ops::UpdateService::at(&service.tenant, &service.name).partial_body(&patch);
+        is_complete &= report.add_result("service", service, describe(session.client.call_only(call).await));
+    }
+    for machine in &plan.pinned_machines {
+        let patch = json!({ "spec": { "node": null } });
+        let call = ops::UpdateMachine::at(&machine.tenant, &machine.name).partial_body(&patch);
+        is_complete &= report.add_result("machine", machine, describe(session.client.call_only(call).await));
+    }
+    is_complete
+}
+
+/// Pulls the images and restores the volumes.
+pub(super) async fn restore_data(
+    session: &mut Session,
+    plan: &Plan,
+    catalog: &Catalog,
+    report: &mut Report,
+) -> Missing {
+    let mut missing = Missing::default();
+    for pull in &plan.pulls {
+        if !report.add_result("image", &pull.image, pull_image(session, pull).await) {
+            missing.image_digests.insert(pull.digest.to_string());
+        }
+    }
+    for restore in &plan.volumes {
+        let (volume, made_ms) = (&restore.volume, catalog.stored[restore.stored].backup.made_ms);
+        match restore_volume(session, catalog, restore).await {
+            Ok(true) => report.add_volume(volume, Outcome::Done, Some(made_ms), "restored"),
+            Ok(false) => report.add_volume(volume, Outcome::Done, None, "already has data; left unchanged"),
+            Err(error) => {
+                report.add_result("volume", volume, Err(error));
+                missing.volumes.insert(volume.clone());
+            }
+        }
+    }
+    missing
+}
+
+async fn pull_image(session: &mut Session, ImagePull { image, reference, digest }: &ImagePull) -> Result<String> {
+    session.global.tenant = Some(image.tenant.clone());
+    let pulled = image::pull_again(session, &image.name, Some(reference)).await;
+    session.global.tenant = None;
+    pulled?;
+    let current = session.client.call(ops::GetImage::at(&image.tenant, &image.name)).await?.item;
+    if current.image.digest == digest.to_string() {
+        return Ok(format!("pulled {reference}"));
+    }
+    Err(CliError::new(Exit::Conflict, format!("{reference} has changed since the backup"))
+        .hint("to run the new content: smartnode service update NAME --pull, or smartnode machine update NAME --pull"))
+}
+
+async fn get_volume(session: &mut Session, volume: &Resource) -> Result<Volume> {
+    Ok(session.client.call(ops::GetVolume::at(&volume.tenant, &volume.name).linearizable()).await?.item)
+}
+
+/// Uploads a backup into its lost volume. Returns false if the volume has data, which an import never replaces.
+async fn restore_volume(session: &mut Session, catalog: &Catalog, restore: &VolumeRestore) -> Result<bool> {
+    let (stored, repository) = (&catalog.stored[restore.stored], &catalog.repositories[restore.stored]);
+    let current = get_volume(session, &restore.volume).await?;
+    if current.id != stored.folder {
+        return Err(CliError::new(Exit::Conflict, "another volume now has this name"));
+    }
+    if !current.lost {
+        return Ok(false);
+    }
+    session.info(&format!("restoring volume {}", restore.volume));
+    let call = ops::ImportVolume::at(&restore.volume.tenant, &restore.volume.name)
+        .with(ops::ImportVolumeQuery::SIZE_BYTES, stored.backup.size_bytes);
+    let (writer, reader) = tokio::io::duplex(PIPE_BYTES);
+    let counter = ByteCounter::default();
+    let on_progress = |done: u64, all: u64| counter.set(done, all);
+    // Dropping the writer ends the upload.
+    let sending = async {
+        let mut writer = writer;
+        repository.send(&catalog.key, &stored.backup, &mut writer, &on_progress).await
+    };
+    let uploading = session.client.call_upload(call, Body::from_stream(ReaderStream::new(reader)));
+    let both = async { tokio::join!(sending, uploading) };
+    match counter.show_during(session.global.quiet, "restoring", both).await {
+        // A rejection by the node also breaks the stream, and is the better explanation.
+        (Err(error), uploaded) if uploaded.is_ok() || !matches!(error, RepoError::Stream(_)) => {
+            Err(repository_error(error))
+        }
+        (_, uploaded) => Ok(uploaded.map(|_| true)?),
+    }
+}
+
+/// Reports the gaps of the plan, except for volumes that the operator has restored since an earlier run.
+pub(super) async fn report_gaps(session: &mut Session, plan: &Plan, missing: &mut Missing, report: &mut Report) {
+    for gap in &plan.gaps {
+        match gap {
+            Gap::NoBackup { volume, .. } | Gap::Standby { volume, .. } => {
+                if get_volume(session, volume).await.is_ok_and(|volume| !volume.lost) {
+                    report.add_volume(volume, Outcome::Done, None, "already has data; left unchanged");
+                    continue;
+                }
+                missing.volumes.insert(volume.clone());
+            }
+            Gap::Image { digest, .. } => missing.image_digests.extend([digest.to_string()]),
+            Gap::Stores { .. } | Gap::Incomplete { .. } | Gap::Newer { .. } => {}
+        }
+        report.add_gap(gap);
+    }
+}
+
+/// Resumes the backup schedules and site links that the restore has paused.
+pub(super) async fn resume(session: &mut Session, report: &mut Report) {
+    let schedules = async {
+        let resumed = resume_backups(session).await?;
+        let call = ops::UpdateClusterSchedule::at().partial_body(&json!({ "resume": true }));
+        match session.client.call_only(call).await {
+            Err(failure) if failure.class != Class::NotFound => Err(CliError::from(failure)),
+            _ => Ok(resumed),
+        }
+    };
+    report.add_result("schedules", &"backups", schedules.await);
+    let links = crate::site::resume_links(session, None).await;
+    if links != Ok(0) {
+        report.add_result("links", &"sites", links.map(|it| format!("resumed {}", human::count(it, "link"))));
+    }
+}

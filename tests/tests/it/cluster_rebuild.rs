@@ -1,0 +1,186 @@
+//! `restore --all`: a cluster comes back from its repository and key alone.
+#![expect(clippy::disallowed_methods, reason = "creates the repository, damages it, and erases a host")]
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use nix::sys::socket::{getsockopt, sockopt};
+use serde_json::Value;
+use smartnode_lab::processes;
+use smartnode_tests::tenants::words;
+use smartnode_tests::{Cluster, CommandOutput, poll};
+
+use crate::image_retention::{push_tag, start_registry};
+
+const IDLE: &str = "trap exit TERM; sleep 9999 & wait";
+const APP: &str = "export default { async fetch(_, env) { return new Response(await env.KV.get('order')); } };";
+
+/// Kills the daemon that the rebuild has started, which the lab does not know.
+struct DetachedDaemon {
+    socket: PathBuf,
+}
+
+impl Drop for DetachedDaemon {
+    fn drop(&mut self) {
+        let Ok(stream) = UnixStream::connect(&self.socket) else { return };
+        if let Ok(peer) = getsockopt(&stream, sockopt::PeerCredentials) {
+            processes::kill(peer.pid());
+        }
+    }
+}
+
+struct Site {
+    cluster: Cluster,
+}
+
+impl Site {
+    /// Replaces `@NAME` with a path in the test's directory, and `NODE` with the options of the new node.
+    fn expand(&self, line: &str) -> String {
+        let host = self.cluster.lab.host(0);
+        let node = format!("--data-dir {} --name n1 --listen {}:7420", host.data_dir.display(), host.address);
+        line.replace("NODE", &node).replace('@', &self.cluster.path("").display().to_string())
+    }
+
+    fn run(&self, line: &str) -> CommandOutput {
+        self.cluster.cli(0, &words(&self.expand(line)))
+    }
+
+    fn shell(&self, machine: &str, script: &str) -> String {
+        self.cluster.exec(0, machine, &["/bin/sh", "-c", script]).ok().stdout
+    }
+
+    fn write(&self, word: &str) {
+        self.shell("db", &format!("for v in data wal; do echo {word} | dd of=/$v/word conv=fsync; done"));
+    }
+
+    fn create_workloads(&self, pulled: &str) {
+        let cluster = &self.cluster;
+        for volume in ["data", "wal", "cache"] {
+            self.run(&format!("volume create {volume} --size 32MiB")).ok();
+        }
+        cluster.create_machine(0, "db", &["-v", "data:/data", "-v", "wal:/wal", "--node", "n2"], IDLE);
+        cluster.create_machine(0, "waiter", &["--on-loss", "wait"], IDLE);
+        cluster.create_machine(0, "cached", &["-v", "cache:/cache"], IDLE);
+        self.run(&format!("service create web --image {pulled} --node n1 --wait -- /bin/sleep 9999")).ok();
+        fs::write(cluster.path("app.js"), APP).unwrap();
+        self.run("app deploy @app.js --name shop --port 8282").ok();
+        self.run("app kv put shop order apples").ok();
+    }
+
+    /// Makes two backups of the group, and deletes the content list of one volume in the second.
+    fn back_up(&self) {
+        fs::create_dir(self.cluster.path("repository")).unwrap();
+        self.run("volume backups key @key").ok();
+        self.write("first");
+        self.run("volume backup data --group --to @repository --key @key --every 1d --wait").ok();
+        self.write("second");
+        self.run("volume backup data").ok();
+        let list = self.run("volume backups list --from @repository --key @key --volume wal -o json").ok().json();
+        let [folder, id] = ["volume_id", "id"].map(|field| list["items"][1][field].as_str().unwrap());
+        fs::remove_file(self.cluster.path(&format!("repository/{folder}/pieces/{id}"))).unwrap();
+
+        let backup = "backup --to @repository --key @key";
+        self.run(&format!("{backup} --images=none")).expect(0, &["that no registry has: default/base"]);
+        self.run("restore --check --from @repository --key @key").expect(0, &["image default/base: its files"]);
+        self.run(backup).expect(0, &["omits 1 pulled image", "no schedule backs up 1 volume: default/cache"]);
+    }
+
+    fn lose_all_hosts(&mut self) {
+        (0..2).for_each(|at| self.cluster.kill_host(at));
+        let data_dir = &self.cluster.lab.host(0).data_dir;
+        processes::remove_leftovers(data_dir);
+        fs::remove_dir_all(data_dir).unwrap();
+    }
+
+    fn bad_input_changes_nothing(&self) {
+        self.run("volume backups key @other").ok();
+        self.run("restore --all --from @repository --key @other NODE").expect_failure("key");
+        let check = self.run("restore --check --from @repository --key @key").ok();
+        check.expect(0, &["volume default/cache: no complete backup", "backup default/wal"]);
+        assert!(!check.stderr.contains("image default"), "{check:?}");
+        let refused = self.run("restore --all --from @repository --key @key NODE");
+        refused.expect(1, &["volume default/cache", "backup default/wal", "nothing was changed", "--partial"]);
+        self.run("restore --all --from @repository --key @key --partial --dry-run NODE").ok();
+        assert!(!self.cluster.lab.host(0).data_dir.exists());
+    }
+
+    /// Kills the command between the two volumes of the group.
+    fn interrupt(&self, line: &str) {
+        let mut command = self.cluster.client(0, &words(&self.expand(line)));
+        let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut seen = Vec::new();
+        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+        let is_reached = lines.by_ref().inspect(|line| seen.push(line.clone())).any(|it| it.ends_with("default/wal"));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(is_reached, "{seen:#?}");
+    }
+}
+
+/// The rows of a report with this outcome, as `KIND NAME`.
+fn rows(report: &Value, outcome: &str) -> Vec<String> {
+    let items = report["items"].as_array().unwrap().iter().filter(|item| item["outcome"] == outcome);
+    items.map(|item| format!("{} {}", item["kind"].as_str().unwrap(), item["name"].as_str().unwrap())).collect()
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_lost_cluster_is_rebuilt_by_one_command_that_resumes() {
+    let mut site = Site { cluster: Cluster::new(2, "rebuild") };
+    let registry = start_registry(&site.cluster);
+    site.create_workloads(&push_tag(&site.cluster, &registry, 1));
+    site.back_up();
+    site.lose_all_hosts();
+    let _daemon = DetachedDaemon { socket: site.cluster.lab.host(0).admin_socket() };
+    site.bad_input_changes_nothing();
+
+    let rebuild = "restore --all --from @repository --key @key --partial -o json NODE";
+    site.interrupt(rebuild);
+    site.run(&format!("{rebuild} --at 1s")).expect(5, &["another --at"]);
+    let output = site.run(rebuild);
+    output.expect(1, &["the rebuild is incomplete"]);
+    let missing = ["volume default/cache", "backup default/wal", "machine default/cached"];
+    assert_eq!(rows(&output.json(), "missing"), missing, "{output:?}");
+    assert_eq!(site.shell("db", "cat /data/word /wal/word"), "first\nfirst\n", "the last complete group backup");
+    let done = rows(&output.json(), "done");
+    for row in ["disk default/waiter", "machine default/waiter", "machine default/web-"] {
+        assert!(done.iter().any(|done| done.starts_with(row)), "{row}: {output:?}");
+    }
+    let url = format!("http://{}:8282/", site.cluster.lab.host(0).address);
+    assert_eq!(site.cluster.run_on(0, "curl", &["-sS", "--retry", "5", "--retry-all-errors", &url]).stdout, "apples");
+    let is_paused = || site.run("volume backup data --schedule -o json").ok().json()["paused"] == true;
+    assert!(is_paused());
+
+    site.write("third");
+    site.run(&format!("{rebuild} --resume")).expect(1, &["volume default/cache"]);
+    assert_eq!(site.shell("db", "cat /data/word /wal/word"), "third\nthird\n", "a volume with data is never replaced");
+    assert!(!is_paused());
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_named_target_alone_rebuilds_the_cluster() {
+    let mut site = Site { cluster: Cluster::with_first_node(2, "named") };
+    site.cluster.pack_image(0);
+    site.cluster.create_machine(0, "db", &["-v", "data:/data", "-v", "wal:/wal"], IDLE);
+    site.write("saved");
+    fs::create_dir(site.cluster.path("repository")).unwrap();
+    site.run("volume backups key @key").ok();
+    site.run("protect target set nightly --to @repository --key @key").expect(0, &["also scheduled cluster backups"]);
+    site.run("protect set db --backup nightly").ok();
+    let is_saved = || {
+        let has_run = site.run("backup --schedule -o json").ok().json()["last_ms"].is_u64();
+        has_run && site.run("restore --all --check --from @repository --key @key").code == 0
+    };
+    poll::until_true("the target has the cluster and its volumes", is_saved);
+    site.lose_all_hosts();
+
+    let _daemon = DetachedDaemon { socket: site.cluster.lab.host(0).admin_socket() };
+    let rebuild = "restore --all --from @repository --key @key --resume NODE";
+    site.run(rebuild).expect(0, &["rebuilt the cluster"]);
+    assert_eq!(site.shell("db", "cat /data/word /wal/word"), "saved\nsaved\n");
+    site.run(rebuild).expect(5, &["already belongs to a cluster"]);
+}
