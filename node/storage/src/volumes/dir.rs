@@ -7,6 +7,7 @@
 //! - `applying`: how much of a large journal is in the image already
 //! - `checksums`, `recent`: a copy's block checksums, and the blocks of its latest syncs
 //! - `earlier`, `earlier-blocks`: a copy's checkpoint from before its primary changed
+//! - `past`, `past-*`: a standby's earlier checkpoints
 //! - `dirty`, `verifying`, `scrubbed`: a primary's dirty log, and the progress of its verification and scrubs
 //! - `damaged`: a file system that could not be repaired, and was replaced by a copy
 #![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]

@@ -35,23 +35,42 @@ pub(crate) struct Earlier {
     flags: Arc<dyn BlockFile>,
 }
 
+/// The names of a log's files.
+pub(crate) struct LogFiles {
+    pub data: String,
+    pub flags: String,
+}
+
+fn copy_files() -> LogFiles {
+    LogFiles { data: EARLIER_DATA.to_owned(), flags: EARLIER_BLOCKS.to_owned() }
+}
+
 impl Earlier {
     pub(crate) fn find(dir: &VolumeDir) -> io::Result<Option<Self>> {
-        let Some(flags) = fabric::if_found(dir.open(EARLIER_BLOCKS, OpenMode::Write))? else { return Ok(None) };
+        Self::open(dir, &copy_files())
+    }
+
+    pub(crate) fn open(dir: &VolumeDir, files: &LogFiles) -> io::Result<Option<Self>> {
+        let Some(flags) = fabric::if_found(dir.open(&files.flags, OpenMode::Write))? else { return Ok(None) };
         let mut frame = wire::encode(&EarlierHeaderV1::default());
         if flags.length()? < frame.len() as u64 {
             return Ok(None);
         }
         flags.read_into(&mut frame, 0)?;
         let Ok(EarlierHeaderV1 { stamp: Some(stamp), size_bytes }) = wire::decode(&frame) else { return Ok(None) };
-        let data = fabric::if_found(dir.open(EARLIER_DATA, OpenMode::Write))?;
-        Ok(data.map(|file| Earlier { stamp, size_bytes, data: Image { file, path: dir.file(EARLIER_DATA) }, flags }))
+        let data = fabric::if_found(dir.open(&files.data, OpenMode::Write))?;
+        Ok(data.map(|file| Earlier { stamp, size_bytes, data: Image { file, path: dir.file(&files.data) }, flags }))
     }
 
     /// Starts to keep the checkpoint `stamp`, which the image equals.
     pub(crate) fn begin(dir: &VolumeDir, stamp: Stamp, size_bytes: u64) -> io::Result<()> {
         dir.remove_earlier()?;
-        let (data, flags) = (dir.open(EARLIER_DATA, OpenMode::Create)?, dir.open(EARLIER_BLOCKS, OpenMode::Create)?);
+        Self::create(dir, &copy_files(), stamp, size_bytes)
+    }
+
+    /// Like [`Earlier::begin`], in files that do not exist.
+    pub(crate) fn create(dir: &VolumeDir, files: &LogFiles, stamp: Stamp, size_bytes: u64) -> io::Result<()> {
+        let (data, flags) = (dir.open(&files.data, OpenMode::Create)?, dir.open(&files.flags, OpenMode::Create)?);
         data.resize(size_bytes)?;
         flags.resize(FLAGS_OFFSET + size_bytes / BLOCK)?;
         dir.files().sync_files(&[&*data, &*flags])?;
@@ -94,17 +113,27 @@ impl Earlier {
         self.flags.sync_content()
     }
 
-    /// Turns a duplicate of the image into the earlier checkpoint.
-    pub(crate) fn restore_into(&self, duplicate: &dyn BlockFile) -> io::Result<()> {
-        let mut at = 0;
+    fn saved_runs(&self) -> io::Result<Vec<(u64, u64)>> {
+        let (mut runs, mut at) = (Vec::new(), 0);
         while at < self.size_bytes / BLOCK
             && let Some(offset) = self.flags.next_data(FLAGS_OFFSET + at)
         {
             at = offset - FLAGS_OFFSET;
-            for (first, count) in self.runs((at, CHUNK_BLOCKS), true)? {
-                write_blocks(duplicate, first, count as u32, self.data.read_data(first, count)?.as_deref())?;
-            }
+            runs.extend(self.runs((at, CHUNK_BLOCKS), true)?);
             at += CHUNK_BLOCKS;
+        }
+        Ok(runs)
+    }
+
+    /// Adds the blocks of the log that followed this one, which is then no longer needed.
+    pub(crate) fn merge(&self, next: &Earlier) -> io::Result<()> {
+        self.save(&next.data, next.saved_runs()?.into_iter())
+    }
+
+    /// Turns a duplicate of the image into the earlier checkpoint.
+    pub(crate) fn restore_into(&self, duplicate: &dyn BlockFile) -> io::Result<()> {
+        for (first, count) in self.saved_runs()? {
+            write_blocks(duplicate, first, count as u32, self.data.read_data(first, count)?.as_deref())?;
         }
         duplicate.resize(self.size_bytes)
     }

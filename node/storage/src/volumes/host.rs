@@ -29,9 +29,10 @@ use super::scrub::{self, ScrubProgress};
 use super::throttle::ScrubThrottle;
 use super::trace::Tracer;
 use super::traits::VolumeInventory;
-use super::{LocalVolume, RetainedContent, VolumeActivity, VolumeError, WorkDone, boottime, fsck, retained};
+use super::{LocalVolume, RetainedContent, VolumeActivity, VolumeError, WorkDone, boottime, fsck, past, retained};
 use crate::stream::blocking;
 
+mod checkpoints;
 mod clones;
 mod integrity;
 mod lag;
@@ -81,6 +82,8 @@ struct VolumeState {
     verified_epoch: AtomicU64,
     /// Progress of comparing an unverified primary with a copy.
     verified_chunks: tokio::sync::Mutex<u64>,
+    /// Held while a standby's checkpoint is being duplicated.
+    cloning: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl VolumeState {
@@ -291,12 +294,14 @@ impl HostVolumes {
         });
     }
 
-    /// Removes an incomplete copy that does not fit on the disk, unless other work on the volume has started since.
+    /// Frees space after a sync has filled the disk: removes earlier checkpoints and an incomplete copy, unless other work
+    /// on the volume has started since.
     async fn discard_partial_copy(&self, volume: VolumeId, generation: u64) -> Result<(), VolumeError> {
         let removed = self.with_volume(volume, move |dir, live| {
             if live.generation != generation {
                 return Ok(());
             }
+            past::discard(dir)?;
             recover(dir)?;
             if dir.meta()?.epoch == 0 {
                 fs::remove_dir_all(&dir.0)?;

@@ -23,6 +23,7 @@ use super::journal::{self, Journal, Run};
 use super::messages::{
     BlockRunV1, CommitV1, CompareRequestV1, DescribeRequestV1, DescribeResponseV1, Stamp, VolumeMeta,
 };
+use super::past::Past;
 use super::writeback::Writeback;
 use super::{decision, recent};
 
@@ -96,9 +97,11 @@ fn apply_journal(
     (since, commit): (Option<Stamp>, &CommitV1),
 ) -> io::Result<()> {
     let (earlier, reader, mut written) = (Earlier::find(dir)?, dir.image()?, recent::Runs::default());
+    let mut past = Past::before_sync(dir, since, commit.stamp)?;
     journal::apply(dir, (image, &*checksums.file), (since, commit), |runs: &[Run]| {
         let ranges = || runs.iter().map(|run| (run.first, u64::from(run.count)));
         earlier.iter().try_for_each(|earlier| earlier.save(&reader, ranges()))?;
+        past.iter_mut().try_for_each(|past| past.save(&reader, &Vec::from_iter(ranges())))?;
         written.extend(ranges());
         runs.iter().try_for_each(|run| checksums.record(run.first, run.count, run.bytes.as_deref()))
     })?;

@@ -44,6 +44,7 @@ mod journal;
 mod lag;
 mod messages;
 mod page_cache;
+mod past;
 mod primary;
 mod recent;
 mod retained;
@@ -73,6 +74,7 @@ pub use messages::{
     CommitAckV1, CommitV1, CopyHelloV1, DecideV1, DescribeRequestV1, DescribeResponseV1, PrepareV1, PreparedV1, Stamp,
     StampV1, SyncOptionsV1,
 };
+pub use past::CheckpointPolicy;
 pub use primary::reflink::supports_reflinks;
 pub use retained::{
     RetainedContent, RetainedContentV1, RetentionInfo, RetentionInfoV1, VolumeIdentity, VolumeIdentityV1,

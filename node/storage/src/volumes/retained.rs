@@ -25,7 +25,7 @@ use super::dir::{IMAGE, VERIFYING, VolumeDir, with_context};
 use super::image::Image;
 use super::incoming::recover;
 use super::messages::VolumeMeta;
-use super::{VolumeError, btrfs, handover};
+use super::{VolumeError, btrfs, handover, past};
 use crate::space::{space, usable_bytes};
 
 pub(super) mod checkpoint;
@@ -187,6 +187,7 @@ pub(crate) fn retain(volume_dir: &VolumeDir, volume: VolumeId, retention: &Reten
         return Ok(false);
     }
     let root = volume_dir.0.parent().unwrap_or(&volume_dir.0);
+    past::discard(volume_dir)?;
     volume_dir.write(RETENTION_FILE, retention)?;
     fs::rename(&volume_dir.0, retained_path(root, volume, retention.id))?;
     sync_dir(root)?;

@@ -11,8 +11,9 @@ use fabric::{NodeId, Refusal, VolumeId, codes};
 use tokio::sync::Notify;
 
 use super::{
-    AttachedVolume, CloneOf, ContentId, CopyCheck, Damage, LagLimit, LocalVolume, RetainedContent, RetentionInfo,
-    ScrubResult, SetSync, Stamp, SyncResult, TrimStep, VerifyFirst, VolumeActivity, VolumeError, VolumeIdentity,
+    AttachedVolume, CheckpointPolicy, CloneOf, ContentId, CopyCheck, Damage, LagLimit, LocalVolume, RetainedContent,
+    RetentionInfo, ScrubResult, SetSync, Stamp, SyncResult, TrimStep, VerifyFirst, VolumeActivity, VolumeError,
+    VolumeIdentity,
 };
 use crate::images::Pipe;
 use crate::transfer::SpaceCheck;
@@ -283,6 +284,32 @@ pub trait VolumeRetention: VolumeInventory {
     /// Needs space like [`VolumeRetention::retain_checkpoint`].
     async fn retain_earlier(&self, _: VolumeId, _: RetentionInfo, _has_space: bool) -> Result<bool, VolumeError> {
         Ok(false)
+    }
+
+    /// Keeps a standby's present checkpoint if the policy selects it, and drops older ones. Ends a running sync.
+    async fn keep_checkpoints(&self, _volume: VolumeId, _policy: CheckpointPolicy) -> Result<(), VolumeError> {
+        Ok(())
+    }
+
+    /// A standby's checkpoints, oldest first. The last is the present one. Empty if it is incomplete.
+    async fn list_checkpoints(&self, _volume: VolumeId) -> Result<Vec<Stamp>, VolumeError> {
+        Ok(Vec::new())
+    }
+
+    /// Removes a volume's earlier checkpoints, and returns whether it had any.
+    async fn discard_checkpoints(&self, _volume: VolumeId) -> Result<bool, VolumeError> {
+        Ok(false)
+    }
+
+    /// Retains a duplicate of each standby volume at the checkpoint with this nonce, or at the latest common one, and
+    /// returns their stamps. Syncs continue meanwhile. Needs space like [`VolumeRetention::retain_checkpoint`].
+    async fn duplicate_checkpoints(
+        &self,
+        _volumes: &BTreeMap<VolumeId, RetentionInfo>,
+        _nonce: Option<u64>,
+        _has_space: bool,
+    ) -> Result<Vec<Stamp>, VolumeError> {
+        Err(VolumeError::NotRetained)
     }
 
     /// Whether a copy's primary has requested [`VolumeRetention::retain_earlier`].

@@ -1,5 +1,6 @@
 //! Retains, restores and hands over volume images.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
@@ -14,7 +15,9 @@ use crate::volumes::dir::{EARLIER_BLOCKS, EARLIER_WANTED, VolumeDir};
 use crate::volumes::earlier::Earlier;
 use crate::volumes::incoming::replay;
 use crate::volumes::traits::{VolumeLifecycle, VolumeRetention};
-use crate::volumes::{ContentId, RetentionInfo, VolumeError, handover, retained, supports_reflinks};
+use crate::volumes::{
+    CheckpointPolicy, ContentId, RetentionInfo, Stamp, VolumeError, handover, past, retained, supports_reflinks,
+};
 
 #[async_trait]
 impl VolumeRetention for HostVolumes {
@@ -73,6 +76,32 @@ impl VolumeRetention for HostVolumes {
             Ok(true)
         });
         Ok(retained.await?.0)
+    }
+
+    async fn keep_checkpoints(&self, volume: VolumeId, policy: CheckpointPolicy) -> Result<(), VolumeError> {
+        self.rotate_checkpoints(volume, policy).await
+    }
+
+    async fn list_checkpoints(&self, volume: VolumeId) -> Result<Vec<Stamp>, VolumeError> {
+        let dir = self.dir(volume);
+        Ok(blocking(move || past::list(&dir)).await??)
+    }
+
+    async fn discard_checkpoints(&self, volume: VolumeId) -> Result<bool, VolumeError> {
+        // Checked first, since locking a primary interrupts its sync.
+        if !self.dir(volume).has(past::INDEX)? {
+            return Ok(false);
+        }
+        Ok(self.with_volume(volume, |dir, _| Ok(past::discard(dir)?)).await?.0)
+    }
+
+    async fn duplicate_checkpoints(
+        &self,
+        volumes: &BTreeMap<VolumeId, RetentionInfo>,
+        nonce: Option<u64>,
+        has_space: bool,
+    ) -> Result<Vec<Stamp>, VolumeError> {
+        self.duplicate_set(volumes, nonce, has_space).await
     }
 
     fn is_earlier_wanted(&self, volume: VolumeId) -> bool {

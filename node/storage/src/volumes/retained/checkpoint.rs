@@ -16,6 +16,7 @@ use crate::volumes::{BLOCK, CHUNK_BLOCKS, VolumeError, btrfs};
 
 /// The unfinished duplicate. It is inside the volume's directory, so that it cannot outlive the volume.
 const STAGING_DIR: &str = "retaining";
+const CLONING_DIR: &str = "cloning";
 
 fn copy_sparse(dir: &VolumeDir, to: &File) -> io::Result<()> {
     let (image, mut next) = (dir.image()?, 0);
@@ -27,36 +28,69 @@ fn copy_sparse(dir: &VolumeDir, to: &File) -> io::Result<()> {
     to.set_len(fs::metadata(dir.file(IMAGE))?.len())
 }
 
-fn stage(
-    (dir, earlier): (&VolumeDir, Option<&Earlier>),
-    staging: &VolumeDir,
-    retention: &RetentionInfo,
-    has_space: bool,
-) -> Result<(), VolumeError> {
-    staging.create_dir()?;
-    let from = File::open(dir.file(IMAGE))?;
-    let to = OpenOptions::new().write(true).create_new(true).mode(0o600).open(staging.file(IMAGE))?;
-    // btrfs shares blocks only between files with the same setting.
-    if !btrfs::has_checksums(&from) {
-        btrfs::disable_checksums(&to);
+/// A duplicate of a volume's image. Dropping it removes it, unless it was retained.
+pub(crate) struct Duplicate {
+    dir: VolumeDir,
+    staging: VolumeDir,
+    image: File,
+}
+
+impl Drop for Duplicate {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.staging.0);
     }
-    match rustix::fs::ioctl_ficlone(&to, &from) {
-        Ok(()) => {}
-        Err(_) if has_space => copy_sparse(dir, &to)?,
-        Err(_) => return Err(VolumeError::NoSpace),
-    }
-    let meta = match earlier {
-        Some(earlier) => {
-            earlier.restore_into(&to)?;
-            VolumeMeta { epoch: earlier.stamp.epoch, stamp: Some(earlier.stamp) }
+}
+
+impl Duplicate {
+    fn create(dir: &VolumeDir, name: &str, has_space: bool) -> Result<Self, VolumeError> {
+        let (from, staging) = (File::open(dir.file(IMAGE))?, VolumeDir::new(dir.file(name)));
+        fabric::ignore_not_found(fs::remove_dir_all(&staging.0))?;
+        staging.create_dir()?;
+        let image = OpenOptions::new().write(true).create_new(true).mode(0o600).open(staging.file(IMAGE))?;
+        let duplicate = Duplicate { dir: dir.clone(), staging, image };
+        // btrfs shares blocks only between files with the same setting.
+        if !btrfs::has_checksums(&from) {
+            btrfs::disable_checksums(&duplicate.image);
         }
-        None => dir.meta()?,
-    };
-    staging.flush_with_meta(meta, &to)?;
-    if let Ok(Some(identity)) = dir.read::<VolumeIdentity>(IDENTITY_FILE) {
-        staging.write(IDENTITY_FILE, &identity)?;
+        match rustix::fs::ioctl_ficlone(&duplicate.image, &from) {
+            Ok(()) => {}
+            Err(_) if has_space => copy_sparse(dir, &duplicate.image)?,
+            Err(_) => return Err(VolumeError::NoSpace),
+        }
+        Ok(duplicate)
     }
-    Ok(staging.write(RETENTION_FILE, retention)?)
+
+    /// Duplicates an image that syncs may be changing.
+    pub(crate) fn for_clone(dir: &VolumeDir, has_space: bool) -> Result<Self, VolumeError> {
+        Self::create(dir, CLONING_DIR, has_space)
+    }
+
+    /// Applies undo logs in order, and retains the result.
+    pub(crate) fn retain<'a>(
+        self,
+        logs: impl IntoIterator<Item = &'a Earlier>,
+        volume: VolumeId,
+        retention: &RetentionInfo,
+    ) -> Result<(), VolumeError> {
+        let (dir, staging, mut meta) = (&self.dir, &self.staging, self.dir.meta()?);
+        for log in logs {
+            log.restore_into(&self.image)?;
+            meta = VolumeMeta { epoch: log.stamp.epoch, stamp: Some(log.stamp) };
+        }
+        staging.flush_with_meta(meta, &self.image)?;
+        if let Ok(Some(identity)) = dir.read::<VolumeIdentity>(IDENTITY_FILE) {
+            staging.write(IDENTITY_FILE, &identity)?;
+        }
+        staging.write(RETENTION_FILE, retention)?;
+        let root = dir.0.parent().unwrap_or(&dir.0);
+        fs::rename(&staging.0, retained_path(root, volume, retention.id))?;
+        Ok(sync_dir(root)?)
+    }
+}
+
+/// Removes what a crash during a clone has left.
+pub(crate) fn remove_unfinished_clone(dir: &VolumeDir) -> io::Result<()> {
+    fabric::ignore_not_found(fs::remove_dir_all(dir.file(CLONING_DIR)))
 }
 
 /// See [`crate::volumes::Volumes::retain_checkpoint`].
@@ -66,16 +100,8 @@ pub(crate) fn retain(
     retention: &RetentionInfo,
     has_space: bool,
 ) -> Result<bool, VolumeError> {
-    let (root, staging) = (dir.0.parent().unwrap_or(&dir.0), VolumeDir::new(dir.file(STAGING_DIR)));
-    let target = retained_path(root, volume, retention.id);
-    if target.try_exists()? {
+    if retained_path(dir.0.parent().unwrap_or(&dir.0), volume, retention.id).try_exists()? {
         return Ok(false);
     }
-    if staging.0.try_exists()? {
-        fs::remove_dir_all(&staging.0)?;
-    }
-    stage((dir, earlier), &staging, retention, has_space).inspect_err(|_| drop(fs::remove_dir_all(&staging.0)))?;
-    fs::rename(&staging.0, target)?;
-    sync_dir(root)?;
-    Ok(true)
+    Duplicate::create(dir, STAGING_DIR, has_space)?.retain(earlier, volume, retention).map(|()| true)
 }
