@@ -9,6 +9,7 @@ mod failover;
 mod per_replica;
 mod settings;
 mod snapshots;
+mod standby;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,6 +31,7 @@ pub use external::*;
 pub use failover::*;
 pub use settings::*;
 pub use snapshots::*;
+pub use standby::*;
 
 /// Size of a volume created implicitly by a machine spec.
 pub const VOLUME_BYTES_DEFAULT: u64 = 10 << 30;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use fabric::model::{AccessRole, MaxLoss, Name};
+use fabric::model::{AccessRole, MaxLoss, Name, StandbyOptionsV1};
 use fabric::{ClusterId, Digest, MoveId, NodeId, TokenId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -133,7 +133,7 @@ pub struct SiteTargetV1 {
     pub version: Option<Digest>,
     /// Why the site rejected that version.
     pub error: Option<String>,
-    /// The overflow replicas in that version.
+    /// The overflow replicas that are ready there.
     pub replicas: u32,
 }
 pub type SiteTarget = SiteTargetV1;
@@ -192,8 +192,12 @@ pub type StandbySettings = StandbySettingsV1;
 pub enum ClaimChangeV1 {
     Pause,
     Resume,
-    Accept { claim_ms: u64 },
+    Accept {
+        claim_ms: u64,
+    },
     Reset,
+    /// Sets whether the other site may create workloads with host devices or added capabilities.
+    AllowPrivileges(bool),
 }
 pub type ClaimChange = ClaimChangeV1;
 
@@ -201,39 +205,87 @@ pub type ClaimChange = ClaimChangeV1;
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum SiteActionV1 {
     /// Replaces or deletes a link, deployment or route, if its record has this revision. 0 means that it has none.
-    Set { policy: Option<PolicyV1>, revision: u64 },
+    Set {
+        policy: Option<PolicyV1>,
+        revision: u64,
+    },
     /// Creates the group around a machine, with this site as its primary, or changes its interval.
-    Begin { id: MoveId, site: Name, machine: Name, interval_ms: u64 },
+    Begin {
+        id: MoveId,
+        site: Name,
+        machine: Name,
+        interval_ms: u64,
+    },
     /// Creates or updates a standby.
     Offer(StandbyOfferV1),
     /// The primary stops the machines for a transfer.
     Stop,
     /// The primary cancels a transfer and restarts the machines.
-    Abort { attempt: u64 },
+    Abort {
+        attempt: u64,
+    },
     /// The standby has the final checkpoint on disk, and capacity for the machines.
-    Prepare { id: MoveId, peer: OwnershipV1, running: Vec<Name> },
+    Prepare {
+        id: MoveId,
+        peer: OwnershipV1,
+        running: Vec<Name>,
+    },
     /// The commit point: the primary gives up the group.
-    Release { attempt: u64 },
+    Release {
+        attempt: u64,
+    },
     /// Reacts to the other site's committed state. `is_fresh` if it was read after this site asked for it.
-    Observe { id: MoveId, peer: OwnershipV1, is_fresh: bool },
+    Observe {
+        id: MoveId,
+        peer: OwnershipV1,
+        is_fresh: bool,
+    },
     /// Takes over without the other site's consent, in a generation above `above`.
-    Force { above: u64 },
+    Force {
+        above: u64,
+    },
     /// The volumes have started these epochs on `node`, so the machines can start.
-    Activate { generation: u64, node: Option<NodeId>, epochs: Vec<u64> },
+    Activate {
+        generation: u64,
+        node: Option<NodeId>,
+        epochs: Vec<u64>,
+    },
     /// The diverged data is retained, so syncs may overwrite the volumes.
-    Retained { generation: u64 },
+    Retained {
+        generation: u64,
+    },
     /// Dissolves a primary's group, or starts to delete a standby. Removes the record once that is done.
-    Remove { id: MoveId },
+    Remove {
+        id: MoveId,
+    },
     /// Changes which copy of a cluster may use a link.
     Claim(ClaimChangeV1),
     /// Gives a standby's volume the settings of its primary.
     Configure(Box<StandbySettingsV1>),
+    SetOptions(StandbyOptionsV1),
+    /// Adds the volumes that the primary's machines have mounted since the group was created.
+    Extend,
+    /// Stops the primary until the other site confirms it.
+    Suspend,
+    /// Gives diverged volumes, whose node is lost, another one.
+    Relocate {
+        generation: u64,
+        node: NodeId,
+    },
 }
 pub type SiteAction = SiteActionV1;
 
 pub(super) fn needs_safety_level(command: &PolicyCommand) -> bool {
     let PolicyCommand::Site { action, .. } = command else { return false };
-    matches!(**action, SiteAction::Claim(_) | SiteAction::Configure(_))
+    matches!(
+        **action,
+        SiteAction::Claim(_)
+            | SiteAction::Configure(_)
+            | SiteAction::SetOptions(_)
+            | SiteAction::Extend
+            | SiteAction::Suspend
+            | SiteAction::Relocate { .. }
+    )
 }
 
 impl SiteActionV1 {
@@ -251,6 +303,9 @@ impl SiteActionV1 {
             SiteAction::Claim(ClaimChange::Pause) => "pause-site-link",
             SiteAction::Claim(ClaimChange::Resume | ClaimChange::Reset) => "resume-site-link",
             SiteAction::Claim(ClaimChange::Accept { .. }) => "accept-restored-site",
+            SiteAction::Claim(ClaimChange::AllowPrivileges(_)) => "set-site-link",
+            SiteAction::SetOptions(_) => "set-standby",
+            SiteAction::Extend | SiteAction::Suspend | SiteAction::Relocate { .. } => "update-standby",
             SiteAction::Stop => "begin-transfer",
             SiteAction::Abort { .. } => "abort-transfer",
             SiteAction::Prepare { .. } => "prepare-transfer",

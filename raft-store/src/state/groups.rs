@@ -265,6 +265,11 @@ impl State {
         self.placement_group(vec![machine], &BTreeSet::new())
     }
 
+    /// A group of machines that need the same node, whatever they share. There must be at least one.
+    pub(super) fn joint_group<'a>(&'a self, machines: Vec<&'a MachineRecord>) -> PlacementGroup<'a> {
+        self.placement_group(machines, &BTreeSet::new())
+    }
+
     /// The machines that migrate together with `machine`: all group members on the same node, running or stopped.
     /// Machines that are being deleted are excluded.
     pub fn migration_group<'a>(&'a self, machine: &'a MachineRecord) -> PlacementGroup<'a> {

@@ -19,6 +19,9 @@ pub struct LinkClaims {
     pub own_ms: u64,
     /// The other site's accepted claim.
     pub peer_ms: u64,
+    /// Whether the other site may create workloads with host devices or added capabilities.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allows_privileges: bool,
 }
 
 impl LinkClaims {
@@ -53,6 +56,7 @@ impl State {
             ClaimChange::Resume if !old.is_paused => old,
             ClaimChange::Resume => LinkClaims { is_paused: false, own_ms: self.now_ms().max(old.own_ms + 1), ..old },
             ClaimChange::Accept { claim_ms } => LinkClaims { peer_ms: claim_ms.max(old.peer_ms), ..old },
+            ClaimChange::AllowPrivileges(allows_privileges) => LinkClaims { allows_privileges, ..old },
             ClaimChange::Reset => LinkClaims::default(),
         };
         if new != old {

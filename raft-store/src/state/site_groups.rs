@@ -6,22 +6,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fabric::model::{
-    Desired, EpochOrigin, GROUP_MACHINES_MAX, MachineRecord, Name, VolumeLineage, VolumePrimary, VolumeRecord,
-    VolumeSite, VolumeSiteRole,
-};
+use fabric::model::{Desired, GROUP_MACHINES_MAX, MachineRecord, Name, VolumePrimary, VolumeRecord, VolumeSiteRole};
 use fabric::{MoveId, NodeId, Reason, Refusal, reason};
 
 use super::{PolicyRecord, State, check_name};
 use crate::codes;
-use crate::command::{
-    Actor, Ownership, Phase, Policy, PolicyKey, PolicyKind, SiteAction, SiteGroup, StandbyOffer, StandbySettings,
-    StandbyVolume, VolumeCommand,
-};
+use crate::command::{Actor, Ownership, Phase, Policy, PolicyKey, PolicyKind, SiteAction, SiteGroup, StandbyOffer};
 use crate::ownership::GENERATION_MAX;
 
 mod guards;
 mod lineage;
+mod members;
+mod overflow;
+mod volumes;
 mod workloads;
 
 /// Maximum volumes of a group, so that one sync can commit them together.
@@ -29,6 +26,10 @@ pub const SITE_GROUP_VOLUMES_MAX: usize = 64;
 
 fn conflict(message: Reason) -> Refusal {
     Refusal::new(codes::IN_USE, message)
+}
+
+fn limit_error() -> Refusal {
+    Refusal::new(codes::LIMIT, reason!(SiteGroupLimit, GROUP_MACHINES_MAX, SITE_GROUP_VOLUMES_MAX))
 }
 
 fn wrong_phase(key: &PolicyKey) -> Refusal {
@@ -48,14 +49,6 @@ fn new_group(id: MoveId, site: &Name, ownership: Ownership, machines: Vec<Name>,
         has_diverged: false,
         is_forced: false,
         changed_ms: 0,
-    }
-}
-
-fn volume_role(group: &SiteGroup) -> VolumeSiteRole {
-    match group.ownership.phase {
-        Phase::Primary | Phase::Stopping | Phase::Unconfirmed => VolumeSiteRole::Source,
-        Phase::Standby if !group.has_diverged => VolumeSiteRole::Receiving,
-        _ => VolumeSiteRole::Held,
     }
 }
 
@@ -154,9 +147,6 @@ impl State {
             (SiteAction::Force { above }, Phase::Standby | Phase::Prepared | Phase::Released | Phase::Unconfirmed) => {
                 (group.ownership, group.is_forced) = (self.forced_ownership(tenant, &group, *above)?, true);
             }
-            (SiteAction::Configure(settings), Phase::Standby) if group.volumes.contains(&settings.volume) => {
-                self.configure_standby_volume(tenant, settings)?;
-            }
             (SiteAction::Activate { generation, node, epochs }, Phase::Starting) if *generation == own.generation => {
                 self.activate_volumes((tenant, key), &group, *node, epochs)?;
                 (group.ownership.phase, group.has_diverged) = (Phase::Primary, false);
@@ -172,9 +162,36 @@ impl State {
                 }
                 group.ownership.phase = Phase::Deleting;
             }
-            _ => return Err(wrong_phase(key)),
+            _ => self.maintain_site_group((tenant, key), &mut group, action)?,
         }
         self.put_site_group(tenant, key, group);
+        Ok(())
+    }
+
+    /// Applies the actions that are not steps of a transfer.
+    fn maintain_site_group(
+        &mut self,
+        (tenant, key): (&Name, &PolicyKey),
+        group: &mut SiteGroup,
+        action: &SiteAction,
+    ) -> Result<(), Refusal> {
+        let own = group.ownership;
+        match (action, own.phase) {
+            (SiteAction::Configure(settings), Phase::Standby) if group.volumes.contains(&settings.volume) => {
+                self.configure_standby_volume(tenant, settings)?;
+            }
+            (SiteAction::SetOptions(options), Phase::Primary | Phase::Standby) => {
+                self.set_standby_options(tenant, group, *options);
+            }
+            (SiteAction::Extend, Phase::Primary) => self.add_joining_volumes(tenant, group),
+            (SiteAction::Suspend, Phase::Primary) => group.ownership.phase = Phase::Unconfirmed,
+            (SiteAction::Relocate { generation, node }, Phase::Standby)
+                if *generation == own.generation && group.has_diverged =>
+            {
+                self.relocate_site_volumes(tenant, group, *node)?;
+            }
+            _ => return Err(wrong_phase(key)),
+        }
         Ok(())
     }
 
@@ -189,12 +206,6 @@ impl State {
         }
         let phase = if own.phase == Phase::Unconfirmed { Phase::Primary } else { Phase::Starting };
         Ok(Ownership { generation: own.generation.max(above).min(GENERATION_MAX) + 1, phase, ..own })
-    }
-
-    fn configure_standby_volume(&mut self, tenant: &Name, settings: &StandbySettings) -> Result<(), Refusal> {
-        let Some(mut volume) = self.volume_by_name(tenant, &settings.volume).cloned() else { return Ok(()) };
-        (volume.interval_ms, volume.options.max_loss) = (settings.interval_ms, settings.max_loss);
-        self.change_volume(volume).map(drop)
     }
 
     /// The group's state once it has seen the other site's.
@@ -222,7 +233,10 @@ impl State {
         (id, site, name): (MoveId, &Name, &Name),
     ) -> Result<SiteGroup, Refusal> {
         self.check_linked(site)?;
-        if let Some(group) = existing {
+        if let Some(mut group) = existing {
+            if !group.machines.contains(name) && self.site_group_sharing(tenant, name) == Some(key.name.as_str()) {
+                self.add_member_workload(tenant, &mut group, name)?;
+            }
             return match group.ownership.phase {
                 _ if group.site != *site || !group.machines.contains(name) => Err(guards::linked_error(name, &group)),
                 Phase::Primary => Ok(group),
@@ -231,15 +245,18 @@ impl State {
         }
         let (machines, volumes) = self.connected_workloads(tenant, name)?;
         if volumes.len() > SITE_GROUP_VOLUMES_MAX {
-            return Err(Refusal::new(
-                codes::LIMIT,
-                reason!(SiteGroupLimit, GROUP_MACHINES_MAX, SITE_GROUP_VOLUMES_MAX),
-            ));
+            return Err(limit_error());
         }
         let ownership = Ownership { generation: 1, phase: Phase::Primary, attempt: 0 };
         let group = new_group(id, site, ownership, machines, volumes);
         self.site_group_node(tenant, &group)?;
         Ok(group)
+    }
+
+    /// The group that a first move of a workload would create.
+    pub fn preview_site_group(&self, tenant: &Name, name: &Name, site: &Name) -> Result<SiteGroup, Refusal> {
+        let key = crate::policies::sites::group_key(tenant, name);
+        self.group_to_begin((tenant, &key), None, (MoveId::default(), site, name))
     }
 
     /// Fails until the group's node has returned its lease waivers, which it does after stopping the machines. With a
@@ -257,11 +274,18 @@ impl State {
                 return Err(Refusal::new(codes::NOT_FOUND, reason!(MachineNotFound, name)));
             }
             group.machines = present;
+            if let Some(name) = self.pending_site_volumes(tenant, group).first() {
+                return Err(conflict(reason!(VolumeNotReady, name)));
+            }
         }
         group.machines.iter().try_for_each(|name| self.check_transferable(tenant, name))?;
         let members = self.site_machines(tenant, group);
+        let has_ended = |user: &MachineRecord| user.desired != Desired::Running || user.exit_code.is_some();
+        let is_obstacle = |user: &&MachineRecord| {
+            members.iter().all(|it| it.id != user.id) && !(self.is_site_guest(tenant, &user.spec) && has_ended(user))
+        };
         for volume in self.site_volumes(tenant, group) {
-            if let Some(user) = self.users_of(volume).iter().find(|user| members.iter().all(|it| it.id != user.id)) {
+            if let Some(user) = self.users_of(volume).into_iter().find(is_obstacle) {
                 return Err(conflict(reason!(VolumeAlsoUsed, user.name, volume.name)).hint(self.delete_hint(user)));
             }
         }
@@ -299,8 +323,12 @@ impl State {
             Some(node) => vec![node],
             None => self.nodes.keys().copied().collect(),
         };
-
-        started.first_fit(&started.scheduling_group(machine), &candidates, None).map(drop)
+        let needed = match self.has_site_safety() && machines.iter().all(|it| it.placement.is_none()) {
+            // Machines that only read their volumes form no placement group, but need the same node.
+            true => started.joint_group(machines.iter().copied().filter(|it| it.desired == Desired::Running).collect()),
+            false => started.scheduling_group(machine),
+        };
+        started.first_fit(&needed, &candidates, None).map(drop)
     }
 
     fn accept_offer(
@@ -310,8 +338,12 @@ impl State {
         existing: Option<SiteGroup>,
         offer: &StandbyOffer,
     ) -> Result<(), Refusal> {
-        self.check_offer((tenant, key), existing.as_ref(), offer)?;
         let ownership = Ownership { generation: offer.generation, phase: Phase::Standby, attempt: 0 };
+        let existing = existing.map(|group| match self.is_replaceable_standby(&group, offer) {
+            true => SiteGroup { id: offer.id, ownership, ..group },
+            false => group,
+        });
+        self.check_offer((tenant, key), existing.as_ref(), offer)?;
         let group = existing.unwrap_or_else(|| new_group(offer.id, &offer.site, ownership, Vec::new(), Vec::new()));
         let group = SiteGroup {
             machines: offer.machines.clone(),
@@ -332,6 +364,13 @@ impl State {
         Ok(())
     }
 
+    /// A group without volumes ends with its primary's machines. Its standby has no data, so a new group of the same
+    /// site may take it over.
+    fn is_replaceable_standby(&self, group: &SiteGroup, offer: &StandbyOffer) -> bool {
+        let is_successor = group.id != offer.id && group.site == offer.site && offer.generation <= GENERATION_MAX;
+        self.has_site_safety() && is_successor && group.ownership.phase == Phase::Standby && group.volumes.is_empty()
+    }
+
     fn check_offer(
         &self,
         (tenant, key): (&Name, &PolicyKey),
@@ -340,10 +379,7 @@ impl State {
     ) -> Result<(), Refusal> {
         self.check_linked(&offer.site)?;
         if !(1..=GROUP_MACHINES_MAX).contains(&offer.machines.len()) || offer.volumes.len() > SITE_GROUP_VOLUMES_MAX {
-            return Err(Refusal::new(
-                codes::LIMIT,
-                reason!(SiteGroupLimit, GROUP_MACHINES_MAX, SITE_GROUP_VOLUMES_MAX),
-            ));
+            return Err(limit_error());
         }
         match existing {
             Some(group) if (group.id, &group.site) != (offer.id, &offer.site) => {
@@ -373,66 +409,6 @@ impl State {
             Some(volume) => Err(Refusal::new(codes::EXISTS, reason!(VolumeExists, tenant, volume.name))),
             None => Ok(()),
         }
-    }
-
-    fn put_standby_volume(&mut self, tenant: &Name, volume: &StandbyVolume, node: NodeId) -> Result<(), Refusal> {
-        let (name, copies) = (volume.name.clone(), volume.copies.min(self.nodes.len().saturating_sub(1) as u32));
-        match self.volume_by_name(tenant, &name).cloned() {
-            Some(known) => {
-                let size_bytes = known.size_bytes.max(volume.size_bytes);
-                // A site with fewer nodes reports fewer copies, which must not reduce this site's.
-                let desired_copies = copies.max(known.desired_copies);
-                self.change_volume(VolumeRecord { size_bytes, desired_copies, ..known })?
-            }
-            None => self.create_volume(&VolumeCommand::Create {
-                id: volume.id,
-                tenant: tenant.clone(),
-                name: name.clone(),
-                size_bytes: volume.size_bytes,
-                copies,
-                sync_interval_ms: volume.interval_ms,
-                source: None,
-                snapshot: false,
-            })?,
-        };
-        let record = self.volume_by_name(tenant, &name).filter(|it| it.primary.is_none_or(|it| it.node != node));
-        if let Some(record) = record.cloned() {
-            self.node_of(node)?;
-            self.check_volume_node(tenant, node)?;
-            let epoch = record.primary.map_or(1, |primary| primary.epoch + 1);
-            self.put_volume(VolumeRecord { primary: Some(self.settled_primary(node, epoch)), ..record });
-        }
-        Ok(())
-    }
-
-    fn settled_primary(&self, node: NodeId, epoch: u64) -> VolumePrimary {
-        let (origin, since_ms) = (EpochOrigin::Epoch(epoch - 1), self.now_ms());
-        VolumePrimary { node, epoch, origin, previous_node: None, settled: true, lost: false, since_ms }
-    }
-
-    fn activate_volumes(
-        &mut self,
-        (tenant, key): (&Name, &PolicyKey),
-        group: &SiteGroup,
-        node: Option<NodeId>,
-        epochs: &[u64],
-    ) -> Result<(), Refusal> {
-        let volumes: Vec<VolumeRecord> = self.site_volumes(tenant, group).into_iter().cloned().collect();
-        let is_next = |(volume, epoch): (&VolumeRecord, &u64)| {
-            volume.primary.is_some_and(|primary| Some(primary.node) == node && primary.epoch < *epoch)
-        };
-        if volumes.len() != epochs.len() || !volumes.iter().zip(epochs).all(is_next) {
-            return Err(wrong_phase(key));
-        }
-        for (mut volume, epoch) in volumes.into_iter().zip(epochs) {
-            if let Some(site) = volume.options.site.as_mut().filter(|_| self.has_site_safety()) {
-                // After a planned transfer, this site has every write of the other.
-                site.lineage = Some(if group.is_forced { self.new_lineage(*epoch) } else { VolumeLineage::default() });
-            }
-            let primary = node.map(|node| self.settled_primary(node, *epoch));
-            self.put_volume(VolumeRecord { primary, copies: Vec::new(), ..volume });
-        }
-        Ok(())
     }
 
     /// Like [`State::put_site_group`], for a group that may be new.
@@ -466,29 +442,14 @@ impl State {
         if before != Some(phase) {
             group.changed_ms = self.now_ms();
             self.switch_workloads(tenant, &group);
+            if phase != Phase::Primary && self.has_site_safety() {
+                self.stop_site_outsiders(tenant, &group);
+            }
         }
         self.mark_site_volumes(tenant, &group);
         let (policy, revision) = (Policy::SiteGroup(Box::new(group)), self.revision());
         let changed = PolicyRecord { policy, revision, problem: None, ..PolicyRecord::clone(&record) };
         self.policies.insert(key.clone(), changed.into());
-    }
-
-    fn mark_site_volumes(&mut self, tenant: &Name, group: &SiteGroup) {
-        for mut volume in self.site_volumes(tenant, group).into_iter().cloned().collect::<Vec<_>>() {
-            let lineage = volume.options.site.as_ref().and_then(|site| site.lineage);
-            let site = VolumeSite { name: group.site.clone(), role: volume_role(group), lineage };
-            if volume.options.site.as_ref() == Some(&site) {
-                continue;
-            }
-            if site.role == VolumeSiteRole::Receiving {
-                // Syncs from the other site do not update local copies.
-                volume.copies.clear();
-                volume.options.damage = None;
-                volume.primary = volume.primary.map(|primary| self.settled_primary(primary.node, primary.epoch));
-            }
-            volume.options.site = Some(site);
-            self.put_volume(volume);
-        }
     }
 
     fn dissolve_site_group(&mut self, tenant: &Name, key: &PolicyKey, group: &SiteGroup) {

@@ -88,6 +88,12 @@ pub struct VolumeOptions {
     /// Set on a snapshot that a schedule has created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduled: Option<Box<super::ScheduledSnapshot>>,
+    /// Whether a protection declaration or default has set the number of copies.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_managed_copies: bool,
+    /// The number of copies that a user has stated, if it is 0 or a declaration has raised it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stated_copies: Option<u32>,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -101,6 +107,8 @@ pub struct VolumeSite {
     /// `None` until the volume's first new epoch at feature level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lineage: Option<VolumeLineage>,
+    #[serde(default, skip_serializing_if = "super::StandbyOptions::is_default")]
+    pub options: super::StandbyOptions,
 }
 
 impl VolumeSite {
@@ -127,6 +135,16 @@ pub enum VolumeSiteRole {
     Receiving,
     /// Neither site may change the content, because its owner is changing.
     Held,
+}
+
+impl super::VolumeRecord {
+    /// The number of copies that a user has stated for this volume.
+    pub fn stated_copies(&self) -> Option<u32> {
+        match self.options.has_managed_copies || self.desired_copies == 0 {
+            true => self.options.stated_copies,
+            false => Some(self.desired_copies),
+        }
+    }
 }
 
 impl VolumeOptions {

@@ -1,8 +1,10 @@
 //! Rejects machine and volume commands that would bypass a group's ownership.
 
-use fabric::model::{Desired, MachineSpec, Name, ServiceChange, VolumeRecord};
+use fabric::model::{Desired, MachineSpec, Name, ServiceChange, ServiceSpec, VolumeRecord};
 use fabric::{MachineId, Reason, Refusal, reason};
 
+use super::members::template_volumes;
+use super::workloads::has_one_node;
 use crate::codes;
 use crate::command::{Command, Phase, PolicyKind, ServiceCommand, SiteGroup, VolumeCommand};
 use crate::state::{Invariant, State, Violation};
@@ -55,8 +57,12 @@ impl State {
             for mount in spec.options.mounts() {
                 let Some(volume) = mount.volume() else { continue };
                 match (is_member, group.volumes.contains(&volume)) {
-                    (true, false) => return Err(linked_error(name, group)),
-                    (false, true) if phase != Phase::Primary || !mount.read_only => {
+                    (true, false) if !self.may_join((tenant, service.as_ref().unwrap_or(name)), group, &volume) => {
+                        return Err(linked_error(name, group));
+                    }
+                    (false, true)
+                        if phase != Phase::Primary || !(mount.read_only || self.is_site_guest(tenant, spec)) =>
+                    {
                         return Err(linked_error(&volume, group));
                     }
                     _ => {}
@@ -79,18 +85,39 @@ impl State {
         Ok(own_status)
     }
 
-    /// Rejects a service's template whose replicas would be refused only after the old ones have stopped.
+    /// Checks an earlier template to which a service returns.
     pub(in crate::state) fn check_site_template(
         &self,
         (tenant, name): (&Name, &Name),
         template: &MachineSpec,
     ) -> Result<(), Refusal> {
-        let group = self.site_group_of(tenant, name).and_then(|record| record.site_group());
-        match group.filter(|_| self.has_site_safety()) {
-            Some(group) if template.options.has_per_replica_volumes() => Err(linked_error(name, group)),
-            Some(_) => self.check_site_machine((tenant, name), template, Desired::Stopped).map(drop),
-            None => Ok(()),
+        let Some(service) = self.service(tenant, name).filter(|_| self.has_site_safety()) else { return Ok(()) };
+        let spec = ServiceSpec { machine: template.clone(), ..service.spec.clone() };
+        match self.site_group_of(tenant, name).and_then(|record| record.site_group()) {
+            Some(group) => self.check_member_spec((tenant, name), group, &spec),
+            None => self.check_joining_service((tenant, name), &spec),
         }
+    }
+
+    /// Rejects a member's spec whose replicas would be refused only after the old ones have stopped.
+    fn check_member_spec(
+        &self,
+        (tenant, name): (&Name, &Name),
+        group: &SiteGroup,
+        spec: &ServiceSpec,
+    ) -> Result<(), Refusal> {
+        self.check_site_machine((tenant, name), &spec.machine, Desired::Stopped)?;
+        if !self.has_site_safety() {
+            return Ok(());
+        }
+        let replicas = if spec.scaling.is_some() { spec.replicas.max(2) } else { spec.replicas };
+        if !has_one_node(&spec.machine, replicas) {
+            return Err(linked_error(name, group));
+        }
+        let mut volumes = template_volumes(&spec.machine, replicas);
+        // After a promotion, a replica creates its own volume if the primary never had one.
+        volumes.retain(|it| group.ownership.phase == Phase::Primary || self.volume_by_name(tenant, it).is_some());
+        self.check_member_volumes((tenant, name), group, volumes)
     }
 
     /// Checks a command for a service. Returns whether the service is a standby, and so must be stopped.
@@ -101,12 +128,18 @@ impl State {
         command: &ServiceCommand,
     ) -> Result<bool, Refusal> {
         let group = self.site_group_of(tenant, name).and_then(|record| record.site_group());
-        let Some(group) = group.filter(|group| group.machines.contains(name)) else { return Ok(false) };
+        let Some(group) = group.filter(|group| group.machines.contains(name)) else {
+            if let ServiceCommand::Create(request)
+            | ServiceCommand::Change { change: ServiceChange::Spec(request), .. } = command
+            {
+                self.check_joining_service((tenant, name), &request.spec)?;
+            }
+            return Ok(false);
+        };
         let phase = group.ownership.phase;
         let is_allowed = match command {
             ServiceCommand::Create(request) | ServiceCommand::Change { change: ServiceChange::Spec(request), .. } => {
-                self.check_site_machine((tenant, name), &request.spec.machine, Desired::Stopped)?;
-                self.check_site_template((tenant, name), &request.spec.machine)?;
+                self.check_member_spec((tenant, name), group, &request.spec)?;
                 // A job cannot be stopped.
                 request.spec.job.is_none()
             }
@@ -151,6 +184,10 @@ impl State {
             // A volume without machines is not part of a transfer.
             (VolumeCommand::Delete { .. } | VolumeCommand::Create { .. }, _) => None,
             (VolumeCommand::SetPrimary { volume, .. }, _) if self.is_movable_standby(*volume) => None,
+            // These change no content.
+            (VolumeCommand::SetOrigin(_) | VolumeCommand::Schedule { plan: None, .. }, _) if self.has_site_safety() => {
+                None
+            }
             (_, Some((tenant, name))) => self.volume_by_name(tenant, name),
             (_, None) => command.volume().and_then(|id| self.volumes.get(&id)).filter(|volume| !volume.deleted),
         };
@@ -159,7 +196,7 @@ impl State {
 
     /// Removes what a successful command has deleted from its group. A standby keeps the names of deleted machines,
     /// which its primary creates again. So does a primary with volumes: without its generation, a recreated machine
-    /// could run at both sites.
+    /// could run at both sites. Also adds a service that has started to write to a group's volume.
     pub(in crate::state) fn prune_site_groups(&mut self, tenant: &Name) {
         for record in self.policies_in(PolicyKind::SiteGroup, Some(tenant)).into_iter().cloned().collect::<Vec<_>>() {
             let Some(mut group) = record.site_group().cloned() else { continue };
@@ -174,11 +211,12 @@ impl State {
             if drops_names {
                 group.machines = machines;
             }
+            self.add_writing_services(tenant, &mut group);
             self.put_site_group(tenant, &record.key, group);
         }
     }
 
-    /// The tenant in which a command deletes a machine or volume that may belong to a group.
+    /// The tenant in which a command may change the members of a group.
     pub(in crate::state) fn tenant_to_prune(&self, command: &Command) -> Option<Name> {
         match command {
             Command::SetDesired { machine, desired: Desired::Deleted, .. } => {
@@ -186,6 +224,10 @@ impl State {
                 Some(self.machines.get(machine)?.tenant.clone())
             }
             Command::Service { tenant, command, .. } if matches!(**command, ServiceCommand::Delete { .. }) => {
+                Some(tenant.clone())
+            }
+            Command::Service { tenant, command, .. } if !matches!(**command, ServiceCommand::Reconcile(_)) => {
+                self.policies_of(PolicyKind::SiteGroup).next().filter(|_| self.has_site_safety())?;
                 Some(tenant.clone())
             }
             Command::Volume(command) => match &**command {

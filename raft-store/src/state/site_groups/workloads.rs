@@ -4,13 +4,14 @@
 
 use std::collections::BTreeSet;
 
-use fabric::model::{Desired, MachineRecord, Name, ServiceRecord};
+use fabric::model::{Desired, MachineRecord, MachineSpec, Name, ServiceSpec};
 use fabric::{Refusal, reason};
 
 use super::{conflict, guards};
 use crate::codes;
 use crate::command::{Phase, SiteGroup};
 use crate::state::State;
+use crate::state::groups::runs_once;
 
 impl State {
     /// The service of the replica with this name, or else the name itself.
@@ -47,7 +48,23 @@ impl State {
         group.machines.iter().filter(runs).cloned().collect()
     }
 
-    /// A workload and all that share writable volumes with it, then their volumes.
+    /// The machines that must change sites together with `machine`.
+    fn site_partners<'a>(&'a self, machine: &'a MachineRecord) -> Vec<&'a MachineRecord> {
+        let (tenant, mut partners) = (&machine.tenant, self.group_members(machine));
+        if self.has_site_safety() {
+            let readers = self.mounts_of(machine).flat_map(|(_, volume)| self.users_of(volume));
+            let can_move = |user: &&MachineRecord| {
+                user.desired != Desired::Deleted
+                    && self.check_transferable(tenant, self.workload_name(tenant, &user.name)).is_ok()
+            };
+            partners.extend(readers.filter(can_move));
+            // One-off machines and the runs of jobs stay behind.
+            partners.retain(|it| !(runs_once(it) || self.service_of(it.id).is_some_and(|it| it.spec.job.is_some())));
+        }
+        partners
+    }
+
+    /// A workload and all that share volumes with it, then their volumes.
     pub(super) fn connected_workloads(&self, tenant: &Name, first: &Name) -> Result<(Vec<Name>, Vec<Name>), Refusal> {
         if self.service(tenant, first).is_none() && self.workload_machines(tenant, first).is_empty() {
             return Err(Refusal::new(codes::NOT_FOUND, reason!(MachineNotFound, first)));
@@ -63,7 +80,7 @@ impl State {
             let template = self.service(tenant, &name).map(|service| &service.spec.machine);
             let mounts = machines.iter().map(|it| &it.spec).chain(template).flat_map(|spec| spec.options.mounts());
             volumes.extend(mounts.filter_map(|mount| mount.volume()));
-            for other in machines.iter().flat_map(|machine| self.group_members(machine)) {
+            for other in machines.iter().flat_map(|machine| self.site_partners(machine)) {
                 let other = self.workload_name(tenant, &other.name);
                 names.extend((!names.contains(other)).then(|| other.clone()));
             }
@@ -79,7 +96,12 @@ impl State {
     }
 
     pub(super) fn check_transferable(&self, tenant: &Name, name: &Name) -> Result<(), Refusal> {
-        if self.service(tenant, name).is_some_and(|service| !is_on_one_node(service)) {
+        let is_supported = |spec: &ServiceSpec| {
+            let options = &spec.machine.options;
+            is_on_one_node(spec)
+                && (self.has_site_safety() || (options.writes_to(None) && !options.has_per_replica_volumes()))
+        };
+        if self.service(tenant, name).is_some_and(|service| !is_supported(&service.spec)) {
             return Err(conflict(reason!(SiteServiceMachine, name)).hint(reason!(DeployToSites, name)));
         }
         for machine in self.workload_machines(tenant, name) {
@@ -107,9 +129,14 @@ impl State {
     }
 }
 
-/// Whether a service always has replicas, and a shared volume keeps them together.
-fn is_on_one_node(service: &ServiceRecord) -> bool {
-    let (spec, options) = (&service.spec, &service.spec.machine.options);
+/// Whether a service always has replicas with volumes, and they stay together.
+pub(super) fn is_on_one_node(spec: &ServiceSpec) -> bool {
     let is_fixed = spec.job.is_none() && !spec.every_node && spec.scaling.is_none();
-    is_fixed && options.writes_to(None) && options.mounts().all(|mount| !mount.is_per_replica())
+    is_fixed && !spec.machine.options.volumes.is_empty() && has_one_node(&spec.machine, spec.replicas)
+}
+
+/// Whether the volumes of a template's replicas are on one node. A shared volume ties them to its own.
+pub(super) fn has_one_node(template: &MachineSpec, replicas: u32) -> bool {
+    let options = &template.options;
+    replicas <= 1 || !options.has_per_replica_volumes() || options.mounts().any(|mount| !mount.is_per_replica())
 }

@@ -367,3 +367,61 @@ fn a_link_admits_one_copy_of_a_cluster_at_a_time() {
     assert_eq!([0, 5, 6].map(|claim_ms| claims.admits(claim_ms, true)), [false, true, false]);
     assert_eq!([0, 5, 6].map(|claim_ms| claims.admits(claim_ms, false)), [false, true, true]);
 }
+
+fn group(world: &World) -> &crate::command::SiteGroup {
+    world.state.site_group_of(&name("default"), &name("db")).unwrap().site_group().unwrap()
+}
+
+fn update_db(replicas: u32, volumes: &[&str]) -> Command {
+    let mut spec = service_spec(replicas);
+    spec.machine.options.volumes = volumes.iter().map(|mount| (*mount).to_owned()).collect();
+    change_service("db", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false })))
+}
+
+#[test]
+fn a_new_volume_blocks_transfers_until_it_has_joined() {
+    assert_eq!(promoted().err(update_db(1, &["data:/data", "new:/new"])), codes::IN_USE);
+    let mut world = upgraded(promoted());
+    assert_eq!(world.err(update_db(2, &["cache-#:/cache"])), codes::IN_USE, "the replicas could be on two nodes");
+    world.ok(update_db(1, &["data:/data", "new:/new"]));
+    world.ok(group_command(SiteAction::Extend));
+    assert_eq!(group(&world).volumes, [name("data")], "the new volume has no content yet");
+    assert_eq!(world.err(group_command(SiteAction::Stop)), codes::IN_USE);
+}
+
+#[test]
+fn a_writing_service_joins_and_a_guest_stops_with_the_primary() {
+    let mut world = upgraded(promoted());
+    world.ok(create_db("worker", "data"));
+    assert_eq!(group(&world).machines, [name("db"), name("worker")]);
+
+    let mut guest = spec(GIB);
+    guest.options.volumes = vec!["data:/data".into()];
+    guest.restart = fabric::model::Restart::Always;
+    assert_eq!(world.err(create(1, guest.clone())), codes::IN_USE);
+    guest.restart = fabric::model::Restart::Never;
+    world.create(1, guest);
+    assert_eq!(world.err(group_command(SiteAction::Stop)), codes::IN_USE);
+    world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(3, Phase::Primary), is_fresh: false }));
+    assert_eq!(world.machine(1).desired, Desired::Stopped);
+}
+
+#[test]
+fn a_suspended_primary_runs_again_once_its_standby_confirms_it() {
+    let mut world = upgraded(promoted());
+    world.ok(group_command(SiteAction::Suspend));
+    assert_eq!(replica(&world).desired, Desired::Stopped);
+    world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(2, Phase::Standby), is_fresh: true }));
+    assert_eq!(replica(&world).desired, Desired::Running);
+}
+
+#[test]
+fn only_diverged_volumes_are_relocated() {
+    let relocate = |generation| group_command(SiteAction::Relocate { generation, node: node_id(2) });
+    assert_eq!(upgraded(standby(0)).err(relocate(1)), codes::STALE_EPOCH);
+    let mut world = upgraded(promoted());
+    assert_eq!(world.err(relocate(2)), codes::STALE_EPOCH);
+    world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(3, Phase::Primary), is_fresh: false }));
+    world.ok(relocate(3));
+    assert_eq!(world.state.volumes.get(&VolumeId([1; 16])).unwrap().primary.unwrap().node, node_id(2));
+}

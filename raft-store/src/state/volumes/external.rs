@@ -72,6 +72,12 @@ impl State {
     /// Applies [`State::check_not_external`] to a command's target or source volume.
     pub(super) fn check_target_not_external(&self, command: &VolumeCommand) -> Result<(), Refusal> {
         let (tenant, name) = match command {
+            // A standby keeps the schedule that it had as the primary.
+            VolumeCommand::Schedule { tenant, name, plan: None, .. }
+                if self.volume_by_name(tenant, name).is_some_and(|it| self.is_movable_standby(it.id)) =>
+            {
+                return Ok(());
+            }
             VolumeCommand::Create { tenant, source: Some(name), .. }
             | VolumeCommand::Change { tenant, name, .. }
             | VolumeCommand::Restore { tenant, name, .. }
