@@ -71,10 +71,11 @@ impl ServiceController {
             let templates = record.history.iter().map(|earlier| &earlier.machine).chain([&record.spec.machine]);
             let pinned = templates.filter_map(|spec| state.nodes.get(&spec.pinned?));
             let nodes: BTreeMap<_, _> = pinned.map(|node| (node.id, node.name.clone())).collect();
+            let overflowed = state.overflowed_machines(&record);
             let machine = |id: &MachineId| {
                 let (machine, member) = (state.machines.get(id)?, record.members.get(id)?);
                 let status = statuses.get(id);
-                let condition = condition_of(machine, status);
+                let condition = if overflowed.contains(id) { Condition::Ready } else { condition_of(machine, status) };
                 let reason = condition.problem().map(str::to_owned).or_else(|| machine.wait_message());
                 let node = machine.placement.map(|placement| placement.node);
                 let node_name = node.and_then(|node| state.nodes.get(&node)).map(|node| node.name.to_string());

@@ -141,9 +141,10 @@ async fn reconcile(controller: &ServiceController, history: &mut History, is_swe
     for work in work {
         is_busy |= work.needs_status;
         let mut machines = BTreeMap::new();
+        let overflowed = cluster.ledger().read(|state| state.overflowed_machines(&work.service));
         for (id, record) in &work.records {
             let status = statuses.get(id);
-            let condition = condition_of(record, status);
+            let condition = if overflowed.contains(id) { Condition::Ready } else { condition_of(record, status) };
             let run = (*id, record.epoch, status.and_then(|status| status.started_ms));
             if condition == Condition::Ready {
                 ready.insert(run, *history.ready_since.get(&run).unwrap_or(&now));

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use fabric::human;
 use fabric::model::{VolumeMount, round_volume_size};
+use raft_store::limits::PROTECTION_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
@@ -205,6 +206,29 @@ fn changed_settings(wanted: VolumeOptions, existing: Option<&Volume>) -> UpdateV
     }
 }
 
+/// A volume's copy count, apart from what a protection declaration or default has set.
+fn own_copies(volume: &Volume) -> Option<u32> {
+    if volume.managed_copies { volume.stated_copies } else { Some(volume.copies_wanted) }
+}
+
+/// Records `x-copies: 0`, which creating a volume does not distinguish from no count, so that defaults add no copy.
+async fn decline_default_copies(job: &DeployJob<'_>, plan: &Plan, existing: &Volumes) -> Result<()> {
+    let declining = plan.volumes.iter().filter(|volume| !volume.external && volume.wanted.copies == Some(0));
+    let is_open = |it: &Volume| it.stated_copies.is_none() && it.host_path.is_none() && it.nfs.is_none();
+    let names: Vec<String> = declining.flat_map(|volume| volume_names(volume, plan)).collect();
+    for name in names {
+        if job.context.feature_level() < PROTECTION_LEVEL || !existing.get(&name).is_some_and(is_open) {
+            continue;
+        }
+        match job.update_volume(&name, &UpdateVolume { copies: Some(0), ..UpdateVolume::default() }).await {
+            // The `deployer` role cannot change volumes, and this one has no copies now.
+            Err(failure) if failure.class == Class::Denied => {}
+            updated => drop(updated?),
+        }
+    }
+    Ok(())
+}
+
 /// Lists the requests that create folder volumes and apply configured sizes and copy counts, as `(planned volume,
 /// cluster name, action)`.
 fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volume, String, VolumeAction)> {
@@ -236,7 +260,7 @@ fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volu
                 Some(existing) if existing.host_path.is_some() || existing.nfs.is_some() => continue,
                 Some(existing) => VolumeAction::Update(UpdateVolume {
                     size_bytes: size.filter(|size| *size > existing.size_bytes),
-                    copies: copies.filter(|copies| *copies != existing.copies_wanted),
+                    copies: copies.filter(|copies| Some(*copies) != own_copies(existing)),
                     max_loss: max_loss.clone().filter(|_| max_loss != existing.max_loss),
                     ..settings
                 }),
@@ -283,9 +307,32 @@ pub(crate) fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<S
     Ok(changes)
 }
 
+/// Reduces an action's copies to those that the cluster has nodes for, so that one file serves sites of any size.
+/// Returns the requested count if it was reduced.
+fn limit_copies(action: &mut VolumeAction, current: u32, copies_max: u32) -> Option<u32> {
+    match action {
+        VolumeAction::Create(new) if new.copies > copies_max => Some(std::mem::replace(&mut new.copies, copies_max)),
+        VolumeAction::Update(update) if update.copies > Some(copies_max) => {
+            std::mem::replace(&mut update.copies, (copies_max > current).then_some(copies_max))
+        }
+        _ => None,
+    }
+}
+
 /// Creates folder volumes, and applies the configured sizes and copies.
 pub(crate) async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut Volumes) -> Result<()> {
-    for (volume, name, action) in volume_actions(plan, existing) {
+    let copies_max = u32::try_from(job.context.node_count().saturating_sub(1)).unwrap_or(u32::MAX);
+    for (volume, name, mut action) in volume_actions(plan, existing) {
+        let current = existing.get(&name).map_or(0, |volume| volume.copies_wanted);
+        if let Some(wanted) = limit_copies(&mut action, current, copies_max) {
+            job.note(format!(
+                "warning: too few nodes for x-copies: {wanted} of volume {name}, so it gets fewer; run `up` again after \
+                 adding nodes"
+            ));
+        }
+        if matches!(&action, VolumeAction::Update(update) if *update == UpdateVolume::default()) {
+            continue;
+        }
         let updated = match &action {
             VolumeAction::Create(new) => job.create_volume(new).await,
             VolumeAction::Update(update) => job.update_volume(&name, update).await,
@@ -306,7 +353,7 @@ pub(crate) async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut V
         }
         existing.insert(name, updated);
     }
-    Ok(())
+    decline_default_copies(job, plan, existing).await
 }
 
 /// Creates the named volumes that are still missing, so that the project's ownership can be recorded before a service

@@ -95,7 +95,8 @@ fn scale_down(facts: &Facts<'_>, from: &[ActiveMachine<'_>], count: usize) -> Ve
         let worst = (0..remaining.len()).max_by_key(|index| {
             let (machine, node) = (&remaining[*index], node_of(&remaining[*index]));
             let density = (zones.get(&zone_of(node)).copied(), nodes.get(&node).copied());
-            (!machine.is_serving(), density, machine.member.number)
+            // An unscheduled machine that counts as serving runs at an overflow site.
+            (!machine.is_serving() || node.is_none(), density, machine.member.number)
         });
         let machine = remaining.swap_remove(worst.unwrap_or(0));
         let node = node_of(&machine);

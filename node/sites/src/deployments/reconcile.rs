@@ -10,13 +10,14 @@ use fabric::model::Name;
 use raft_store::command::{PolicyKey, SiteAction, SiteTarget, TargetMode};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_cluster::poll_delay;
 use tokio::time::{Instant, sleep};
 
 use super::drift::Drift;
 use super::plan::{Deployment, Version};
 use crate::handle::Sites;
-use crate::remote::is_transient;
+use crate::remote::{Remote, is_transient};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Batches changes, since each pass reads all services of the tenant.
@@ -51,6 +52,7 @@ impl Sites {
         while let Some(deployment) = self.deployment(key) {
             let retries_failures = last_retry.elapsed() >= FAILURE_RETRY_INTERVAL;
             self.update_sites(&deployment, retries_failures).await;
+            self.count_overflow(key).await;
             if retries_failures {
                 last_retry = Instant::now();
             }
@@ -75,6 +77,29 @@ impl Sites {
             if has_failed && target.mode == TargetMode::Copy {
                 return;
             }
+        }
+    }
+
+    /// Records how many overflow replicas are ready at each site. Those count as replicas of the local service.
+    async fn count_overflow(&self, key: &PolicyKey) {
+        let Some(deployment) = self.deployment(key) else { return };
+        let mut record = deployment.record.clone();
+        for target in &mut record.targets {
+            if target.mode != TargetMode::Overflow || target.error.is_some() {
+                continue;
+            }
+            let version = self.read(|state| deployment.version(state, target));
+            let (wanted, mut ready) = (version.replicas.unwrap_or(0), 0);
+            if let Some(name) = version.services.first().filter(|_| wanted > 0) {
+                let remote = Remote { sites: self, site: target.site.as_str(), tenant: &deployment.tenant };
+                let service = remote.call(remote.at(ops::GetService::at, name)).await;
+                ready = service.ok().and_then(|service| service["ready"].as_u64()).unwrap_or(0);
+            }
+            target.replicas = ready.min(u64::from(wanted)) as u32;
+        }
+        if record != deployment.record {
+            // The next pass repeats a failed write.
+            let _ = self.submit(key, SiteAction::set_deployment(record, deployment.revision)).await;
         }
     }
 
@@ -110,7 +135,7 @@ impl Sites {
         let result = SiteTarget {
             version: Some(version.id),
             error,
-            replicas: version.replicas.unwrap_or(0),
+            replicas: version.replicas.unwrap_or(0).min(record.targets[at].replicas),
             ..record.targets[at].clone()
         };
         let (has_failed, before) = (result.error.is_some(), record.clone());

@@ -113,7 +113,7 @@ fn check_job(service: &ServiceRecord, job: &Job, now_ms: u64) -> Option<Problem>
     }
     let last_ms = service.runs.last().map_or(0, |run| run.due_ms.max(run.started_ms)).max(service.rollout.since_ms);
     let is_open = service.runs.iter().any(|run| run.ended_ms.is_none());
-    if is_open || last_ms.saturating_add(IDLE_MIN_MS) > now_ms {
+    if is_open || service.options.stopped || last_ms.saturating_add(IDLE_MIN_MS) > now_ms {
         return None;
     }
     let due_ms = cron::next_run_ms(job, last_ms).filter(|due_ms| due_ms.saturating_add(LATE_AFTER_MS) < now_ms)?;
@@ -144,6 +144,9 @@ pub(crate) fn alerts(
 ) -> Vec<Alert> {
     let mut all = Vec::new();
     for &service in services {
+        for id in state.overflowed_machines(service) {
+            faults.remove(&id);
+        }
         let down = check_down(service, faults, observed);
         let problems = check_machines(state, service, faults).into_iter().chain(check_update(service, now_ms));
         let job_problem = service.spec.job.as_ref().and_then(|it| check_job(service, it, now_ms));
