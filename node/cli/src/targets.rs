@@ -141,11 +141,12 @@ pub(crate) async fn resolve_top(session: &mut Session, args: &mut TopArgs) -> Re
 }
 
 pub(crate) async fn run_standby(session: &mut Session, mut command: StandbyCommand) -> Result<()> {
-    use StandbyCommand::{Create, Delete, Inspect, List, Promote};
+    use StandbyCommand::{Checkpoints, Create, Delete, Inspect, List, Promote};
     match &mut command {
         Create { name, .. } | Delete { name, .. } | Inspect { name } | Promote { name, .. } => {
             resolve_locally(session, name).await?
         }
+        Checkpoints { name } | StandbyCommand::Clone { name, .. } => resolve_locally(session, name).await?,
         List => {}
     }
     standbys::run(session, command).await

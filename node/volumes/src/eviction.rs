@@ -104,8 +104,11 @@ fn removal_event(node: &str, removed: &[&RetainedContent]) -> Option<NewEvent> {
     Some(NewEvent { kind: "kept-volume-removed", subject, message: clauses.join("; "), data: vec![] })
 }
 
-/// Deletes one group. Returns the event to record, if anything was deleted.
+/// Deletes a standby's earlier checkpoints, or else one group. Returns the event to record, if anything was deleted.
 pub(crate) async fn evict_next(manager: &VolumeManager) -> Option<NewEvent> {
+    if let Some(event) = crate::sites::checkpoints::evict(manager).await {
+        return Some(event);
+    }
     let contents = manager.store.list_retained().await.ok()?;
     let all = join_all(contents.into_iter().map(|content| candidate(manager, content))).await;
     let mut removed = Vec::new();

@@ -13,6 +13,7 @@ use smartnode_storage::volumes::{Throttle, Volumes};
 
 use crate::copy_lag::CopyTracker;
 use crate::replication::ReplicationState;
+use crate::sites::start_gate::StartGate;
 use crate::sync_times::SyncTimes;
 
 /// How long after startup a copy may have an unknown age.
@@ -50,6 +51,7 @@ pub struct VolumeManager {
     pub(crate) damage_found: tokio::sync::Notify,
     /// The throttled local volumes, as of the last poll.
     pub(crate) throttles: parking_lot::Mutex<BTreeMap<VolumeId, Throttle>>,
+    pub(crate) start_gate: StartGate,
     mover: OnceLock<Weak<dyn MachineMover>>,
     this: Weak<Self>,
 }
@@ -80,6 +82,7 @@ impl VolumeManager {
             retained_move_lock: tokio::sync::Mutex::default(),
             damage_found: tokio::sync::Notify::new(),
             throttles: parking_lot::Mutex::default(),
+            start_gate: StartGate::default(),
             mover: OnceLock::new(),
             this: this.clone(),
         })

@@ -36,6 +36,11 @@ pub(crate) async fn activate(manager: &VolumeManager, record: &MachineRecord) ->
     volumes.retain(|(_, volume)| volume.options.outside.is_none() && !volume.options.is_standby());
     volumes.sort_by_key(|(_, volume)| volume.id);
     volumes.dedup_by_key(|(_, volume)| volume.id);
+    if record.desired == Desired::Running {
+        for (_, volume) in &volumes {
+            manager.start_gate.check(volume).await?;
+        }
+    }
     let group: Vec<VolumeRecord> = manager.cluster.ledger().read(|state| {
         let mounts = state.group_members(record).into_iter().flat_map(|machine| state.mounts_of(machine));
         mounts.map(|(_, volume)| volume.clone()).collect()

@@ -396,8 +396,9 @@ pub(crate) fn name_of(retained: &RetainedContent) -> String {
     retained.identity.as_ref().map_or_else(|| retained.volume.short(), |meta| format!("{}/{}", meta.tenant, meta.name))
 }
 
-/// Removes expired contents.
+/// Removes expired contents, and the earlier checkpoints of promoted standbys.
 pub(crate) async fn remove_expired(manager: &VolumeManager) {
+    crate::sites::checkpoints::discard_promoted(manager).await;
     let (cluster, volumes) = (&manager.cluster, &manager.store);
     let (now, Ok(retained)) = (quarantine_time(cluster), volumes.list_retained().await) else { return };
     for retained in retained {

@@ -2,6 +2,9 @@
 //!
 //! A standby's content keeps the epochs of the site that sent it. Its record gets a matching epoch only on promotion.
 
+pub(crate) mod checkpoints;
+pub(crate) mod start_gate;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

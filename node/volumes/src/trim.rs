@@ -151,7 +151,12 @@ mod tests {
             change(&mut volume);
             check(&state, &volume).err().map(|refusal| refusal.message).unwrap_or_default()
         };
-        let site = VolumeSite { name: "ams".parse().unwrap(), role: VolumeSiteRole::Receiving, lineage: None };
+        let site = VolumeSite {
+            name: "ams".parse().unwrap(),
+            role: VolumeSiteRole::Receiving,
+            lineage: None,
+            options: Default::default(),
+        };
         assert_eq!(refusal(&|_| ()), "");
         assert!(refusal(&|it| it.snapshot_of = Some(it.id)).contains("snapshot"));
         assert!(refusal(&|it| it.options.outside = Some(ExternalSource::Nfs("nas:/a".into()))).contains("NFS"));

@@ -15,10 +15,10 @@ use crate::sites::{pack_image, write_word};
 const DB_PATH: &str = "/v1/tenants/default/services/db";
 const DEPLOYMENT_PATH: &str = "/v1/tenants/default/site-deployments/service/web";
 
-/// The old template has a volume per replica, which a service with a standby cannot have.
+/// The old template mounts a snapshot, which a service with a standby cannot have.
 fn check_rollback_keeps_the_service_running(sites: &TwoSites) {
     sites.run_ok("volume create files --size 16MiB");
-    let flags = "--volume files:/files --volume cache-#:/cache --update-monitor 100ms";
+    let flags = "--volume files:/files --volume frozen:/cache:ro --update-monitor 100ms";
     sites.run_ok(&idle(&format!("service create old --image {IMAGE} {flags}")));
     sites.run_ok("service update old --remove-volume /cache --wait");
     sites.wait_output(FRA, "standby create old --site ams --every 1h --wait", "");
@@ -52,11 +52,12 @@ fn standby_is_repaired_and_refuses_promotions_that_would_fail() {
     sites.run_ok("volume create data --size 16MiB");
     sites.run_ok(&idle(&format!("service create db --image {IMAGE} --volume data:/data --update-monitor 100ms")));
     write_word(&sites, FRA, "db-1", "/data/word", "kept");
+    sites.run_ok("snapshot create data frozen --wait");
     sites.run_ok("standby create db --site ams --every 1h --wait");
     let process = || pid(&sites.inspect(FRA, "db-1").expect("db-1 exists"));
     let before = process();
 
-    sites.run(FRA, "service update db --volume cache-#:/cache").expect(5, &["has a standby"]);
+    sites.run(FRA, "service update db --volume frozen:/cache:ro").expect(5, &["has a standby"]);
     sites.run(AMS, "service delete db --yes").ok();
     sites.wait_field(AMS, DB_PATH, "/stopped", true);
     sites.run(AMS, "service update db --env EDITED=1").ok();

@@ -112,6 +112,20 @@ operations! {
         request: Json<types::PromoteStandby>, response: 202 Json<types::Operation>,
     }
 
+    /// List the checkpoints of a standby, at its own site.
+    ListStandbyCheckpoints(tenant: &str, name: &str) = GET "/v1/tenants/{tenant}/standbys/{name}/checkpoints" {
+        id: "list_standby_checkpoints", permission: allow("see", "standby", VIEW), options: [ReadOptions],
+        request: Empty, response: 200 Json<types::StandbyCheckpoints>,
+    }
+
+    /// Create ordinary volumes from a checkpoint of a standby, at its own site.
+    ///
+    /// All volumes are from one instant, and syncs continue meanwhile.
+    CloneStandby(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/standbys/{name}/clone" {
+        id: "clone_standby", permission: allow("create", "standby", USE), options: [WriteOptions],
+        request: Json<types::CloneStandby>, response: 202 Json<types::Operation>,
+    }
+
     /// Delete the standby's machines and volumes, at whichever site they are. The primary is unaffected.
     DeleteStandby(tenant: &str, name: &str) = DELETE "/v1/tenants/{tenant}/standbys/{name}" {
         id: "delete_standby", permission: allow("delete", "standby", USE), options: [WriteOptions],

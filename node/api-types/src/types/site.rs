@@ -1,5 +1,7 @@
 //! Linked sites, deployments that span them, and standbys.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::AccessRole;
@@ -77,6 +79,9 @@ pub struct Site {
     pub grant: SiteGrant,
     /// This site's grant there.
     pub remote_grant: SiteGrant,
+    /// Whether the site may send workloads with host devices or added capabilities.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub privileged: bool,
     /// The deployments, exports and domain routes that use the link, as `TENANT/KIND/NAME`. Only for operators, and not
     /// in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -140,6 +145,9 @@ pub struct UpdateSite {
     /// Resume a paused link. Fails while another copy of this cluster is connected to the site.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub resume: bool,
+    /// Whether the site may send workloads with host devices or added capabilities, which can take over their hosts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub privileged: Option<bool>,
 }
 
 /// The kind of resource that a deployment sends to other sites.
@@ -285,7 +293,7 @@ pub struct DomainSites {
 }
 
 /// A request to keep a copy of a machine and its placement group at another site.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PutStandby {
     /// The standby's site.
@@ -293,6 +301,59 @@ pub struct PutStandby {
     /// Interval between syncs, from one second to one day. Default: 10 seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every_ms: Option<u64>,
+    /// After a cold start of its site, the primary starts no machine until the other site has confirmed its role.
+    /// Applies only to machines with volumes. Default: unchanged, or false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_for_peer: Option<bool>,
+    /// The number of earlier checkpoints that the standby keeps, at most 48. Default: unchanged, or 12.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoints: Option<u32>,
+    /// Interval between those checkpoints, from one second to seven days. Default: unchanged, or one hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint_every_ms: Option<u64>,
+}
+
+/// A state of a standby's volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct StandbyCheckpoint {
+    /// Selects the checkpoint for a clone.
+    pub id: String,
+    /// The age of its data.
+    pub age_ms: u64,
+    /// Whether the last sync brought it. The next one replaces it, unless the standby keeps it.
+    pub latest: bool,
+    /// The volumes that have it.
+    pub volumes: Vec<String>,
+}
+
+/// The checkpoints of a standby.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct StandbyCheckpoints {
+    /// Newest first.
+    pub checkpoints: Vec<StandbyCheckpoint>,
+}
+
+/// A request for ordinary volumes with the content of a standby's checkpoint.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct CloneStandby {
+    /// The checkpoint's id. Default: the latest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<String>,
+    /// The new name of each volume to clone. Default: all volumes, as `NAME-clone`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<String, String>,
+}
+
+/// The volumes that were created from a standby's checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StandbyClone {
+    /// The checkpoint's id.
+    pub checkpoint: String,
+    /// The age of its data when the clone was requested.
+    pub age_ms: u64,
+    /// The new name of each volume.
+    pub volumes: BTreeMap<String, String>,
 }
 
 /// A request to make a standby the primary.
@@ -308,6 +369,9 @@ pub struct PromoteStandby {
     /// The machines are stopped only once the expected downtime is below this limit. Excludes `force`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_outage_ms: Option<u64>,
+    /// Promote even if capacity, a quota, a constraint or a cordon keeps the machines from starting. Needs `force`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_capacity: bool,
 }
 
 /// Machines and their volumes that exist at this site and one other, and run at one of them.
@@ -317,8 +381,8 @@ pub struct Standby {
     pub name: String,
     /// The other site.
     pub site: String,
-    /// This site's role: `primary`, `standby`, `unconfirmed` after a recovery, or `deleting`. During a transfer,
-    /// `stopping` and `released` at the old primary, and `prepared` and `starting` at the new one.
+    /// This site's role: `primary`, `standby`, `unconfirmed` after a recovery or cold start, or `deleting`. During a
+    /// transfer, `stopping` and `released` at the old primary, and `prepared` and `starting` at the new one.
     pub role: String,
     /// Increases with each change of the primary.
     pub generation: u64,
@@ -328,6 +392,15 @@ pub struct Standby {
     pub volumes: Vec<String>,
     /// Interval between syncs. 0 if the copy is updated only for a move.
     pub every_ms: u64,
+    /// Whether the primary waits for the other site after a cold start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wait_for_peer: bool,
+    /// The number of earlier checkpoints that the standby keeps.
+    #[serde(default)]
+    pub checkpoints: u32,
+    /// Interval between those checkpoints.
+    #[serde(default)]
+    pub checkpoint_every_ms: u64,
     /// An upper bound for the age of the standby's data. Absent if no complete copy is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_ms: Option<u64>,

@@ -178,7 +178,7 @@ async fn move_machine(cluster: &DemoCluster, clients: &Clients, report: &mut Sit
 
 async fn create_standby(cluster: &DemoCluster, report: &mut SitesReport) -> Result<()> {
     let (started, mut client) = (Instant::now(), cluster.client(AMS));
-    let request = PutStandby { site: SITES[FRA].into(), every_ms: Some(SYNC_INTERVAL_MS) };
+    let request = PutStandby { site: SITES[FRA].into(), every_ms: Some(SYNC_INTERVAL_MS), ..PutStandby::default() };
     let operation = client.call(ops::PutStandby::at(TENANT, MACHINE).body(&request)).await?;
     cluster.wait_for_operation(AMS, &operation).await?;
     report.standby_ms = elapsed_ms(started);

@@ -69,6 +69,9 @@ pub enum SiteCommand {
         name: String,
         #[command(flatten)]
         grant: GrantArgs,
+        /// Accept the site's workloads with host devices or added capabilities, which can take over your hosts
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        privileged: Option<bool>,
         /// Address of a voter at the other site; replaces the current list (repeatable)
         #[arg(long = "address", value_name = "IP:PORT")]
         addresses: Vec<String>,
@@ -179,10 +182,11 @@ pub(crate) async fn run(session: &mut Session, command: SiteCommand) -> Result<(
             let site = session.client.call(ops::GetSite::at(&name)).await?;
             output::print_details(output, &site, &name)
         }
-        SiteCommand::Update { name, grant, addresses } => {
+        SiteCommand::Update { name, grant, privileged, addresses } => {
             let site = session.client.call(ops::GetSite::at(&name)).await?;
             let addresses = Some(addresses).filter(|addresses| !addresses.is_empty());
-            let request = UpdateSite { grant: grant.apply(session, site.item.grant), addresses, resume: false };
+            let request =
+                UpdateSite { grant: grant.apply(session, site.item.grant), addresses, resume: false, privileged };
             if request == UpdateSite::default() {
                 return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode site update --help"));
             }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use clap::Subcommand;
 use fabric::human;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{ItemResponse, Operation, PromoteStandby, PutStandby, Standby};
+use smartnode_api_types::types::{
+    CloneStandby, ItemResponse, Operation, PromoteStandby, PutStandby, Standby, StandbyCheckpoint,
+};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -22,13 +24,22 @@ const COPY_TIMEOUT_MS: u64 = 24 * 3_600_000;
 pub enum StandbyCommand {
     /// Keep a copy of a machine or service at the site in --site
     ///
-    /// Workloads that share volumes are copied together. Repeat the command to change the interval.
+    /// Workloads that share volumes are copied together. Repeat the command to change its options.
     Create {
         /// Name of the machine or service
         name: String,
         /// Interval between syncs [default: unchanged, or 10s]
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         every: Option<Duration>,
+        /// After a cold start of the primary's site, start nothing until the other site has confirmed the primary
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        wait_for_peer: Option<bool>,
+        /// Number of earlier checkpoints that the standby keeps, at most 48 [default: unchanged, or 12]
+        #[arg(long, value_name = "COUNT")]
+        checkpoints: Option<u32>,
+        /// Interval between those checkpoints [default: unchanged, or 1h]
+        #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
+        checkpoint_every: Option<Duration>,
     },
     /// List standbys, with the age of their data
     #[command(visible_alias = "ls")]
@@ -37,6 +48,24 @@ pub enum StandbyCommand {
     Inspect {
         /// Name of the machine or service
         name: String,
+    },
+    /// List the checkpoints that a standby keeps, at its site
+    Checkpoints {
+        /// Name of the machine or service
+        name: String,
+    },
+    /// Create ordinary volumes from a standby's checkpoint, at its site
+    ///
+    /// All volumes are from one instant, and syncs continue meanwhile.
+    Clone {
+        /// Name of the machine or service
+        name: String,
+        /// ID from smartnode standby checkpoints [default: the latest]
+        #[arg(long, value_name = "ID")]
+        checkpoint: Option<String>,
+        /// Volume to clone, and its new name (repeatable) [default: all, as NAME-clone]
+        #[arg(long = "volume", value_name = "NAME=NEW", value_parser = parse_clone_name)]
+        volumes: Vec<(String, String)>,
     },
     /// Make a standby the primary
     ///
@@ -50,6 +79,9 @@ pub enum StandbyCommand {
         /// Keep syncing, for up to five minutes, until the expected downtime is below this limit
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, conflicts_with = "force")]
         max_outage: Option<Duration>,
+        /// With --force, promote even if capacity, a quota, a constraint or a cordon keeps the machines from starting
+        #[arg(long, requires = "force")]
+        ignore_capacity: bool,
     },
     /// Delete a standby and its volumes; the primary stays
     #[command(visible_alias = "rm")]
@@ -60,6 +92,15 @@ pub enum StandbyCommand {
         #[arg(short, long)]
         force: bool,
     },
+}
+
+fn parse_clone_name(text: &str) -> std::result::Result<(String, String), &'static str> {
+    let (name, new) = text.split_once('=').ok_or("expected NAME=NEW")?;
+    Ok((name.to_owned(), new.to_owned()))
+}
+
+fn millis(duration: Option<Duration>) -> Option<u64> {
+    duration.map(|duration| duration.as_millis() as u64)
 }
 
 fn seconds(ms: u64) -> String {
@@ -81,16 +122,25 @@ impl Row for Standby {
     }
 }
 
+impl Row for StandbyCheckpoint {
+    const COLUMNS: &'static [&'static str] = &["id", "age", "kind", "volumes"];
+    fn cells(&self, _now_ms: u64) -> Vec<String> {
+        let kind = if self.latest { "latest" } else { "earlier" };
+        vec![self.id.clone(), seconds(self.age_ms), kind.to_owned(), self.volumes.join(",")]
+    }
+}
+
 async fn fetch(session: &mut Session, name: &str) -> Result<ItemResponse<Standby>> {
     Ok(session.client.call(ops::GetStandby::at(session.tenant(), name)).await?)
 }
 
 pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Result<()> {
     match command {
-        StandbyCommand::Create { name, every } => {
+        StandbyCommand::Create { name, every, wait_for_peer, checkpoints, checkpoint_every } => {
             let missing = || CliError::new(Exit::Usage, "the standby's site is required").hint("add --site NAME");
             let site = session.client.site.take().ok_or_else(missing)?;
-            let request = PutStandby { site, every_ms: every.map(|every| every.as_millis() as u64) };
+            let (every_ms, checkpoint_every_ms) = (millis(every), millis(checkpoint_every));
+            let request = PutStandby { site, every_ms, wait_for_peer, checkpoints, checkpoint_every_ms };
             let operation = session.write(ops::PutStandby::at(session.tenant(), &name).body(&request)).await?;
             follow(session, operation).await
         }
@@ -98,13 +148,24 @@ pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Resul
         StandbyCommand::Inspect { name } => {
             output::print_details(session.global.output, &fetch(session, &name).await?, &name)
         }
-        StandbyCommand::Promote { name, force, max_outage } => {
+        StandbyCommand::Checkpoints { name } => {
+            let list = session.client.call(ops::ListStandbyCheckpoints::at(session.tenant(), &name)).await?;
+            output::print_items(session.global.output, list.checkpoints)
+        }
+        StandbyCommand::Clone { name, checkpoint, volumes } => {
+            let request = CloneStandby { checkpoint, volumes: volumes.into_iter().collect() };
+            let operation = session.write(ops::CloneStandby::at(session.tenant(), &name).body(&request)).await?;
+            // A mount of a volume that does not exist yet would create an empty one.
+            session.global.wait = true;
+            follow(session, operation).await
+        }
+        StandbyCommand::Promote { name, force, max_outage, ignore_capacity } => {
             // A forced promotion runs at the standby's site.
             let site = if force { None } else { session.client.site.take() };
             if force {
                 confirm_forced_promotion(session, &name).await?;
             }
-            let request = PromoteStandby { site, force, max_outage_ms: max_outage.map(|it| it.as_millis() as u64) };
+            let request = PromoteStandby { site, force, max_outage_ms: millis(max_outage), ignore_capacity };
             let operation = session.write(ops::PromoteStandby::at(session.tenant(), &name).body(&request)).await?;
             follow(session, operation).await
         }

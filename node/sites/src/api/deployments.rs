@@ -26,7 +26,7 @@ const HELD_CAUSE: &str = "held since this cluster was restored, because the site
 const DRIFT_CAUSE: &str = "the deployment was changed at that site";
 
 /// Checks that a caller may place a tenant's work at a site, and that the site will accept it.
-pub(super) fn check_target(state: &State, caller: &Caller, tenant: &Name, site: &str) -> Result<Name> {
+pub(crate) fn check_target(state: &State, caller: &Caller, tenant: &Name, site: &str) -> Result<Name> {
     check_outgoing(state, caller, site, Some(tenant))?;
     let link = state.require_site(site)?;
     if !may_use(state, link, tenant) {

@@ -78,6 +78,7 @@ fn view(
         received_bytes: status.received_bytes,
         grant: grant_view(&link.grant),
         remote_grant: grant_view(&link.peer_grant),
+        privileged: state.link_claims(&record.key.name).allows_privileges,
         deployments: Vec::new(),
         created_ms: link.created_ms,
         revision: record.revision,
@@ -313,7 +314,16 @@ impl Sites {
         let mut link = link.ok_or_else(|| Failure::not_found("site", name).hint("smartnode site list"))?;
         link.grant = request.grant.as_ref().map_or(Ok(link.grant), parse_grant)?;
         link.addresses = request.addresses.as_deref().map_or(Ok(link.addresses), parse_addresses)?;
+        let change = request.privileged.filter(|wanted| *wanted != self.claims(name.as_str()).allows_privileges);
+        let change = change.map(|is_allowed| SiteAction::Claim(ClaimChange::AllowPrivileges(is_allowed)));
+        let (key, second) = (link_key(name.as_str()), Write { idempotency: None, if_revision: None, ..write.clone() });
+        if let Some(change) = change.clone() {
+            self.write(&Write { dry_run: true, ..second.clone() }, &key, change).await?;
+        }
         self.put_link(write, name, link, revision).await?;
+        if let Some(change) = change {
+            self.write(&second, &key, change).await?;
+        }
         if request.resume && !write.dry_run && self.claims(name.as_str()).is_paused {
             return self.resume_link(write, name).await;
         }

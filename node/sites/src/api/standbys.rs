@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::model::Name;
+use fabric::model::{CHECKPOINT_INTERVAL_RANGE_MS, Name, STANDBY_CHECKPOINTS_MAX, StandbyOptions};
 use fabric::{MoveId, codes, human, random_bytes};
 use raft_store::command::{GroupAlert, Phase, SiteAction};
 use raft_store::policies::sites::group_key;
@@ -19,7 +19,7 @@ use crate::groups::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, is_runnin
 use crate::handle::Sites;
 use crate::jobs::JobKind;
 use crate::pipe::{self, Pipe, within};
-use crate::protocol::{Event, GroupRequest, Report};
+use crate::protocol::{Event, GroupRef, GroupRequest, Report};
 use crate::remote::{found, is_transient};
 
 const INTERVAL_DEFAULT_MS: u64 = 10_000;
@@ -53,6 +53,23 @@ enum Task {
         max_outage_ms: Option<u64>,
     },
     Force,
+    /// A forced promotion whose machines cannot start yet.
+    ForceWithoutStart,
+}
+
+/// The options of a standby after a request.
+fn requested_options(current: StandbyOptions, request: &PutStandby) -> Result<StandbyOptions> {
+    if let Some(count) = request.checkpoints.filter(|count| *count > STANDBY_CHECKPOINTS_MAX) {
+        return Err(Failure::invalid("checkpoints", count, format!("at most {STANDBY_CHECKPOINTS_MAX}")));
+    }
+    if let Some(ms) = request.checkpoint_every_ms.filter(|ms| !CHECKPOINT_INTERVAL_RANGE_MS.contains(ms)) {
+        return Err(Failure::invalid("checkpoint_every_ms", ms, "one second to seven days"));
+    }
+    Ok(StandbyOptions {
+        waits_for_peer: request.wait_for_peer.unwrap_or(current.waits_for_peer),
+        checkpoints: request.checkpoints.or(current.checkpoints),
+        checkpoint_interval_ms: request.checkpoint_every_ms.or(current.checkpoint_interval_ms),
+    })
 }
 
 fn conflict(message: String) -> Failure {
@@ -87,14 +104,34 @@ async fn follow(mut events: Pipe, progress: &Progress) -> Result<()> {
 }
 
 impl Sites {
-    pub(super) fn find_group(&self, tenant: &Name, name: &Name) -> Result<Group> {
+    pub(crate) fn find_group(&self, tenant: &Name, name: &Name) -> Result<Group> {
         self.read(|state| {
             let key = state.site_group_containing(tenant, name).map_or(group_key(tenant, name), |it| it.key.clone());
             Group::read(state, &key)
         })
     }
 
-    pub(super) async fn standby_view(&self, group: &Group) -> Standby {
+    /// The groups of a tenant, as this site knows them.
+    pub async fn standbys(&self, tenant: &Name) -> Vec<Standby> {
+        let groups: Vec<Group> = self.read(|state| {
+            let records = state.site_groups().filter(|it| it.key.tenant.as_ref() == Some(tenant));
+            records.filter_map(|record| Group::read(state, record.key).ok()).collect()
+        });
+        let mut views = Vec::new();
+        for group in &groups {
+            views.push(self.standby_view(group).await);
+        }
+        views
+    }
+
+    /// The group that includes a machine or service.
+    pub async fn standby(&self, tenant: &Name, workload: &Name) -> Option<Standby> {
+        Some(self.standby_view(&self.find_group(tenant, workload).ok()?).await)
+    }
+
+    pub(crate) async fn standby_view(&self, group: &Group) -> Standby {
+        let options = self.options_of(group);
+        let keeps_checkpoints = group.record.interval_ms > 0 && !group.record.volumes.is_empty();
         let names = |names: &[Name]| names.iter().map(Name::to_string).collect();
         Standby {
             name: group.key.name.clone(),
@@ -104,6 +141,9 @@ impl Sites {
             machines: names(&group.record.machines),
             volumes: names(&group.record.volumes),
             every_ms: group.record.interval_ms,
+            wait_for_peer: options.waits_for_peer,
+            checkpoints: if keeps_checkpoints { options.checkpoint_count() } else { 0 },
+            checkpoint_every_ms: options.checkpoint_period_ms(),
             age_ms: self.standby_age(group).await.map(|age| age.as_millis() as u64),
             lost_volume: self.lost_volume(group).map(|name| name.to_string()),
             problem: self.read(|state| Some(state.site_status(&group.key)?.problem?.0.clone())),
@@ -164,6 +204,7 @@ impl Sites {
                 follow(self.open::<()>(site, &request).await?.1, progress).await?
             }
             Task::Force => self.wait_until_running(group, write, progress).await?,
+            Task::ForceWithoutStart => drop(self.wait_until_promoted(group, progress).await?),
         }
         let machines = group.record.machines.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
         let own_site = self.read(local_name);
@@ -176,6 +217,14 @@ impl Sites {
             Task::Take { .. } | Task::Force => {
                 progress.add_note(format!("site {own_site} is now the primary of {machines}"))
             }
+            Task::ForceWithoutStart => progress.add_note(format!(
+                "warning: site {own_site} is now the primary of {machines}, but nothing starts until it fits; free \
+                 capacity, or update the spec here"
+            )),
+        }
+        if matches!(task, Task::Give { .. } | Task::Take { .. }) {
+            let notes = self.read(|state| crate::units::notes::after_move(state, group));
+            notes.into_iter().for_each(|note| progress.add_note(note));
         }
         if matches!(task, Task::Give { .. }) && group.record.interval_ms == 0 {
             progress.add_note(format!(
@@ -183,13 +232,16 @@ impl Sites {
                  {name}"
             ));
         }
-        if has_layers && group.record.ownership.generation == 1 && task != Task::Force {
+        if has_layers
+            && group.record.ownership.generation == 1
+            && !matches!(task, Task::Force | Task::ForceWithoutStart)
+        {
             progress.add_note("files outside volumes were not copied".to_owned());
         }
         Ok(())
     }
 
-    async fn wait_until_running(&self, group: &Group, write: &Write, progress: &Progress) -> Result<()> {
+    async fn wait_until_promoted(&self, group: &Group, progress: &Progress) -> Result<Group> {
         progress.set_phase("verifying volumes", 100);
         let problem = |state: &State| Some(state.site_status(&group.key)?.problem?.0.clone());
         let has_ended = |state: &State| {
@@ -205,6 +257,11 @@ impl Sites {
                 self.read(problem).unwrap_or_else(|| format!("site {} has taken over again", group.site())),
             ));
         }
+        Ok(now)
+    }
+
+    async fn wait_until_running(&self, group: &Group, write: &Write, progress: &Progress) -> Result<()> {
+        let now = self.wait_until_promoted(group, progress).await?;
         progress.set_phase("starting", 900);
         for machine in &now.record.running {
             let call = self.read(|state| now.running_call(state, machine));
@@ -219,6 +276,15 @@ impl Sites {
         Ok(())
     }
 
+    /// The group that includes a workload, or else the one whose volumes it shares.
+    fn group_to_join(&self, tenant: &Name, name: &Name) -> Option<Group> {
+        let sharing = |state: &State| {
+            let anchor = state.site_group_sharing(tenant, state.workload_name(tenant, name))?.parse().ok()?;
+            Group::read(state, &group_key(tenant, &anchor)).ok()
+        };
+        self.find_group(tenant, name).ok().or_else(|| self.read(sharing))
+    }
+
     /// Creates the group around a machine, or changes its interval. Returns no group in a dry run.
     async fn begin(
         &self,
@@ -228,7 +294,7 @@ impl Sites {
         interval_ms: Option<u64>,
     ) -> Result<(Option<Group>, bool)> {
         let name = &self.read(|state| state.workload_name(tenant, name).clone());
-        let existing = self.find_group(tenant, name).ok();
+        let existing = self.group_to_join(tenant, name);
         let site = self.read(|state| {
             let (site, link) = (check_target(state, &write.caller, tenant, site)?, state.require_site(site)?);
             let template = state.service(tenant, name).map(|service| &service.spec.machine);
@@ -264,7 +330,14 @@ impl Sites {
         (tenant, name): (&Name, &Name),
         request: PutStandby,
     ) -> Result<OperationView> {
-        let current_ms = self.find_group(tenant, name).ok().map(|group| group.record.interval_ms).filter(|ms| *ms > 0);
+        let existing = self.group_to_join(tenant, name);
+        let current = existing.as_ref().map(|group| self.options_of(group)).unwrap_or_default();
+        let options = requested_options(current, &request)?;
+        if options != current && !self.has_safety_level() {
+            let message = "--wait-for-peer and checkpoints need version 0.6 on all nodes of this site";
+            return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("finish the upgrade, or omit these flags"));
+        }
+        let current_ms = existing.map(|group| group.record.interval_ms).filter(|ms| *ms > 0);
         let interval_ms = request.every_ms.or(current_ms).unwrap_or(INTERVAL_DEFAULT_MS);
         if !INTERVAL_RANGE_MS.contains(&interval_ms) {
             return Err(Failure::invalid("every_ms", interval_ms, "one second to one day"));
@@ -274,9 +347,11 @@ impl Sites {
                 .hint("for a copy within this site, use: smartnode volume copies NAME 1"));
         }
         let prepare = async {
-            self.begin(write, (tenant, name), &request.site, Some(interval_ms))
-                .await
-                .map(|(group, is_new)| (Task::Sync, group, is_new))
+            let (group, is_new) = self.begin(write, (tenant, name), &request.site, Some(interval_ms)).await?;
+            if let Some(group) = &group {
+                self.set_options(&Write { idempotency: None, ..write.clone() }, group, options).await?;
+            }
+            Ok((Task::Sync, group, is_new))
         };
         self.start_task(write, ("standby", tenant, name, &request.site), prepare).await
     }
@@ -302,6 +377,20 @@ impl Sites {
         obstacle.filter(is_unschedulable).map_or(Ok(()), Err)
     }
 
+    /// Checks that the other site has a node for machines that it has no standby of. One of version 0.5 cannot tell.
+    async fn rehearse_first_move(&self, tenant: &Name, name: &Name, site: &str) -> Result<()> {
+        let request = self.read(|state| {
+            let name = state.workload_name(tenant, name);
+            let record = state.preview_site_group(tenant, name, &site.parse().ok()?).ok()?;
+            let reference = GroupRef { tenant: tenant.clone(), name: name.clone(), id: record.id };
+            let group = Group { key: group_key(tenant, name), reference, record };
+            let offer = Some(group.offer(state)).filter(|offer| !offer.running.is_empty())?;
+            Some(group.request(GroupRequest::CheckOffer(offer)))
+        });
+        let Some(request) = request else { return Ok(()) };
+        self.call::<()>(site, &request).await.err().filter(is_unschedulable).map_or(Ok(()), Err)
+    }
+
     /// A planned transfer to `site`, or to whichever site is the standby.
     async fn plan_transfer(
         &self,
@@ -317,7 +406,11 @@ impl Sites {
         let is_local = site.map(|site| self.read(|state| is_local_name(state, site)));
         match (existing, is_local, site) {
             (Err(_), Some(false), Some(site)) => {
-                self.begin(write, (tenant, name), site, None).await.map(|(group, is_new)| (give, group, is_new))
+                let (group, is_new) = self.begin(write, (tenant, name), site, None).await?;
+                if write.dry_run {
+                    self.rehearse_first_move(tenant, name, site).await?;
+                }
+                Ok((give, group, is_new))
             }
             (Err(_), Some(true), _) => Err(self
                 .parts
@@ -376,6 +469,9 @@ impl Sites {
         if let Some(ms) = request.max_outage_ms.filter(|_| request.force) {
             return Err(Failure::invalid("max_outage_ms", ms, "no limit, since a forced promotion stops nothing"));
         }
+        if request.ignore_capacity && !request.force {
+            return Err(Failure::invalid("ignore_capacity", true, "false, unless the promotion is forced"));
+        }
         let prepare = async {
             let group = self.find_group(tenant, name)?;
             match (request.force, request.site.as_deref()) {
@@ -383,13 +479,15 @@ impl Sites {
                 (true, Some(site)) if !self.read(|state| is_local_name(state, site)) => {
                     Err(Failure::invalid("site", site, "this site, since a forced promotion runs at the standby"))
                 }
-                (true, _) => self.force(write, &group).await.map(|()| (Task::Force, Some(group), false)),
+                (true, _) => {
+                    self.force(write, &group, request.ignore_capacity).await.map(|task| (task, Some(group), false))
+                }
             }
         };
         self.start_task(write, ("promote", tenant, name, if request.force { "force" } else { "" }), prepare).await
     }
 
-    async fn force(&self, write: &Write, group: &Group) -> Result<()> {
+    async fn force(&self, write: &Write, group: &Group, ignores_capacity: bool) -> Result<Task> {
         let name = &group.key.name;
         if matches!(group.phase(), Phase::Primary | Phase::Stopping | Phase::Starting) {
             return Err(conflict(format!("this site is already the primary of {name}")));
@@ -408,9 +506,14 @@ impl Sites {
             )));
         }
         // The promotion would stop the primary, and start nothing here.
-        if let Some(obstacle) = self.read(|state| group.start_obstacle(state)).filter(|_| !group.phase().is_owner()) {
-            return Err(obstacle);
-        }
+        let task = match self.read(|state| group.start_obstacle(state)).filter(|_| !group.phase().is_owner()) {
+            None => Task::Force,
+            Some(obstacle) if !is_unschedulable(&obstacle) => return Err(obstacle),
+            Some(_) if ignores_capacity => Task::ForceWithoutStart,
+            Some(obstacle) => {
+                return Err(obstacle.hint("remove the cause, or add --ignore-capacity to take over the volumes first"));
+            }
+        };
         let peer = within(PEER_QUERY_TIMEOUT, "the other site", self.query_peer(group)).await;
         if let Some(failure) = peer.as_ref().err().filter(|_| !group.phase().is_owner()) {
             self.check_peer_would_stop(group, failure)?;
@@ -424,6 +527,7 @@ impl Sites {
             SiteAction::Force { above: peer.map_or(0, |peer| peer.ownership.generation) },
         )
         .await
+        .map(|()| task)
     }
 
     /// A site keeps its role against one that it has not granted the tenant. If it is unreachable, its last known grant

@@ -3,7 +3,10 @@
 //! [`raft_store::ownership`] decides, and both ledgers record, which site may run a group. The code here only drives
 //! those decisions, so it may crash or run twice at any step.
 
+mod cold_start;
+mod diverged;
 mod outage;
+mod privileges;
 mod reconcile;
 pub(crate) mod record;
 mod standby;

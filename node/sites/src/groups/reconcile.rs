@@ -155,6 +155,11 @@ impl Sites {
         let is_sync_due = memory.last_sync.is_none_or(|last| last + interval <= start)
             || memory.sent.as_ref().is_some_and(SentSpecs::is_retry_due);
         match own.phase {
+            Phase::Primary if self.has_joining_volumes(group) => {
+                // The changed record ends this pass, and the next one sends the volumes.
+                memory.last_sync = None;
+                self.submit(&group.key, SiteAction::Extend).await?;
+            }
             Phase::Primary if !interval.is_zero() && is_sync_due => {
                 if memory.last_sync.is_none() || memory.last_error.is_some() {
                     memory.exchanged = Some((own, self.exchange(group, None).await?));
@@ -198,6 +203,10 @@ impl Sites {
         })
     }
 
+    fn has_joining_volumes(&self, group: &Group) -> bool {
+        self.read(|state| !state.joining_site_volumes(group.tenant(), &group.record).is_empty())
+    }
+
     /// Checks whether the standby could take over. Requests a sync if its specs were changed or deleted at its site.
     async fn check_standby(&self, group: &Group, memory: &mut Memory) -> Result<()> {
         let report = self.exchange(group, None).await?;
@@ -228,15 +237,6 @@ impl Sites {
         self.submit(&group.key, SiteAction::Activate { generation: group.record.ownership.generation, node, epochs })
             .await
             .map(drop)
-    }
-
-    async fn retain_diverged(&self, group: &Group) -> Result<()> {
-        let (node, local) = self
-            .read(|state| (group.storage_node(state).filter(|it| state.nodes.contains_key(it)), group.local(state)));
-        if let Some(node) = node {
-            self.call_node::<()>(node, &NodeRequest::Retain(local)).await?;
-        }
-        self.submit(&group.key, SiteAction::Retained { generation: group.record.ownership.generation }).await.map(drop)
     }
 
     /// Deletes the machines, then the volumes once the machines are gone, then the group.
@@ -272,6 +272,10 @@ impl Sites {
             let message = format!("this site is not the primary of {}", group.key.name);
             return Err(Failure::new(codes::STALE_EPOCH, message).hint("smartnode standby list"));
         }
+        if self.has_joining_volumes(group) {
+            self.submit(&group.key, SiteAction::Extend).await?;
+        }
+        let group = &self.group(&group.key)?;
         if !job.kind.is_transfer {
             tokio::select! {
                 biased;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::model::{MachineRecord, Name};
+use fabric::model::{MachineRecord, Name, RolloutState};
 use fabric::{Digest, NodeId, codes};
 use raft_store::command::{Phase, PolicyKey, SITE_SAFETY_LEVEL, SiteGroup};
 use raft_store::state::State;
@@ -111,6 +111,7 @@ impl Group {
             cpu_millis: machines.iter().fold(0, |sum, it| sum.saturating_add(it.spec.resources.cpu_millis)),
             memory_bytes: machines.iter().fold(0, |sum, it| sum.saturating_add(it.spec.resources.memory_bytes)),
             constraints: machines.iter().flat_map(|it| it.spec.options.constraints.clone()).collect(),
+            options: state.standby_options(self.tenant(), &self.record),
         }
     }
 
@@ -132,6 +133,13 @@ impl Group {
             text.extend(state.variant_digests(&service.tenant, service.image).iter().skip(1).map(Digest::to_string));
         }
         Digest::of(text.as_bytes())
+    }
+
+    /// Whether a rolling update is adding a volume that has not joined the group yet. The standby would refuse the spec.
+    pub(crate) fn awaits_volumes(&self, state: &State) -> bool {
+        let mut services = self.record.machines.iter().filter_map(|name| state.service(self.tenant(), name));
+        services.any(|service| service.rollout.state == RolloutState::Running)
+            && !state.pending_site_volumes(self.tenant(), &self.record).is_empty()
     }
 
     /// Why this site could not start the group's machines now. Unknown while their volumes move within the site.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use fabric::model::{MachineRecord, MachineSpec, MaxLoss, Name};
+use fabric::model::{MachineRecord, MachineSpec, MaxLoss, Name, StandbyOptions, VolumeRecord};
 use fabric::{Digest, MachineId, NodeId, VolumeId, codes, random_bytes};
 use raft_store::command::{
-    Ownership, Phase, SITE_SAFETY_LEVEL, SiteAction, StandbyOffer, StandbySettings, StandbyVolume,
+    Command, Ownership, Phase, SITE_SAFETY_LEVEL, SiteAction, StandbyOffer, StandbySettings, StandbyVolume,
+    VolumeCommand,
 };
 use raft_store::policies::sites::group_key;
 use raft_store::state::Topic;
@@ -69,6 +70,7 @@ impl Sites {
                 let group = group?;
                 reply(self.read(|state| state.check_site_capacity(tenant, &group.record))?)
             }
+            GroupRequest::CheckOffer(offer) => reply(self.choose_node(reference, &offer).map(drop)?),
             GroupRequest::Prepare { ownership, running, checkpoints } => {
                 self.check_checkpoints(&group?, &checkpoints).await?;
                 reply(self.write(&write, &key, SiteAction::Prepare { id: *id, peer: ownership, running }).await?)
@@ -94,7 +96,7 @@ impl Sites {
     }
 
     /// The node on which the standby's machines would be scheduled now.
-    fn choose_node(&self, reference: &GroupRef, offer: &Offer) -> Result<NodeId> {
+    pub(super) fn choose_node(&self, reference: &GroupRef, offer: &Offer) -> Result<NodeId> {
         let mut spec = MachineSpec::new(reference.name.clone());
         (spec.resources.cpu_millis, spec.resources.memory_bytes) = (offer.cpu_millis, offer.memory_bytes);
         spec.options.constraints = offer.constraints.iter().take(CONSTRAINTS_MAX).cloned().collect();
@@ -125,7 +127,11 @@ impl Sites {
             None if offer.volumes.is_empty() => self.cluster.me(),
             None => self.choose_node(reference, &offer)?,
         };
-        let Offer { generation, machines, running, volumes, interval_ms, .. } = offer;
+        let kept = match &before {
+            Some(group) => self.delete_withdrawn_volumes(write, group, &offer).await?,
+            None => Vec::new(),
+        };
+        let Offer { generation, machines, running, volumes, interval_ms, options, .. } = offer;
         let removed = before
             .into_iter()
             .flat_map(|group| group.record.machines)
@@ -139,13 +145,75 @@ impl Sites {
             interval_ms: volume.interval_ms,
         });
         let (id, site) = (reference.id, parse_name("site", site)?);
-        let offer =
-            StandbyOffer { id, site, generation, machines, running, volumes: records.collect(), interval_ms, node };
-        self.write(write, &group_key(&reference.tenant, &reference.name), SiteAction::Offer(offer)).await?;
+        let (records, key) = (records.chain(kept).collect(), group_key(&reference.tenant, &reference.name));
+        let offer = StandbyOffer { id, site, generation, machines, running, volumes: records, interval_ms, node };
+        self.write(write, &key, SiteAction::Offer(offer)).await?;
+        if self.has_safety_level() {
+            self.set_options(write, &self.group(&key)?, options).await?;
+        }
         for volume in volumes {
             self.configure_volume(write, reference, volume).await?;
         }
         Ok(removed)
+    }
+
+    pub(crate) fn has_safety_level(&self) -> bool {
+        self.read(|state| state.settings.feature_level >= SITE_SAFETY_LEVEL)
+    }
+
+    /// Writes nothing if the options are unchanged, or the group has no volume to store them with.
+    pub(crate) async fn set_options(&self, write: &Write, group: &Group, options: StandbyOptions) -> Result<()> {
+        if group.record.volumes.is_empty() || self.options_of(group) == options {
+            return Ok(());
+        }
+        self.write(write, &group.key, SiteAction::SetOptions(options)).await
+    }
+
+    pub(crate) fn options_of(&self, group: &Group) -> StandbyOptions {
+        self.read(|state| state.standby_options(group.tenant(), &group.record))
+    }
+
+    /// Like [`Sites::set_options`], for one option and on this node's own behalf.
+    pub(crate) async fn set_wait_for_peer(&self, group: &Group, waits_for_peer: bool) -> Result<()> {
+        let current = self.options_of(group);
+        if group.record.volumes.is_empty() || current.waits_for_peer == waits_for_peer {
+            return Ok(());
+        }
+        self.submit(&group.key, SiteAction::SetOptions(StandbyOptions { waits_for_peer, ..current })).await.map(drop)
+    }
+
+    /// Deletes the standby's volumes that the primary no longer has, which retains them for seven days. Returns those
+    /// that a spec here still mounts.
+    async fn delete_withdrawn_volumes(
+        &self,
+        write: &Write,
+        group: &Group,
+        offer: &Offer,
+    ) -> Result<Vec<StandbyVolume>> {
+        let (own, tenant, mut kept) = (group.record.ownership, group.tenant(), Vec::new());
+        let is_current =
+            (own.phase, own.generation) == (Phase::Standby, offer.generation) && !group.record.has_diverged;
+        if !is_current || !self.has_safety_level() {
+            return Ok(kept);
+        }
+        let withdrawn: Vec<(VolumeRecord, bool)> = self.read(|state| {
+            let is_mounted = |volume: &VolumeRecord| {
+                let mut mounts = state.services_of(tenant).flat_map(|service| service.spec.machine.options.mounts());
+                !state.users_of(volume).is_empty() || mounts.any(|mount| mount.source == volume.name.as_str())
+            };
+            let mut volumes = state.site_volumes(tenant, &group.record);
+            volumes.retain(|volume| offer.volumes.iter().all(|offered| offered.name != volume.name));
+            volumes.into_iter().map(|volume| (volume.clone(), is_mounted(volume))).collect()
+        });
+        for (VolumeRecord { id, name, size_bytes, desired_copies, interval_ms, .. }, is_mounted) in withdrawn {
+            if is_mounted {
+                kept.push(StandbyVolume { id, name, size_bytes, copies: desired_copies, interval_ms });
+                continue;
+            }
+            let delete = VolumeCommand::Delete { tenant: tenant.clone(), name, expected_revision: None };
+            self.parts.requests.write(write, Command::Volume(Box::new(delete))).await?;
+        }
+        Ok(kept)
     }
 
     async fn configure_volume(&self, write: &Write, group: &GroupRef, offer: VolumeOffer) -> Result<()> {
@@ -176,7 +244,8 @@ impl Sites {
             tokio::time::timeout(ACTIVATION_WAIT, wait_for_topics(&self.cluster, &[Topic::Policies], is_settled)).await;
         let now = self.group(key)?;
         let specs = Some(self.read(|state| now.spec_version(state)));
-        Ok(Report { ownership: now.record.ownership, has_lost_volume: self.lost_volume(&now).is_some(), specs })
+        let (has_lost_volume, volume_count) = (self.lost_volume(&now).is_some(), now.record.volumes.len());
+        Ok(Report { ownership: now.record.ownership, has_lost_volume, specs, volume_count })
     }
 
     /// The checkpoint of each of the group's volumes at this site; `None` for one that is incomplete.
@@ -191,9 +260,9 @@ impl Sites {
         let deadline = tokio::time::Instant::now() + INSPECT_TIMEOUT * 4;
         loop {
             let stored = group.record.volumes.iter().zip(self.checkpoints(group).await?);
-            let matching =
-                stored.filter(|(name, it)| it.is_some_and(|it| expected.contains(&((*name).clone(), it.nonce))));
-            if matching.count() == group.record.volumes.len() {
+            let stored: Vec<(Name, u64)> = stored.filter_map(|(name, it)| Some((name.clone(), it?.nonce))).collect();
+            // A volume that the primary has deleted stays here while a stopped machine mounts it.
+            if stored.len() == group.record.volumes.len() && expected.iter().all(|it| stored.contains(it)) {
                 return Ok(());
             }
             if tokio::time::Instant::now() >= deadline {
@@ -220,8 +289,15 @@ impl Sites {
         let (node, local) = self.read(|state| (group.storage_node(state), group.local(state)));
         let volume = local.volumes.iter().find(|(_, other)| other == name).map(|(id, _)| *id);
         let (node, volume) = node.zip(volume).ok_or_else(|| Failure::not_found("volume", name))?;
-        self.open_node(node, &NodeRequest::Receive { index: local.index, volume, ancestry })
-            .await
-            .map(|((), pipe)| pipe)
+        // The copy for a move keeps no earlier checkpoints.
+        let options = (group.record.interval_ms > 0 && self.has_safety_level()).then(|| self.options_of(group));
+        let opened =
+            self.open_node(node, &NodeRequest::Receive { index: local.index, volume, ancestry, options }).await;
+        opened.map(|((), pipe)| pipe).map_err(|failure| match self.is_alive(node) {
+            true => failure,
+            false => Failure::unreachable(
+                "the standby's node is down; if it is lost, `smartnode node remove --force` there rebuilds the standby",
+            ),
+        })
     }
 }

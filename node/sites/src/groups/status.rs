@@ -164,7 +164,7 @@ mod tests {
     }
 
     fn report(phase: Phase, has_lost_volume: bool) -> Option<Report> {
-        Some(Report { ownership: group(phase, 0).ownership, has_lost_volume, specs: None })
+        Some(Report { ownership: group(phase, 0).ownership, has_lost_volume, specs: None, volume_count: 0 })
     }
 
     #[test]
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(alert(Phase::Standby, false, report(Phase::Primary, false)), None);
         assert_eq!(alert(Phase::Primary, false, report(Phase::Standby, false)), None);
         let ownership = Ownership { generation: 3, phase: Phase::Standby, attempt: 0 };
-        let newer = Some(Report { ownership, has_lost_volume: false, specs: None });
+        let newer = Some(Report { ownership, has_lost_volume: false, specs: None, volume_count: 0 });
         assert_eq!(alert(Phase::Primary, false, newer), Some(GroupAlert::PromotePeer));
     }
 }

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use fabric::VolumeId;
+use fabric::model::StandbyOptions;
 use futures_util::future::try_join_all;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
+use smartnode_storage::volumes::{CheckpointPolicy, Stamp};
 use smartnode_volumes::{Ancestry, SiteSender, SiteSync};
 
 use crate::handle::Sites;
@@ -17,6 +19,10 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn volume_ids(local: &LocalGroup) -> Vec<VolumeId> {
     local.volumes.iter().map(|(id, _)| *id).collect()
+}
+
+fn checkpoint_of(stamp: Stamp) -> Checkpoint {
+    Checkpoint { nonce: stamp.nonce, at_ms: Some(stamp.at_ms) }
 }
 
 impl Sites {
@@ -128,13 +134,24 @@ impl Sites {
         pipe::finish(pipe, result).await;
     }
 
-    pub(crate) async fn serve_receive(&self, index: u64, volume: VolumeId, sender: Option<Ancestry>, mut pipe: Pipe) {
+    pub(crate) async fn serve_receive(
+        &self,
+        (index, volume): (u64, VolumeId),
+        sender: Option<Ancestry>,
+        options: Option<StandbyOptions>,
+        mut pipe: Pipe,
+    ) {
         let mut prepared = self.catch_up(index).await;
         if let Some(sender) = sender.filter(|_| prepared.is_ok()) {
             prepared = self.parts.volumes.retain_superseded(volume, sender).await.map_err(Failure::from);
         }
         if let Err(failure) = prepared {
             return pipe::finish::<()>(pipe, Err(failure)).await;
+        }
+        if let Some(options) = options {
+            let policy =
+                CheckpointPolicy { count: options.checkpoint_count(), interval_ms: options.checkpoint_period_ms() };
+            self.parts.volumes.keep_standby_checkpoint(volume, policy).await;
         }
         if pipe::reply(&mut pipe, Ok(())).await.is_ok()
             && pipe::send(&mut pipe, &volume).await.is_ok()
@@ -146,11 +163,27 @@ impl Sites {
 
     pub(crate) async fn local_checkpoints(&self, local: &LocalGroup) -> Result<Vec<Option<Checkpoint>>> {
         let contents = self.parts.volumes.standby_contents(&volume_ids(local)).await?;
-        let checkpoint = |(_, stamp): (u64, Option<smartnode_storage::volumes::Stamp>)| Checkpoint {
+        let checkpoint = |(_, stamp): (u64, Option<Stamp>)| Checkpoint {
             nonce: stamp.map_or(0, |stamp| stamp.nonce),
             at_ms: stamp.map(|stamp| stamp.at_ms),
         };
         Ok(contents.into_iter().map(|content| content.map(checkpoint)).collect())
+    }
+
+    pub(crate) async fn local_history(&self, local: &LocalGroup) -> Result<Vec<Vec<Checkpoint>>> {
+        let mut lists = Vec::new();
+        for id in volume_ids(local) {
+            lists.push(self.parts.volumes.standby_checkpoints(id).await?.into_iter().map(checkpoint_of).collect());
+        }
+        Ok(lists)
+    }
+
+    pub(crate) async fn duplicate_locally(
+        &self,
+        volumes: Vec<(VolumeId, VolumeId)>,
+        nonce: Option<u64>,
+    ) -> Result<Checkpoint> {
+        self.parts.volumes.duplicate_standby(&volumes.into_iter().collect(), nonce).await.map(checkpoint_of)
     }
 
     pub(crate) async fn activate_locally(&self, local: &LocalGroup, should_verify: bool) -> Result<Vec<u64>> {

@@ -183,6 +183,15 @@ impl Sites {
         Ok((version, machines))
     }
 
+    /// Repeats the offer if the standby has volumes that this site has deleted. It removes them only once its specs no
+    /// longer mount them.
+    pub(super) async fn withdraw_volumes(&self, group: &Group, standby: Option<Report>) -> Result<()> {
+        if standby.is_some_and(|report| report.volume_count > group.record.volumes.len()) {
+            self.send_offer(group, false).await?;
+        }
+        Ok(())
+    }
+
     async fn send_workloads(&self, group: &Group, names: &[Name]) -> Result<()> {
         let remote = Remote { sites: self, site: group.site(), tenant: group.tenant() };
         for name in names {
@@ -209,8 +218,10 @@ impl Sites {
         let mut before = self.exchange(group, None).await?.specs;
         for _ in 0..SPEC_PASSES_MAX {
             let error = self.send_workloads(group, names).await.err();
-            let after = self.exchange(group, None).await?.specs;
+            let report = self.exchange(group, None).await?;
+            let after = report.specs;
             if error.is_some() || after == before {
+                self.withdraw_volumes(group, Some(report)).await?;
                 return Ok((after, error));
             }
             before = after;
@@ -255,8 +266,11 @@ impl Sites {
         if job.is_some() || sent.as_ref().is_none_or(|sent| sent.version != current || sent.is_retry_due()) {
             job.iter().for_each(|job| job.phase("sending images and specs", 0));
             let (version, workloads) = self.send_offer(group, job.is_some()).await?;
-            let (at_standby, error) = self.send_until_unchanged(group, &workloads).await?;
-            *sent = Some(SentSpecs { version, at: Instant::now(), error, at_standby });
+            *sent = None;
+            if job.is_some() || !self.read(|state| group.awaits_volumes(state)) {
+                let (at_standby, error) = self.send_until_unchanged(group, &workloads).await?;
+                *sent = Some(SentSpecs { version, at: Instant::now(), error, at_standby });
+            }
         }
         let error = sent.as_ref().and_then(|sent| sent.error.as_ref());
         if let Some(error) = error.filter(|_| job.is_some())
@@ -269,6 +283,8 @@ impl Sites {
         let mut sender = self.open_sender(group).await?;
         let start = self.sync_volumes(&mut sender, job).await?;
         drop(sender);
+        let store_error = self.mirror_group_stores(group).await.err();
+        let error = error.or(store_error.as_ref());
         self.confirm_sync(group, start.ok_or_else(|| too_slow(group))?, error).await?;
         error.filter(|_| job.is_some()).cloned().map_or(Ok(()), Err)
     }

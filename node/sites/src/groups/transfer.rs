@@ -36,8 +36,9 @@ impl Sites {
     async fn pre_copy(&self, group: &Group, job: &Job) -> Result<(Sender, Digest)> {
         job.phase("sending images and specs", 0);
         // The other site may not have learned yet that the last transfer has ended.
-        crate::remote::found(self.exchange(group, None).await)?;
+        let standby = crate::remote::found(self.exchange(group, None).await)?;
         let version = self.send_specs(group, true).await?;
+        self.withdraw_volumes(group, standby).await?;
         let asked = Instant::now();
         self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await?;
         let limit = job.kind.max_outage_ms.map(Duration::from_millis);
@@ -57,6 +58,12 @@ impl Sites {
         .await;
         converged.unwrap_or_else(|_| Err(forecast.limit_error()))?;
         forecast.warning().into_iter().for_each(|warning| job.report(Event::Note(warning)));
+        self.mirror_group_stores(group).await?;
+        // The groups of a unit stop together.
+        while !self.gates.may_stop(&group.key) {
+            sender.run(SendCommand::Sync).await?;
+            sleep(RETRY_DELAY).await;
+        }
         Ok((sender, version))
     }
 
@@ -116,6 +123,7 @@ impl Sites {
                 break nonces;
             }
         };
+        self.mirror_group_stores(&group).await?;
         let (running, checkpoints) =
             (group.record.running.clone(), group.record.volumes.iter().cloned().zip(nonces).collect());
         self.call::<()>(group.site(), &group.request(GroupRequest::Prepare { ownership, running, checkpoints }))

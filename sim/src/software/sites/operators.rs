@@ -247,7 +247,11 @@ impl<'a> Client<'a> {
                 sites.put_deployment(write, (tenant, SiteDeploymentKind::Service, service), request).await?;
             }
             Request::CreateStandby => {
-                let request = PutStandby { site: Site::Fra.name().to_owned(), every_ms: Some(STANDBY_INTERVAL_MS) };
+                let request = PutStandby {
+                    site: Site::Fra.name().to_owned(),
+                    every_ms: Some(STANDBY_INTERVAL_MS),
+                    ..PutStandby::default()
+                };
                 return sites.create_standby(write, (tenant, &name(DATABASE)), request).await.map(Some);
             }
             Request::DeleteStandby(group) => sites.end_standby(write, tenant, &name(group), true).await?,
