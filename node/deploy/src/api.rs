@@ -7,7 +7,8 @@ use std::time::Duration;
 use fabric::model::Name;
 use fabric::{Digest, codes};
 use raft_store::command::{DeployAction, DeploymentKey, DeploymentKind};
-use raft_store::state::{DeploymentRecord, is_deployment_name};
+use raft_store::policies::units::{Unit, UnitKind};
+use raft_store::state::{DeploymentRecord, State, is_deployment_name};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -44,6 +45,21 @@ fn project_key(tenant: &Name, name: &str) -> Result<DeploymentKey> {
         ));
     }
     Ok(DeploymentKey { tenant: tenant.clone(), kind: DeploymentKind::Project, name: name.to_owned() })
+}
+
+/// Fails at the standby's site of a project or app, whose primary would undo the change.
+fn check_primary(state: &State, key: &DeploymentKey) -> Result<()> {
+    let kind = if key.kind == DeploymentKind::App { UnitKind::App } else { UnitKind::Project };
+    let unit = Unit::new(&key.tenant, kind, &key.name);
+    let Some(record) = state.site_unit(&unit).filter(|_| state.is_unit_standby(&unit)) else { return Ok(()) };
+    let (site, verb) = (&record.value.site, if record.value.is_home { "failback" } else { "promote" });
+    if record.value.ownership.phase.is_transferring() {
+        return Err(
+            Failure::new(codes::MOVING, format!("{unit} is moving to site {site}")).hint("smartnode protect status")
+        );
+    }
+    Err(Failure::new("conflict", format!("{unit} runs at site {site}, and this site has its standby"))
+        .hint(format!("add `--site {site}` to change it there, or first run `smartnode protect {verb} {unit}`")))
 }
 
 fn read_job<'a>(context: &'a NodeDeployContext<'_>) -> DeployJob<'a> {
@@ -94,6 +110,7 @@ impl Deployer {
             {
                 return Ok(DeployOutcome::Started(Box::new(repeated)));
             }
+            self.cluster.ledger().read(|state| check_primary(state, &key))?;
             let existing = self.deployment(&key);
             let revision = existing.as_ref().map_or(0, |existing| existing.revision);
             if let Some(planned) = write.if_revision.filter(|planned| *planned != revision) {

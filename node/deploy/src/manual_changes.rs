@@ -39,8 +39,13 @@ pub(crate) fn check_previous_template(state: &State, service: &ServiceRecord) ->
 }
 
 impl Deployer {
+    /// A standby receives its specs and versions from the primary.
+    fn is_standby(&self, service: &ServiceRecord) -> bool {
+        self.cluster.ledger().read(|state| state.unit_of_service(service).is_some_and(|it| state.is_unit_standby(&it)))
+    }
+
     pub(crate) fn complete_manual_change(&self, before: &ServiceRecord, spec: &mut ServiceSpec, pull: bool) {
-        let Some(key) = project_key(before) else { return };
+        let Some(key) = project_key(before).filter(|_| !self.is_standby(before)) else { return };
         let has_new_image = (pull || spec.machine.image != before.spec.machine.image)
             && self.requests.image_digest(&before.tenant, &spec.machine.image) != before.image;
         let record = self.cluster.ledger().read(|state| {
@@ -59,7 +64,9 @@ impl Deployer {
     ) -> Result<()> {
         let is_manual =
             write.caller.fence.is_none() && !write.dry_run && before.record.template != after.record.template;
-        let Some(key) = project_key(&before.record).filter(|_| is_manual) else { return Ok(()) };
+        let Some(key) = project_key(&before.record).filter(|_| is_manual && !self.is_standby(&before.record)) else {
+            return Ok(());
+        };
         let [old, new] = [before, after].map(|view| to_json(&Service::from(view.clone()).spec.machine));
         let write = Write { idempotency: None, if_revision: None, ..write.clone() };
         let read = |state: &State| {

@@ -16,6 +16,11 @@ pub struct StampV1 {
 }
 
 impl StampV1 {
+    /// A stamp at `now_ms`, or later if it must be to follow `previous`.
+    pub(crate) fn after(previous: StampV1, now_ms: u64, node: u64) -> Self {
+        StampV1 { time: (now_ms << COUNTER_BITS).max(previous.time.saturating_add(1)), node }
+    }
+
     /// The wall-clock part of the stamp, in Unix milliseconds.
     pub fn ms(self) -> u64 {
         self.time >> COUNTER_BITS

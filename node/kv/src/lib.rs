@@ -13,6 +13,7 @@ mod history;
 pub mod http;
 pub mod limits;
 mod messages;
+mod mirror;
 pub mod namespace;
 mod replica;
 pub mod request;
@@ -25,6 +26,7 @@ mod tests;
 
 pub use backup::{KvExport, KvRestore};
 pub use messages::{PushV1, parse_store_id};
+pub use mirror::OwnWrites;
 pub use replica::{NOT_READY, Replica, ReplicaEnv};
 pub use standalone::standalone;
 pub use storage::DB_FILE;

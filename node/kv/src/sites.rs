@@ -19,7 +19,7 @@ use crate::storage::{Storage, Write};
 use crate::sync::{Counterpart, SiteCall, unexpected_response};
 
 /// Converts the other site's name or id of a store into the local id. Anything but a namespace of `store` means `store`.
-fn local_id(store: &str, foreign: &str) -> String {
+pub(crate) fn local_id(store: &str, foreign: &str) -> String {
     let name = foreign.rsplit('/').next().unwrap_or_default();
     match store.split_once('/') {
         Some((tenant, app)) if is_namespace_of(name, app) => format!("{tenant}/{name}"),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use fabric::BoxFuture;
 use raft_store::command::PolicyKey;
 use raft_store::policies::sites::link_key;
+use raft_store::policies::units::Unit;
 use raft_store::state::Topic;
 use smartnode_api_types::types::SiteState;
 use smartnode_cluster::poll_delay;
@@ -24,6 +25,7 @@ enum Duty {
     WatchLinks,
     Group(PolicyKey),
     Deployment(PolicyKey),
+    Unit(Unit),
 }
 
 impl Sites {
@@ -33,7 +35,8 @@ impl Sites {
             state.site_links().filter(|(_, it)| it.cluster.is_some()).map(|(site, _)| site.to_owned()).collect()
         });
         let groups: Vec<_> = self.read(|state| state.site_groups().map(|it| it.key.clone()).collect());
-        if linked.is_empty() && groups.is_empty() {
+        let units: Vec<Unit> = self.read(|state| state.site_units().collect());
+        if linked.is_empty() && groups.is_empty() && units.is_empty() {
             return None;
         }
         let (me, voters) = (self.cluster.me(), self.live_voters());
@@ -43,6 +46,7 @@ impl Sites {
         if self.cluster.ledger().status().leader == Some(me) {
             duties.push(Duty::WatchLinks);
             duties.extend(groups.into_iter().map(Duty::Group));
+            duties.extend(units.into_iter().map(Duty::Unit));
             self.read(|state| duties.extend(state.site_deployments().map(|it| Duty::Deployment(it.key.clone()))));
         }
         Some(duties)
@@ -53,6 +57,7 @@ impl Sites {
             Duty::Dial(site) => Box::pin(self.clone().dial_loop(site)),
             Duty::WatchLinks => Box::pin(self.clone().watch_links()),
             Duty::Group(key) => Box::pin(self.clone().run_group(key)),
+            Duty::Unit(unit) => Box::pin(self.clone().run_unit(unit)),
             Duty::Deployment(key) => Box::pin(self.clone().run_deployment(key)),
         }
     }

@@ -58,9 +58,9 @@ impl Unchecked {
         self.0.request.lane()
     }
 
-    /// The other site acts on the response to a group's request, so that must not come from a stale replica.
+    /// The other site acts on the response about a group or unit, so that must not come from a stale replica.
     pub(crate) fn needs_linearizable_read(&self) -> bool {
-        matches!(self.0.request, Request::Group(..))
+        matches!(self.0.request, Request::Group(..) | Request::Unit(..) | Request::Mirror { .. })
     }
 
     /// Fails unless the request would still get the rights of its earlier authorization.

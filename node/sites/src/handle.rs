@@ -22,6 +22,7 @@ use smartnode_volumes::VolumeManager;
 
 use crate::jobs::Mailboxes;
 use crate::link_table::LinkTable;
+use crate::units::gates::Gates;
 
 /// A problem's numbers are rewritten at most this often, since each change is a ledger write.
 const PROBLEM_UPDATE_INTERVAL_MS: u64 = 300_000;
@@ -37,6 +38,7 @@ pub struct SitesParts {
     pub volumes: Arc<VolumeManager>,
     pub kv: Arc<KvService>,
     pub ingress: Arc<Ingress>,
+    pub deployer: Arc<smartnode_deploy::Deployer>,
 }
 
 /// This node's part in the links to other sites.
@@ -45,6 +47,7 @@ pub struct Sites {
     pub(crate) parts: SitesParts,
     pub(crate) links: LinkTable,
     pub(crate) mailboxes: Mailboxes,
+    pub(crate) gates: Gates,
     /// When this node last wrote each status, for recent writes only.
     status_written_ms: Mutex<BTreeMap<PolicyKey, u64>>,
     api: OnceLock<Weak<dyn LocalApi>>,
@@ -61,15 +64,18 @@ fn is_update_due(old: &str, new: &str, age_ms: u64) -> bool {
 
 impl Sites {
     pub fn new(parts: SitesParts) -> Arc<Self> {
-        Arc::new_cyclic(|this| Sites {
+        let sites = Arc::new_cyclic(|this| Sites {
             cluster: parts.requests.cluster().clone(),
             parts,
             links: LinkTable::default(),
             mailboxes: Mailboxes::default(),
+            gates: Gates::default(),
             status_written_ms: Mutex::default(),
             api: OnceLock::new(),
             this: this.clone(),
-        })
+        });
+        sites.bind_start_gate();
+        sites
     }
 
     /// Sets the admin API that other sites call. It holds this handle, so the reference is weak.

@@ -41,14 +41,15 @@ impl Sites {
     pub(crate) async fn merge_store(&self, site: &str, (tenant, store): (&Name, &Name)) -> Result<()> {
         let sites = self.to_arc();
         let call = |kind: RpcKind, body: Vec<u8>| -> BoxFuture<std::result::Result<Vec<u8>, Refusal>> {
-            let (sites, site, key) = (sites.clone(), site.to_owned(), (tenant.clone(), store.clone()));
-            Box::pin(async move { sites.call_kv(&site, key, kind, &body).await.map_err(|failure| *failure.refusal) })
+            let (sites, site) = (sites.clone(), site.to_owned());
+            let request = Request::Kv { tenant: tenant.clone(), store: store.clone(), kind };
+            Box::pin(async move { sites.call_kv(&site, &request, &body).await.map_err(|failure| *failure.refusal) })
         };
         Ok(self.parts.kv.merge_with_site(tenant, store, &call).await?)
     }
 
-    async fn call_kv(&self, site: &str, (tenant, store): (Name, Name), kind: RpcKind, body: &[u8]) -> Result<Vec<u8>> {
-        let ((), mut pipe) = self.open(site, &Request::Kv { tenant, store, kind }).await?;
+    pub(crate) async fn call_kv(&self, site: &str, request: &Request, body: &[u8]) -> Result<Vec<u8>> {
+        let ((), mut pipe) = self.open(site, request).await?;
         let exchange = async {
             pipe::send_bytes(&mut pipe, body).await?;
             pipe::receive_result::<()>(&mut pipe).await?;
@@ -57,11 +58,19 @@ impl Sites {
         within(KV_TIMEOUT, "a key-value response", exchange).await.map_err(|failure| at_site(site, failure))
     }
 
-    /// Serves the message that follows [`Request::Kv`].
-    pub(crate) async fn serve_kv(&self, (tenant, store): (&Name, &Name), kind: RpcKind, mut pipe: Pipe) {
+    /// Serves the message that follows [`Request::Kv`] or [`Request::Mirror`].
+    pub(crate) async fn serve_kv(
+        &self,
+        (tenant, store): (&Name, &Name),
+        (kind, is_mirror): (RpcKind, bool),
+        mut pipe: Pipe,
+    ) {
         let served = async {
             let body = pipe::receive_bytes(&mut pipe, FRAME_BYTES_MAX).await?;
-            Ok(self.parts.kv.serve_site(tenant, store, kind, &body).await?)
+            match is_mirror {
+                true => self.serve_mirror((tenant, store), kind, &body).await,
+                false => Ok(self.parts.kv.serve_site(tenant, store, kind, &body).await?),
+            }
         };
         match within(KV_TIMEOUT, "a key-value message", served).await {
             Ok(response) => {

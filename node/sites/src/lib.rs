@@ -6,6 +6,7 @@
 //! | connections and their authentication | one voter per link dials; any voter accepts | `links` |
 //! | requests from another site | the voter that has the connection | `grant`, `serve` |
 //! | moves and standbys | the leader, and the node that has the volumes | `groups` |
+//! | standbys of whole projects and apps, and of key-value stores | the leader | `units` |
 //! | services, projects, apps and exports at other sites | the leader | `deployments` |
 //! | shared key-value stores of apps | the leader | `kv` |
 //! | connections to machines at other sites | any node, through a voter | `traffic` |
@@ -30,6 +31,7 @@ mod protocol;
 mod remote;
 mod serve;
 mod traffic;
+mod units;
 
 pub use api::routes;
 pub use handle::{Sites, SitesParts};

@@ -25,7 +25,7 @@ async fn serve(starting: Starting<Sites>, stream: StreamRequest) {
     let peer = stream.peer;
     let prepare = || {
         let request = pipe::decode(&stream.header).map_err(|failure| *failure.refusal)?;
-        if !matches!(request, NodeRequest::Relay { .. }) {
+        if !matches!(request, NodeRequest::Relay { .. } | NodeRequest::ConfirmStart { .. }) {
             require_voter(peer)?;
         }
         Ok((require_started(&starting)?, request))
@@ -47,11 +47,20 @@ impl Sites {
                 NodeRequest::Relay { site, lane } => self.relay(peer, &site, lane, pipe).await,
                 NodeRequest::Status => pipe::finish(pipe, Ok(self.links.statuses())).await,
                 NodeRequest::Job { group, kind } => self.serve_job(&group, kind, pipe).await,
+                NodeRequest::UnitJob { unit, kind } => self.serve_unit_job(&unit, kind, pipe).await,
                 NodeRequest::Send { site, group, generation, local } => {
                     self.serve_send((&site, &group, generation), &local, pipe).await
                 }
-                NodeRequest::Receive { index, volume, ancestry } => {
-                    self.serve_receive(index, volume, ancestry, pipe).await
+                NodeRequest::Receive { index, volume, ancestry, options } => {
+                    self.serve_receive((index, volume), ancestry, options, pipe).await
+                }
+                NodeRequest::Checkpoints(local) => pipe::finish(pipe, self.local_history(&local).await).await,
+                NodeRequest::Duplicate { volumes, nonce } => {
+                    pipe::finish(pipe, self.duplicate_locally(volumes, nonce).await).await
+                }
+                NodeRequest::ConfirmStart { volume } => pipe::finish(pipe, self.confirm_start(volume).await).await,
+                NodeRequest::Uptime => {
+                    pipe::finish(pipe, Ok(self.cluster.started_at().elapsed().as_millis() as u64)).await
                 }
                 NodeRequest::Inspect(local) => pipe::finish(pipe, self.local_checkpoints(&local).await).await,
                 NodeRequest::Activate { local, should_verify } => {

@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use fabric::model::Name;
+use fabric::model::{Name, StandbyOptions};
 use fabric::{ClusterId, Digest, MachineId, MoveId, TokenId, VolumeId};
 use raft_store::command::Ownership;
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,7 @@ use smartnode_volumes::Ancestry;
 
 use crate::jobs::JobKind;
 use crate::pipe;
+use crate::units::messages::{UnitRef, UnitRequest};
 
 /// The versions of the link protocol that this binary supports. Independent of the feature level, so that sites upgrade
 /// on their own.
@@ -120,6 +121,8 @@ pub(crate) struct Offer {
     pub cpu_millis: u32,
     pub memory_bytes: u64,
     pub constraints: Vec<String>,
+    #[serde(default, skip_serializing_if = "StandbyOptions::is_default")]
+    pub options: StandbyOptions,
 }
 
 /// A site's state of a group. Sites of version 0.5 send and read only the ownership.
@@ -132,6 +135,9 @@ pub(crate) struct Report {
     /// Changes with the specs that the site has.
     #[serde(default)]
     pub specs: Option<Digest>,
+    /// The number of the group's volumes at the site.
+    #[serde(default)]
+    pub volume_count: usize,
 }
 
 /// A request about a group.
@@ -145,6 +151,8 @@ pub(crate) enum GroupRequest {
     Exchange { ownership: Ownership, age_ms: Option<u64>, spec_error: Option<String> },
     /// Checks that the standby's machines could start now.
     CheckCapacity,
+    /// Checks that a node has capacity for a group that the receiver does not have yet.
+    CheckOffer(Offer),
     /// The first phase of a transfer. `checkpoints` has the nonce of each volume's final checkpoint.
     Prepare { ownership: Ownership, running: Vec<Name>, checkpoints: Vec<(Name, u64)> },
     /// The volume sync protocol follows. Sites of version 0.5 send no ancestry.
@@ -234,6 +242,14 @@ pub(crate) enum Request {
         store: Name,
         kind: u16,
     },
+    /// Like `Kv`, from the primary of a store to its standby.
+    Mirror {
+        tenant: Name,
+        store: Name,
+        generation: u64,
+        kind: u16,
+    },
+    Unit(UnitRef, UnitRequest),
 }
 
 impl Request {
@@ -242,6 +258,8 @@ impl Request {
             Request::Describe(_) => None,
             Request::Api(identity) => identity.tenant.as_ref(),
             Request::Group(GroupRef { tenant, .. }, _)
+            | Request::Unit(UnitRef { tenant, .. }, _)
+            | Request::Mirror { tenant, .. }
             | Request::Call { tenant, .. }
             | Request::Image { tenant, .. }
             | Request::ImageVariant { tenant, .. }
@@ -260,6 +278,8 @@ impl Request {
             Request::Image { .. }
             | Request::ImageVariant { .. }
             | Request::Kv { .. }
+            | Request::Mirror { .. }
+            | Request::Unit(_, UnitRequest::Attach { .. })
             | Request::Group(_, GroupRequest::Volume { .. }) => Lane::Bulk,
             _ => Lane::Control,
         }
@@ -357,10 +377,20 @@ pub(crate) enum NodeRequest {
         #[serde(flatten)]
         kind: JobKind,
     },
+    /// Like `Job`, for a unit.
+    UnitJob { unit: UnitRef, kind: JobKind },
     /// Connects the volumes to the standby. [`SendCommand`]s follow.
     Send { site: String, group: GroupRef, generation: u64, local: LocalGroup },
     /// The volume sync protocol follows.
-    Receive { index: u64, volume: VolumeId, ancestry: Option<Ancestry> },
+    Receive { index: u64, volume: VolumeId, ancestry: Option<Ancestry>, options: Option<StandbyOptions> },
+    /// Returns each volume's [`Checkpoint`]s, oldest first.
+    Checkpoints(LocalGroup),
+    /// Retains each volume's checkpoint under the id that it is paired with, and returns the [`Checkpoint`].
+    Duplicate { volumes: Vec<(VolumeId, VolumeId)>, nonce: Option<u64> },
+    /// Asks a voter whether the machines of a volume may start although the other site may have been promoted.
+    ConfirmStart { volume: VolumeId },
+    /// Returns the daemon's uptime in milliseconds.
+    Uptime,
     /// Returns the [`Checkpoint`] of each volume that is complete.
     Inspect(LocalGroup),
     /// Returns the volumes' new epochs.

@@ -181,7 +181,7 @@ impl Remote<'_> {
         Err(refused.unwrap_or_else(|| Failure::internal("a resource has no name")))
     }
 
-    async fn send_image(&self, name: &Name, digest: Digest) -> Result<()> {
+    pub(crate) async fn send_image(&self, name: &Name, digest: Digest) -> Result<()> {
         let mut remote = self.find(self.at(ops::GetImage::at, name)).await?.filter(|it| it["digest"] == json!(digest));
         if remote.is_none() {
             let request = Request::Image { tenant: self.tenant.clone(), name: name.clone(), digest };

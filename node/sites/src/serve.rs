@@ -21,6 +21,7 @@ use crate::kv::check_app_origin;
 use crate::link_table::SiteLimits;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Description, Lane, Request};
+use crate::units::stores::check_mirror;
 
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 const REQUESTS_PER_SECOND: u64 = 500;
@@ -43,6 +44,7 @@ pub(crate) enum Continuation {
         digest: Digest,
     },
     Kv(Name, Name, u16),
+    Mirror(Name, Name, u16),
 }
 
 pub(crate) fn reply<T: serde::Serialize>(value: T) -> Continuation {
@@ -129,6 +131,7 @@ impl Sites {
             }
             Request::Call { method, path, body, .. } => {
                 self.check_current()?;
+                let caller = &self.site_caller(granted, &method, &path, &body)?;
                 let method = method.parse().map_err(|_| Failure::invalid("method", &method, "an HTTP method"))?;
                 let body = if body.is_null() { Vec::new() } else { pipe::encode(&body) };
                 let target = ops::tenant_target(tenant.as_str(), &path);
@@ -161,6 +164,11 @@ impl Sites {
                 self.read(|state| check_app_origin(state, granted, &store))?;
                 Continuation::Kv(tenant.clone(), store, kind)
             }
+            Request::Mirror { store, generation, kind, .. } => {
+                self.read(|state| check_mirror(state, granted, &store, generation))?;
+                Continuation::Mirror(tenant.clone(), store, kind)
+            }
+            Request::Unit(unit, request) => Box::pin(self.serve_unit(granted, &unit, request)).await?,
         })
     }
 
@@ -233,7 +241,11 @@ impl Sites {
             }
             Continuation::Kv(tenant, store, kind) => {
                 let _permit = limits.requests.acquire().await;
-                self.serve_kv((&tenant, &store), kind, pipe).await;
+                self.serve_kv((&tenant, &store), (kind, false), pipe).await;
+            }
+            Continuation::Mirror(tenant, store, kind) => {
+                let _permit = limits.requests.acquire().await;
+                self.serve_kv((&tenant, &store), (kind, true), pipe).await;
             }
         }
     }

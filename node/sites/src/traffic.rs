@@ -123,7 +123,8 @@ impl Sites {
                     domains.iter().filter_map(|it| Domain::parse(it)).find(|it| it.host == host && it.path == path)
                 };
                 let backend = |machine: &MachineRecord| {
-                    let domain = route(&machine.spec.options.domains)?;
+                    let domain =
+                        route(&machine.spec.options.domains).filter(|_| !state.is_served_elsewhere(machine))?;
                     let port = domain.port.unwrap_or(EXPOSED_PORT);
                     let from_network = state.route_source(machine, &domain) == RouteSource::Network;
                     Some(Backend {
@@ -134,8 +135,9 @@ impl Sites {
                     })
                 };
                 let backends = state.machines_at(host).filter(|it| it.tenant == *tenant).filter_map(backend).collect();
-                let mut idle =
-                    state.scale_to_zero_services_at(host).filter(|it| it.tenant == *tenant && !it.options.stopped);
+                let mut idle = state
+                    .scale_to_zero_services_at(host)
+                    .filter(|it| it.tenant == *tenant && !it.options.stopped && state.serving_site(it).is_none());
                 (backends, idle.any(|service| route(&service.spec.machine.options.domains).is_some()))
             });
             self.read(|state| {

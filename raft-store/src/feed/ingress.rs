@@ -130,7 +130,8 @@ pub(super) fn machine_routes(state: &State, machine: &MachineRecord) -> Vec<(Ing
         return Vec::new();
     }
     let is_active = machine.desired == Desired::Running && !state.is_machine_draining(machine.id);
-    let node = machine.placement.filter(|_| is_active).map(|placement| placement.node);
+    let serves = || machine.spec.options.domains.is_empty() || !state.is_served_elsewhere(machine);
+    let node = machine.placement.filter(|_| is_active && serves()).map(|placement| placement.node);
     let share = state.service_of(machine.id).and_then(|service| service.spec.options.share);
     let routes = state.resolved_routes(&machine.spec, state.loopback_routes(machine));
     table_entries(routes, &machine.tenant, machine.id, node, share)
@@ -161,7 +162,7 @@ pub(super) fn placeholder_routes(state: &State, service: &ServiceRecord) -> Vec<
     let machine = if is_dormant(state, service) {
         routes.retain(|route| RouteOptions::parse(&route.options).is_ok_and(|it| !it.protections().is_empty()));
         DORMANT_MACHINE
-    } else if spec.scales_to_zero() && has_machines_soon(service) {
+    } else if spec.scales_to_zero() && has_machines_soon(service) && state.serving_site(service).is_none() {
         MachineId::default()
     } else {
         placeholder_id(service)

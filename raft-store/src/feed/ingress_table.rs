@@ -81,22 +81,22 @@ fn route_groups<'a>(
             by_host.entry(host).or_default().push(*login);
         }
     }
-    let machines = machines.map(|it| ([&[0][..], &it.id.0[..]].concat(), machine_routes(state, it)));
+    let machines = machines.map(|it| ([&[0][..], &it.id.0[..]].concat(), machine_routes(state, it), None));
     let services = services.map(|it| {
         let rank = match it.spec.scales_to_zero() {
             _ if is_dormant(state, it) => char::from(DORMANT_RANK),
             true => '1',
             false => '2',
         };
-        (format!("{rank}{}\0{}", it.tenant, it.name).into_bytes(), placeholder_routes(state, it))
+        (format!("{rank}{}\0{}", it.tenant, it.name).into_bytes(), placeholder_routes(state, it), Some(it))
     });
     let (allowed, mut groups) = (state.login_exception_filter(), Vec::new());
-    for (key, mut routes) in machines.chain(services).filter(|(_, routes)| !routes.is_empty()) {
+    for (key, mut routes, owner) in machines.chain(services).filter(|(_, routes, _)| !routes.is_empty()) {
         let mut logins = Vec::new();
         for (route, options) in &mut routes {
             *options = allowed(&route.tenant, &route.host, std::mem::take(options));
             let machine = state.machines.get(&route.machine);
-            state.add_route_sites(&route.tenant, &route.host, machine, options);
+            state.add_route_sites((&route.tenant, &route.host), machine, owner, options);
             if state.settings.feature_level >= APP_ROUTE_LEVEL && machine.is_some_and(|it| it.spec.options.engine) {
                 options.insert(0, ROUTE_APP_PREFIX);
             }

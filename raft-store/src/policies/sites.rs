@@ -2,9 +2,10 @@
 
 use fabric::model::Name;
 
+use super::units::Unit;
 use super::{Stored, stored, wrap};
 use crate::command::{
-    Command, Policy, PolicyCommand, PolicyKey, PolicyKind, SiteAction, SiteDeployment, SiteGroup, SiteLink,
+    Command, Policy, PolicyCommand, PolicyKey, PolicyKind, SiteAction, SiteDeployment, SiteGroup, SiteLink, SiteUnit,
 };
 use crate::state::{PolicyRecord, State};
 
@@ -18,6 +19,10 @@ pub fn group_key(tenant: &Name, name: &Name) -> PolicyKey {
 
 pub fn deployment_key(tenant: &Name, kind: &str, name: &str) -> PolicyKey {
     PolicyKey::new(PolicyKind::SiteDeployment, Some(tenant), &format!("{kind}/{name}"))
+}
+
+pub fn unit_key(unit: &Unit) -> PolicyKey {
+    PolicyKey::new(PolicyKind::SiteUnit, Some(&unit.tenant), &unit.to_string())
 }
 
 pub fn route_key(tenant: &Name, host: &str) -> PolicyKey {
@@ -36,7 +41,21 @@ fn read_deployment(record: &PolicyRecord) -> Option<Stored<'_, &SiteDeployment>>
     Some(stored(record, record.site_deployment()?))
 }
 
+fn read_unit(record: &PolicyRecord) -> Option<Stored<'_, &SiteUnit>> {
+    let Policy::SiteUnit(unit) = &record.policy else { return None };
+    Some(stored(record, &**unit))
+}
+
 impl State {
+    pub fn site_unit(&self, unit: &Unit) -> Option<Stored<'_, &SiteUnit>> {
+        read_unit(self.policies.get(&unit_key(unit))?)
+    }
+
+    /// The units of all tenants that exist at two sites.
+    pub fn site_units(&self) -> impl Iterator<Item = Unit> + '_ {
+        self.policies_of(PolicyKind::SiteUnit).filter_map(|it| Unit::parse(it.key.tenant.as_ref()?, &it.key.name))
+    }
+
     pub fn stored_site_link(&self, site: &str) -> Option<Stored<'_, &SiteLink>> {
         read_link(self.policies.get(&link_key(site))?)
     }
@@ -92,6 +111,11 @@ impl SiteAction {
     pub fn set_deployment(deployment: SiteDeployment, revision: u64) -> Self {
         let policy = (!deployment.targets.is_empty()).then(|| Policy::SiteDeployment(Box::new(deployment)));
         SiteAction::Set { policy, revision }
+    }
+
+    /// Replaces or deletes a unit's record. A change of its phase starts or stops its services.
+    pub fn set_unit(unit: Option<SiteUnit>, revision: u64) -> Self {
+        SiteAction::Set { policy: unit.map(|unit| Policy::SiteUnit(Box::new(unit))), revision }
     }
 
     /// Deletes the record if there are no sites.

@@ -157,16 +157,23 @@ impl State {
         command: &ServiceCommand,
     ) -> Result<Outcome, Refusal> {
         let is_standby = self.check_site_service(tenant, name, command)?;
-        match command {
-            ServiceCommand::Create(request) => self.create_service(tenant, name, request, is_standby),
+        self.check_unit_service((tenant, name), command)?;
+        let group_before = self.project_standby_key(tenant, name);
+        let outcome = match command {
+            ServiceCommand::Create(request) => self.create_service(tenant, name, request, is_standby)?,
             ServiceCommand::Change { change, expected_revision } => {
                 let outcome = self.change_service(tenant, name, change, *expected_revision)?;
                 self.switch_members(tenant, name, change);
-                Ok(outcome)
+                outcome
             }
-            ServiceCommand::Delete { expected_revision } => self.delete_service(tenant, name, *expected_revision),
-            ServiceCommand::Reconcile(steps) => self.reconcile_service(tenant, name, steps),
+            ServiceCommand::Delete { expected_revision } => self.delete_service(tenant, name, *expected_revision)?,
+            ServiceCommand::Reconcile(steps) => return self.reconcile_service(tenant, name, steps),
+        };
+        self.hold_unit_service(tenant, name);
+        if let Some(key) = group_before.or_else(|| self.project_standby_key(tenant, name)) {
+            self.touch_site_group(&key);
         }
+        Ok(outcome)
     }
 
     fn create_service(

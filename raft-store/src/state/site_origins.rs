@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::model::{Desired, MachineSpec, Name, SecretRef, ServiceChange, VolumeMount};
+use fabric::model::{Desired, ImageRecord, MachineSpec, Name, SecretRef, ServiceChange, VolumeMount};
 use fabric::{Digest, NodeId, Refusal, reason};
 
 use super::{PolicyRecord, State, changed_records};
@@ -15,6 +15,7 @@ use crate::command::{
     Actor, Command, ImageAction, Policy, PolicyKey, PolicyKind, SITE_ORIGIN_LABEL, SITE_SAFETY_LEVEL, SecretCommand,
     ServiceCommand, SiteGroup,
 };
+use crate::policies::units::{Unit, UnitKind};
 
 const VOLUME: &str = "volume";
 const SECRET: &str = "secret";
@@ -72,6 +73,16 @@ fn service_spec(command: &ServiceCommand) -> Option<&MachineSpec> {
     }
 }
 
+/// Whether a command writes a job that no deployment maintains. Such a job may mount the volumes of its unit's groups.
+fn is_unit_job(command: &ServiceCommand) -> bool {
+    let (ServiceCommand::Create(request) | ServiceCommand::Change { change: ServiceChange::Spec(request), .. }) =
+        command
+    else {
+        return false;
+    };
+    request.spec.job.is_some() && labelled_site(&request.spec.machine).is_none()
+}
+
 impl State {
     pub(super) fn has_site_safety(&self) -> bool {
         self.settings.feature_level >= SITE_SAFETY_LEVEL
@@ -106,6 +117,8 @@ impl State {
         for (workload, spec) in workloads.filter(|(_, spec)| depends_on(spec, kind, name)) {
             let group = self.site_group_of(tenant, workload).and_then(|record| record.site_group());
             let primary = group.filter(|it| !it.ownership.phase.is_owner()).map(|it| it.site.clone());
+            let unit = self.service(tenant, workload).and_then(|service| self.standby_unit_of(service));
+            let primary = primary.or(unit.filter(|it| !it.ownership.phase.is_owner()).map(|it| it.site.clone()));
             found.push(Dependent { name: workload.clone(), site: primary.or_else(|| labelled_site(spec)) });
         }
         found
@@ -176,6 +189,12 @@ impl State {
         volumes.find(is_foreign).map_or(Ok(()), |name| self.require_origin(&site, tenant, VOLUME, &name))
     }
 
+    /// Whether a mount refers to the standby of a volume whose primary is `site`.
+    fn is_part_volume(&self, site: &Name, tenant: &Name, mount: &VolumeMount) -> bool {
+        let volume = mount.volume().and_then(|name| self.volume_by_name(tenant, &name));
+        volume.is_some_and(|it| it.options.is_standby() && it.options.site.as_ref().is_some_and(|it| it.name == *site))
+    }
+
     /// Rejects a site's own write if it would replace or mount a resource of another origin.
     pub(super) fn check_site_origins(&self, actor: &Actor, command: &Command) -> Result<(), Refusal> {
         let Some(site) = acting_site(actor).filter(|_| self.has_site_safety()) else { return Ok(()) };
@@ -195,7 +214,10 @@ impl State {
             // A standby can mount only the volumes of its group.
             Command::Service { tenant, name, command } if self.site_group_of(tenant, name).is_none() => {
                 let mut mounts = service_spec(command).into_iter().flat_map(|spec| spec.options.mounts());
-                mounts.try_for_each(|mount| self.check_site_mount(&site, tenant, name, &mount))
+                let is_shared = |mount: &VolumeMount| is_unit_job(command) && self.is_part_volume(&site, tenant, mount);
+                mounts.try_for_each(|it| {
+                    if is_shared(&it) { Ok(()) } else { self.check_site_mount(&site, tenant, name, &it) }
+                })
             }
             _ => Ok(()),
         }
@@ -344,10 +366,30 @@ impl State {
     pub(super) fn hand_over_origins(&mut self, tenant: &Name, group: &SiteGroup) {
         let services = group.machines.iter().filter_map(|name| self.service(tenant, name)).map(|it| &it.spec.machine);
         let specs = self.site_machines(tenant, group).into_iter().map(|it| &it.spec).chain(services);
-        for key in specs.flat_map(|spec| image_and_secrets(tenant, spec)).collect::<Vec<_>>() {
+        let keys = specs.flat_map(|spec| image_and_secrets(tenant, spec)).collect();
+        self.add_origin(keys, &group.site);
+    }
+
+    /// Like [`State::hand_over_origins`], for a unit's ungrouped services and an app's versions.
+    pub(super) fn hand_over_unit_origins(&mut self, unit: &Unit, site: &Name) {
+        let (tenant, services) = (&unit.tenant, self.ungrouped_services(unit));
+        let mut keys: Vec<_> = services.iter().flat_map(|it| image_and_secrets(tenant, &it.spec.machine)).collect();
+        keys.extend(self.app_images(unit).into_iter().map(|image| origin_key(tenant, IMAGE, &image.name)));
+        self.add_origin(keys, site);
+    }
+
+    /// The images that hold the versions of an app. Empty for other units.
+    pub fn app_images(&self, unit: &Unit) -> Vec<&ImageRecord> {
+        let prefix = format!("app-{}-", unit.name);
+        let is_version = |name: &Name| name.as_str().strip_prefix(&prefix).is_some_and(|it| it.parse::<u32>().is_ok());
+        self.images_of(&unit.tenant).filter(|it| unit.kind == UnitKind::App && is_version(&it.name)).collect()
+    }
+
+    fn add_origin(&mut self, keys: Vec<PolicyKey>, site: &Name) {
+        for key in keys {
             let known = self.origins(&key);
-            if self.resource_exists(&key) && known.is_none_or(|it| !it.is_empty() && !it.contains(&group.site)) {
-                let sites = known.unwrap_or_default().iter().chain([&group.site]).cloned().collect();
+            if self.resource_exists(&key) && known.is_none_or(|it| !it.is_empty() && !it.contains(site)) {
+                let sites = known.unwrap_or_default().iter().chain([site]).cloned().collect();
                 self.set_origins(key, sites);
             }
         }

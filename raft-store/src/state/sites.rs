@@ -1,5 +1,7 @@
 //! Links to other sites, and the deployments and routes that use them. Groups are in [`super::site_groups`].
 
+mod units;
+
 use fabric::model::{Domain, MachineRecord, Name, ServiceRecord};
 use fabric::{Refusal, reason};
 
@@ -39,7 +41,7 @@ impl State {
     }
 
     pub(super) fn has_site_records(&self) -> bool {
-        let kinds = [PolicyKind::SiteLink, PolicyKind::SiteGroup, PolicyKind::SiteOrigin];
+        let kinds = [PolicyKind::SiteLink, PolicyKind::SiteGroup, PolicyKind::SiteOrigin, PolicyKind::SiteUnit];
         kinds.into_iter().any(|kind| self.policies_of(kind).next().is_some())
     }
 
@@ -65,7 +67,8 @@ impl State {
             };
             return self.apply_site_group(actor, (tenant, key), action);
         };
-        if !matches!(key.kind, PolicyKind::SiteLink | PolicyKind::SiteDeployment | PolicyKind::SiteRoute) {
+        use PolicyKind as Kind;
+        if !matches!(key.kind, Kind::SiteLink | Kind::SiteDeployment | Kind::SiteRoute | Kind::SiteUnit) {
             return invalid();
         }
         super::check_revision(Some(*revision), self.policies.get(key).map_or(0, |record| record.revision))?;
@@ -77,6 +80,7 @@ impl State {
             return Ok(());
         };
         match policy {
+            Policy::SiteUnit(unit) => return self.put_site_unit(actor, key, unit),
             Policy::SiteLink(link) => self.check_link(&key.name, link)?,
             Policy::SiteDeployment(it) => it.targets.iter().try_for_each(|it| self.check_linked(&it.site))?,
             Policy::SiteRoute(sites) => sites.iter().try_for_each(|site| self.check_linked(site))?,
@@ -165,12 +169,20 @@ impl State {
 
     pub(crate) fn has_fallback_sites(&self, service: &ServiceRecord) -> bool {
         let mut domains = service.spec.machine.options.domains.iter().filter_map(|text| Domain::parse(text));
-        domains.any(|domain| !self.fallback_sites(&service.tenant, &domain.host).is_empty())
+        domains.any(|it| {
+            !self.fallback_sites(&service.tenant, &it.host).is_empty() || self.serving_site(service).is_some()
+        })
     }
 
     /// Appends the other sites that serve a route to its options: the site that has taken over the machine, the one
-    /// that runs its service's overflow, and the domain's fallbacks.
-    pub(crate) fn add_route_sites(&self, tenant: &Name, host: &str, machine: Option<&MachineRecord>, out: &mut String) {
+    /// that runs its service's overflow, and the domain's fallbacks. `owner` is the service of a route without a machine.
+    pub(crate) fn add_route_sites(
+        &self,
+        (tenant, host): (&Name, &str),
+        machine: Option<&MachineRecord>,
+        owner: Option<&ServiceRecord>,
+        out: &mut String,
+    ) {
         if self.site_links().next().is_none() {
             return;
         }
@@ -183,9 +195,8 @@ impl State {
         let targets = deployment.into_iter().flat_map(|deployment| &deployment.targets);
         let overflow = targets.filter(|it| it.mode == TargetMode::Overflow && it.replicas > 0 && it.error.is_none());
         let mut sites: Vec<String> = overflow.map(|target| format!("{ROUTE_SITE_ACTIVE}{}", target.site)).collect();
-        sites.extend(
-            group.map(|group| &group.site).into_iter().chain(self.fallback_sites(tenant, host)).map(Name::to_string),
-        );
+        let primary = group.map(|group| &group.site).or_else(|| self.serving_site(service.or(owner)?));
+        sites.extend(primary.into_iter().chain(self.fallback_sites(tenant, host)).map(Name::to_string));
         if !sites.is_empty() {
             out.push(ROUTE_SITES_SEPARATOR);
             out.push_str(&sites.join(" "));

@@ -17,8 +17,8 @@ use smartnode_tests::{Cluster, poll};
 
 use crate::retained_volumes::wait_retained;
 
-const DOMAIN: &str = "shop.example.org";
-const HEALTH_PATH: &str = "/.well-known/smartnode-health";
+pub(crate) const DOMAIN: &str = "shop.example.org";
+pub(crate) const HEALTH_PATH: &str = "/.well-known/smartnode-health";
 const TENANT_PATH: &str = "/v1/tenants/default";
 const DISK_MIB: u32 = 256;
 /// Enough for the node to accept machines, but not for the volume of [`BLOB_MIB`].
@@ -26,13 +26,13 @@ const FREE_MIB: u64 = 20;
 const BLOB_MIB: u64 = 24;
 
 /// An HTTP server on port 80 that responds with the content of `/word`, or with `unmarked`.
-const SERVER: &str = r#"$SIG{TERM} = sub { exit }; $SIG{PIPE} = "IGNORE"; socket(S, 2, 1, 0); setsockopt(S, 1, 2, 1);
+pub(crate) const SERVER: &str = r#"$SIG{TERM} = sub { exit }; $SIG{PIPE} = "IGNORE"; socket(S, 2, 1, 0); setsockopt(S, 1, 2, 1);
     bind(S, pack("Sna12", 2, 80, "")) && listen(S, 99) or die $!; $SIG{CHLD} = "IGNORE";
     while (1) { accept(C, S) or next; if (fork) { close C; next } close S; while (<C>) { last if /^\r?$/ }
     $word = open(W, "/word") ? <W> : "unmarked"; chomp $word;
     syswrite(C, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n$word"); exit }"#;
 /// Prints the response of port 80 on the host that its argument names.
-const CLIENT: &str = r#"alarm 5; socket(S, 2, 1, 0); connect(S, pack("Sna4x8", 2, 80, scalar gethostbyname $ARGV[0])) or die;
+pub(crate) const CLIENT: &str = r#"alarm 5; socket(S, 2, 1, 0); connect(S, pack("Sna4x8", 2, 80, scalar gethostbyname $ARGV[0])) or die;
     syswrite(S, "GET / HTTP/1.0\r\n\r\n"); @lines = <S>; print $lines[-1]"#;
 
 pub(crate) fn pack_image(sites: &TwoSites) {
@@ -63,13 +63,13 @@ fn names(sites: &TwoSites, at: usize, kind: &str) -> Vec<String> {
 }
 
 /// Requests a path from a site's ingress. Returns the body and the status, which is `000` without a response.
-fn request(sites: &TwoSites, at: usize, path: &str) -> String {
+pub(crate) fn request(sites: &TwoSites, at: usize, path: &str) -> String {
     let (host, url) = (format!("Host: {DOMAIN}"), format!("http://{}{path}", sites.lab.host(at).address));
     let flags = ["--silent", "--noproxy", "*", "--max-time", "60", "--write-out", " %{http_code}", "--header"];
     sites.run_on(at, "curl", &[&flags[..], &[&host, &url]].concat()).stdout
 }
 
-fn wait_status(sites: &TwoSites, at: usize, path: &str, status: &str) {
+pub(crate) fn wait_status(sites: &TwoSites, at: usize, path: &str, status: &str) {
     wait_eq(status, || request(sites, at, path).rsplit(' ').next().unwrap_or_default().to_owned());
 }
 

@@ -1,6 +1,7 @@
 //! The admin API for sites.
 
-mod deployments;
+mod checkpoints;
+pub(crate) mod deployments;
 mod links;
 mod standbys;
 
@@ -21,7 +22,6 @@ use smartnode_api_types::types::{
 
 use crate::access::{calling_site, check_outgoing, is_local_name, local_name};
 use crate::deployments::plan::Deployment;
-use crate::groups::record::Group;
 use crate::handle::Sites;
 use crate::pipe;
 use crate::protocol::{Identity, Request};
@@ -94,6 +94,8 @@ pub fn routes(handle: &Weak<Sites>) -> Vec<Route> {
         bind_method(ops::GetStandby, handle, Sites::get_standby),
         bind_method(ops::PutStandby, handle, Sites::put_standby),
         bind_method(ops::PromoteStandby, handle, Sites::promote_standby),
+        bind_method(ops::ListStandbyCheckpoints, handle, Sites::list_checkpoints),
+        bind_method(ops::CloneStandby, handle, Sites::start_clone),
         bind_method(ops::DeleteStandby, handle, Sites::delete_standby),
     ]
 }
@@ -251,15 +253,8 @@ impl Sites {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         self.parts.requests.prepare_read(&read).await?;
         self.parts.requests.check_tenant(tenant)?;
-        let groups: Vec<Group> = self.read(|state| {
-            let records = state.site_groups().filter(|it| it.key.tenant.as_ref() == Some(tenant));
-            records.filter_map(|record| Group::read(state, record.key).ok()).collect()
-        });
-        let mut views = Vec::new();
-        for group in &groups {
-            views.push((group.key.name.clone(), self.standby_view(group).await));
-        }
-        let page = self.parts.requests.paginate(&query, views.into_iter());
+        let views = self.standbys(tenant).await.into_iter().map(|view| (view.name.clone(), view));
+        let page = self.parts.requests.paginate(&query, views);
         Ok(Json(List::from_page(page, |it| it.name.clone())))
     }
 

@@ -99,7 +99,12 @@ impl Sites {
             _ if peer.role == Role::Voter => true,
             Request::Ingress { tenant, host, .. } => {
                 let is_tenants = |machine: &fabric::model::MachineRecord| machine.tenant == *tenant;
-                !state.fallback_sites(tenant, host).is_empty() || state.machines_at(host).any(is_tenants)
+                let is_away = |service: &&fabric::model::ServiceRecord| {
+                    service.tenant == *tenant && state.serving_site(service).is_some()
+                };
+                !state.fallback_sites(tenant, host).is_empty()
+                    || state.services_at(host).iter().any(is_away)
+                    || state.machines_at(host).any(is_tenants)
             }
             Request::Group(group, GroupRequest::Volume { name, .. }) => {
                 state.volume_by_name(&group.tenant, name).and_then(|it| it.primary).is_some_and(|it| it.node == peer.id)

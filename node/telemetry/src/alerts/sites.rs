@@ -16,7 +16,23 @@ const LINK_FAILURE_GRACE_MS: u64 = 60_000;
 pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     let links = state.stored_site_links().filter_map(|link| link_alert(state, link, now_ms));
     let groups = state.site_groups().filter_map(|group| group_alert(state, group));
-    links.chain(groups).chain(state.site_deployments().filter_map(deployment_alert)).collect()
+    let backups = state.site_groups().flat_map(|group| stopped_backup_alerts(state, group));
+    links.chain(groups).chain(backups).chain(state.site_deployments().filter_map(deployment_alert)).collect()
+}
+
+/// A volume's own backup schedule stays at this site, and runs only while this is the primary.
+fn stopped_backup_alerts(state: &State, group: Stored<'_, &SiteGroup>) -> Vec<Alert> {
+    let is_away = group.value.ownership.phase == Phase::Standby;
+    let volumes = group.key.tenant.iter().filter(|_| is_away).flat_map(|it| state.site_volumes(it, group.value));
+    let alert = |volume: &VolumeRecord| {
+        let reason = format!(
+            "its scheduled backups have stopped, because its primary is now at site {}; schedule them there, and remove \
+             this schedule",
+            group.value.site
+        );
+        Alert::for_volume(volume, "backups-stopped", reason, &format!("volume backup {} --every never", volume.name))
+    };
+    volumes.filter(|volume| volume.backup.is_some()).map(alert).collect()
 }
 
 pub(super) fn retention_alerts(state: &State, observed: &Observed) -> Vec<Alert> {

@@ -54,7 +54,7 @@ impl State {
     }
 
     /// Assigns unscheduled machines to `node`. Returns the result for the first one.
-    pub(super) fn place_together(&mut self, machines: &[MachineId], node: NodeId) -> PlaceResult {
+    pub(in crate::state) fn place_together(&mut self, machines: &[MachineId], node: NodeId) -> PlaceResult {
         let assigned = machines.iter().map(|id| {
             let had_disk = self.machines.get(id).is_some_and(|machine| machine.epoch > 0);
             (*id, None, had_disk)

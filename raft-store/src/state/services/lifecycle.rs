@@ -3,7 +3,9 @@
 //! A stopped service keeps its machines, and with them their disks, addresses, ports and domains. Its spec can still
 //! change, but takes effect only when the service starts again.
 
-use fabric::model::{Desired, Name, Rollout, RolloutState, SecretRef, ServiceChange, ServiceMember, ServiceRecord};
+use fabric::model::{
+    Desired, JobRun, Name, Rollout, RolloutState, SecretRef, ServiceChange, ServiceMember, ServiceRecord,
+};
 use fabric::{MachineId, Refusal, reason};
 
 use crate::codes;
@@ -100,13 +102,40 @@ impl State {
         }
     }
 
-    /// Starts or stops a service, if there is one with this name, for a change of its group's site.
+    /// Starts or stops a service, if there is one with this name, for a change of its site.
     pub(in crate::state) fn switch_service(&mut self, tenant: &Name, name: &Name, runs: bool) {
-        if self.service(tenant, name).is_some() {
-            let change = if runs { ServiceChange::Start } else { ServiceChange::Stop { force: false } };
-            // Fails only for a job, which no group has.
-            let _ = self.change_service(tenant, name, &change, None);
-            self.switch_members(tenant, name, &change);
+        match self.service(tenant, name) {
+            Some(service) if service.spec.job.is_some() => self.switch_job(service.clone(), runs),
+            Some(_) => {
+                let change = if runs { ServiceChange::Start } else { ServiceChange::Stop { force: false } };
+                // Fails only for a job.
+                let _ = self.change_service(tenant, name, &change, None);
+                self.switch_members(tenant, name, &change);
+            }
+            None => {}
+        }
+    }
+
+    /// Suspends or resumes a job. Runs that were due meanwhile belong to the other site, and are not made up.
+    fn switch_job(&mut self, mut job: ServiceRecord, runs: bool) {
+        if job.options.stopped != runs {
+            return;
+        }
+        let (now_ms, machines) = (self.now_ms(), job.members.keys().copied().collect::<Vec<_>>());
+        if job.runs.is_empty() && job.spec.job.as_ref().is_some_and(|it| it.schedule.is_none()) {
+            job.add_run(JobRun { due_ms: now_ms, started_ms: now_ms, ..JobRun::default() });
+        }
+        for run in job.runs.iter_mut().filter(|run| run.ended_ms.is_none()) {
+            // A run without attempts counts as skipped, and raises no alert.
+            (run.ended_ms, run.attempts) = (Some(now_ms), 0);
+            run.failure = Some(self.reason_text(reason!(RunAtOtherSite)));
+        }
+        (job.options.stopped, job.rollout.since_ms) = (!runs, now_ms);
+        (job.revision, job.step_count) = (self.revision(), job.step_count + 1);
+        self.put_service(job);
+        for id in machines {
+            // Fails only if the machine is already being deleted.
+            let _ = self.set_desired(id, Desired::Deleted, None, None);
         }
     }
 

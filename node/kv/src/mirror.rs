@@ -1,0 +1,205 @@
+//! Mirrors an app's stores to a standby at another site, using the messages of [`crate::sync`].
+//!
+//! The primary never takes an entry from the standby. The standby adopts the primary's entries with their stamps, so
+//! equal stores have equal checksums. Where its own entry is newer, it writes a *substitute*: the primary's content
+//! under a later stamp, since its other replicas would otherwise restore the old entry. Values that the primary never
+//! had are first copied to a retained store.
+
+use std::time::Duration;
+
+use fabric::{BoxFuture, NodeId, Refusal, RpcKind, wire};
+
+use crate::clock::StampV1;
+use crate::digest::key_hash;
+use crate::entry::{EntryHeaderV1, EntryV1};
+use crate::messages::{EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PUSH, PushV1, decode_message};
+use crate::replica::{NOT_READY, Replica};
+use crate::sites::local_id;
+use crate::sync::SiteCall;
+
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+const RETAINED_INFIX: &str = "-retained-";
+const LABEL_CHARS_MAX: usize = 30;
+
+/// Identifies the writes of this site that the other one may lack.
+#[derive(Debug, Clone, Default)]
+pub struct OwnWrites {
+    pub nodes: Vec<NodeId>,
+    /// When the last complete mirror to the other site started, in Unix milliseconds; 0 for never.
+    pub sent_ms: u64,
+}
+
+impl OwnWrites {
+    fn is_unsent(&self, stamp: StampV1) -> bool {
+        stamp.ms() >= self.sent_ms && self.nodes.iter().any(|node| node.0[..8] == stamp.node.to_be_bytes())
+    }
+}
+
+fn short_hash(text: &str) -> String {
+    blake3::hash(text.as_bytes()).to_hex()[..8].to_owned()
+}
+
+/// The id of the store that retains values of `store`, which is `app` or one of its namespaces.
+fn retained_id(app: &str, store: &str) -> String {
+    let (tenant, name) = store.split_once('/').unwrap_or(("", store));
+    let label: String = name.chars().take(LABEL_CHARS_MAX).collect();
+    format!("{tenant}/{label}{RETAINED_INFIX}{}{}", short_hash(store), short_hash(app))
+}
+
+/// The writes that give a standby the primary's entries.
+#[derive(Debug, Default)]
+struct Replacement {
+    entries: Vec<EntryV1>,
+    retained: Vec<EntryV1>,
+}
+
+impl Replacement {
+    /// Replaces `old`. `new` is `None` if the primary has no entry for the key.
+    fn add(&mut self, old: EntryV1, new: Option<EntryV1>, own: &OwnWrites, now_ms: u64) {
+        let is_superseded = new.as_ref().is_some_and(|new| new.head.stamp >= old.head.stamp);
+        let is_same = new.as_ref().is_some_and(|it| it.value == old.value && it.head.metadata == old.head.metadata);
+        let origin = new.as_ref().map_or(0, |new| key_hash(&new.key, new.head.stamp));
+        let deletion = || EntryV1 { key: old.key.clone(), head: EntryHeaderV1::default(), value: None };
+        let mut new = new.unwrap_or_else(deletion);
+        if !is_superseded {
+            new.head.stamp = StampV1::after(old.head.stamp, now_ms, origin);
+        }
+        // Keeps a tombstone from being dropped before it has replaced the value.
+        new.head.replaced_expiry_ms = new.head.replaced_expiry_ms.max(old.head.lives_until_ms());
+        self.entries.push(new);
+        if old.head.is_live(now_ms) && !is_same && (!is_superseded || own.is_unsent(old.head.stamp)) {
+            let stamp = StampV1::after(old.head.stamp, now_ms, old.head.stamp.node);
+            let expires_ms = Some(old.head.lives_until_ms().min(now_ms + RETENTION.as_millis() as u64));
+            let head = EntryHeaderV1 { stamp, expires_ms, replaced_expiry_ms: 0, ..old.head };
+            self.retained.push(EntryV1 { key: old.key, head, value: old.value });
+        }
+    }
+}
+
+impl Replica {
+    /// Makes another site's store and its namespaces equal to this one's.
+    pub async fn mirror_to_site(&self, store: &str, site: SiteCall<'_>) -> Result<(), Refusal> {
+        self.wait_until_synced().await?;
+        if !self.is_complete() {
+            return Err(Refusal::new(NOT_READY, "this node's key-value stores are outdated"));
+        }
+        let one_way = |kind: RpcKind, body: Vec<u8>| -> BoxFuture<Result<Vec<u8>, Refusal>> {
+            let response = site(kind, body);
+            Box::pin(async move {
+                let bytes = response.await?;
+                if kind != EXCHANGE {
+                    return Ok(bytes);
+                }
+                let response: ExchangeResponseV1 = decode_message(&bytes)?;
+                Ok(wire::encode(&ExchangeResponseV1 { entries: Vec::new(), ..response }))
+            })
+        };
+        self.merge_with_site(store, &one_way).await
+    }
+
+    /// Fetches the writes that only other replicas have, before the last mirror of a move.
+    pub async fn catch_up(&self) -> Result<(), Refusal> {
+        self.sync_once().await
+    }
+
+    /// Serves one message of [`Replica::mirror_to_site`].
+    pub async fn serve_mirror(
+        &self,
+        app: &str,
+        own: &OwnWrites,
+        kind: RpcKind,
+        body: &[u8],
+    ) -> Result<Vec<u8>, Refusal> {
+        self.wait_until_synced().await?;
+        let (now_ms, mut replacement) = (self.env().now_ms(), Replacement::default());
+        let (store, response) = match kind {
+            PUSH => {
+                let PushV1 { store, entries } = decode_message(body)?;
+                let store = local_id(app, &store);
+                for new in entries {
+                    let key = std::slice::from_ref(&new.key);
+                    match self.with_storage(|storage| storage.read_entries(&store, key))?.pop() {
+                        Some(old) => replacement.add(old, Some(new), own, now_ms),
+                        None => replacement.entries.push(new),
+                    }
+                }
+                (store, Vec::new())
+            }
+            EXCHANGE => {
+                let request: ExchangeRequestV1 = decode_message(body)?;
+                let request = ExchangeRequestV1 { store: local_id(app, &request.store), ..request };
+                let mut response = self.with_storage(|storage| storage.exchange(&request))?;
+                for old in std::mem::take(&mut response.entries) {
+                    match request.versions.iter().find(|version| version.key == old.key) {
+                        Some(version) if old.head.stamp.node == key_hash(&old.key, version.stamp) => {}
+                        Some(_) => response.wanted.push(old.key),
+                        None if old.head.is_live(now_ms) => replacement.add(old, None, own, now_ms),
+                        None => {}
+                    }
+                }
+                (request.store, wire::encode(&response))
+            }
+            _ => return self.serve_site(app, kind, body).await,
+        };
+        if !replacement.retained.is_empty() {
+            let (retained, keys) = (retained_id(app, &store), replacement.retained.len());
+            self.merge_foreign(&retained, replacement.retained).await?;
+            tracing::warn!(%store, %retained, keys, "retained key-value entries that the primary's site lacks");
+        }
+        if !replacement.entries.is_empty() {
+            self.merge_foreign(&store, replacement.entries).await?;
+        }
+        Ok(response)
+    }
+
+    /// The names of the stores that retain values of an app's stores.
+    pub fn retained_stores(&self, app: &str) -> Result<Vec<String>, Refusal> {
+        let suffix = short_hash(app);
+        let ids = self.store_sizes()?.into_iter().map(|(id, _)| id);
+        let ids = ids.filter(|id| id.contains(RETAINED_INFIX) && id.ends_with(&suffix));
+        Ok(ids.filter_map(|id| Some(id.split_once('/')?.1.to_owned())).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 1_000_000;
+    const OWN_NODE: u64 = u64::from_be_bytes([1; 8]);
+
+    fn entry(value: &str, at_ms: u64, node: u64) -> EntryV1 {
+        let (stamp, length) = (StampV1::after(StampV1::default(), at_ms, node), Some(value.len() as u32));
+        let head = EntryHeaderV1 { stamp, length, ..EntryHeaderV1::default() };
+        EntryV1 { key: "key".to_owned(), head, value: Some(value.into()) }
+    }
+
+    /// The value that wins at the standby, and whether the old one is retained.
+    fn replace(old: EntryV1, new: Option<EntryV1>) -> (Option<Vec<u8>>, bool) {
+        let own = OwnWrites { nodes: vec![NodeId([1; 32])], sent_ms: 500 };
+        let (mut replacement, stamp) = (Replacement::default(), old.head.stamp);
+        replacement.add(old, new, &own, NOW_MS);
+        let written = replacement.entries.remove(0);
+        assert!(written.head.stamp > stamp && written.head.state_at(NOW_MS).is_some());
+        (written.value, !replacement.retained.is_empty())
+    }
+
+    #[test]
+    fn the_primary_always_wins_and_only_values_that_it_never_had_are_retained() {
+        let (new, won) = (|at_ms| Some(entry("new", at_ms, 2)), Some(b"new".to_vec()));
+        assert_eq!(replace(entry("mirrored", 600, 2), new(700)), (won.clone(), false));
+        assert_eq!(replace(entry("sent", 400, OWN_NODE), new(700)), (won.clone(), false));
+        assert_eq!(replace(entry("unsent", 600, OWN_NODE), new(700)), (won.clone(), true));
+        assert_eq!(replace(entry("newer than a restored primary", 800, 2), new(700)), (won.clone(), true));
+        assert_eq!(replace(entry("new", 800, OWN_NODE), new(700)), (won, false));
+        assert_eq!(replace(entry("leftover", 100, 3), None), (None, true));
+    }
+
+    #[test]
+    fn retained_stores_have_valid_and_distinct_names() {
+        let namespace = |last: char| format!("acme.1/{}{last}", "a".repeat(62));
+        let ids = ["acme.1/shop".to_owned(), namespace('b'), namespace('c')].map(|it| retained_id("acme.1/shop", &it));
+        assert!(ids.iter().all(|id| crate::parse_store_id(id).is_some()), "{ids:?}");
+        assert!(ids[0].starts_with("acme.1/shop-retained-") && ids[1] != ids[2]);
+    }
+}

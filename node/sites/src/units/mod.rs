@@ -1,0 +1,20 @@
+//! Projects, apps, services and machines that exist at two sites as a whole.
+//!
+//! A unit's workloads with volumes are in [groups](crate::groups), here called its *parts*. Its other services exist at
+//! the standby's site too, where the ledger keeps them stopped. The primary sends those, the project's versions, the
+//! key-value stores and the declaration. In a promotion, the parts move first, and the unit's own record last.
+
+mod definition;
+mod force;
+pub(crate) mod gates;
+pub(crate) mod messages;
+pub(crate) mod notes;
+mod plan;
+mod promote;
+mod reconcile;
+mod record;
+mod serve;
+pub(crate) mod stores;
+mod sync;
+mod transfer;
+mod view;

@@ -1,0 +1,127 @@
+//! Mirrors the key-value stores of workloads from their primary to their standby.
+
+use std::collections::BTreeSet;
+
+use fabric::model::{Desired, MachineSpec, Name};
+use fabric::{BoxFuture, Refusal, RpcKind, codes};
+use raft_store::command::{Ownership, Phase};
+use raft_store::policies::sites::deployment_key;
+use raft_store::state::State;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_kv::OwnWrites;
+
+use super::definition::workload_specs;
+use super::record::SharedUnit;
+use crate::grant::Granted;
+use crate::groups::record::Group;
+use crate::handle::Sites;
+use crate::protocol::Request;
+
+/// The store that a workload uses, unless `--shared-kv` merges it between sites.
+fn mirrored_store(state: &State, tenant: &Name, spec: &MachineSpec) -> Option<Name> {
+    let store: Name = spec.options.kv.parse().ok()?;
+    let deployment = state.site_deployment(&deployment_key(tenant, "app", store.as_str()));
+    deployment.is_none_or(|it| !it.value.shares_kv).then_some(store)
+}
+
+fn group_stores(state: &State, group: &Group) -> BTreeSet<Name> {
+    let tenant = group.tenant();
+    let specs = group.record.machines.iter().filter_map(|name| match state.service(tenant, name) {
+        Some(service) => Some(&service.spec.machine),
+        None => state.machine_by_name(tenant, name).map(|machine| &machine.spec),
+    });
+    specs.filter_map(|spec| mirrored_store(state, tenant, spec)).collect()
+}
+
+pub(super) fn unit_stores(state: &State, shared: &SharedUnit) -> BTreeSet<Name> {
+    let specs = workload_specs(state, &shared.unit).into_iter();
+    specs.filter_map(|(_, spec)| mirrored_store(state, shared.tenant(), spec)).collect()
+}
+
+/// Checks that only standbys of the sending site use a store, and that the sender is their current primary.
+pub(crate) fn check_mirror(state: &State, granted: &Granted, store: &Name, generation: u64) -> Result<()> {
+    let tenant = granted.tenant();
+    let services = state.services_of(tenant).map(|it| (&it.name, &it.spec.machine, state.standby_unit_of(it)));
+    let machines = state.machines_of(tenant).filter(|it| it.desired != Desired::Deleted);
+    let standalone = machines.filter(|it| state.service_of(it.id).is_none()).map(|it| (&it.name, &it.spec, None));
+    let mut is_current = false;
+    for (name, _, unit) in services.chain(standalone).filter(|(_, spec, _)| spec.options.kv == store.as_str()) {
+        let group = state.site_group_containing(tenant, name).map(|it| (&it.value.site, it.value.ownership));
+        match group.or(unit.map(|unit| (&unit.site, unit.ownership))) {
+            Some((site, own)) if site.as_str() == granted.site() && !own.phase.is_owner() => {
+                is_current |= (own.phase, own.generation) == (Phase::Standby, generation);
+            }
+            _ => {
+                return Err(Failure::new(codes::IN_USE, format!("key-value store {store} is in use by {name}"))
+                    .hint(format!("move or delete {name}")));
+            }
+        }
+    }
+    let stale = || Failure::new(codes::STALE_EPOCH, format!("no standby of this primary uses key-value store {store}"));
+    is_current.then_some(()).ok_or_else(stale)
+}
+
+fn sent_key(tenant: &Name, store: &Name) -> String {
+    format!("sites/{tenant}/kv/{store}")
+}
+
+impl Sites {
+    async fn mirror_store(&self, site: &str, (tenant, store): (&Name, &Name), own: Ownership) -> Result<()> {
+        let generation = own.generation;
+        let (sites, id) = (self.to_arc(), self.parts.kv.store_of(tenant, store)?);
+        let call = |kind: RpcKind, body: Vec<u8>| -> BoxFuture<std::result::Result<Vec<u8>, Refusal>> {
+            let (sites, site) = (sites.clone(), site.to_owned());
+            let request = Request::Mirror { tenant: tenant.clone(), store: store.clone(), generation, kind };
+            Box::pin(async move { sites.call_kv(&site, &request, &body).await.map_err(|failure| *failure.refusal) })
+        };
+        let (replica, start_ms) = (self.parts.kv.replica(), self.cluster.now_ms());
+        if own.phase == Phase::Stopping {
+            replica.catch_up().await?;
+        }
+        replica.mirror_to_site(&id, &call).await?;
+        self.store_entry(sent_key(tenant, store), start_ms, Vec::new());
+        Ok(())
+    }
+
+    pub(crate) async fn mirror_group_stores(&self, group: &Group) -> Result<()> {
+        for store in self.read(|state| group_stores(state, group)) {
+            self.mirror_store(group.site(), (group.tenant(), &store), group.record.ownership).await?;
+        }
+        Ok(())
+    }
+
+    /// Mirrors the stores that none of the unit's parts mirrors.
+    pub(super) async fn mirror_unit_stores(&self, shared: &SharedUnit) -> Result<()> {
+        let stores = self.read(|state| {
+            let covered: BTreeSet<Name> = shared.parts(state).iter().flat_map(|it| group_stores(state, it)).collect();
+            &unit_stores(state, shared) - &covered
+        });
+        for store in stores {
+            self.mirror_store(shared.site(), (shared.tenant(), &store), shared.record.ownership).await?;
+        }
+        Ok(())
+    }
+
+    /// Serves the message that follows [`Request::Mirror`].
+    pub(crate) async fn serve_mirror(
+        &self,
+        (tenant, store): (&Name, &Name),
+        kind: RpcKind,
+        body: &[u8],
+    ) -> Result<Vec<u8>> {
+        let sent_ms = self.stored_entry(&sent_key(tenant, store)).await.map_or(0, |entry| entry.version);
+        let own = OwnWrites { nodes: self.read(|state| state.nodes.keys().copied().collect()), sent_ms };
+        Ok(self.parts.kv.replica().serve_mirror(&self.parts.kv.store_of(tenant, store)?, &own, kind, body).await?)
+    }
+
+    /// The stores at this site with values that a mirror has replaced. Empty on a node without a replica.
+    pub(super) fn retained_stores(&self, tenant: &Name, stores: BTreeSet<Name>) -> Vec<String> {
+        let ids = stores.into_iter().filter_map(|store| self.parts.kv.store_of(tenant, &store).ok());
+        ids.flat_map(|id| self.parts.kv.replica().retained_stores(&id).unwrap_or_default()).collect()
+    }
+
+    pub(super) fn retained_group_stores(&self, group: &Group) -> Vec<String> {
+        self.retained_stores(group.tenant(), self.read(|state| group_stores(state, group)))
+    }
+}

@@ -1,0 +1,186 @@
+//! Starts the standbys of units, and describes them.
+
+use fabric::model::Name;
+use fabric::{MoveId, random_bytes};
+use raft_store::command::{Ownership, Phase, SITE_ORIGIN_LABEL, SiteAction, SiteUnit, TargetMode};
+use raft_store::policies::sites::{deployment_key, unit_key};
+use raft_store::policies::units::Unit;
+use raft_store::state::State;
+use serde_json::Value;
+use smartnode_api_types::backend::{Caller, Result, Rights};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops::Call;
+use smartnode_api_types::types::UnitStandby;
+
+use super::definition::workload_specs;
+use super::record::{SharedUnit, conflict, describe};
+use super::stores::unit_stores;
+use crate::access::is_local_name;
+use crate::api::deployments::check_target;
+use crate::grant::check_mutual;
+use crate::groups::record::Group;
+use crate::handle::Sites;
+use crate::remote::{Remote, to_json};
+
+fn check_site(state: &State, caller: &Caller, (tenant, site): (&Name, &str), has_volumes: bool) -> Result<Name> {
+    if is_local_name(state, site) {
+        return Err(Failure::invalid("site", site, "another site").hint("for copies within this site, use --copies"));
+    }
+    let (name, link) = (check_target(state, caller, tenant, site)?, state.require_site(site)?);
+    if has_volumes && !link.peer_grant.allows_volumes {
+        return Err(Failure::denied(format!("site {site} does not accept volumes from this site"))
+            .hint(format!("an operator of {site} can run: smartnode site update {} --allow volumes", link.own_name)));
+    }
+    check_mutual(state, site, tenant).map(|()| name)
+}
+
+/// Checks that this site can become the home of a unit with a standby at `site`.
+fn check_can_begin(state: &State, unit: &Unit, site: &Name) -> Result<()> {
+    let (tenant, workloads) = (&unit.tenant, workload_specs(state, unit));
+    let caller = Caller::new("sites", Rights::Tenant(tenant.clone()));
+    let has_volumes = workloads.iter().any(|(_, spec)| !spec.options.volumes.is_empty());
+    check_site(state, &caller, (tenant, site.as_str()), has_volumes)?;
+    if workloads.is_empty() {
+        return Err(conflict(format!("{unit} has no services")).hint("deploy it first"));
+    }
+    let mut keys = vec![deployment_key(tenant, unit.kind.as_str(), &unit.name)];
+    for (name, spec) in workloads {
+        let group = state.site_group_containing(tenant, name).filter(|it| !it.value.ownership.phase.is_owner());
+        let owner = group.map(|it| it.value.site.as_str()).or(spec.labels.get(SITE_ORIGIN_LABEL).map(String::as_str));
+        if let Some(owner) = owner {
+            return Err(conflict(format!("{name} belongs to site {owner}")).hint(format!("protect {unit} there")));
+        }
+        keys.push(deployment_key(tenant, "service", name.as_str()));
+    }
+    for deployment in keys.iter().filter_map(|key| state.site_deployment(key)) {
+        if deployment.value.targets.iter().any(|it| it.site == *site && it.mode != TargetMode::Export) {
+            return Err(conflict(format!(
+                "{} is deployed to site {site}, which cannot also be its standby",
+                deployment.key.name
+            ))
+            .hint("remove that site first, with --sites local"));
+        }
+    }
+    Ok(())
+}
+
+/// The groups that are no unit's parts and promise a current copy.
+pub(super) fn lone_groups(state: &State) -> Vec<Group> {
+    let units: Vec<SharedUnit> = state.site_units().filter_map(|unit| SharedUnit::read(state, &unit).ok()).collect();
+    let is_part = |group: &Group| {
+        units.iter().any(|it| it.tenant() == group.tenant() && it.record.groups.contains(&group.reference.name))
+    };
+    let groups = state.site_groups().filter_map(|stored| Group::read(state, stored.key).ok());
+    let has_workload = |group: &Group| !state.site_workloads(group.tenant(), &group.record).is_empty();
+    groups.filter(|group| group.record.interval_ms > 0 && has_workload(group) && !is_part(group)).collect()
+}
+
+pub(super) fn can_access(state: &State, caller: &Caller, tenant: &Name) -> bool {
+    match &caller.rights {
+        Rights::Operator => true,
+        Rights::Tenant(own) => state.is_within(tenant, own),
+        Rights::Node(_) => false,
+    }
+}
+
+fn role(phase: Phase) -> String {
+    to_json(&phase).as_str().unwrap_or_default().to_owned()
+}
+
+impl Sites {
+    /// Checks that a caller may keep standbys of a tenant at a site, and returns the site's name.
+    pub fn check_standby_site(&self, caller: &Caller, tenant: &Name, site: &str, has_volumes: bool) -> Result<Name> {
+        self.read(|state| check_site(state, caller, (tenant, site), has_volumes))
+    }
+
+    /// Sends a request for one of a tenant's resources to another site, on this site's own behalf.
+    pub async fn call_site<O>(&self, site: &str, tenant: &Name, call: Call<O>) -> Result<Value> {
+        Remote { sites: self, site, tenant }.call(call).await
+    }
+
+    /// Makes this site the home of a unit. The leader then keeps the standby as the unit's protection declares.
+    pub async fn begin_unit_standby(&self, unit: &Unit, site: &Name) -> Result<()> {
+        self.read(|state| check_can_begin(state, unit, site))?;
+        let record = SiteUnit {
+            id: MoveId(random_bytes(&*self.cluster.seams().entropy)),
+            site: site.clone(),
+            is_home: true,
+            ownership: Ownership { generation: 1, phase: Phase::Primary, attempt: 0 },
+            groups: Vec::new(),
+            running: Vec::new(),
+        };
+        self.submit(&unit_key(unit), SiteAction::set_unit(Some(record), 0)).await.map(drop)
+    }
+
+    /// The state of a unit's standby, as far as this site knows it. `None` if it neither has nor should have one.
+    pub async fn unit_standby(&self, unit: &Unit) -> Option<UnitStandby> {
+        if let Ok(shared) = self.shared_unit(unit) {
+            return Some(self.unit_view(&shared).await);
+        }
+        let rule = self.read(|state| state.effective_protection(unit).standby)?;
+        Some(UnitStandby {
+            tenant: unit.tenant.to_string(),
+            unit: unit.to_string(),
+            site: rule.site.to_string(),
+            role: role(Phase::Primary),
+            every_ms: rule.every_ms,
+            problem: self.read(|state| check_can_begin(state, unit, &rule.site)).err().as_ref().map(describe),
+            ..UnitStandby::default()
+        })
+    }
+
+    pub(super) async fn unit_view(&self, shared: &SharedUnit) -> UnitStandby {
+        let (groups, rule, stores) =
+            self.read(|state| (shared.parts(state), shared.rule(state), unit_stores(state, shared)));
+        let (status, mut parts) = (self.unit_sync_status(shared).await, Vec::new());
+        for group in &groups {
+            parts.push(self.standby_view(group).await);
+        }
+        let own_age_ms = status.synced_ms.map(|at_ms| self.cluster.ledger().stamp_ms().saturating_sub(at_ms));
+        let age_ms = parts.iter().fold(own_age_ms, |oldest, part| Some(oldest?.max(part.age_ms?)));
+        let own_problem = self.read(|state| Some(state.site_status(&shared.key)?.problem?.0.clone()));
+        let part_problem = parts.iter().find_map(|part| Some(format!("{}: {}", part.name, part.problem.as_ref()?)));
+        UnitStandby {
+            tenant: shared.tenant().to_string(),
+            unit: shared.unit.to_string(),
+            site: shared.site().to_owned(),
+            role: role(shared.phase()),
+            promoted: shared.record.is_home != shared.phase().is_owner(),
+            every_ms: rule.map_or(0, |rule| rule.every_ms),
+            age_ms,
+            parts,
+            retained_stores: self.retained_stores(shared.tenant(), stores),
+            problem: status.problem.filter(|_| !shared.phase().is_owner()).or(own_problem).or(part_problem),
+        }
+    }
+
+    /// The units and lone standbys in the caller's tenants, sorted by tenant and name.
+    pub async fn unit_standbys(&self, caller: &Caller) -> Vec<UnitStandby> {
+        let (units, groups) = self.read(|state| {
+            let units = state.site_units().filter(|unit| can_access(state, caller, &unit.tenant));
+            let groups = lone_groups(state).into_iter().filter(|group| can_access(state, caller, group.tenant()));
+            (units.collect::<Vec<_>>(), groups.collect::<Vec<_>>())
+        });
+        let mut views = Vec::new();
+        for unit in &units {
+            views.extend(self.unit_standby(unit).await);
+        }
+        for group in &groups {
+            let part = self.standby_view(group).await;
+            views.push(UnitStandby {
+                tenant: group.tenant().to_string(),
+                unit: format!("standby/{}", part.name),
+                site: part.site.clone(),
+                role: part.role.clone(),
+                promoted: false,
+                every_ms: part.every_ms,
+                age_ms: part.age_ms,
+                retained_stores: self.retained_group_stores(group),
+                problem: part.problem.clone(),
+                parts: vec![part],
+            });
+        }
+        views.sort_by_key(|view| format!("{}/{}", view.tenant, view.unit));
+        views
+    }
+}
