@@ -8,7 +8,7 @@ pub(crate) mod files;
 mod first_backup;
 mod group;
 pub(crate) mod lineage;
-mod periods;
+pub(crate) mod periods;
 mod prune;
 pub(crate) mod schedule;
 pub(crate) mod scheduled;
@@ -183,7 +183,7 @@ pub(crate) fn repository_error(error: impl Into<RepoError>) -> CliError {
 }
 
 /// Reads a key file. A file that other users can read is refused, as ssh does with keys.
-fn read_key_file(path: &Path) -> Result<String, CliError> {
+pub(crate) fn read_key_file(path: &Path) -> Result<String, CliError> {
     let (meta, text) = std::fs::metadata(path)
         .and_then(|meta| Ok((meta, text::read(path, KEY_FILE_BYTES_MAX)?)))
         .map_err(|error| file_error("read key file", path, &error))?;
@@ -279,7 +279,7 @@ impl StoredBackup {
     }
 }
 
-/// Lists the volume backups on a target, oldest first, plus cluster backups if `include_clusters` is set. Warns about
+/// Lists the volume backups on a target, oldest first, plus cluster and unit backups if `include_clusters` is set. Warns about
 /// unreadable backups.
 async fn list_backups(
     global: &Global,
@@ -300,7 +300,7 @@ async fn list_backups(
         }
         found.extend(backups.into_iter().map(|mut backup| {
             if backup.volume.is_empty() {
-                backup.volume = "(cluster)".to_owned();
+                backup.volume = format!("({})", backup.unit.as_ref().map_or("cluster", |unit| unit.name.as_str()));
             }
             StoredBackup { repository: repository.clone(), backup }
         }));

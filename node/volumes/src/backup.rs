@@ -13,11 +13,12 @@ pub(crate) mod remote;
 pub(crate) mod schedule;
 pub(crate) mod secrets;
 pub(crate) mod staging;
+pub(crate) mod units;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{BackupPlan, EpochOrigin, Retention, VolumeRecord, check_backup};
+use fabric::model::{BackupPlan, Retention, VolumeRecord, check_backup};
 use fabric::{Clock, Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
@@ -31,6 +32,7 @@ use smartnode_storage::repository::{
 
 use self::capture::{Source, capture, unless_cancelled};
 use self::hooks::Hooks;
+use self::units::{UnitRequest, has_data};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::sets;
@@ -120,8 +122,7 @@ pub(crate) fn group_sources(state: &State, volume: &VolumeRecord) -> Result<Vec<
             .hint("smartnode node upgrade"));
     }
     let mut group = group_of(state, volume);
-    group
-        .retain(|member| member.primary.is_some_and(|primary| primary.settled || primary.origin != EpochOrigin::Empty));
+    group.retain(|member| has_data(member));
     state.check_group_snapshot(&group)?;
     Ok(group.into_iter().cloned().collect())
 }
@@ -132,6 +133,7 @@ pub(crate) async fn create(
     manager: &VolumeManager,
     id: VolumeId,
     (request, may_init): (&BackUpVolume, bool),
+    unit: Option<&UnitRequest>,
     progress: &Progress,
 ) -> Result<StoredBackup, Refusal> {
     progress.set_phase("waiting for another backup", 0);
@@ -146,9 +148,10 @@ pub(crate) async fn create(
         return Err(Refusal::new("conflict", format!("the volume is no longer on {}", cluster.name()))
             .hint("check the volume's node with `smartnode volume list`, then try again"));
     };
-    let members = match request.group {
-        true => cluster.ledger().read(|state| group_sources(state, &volume))?,
-        false => vec![volume.clone()],
+    let members = match unit {
+        Some(unit) => cluster.ledger().read(|state| unit.sources(state))?,
+        None if request.group => cluster.ledger().read(|state| group_sources(state, &volume))?,
+        None => vec![volume.clone()],
     };
     progress.set_phase("opening the backup repository", 10);
     let hooks = validated_hooks(&request.before, &request.after)?;
@@ -167,12 +170,14 @@ pub(crate) async fn create(
     let corruption = sources.iter().find_map(corruption_warning);
     let capturing = capture(manager, &mut sources, progress);
     let (captures, hook_error) = hooks.run_around((manager, &volume), &progress.cancelled, capturing).await?;
-    let backups = upload_and_commit(manager, &mut sources, captures, request.group, progress).await?;
+    let backups = upload_and_commit(manager, &mut sources, captures, (request.group, unit), progress).await?;
     progress.set_phase("removing old backups", 950);
     let mut prune_error = None;
     for (Source { volume, mut writer, .. }, backup) in sources.into_iter().zip(&backups) {
         if let Some(keep) = retention_of(request) {
             prune_error = writer.prune(keep, backup).await.err().or(prune_error);
+        } else if unit.is_some() {
+            prune_error = writer.prune_parts(backup.lineage()).await.err().or(prune_error);
         }
         if let Err(error) = writer.close().await {
             tracing::info!(volume = %volume.name, %error, "failed to release the backup lock; waiting for it to expire");
@@ -198,7 +203,7 @@ async fn upload_and_commit(
     manager: &VolumeManager,
     sources: &mut [Source],
     captures: Vec<VolumeCheckpoint>,
-    is_group: bool,
+    (is_group, unit): (bool, Option<&UnitRequest>),
     progress: &Progress,
 ) -> Result<Vec<Backup>, Refusal> {
     progress.set_phase("uploading changes", 700);
@@ -217,6 +222,7 @@ async fn upload_and_commit(
             size_bytes: captured.commit.size_bytes,
             group: group.clone(),
             lineage: source.volume.options.lineage.clone(),
+            part_of: unit.map(|unit| unit.link.clone()),
             ..Backup::default()
         };
         let (index, meter) = (uploaded.len() as u64, progress.meter());
@@ -328,10 +334,10 @@ pub(crate) async fn scheduled_request(cluster: &Cluster, volume: &VolumeRecord) 
 async fn create_on_request(
     manager: &VolumeManager,
     id: VolumeId,
-    request: &BackUpVolume,
+    (request, unit): (&BackUpVolume, Option<&UnitRequest>),
     progress: &Progress,
 ) -> Result<StoredBackup, Refusal> {
-    let stored = create(manager, id, (request, true), progress).await?;
+    let stored = create(manager, id, (request, true), unit, progress).await?;
     let cluster = &manager.cluster;
     let found = cluster.ledger().read(|state| state.volumes.get(&id).cloned());
     if let Some(volume) = found
@@ -356,7 +362,7 @@ async fn run_scheduled(manager: &VolumeManager, id: VolumeId) -> Result<(), Refu
         let request = scheduled_request(&manager.cluster, volume).await?;
         let progress =
             manager.requests.operations().begin("backup", Some(volume.tenant.clone()), volume.name.as_str())?;
-        let result = create(manager, id, (&request, plan.last_ms.is_none()), &progress).await;
+        let result = create(manager, id, (&request, plan.last_ms.is_none()), None, &progress).await;
         match &result {
             Ok(_) => progress.succeed(),
             Err(refusal) => progress.fail(refusal.clone()),

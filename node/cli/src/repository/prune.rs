@@ -20,7 +20,8 @@ const LINEAGE_HINT: &str =
 
 fn report(backup: &Backup, count: usize, action: &str) {
     let tenant = if backup.tenant.is_empty() { String::new() } else { format!("tenant {}, ", backup.tenant) };
-    let count = human::count(count, "old backup");
+    let mut count = human::count(count, "old backup");
+    count.extend(backup.unit.as_ref().map(|_| " with the volume data"));
     output::print_diagnostic(&format!("{}: {count} {action} ({tenant}lineage {})", backup.volume, backup.lineage()));
 }
 
@@ -77,6 +78,8 @@ pub(super) async fn run(session: &mut Session, args: &BackupSourceArgs, keep: Op
     let series = |found: &StoredBackup| (found.directory(), found.backup.lineage.clone());
     found.sort_by_key(series);
     found.dedup_by_key(|found| series(found));
+    // The volume backups of a unit backup expire once its record is gone.
+    found.sort_by_key(|found| found.backup.unit.is_none());
     if args.lineage.is_none() {
         skip_other_lineages(session, &mut found).await?;
     }

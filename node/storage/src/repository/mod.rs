@@ -1,4 +1,4 @@
-//! Off-cluster backups of volumes and of the cluster itself, in a directory or an S3-compatible bucket.
+//! Off-cluster backups of volumes, units and the cluster itself, in a directory or an S3-compatible bucket.
 //!
 //! A repository, `<target>/<volume>/`, contains:
 //! - `format`: the format version and the key's fingerprint
@@ -53,6 +53,7 @@ mod store;
 mod target;
 #[cfg(test)]
 mod tests;
+mod units;
 mod writer;
 
 pub use archive::ArchiveBuilder;
@@ -71,6 +72,9 @@ pub use smartnode_http_client::s3::S3Credentials;
 pub use spool::SpoolLimits;
 pub use store::{ListError, Object, ObjectStore, StoreError};
 pub use target::StoreConfig;
+pub use units::{
+    RecordReader, RecordWriter, UNIT_PREFIX, UnitLink, UnitPart, UnitRecord, tenant_folder_prefix, unit_folder_prefix,
+};
 pub use writer::BackupWriter;
 
 /// Progress callback: `(done, total)`, in bytes of data without holes. Reads from a repository count stored bytes.

@@ -91,18 +91,24 @@ impl BackupWriter {
     /// # Errors
     /// Fails on target errors. Nothing is removed if a remaining backup or a listing is incomplete.
     pub async fn prune(&mut self, keep: Retention, created: &Backup) -> Result<usize, RepoError> {
-        self.remove_expired(created.lineage(), Retention { last: keep.last.max(1), ..keep }, Some(created)).await
+        let keep = Retention { last: keep.last.max(1), ..keep };
+        self.remove_expired(created.lineage(), Some(keep), Some(created)).await
     }
 
     /// Like [`BackupWriter::prune`], without a new backup. Without any rule, removes the whole lineage.
     pub async fn prune_lineage(&mut self, lineage: &str, keep: Retention) -> Result<usize, RepoError> {
-        self.remove_expired(lineage, keep, None).await
+        self.remove_expired(lineage, Some(keep), None).await
+    }
+
+    /// Removes only the parts of expired and abandoned unit backups.
+    pub async fn prune_parts(&mut self, lineage: &str) -> Result<usize, RepoError> {
+        self.remove_expired(lineage, None, None).await
     }
 
     async fn remove_expired(
         &mut self,
         lineage: &str,
-        keep: Retention,
+        keep: Option<Retention>,
         created: Option<&Backup>,
     ) -> Result<usize, RepoError> {
         let (mut backups, unreadable) = self.repository.list_backups().await?;
@@ -113,7 +119,13 @@ impl BackupWriter {
         if let Some(error) = unreadable.into_iter().next() {
             return Err(error);
         }
-        let expired = self.repository.expired_in(&backups, lineage, keep).await?;
+        let expired = match keep {
+            Some(keep) => self.repository.expired_in(&backups, lineage, keep).await?,
+            None => {
+                let own: Vec<Backup> = backups.iter().filter(|backup| backup.lineage() == lineage).cloned().collect();
+                self.repository.expired_parts(&own, false).await?.into_iter().collect()
+            }
+        };
         let mut retained: Vec<Backup> = backups.extract_if(.., |backup| !expired.contains(&backup.id)).collect();
         let is_created = |backup: &mut Backup| created.is_some_and(|created| created.id == backup.id);
         retained.extend(backups.extract_if(.., is_created));

@@ -14,6 +14,7 @@ use super::index::{Index, IndexHeader, live_packs};
 use super::keys::WriteKey;
 use super::pack::{TAIL_BYTES, read_table};
 use super::store::{Object, ObjectStore};
+use super::units::{UNIT_PREFIX, UnitLink, UnitRecord};
 
 /// The newest repository format version that this build reads.
 pub const FORMAT: u32 = 2;
@@ -68,6 +69,12 @@ pub struct Backup {
     /// Set by a restored cluster, which has the same cluster and volume ids as the original.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lineage: Option<String>,
+    /// Set on a volume's backup that belongs to a unit backup, and expires with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part_of: Option<UnitLink>,
+    /// Set on the record of a unit backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unit: Option<Box<UnitRecord>>,
 }
 
 /// The lineage of a cluster that has never been restored.
@@ -178,17 +185,20 @@ impl Repository {
         Self::open_matching(store, key, env, |folder| folder.starts_with(CLUSTER_PREFIX)).await
     }
 
-    /// The repositories of all volumes and clusters.
+    /// The repositories of all volumes, units and clusters.
     pub async fn list_all(
         store: &Arc<dyn ObjectStore>,
         key: &WriteKey,
         env: &BackupEnv,
     ) -> Result<Vec<Self>, RepoError> {
-        let is_wanted = |folder: &str| folder.starts_with(CLUSTER_PREFIX) || folder.parse::<VolumeId>().is_ok();
+        let is_wanted = |folder: &str| {
+            folder.starts_with(CLUSTER_PREFIX) || folder.starts_with(UNIT_PREFIX) || folder.parse::<VolumeId>().is_ok()
+        };
         Self::open_matching(store, key, env, is_wanted).await
     }
 
-    async fn open_matching(
+    /// The repositories in the folders that `is_wanted` selects. Fails like [`Repository::list_volumes`].
+    pub async fn open_matching(
         store: &Arc<dyn ObjectStore>,
         key: &WriteKey,
         env: &BackupEnv,

@@ -1,7 +1,8 @@
 //! Decides which backups of a volume have expired.
 //!
 //! Single backups and complete group backups are counted separately, so that a single backup or an interrupted group
-//! backup never expires a member of the last restorable group. Each lineage is pruned on its own.
+//! backup never expires a member of the last restorable group. Each lineage is pruned on its own. The parts of unit
+//! backups are not counted, and expire with their unit backup.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +10,7 @@ use fabric::model::Retention;
 
 use super::RepoError;
 use super::repo::{Backup, Repository};
+use super::units::expired_records;
 
 /// The ids of complete group backups. A group is complete if its last member's backup exists.
 async fn complete_groups(repository: &Repository, backups: &[Backup]) -> Result<BTreeSet<String>, RepoError> {
@@ -61,8 +63,13 @@ impl Repository {
         lineage: &str,
         keep: Retention,
     ) -> Result<BTreeSet<String>, RepoError> {
-        let own: Vec<Backup> = backups.iter().filter(|backup| backup.lineage() == lineage).cloned().collect();
-        Ok(expired_ids(&own, &complete_groups(self, &own).await?, keep))
+        let mut own: Vec<Backup> = backups.iter().filter(|backup| backup.lineage() == lineage).cloned().collect();
+        let records: Vec<_> = own.iter().filter_map(|backup| Some((backup, backup.unit.as_deref()?))).collect();
+        let mut expired = expired_records(&records, keep);
+        expired.extend(self.expired_parts(&own, keep.is_default()).await?);
+        own.retain(|backup| backup.part_of.is_none() && backup.unit.is_none());
+        expired.extend(expired_ids(&own, &complete_groups(self, &own).await?, keep));
+        Ok(expired)
     }
 }
 

@@ -195,7 +195,9 @@ impl BackupWriter {
         if content.stamp.is_some() {
             self.repository.raise_format().await?;
         }
-        let backup = Backup { id: self.next_id(backup.made_ms).await?, sent_bytes: self.sent_bytes, ..backup };
+        // The parts of a unit backup have already named its id.
+        let id = if backup.unit.is_some() { backup.id.clone() } else { self.next_id(backup.made_ms).await? };
+        let backup = Backup { id, sent_bytes: self.sent_bytes, ..backup };
         let (header, entries) = content.encode();
         let object = |kind: &str| self.repository.object_name(&format!("{kind}/{}", backup.id));
         self.repository.write(&object("pieces"), &header, &entries).await?;
@@ -204,7 +206,7 @@ impl BackupWriter {
     }
 
     /// An id that sorts after all existing ones, even those created while a clock was ahead.
-    async fn next_id(&self, created_ms: u64) -> Result<String, RepoError> {
+    pub(super) async fn next_id(&self, created_ms: u64) -> Result<String, RepoError> {
         let random: [u8; 4] = random_bytes(&*self.repository.env.entropy);
         let others = self.repository.store.list(&self.repository.object_name("backups")).await?;
         let time = |object: &Object| id_of(&object.name).split('-').next()?.parse::<u64>().ok();

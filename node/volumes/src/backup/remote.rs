@@ -13,6 +13,7 @@ use smartnode_cluster::{
 };
 use tokio::io::AsyncWriteExt;
 
+use super::units::UnitRequest;
 use super::{check_backup_target, create_on_request};
 use crate::manager::VolumeManager;
 
@@ -21,6 +22,10 @@ pub(crate) const BACKUP: RpcKind = 366;
 /// Checks a backup directory on a volume's primary. The body is a [`BackupRequestV1`] whose JSON is the path.
 pub(crate) const CHECK_DIRECTORY: RpcKind = 968;
 
+/// The code of a failure that followed a complete part of a unit backup.
+pub(super) const UNIT_WARNING: &str = "backup-warning";
+/// The field of a request's JSON that holds a [`UnitRequest`].
+const UNIT_FIELD: &str = "unit";
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
@@ -43,14 +48,29 @@ pub struct BackupProgressV1 {
 records!(BackupRequestV1 = (494, 1), BackupProgressV1 = (495, 1));
 
 /// Converts a backup's outcome to an operation result. A warning from a step after the backup becomes an error.
-fn to_result(created: Result<StoredBackup, Refusal>) -> Result<(), Refusal> {
+fn to_result(created: Result<StoredBackup, Refusal>, unit: Option<&UnitRequest>) -> Result<(), Refusal> {
     match created?.warning {
         None => Ok(()),
+        Some(error) if unit.is_some() => Err(Refusal::new(UNIT_WARNING, error.message)),
         Some(error) => {
             let message = format!("backup created, but a later step failed: {}", error.message);
             Err(Refusal { message, ..error })
         }
     }
+}
+
+fn encode_request(params: &BackUpVolume, unit: Option<&UnitRequest>) -> serde_json::Result<Vec<u8>> {
+    let mut json = serde_json::to_value(params)?;
+    if let Some(unit) = unit {
+        json[UNIT_FIELD] = serde_json::to_value(unit)?;
+    }
+    serde_json::to_vec(&json)
+}
+
+fn decode_request(json: &[u8]) -> serde_json::Result<(BackUpVolume, Option<UnitRequest>)> {
+    let mut fields: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(json)?;
+    let unit = fields.remove(UNIT_FIELD).map(serde_json::from_value).transpose()?;
+    Ok((serde_json::from_value(fields.into())?, unit))
 }
 
 /// Fails if a backup of the volume could not open the target. A directory is accepted unchecked if the volume has no
@@ -96,11 +116,21 @@ pub(crate) async fn run_on_primary(
     params: &BackUpVolume,
     progress: &Progress,
 ) -> Result<(), Refusal> {
+    forward(manager, volume, (params, None), progress).await
+}
+
+/// Like [`run_on_primary`], and also for a part of a unit backup.
+pub(super) async fn forward(
+    manager: &VolumeManager,
+    volume: &VolumeRecord,
+    (params, unit): (&BackUpVolume, Option<&UnitRequest>),
+    progress: &Progress,
+) -> Result<(), Refusal> {
     let primary = volume.primary.map(|primary| primary.node).unwrap_or_default();
     if primary == manager.cluster.me() {
-        return to_result(create_on_request(manager, volume.id, params, progress).await);
+        return to_result(create_on_request(manager, volume.id, (params, unit), progress).await, unit);
     }
-    let json = serde_json::to_vec(params).map_err(|error| Refusal::internal(error.to_string()))?;
+    let json = encode_request(params, unit).map_err(|error| Refusal::internal(error.to_string()))?;
     let header = wire::encode(&BackupRequestV1 { volume: volume.id, json });
     let mut stream = manager.cluster.open_stream(primary, ConnectionClass::Bulk, BACKUP, header, OPEN_TIMEOUT).await?;
     tokio::select! {
@@ -135,7 +165,7 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
         let manager = require_started(&starting)?;
         let BackupRequestV1 { volume, json } = decode_message(&request.header)?;
         let unknown = |error: serde_json::Error| Refusal::new("garbled", error.to_string());
-        let params: BackUpVolume = serde_json::from_slice(&json)
+        let params = decode_request(&json)
             .map_err(unknown)
             .map_err(|refusal| refusal.hint("check that all nodes run the same version: smartnode node list"))?;
         let found = manager.cluster.ledger().read(|state| state.volumes.get(&volume).cloned());
@@ -145,18 +175,20 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
         Ok::<_, Refusal>((manager, volume, params, progress))
     };
     let prepared = prepared.await;
-    let Some((mut stream, (manager, volume, params, progress))) = accept_or_refuse(request, prepared).await else {
+    let Some((mut stream, (manager, volume, (params, unit), progress))) = accept_or_refuse(request, prepared).await
+    else {
         return;
     };
     let (mut steps, mut sent_bytes) = (manager.requests.operations().watch(), None);
     let relays_bytes = manager.cluster.ledger().read(|state| state.settings.feature_level) >= PROGRESS_LEVEL;
     let result = {
-        let (backup, abandoned) = (create_on_request(&manager, volume, &params, &progress), stream.writer.abandoned());
+        let backup = create_on_request(&manager, volume, (&params, unit.as_ref()), &progress);
+        let abandoned = stream.writer.abandoned();
         tokio::pin!(backup, abandoned);
         loop {
             tokio::select! {
                 biased;
-                created = &mut backup => break to_result(created),
+                created = &mut backup => break to_result(created, unit.as_ref()),
                 () = &mut abandoned, if !progress.cancelled.is_cancelled() => progress.cancelled.cancel(),
                 _ = steps.changed() => {
                     let _ = send_progress(&mut stream, &progress, None).await;

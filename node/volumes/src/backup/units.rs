@@ -1,0 +1,102 @@
+//! Backs up and restores the volumes of a unit. The unit's own record is the caller's concern.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use fabric::model::{EpochOrigin, VolumeRecord};
+use fabric::{NodeId, Refusal, VolumeId, random_bytes};
+use raft_store::state::State;
+use serde::{Deserialize, Serialize};
+use smartnode_api_types::types::{BackUpVolume, BackupTarget};
+use smartnode_cluster::Progress;
+use smartnode_storage::repository::{Backup, BackupKey, Repository, UnitLink};
+
+use super::{group_of, remote, staging};
+use crate::manager::VolumeManager;
+use crate::volume_move::wait_settled;
+
+/// Makes a backup request part of a unit backup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct UnitRequest {
+    pub link: UnitLink,
+    /// Captured at one instant.
+    pub volumes: Vec<VolumeId>,
+}
+
+impl UnitRequest {
+    /// Fails if the volumes are not on one node.
+    pub(super) fn sources(&self, state: &State) -> Result<Vec<VolumeRecord>, Refusal> {
+        let found = self.volumes.iter().map(|id| state.volumes.get(id).filter(|volume| !volume.deleted));
+        let volumes: Option<Vec<&VolumeRecord>> = found.collect();
+        let volumes = volumes.ok_or_else(|| Refusal::new("conflict", "a volume was deleted during the backup"))?;
+        state.check_group_snapshot(&volumes)?;
+        Ok(volumes.into_iter().cloned().collect())
+    }
+}
+
+/// Whether a machine has ever used the volume, or it was restored.
+pub fn has_data(volume: &VolumeRecord) -> bool {
+    volume.primary.is_some_and(|primary| primary.settled || primary.origin != EpochOrigin::Empty)
+}
+
+/// Splits a unit's volumes by placement group.
+pub fn backup_groups<'a>(state: &'a State, volumes: &[&'a VolumeRecord]) -> Vec<Vec<&'a VolumeRecord>> {
+    let mut remaining: BTreeSet<VolumeId> = volumes.iter().map(|volume| volume.id).collect();
+    let mut groups = Vec::new();
+    for volume in volumes.iter().copied() {
+        if remaining.contains(&volume.id) {
+            groups.push(group_of(state, volume).into_iter().filter(|member| remaining.remove(&member.id)).collect());
+        }
+    }
+    groups
+}
+
+impl VolumeManager {
+    /// Backs up volumes of one placement group at one instant, as parts of a unit backup. Returns a warning if a step
+    /// after the backup failed.
+    pub async fn back_up_for_unit(
+        &self,
+        volumes: Vec<VolumeId>,
+        (target, link): (&BackupTarget, &UnitLink),
+        progress: &Progress,
+    ) -> Result<Option<String>, Refusal> {
+        let unit = UnitRequest { link: link.clone(), volumes };
+        let sources = self.cluster.ledger().read(|state| unit.sources(state))?;
+        let request = BackUpVolume {
+            group: sources.len() > 1,
+            place: target.clone(),
+            keep: None,
+            keep_hourly: 0,
+            keep_daily: 0,
+            keep_weekly: 0,
+            before: Vec::new(),
+            after: Vec::new(),
+        };
+        match remote::forward(self, &sources[0], (&request, Some(&unit)), progress).await {
+            Ok(()) => Ok(None),
+            Err(refusal) if refusal.code == remote::UNIT_WARNING => Ok(Some(refusal.message)),
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Downloads a backup to `node`, and returns the id under which the node retains it.
+    pub async fn stage_backup(
+        &self,
+        source: (&Repository, &Backup, &Arc<BackupKey>),
+        node: NodeId,
+        progress: &Progress,
+    ) -> Result<VolumeId, Refusal> {
+        let id = VolumeId(random_bytes(&*self.cluster.seams().entropy));
+        staging::stage(self, source, (node, id), progress).await.map(|()| id)
+    }
+
+    /// Removes the result of [`Self::stage_backup`].
+    pub async fn discard_staged(&self, node: NodeId, id: VolumeId) {
+        staging::discard(self, node, id).await;
+    }
+
+    /// Waits until a volume's node has the content that the ledger names.
+    pub async fn wait_for_content(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
+        wait_settled(&self.cluster, volume).await
+    }
+}
