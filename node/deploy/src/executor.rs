@@ -157,7 +157,7 @@ impl Deployer {
 
     /// Writes a large payload to the ledger in parts. Returns the last part unwritten, for the caller to include in the
     /// `Begin` command.
-    async fn stage_payload(
+    pub(crate) async fn stage_payload(
         &self,
         write: &Write,
         key: &DeploymentKey,
@@ -301,7 +301,7 @@ impl Deployer {
         }
     }
 
-    async fn write_as_system(&self, command: Command) -> std::result::Result<(), LedgerError> {
+    pub(crate) async fn write_as_system(&self, command: Command) -> std::result::Result<(), LedgerError> {
         let applied = self.cluster.ledger().write(Actor::system(self.cluster.me()), None, command).await?;
         self.cluster.catch_up(applied.index).await;
         Ok(())

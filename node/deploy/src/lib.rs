@@ -22,6 +22,7 @@ mod engines;
 mod executor;
 mod existing_service;
 mod image_use;
+mod imports;
 mod last_copy;
 mod manual_changes;
 mod monitor;
@@ -38,8 +39,11 @@ use std::sync::Arc;
 use fabric::BoxFuture;
 
 pub use api::routes;
+pub use app::secret_name as app_secret_name;
 pub use chunks::register;
 pub use deployer::Deployer;
+pub use imports::DeploymentHold;
+pub use project::transfer::{ExportedVersion, ProjectNeeds, ProjectRename, SecretMapping, base64_bytes};
 
 #[doc(hidden)]
 pub mod messages {

@@ -46,7 +46,8 @@ impl KvService {
         Arc::new(KvService { cluster, runtime, replica })
     }
 
-    fn store_of(&self, tenant: &Name, name: &Name) -> Result<String, Refusal> {
+    /// The id of a store in this node's replica. Only on a voter.
+    pub fn store_of(&self, tenant: &Name, name: &Name) -> Result<String, Refusal> {
         if !has_replica(&self.cluster) {
             return Err(Refusal::new(NOT_READY, "this node is not a voter and holds no key-value stores"));
         }

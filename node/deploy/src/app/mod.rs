@@ -34,6 +34,7 @@ use smartnode_api_types::types::{
 
 use self::deploy::Deploy;
 use self::pending::Pending;
+pub use self::secrets::secret_name;
 pub(crate) use self::service::parse_version;
 use self::service::{Service, auxiliary_services, image_name, require_app, versions};
 pub(crate) use self::view::{inspect, list};

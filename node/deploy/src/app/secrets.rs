@@ -18,7 +18,7 @@ pub(crate) const MOUNT_DIR: &str = "/run/secrets/app";
 const NAME_PREFIX_BYTES_MAX: usize = 54;
 
 /// The name of the tenant secret. The checksum prevents collisions between apps, and between `KEY` and `key`.
-pub(crate) fn secret_name(app: &str, key: &str) -> String {
+pub fn secret_name(app: &str, key: &str) -> String {
     let name = sanitize(&format!("app-{app}-{key}"));
     let sum = fnv1a(&format!("{app}/{key}")) as u32;
     format!("{}-{sum:08x}", name[..name.len().min(NAME_PREFIX_BYTES_MAX)].trim_end_matches('-'))

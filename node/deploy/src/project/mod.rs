@@ -26,6 +26,7 @@ mod snapshots;
 mod spec;
 mod steps;
 mod storage;
+pub(crate) mod transfer;
 mod up;
 mod update_rules;
 mod uploads;
