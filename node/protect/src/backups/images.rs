@@ -1,0 +1,224 @@
+//! The images in a unit backup. Those that a registry has are only named, and pulled again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fabric::model::Name;
+use fabric::{Digest, codes};
+use raft_store::policies::units::UnitKind;
+use raft_store::state::State;
+use smartnode_api_types::backend::{Caller, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{OperationState, PullImage, parse_name};
+use smartnode_cluster::Progress;
+use smartnode_storage::images::Pipe;
+use smartnode_storage::repository::{RecordWriter, RepoError};
+
+use super::catalog::OpenBackup;
+use super::create::repository_failure;
+use super::definition::{Blocks, Definition, RegistrySource, app_version, stem};
+use super::write_as;
+use crate::handle::Protect;
+
+const PIPE_BYTES: usize = 2 << 20;
+const PULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Leaves space for the suffix of an alias.
+const ALIAS_STEM_BYTES_MAX: usize = 44;
+
+/// Chooses a name for each image, and returns those that the tenant lacks. `existing` has the tenant's images.
+///
+/// A name that refers to other content is repointed only if it is the unit's own, and `may_replace` is set.
+pub(super) fn choose_image_names(
+    definition: &mut Definition,
+    existing: &BTreeMap<String, Digest>,
+    may_replace: bool,
+) -> Vec<(String, Digest)> {
+    let (kind, unit) = (definition.unit.kind, definition.unit.name.clone());
+    let mut chosen: BTreeMap<String, Digest> = BTreeMap::new();
+    let mut renamed: BTreeMap<(String, Digest), String> = BTreeMap::new();
+    for image in &mut definition.images {
+        let is_own = match kind {
+            UnitKind::App => app_version(&unit, &image.name).is_some(),
+            _ => image.registry.is_none() && image.name.starts_with(&format!("{}-", stem(&unit))),
+        };
+        let is_free = existing.get(&image.name).is_none_or(|it| *it == image.digest) || (is_own && may_replace);
+        if !is_free || chosen.contains_key(&image.name) {
+            let start = image.name[..image.name.len().min(ALIAS_STEM_BYTES_MAX)].trim_end_matches('-');
+            // With `-from-` in its name, an image does not take over its registry reference.
+            let alias = format!("{start}-from-{}", image.digest.short());
+            renamed.insert((std::mem::replace(&mut image.name, alias.clone()), image.digest), alias);
+        }
+        chosen.insert(image.name.clone(), image.digest);
+    }
+    for (spec, digest) in definition.specs_mut() {
+        if let Some(alias) = renamed.get(&(spec.image.clone(), digest)) {
+            spec.image.clone_from(alias);
+        }
+    }
+    chosen.into_iter().filter(|(name, digest)| existing.get(name) != Some(digest)).collect()
+}
+
+pub(super) fn tenant_images(state: &State, tenant: &Name) -> BTreeMap<String, Digest> {
+    state.images_of(tenant).map(|image| (image.name.to_string(), image.digest)).collect()
+}
+
+/// The reference that pulls the same content even if the tag has moved.
+fn pinned_reference(RegistrySource { reference, digest }: &RegistrySource) -> String {
+    if digest.is_empty() || reference.contains('@') { reference.clone() } else { format!("{reference}@{digest}") }
+}
+
+/// Sends an image from a backup to `receive`, which must drop its pipe when it ends.
+async fn transfer<F: Future<Output = Result<()>>>(
+    backup: &OpenBackup,
+    record: &[Digest],
+    receive: impl FnOnce(Pipe) -> F,
+) -> Result<()> {
+    let (near, far) = tokio::io::duplex(PIPE_BYTES);
+    match tokio::join!(backup.reader.send_image(record, Pipe::split(near)), receive(Pipe::split(far))) {
+        (Err(error), _) if !matches!(error, RepoError::Stream(_)) => Err(repository_failure(error)),
+        (_, received) => received,
+    }
+}
+
+impl Protect {
+    async fn back_up_image(&self, digest: Digest, record: &mut RecordWriter) -> Result<Blocks> {
+        let store = self.parts.images.store();
+        store.download(digest, self.cluster.image_sources(digest)).await?;
+        let (listing, chunks) = store.record_and_chunk_digests(digest).await?;
+        for chunk in chunks {
+            if !record.reuse(&chunk) {
+                record.add(&store.read_chunk(chunk).await?).await.map_err(repository_failure)?;
+            }
+        }
+        record.add(&listing).await.map_err(repository_failure)
+    }
+
+    pub(super) async fn back_up_images(
+        &self,
+        definition: &mut Definition,
+        record: &mut RecordWriter,
+        progress: &Progress,
+    ) -> Result<()> {
+        for image in definition.images.iter_mut().filter(|image| image.registry.is_none()) {
+            progress.set_phase(&format!("uploading image {}", image.name), 850);
+            image.record = self.back_up_image(image.digest, record).await?;
+            for variant in &mut image.variants {
+                variant.record = self.back_up_image(variant.digest, record).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a node has the files of an image, which a restored cluster may know only by name.
+    pub(super) async fn has_image_files(&self, digest: Digest) -> bool {
+        self.parts.images.store().inspect_local_or_remote(digest, self.cluster.image_sources(digest)).await.is_ok()
+    }
+
+    /// Gives an image of the backup this name. Takes its content from the backup, the tenant's images or its registry.
+    pub(crate) async fn provide_image(
+        &self,
+        caller: &Caller,
+        backup: &OpenBackup,
+        digest: Digest,
+        name: &Name,
+        progress: &Progress,
+    ) -> Result<()> {
+        let (tenant, images, write) = (&backup.definition.unit.tenant, &self.parts.images, &write_as(caller));
+        let image = backup.definition.images.iter().find(|image| image.digest == digest);
+        let image = image.ok_or_else(|| Failure::not_found("image", name))?;
+        self.api()?.check_permission(caller, "import", "image")?;
+        progress.set_phase(&format!("restoring image {name}"), 0);
+        let receive =
+            |mut pipe: Pipe| async move { images.receive_from_site(write, (tenant, name), digest, &mut pipe).await };
+        let Some(source) = &image.registry else {
+            transfer(backup, &image.record, receive).await?;
+            for variant in &image.variants {
+                let content = (variant.architecture.as_str(), variant.digest);
+                let receive = |mut pipe: Pipe| async move {
+                    images.receive_variant_from_site(write, (tenant, digest), content, &mut pipe).await
+                };
+                match transfer(backup, &variant.record, receive).await {
+                    Err(failure) if failure.refusal.code == codes::EXISTS => {}
+                    added => added?,
+                }
+            }
+            return Ok(());
+        };
+        let is_owned = self.read(|state| state.images_of(tenant).any(|it| it.digest == digest));
+        if !is_owned || images.store().download(digest, self.cluster.image_sources(digest)).await.is_err() {
+            return self.pull_again(caller, (tenant, name), source, progress).await;
+        }
+        let (near, far) = tokio::io::duplex(PIPE_BYTES);
+        let send = async move { images.store().send_to_site(digest, &mut Pipe::split(near)).await };
+        tokio::join!(send, receive(Pipe::split(far))).1
+    }
+
+    async fn pull_again(
+        &self,
+        caller: &Caller,
+        (tenant, name): (&Name, &Name),
+        source: &RegistrySource,
+        progress: &Progress,
+    ) -> Result<()> {
+        let reference = pinned_reference(source);
+        progress.set_phase(&format!("pulling image {reference}"), 0);
+        let request = PullImage { reference: Some(reference), platform: None, login: Default::default() };
+        let mut operation =
+            self.call(caller, ops::PullImage::at(tenant.as_str(), name.as_str()).body(&request)).await?;
+        while operation.state == OperationState::Running {
+            tokio::time::sleep(PULL_POLL_INTERVAL).await;
+            operation = self.call(caller, ops::GetOperation::at(&operation.id)).await?;
+        }
+        operation.error.map_or(Ok(()), |problem| {
+            let mut failure = Failure::from(problem);
+            failure.refusal.message = format!("failed to pull image {}: {}", source.reference, failure.refusal.message);
+            Err(failure.hint("make the registry reachable, or store its login with `smartnode registry login`"))
+        })
+    }
+
+    /// Provides the `missing` images, and those whose files no node has.
+    pub(super) async fn restore_images(
+        &self,
+        caller: &Caller,
+        backup: &OpenBackup,
+        (definition, missing): (&Definition, &[(String, Digest)]),
+        progress: &Progress,
+    ) -> Result<()> {
+        for image in &definition.images {
+            if missing.iter().any(|(name, _)| *name == image.name) || !self.has_image_files(image.digest).await {
+                self.provide_image(caller, backup, image.digest, &parse_name("image", &image.name)?, progress).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::definition::{ImageDefinition, fixtures};
+    use super::*;
+
+    /// The image name in the spec, and the number of missing images.
+    fn chosen(image: &str, existing: Option<u8>, may_replace: bool) -> (String, usize) {
+        let (mut definition, digest) = (fixtures::unit(UnitKind::Project, "shop"), Digest::default());
+        definition.services.push(fixtures::service("shop-web", json!({ "machine": { "image": image } })));
+        let (name, record, variants) = (image.to_owned(), Vec::new(), Vec::new());
+        definition.images.push(ImageDefinition { name, digest, size_bytes: 1, registry: None, record, variants });
+        let existing = existing.map(|byte| (image.to_owned(), Digest([byte; 32]))).into_iter().collect();
+        let missing = choose_image_names(&mut definition, &existing, may_replace);
+        (definition.services[0].spec.machine.image.clone(), missing.len())
+    }
+
+    #[test]
+    fn only_the_own_image_of_a_unit_is_repointed() {
+        let alias = |name: &str| format!("{name}-from-{}", Digest::default().short());
+        assert_eq!(chosen("tools", None, true), ("tools".into(), 1));
+        assert_eq!(chosen("tools", Some(0), true), ("tools".into(), 0));
+        assert_eq!(chosen("tools", Some(1), true), (alias("tools"), 1));
+        assert_eq!(chosen("shop-web", Some(1), true), ("shop-web".into(), 1));
+        assert_eq!(chosen("shop-web", Some(1), false), (alias("shop-web"), 1));
+    }
+}

@@ -1,0 +1,85 @@
+//! The progress of a unit's unfinished restore, with which any voter can resume it. It holds no key.
+
+use fabric::{OperationId, codes};
+use raft_store::policies::units::Unit;
+use serde::{Deserialize, Serialize};
+use smartnode_api_types::backend::{OperationState, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::{StoreEntry, find_operation};
+
+use crate::handle::Protect;
+
+/// After this time, the remains of a restore count as an ordinary unit.
+const TTL_MS: u64 = 7 * 86_400_000;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Stage {
+    /// Nothing that existed has changed.
+    #[default]
+    Downloading,
+    /// The unit may be stopped, and have old and new data.
+    Changing,
+    /// Only the unit's health is open.
+    Installed,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Journal {
+    pub operation: Option<OperationId>,
+    /// The unit in the backup, as `KIND/NAME`.
+    pub source: String,
+    pub backup: String,
+    pub stage: Stage,
+    /// The volumes that the restore has begun to create.
+    pub new_volumes: Vec<String>,
+}
+
+impl Journal {
+    /// Whether the restore has changed something, but not everything.
+    pub(super) fn is_partial(&self) -> bool {
+        match self.stage {
+            Stage::Downloading => !self.new_volumes.is_empty(),
+            Stage::Changing => true,
+            Stage::Installed => false,
+        }
+    }
+}
+
+impl Protect {
+    fn journal_key(&self, unit: &Unit) -> String {
+        let created_ms = self.read(|state| state.tenants.get(&unit.tenant).map_or(0, |tenant| tenant.created_ms));
+        format!("protect/{}/{unit}/restore/{created_ms}", unit.tenant)
+    }
+
+    pub(super) fn journal(&self, unit: &Unit) -> Option<Journal> {
+        serde_json::from_slice(&self.cluster.merge_store().get(&self.journal_key(unit))?.value).ok()?
+    }
+
+    /// `None` ends the restore.
+    pub(super) fn save_journal(&self, unit: &Unit, journal: Option<&Journal>) -> Result<()> {
+        let (store, key, now_ms) =
+            (self.cluster.merge_store(), self.journal_key(unit), self.cluster.ledger().stamp_ms());
+        let version = now_ms.max(store.version(&key).unwrap_or(0) + 1);
+        let value = serde_json::to_vec(&journal).map_err(|error| Failure::internal(error.to_string()))?;
+        Ok(store.put(&[StoreEntry { key, version, expires_ms: now_ms + TTL_MS, value }])?)
+    }
+
+    /// Whether a backup of the unit would hold the result of half a restore.
+    pub(super) fn is_half_restored(&self, unit: &Unit) -> bool {
+        self.journal(unit).is_some_and(|journal| journal.is_partial())
+    }
+
+    /// Fails if any node is restoring the unit.
+    pub(super) async fn check_no_restore(&self, unit: &Unit) -> Result<()> {
+        let Some(id) = self.journal(unit).and_then(|journal| journal.operation) else { return Ok(()) };
+        match find_operation(&self.cluster, self.parts.requests.operations(), id, false).await {
+            Ok(view) if view.state == OperationState::Running => {
+                Err(Failure::new(codes::IN_USE, format!("a restore of {unit} is in progress"))
+                    .hint("try again after it finishes"))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Backups and restores of whole units. `smartnode_storage::repository` describes their layout in a target.
+//!
+//! | subject | module |
+//! |---|---|
+//! | the content of a backup, and its capture from the ledger | `definition`, `capture` |
+//! | writing a backup, on request and on the leader's schedule | `create`, `schedule` |
+//! | finding and opening a backup | `catalog` |
+//! | the steps of a restore, and its resumption | `restore`, `journal` |
+//! | the checks before any change | `preflight`, `placement` |
+//! | a restore under a new name | `rename` |
+//! | each kind of content | `volumes`, `images`, `stores`, `install` |
+
+mod api;
+mod capture;
+mod catalog;
+mod create;
+mod definition;
+mod images;
+mod install;
+mod journal;
+mod placement;
+mod preflight;
+mod rename;
+mod restore;
+mod schedule;
+mod stores;
+mod volumes;
+
+pub(crate) use api::routes;
+pub(crate) use catalog::OpenBackup;
+pub(crate) use definition::Definition;
+pub(crate) use schedule::run;
+use smartnode_api_types::backend::{Caller, Write};
+
+fn write_as(caller: &Caller) -> Write {
+    Write { caller: caller.clone(), idempotency: None, if_revision: None, dry_run: false }
+}

@@ -1,0 +1,324 @@
+//! Plans and runs a restore. All data is downloaded before the unit stops, and every step can be repeated.
+
+use std::time::Duration;
+
+use fabric::model::Name;
+use fabric::{Digest, codes, human};
+use raft_store::command::RestoreRetained;
+use raft_store::policies::protection::{Protection, StandbyRule};
+use raft_store::policies::units::{Unit, UnitKind};
+use raft_store::state::State;
+use smartnode_api_types::backend::{Caller, Result, Rights};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{RestoreUnit, UpdateProtection, parse_name};
+use smartnode_cluster::Progress;
+
+use super::capture::deployment_key;
+use super::catalog::OpenBackup;
+use super::definition::{Definition, stem};
+use super::images::{choose_image_names, tenant_images};
+use super::install::Installer;
+use super::journal::{Journal, Stage};
+use super::placement::{GroupNodes, required_node};
+use super::preflight::{Existing, Rehearsal, adapt, check_names, stored_version, taken};
+use super::write_as;
+use crate::handle::Protect;
+
+const HEALTH_TIMEOUT_MS: u64 = 600_000;
+const HEALTH_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
+/// Leaves space for the suffix of a store with replaced values.
+const STORE_STEM_BYTES_MAX: usize = 36;
+
+/// A restore that has passed all checks.
+pub(super) struct RestorePlan {
+    backup: OpenBackup,
+    /// With the names that the unit gets.
+    pub definition: Definition,
+    journal: Journal,
+    missing_images: Vec<(String, Digest)>,
+    nodes: GroupNodes,
+    timeout: Duration,
+    /// Describes the changes to the user.
+    pub notes: Vec<String>,
+}
+
+fn describe(state: &State, backup: &OpenBackup, definition: &Definition, now_ms: u64) -> Vec<String> {
+    let (unit, source, age) = (&definition.unit, &backup.definition.unit, human::age(now_ms, backup.data_ms));
+    let mut notes = vec![format!("using backup {} of {source} in {}, created {age}", backup.id, backup.target)];
+    notes.extend(backup.foreign_origin.iter().map(|origin| format!("warning: the backup is from {origin}")));
+    let exists = |name: &&str| name.parse().is_ok_and(|name| state.volume_by_name(&unit.tenant, &name).is_some());
+    let stored = definition.volumes.iter().filter(|volume| backup.parts.contains_key(&volume.id.to_string()));
+    let replaced: Vec<&str> = stored.map(|volume| volume.settings.name.as_str()).filter(exists).collect();
+    if !replaced.is_empty() {
+        notes.push(format!("the replaced data of {} is retained for seven days", replaced.join(", ")));
+    }
+    if definition.workloads().next().is_none() {
+        notes.push(format!("warning: {source} had no services or machines at that time"));
+    }
+    if unit != source {
+        notes.push(format!("domains and published ports stay with {source}"));
+        let external = backup.definition.external_volumes.iter().filter(|it| !definition.external_volumes.contains(it));
+        notes.extend(external.map(|name| format!("warning: {unit} gets an empty volume in place of {name}")));
+        if definition.stores.len() < backup.definition.stores.len() {
+            notes.push("warning: key-value stores without a binding in the app are skipped".to_owned());
+        }
+    }
+    notes
+}
+
+impl Protect {
+    /// Opens the requested backup. Without a choice, an interrupted restore keeps its backup.
+    async fn open_for_restore(
+        &self,
+        caller: &Caller,
+        tenant: &Name,
+        text: &str,
+        request: &RestoreUnit,
+    ) -> Result<OpenBackup> {
+        let (kind, name) = text.split_once('/').map_or((None, text), |(kind, name)| (UnitKind::parse(kind), name));
+        let kinds = UnitKind::ALL.into_iter().filter(|it| kind.is_none_or(|kind| kind == *it));
+        let mut journals = kinds.filter_map(|kind| {
+            let journal = self.journal(&Unit::new(tenant, kind, request.to.as_deref().unwrap_or(name)))?;
+            let is_open = journal.is_partial() || (request.to.is_some() && journal.stage == Stage::Installed);
+            (is_open && journal.source == Unit::new(tenant, kind, name).to_string()).then_some(journal.backup)
+        });
+        let resumed = journals.next().filter(|_| request.backup.is_none() && request.at_ms.is_none());
+        let request = RestoreUnit { backup: resumed.or_else(|| request.backup.clone()), ..request.clone() };
+        self.open_backup(caller, tenant, text, &request).await
+    }
+
+    /// Runs all checks, and changes nothing.
+    pub(super) async fn plan_restore(
+        &self,
+        caller: &Caller,
+        tenant: &Name,
+        text: &str,
+        request: &RestoreUnit,
+    ) -> Result<RestorePlan> {
+        let timeout_ms = request.health_timeout_ms.unwrap_or(HEALTH_TIMEOUT_MS);
+        if !HEALTH_TIMEOUT_RANGE_MS.contains(&timeout_ms) {
+            return Err(Failure::invalid("health_timeout_ms", timeout_ms, "1 s to 1 d"));
+        }
+        let backup = self.open_for_restore(caller, tenant, text, request).await?;
+        let mut definition = match &request.to {
+            Some(name) => backup.definition.renamed(name)?,
+            None => backup.definition.clone(),
+        };
+        self.check_no_restore(&definition.unit).await?;
+        self.cluster.ledger().linearizable().await?;
+        let (state, source) = (self.read(State::clone), backup.definition.unit.to_string());
+        let awaits_health = |it: &Journal| {
+            let is_copy = request.to.is_some() && !state.unit_members(&definition.unit).is_empty();
+            is_copy && it.stage == Stage::Installed && it.backup == backup.id
+        };
+        let interrupted = self.journal(&definition.unit).filter(|it| it.source == source);
+        let interrupted = interrupted.filter(|it| it.is_partial() || awaits_health(it));
+        let existing = match (&interrupted, &request.to) {
+            (Some(_), _) => Existing::Resume,
+            (None, Some(_)) => Existing::Refuse,
+            (None, None) => Existing::ReplaceOwn,
+        };
+        check_names(&state, &definition, existing)?;
+        for store in &definition.stores {
+            self.api()?.check_permission(caller, "set", "key")?;
+            if existing == Existing::Refuse && self.has_keys(tenant, &parse_name("kv", &store.name)?).await? {
+                return Err(taken("key-value store", &store.name));
+            }
+        }
+        let mut notes = describe(&state, &backup, &definition, self.cluster.ledger().now_ms());
+        adapt(&state, caller, &mut definition, &mut notes);
+        let missing_images = choose_image_names(&mut definition, &tenant_images(&state, tenant), request.to.is_none());
+        let nodes = self.place_unit(caller, &definition, false)?;
+        let mut networks = Vec::new();
+        for network in &definition.networks {
+            networks.extend(self.plan_network(caller, tenant, network).await?);
+        }
+        let (actor, now_ms) = (self.parts.requests.actor(caller)?, self.cluster.ledger().stamp_ms());
+        let mut rehearsal = Rehearsal { state, actor, now_ms };
+        rehearsal.create_resources(&definition, (networks, &missing_images, &nodes))?;
+        rehearsal.create_workloads(&definition)?;
+        let journal = Journal { source, ..interrupted.unwrap_or_default() };
+        let timeout = Duration::from_millis(timeout_ms);
+        Ok(RestorePlan { backup, definition, journal, missing_images, nodes, timeout, notes })
+    }
+
+    /// Restores a unit, and waits until it is healthy.
+    pub(super) async fn run_restore(&self, caller: &Caller, plan: &RestorePlan, progress: &Progress) -> Result<()> {
+        plan.notes.iter().for_each(|note| progress.add_note(note.clone()));
+        let mut staged = Vec::new();
+        let steps = Box::pin(self.restore_steps(caller, plan, &mut staged, progress));
+        let result = progress.cancelled.run_until_cancelled(steps).await;
+        for RestoreRetained { node, retained_id, .. } in staged {
+            self.parts.volumes.discard_staged(node, retained_id).await;
+        }
+        let mut failure = match result {
+            Some(Ok(())) => return Ok(()),
+            Some(Err(failure)) => failure,
+            None => Failure::new(codes::CANCELLED, "the restore was cancelled"),
+        };
+        if self.is_half_restored(&plan.definition.unit) {
+            failure.refusal.message += "; repeat the command to resume the restore";
+        }
+        Err(failure)
+    }
+
+    /// Leaves in `staged` the downloads that no volume has received.
+    async fn restore_steps(
+        &self,
+        caller: &Caller,
+        plan: &RestorePlan,
+        staged: &mut Vec<RestoreRetained>,
+        progress: &Progress,
+    ) -> Result<()> {
+        let RestorePlan { backup, definition, timeout, .. } = plan;
+        let unit = &definition.unit;
+        let mut journal = Journal { operation: Some(progress.id()), backup: backup.id.clone(), ..plan.journal.clone() };
+        self.save_journal(unit, Some(&journal))?;
+        let installer = Installer { protect: self, caller, definition, progress, timeout: *timeout };
+        if journal.stage != Stage::Installed {
+            self.restore_images(caller, backup, (definition, &plan.missing_images), progress).await?;
+            self.download_volumes(caller, plan, (&mut journal, staged), progress).await?;
+            journal.stage = Stage::Changing;
+            self.save_journal(unit, Some(&journal))?;
+            let hold = match deployment_key(unit) {
+                Some(key) => Some(self.parts.deployer.hold(&write_as(caller), key).await?),
+                None => None,
+            };
+            let fenced = hold.as_ref().map_or_else(|| caller.clone(), |hold| hold.fence(caller));
+            let replaced = self.replace_unit((caller, &Installer { caller: &fenced, ..installer }), plan, staged).await;
+            let error = replaced.as_ref().err().map(|failure| (*failure.refusal).clone());
+            let released = match hold {
+                Some(hold) => self.parts.deployer.release(hold, error).await,
+                None => Ok(()),
+            };
+            replaced.and(released)?;
+            self.restore_records(caller, definition, progress).await?;
+            journal.stage = Stage::Installed;
+            self.save_journal(unit, Some(&journal))?;
+        }
+        installer.wait_healthy().await?;
+        progress.add_note(format!("{unit} restored"));
+        self.save_journal(unit, None)
+    }
+
+    /// Creates the missing volumes, and stages the data of the others.
+    async fn download_volumes(
+        &self,
+        caller: &Caller,
+        plan: &RestorePlan,
+        (journal, staged): (&mut Journal, &mut Vec<RestoreRetained>),
+        progress: &Progress,
+    ) -> Result<()> {
+        let RestorePlan { backup, definition: Definition { unit, volumes, .. }, nodes, .. } = plan;
+        for volume in volumes {
+            let (name, node) = (&volume.settings.name, nodes[&volume.group]);
+            let is_new = journal.new_volumes.contains(name);
+            match self.find_volume(&unit.tenant, name) {
+                None => {
+                    journal.new_volumes.extend((!is_new).then(|| name.clone()));
+                    self.save_journal(unit, Some(journal))?;
+                    self.create_volume(caller, backup, (volume, node), progress).await?;
+                }
+                Some(existing) => {
+                    // No machine can have changed a volume of an earlier attempt that never reached the next stage.
+                    let is_unused = self.read(|state| state.users_of(&existing).is_empty());
+                    if is_new
+                        && is_unused
+                        && plan.journal.stage == Stage::Downloading
+                        && plan.journal.backup == backup.id
+                    {
+                        self.parts.volumes.wait_for_content(&existing).await?;
+                    } else {
+                        let node = self.read(|state| required_node(state, &existing)).unwrap_or(node);
+                        staged.extend(self.stage_volume(backup, volume, node, progress).await?);
+                    }
+                }
+            }
+            if journal.new_volumes.contains(name) {
+                self.configure_volume(caller, &unit.tenant, &volume.settings, progress).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops the unit, replaces its data and starts it.
+    async fn replace_unit(
+        &self,
+        (caller, installer): (&Caller, &Installer<'_>),
+        RestorePlan { backup, definition, .. }: &RestorePlan,
+        staged: &mut Vec<RestoreRetained>,
+    ) -> Result<()> {
+        let (unit, progress) = (&definition.unit, installer.progress);
+        progress.set_phase(&format!("stopping {unit}"), 800);
+        installer.stop().await?;
+        progress.set_phase("replacing the data", 850);
+        while let Some(request) = staged.pop() {
+            self.swap_volume(installer.caller, request).await?;
+        }
+        for volume in &definition.volumes {
+            self.restore_origin(caller, unit, volume).await?;
+        }
+        for store in &definition.stores {
+            let start = store.owner[..store.owner.len().min(STORE_STEM_BYTES_MAX)].trim_end_matches('-');
+            let owner = parse_name("kv", &format!("{}-replaced-{}", stem(start), progress.id().short()))?;
+            let retained = store.name_for(&owner).unwrap_or_else(|| owner.clone());
+            if let count @ 1.. = self.restore_store(backup, store, &retained).await? {
+                let (count, binding) = (human::count(count, "replaced key"), store.binding.as_deref().unwrap_or("KV"));
+                progress.add_note(format!("{count} of {binding} retained for seven days in key-value store {owner}"));
+            }
+        }
+        installer.start().await
+    }
+
+    /// Restores a project's versions, the tenant's domains, and the protection unless the unit has a declaration.
+    async fn restore_records(&self, caller: &Caller, definition: &Definition, progress: &Progress) -> Result<()> {
+        let (unit, tenant, write) = (&definition.unit, &definition.unit.tenant, write_as(caller));
+        let secrets = |name: &str, version: u64| {
+            let secret = definition.secret(&format!("{name}@{version}"))?;
+            self.read(|state| stored_version(state, tenant, secret))
+        };
+        if !definition.versions.is_empty() {
+            self.parts.deployer.import_versions(&write, (tenant, &unit.name), &definition.versions, &secrets).await?;
+        }
+        for domain in &definition.domains {
+            if caller.rights == Rights::Operator
+                && self.read(|state| state.domain_of(domain).is_none())
+                && let Err(failure) = self.send(caller, ops::ClaimDomain::at(tenant.as_str(), domain)).await
+            {
+                progress.add_note(format!("warning: failed to add domain {domain}: {}", failure.refusal.message));
+            }
+        }
+        if let Some(declared) = &definition.protection
+            && self.read(|state| state.declared_protection(unit).is_none())
+        {
+            self.restore_protection(caller, unit, declared, progress).await;
+        }
+        Ok(())
+    }
+
+    /// Declares each rule on its own, since this cluster may refuse some.
+    async fn restore_protection(&self, caller: &Caller, unit: &Unit, declared: &Protection, progress: &Progress) {
+        let off = |is_off: bool| is_off.then(|| "none".to_owned());
+        let rules = [
+            UpdateProtection { copies: declared.copies, ..UpdateProtection::default() },
+            UpdateProtection {
+                backup: declared.backup.as_ref().map(Name::to_string).or(off(declared.no_backup)),
+                ..UpdateProtection::default()
+            },
+            UpdateProtection { standby_site: off(declared.no_standby), ..UpdateProtection::default() },
+            UpdateProtection { drill_every_ms: declared.no_drill.then_some(0), ..UpdateProtection::default() },
+        ];
+        let set = ops::SetProtection::at(unit.tenant.as_str(), &unit.to_string());
+        for rule in rules.into_iter().filter(|rule| *rule != UpdateProtection::default()) {
+            if let Err(failure) = self.send(caller, set.clone().body(&rule)).await {
+                progress.add_note(format!("warning: failed to protect {unit} as before: {}", failure.refusal.message));
+            }
+        }
+        // An existing standby may be newer than the backup, and the first sync would replace it.
+        if let Some(StandbyRule { site, .. }) = &declared.standby {
+            let command = format!("smartnode protect set {unit} --standby-site {site}");
+            progress.add_note(format!("warning: {unit} had a standby; to declare it again, run `{command}`"));
+        }
+    }
+}
