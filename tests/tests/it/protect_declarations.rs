@@ -1,4 +1,5 @@
 //! Declarations, defaults and named backup targets decide how many copies volumes get and who may use which target.
+#![expect(clippy::disallowed_methods, reason = "writes compose files and tokens")]
 
 use std::fs;
 

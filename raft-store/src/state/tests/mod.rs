@@ -46,6 +46,7 @@ mod service_lifecycle;
 mod services;
 mod settings;
 mod sinks;
+mod site_units;
 mod sites;
 mod starts;
 mod surge;
