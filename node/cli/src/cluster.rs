@@ -15,6 +15,7 @@ use super::flags::Output;
 use super::node::format_volumes;
 use super::output;
 use super::progress::Progress;
+use super::protect::status::{risk_lines, units_at_risk};
 use super::session::Session;
 
 /// Number of alerts that `status` shows without `--check`.
@@ -78,15 +79,31 @@ pub(crate) async fn status(session: &mut Session, args: StatusArgs) -> Result<()
     let status = crate::hosts::with_hold(session, status).await;
     let limit = if args.check { usize::MAX } else { ALERTS_SHOWN_MAX };
     let tenant = session.global.tenant.clone().unwrap_or_else(|| "default".to_owned());
-    output::print_object(session.global.output, &status, &status.node, || {
-        crate::hints::with_global_options(&status_text(&status, limit, &tenant))
-    })?;
+    let mut text = status_text(&status, limit, &tenant);
+    if session.global.output == Output::Table && status.writable && status.tolerance > 0 {
+        let risks = units_at_risk(session, None).await;
+        text = with_risks(&text, risks.as_ref(), &tenant);
+    }
+    output::print_object(session.global.output, &status, &status.node, || crate::hints::with_global_options(&text))?;
     if status.role != Role::Voter {
         session.info("run this command on a voter to see node names and the state of all nodes and machines");
     }
     match unhealthy_reason(&status).filter(|_| args.check) {
         Some(message) => Err(CliError::new(Exit::Failed, message)),
         None => Ok(()),
+    }
+}
+
+/// Qualifies the first line of `text`, whose fault tolerance is only that of the ledger.
+fn with_risks(text: &str, risks: Option<&SurvivalReport>, tenant: &str) -> String {
+    let (summary, rest) = text.split_once('\n').unwrap_or((text, ""));
+    match risks {
+        None => format!("{summary}; applications were not checked\n{rest}"),
+        Some(risks) if risks.at_risk == 0 => text.to_owned(),
+        Some(risks) => {
+            let count = human::count(risks.at_risk as usize, "application");
+            format!("{summary}, but {count} would not recover automatically\n{rest}\n{}", risk_lines(risks, tenant))
+        }
     }
 }
 
@@ -108,6 +125,7 @@ pub(crate) fn upgrade_blocker(mut status: Status) -> Option<String> {
     for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
         let ignored = ["overload", "spread-lost", "logs-lost", "job-stuck", "release-failed", "variant-missing"];
         alerts.retain(|alert| !ignored.contains(&alert.code.as_str()));
+        alerts.retain(|alert| !matches!(alert.code.as_str(), "protection-broken" | "drill-failed"));
         // The upgrade from 0.5 only reveals this condition.
         alerts.retain(|alert| !alert.reason.contains(NO_IPV4_EGRESS));
     }

@@ -8,8 +8,11 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{Alarms, Service};
 use smartnode_settings::error::{CliError, Exit, Result};
 
+use crate::flags::Output;
+use crate::hints;
 use crate::lists::list_all;
 use crate::output::{self, Row};
+use crate::protect::status::{risk_lines, units_at_risk};
 use crate::session::Session;
 use crate::sink::{alerts_table, scoped};
 
@@ -33,8 +36,14 @@ pub(crate) async fn run(session: &mut Session, check: bool) -> Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     let document = json!({ "tenant": tenant, "services": services, "alerts": alerts });
+    let risks = match session.global.output {
+        Output::Table => units_at_risk(session, Some(&tenant)).await.filter(|risks| risks.at_risk > 0),
+        _ => None,
+    };
+    let risks = risks.map(|risks| format!("\n{}", hints::with_global_options(&risk_lines(&risks, &tenant))));
     output::print_object(session.global.output, &document, &tenant, || {
-        format!("tenant {tenant}\n\n{}\n{}", services_table(&services), alerts_table(&alerts))
+        let (services, alerts) = (services_table(&services), alerts_table(&alerts));
+        format!("tenant {tenant}\n\n{services}\n{alerts}{}", risks.unwrap_or_default())
     })?;
     match problem.filter(|_| check) {
         Some(problem) if waits => Err(CliError::new(Exit::Timeout, format!("timed out: {problem}"))),

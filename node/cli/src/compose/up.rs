@@ -190,6 +190,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     execute_with_confirmation(session, put, (request, accept), &project.name, Some(&project)).await?;
     uploads.save_states(session).await;
     rollout.finish(session, true).await?;
+    crate::protect::status::note_after_up(session, &project.name).await;
     let names: Vec<String> = plan.services.iter().map(|service| service.name.clone()).collect();
     match session.global.output == crate::flags::Output::Table && std::io::stdout().is_terminal() {
         // Only scripts need the names, which would hide the version's line.

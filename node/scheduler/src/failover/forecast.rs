@@ -234,7 +234,7 @@ impl FailoverForecast {
             let local = competition.by_node.get(&node.id).copied().unwrap_or_default();
             contest.add_node(Amount::of(node.free), competition.anywhere.plus(local))
         });
-        if !is_safe && !contest.is_safe_by_totals() {
+        if !is_safe && !contest.totals_suffice() {
             return Err(obstacle);
         }
         if !targets.iter().all(|node| self.keeps_images(outage, group, *node)) {

@@ -27,6 +27,7 @@ pub(crate) mod notifier;
 mod placement;
 pub(crate) mod policies;
 mod projects;
+mod protection;
 mod routes;
 mod services;
 mod sites;
@@ -106,6 +107,7 @@ impl Alert {
         let service = || state.service(self.tenant.as_ref()?, &self.name.parse().ok()?);
         let is_rolled_back = || service().is_some_and(|it| it.rollout.state == RolloutState::RolledBack);
         matches!(self.code, "failed" | projects::RELEASE_FAILED | failover::WRITES_LOST | sites::STANDBY_RETAINED)
+            || self.code == protection::DRILL_FAILED
             || (self.code == "update" && is_rolled_back())
     }
 
@@ -244,6 +246,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
     alerts.extend(routes::alerts(state, &observed.failing_routes));
     alerts.extend(tenants::alerts(state, watchlist));
     alerts.extend(images::alerts(state, watchlist));
+    alerts.extend(protection::alerts(state));
     alerts.extend(sites::alerts(state, now_ms));
     alerts.extend(sites::retention_alerts(state, observed));
     alerts.extend(policies::alerts(state, &observed.outbox.statuses, now_ms));

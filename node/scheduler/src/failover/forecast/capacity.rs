@@ -91,7 +91,7 @@ impl Contest {
 
     /// Whether the rivals cannot fill the nodes even if they could be divided at will. They would spend their CPU on
     /// the nodes where it saves the most memory.
-    pub(super) fn is_safe_by_totals(mut self) -> bool {
+    pub(super) fn totals_suffice(mut self) -> bool {
         let costs = |slack: &Amount| (u128::from(slack.cpu_millis) + 1, u128::from(slack.memory_bytes) + 1);
         self.slacks.sort_by(|one, other| {
             let ((one_cpu, one_memory), (other_cpu, other_memory)) = (costs(one), costs(other));
@@ -123,7 +123,7 @@ mod tests {
         let mut demand = Demand::default();
         rivals.iter().chain([&need]).for_each(|amount| demand.add(*amount));
         let mut contest = Contest::new(need, demand);
-        nodes.iter().any(|free| contest.add_node(*free, demand.total)) || contest.is_safe_by_totals()
+        nodes.iter().any(|free| contest.add_node(*free, demand.total)) || contest.totals_suffice()
     }
 
     /// Tries every placement of every subset of the rivals.

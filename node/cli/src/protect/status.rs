@@ -1,0 +1,329 @@
+//! `protect status`, and the notes about failover that `up` and `status` derive from the same prediction.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use fabric::human;
+use smartnode_api_types::ops::{self, SurvivalQuery};
+use smartnode_api_types::types::{
+    FailureCost, FailureImpact, FailureKind, ProtectionGap, ProtectionResult, Survival, SurvivalReport,
+};
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use crate::flags::Output;
+use crate::session::Session;
+use crate::{hints, output};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest that a note may delay another command.
+const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum units in the note of `status`.
+const NOTED_UNITS_MAX: u32 = 5;
+/// Gaps that usually close within seconds of a deployment.
+const TRANSIENT_GAPS: [&str; 4] = ["copy-pending", "image", "no-lease", "moving"];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum StatusCommand {
+    /// Show what the loss of a node, a zone or the site, or a deletion, would cost
+    Status(SurvivalArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SurvivalArgs {
+    /// Project, app, service or machine, as NAME or KIND/NAME [default: all of the tenant]
+    #[arg(value_name = "UNIT")]
+    unit: Option<String>,
+    /// List the units of all tenants
+    #[arg(long, conflicts_with = "unit")]
+    all_tenants: bool,
+    /// Exit with code 1 unless declared protection holds and any node may fail; with --wait, wait until then
+    #[arg(long)]
+    check: bool,
+}
+
+pub(crate) async fn run(session: &mut Session, command: StatusCommand) -> Result<()> {
+    let StatusCommand::Status(args) = command;
+    let (waits, started) = (args.check && session.global.wait, tokio::time::Instant::now());
+    let (report, problem) = loop {
+        let report = fetch(session, &args).await?;
+        let problem = report.items.iter().find_map(check_failure).filter(|_| args.check);
+        if !waits || problem.is_none() || started.elapsed() >= session.global.timeout {
+            break (report, problem);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let (format, tenant, now_ms) = (session.global.output, session.tenant().to_owned(), output::now_ms());
+    match report.items.as_slice() {
+        [unit] if args.unit.is_some() => {
+            output::print_object(format, unit, &qualified(unit), || localize(&details(unit, now_ms), &tenant))?;
+        }
+        units if format == Output::Name => {
+            output::print_names(format, &report, &units.iter().map(qualified).collect::<Vec<_>>())?;
+        }
+        units => {
+            output::print_object(format, &report, "", || localize(&table(units, args.all_tenants, now_ms), &tenant))?
+        }
+    }
+    let omitted = report.total.saturating_sub(report.items.len() as u64);
+    if omitted > 0 {
+        session.info(&format!("{omitted} more units are not listed; select a tenant with --tenant"));
+    }
+    match problem.or((args.check && omitted > 0).then(|| "not all units were checked".to_owned())) {
+        Some(problem) if waits => Err(CliError::new(Exit::Timeout, format!("timed out: {problem}"))),
+        Some(problem) => Err(CliError::new(Exit::Failed, problem)),
+        None => Ok(()),
+    }
+}
+
+async fn fetch(session: &mut Session, args: &SurvivalArgs) -> Result<SurvivalReport> {
+    let tenant = session.tenant().to_owned();
+    Ok(match &args.unit {
+        Some(unit) => {
+            let unit = session.client.call(ops::GetSurvival::at(&tenant, unit)).await?;
+            SurvivalReport { total: 1, at_risk: u64::from(!unit.node.impact.is_automatic()), items: vec![unit] }
+        }
+        None if args.all_tenants => session.client.call(ops::ListClusterSurvival::at()).await?,
+        None => session.client.call(ops::ListSurvival::at(&tenant)).await?,
+    })
+}
+
+fn qualified(unit: &Survival) -> String {
+    format!("{}/{}", unit.kind, unit.name)
+}
+
+/// Adapts the commands in `text` to this invocation.
+fn localize(text: &str, tenant: &str) -> String {
+    hints::with_global_options(&text.replace(&format!("smartnode --tenant {tenant} "), "smartnode "))
+}
+
+/// Why `--check` fails for a unit.
+fn check_failure(unit: &Survival) -> Option<String> {
+    let drill = [&unit.standby_drill, &unit.backup_drill].into_iter().flatten().find_map(|it| it.problem.as_ref());
+    let problem = match (unit.violations.first(), drill) {
+        (Some(violation), _) => violation.clone(),
+        _ if !unit.node.impact.is_automatic() => format!("cannot fail over: {}", unit.node.reason),
+        (None, drill) => format!("the last drill failed: {}", drill?),
+    };
+    Some(format!("{}: {problem}", qualified(unit)))
+}
+
+fn lost_writes(cost: &FailureCost) -> String {
+    match (cost.impact, cost.lost_writes_seconds) {
+        (FailureImpact::Lost, _) => "all".to_owned(),
+        (_, None) => "no limit".to_owned(),
+        (_, Some(0)) => "none".to_owned(),
+        (_, Some(seconds @ ..=120)) => format!("up to {seconds}s"),
+        // The format drops its smaller units, and a bound must not shrink.
+        (_, Some(seconds @ ..=7_200)) => format!("up to {}m", seconds.div_ceil(60)),
+        (_, Some(seconds)) => format!("up to {}h", seconds.div_ceil(3_600)),
+    }
+}
+
+fn cost_cell(cost: &FailureCost) -> String {
+    match (cost.impact, cost.lost_writes_seconds) {
+        (FailureImpact::Lost, _) | (_, Some(0)) => cost.impact.to_string(),
+        (impact, _) => format!("{impact} ({})", lost_writes(cost)),
+    }
+}
+
+/// The age of the last success among `results`.
+fn result_cell(results: &[&Option<ProtectionResult>], now_ms: u64) -> String {
+    let results = || results.iter().copied().flatten();
+    let age = results().filter_map(|it| it.succeeded_ms).max().map(|at_ms| human::age(now_ms, at_ms));
+    match (age, results().any(|it| it.problem.is_some())) {
+        (Some(age), true) => format!("{age}, then failed"),
+        (Some(age), false) => age,
+        (None, true) => "failed".to_owned(),
+        (None, false) => "never".to_owned(),
+    }
+}
+
+/// The violations, failed drills and gaps of a unit, each line starting with `prefix`.
+fn problem_lines(unit: &Survival, prefix: &str) -> String {
+    let mut lines: Vec<String> =
+        unit.violations.iter().map(|text| format!("declaration does not hold: {text}")).collect();
+    for (source, drill) in [("backup", &unit.backup_drill), ("standby", &unit.standby_drill)] {
+        let problem = drill.as_ref().and_then(|drill| drill.problem.as_ref());
+        lines.extend(problem.map(|problem| format!("{source} drill failed: {problem}")));
+    }
+    for store in &unit.retained_stores {
+        lines.push(format!(
+            "store {store} has values that the other site replaced. Next: smartnode app kv list {store}"
+        ));
+    }
+    for ProtectionGap { failure, subject, reason, command, .. } in &unit.gaps {
+        let failure = if *failure == FailureKind::Deletion { failure.to_string() } else { format!("{failure} loss") };
+        lines.push(format!("{failure}: {subject}: {reason}. Next: {command}"));
+    }
+    lines.iter().map(|line| format!("{prefix}{line}\n")).collect()
+}
+
+fn table(units: &[Survival], with_tenants: bool, now_ms: u64) -> String {
+    if units.is_empty() {
+        return "no projects, apps, services or machines\n".to_owned();
+    }
+    let name = |unit: &Survival| match with_tenants {
+        true => format!("{}/{}", unit.tenant, qualified(unit)),
+        false => qualified(unit),
+    };
+    let row = |unit: &Survival| {
+        let cell = |cost: Option<&FailureCost>| match cost {
+            _ if unit.is_standby => "standby".to_owned(),
+            Some(cost) => cost_cell(cost),
+            None => "-".to_owned(),
+        };
+        let costs = [Some(&unit.node), unit.zone.as_ref(), Some(&unit.site), Some(&unit.deletion)].map(cell);
+        let results =
+            [result_cell(&[&unit.backup], now_ms), result_cell(&[&unit.backup_drill, &unit.standby_drill], now_ms)];
+        std::iter::once(name(unit)).chain(costs).chain(results).collect::<Vec<String>>()
+    };
+    let columns = ["UNIT", "NODE LOSS", "ZONE LOSS", "SITE LOSS", "DELETION", "BACKUP", "DRILL"];
+    let mut text = output::format_table(&columns, &units.iter().map(row).collect::<Vec<_>>());
+    for unit in units {
+        let problems = problem_lines(unit, "  ");
+        if !problems.is_empty() {
+            text.push_str(&format!("\n{}\n{problems}", name(unit)));
+        }
+    }
+    text
+}
+
+fn details(unit: &Survival, now_ms: u64) -> String {
+    let costs = [
+        (FailureKind::Node, Some(&unit.node)),
+        (FailureKind::Zone, unit.zone.as_ref()),
+        (FailureKind::Site, Some(&unit.site)),
+        (FailureKind::Deletion, Some(&unit.deletion)),
+    ];
+    let row = |(failure, cost): (FailureKind, Option<&FailureCost>)| {
+        let cost = cost?;
+        let worst = cost.worst.as_ref().filter(|worst| worst.as_str() != fabric::HIDDEN);
+        let failure = worst.map_or(failure.to_string(), |worst| format!("{failure} {worst}"));
+        Some(vec![failure, cost.impact.to_string(), lost_writes(cost), cost.reason.clone()])
+    };
+    let rows: Vec<Vec<String>> = costs.into_iter().filter_map(row).collect();
+    let mut text = output::format_table(&["FAILURE", "EFFECT", "LOST WRITES", "REASON"], &rows) + "\n";
+    let results =
+        [("backup", &unit.backup), ("backup drill", &unit.backup_drill), ("standby drill", &unit.standby_drill)];
+    for (label, result) in results {
+        text.push_str(&format!("last {label:<14} {}\n", result_cell(&[result], now_ms)));
+    }
+    let problems = problem_lines(unit, "");
+    if problems.is_empty() { text } else { format!("{text}\n{problems}") }
+}
+
+/// The gaps that keep parts of a unit from failing over.
+fn failover_gaps(unit: &Survival) -> impl Iterator<Item = &ProtectionGap> {
+    unit.gaps.iter().filter(|gap| gap.failure == FailureKind::Node && !gap.impact.is_automatic())
+}
+
+/// One line for each command that would let services fail over.
+fn failover_lines<'a>(gaps: impl Iterator<Item = &'a ProtectionGap>) -> Vec<String> {
+    let mut groups: Vec<(&ProtectionGap, Vec<&str>)> = Vec::new();
+    for gap in gaps {
+        match groups.iter_mut().find(|(first, _)| first.command == gap.command) {
+            Some((_, subjects)) if subjects.contains(&gap.subject.as_str()) => {}
+            Some((_, subjects)) => subjects.push(&gap.subject),
+            None => groups.push((gap, vec![&gap.subject])),
+        }
+    }
+    let line = |(gap, subjects): &(&ProtectionGap, Vec<&str>)| {
+        format!("{} cannot fail over: {}. Next: {}", subjects.join(", "), gap.reason, gap.command)
+    };
+    groups.iter().map(line).collect()
+}
+
+/// Names the services of a project that cannot fail over. Prints nothing if the node is old or slow.
+pub(crate) async fn note_after_up(session: &mut Session, project: &str) {
+    if session.global.quiet {
+        return;
+    }
+    let tenant = session.tenant().to_owned();
+    let call = session.client.call(ops::GetSurvival::at(&tenant, &format!("project/{project}")));
+    let Ok(Ok(unit)) = tokio::time::timeout(NOTE_TIMEOUT, call).await else { return };
+    for line in failover_lines(failover_gaps(&unit).filter(|gap| !TRANSIENT_GAPS.contains(&gap.code.as_str()))) {
+        session.info(&localize(&format!("note: {line}"), &tenant));
+    }
+}
+
+/// The units of a tenant, or of all, that would not survive the loss of a node. `None` if the node is old or slow.
+pub(crate) async fn units_at_risk(session: &mut Session, tenant: Option<&str>) -> Option<SurvivalReport> {
+    let call = match tenant {
+        Some(tenant) => {
+            let call = ops::ListSurvival::at(tenant).with(SurvivalQuery::AT_RISK, true);
+            call.with(SurvivalQuery::LIMIT, NOTED_UNITS_MAX).erase()
+        }
+        None => {
+            let call = ops::ListClusterSurvival::at().with(SurvivalQuery::AT_RISK, true);
+            call.with(SurvivalQuery::LIMIT, NOTED_UNITS_MAX).erase()
+        }
+    };
+    tokio::time::timeout(NOTE_TIMEOUT, session.client.call_as::<SurvivalReport>(call)).await.ok()?.ok()
+}
+
+/// The lines that `status` prints for [`units_at_risk`]. `tenant` is the session's.
+pub(crate) fn risk_lines(report: &SurvivalReport, tenant: &str) -> String {
+    let mut text = String::new();
+    for unit in &report.items {
+        let owner = if unit.tenant == tenant { String::new() } else { format!("tenant {}: ", unit.tenant) };
+        text.extend(failover_lines(failover_gaps(unit)).iter().map(|line| format!("{owner}{line}\n")));
+    }
+    if let more @ 1.. = report.at_risk.saturating_sub(report.items.len() as u64) {
+        text.push_str(&format!("{more} more cannot fail over. Next: smartnode protect status\n"));
+    }
+    text.replace(&format!("smartnode --tenant {tenant} "), "smartnode ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn gap(subject: &str, command: &str) -> ProtectionGap {
+        ProtectionGap {
+            failure: FailureKind::Node,
+            impact: FailureImpact::Lost,
+            code: "no-copy".into(),
+            subject: subject.into(),
+            reason: "volume data has no copy".into(),
+            command: format!("smartnode --tenant acme {command}"),
+        }
+    }
+
+    fn shop() -> Survival {
+        let (tenant, kind, name) = ("acme".to_owned(), "project".to_owned(), "shop".to_owned());
+        Survival { tenant, kind, name, ..Survival::default() }
+    }
+
+    #[test]
+    fn services_with_the_same_remedy_share_a_line() {
+        let scale = ProtectionGap { impact: FailureImpact::Restart, ..gap("service web", "scale") };
+        let gaps = vec![gap("service db", "copy"), gap("service redis", "copy"), scale];
+        let report = SurvivalReport { items: vec![Survival { gaps, ..shop() }], total: 9, at_risk: 3 };
+        assert_eq!(
+            risk_lines(&report, "acme"),
+            "service db, service redis cannot fail over: volume data has no copy. Next: smartnode copy\n\
+             2 more cannot fail over. Next: smartnode protect status\n"
+        );
+    }
+
+    #[test]
+    fn bounds_are_rounded_up() {
+        let cell = |lost_writes_seconds| {
+            cost_cell(&FailureCost { impact: FailureImpact::Restart, lost_writes_seconds, ..FailureCost::default() })
+        };
+        let cells = [Some(0), Some(60), Some(121), Some(86_401), None].map(cell);
+        let expected = ["", " (up to 60s)", " (up to 3m)", " (up to 25h)", " (no limit)"];
+        assert_eq!(cells, expected.map(|bound| format!("restart{bound}")));
+    }
+
+    #[test]
+    fn check_fails_for_violations_manual_failovers_and_failed_drills() {
+        let node = FailureCost { impact: FailureImpact::Manual, ..FailureCost::default() };
+        let backup_drill = Some(ProtectionResult { problem: Some("unhealthy".into()), ..ProtectionResult::default() });
+        let violated = Survival { violations: vec!["overdue".into()], ..shop() };
+        assert_eq!(check_failure(&shop()), None);
+        for unit in [violated, Survival { node, ..shop() }, Survival { backup_drill, ..shop() }] {
+            assert!(check_failure(&unit).is_some_and(|problem| problem.starts_with("project/shop: ")), "{unit:?}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Combines the findings of all failures into a unit's prediction.
+
+use std::collections::BTreeSet;
+
+use smartnode_api_types::types::{FailureCost, FailureKind, ProtectionResult, Survival};
+
+use super::facts::UnitFacts;
+use super::findings::Findings;
+use super::outages::Exposure;
+use super::recovery::{deletion_findings, site_findings};
+use super::violations::violations;
+use crate::outcomes::Outcome;
+
+/// The findings for the loss of each single node.
+pub(super) fn node_findings(facts: &UnitFacts<'_>) -> Findings {
+    let (exposure, mut findings) = (Exposure::of(facts), Findings::default());
+    for node in exposure.nodes().into_iter().filter(|_| !facts.is_standby()) {
+        let Some(outage) = facts.cluster.node_outages.get(&node) else { continue };
+        findings.add(Some(&facts.state().name_of(node)), exposure.findings(outage));
+    }
+    findings
+}
+
+fn zone_findings(facts: &UnitFacts<'_>) -> Findings {
+    let (exposure, mut findings) = (Exposure::of(facts), Findings::default());
+    let nodes = exposure.nodes().into_iter().filter_map(|node| facts.state().nodes.get(&node));
+    for zone in nodes.map(|node| node.zone.as_str()).collect::<BTreeSet<&str>>() {
+        let Some(outage) = facts.cluster.zone_outages.get(zone) else { continue };
+        findings.add(Some(zone).filter(|zone| !zone.is_empty()), exposure.findings(outage));
+    }
+    findings
+}
+
+fn result_view(outcome: &Outcome) -> Option<ProtectionResult> {
+    let success = outcome.last_success.as_ref();
+    (outcome.attempted_ms > 0).then(|| ProtectionResult {
+        succeeded_ms: success.map(|success| success.finished_ms),
+        duration_ms: success.map(|success| success.duration_ms),
+        attempted_ms: outcome.attempted_ms,
+        problem: outcome.error.clone(),
+    })
+}
+
+/// `nodes` is the result of [`node_findings`]. Zones take the most time, so a caller can omit them.
+pub(super) fn predict(facts: &UnitFacts<'_>, nodes: Findings, with_zones: bool) -> Survival {
+    let (unit, records, node) = (facts.unit, &facts.records, nodes.cost());
+    let mut survival = Survival {
+        tenant: unit.tenant.to_string(),
+        kind: unit.kind.as_str().to_owned(),
+        name: unit.name.clone(),
+        backup: result_view(&records.backup),
+        backup_drill: result_view(&records.backup_drill),
+        standby_drill: result_view(&records.standby_drill),
+        violations: violations(facts, &node).into_iter().map(|violation| violation.text).collect(),
+        retained_stores: records.standby.iter().flat_map(|it| it.retained_stores.clone()).collect(),
+        node,
+        ..Survival::default()
+    };
+    if facts.is_standby() {
+        let reason = "this site has the standby; see the status at the primary".to_owned();
+        let cost = FailureCost { lost_writes_seconds: Some(0), reason, ..FailureCost::default() };
+        return Survival { is_standby: true, node: cost.clone(), site: cost.clone(), deletion: cost, ..survival };
+    }
+    nodes.append_gaps(FailureKind::Node, &mut survival.gaps);
+    if with_zones && !facts.cluster.zone_outages.is_empty() {
+        let zones = zone_findings(facts);
+        survival.zone = Some(zones.cost());
+        zones.append_gaps(FailureKind::Zone, &mut survival.gaps);
+    }
+    let (mut site, mut deletion) = (Findings::default(), Findings::default());
+    site.add(None, site_findings(facts));
+    deletion.add(None, deletion_findings(facts));
+    (survival.site, survival.deletion) = (site.cost(), deletion.cost());
+    site.append_gaps(FailureKind::Site, &mut survival.gaps);
+    deletion.append_gaps(FailureKind::Deletion, &mut survival.gaps);
+    survival
+}

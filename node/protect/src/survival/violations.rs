@@ -1,0 +1,106 @@
+//! Compares a unit's declared protection with its state. The texts contain no ages, since the ledger stores them.
+
+use fabric::model::{BackupPlan, Name, VolumeRecord, backup_warning};
+use smartnode_api_types::types::FailureCost;
+
+use super::facts::UnitFacts;
+
+/// Covers a failover, a restart or the first sync of a small volume.
+const GRACE_MS: u64 = 60_000;
+/// The first backup transfers all data.
+const FIRST_BACKUP_GRACE_MS: u64 = 900_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rule {
+    Copies,
+    Failover,
+    Backup,
+    Standby,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Violation {
+    pub rule: Rule,
+    pub text: String,
+    /// How long it must last to raise an alert.
+    pub grace_ms: u64,
+}
+
+impl Violation {
+    fn new(rule: Rule, text: String) -> Self {
+        Violation { rule, text, grace_ms: GRACE_MS }
+    }
+}
+
+/// `node` is the cost of losing the worst node.
+pub(super) fn violations(facts: &UnitFacts<'_>, node: &FailureCost) -> Vec<Violation> {
+    let mut all = Vec::new();
+    if !facts.is_standby() && !facts.members.is_empty() {
+        all.extend(copy_violation(facts, node));
+        all.extend(facts.protection.backup.as_ref().and_then(|target| backup_violation(facts, target)));
+    }
+    all.extend(standby_violation(facts));
+    all
+}
+
+/// The cluster's default is no promise, and the volumes' own alerts cover the counts that users stated.
+fn copy_violation(facts: &UnitFacts<'_>, node: &FailureCost) -> Option<Violation> {
+    let (state, unit) = (facts.state(), facts.unit);
+    state.protection_source(unit).filter(|key| key.tenant.is_some())?;
+    let promised =
+        |volume: &VolumeRecord| state.copy_goal(unit, volume).filter(|it| it.is_promised).map(|it| it.copies);
+    let (volumes, now) = (facts.data_volumes(), facts.cluster.forecast.outage([]));
+    let shortage = volumes.iter().find_map(|volume| {
+        let holders = state.nodes_with_good_copy(volume).into_iter().filter(|node| !now.has_lost(*node));
+        let (copies, wanted) = (holders.count().saturating_sub(1), promised(volume)? as usize);
+        (copies < wanted).then(|| format!("volume {} has {copies} of {wanted} copies", volume.name))
+    });
+    if let Some(text) = shortage {
+        return Some(Violation::new(Rule::Copies, text));
+    }
+    let is_declared = state.declared_protection(unit).is_some_and(|it| it.value.copies > Some(0));
+    let expects_failover = is_declared || volumes.iter().any(|volume| promised(volume) > Some(0));
+    (expects_failover && !node.impact.is_automatic())
+        .then(|| Violation::new(Rule::Failover, format!("cannot fail over: {}", node.reason)))
+}
+
+fn backup_violation(facts: &UnitFacts<'_>, name: &Name) -> Option<Violation> {
+    let (outcome, violation) = (&facts.records.backup, |text: String| Violation::new(Rule::Backup, text));
+    let target = facts.state().named_target(name);
+    let Some(target) = target.filter(|target| facts.state().may_use_target(&facts.unit.tenant, target)) else {
+        return Some(violation(format!("backup target {name} is not available")));
+    };
+    if target.is_paused {
+        return Some(violation(format!("backups to {name} are paused since the cluster was restored")));
+    }
+    if let Some(error) = &outcome.error {
+        return Some(Violation { grace_ms: 0, ..violation(format!("the last backup failed: {error}")) });
+    }
+    let Some(success) = outcome.last_success.as_ref().filter(|success| success.source == name.as_str()) else {
+        return Some(Violation { grace_ms: FIRST_BACKUP_GRACE_MS, ..violation(format!("{name} has no backup yet")) });
+    };
+    let schedule = BackupPlan::new(String::new(), target.every_ms, 1, Vec::new());
+    backup_warning(&BackupPlan { last_ms: Some(success.finished_ms), ..schedule }, facts.cluster.now_ms)?;
+    Some(violation(format!("the backup to {name} is overdue")))
+}
+
+fn standby_violation(facts: &UnitFacts<'_>) -> Option<Violation> {
+    let rule = facts.protection.standby.as_ref().filter(|_| !facts.members.is_empty())?;
+    let text = match &facts.records.standby {
+        None => format!("there is no standby at {}", rule.site),
+        Some(standby) => match (&standby.problem, standby.age_ms) {
+            (Some(problem), _) => format!("standby with {}: {problem}", standby.site),
+            (None, None) => format!("standby with {}: the first sync has not finished", standby.site),
+            (None, Some(_)) => return None,
+        },
+    };
+    Some(Violation::new(Rule::Standby, text))
+}
+
+/// The failure of the last drill of a declared backup or standby.
+pub(super) fn drill_failure(facts: &UnitFacts<'_>) -> Option<String> {
+    let (protection, records) = (&facts.protection, &facts.records);
+    let of_standby = protection.standby.as_ref().and(records.standby_drill.error.as_ref()).map(|it| ("standby", it));
+    let of_backup = protection.backup.as_ref().and(records.backup_drill.error.as_ref()).map(|it| ("backup", it));
+    of_standby.or(of_backup).map(|(source, error)| format!("the last {source} drill failed: {error}"))
+}
