@@ -46,6 +46,10 @@ pub(super) fn execute(world: &mut World, at: usize, step: &Step) -> Option<Comma
             hosts::inject(&world.hosts, kind, at, Duration::ZERO);
             world.faults.insert(at, kind);
         }
+        // The predictions oracle waits for the failovers.
+        ["lose", node] => {
+            return execute(world, at, &Step::new(&step.place, NO_TENANT, &format!("fault power-cut {node}")));
+        }
         ["join", host, role] => return join(world, site, host, role),
         ["recover"] => return recover(world, at),
         ["restore", host] => return restore(world, site, host),

@@ -171,8 +171,8 @@ impl World {
             // Command lines have no quoting, so plus signs separate the options.
             ("@route", route) => Some(route.replace('+', " ")),
             ("@monitor", _) => Some(format!("{monitor}/32")),
-            ("@repository", _) => {
-                let path = self.directory.join(format!("backups-{site}-{tenant}"));
+            ("@repository", suffix) => {
+                let path = self.directory.join(format!("backups-{site}-{tenant}{suffix}"));
                 fs::create_dir_all(&path).expect("a directory");
                 Some(path.display().to_string())
             }

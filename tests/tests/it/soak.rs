@@ -42,3 +42,21 @@ fn vpn_gateway_restarts_after_its_demotion() {
     let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/vpn"));
     assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");
 }
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn loss_of_a_node_is_no_worse_than_predicted() {
+    let list = "fra -: join n3 voter
+        fra -: join n4 voter
+        fra -: tenant create acme --allow-egress @monitor
+        fra acme: image from-host base /usr/bin/perl /bin/cat
+        fra acme: volume create a --size 16MiB --every 2s => has volume/a
+        fra acme: machine create a --image base --node n4 -v a:/v/a --wait @writer
+        fra acme: machine update a --node none
+        fra acme: protect set machine/a --copies 1 => may volume/*:copies_wanted
+        fra acme: protect status a --check --wait --timeout 2m
+        fra -: lose n4";
+    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
+    let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/prediction"));
+    assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");
+}

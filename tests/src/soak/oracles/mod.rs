@@ -4,6 +4,7 @@ mod convergence;
 pub(super) mod drills;
 mod effects;
 pub(super) mod leaks;
+mod predictions;
 mod settings;
 mod stores;
 mod volumes;
@@ -15,6 +16,7 @@ pub(super) fn all() -> Vec<Box<dyn Oracle>> {
     vec![
         Box::<convergence::Convergence>::default(),
         Box::new(effects::Effects),
+        Box::<predictions::Predictions>::default(),
         Box::<settings::Settings>::default(),
         Box::<stores::Stores>::default(),
         Box::<volumes::Volumes>::default(),

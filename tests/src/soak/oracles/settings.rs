@@ -55,6 +55,8 @@ struct Permission {
     target: Target,
     /// The command failed or was still running, and may take effect until the next check.
     is_pending: bool,
+    /// The command declared protection, which a controller applies whenever nodes allow it.
+    is_lasting: bool,
 }
 
 impl Permission {
@@ -109,7 +111,7 @@ impl Settings {
             *old = new.clone();
         }
         self.tracked.retain(|_, item| !item.is_null());
-        self.permissions.retain(|it| it.is_pending || !inventory.is_current[it.scope.site]);
+        self.permissions.retain(|it| it.is_pending || it.is_lasting || !inventory.is_current[it.scope.site]);
         failures
     }
 
@@ -121,16 +123,17 @@ impl Settings {
                 && (!is_refusal(code)  || outcome.step.command.contains("--wait"))
             {
                 let is_pending = code != 0 && !is_refusal(code);
+                let is_lasting = outcome.step.command.starts_with("protect set ");
                 let mut targets = vec![target.clone()];
                 if target.kind == "volume" && !target.field.is_empty() {
                     targets.push(Target { kind: "snapshot".into(), ..target.clone() });
                 }
-                let permission = |target| Permission { scope: outcome.key(&target), target, is_pending };
+                let permission = |target| Permission { scope: outcome.key(&target), target, is_pending, is_lasting };
                 self.permissions.extend(targets.into_iter().map(permission));
                 if matches!(clause, Clause::Deletes(_)) && target.kind == "standby" {
                     for scope in superseded_members(outcome.before, &outcome.key(target)) {
                         let target = Target { kind: scope.kind.clone(), name: scope.name.clone(), ..target.clone() };
-                        self.permissions.push(Permission { scope, target, is_pending });
+                        self.permissions.push(Permission { scope, target, is_pending, is_lasting });
                     }
                 }
             }
