@@ -189,10 +189,14 @@ pub fn is_deployment_name(kind: DeploymentKind, name: &str) -> bool {
 
 /// Whether an executor may send this command as a step. Commands that the leader must check before proposing them are
 /// not allowed.
-fn is_allowed_step(command: &Command) -> bool {
+fn is_allowed_step(command: &Command, level: u32) -> bool {
     use crate::command::CommandV1::*;
     if let Image(image) = command {
         return matches!(image.action, crate::command::ImageAction::Register { .. });
+    }
+    if let Policy(request) = command {
+        let is_declaration = request.key().is_some_and(|key| key.kind == crate::command::PolicyKind::Protection);
+        return is_declaration && level >= crate::limits::PROTECTION_LEVEL;
     }
     matches!(
         command,
@@ -258,7 +262,8 @@ impl State {
         let DeployAction::Step { token, frame } = &deploy.action else { return None };
         self.deployments.get(&deploy.key).filter(|record| record.accepts_token(*token))?;
         self.authorize(&envelope.actor, &envelope.command).ok()?;
-        let command = extension::decode::<Envelope>(frame).ok().map(|inner| inner.command).filter(is_allowed_step)?;
+        let command = extension::decode::<Envelope>(frame).ok().map(|inner| inner.command);
+        let command = command.filter(|command| is_allowed_step(command, self.settings.feature_level))?;
         let Envelope { actor, idempotency, at_ms, .. } = envelope;
         Some((deploy.key.clone(), Envelope { actor: actor.clone(), idempotency: *idempotency, at_ms: *at_ms, command }))
     }

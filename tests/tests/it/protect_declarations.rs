@@ -44,7 +44,7 @@ fn volumes_get_the_default_and_the_declared_number_of_copies() {
     cluster.run(&up).ok();
     cluster.cli(0, &["exec", "shop-cache", "--", "/bin/sh", "-c", "echo warm > /cache/state"]).ok();
     wait_counts(&cluster, [0, 0, 0]);
-    assert_eq!(cluster.run("alerts -o json").ok().json()["items"], json!([]));
+    assert_eq!(cluster.run("alert list -o json").ok().json()["items"], json!([]));
 
     cluster.join_all();
     wait_counts(&cluster, [1, 1, 0]);
