@@ -147,10 +147,9 @@ async fn write_backup(
     }
     let (mut missing, mut sent) = (Vec::new(), BTreeSet::new());
     for image in scope.digests(state) {
-        let included = match images.ensure_image(image).await {
-            Ok(_) => put_image(&mut out, image, &mut sent, images).await?,
-            Err(_) => false,
-        };
+        // Try the local chunks first, since a fetch also unpacks the image.
+        let included = put_image(&mut out, image, &mut sent, images).await?
+            || (images.ensure_image(image).await.is_ok() && put_image(&mut out, image, &mut sent, images).await?);
         if !included {
             tracing::warn!(%image, "failed to fetch an image from any node; omitting it from the backup");
             missing.push(image);

@@ -83,7 +83,7 @@ impl Site {
         fs::remove_file(self.cluster.path(&format!("repository/{folder}/pieces/{id}"))).unwrap();
 
         let backup = "backup --to @repository --key @key";
-        self.run(&format!("{backup} --images=none")).expect(0, &["that no registry has: default/base"]);
+        self.run(&format!("{backup} --images=none")).expect(0, &["no registry has: default/app-shop-1, default/base"]);
         self.run("restore --check --from @repository --key @key").expect(0, &["image default/base: its files"]);
         self.run(backup).expect(0, &["omits 1 pulled image", "no schedule backs up 1 volume: default/cache"]);
     }
