@@ -108,6 +108,26 @@ fn new_network(
     Network::new(NetworkParts { requests, tenancy, host, runtime, overlay, uses_dnat })
 }
 
+fn new_sites_and_protect(parts: SitesParts, secrets: Arc<Secrets>) -> (Arc<Sites>, Arc<Protect>) {
+    let (requests, scheduler, images) = (parts.requests.clone(), parts.scheduler.clone(), parts.images.clone());
+    let (agent, volumes) = (parts.agent.clone(), parts.volumes.clone());
+    let (kv, deployer) = (parts.kv.clone(), parts.deployer.clone());
+    let sites = Sites::new(parts);
+    let parts = ProtectParts { requests, scheduler, secrets, images, agent, volumes, kv, deployer, sites };
+    (parts.sites.clone(), Protect::new(parts))
+}
+
+fn new_services(
+    requests: &Requests,
+    (agent, tenancy): (&Arc<Agent>, &Arc<Tenancy>),
+    network: Arc<Network>,
+    rates: Arc<Ingress>,
+) -> Arc<ServiceController> {
+    let (cluster, requests) = (requests.cluster().clone(), requests.clone());
+    let (agent, tenancy) = (agent.clone(), tenancy.clone());
+    ServiceController::new(ServiceControllerParts { cluster, requests, agent, tenancy, network, rates })
+}
+
 impl Components {
     pub(crate) fn new(cluster: &Cluster, services: HostServices, uses_dnat: bool) -> Self {
         let HostServices { host, runtime, layers, volumes: store, ports, overlay, images, sink_transport } = services;
@@ -132,7 +152,7 @@ impl Components {
         let migrator = Migrator::new(requests.clone(), agent.clone(), runtime.clone(), volumes.clone(), images.clone());
         let secrets = Secrets::new(requests.clone());
         let deployer = Deployer::new(cluster.clone(), requests.clone(), tenancy.clone(), images.clone(), agent.clone());
-        let sites = Sites::new(SitesParts {
+        let parts = SitesParts {
             requests: requests.clone(),
             scheduler: scheduler.clone(),
             images: images.clone(),
@@ -141,16 +161,11 @@ impl Components {
             volumes: volumes.clone(),
             kv: kv.clone(),
             ingress: ingress.clone(),
-        });
+            deployer: deployer.clone(),
+        };
+        let (sites, protect) = new_sites_and_protect(parts, secrets.clone());
         Components {
-            services: ServiceController::new(ServiceControllerParts {
-                cluster: cluster.clone(),
-                requests: requests.clone(),
-                agent: agent.clone(),
-                tenancy: tenancy.clone(),
-                network: network.clone(),
-                rates: ingress.clone(),
-            }),
+            services: new_services(&requests, (&agent, &tenancy), network.clone(), ingress.clone()),
             telemetry: Telemetry::new(TelemetryParts {
                 cluster: cluster.clone(),
                 requests: requests.clone(),
@@ -165,16 +180,7 @@ impl Components {
                 migrator: migrator.clone(),
                 sink_transport,
             }),
-            protect: Protect::new(ProtectParts {
-                requests: requests.clone(),
-                scheduler: scheduler.clone(),
-                secrets: secrets.clone(),
-                images: images.clone(),
-                volumes: volumes.clone(),
-                kv: kv.clone(),
-                deployer: deployer.clone(),
-                sites: sites.clone(),
-            }),
+            protect,
             sites,
             secrets,
             backups: ClusterBackups::new(requests.clone(), images.clone(), kv.replica().clone()),

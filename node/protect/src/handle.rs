@@ -1,13 +1,13 @@
 //! [`Protect`], the entry point of this package.
 
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 
 use fabric::BoxFuture;
-use raft_store::state::{State, Topic};
+use raft_store::state::State;
+use smartnode_agent::Agent;
 use smartnode_api_types::backend::{LocalApi, Result};
 use smartnode_api_types::failure::Failure;
-use smartnode_cluster::{Cluster, Requests, poll_delay};
+use smartnode_cluster::{Cluster, Requests};
 use smartnode_deploy::Deployer;
 use smartnode_images::ImageService;
 use smartnode_kv_service::KvService;
@@ -16,16 +16,12 @@ use smartnode_secrets::Secrets;
 use smartnode_sites::Sites;
 use smartnode_volumes::VolumeManager;
 
-use crate::{backups, declarations, drills, standbys, survival};
-
-/// Changes of leadership are polled for, and only while something is declared.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
 pub struct ProtectParts {
     pub requests: Requests,
     pub scheduler: Arc<Scheduler>,
     pub secrets: Arc<Secrets>,
     pub images: Arc<ImageService>,
+    pub agent: Arc<Agent>,
     pub volumes: Arc<VolumeManager>,
     pub kv: Arc<KvService>,
     pub deployer: Arc<Deployer>,
@@ -67,40 +63,5 @@ impl Protect {
 
     pub(crate) fn read<T>(&self, view: impl FnOnce(&State) -> T) -> T {
         self.cluster.ledger().read(view)
-    }
-
-    /// Runs the controllers while this node is the leader and something is declared.
-    async fn supervise(self: &Arc<Self>) {
-        let mut ledger = self.cluster.ledger().watch(&[Topic::Policies]);
-        let is_leader = || self.cluster.ledger().status().leader == Some(self.cluster.me());
-        let is_due = || is_leader() && self.read(State::has_protection);
-        loop {
-            if is_due() {
-                let controllers = async {
-                    tokio::join!(
-                        declarations::run(self),
-                        survival::run(self),
-                        backups::run(self),
-                        standbys::run(self),
-                        drills::run(self)
-                    )
-                };
-                let until_relieved = async {
-                    while is_due() {
-                        tokio::time::sleep(POLL_INTERVAL).await;
-                    }
-                };
-                tokio::select! {
-                    biased;
-                    () = until_relieved => {}
-                    _ = controllers => {}
-                }
-            }
-            tokio::select! {
-                biased;
-                changed = ledger.changed() => if changed.is_err() { return },
-                () = poll_delay(&self.cluster, POLL_INTERVAL), if self.read(State::has_protection) => {}
-            }
-        }
     }
 }

@@ -12,6 +12,7 @@
 //! The ledger stores only declarations. Results are in the merge store (`outcomes`). Background work runs on the leader.
 
 mod backups;
+mod controller;
 mod declarations;
 mod drills;
 mod handle;
