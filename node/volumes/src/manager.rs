@@ -1,6 +1,6 @@
 //! The [`VolumeManager`] handle. Most of its methods are defined in the feature modules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
@@ -13,11 +13,13 @@ use smartnode_storage::volumes::{Throttle, Volumes};
 
 use crate::copy_lag::CopyTracker;
 use crate::replication::ReplicationState;
-use crate::sites::start_gate::StartGate;
 use crate::sync_times::SyncTimes;
 
 /// How long after startup a copy may have an unknown age.
 const FIRST_SYNC_GRACE_MS: u64 = 30_000;
+
+/// Checks that this site is still the primary of a volume.
+type StartGate = Box<dyn Fn(VolumeId) -> fabric::BoxFuture<Result<(), Refusal>> + Send + Sync>;
 
 /// Moves machines to the nodes that have their volume data.
 #[async_trait]
@@ -51,7 +53,9 @@ pub struct VolumeManager {
     pub(crate) damage_found: tokio::sync::Notify,
     /// The throttled local volumes, as of the last poll.
     pub(crate) throttles: parking_lot::Mutex<BTreeMap<VolumeId, Throttle>>,
-    pub(crate) start_gate: StartGate,
+    pub(crate) start_gate: OnceLock<StartGate>,
+    /// The volumes that have passed the start gate.
+    pub(crate) confirmed_starts: parking_lot::Mutex<BTreeSet<VolumeId>>,
     mover: OnceLock<Weak<dyn MachineMover>>,
     this: Weak<Self>,
 }
@@ -82,7 +86,8 @@ impl VolumeManager {
             retained_move_lock: tokio::sync::Mutex::default(),
             damage_found: tokio::sync::Notify::new(),
             throttles: parking_lot::Mutex::default(),
-            start_gate: StartGate::default(),
+            start_gate: OnceLock::new(),
+            confirmed_starts: parking_lot::Mutex::default(),
             mover: OnceLock::new(),
             this: this.clone(),
         })

@@ -38,7 +38,7 @@ pub(crate) async fn activate(manager: &VolumeManager, record: &MachineRecord) ->
     volumes.dedup_by_key(|(_, volume)| volume.id);
     if record.desired == Desired::Running {
         for (_, volume) in &volumes {
-            manager.start_gate.check(volume).await?;
+            manager.check_start_gate(volume).await?;
         }
     }
     let group: Vec<VolumeRecord> = manager.cluster.ledger().read(|state| {

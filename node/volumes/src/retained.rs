@@ -396,9 +396,21 @@ pub(crate) fn name_of(retained: &RetainedContent) -> String {
     retained.identity.as_ref().map_or_else(|| retained.volume.short(), |meta| format!("{}/{}", meta.tenant, meta.name))
 }
 
+/// Frees the space of the checkpoints that a promotion has made useless.
+async fn discard_promoted_checkpoints(manager: &VolumeManager) {
+    let promoted: Vec<VolumeId> = manager.cluster.ledger().read(|state| {
+        state.volumes_on(manager.cluster.me()).filter(|it| !it.options.is_standby()).map(|it| it.id).collect()
+    });
+    for id in promoted {
+        if let Err(error) = manager.store.discard_checkpoints(id).await {
+            tracing::warn!(volume = %id.short(), %error, "failed to remove a former standby's checkpoints");
+        }
+    }
+}
+
 /// Removes expired contents, and the earlier checkpoints of promoted standbys.
 pub(crate) async fn remove_expired(manager: &VolumeManager) {
-    crate::sites::checkpoints::discard_promoted(manager).await;
+    discard_promoted_checkpoints(manager).await;
     let (cluster, volumes) = (&manager.cluster, &manager.store);
     let (now, Ok(retained)) = (quarantine_time(cluster), volumes.list_retained().await) else { return };
     for retained in retained {

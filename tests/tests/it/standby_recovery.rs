@@ -41,7 +41,8 @@ fn check_clones(sites: &TwoSites) {
     let [first, second] =
         ["/data/count", "/cache/count"].map(|it| read(sites, AMS, "reader", it).parse::<u64>().unwrap());
     assert!(first == second || first == second + 1, "{first} and {second} are not from one instant");
-    assert_eq!(items(sites, AMS, "/v1/kept-volumes", "items"), [Value::Null; 0]);
+    let retained = items(sites, AMS, "/v1/kept-volumes", "items");
+    assert!(retained.iter().all(|it| it["reason"] == "deleted"), "checkpoints are not retained volumes: {retained:?}");
 }
 
 fn check_changing_volumes(sites: &TwoSites) {
@@ -78,7 +79,7 @@ fn standby_follows_its_volumes_and_clones_its_checkpoints() {
     let create = format!("service create db --image {IMAGE} {flags} -- /bin/sh -c");
     sites.cli(FRA, &[&words(&create)[..], &[COUNTER]].concat()).ok();
     write_word(&sites, FRA, "db-1", "/data/word", "good");
-    sites.run(FRA, "standby create db --site ams --checkpoints 49").expect(2, &["at most 48"]);
+    sites.run(FRA, "standby create db --site ams --checkpoints 49").expect_failure("at most 48");
     sites.run(FRA, "standby create db --site ams --wait").expect_failure("site update fra --privileged");
     poll::until_true("ams keeps nothing", || {
         items(&sites, AMS, &format!("{TENANT_PATH}/standbys"), "items").is_empty()

@@ -39,6 +39,11 @@ fn not_receiving(group: &Group) -> Failure {
     Failure::new(codes::STALE_EPOCH, format!("standby {} {state}", group.key.name)).hint("smartnode standby list")
 }
 
+/// The standby may have further volumes: one that the primary has deleted stays while a stopped machine mounts it.
+fn has_final_checkpoints(stored: &[(Name, u64)], expected: &[(Name, u64)]) -> bool {
+    expected.iter().all(|checkpoint| stored.contains(checkpoint)) && expected.is_empty() == stored.is_empty()
+}
+
 impl Sites {
     pub(crate) async fn serve_group(
         &self,
@@ -261,8 +266,7 @@ impl Sites {
         loop {
             let stored = group.record.volumes.iter().zip(self.checkpoints(group).await?);
             let stored: Vec<(Name, u64)> = stored.filter_map(|(name, it)| Some((name.clone(), it?.nonce))).collect();
-            // A volume that the primary has deleted stays here while a stopped machine mounts it.
-            if stored.len() == group.record.volumes.len() && expected.iter().all(|it| stored.contains(it)) {
+            if stored.len() == group.record.volumes.len() && has_final_checkpoints(&stored, expected) {
                 return Ok(());
             }
             if tokio::time::Instant::now() >= deadline {
@@ -299,5 +303,19 @@ impl Sites {
                 "the standby's node is down; if it is lost, `smartnode node remove --force` there rebuilds the standby",
             ),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transfer_needs_every_final_checkpoint_of_the_primary() {
+        let at = |name: &str, nonce: u64| (name.parse::<Name>().unwrap(), nonce);
+        let stored = [at("data", 2), at("deleted", 1)];
+        assert!(has_final_checkpoints(&stored, &[at("data", 2)]) && has_final_checkpoints(&[], &[]));
+        assert!(!has_final_checkpoints(&stored, &[at("data", 3)]) && !has_final_checkpoints(&stored, &[]));
+        assert!(!has_final_checkpoints(&stored, &[at("data", 2), at("new", 2)]));
     }
 }

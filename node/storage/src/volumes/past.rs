@@ -55,7 +55,7 @@ struct PastIndexV1 {
     is_pinned: bool,
 }
 
-records!(PastIndexV1 = (1058, 1));
+records!(PastIndexV1 = (1105, 1));
 
 impl PastIndexV1 {
     fn applies_to(&self, stamp: Stamp) -> bool {

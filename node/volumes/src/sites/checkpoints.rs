@@ -81,18 +81,6 @@ impl VolumeManager {
     }
 }
 
-/// Frees the space of the checkpoints that a promotion has made useless.
-pub(crate) async fn discard_promoted(manager: &VolumeManager) {
-    let promoted: Vec<VolumeId> = manager.cluster.ledger().read(|state| {
-        state.volumes_on(manager.cluster.me()).filter(|it| !it.options.is_standby()).map(|it| it.id).collect()
-    });
-    for id in promoted {
-        if let Err(error) = manager.store.discard_checkpoints(id).await {
-            tracing::warn!(volume = %id.short(), %error, "failed to remove a former standby's checkpoints");
-        }
-    }
-}
-
 /// Removes the earlier checkpoints of one standby volume from a nearly full disk. Returns the event to record.
 pub(crate) async fn evict(manager: &VolumeManager) -> Option<NewEvent> {
     let standbys: Vec<(VolumeId, String)> = manager.cluster.ledger().read(|state| {
