@@ -123,6 +123,10 @@ fn start_sites(tag: &str) -> Cluster {
     sites
 }
 
+fn grant_port(sites: &Cluster) {
+    sites.cli(AMS, &words("tenant update default --ports 7654")).ok();
+}
+
 /// Waits until the standby has everything that was written before the call.
 fn wait_synced(sites: &Cluster) {
     let written = std::time::Instant::now();
@@ -139,6 +143,11 @@ fn standby_drills_run_at_the_standby_and_alert_at_the_primary() {
     let sites = start_sites("drills");
     sites.run_ok("protect set shop --standby-site ams --standby-every 1s");
     wait_synced(&sites);
+    for at in [FRA, AMS] {
+        drill(&sites, at, "--source standby", "true").expect(5, &["the standby lacks shop-db"]);
+    }
+    grant_port(&sites);
+    sites.wait_output(AMS, "service list", "shop-db");
     let before = inventory(&sites, AMS);
     let passed = drill(&sites, FRA, "--source standby", &format!("{FETCH_DB}; cat /run/secrets/word")).ok().stdout;
     assert!(passed.contains("runs at site ams") && passed.contains("  first\n  hunter2\n"), "{passed}");
@@ -154,12 +163,13 @@ fn standby_drills_run_at_the_standby_and_alert_at_the_primary() {
 #[ignore = "needs root and namespaces"]
 fn a_unit_is_protected_drilled_and_promoted_in_a_browser() {
     let sites = start_sites("drillc");
+    grant_port(&sites);
     let browser = sites.open_console(FRA);
     browser.wait_text("Risks");
     browser.click("Protection");
     browser.wait_text("project/shop");
     browser.click("project/shop");
-    browser.wait_text("smartnode protect set");
+    browser.wait_text("protect set project/shop");
     browser.click("Change protection");
     browser.fill("Standby site", "ams");
     browser.fill("Drill interval", "1h");

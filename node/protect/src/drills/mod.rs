@@ -35,15 +35,13 @@ use smartnode_api_types::types::{DrillResult, DrillSource, Exec, Operation, Star
 use smartnode_cluster::{IdempotentRequest, find_operation};
 
 pub(crate) use self::controller::run;
-use self::plan::Plan;
+use self::plan::{ID_DIGITS, ID_PREFIX, Plan};
 use self::source::Source;
 use self::trial::Trial;
 use crate::handle::Protect;
 use crate::outcomes::Activity;
 
 const OPERATION_KIND: &str = "drill";
-const ID_PREFIX: &str = "drill-";
-const ID_DIGITS: usize = 8;
 const TIMEOUT_DEFAULT_MS: u64 = 15 * 60_000;
 const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1_000..=86_400_000;
 
@@ -54,12 +52,6 @@ pub(crate) fn routes(protect: &Weak<Protect>) -> Vec<Route> {
         bind_method(ops::CancelDrill, protect, Protect::cancel_drill),
         bind_method(ops::ReportDrill, protect, Protect::report_drill),
     ]
-}
-
-/// Whether a name has the form of those in a clone.
-fn is_clone_name(name: &str) -> bool {
-    let digits = name.strip_prefix(ID_PREFIX).and_then(|rest| rest.split('-').next());
-    digits.is_some_and(|it| it.len() == ID_DIGITS && it.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 /// Returns the drill's timeout.
@@ -146,6 +138,7 @@ impl Protect {
             None => match self.standby_state(unit).await? {
                 standby if standby.is_here => self.open_standby(unit, standby).await?,
                 standby => {
+                    self.check_peer_has_services(unit, &standby).await?;
                     let (unit, site) = (unit.clone(), standby.site);
                     let started = self.start_remote_drill(write, (&unit, &site), &request).await?;
                     return self.parts.requests.spawn_operation((write, once), target, |progress| async move {
@@ -189,7 +182,8 @@ impl Protect {
         let id = format!("{ID_PREFIX}{}", &random.to_string()[..ID_DIGITS]);
         let is_operator = write.caller.rights == Rights::Operator;
         let mut plan = Plan::new(&id, &source.original(), is_operator)?;
-        if matches!(source, Source::Standby(..)) {
+        if let Source::Standby(_, standby) = &source {
+            plan.notes.extend(standby.problem.iter().map(|problem| format!("warning: {problem}")));
             self.use_existing_images(&unit.tenant, &mut plan)?;
         }
         let command = match request.command.is_empty() {

@@ -14,6 +14,8 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Attachment, MachineSpec, Restart, ServiceSpec, parse_name};
 
+pub(super) const ID_PREFIX: &str = "drill-";
+pub(super) const ID_DIGITS: usize = 8;
 const ALIASES_LABEL: &str = "aliases";
 /// Leaves room for the number of a service's machine.
 const CLONE_NAME_BYTES_MAX: usize = NAME_BYTES_MAX - 8;
@@ -99,6 +101,12 @@ impl Workload {
         let replicas: Vec<String> = found.into_iter().take(count).map(|(_, suffix)| suffix).collect();
         if replicas.is_empty() { vec!["1".to_owned()] } else { replicas }
     }
+}
+
+/// Whether a name has the form of those in a clone.
+pub(super) fn is_clone_name(name: &str) -> bool {
+    let digits = name.strip_prefix(ID_PREFIX).and_then(|rest| rest.split('-').next());
+    digits.is_some_and(|it| it.len() == ID_DIGITS && it.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 /// Joins names for the aliases label, and omits those that do not fit.

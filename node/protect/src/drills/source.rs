@@ -7,14 +7,14 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_store::policies::units::Unit;
 use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, KvBackend, Result, Write};
-use smartnode_api_types::failure::Failure;
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{CloneStandby, RestoreUnit, ServiceSpec, Standby, parse_name};
+use smartnode_api_types::types::{CloneStandby, RestoreUnit, ServiceSpec, Standby, UnitStandby, parse_name};
 use smartnode_cluster::Progress;
 use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1, PageV1};
 
-use super::plan::{Original, Plan, Workload};
+use super::plan::{Original, Plan, Workload, is_clone_name};
 use crate::backups::{Definition, OpenBackup};
 use crate::handle::Protect;
 
@@ -35,7 +35,16 @@ pub(super) struct StandbyState {
     pub is_here: bool,
     /// The age of the oldest data. `None` until all parts have a complete copy.
     pub age_ms: Option<u64>,
+    pub problem: Option<String>,
     groups: Vec<Standby>,
+}
+
+impl StandbyState {
+    /// A drill of the remaining services would prove nothing about the unit.
+    fn lacks(&self, workload: &str) -> Failure {
+        let cause = self.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
+        Failure::new("conflict", format!("the standby lacks {workload}{cause}")).hint("smartnode protect status")
+    }
 }
 
 /// The workloads that a promotion would start. The standby's own records are all stopped.
@@ -89,6 +98,13 @@ impl Source {
 impl Protect {
     /// Also covers a unit whose parts have standbys of their own.
     pub(super) async fn standby_state(&self, unit: &Unit) -> Result<StandbyState> {
+        if self.read(|state| state.site_unit(unit).is_some()) {
+            let get = ops::GetUnitStandby::at(unit.tenant.as_str(), &unit.to_string());
+            let UnitStandby { site, role, age_ms, problem, parts: groups, .. } =
+                self.call(&self.controller_caller(&unit.tenant), get).await?.item;
+            let is_here = role == "standby";
+            return Ok(StandbyState { site, is_here, age_ms, problem, groups });
+        }
         let workloads: Vec<String> = self.read(|state| {
             let members = state.unit_members(unit);
             let services = members.services.iter().map(|service| service.name.to_string());
@@ -96,24 +112,43 @@ impl Protect {
         });
         let mut groups = self.parts.sites.standbys(&unit.tenant).await;
         groups.retain(|group| group.machines.iter().any(|name| workloads.contains(name)));
-        if self.read(|state| state.site_unit(unit).is_some()) {
-            let get = ops::GetUnitStandby::at(unit.tenant.as_str(), &unit.to_string());
-            let whole = self.call(&self.controller_caller(&unit.tenant), get).await?.item;
-            let is_here = whole.role == "standby";
-            return Ok(StandbyState { site: whole.site, is_here, age_ms: whole.age_ms, groups });
-        }
         let Some(first) = groups.first() else {
             return Err(Failure::new("conflict", format!("{unit} has no standby"))
                 .hint(format!("smartnode protect set {unit} --standby-site SITE")));
         };
         let (site, is_here) = (first.site.clone(), first.role == "standby");
         let age_ms = groups.iter().try_fold(0, |oldest: u64, group| Some(oldest.max(group.age_ms?)));
-        Ok(StandbyState { site, is_here, age_ms, groups })
+        let problem = groups.iter().find_map(|group| group.problem.clone());
+        Ok(StandbyState { site, is_here, age_ms, problem, groups })
+    }
+
+    /// Only the primary knows the services without volumes that the standby's site has refused.
+    pub(super) async fn check_peer_has_services(&self, unit: &Unit, standby: &StandbyState) -> Result<()> {
+        let services: Vec<String> = self.read(|state| {
+            let members = state.site_unit(unit).map(|_| state.unit_members(unit)).unwrap_or_default();
+            members.services.iter().filter(|it| it.spec.job.is_none()).map(|it| it.name.to_string()).collect()
+        });
+        for name in &services {
+            let get = ops::GetService::at(unit.tenant.as_str(), name);
+            match self.parts.sites.call_site(&standby.site, &unit.tenant, get).await {
+                Err(failure) if failure.class == Class::NotFound => return Err(standby.lacks(name)),
+                found => found.map(drop)?,
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn open_standby(&self, unit: &Unit, standby: StandbyState) -> Result<Source> {
         let mut definition = self.capture(unit).await?;
         let running = self.read(|state| running_at_primary(state, unit, &standby.groups));
+        let is_absent = |state: &State, name: &str| {
+            let Ok(name) = name.parse::<Name>() else { return true };
+            state.service(&unit.tenant, &name).is_none() && state.machine_by_name(&unit.tenant, &name).is_none()
+        };
+        let grouped = standby.groups.iter().flat_map(|group| &group.machines);
+        if let Some(missing) = self.read(|state| grouped.chain(&running).find(|name| is_absent(state, name)).cloned()) {
+            return Err(standby.lacks(&missing));
+        }
         definition.services.iter_mut().for_each(|it| it.is_stopped &= !running.contains(&it.name));
         definition.machines.iter_mut().for_each(|it| it.is_stopped &= !running.contains(&it.name));
         Ok(Source::Standby(Box::new(definition), standby))
@@ -127,7 +162,7 @@ impl Protect {
     /// Points the clone's services at the standby's own images, which are never modified.
     pub(super) fn use_existing_images(&self, tenant: &Name, plan: &mut Plan) -> Result<()> {
         for (digest, planned) in std::mem::take(&mut plan.images) {
-            let is_own = |name: &Name| !super::is_clone_name(name.as_str());
+            let is_own = |name: &Name| !is_clone_name(name.as_str());
             let existing = self.read(|state| {
                 state.images_of(tenant).find(|it| it.digest == digest && is_own(&it.name)).map(|it| it.name.to_string())
             });
