@@ -114,11 +114,11 @@ const splitBrain = (site) => `If ${site} is only cut off, both sites run the wor
 /** @param {string} unit */
 function forceForm(unit) {
   if (!items('v1/unit-standbys')) return undefined;
-  const { site = 'the other site', age_ms: ageMs, promoted: failback = false } = standbyOf(unit) ?? {};
+  const { site = 'the other site', age_ms: ageMs } = standbyOf(unit) ?? {};
   const loss = ageMs == null ? 'The age of the copy is unknown' : `The copy is ${span(ageMs)} old`;
   return simple(`Force promotion of ${unit}`, pageOf(unit), 'member',
-    ['POST', unitPath(unit, 'promote'), { failback, force: true }],
-    cli('protect', failback ? 'failback' : 'promote', unit, '--force'), {
+    ['POST', unitPath(unit, 'promote'), { force: true }],
+    cli('protect', 'promote', unit, '--force'), {
       intro: `Starts the unit here without stopping it at ${site}. Use this only if that site is lost.`,
       confirm: unit,
       says: (answer) => [warning(`${loss}. Later writes at ${site} will be missing`), warning(splitBrain(site)), saysNotes(answer)],

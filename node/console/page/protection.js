@@ -26,8 +26,12 @@ const nameOf = (unit) => `${unit.kind}/${unit.name}`;
 const impactOf = (cost) => IMPACTS.get(cost.impact) ?? ['unknown', cost.impact];
 /** @type {(unit: Survival, label?: string) => object} */
 const unitLink = (unit, label = nameOf(unit)) => h('a', { href: href(['protection', nameOf(unit)], unit.tenant) }, label);
-/** @type {(cost: Cost) => string | false} */
-const lostWrites = (cost) => cost.lost_writes_seconds > 0 && `up to ${exactSpan(cost.lost_writes_seconds)} of writes`;
+
+/** @param {Cost} cost */
+function lostWrites({ impact, lost_writes_seconds: seconds }) {
+  if (seconds == null) return impact !== 'lost' && 'no limit on lost writes';
+  return seconds > 0 && `up to ${exactSpan(seconds)} of writes`;
+}
 
 /**
  * A bound must not be rounded down.
@@ -53,9 +57,9 @@ function resultCell(result, verb) {
 }
 
 /** @type {(result: Result | undefined, verb: string) => unknown[]} */
-const resultDetails = (result, verb) => [h('div', resultCell(result, verb), result?.problem
+const resultDetails = (result, verb) => [resultCell(result, verb), result?.problem
   ? h('p.soft', result.problem, result.succeeded_ms > 0 && ['. Last success ', age(result.succeeded_ms, ' ago')])
-  : result?.duration_ms > 0 && h('p.note', `took ${span(result.duration_ms)}`))];
+  : result?.duration_ms > 0 && note(` took ${span(result.duration_ms)}`)];
 
 /** @type {(unit: Survival) => Result | undefined} */
 const lastDrill = (unit) => [unit.backup_drill, unit.standby_drill].filter(Boolean)
@@ -67,7 +71,7 @@ export function unitRisks() {
   const rows = (report?.items ?? []).map((unit) => {
     const name = unit.tenant === S.tenant ? nameOf(unit) : `${nameOf(unit)} of tenant ${unit.tenant}`;
     const effect = unit.node.impact === 'lost' ? 'lose data' : 'need manual recovery';
-    const title = `${capital(name)} would ${effect} after a node failure.`;
+    const title = `${capital(name.replace('/', ' '))} would ${effect} after a node failure.`;
     return h('li', mark('warn'), h('p', unitLink(unit, title), h('span.soft', unit.node.reason)));
   });
   const more = (report?.at_risk ?? 0) - rows.length;
@@ -136,10 +140,11 @@ const unitButtons = (name, standby) => [
 ];
 
 /** @param {{role: string, site: string, age_ms?: number, problem?: string}} standby */
-const standbyDetails = (standby) => [h('div',
+const standbyDetails = (standby) => [
   standby.role === 'standby' ? ['at this site; the primary is at ', standby.site] : ['at site ', standby.site],
   standby.age_ms == null ? note(' (no complete copy)') : note(` (${span(standby.age_ms)} old)`),
-  standby.problem && h('p', state('warn', standby.problem)))];
+  standby.problem && h('p.soft', standby.problem),
+];
 
 /** @param {string} name `KIND/NAME` */
 function unitPage(name) {

@@ -27,7 +27,7 @@ function show(path, me, values) {
 const expectText = (tree, wanted) => check(text(tree).includes(wanted), `no “${wanted}” in ${text(tree)}`);
 
 for (const me of [undefined, { subject: 'member default/anna', role: 'member', tenant: 'default' }]) {
-  expectText(show(['overview'], me), `Project/shop would lose data after a node failure.${HOSTILE}`);
+  expectText(show(['overview'], me), `Project shop would lose data after a node failure.${HOSTILE}`);
 }
 
 // A bound is rounded up, and a later success from another source does not hide a failed drill.
