@@ -87,7 +87,7 @@ fn backlogs(members: &BTreeMap<VolumeId, Member>, limit: &LagLimit) -> Vec<Backl
         let (mut meter, is_limited) = (member.meter.lock(), |node| limit.copies.contains(&(volume, node)));
         meter.forget_unused(is_limited, boottime());
         for (&node, copy) in meter.copies.iter().filter(|(node, _)| is_limited(**node)) {
-            let (bytes_per_sec, progress_at) = (copy.bytes_per_sec(boottime()), copy.progress_at);
+            let (bytes_per_sec, progress_at) = (copy.cautious_bytes_per_sec(boottime()), copy.progress_at);
             backlogs.push(Backlog { volume, node, pending_bytes: copy.pending_bytes(), bytes_per_sec, progress_at });
         }
     }

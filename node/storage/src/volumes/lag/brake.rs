@@ -23,6 +23,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const CYCLE: Duration = Duration::from_millis(400);
 const WINDOW_MIN: Duration = Duration::from_micros(200);
 const WINDOW_INITIAL: Duration = Duration::from_millis(20);
+/// A shorter throttle may only have awaited the first measurement of a link.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// How often a hold checks whether the throttle has ended.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -86,6 +88,7 @@ fn run_cycles(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>) -> 
     let throttle = || meter.lock().throttle;
     // `opened_at` is `None` while a hold continues.
     let (mut counted, mut opened_at) = (None, Some(boottime()));
+    let reported_from = boottime() + REPORT_DELAY;
     while let Some(limit) = throttle() {
         // Both flush the page cache, which makes its writes visible. A writer within the limit needs no freeze.
         let is_flushed = match cycle.window < CYCLE || opened_at.is_none() {
@@ -107,7 +110,7 @@ fn run_cycles(device: &Device, tracer: &Mutex<Tracer>, meter: &Mutex<Meter>) -> 
         let unpaid = |cycle: &Cycle| throttle().filter(|_| boottime() < cycle.paid_until);
         while let Some(limit) = unpaid(&cycle).filter(|_| device.gate.extend(cycle.pause)) {
             cycle.set_rate(limit.bytes_per_sec, boottime());
-            meter.lock().held_at = Some(boottime());
+            meter.lock().held_at = Some(boottime()).filter(|now| *now >= reported_from);
             sleep(cycle.paid_until.saturating_sub(boottime()).min(HOLD_POLL_INTERVAL));
         }
         opened_at = unpaid(&cycle).is_none().then(boottime);

@@ -1,6 +1,7 @@
 //! A volume's counters, which can be read while a sync holds the volume's lock. Pure; times are since boot.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -22,6 +23,10 @@ const WINDOW_BYTES_MIN: u64 = 1 << 20;
 const SAMPLE_SECS: u64 = 2;
 /// A link that has become slower is noticed after one or two of these.
 const WINDOW: Duration = Duration::from_millis(250);
+/// While the first sample after a quiet sync takes this long, the link counts as slow. Waiting for proof would let a
+/// writer get seconds ahead.
+const DOUBT: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(1);
+const DOUBTED_BYTES_PER_SEC: u64 = 256 << 10;
 /// A throttle is reported for this long after it last paused writers.
 const HOLD_REPORTED: Duration = Duration::from_secs(10);
 /// A copy that no limit covers is forgotten after this long without a sync.
@@ -49,6 +54,11 @@ pub(crate) struct CopyMeter {
     is_measured: bool,
     /// The time that a confirmation takes without data. Measured before each round that is large enough for a sample.
     latency: Option<Duration>,
+    /// Whether the previous sync measured the rate, and whether this one has.
+    was_sampled: bool,
+    is_sampled: bool,
+    /// The start of a round that awaits the first sample of these two syncs.
+    doubted_since: Option<Duration>,
 }
 
 /// Bytes that were handed to the stream since some time. Its buffers hide how many have arrived.
@@ -70,11 +80,17 @@ impl CopyMeter {
         (self.written_blocks + self.round_blocks) * BLOCK
     }
 
+    pub(crate) fn begin_sync(&mut self) {
+        (self.was_sampled, self.doubted_since) = (std::mem::take(&mut self.is_sampled), None);
+    }
+
     pub(crate) fn begin_round(&mut self, blocks: u64, now: Duration) {
         (self.written, self.written_blocks, self.round_blocks, self.progress_at) =
             (BlockSet::default(), 0, blocks, now);
         self.is_measured = false;
-        self.latency = self.latency.filter(|_| blocks * BLOCK < SAMPLE_BYTES_MIN);
+        let has_sample = blocks * BLOCK >= SAMPLE_BYTES_MIN;
+        self.latency = self.latency.filter(|_| !has_sample);
+        self.doubted_since = (has_sample && !self.was_sampled && !self.is_sampled).then_some(now);
     }
 
     pub(crate) fn needs_latency(&self) -> bool {
@@ -97,6 +113,12 @@ impl CopyMeter {
     /// The rate at which the copy receives, once it has been measured.
     pub(crate) fn bytes_per_sec(&self, now: Duration) -> Option<u64> {
         self.bytes_per_sec.into_iter().chain(self.upper_bound(now)).min()
+    }
+
+    /// The rate for which writers are slowed.
+    pub(crate) fn cautious_bytes_per_sec(&self, now: Duration) -> Option<u64> {
+        let is_doubted = self.doubted_since.is_some_and(|since| DOUBT.contains(&now.saturating_sub(since)));
+        self.bytes_per_sec(now).into_iter().chain(is_doubted.then_some(DOUBTED_BYTES_PER_SEC)).min()
     }
 
     /// Starts to time a transfer.
@@ -134,14 +156,14 @@ impl CopyMeter {
             let is_firm = now >= self.unconfirmed.since + FIRM_SAMPLE;
             let upper_bound = if is_firm { sample } else { self.upper_bound(now).unwrap_or(u64::MAX) };
             self.bytes_per_sec = Some(self.bytes_per_sec.unwrap_or(0).clamp(sample, upper_bound));
-            self.is_measured = true;
+            (self.is_measured, self.is_sampled, self.doubted_since) = (true, true, None);
         }
         self.begin_sending(now);
     }
 
     pub(crate) fn end_round(&mut self, now: Duration) {
         self.record_confirmation(now);
-        self.round_blocks = 0;
+        (self.round_blocks, self.doubted_since) = (0, None);
     }
 }
 
@@ -251,6 +273,22 @@ mod tests {
         assert_eq!(meter.bytes_per_sec(ms(300)), Some(MIB));
         meter.record_confirmation(ms(550));
         assert_eq!((meter.bytes_per_sec(ms(550)), meter.sample_bytes()), (Some(MIB / 2), MIB));
+    }
+
+    #[test]
+    fn late_sample_is_doubted_only_after_a_quiet_sync() {
+        let (mut meter, ms) =
+            (CopyMeter { bytes_per_sec: Some(100 * MIB), ..CopyMeter::default() }, Duration::from_millis);
+        for late_rate in [DOUBTED_BYTES_PER_SEC, 100 * MIB] {
+            meter.begin_sync();
+            meter.begin_round(1 << 10, ms(0));
+            let rates = [50, 150].map(|at| meter.cautious_bytes_per_sec(ms(at)));
+            assert_eq!(rates, [Some(100 * MIB), Some(late_rate)]);
+            meter.record_latency(ms(150), ms(150));
+            meter.record_sent(64, SAMPLE_BYTES_MIN, ms(150));
+            meter.record_confirmation(ms(300));
+            assert_eq!(meter.cautious_bytes_per_sec(ms(300)), Some(100 * MIB));
+        }
     }
 
     #[test]

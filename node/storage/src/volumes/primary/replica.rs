@@ -102,6 +102,7 @@ impl Replica {
         data_bytes: u64,
         meter: SharedMeter,
     ) -> Self {
+        meter.lock().copies.entry(node).and_modify(CopyMeter::begin_sync);
         Replica {
             pipe,
             checkpoint,
