@@ -215,7 +215,7 @@ fn parameter_bounds(path: &str, name: &str) -> Value {
 
 fn all_field_bounds() -> impl Iterator<Item = (&'static str, Value)> {
     let others = volume_bounds().into_iter().chain(certificate_bounds()).chain(setting_bounds());
-    let others = others.chain(backup_period_bounds()).chain(volume_setting_bounds());
+    let others = others.chain(backup_period_bounds()).chain(volume_setting_bounds()).chain(protection_bounds());
     general_bounds().into_iter().chain(option_bounds()).chain(service_bounds()).chain(others)
 }
 
@@ -224,6 +224,7 @@ fn backup_period_bounds() -> impl Iterator<Item = (&'static str, Value)> {
         ["BackUpCluster.keep_hourly", "BackUpCluster.keep_daily", "BackUpCluster.keep_weekly"],
         ["BackUpVolume.keep_hourly", "BackUpVolume.keep_daily", "BackUpVolume.keep_weekly"],
         ["ScheduleBackups.keep_hourly", "ScheduleBackups.keep_daily", "ScheduleBackups.keep_weekly"],
+        ["SetBackupTarget.keep_hourly", "SetBackupTarget.keep_daily", "SetBackupTarget.keep_weekly"],
         ["UpdateBackupSchedule.keep_hourly", "UpdateBackupSchedule.keep_daily", "UpdateBackupSchedule.keep_weekly"],
     ];
     fields.into_iter().flatten().map(|field| (field, between(0, fabric::model::RETENTION_COUNT_MAX.into())))
@@ -385,6 +386,15 @@ fn volume_setting_bounds() -> [(&'static str, Value); 7] {
         ("UpdateSnapshotSchedule.keep_hourly", count()),
         ("UpdateSnapshotSchedule.keep_weekly", count()),
         ("UpdateVolume.grow_to_bytes", limit()),
+    ]
+}
+
+fn protection_bounds() -> [(&'static str, Value); 4] {
+    [
+        ("SetBackupTarget.every_ms", between(*BACKUP_INTERVAL_RANGE.start(), *BACKUP_INTERVAL_RANGE.end())),
+        ("SetBackupTarget.keep", between(1, BACKUPS_RETAINED_MAX.into())),
+        ("UpdateProtection.copies", json!({ "maximum": VOLUME_COPIES_MAX })),
+        ("UpdateProtection.standby_every_ms", between(1_000, 24 * 3_600_000)),
     ]
 }
 
