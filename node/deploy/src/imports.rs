@@ -89,11 +89,6 @@ impl Deployer {
         self.cluster.ledger().read(|state| state.deployments.get(key).map(|it| it.versions.clone()).unwrap_or_default())
     }
 
-    /// A project's versions, oldest first.
-    pub fn export_versions(&self, tenant: &Name, project: &str) -> Vec<ExportedVersion> {
-        self.stored_versions(&project_key(tenant, project)).into_iter().map(Into::into).collect()
-    }
-
     async fn add_versions(&self, write: &Write, key: &DeploymentKey, versions: Vec<ProjectVersion>) -> Result<()> {
         for ProjectVersion { number, spec, succeeded, .. } in versions {
             let content = Content { version: number, spec, is_removal: false };

@@ -12,6 +12,7 @@ pub(crate) mod hooks;
 pub(crate) mod remote;
 pub(crate) mod schedule;
 pub(crate) mod secrets;
+pub(crate) mod sources;
 pub(crate) mod staging;
 pub(crate) mod units;
 
@@ -32,7 +33,7 @@ use smartnode_storage::repository::{
 
 use self::capture::{Source, capture, unless_cancelled};
 use self::hooks::Hooks;
-use self::units::{UnitRequest, has_data};
+use self::sources::{UnitRequest, has_data};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::sets;

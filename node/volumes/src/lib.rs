@@ -76,7 +76,8 @@ mod volume_move;
 pub use api::routes;
 pub use backup::schedule::backup_lineages;
 pub use backup::secrets::{ScheduleSecrets, load_cluster_backup_secrets};
-pub use backup::units::{backup_groups, has_data};
+pub use backup::sources::has_data;
+pub use backup::units::backup_groups;
 pub use backup::{
     BACKUP_POLL_INTERVAL, build_backup_plan, check_backup_target, next_backup_due_ms, open_backup_target,
     parse_write_key,

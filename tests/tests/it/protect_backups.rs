@@ -138,7 +138,7 @@ fn a_project_is_restored_in_place_under_a_new_name_and_after_its_deletion() {
 
     site.run(OWN, &format!("protect restore shop --key @key --backup {first} --yes")).ok();
     site.expect_project(OWN, "shop", "first", "v1");
-    assert!(site.run(OWN, "volume retained").ok().stdout.contains("shop-wal"));
+    assert!(site.run(OWN, "volume retained list").ok().stdout.contains("shop-wal"));
 
     site.run(1, "protect restore shop --key @key --to copy").ok();
     site.expect_project(OWN, "copy", "second", "v2");

@@ -12,7 +12,7 @@ use smartnode_compose::plan::names::{fnv1a, sanitize};
 
 use super::history::Resolved;
 use super::spec::{ProjectSpec, UNKNOWN_VERSION};
-use super::view::{last_deployed, planned_services};
+use super::view::{last_deployed, planned_services, unverified_version};
 use crate::encoding::{pack, split_packed, unpack};
 
 /// Translates the version of a secret to its number at the destination.
@@ -132,6 +132,17 @@ fn entries(section: Option<&mut Value>) -> impl Iterator<Item = (&String, &mut V
 }
 
 impl ExportedVersion {
+    /// A project's versions, oldest first. One that runs and awaits its result counts as succeeded, since no monitor
+    /// decides that at the destination.
+    pub fn all_of(record: &DeploymentRecord) -> Vec<Self> {
+        let running = unverified_version(record);
+        let export = |version: &ProjectVersion| {
+            let succeeded = version.succeeded || running == Some(version.number);
+            Self { succeeded, ..version.clone().into() }
+        };
+        record.versions.iter().map(export).collect()
+    }
+
     /// This version for another project, without domains and published ports.
     pub fn renamed(&self, rename: &ProjectRename<'_>) -> Result<Self> {
         let mut spec: ProjectSpec = unpack(&self.spec)?;

@@ -12,7 +12,7 @@ use smartnode_api_types::types::{
     CreateNetwork, CreateVolume, MachineSpec, ServiceSpec, SetSecret, SnapshotSchedule, VolumeVerification,
     format_rules,
 };
-use smartnode_deploy::ProjectNeeds;
+use smartnode_deploy::{ExportedVersion, ProjectNeeds};
 use smartnode_secrets::{decrypt_secret, require_ca_key};
 use smartnode_volumes::backup_groups;
 
@@ -192,7 +192,7 @@ fn define(state: &State, unit: &Unit) -> Result<Definition> {
         volumes: volumes(state, unit, &members),
         external_volumes: Vec::new(),
         stores: Vec::new(),
-        versions: record.iter().flat_map(|record| record.versions.clone()).map(Into::into).collect(),
+        versions: record.as_deref().map(ExportedVersion::all_of).unwrap_or_default(),
         domains: Vec::new(),
         protection: state.declared_protection(unit).map(|declared| declared.value),
     };

@@ -154,6 +154,7 @@ impl Protect {
         tokio::join!(send, receive(Pipe::split(far))).1
     }
 
+    /// Prefers the tag, which `up` would otherwise pull again. A tag that the tenant uses must keep its image.
     async fn pull_again(
         &self,
         caller: &Caller,
@@ -161,9 +162,26 @@ impl Protect {
         source: &RegistrySource,
         progress: &Progress,
     ) -> Result<()> {
-        let reference = pinned_reference(source);
+        let is_in_use = self.read(|state| state.images_of(tenant).any(|it| it.source.reference == source.reference));
+        if !is_in_use && self.pull(caller, (tenant, name), source.reference.clone(), progress).await.is_ok() {
+            self.cluster.ledger().linearizable().await?;
+            let key = (tenant.clone(), name.clone());
+            if self.read(|state| state.images.get(&key).is_some_and(|it| it.source.named == source.digest)) {
+                return Ok(());
+            }
+        }
+        self.pull(caller, (tenant, name), pinned_reference(source), progress).await
+    }
+
+    async fn pull(
+        &self,
+        caller: &Caller,
+        (tenant, name): (&Name, &Name),
+        reference: String,
+        progress: &Progress,
+    ) -> Result<()> {
         progress.set_phase(&format!("pulling image {reference}"), 0);
-        let request = PullImage { reference: Some(reference), platform: None, login: Default::default() };
+        let request = PullImage { reference: Some(reference.clone()), platform: None, login: Default::default() };
         let mut operation =
             self.call(caller, ops::PullImage::at(tenant.as_str(), name.as_str()).body(&request)).await?;
         while operation.state == OperationState::Running {
@@ -172,8 +190,8 @@ impl Protect {
         }
         operation.error.map_or(Ok(()), |problem| {
             let mut failure = Failure::from(problem);
-            failure.refusal.message = format!("failed to pull image {}: {}", source.reference, failure.refusal.message);
-            Err(failure.hint("make the registry reachable, or store its login with `smartnode registry login`"))
+            failure.refusal.message = format!("failed to pull image {reference}: {}", failure.refusal.message);
+            Err(failure.hint("make the registry reachable, or store its login with `smartnode image login`"))
         })
     }
 

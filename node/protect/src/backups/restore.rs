@@ -128,6 +128,9 @@ impl Protect {
         }
         let mut notes = describe(&state, &backup, &definition, self.cluster.ledger().now_ms());
         adapt(&state, caller, &mut definition, &mut notes);
+        if interrupted.as_ref().is_some_and(|it| it.stage == Stage::Installed) {
+            notes = vec![format!("{} is already restored from backup {}; waiting for it", definition.unit, backup.id)];
+        }
         let missing_images = choose_image_names(&mut definition, &tenant_images(&state, tenant), request.to.is_none());
         let nodes = self.place_unit(caller, &definition, false)?;
         let mut networks = Vec::new();

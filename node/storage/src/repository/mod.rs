@@ -53,6 +53,7 @@ mod store;
 mod target;
 #[cfg(test)]
 mod tests;
+mod unit_record;
 mod units;
 mod writer;
 
@@ -72,9 +73,8 @@ pub use smartnode_http_client::s3::S3Credentials;
 pub use spool::SpoolLimits;
 pub use store::{ListError, Object, ObjectStore, StoreError};
 pub use target::StoreConfig;
-pub use units::{
-    RecordReader, RecordWriter, UNIT_PREFIX, UnitLink, UnitPart, UnitRecord, tenant_folder_prefix, unit_folder_prefix,
-};
+pub use unit_record::{UNIT_PREFIX, UnitLink, UnitPart, UnitRecord};
+pub use units::{RecordReader, RecordWriter, tenant_folder_prefix, unit_folder_prefix};
 pub use writer::BackupWriter;
 
 /// Progress callback: `(done, total)`, in bytes of data without holes. Reads from a repository count stored bytes.

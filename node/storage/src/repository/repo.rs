@@ -14,7 +14,7 @@ use super::index::{Index, IndexHeader, live_packs};
 use super::keys::WriteKey;
 use super::pack::{TAIL_BYTES, read_table};
 use super::store::{Object, ObjectStore};
-use super::units::{UNIT_PREFIX, UnitLink, UnitRecord};
+use super::unit_record::{UNIT_PREFIX, UnitLink, UnitRecord};
 
 /// The newest repository format version that this build reads.
 pub const FORMAT: u32 = 2;

@@ -10,60 +10,22 @@ use std::sync::Arc;
 use fabric::Digest;
 use fabric::model::Retention;
 use futures_util::{StreamExt, stream};
-use serde::{Deserialize, Serialize};
 
 use super::RepoError;
 use super::content::BackupContent;
 use super::index::Index;
 use super::keys::{BLOCK_BYTES_MAX, BackupKey, BlockName, WriteKey};
 use super::repo::{Backup, Repository};
+use super::unit_record::{UNIT_PREFIX, UnitLink, UnitRecord};
 use super::writer::BackupWriter;
 use crate::images::Pipe;
 use crate::images::manifest::ChunkRequestV1;
 use crate::stream::{IDLE_TIMEOUT, flush, read_record, write_block, write_frame};
 
-/// Prefix of the folders of units.
-pub const UNIT_PREFIX: &str = "unit-";
 /// How long a unit keeps the backups from before it lost a volume or workload.
 const REMOVED_MEMBER_GRACE_MS: u64 = 90 * 86_400_000;
 /// Image chunks that are read concurrently.
 const READ_AHEAD: usize = 16;
-
-/// Names a unit backup, which may not exist yet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnitLink {
-    pub folder: String,
-    pub id: String,
-}
-
-/// The backup of one of a unit's volumes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnitPart {
-    pub volume: String,
-    pub folder: String,
-    pub id: String,
-    pub made_ms: u64,
-    pub size_bytes: u64,
-}
-
-/// The facts of a unit backup that nodes can read.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct UnitRecord {
-    /// `KIND/NAME`.
-    pub name: String,
-    pub workloads: Vec<String>,
-    pub parts: Vec<UnitPart>,
-    /// The blocks of the document that describes all other content.
-    pub root: Vec<Digest>,
-}
-
-impl UnitRecord {
-    fn covers(&self, other: &UnitRecord) -> bool {
-        other.workloads.iter().all(|name| self.workloads.contains(name))
-            && other.parts.iter().all(|part| self.parts.iter().any(|own| own.folder == part.folder))
-    }
-}
 
 fn name_hash(key: &WriteKey, text: &str) -> String {
     format!("{:?}", key.block_name(&Digest::of(text.as_bytes())))[..16].to_owned()
@@ -233,6 +195,7 @@ impl RecordReader {
 
 #[cfg(test)]
 mod tests {
+    use super::super::unit_record::UnitPart;
     use super::*;
 
     /// Each backup is its day, its workloads and its volumes, with one letter for each.

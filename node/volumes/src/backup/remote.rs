@@ -13,7 +13,7 @@ use smartnode_cluster::{
 };
 use tokio::io::AsyncWriteExt;
 
-use super::units::UnitRequest;
+use super::sources::UnitRequest;
 use super::{check_backup_target, create_on_request};
 use crate::manager::VolumeManager;
 

@@ -3,41 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fabric::model::{EpochOrigin, VolumeRecord};
+use fabric::model::VolumeRecord;
 use fabric::{NodeId, Refusal, VolumeId, random_bytes};
 use raft_store::state::State;
-use serde::{Deserialize, Serialize};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_cluster::Progress;
 use smartnode_storage::repository::{Backup, BackupKey, Repository, UnitLink};
 
+use super::sources::UnitRequest;
 use super::{group_of, remote, staging};
 use crate::manager::VolumeManager;
 use crate::volume_move::wait_settled;
-
-/// Makes a backup request part of a unit backup.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct UnitRequest {
-    pub link: UnitLink,
-    /// Captured at one instant.
-    pub volumes: Vec<VolumeId>,
-}
-
-impl UnitRequest {
-    /// Fails if the volumes are not on one node.
-    pub(super) fn sources(&self, state: &State) -> Result<Vec<VolumeRecord>, Refusal> {
-        let found = self.volumes.iter().map(|id| state.volumes.get(id).filter(|volume| !volume.deleted));
-        let volumes: Option<Vec<&VolumeRecord>> = found.collect();
-        let volumes = volumes.ok_or_else(|| Refusal::new("conflict", "a volume was deleted during the backup"))?;
-        state.check_group_snapshot(&volumes)?;
-        Ok(volumes.into_iter().cloned().collect())
-    }
-}
-
-/// Whether a machine has ever used the volume, or it was restored.
-pub fn has_data(volume: &VolumeRecord) -> bool {
-    volume.primary.is_some_and(|primary| primary.settled || primary.origin != EpochOrigin::Empty)
-}
 
 /// Splits a unit's volumes by placement group.
 pub fn backup_groups<'a>(state: &'a State, volumes: &[&'a VolumeRecord]) -> Vec<Vec<&'a VolumeRecord>> {
