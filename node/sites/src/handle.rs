@@ -20,9 +20,9 @@ use smartnode_kv_service::KvService;
 use smartnode_scheduler::Scheduler;
 use smartnode_volumes::VolumeManager;
 
+use crate::gates::Gates;
 use crate::jobs::Mailboxes;
 use crate::link_table::LinkTable;
-use crate::units::gates::Gates;
 
 /// A problem's numbers are rewritten at most this often, since each change is a ledger write.
 const PROBLEM_UPDATE_INTERVAL_MS: u64 = 300_000;

@@ -18,6 +18,7 @@ mod access;
 mod api;
 mod controller;
 mod deployments;
+mod gates;
 mod grant;
 mod groups;
 mod handle;

@@ -3,6 +3,8 @@
 //! A stream starts with one request, which gets one result. Some streams then carry more. Messages are JSON, each after
 //! its length, so that sites of different versions can ignore each other's new fields.
 
+pub(crate) mod units;
+
 use std::net::SocketAddr;
 
 use fabric::model::{Name, StandbyOptions};
@@ -14,9 +16,9 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{AccessRole, SiteGrant, SiteState};
 use smartnode_volumes::Ancestry;
 
+use self::units::{UnitRef, UnitRequest};
 use crate::jobs::JobKind;
 use crate::pipe;
-use crate::units::messages::{UnitRef, UnitRequest};
 
 /// The versions of the link protocol that this binary supports. Independent of the feature level, so that sites upgrade
 /// on their own.

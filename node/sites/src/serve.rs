@@ -21,7 +21,6 @@ use crate::kv::check_app_origin;
 use crate::link_table::SiteLimits;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Description, Lane, Request};
-use crate::units::stores::check_mirror;
 
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 const REQUESTS_PER_SECOND: u64 = 500;
@@ -165,7 +164,7 @@ impl Sites {
                 Continuation::Kv(tenant.clone(), store, kind)
             }
             Request::Mirror { store, generation, kind, .. } => {
-                self.read(|state| check_mirror(state, granted, &store, generation))?;
+                self.check_mirror(granted, &store, generation)?;
                 Continuation::Mirror(tenant.clone(), store, kind)
             }
             Request::Unit(unit, request) => Box::pin(self.serve_unit(granted, &unit, request)).await?,

@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 use smartnode_tests::connectivity::wait_eq;
-use smartnode_tests::machines::{IDLE, IMAGE};
+use smartnode_tests::machines::IMAGE;
 use smartnode_tests::sites::{AMS, FRA, TwoSites};
 use smartnode_tests::tenants::words;
 use smartnode_tests::{CommandOutput, poll};
@@ -67,7 +67,7 @@ fn write_project(sites: &TwoSites, version: &str, has_files: bool) {
         "web": service(server("/run/secrets/word"), web),
     });
     if has_files {
-        services["files"] = service(json!(["/bin/sh", "-c", IDLE]), json!({ "volumes": ["./site:/site:ro"] }));
+        services["files"] = service(server("/site/page"), json!({ "volumes": ["./site:/site:ro"] }));
     }
     let (volumes, secrets) = (json!({ "data": {} }), json!({ "word": { "file": "word" } }));
     let file = json!({ "name": "shop", "services": services, "volumes": volumes, "secrets": secrets });
@@ -180,7 +180,9 @@ fn apps_take_their_stores_and_schedules_along() {
         .for_each(|line| kv(FRA, line));
 
     // A leftover at the other site neither replaces a live value nor vanishes.
+    run(&sites, AMS, "app deploy books --port 5001 --stable-for 0s --wait").ok();
     kv(AMS, "put books a leftover");
+    run(&sites, AMS, "app delete books --yes --wait").ok();
     sites.move_machine(FRA, "books").ok();
     assert_eq!(keys(&sites, AMS, "books"), "a=1");
     kv(AMS, "put books a 2");
@@ -234,4 +236,52 @@ fn apps_take_their_stores_and_schedules_along() {
     run(&sites, FRA, "protect promote notes --max-outage 30s --wait").expect(0, &["site ams is now the primary"]);
     wait_status(&sites, AMS, HEALTH_PATH, "200");
     assert_eq!(request(&sites, AMS, "/"), "v1 200");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn refusals_stop_nothing_and_an_interrupted_promotion_resumes() {
+    let mut sites = TwoSites::linked(2, "proresume");
+    let wait_problem = |sites: &TwoSites, text: &str| {
+        let has_problem = || standby(sites, FRA, "shop")["problem"].as_str()?.contains(text).then_some(());
+        poll::until_or(has_problem, || format!("no {text:?} in {}", standby(sites, FRA, "shop")));
+    };
+    sites.run(AMS, &format!("domain add {DOMAIN}")).ok();
+    pack_image(&sites);
+    write_project(&sites, "v1", true);
+    run(&sites, FRA, UP).ok();
+    write_word(&sites, FRA, "shop-db", "/data/word", "first");
+
+    // The other site's own service is neither replaced nor stopped.
+    sites.run(AMS, "image from-host own /bin/sleep").ok();
+    sites.run(AMS, "service create shop-web --image own --replicas 0 -- /bin/sleep 999").ok();
+    run(&sites, FRA, "protect set --standby-site ams --standby-every 1s").ok();
+    wait_problem(&sites, "site ams has its own service");
+    run(&sites, FRA, "protect promote --wait").expect(5, &["site ams has its own service"]);
+    sites.wait_field(AMS, &format!("{TENANT_PATH}/services/shop-web"), "/spec/machine/image", "own");
+    sites.run(AMS, "service delete shop-web --yes").ok();
+    wait_synced(&sites, AMS, "shop", 2);
+
+    // Each part would fit alone.
+    sites.run(AMS, "tenant update default --machines 2").ok();
+    for (at, flags) in [(FRA, ""), (AMS, ""), (AMS, "--force --yes")] {
+        run(&sites, at, &format!("protect promote --wait {flags}")).expect_failure("quota");
+    }
+    expect_primary(&sites, FRA, &[AMS], ("v1", "first"));
+    sites.run(AMS, "tenant update default --machines 20").ok();
+
+    write_word(&sites, FRA, "shop-db", "/data/word", "second");
+    run(&sites, FRA, "protect promote").ok();
+    poll::until_true("fra stops the unit", || standby(&sites, FRA, "shop")["role"] != "primary");
+    sites.kill_daemon(FRA);
+    sites.start_and_wait(FRA);
+    sites.wait_link("connected");
+    run(&sites, AMS, "protect promote --wait").ok();
+    expect_primary(&sites, AMS, &[FRA], ("v1", "second"));
+
+    // The other services follow once all groups have been moved by hand.
+    sites.move_machine(AMS, "shop-db").ok();
+    [FRA, AMS].into_iter().for_each(|at| wait_status(&sites, at, HEALTH_PATH, "503"));
+    sites.move_machine(AMS, "shop-files").ok();
+    expect_primary(&sites, FRA, &[AMS], ("v1", "second"));
 }

@@ -108,6 +108,11 @@ fn is_promoted_here(standby: &UnitStandby) -> bool {
 
 fn expected_loss(standby: &UnitStandby) -> String {
     let UnitStandby { tenant, unit, site, .. } = standby;
+    if standby.role == "unconfirmed" {
+        return format!(
+            "{unit} (tenant {tenant}) is from a backup. It will replace the standby at {site}, which may be newer."
+        );
+    }
     let loss = match standby.age_ms.map(|ms| human::duration(Duration::from_secs(ms.div_ceil(1_000)))) {
         Some(age) => {
             format!("The copy of {unit} (tenant {tenant}) is {age} old. Later writes at {site} will be missing.")

@@ -1,7 +1,7 @@
 //! The admin API for sites.
 
 mod checkpoints;
-pub(crate) mod deployments;
+mod deployments;
 mod links;
 mod standbys;
 
@@ -105,6 +105,11 @@ fn parse_kind(text: &str) -> Result<SiteDeploymentKind> {
 }
 
 impl Sites {
+    /// Checks that a caller may place a tenant's work at a site, and that the site will accept it.
+    pub(crate) fn check_target(&self, caller: &Caller, tenant: &Name, site: &str) -> Result<Name> {
+        self.read(|state| deployments::check_target(state, caller, tenant, site))
+    }
+
     async fn list_sites(self: Arc<Self>, read: Read, query: Query) -> Result<Json<List<Site>>> {
         require_operator_or_tenant(&read.caller)?;
         self.parts.requests.prepare_read(&read).await?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft_store::command::{Ownership, Phase};
+use raft_store::command::Phase;
 use raft_store::ownership::GENERATION_MAX;
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::{OperationState, Result, Write};
@@ -11,7 +11,7 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::PromoteStandby;
 use smartnode_cluster::wait_for_topics;
 
-use super::record::{SharedUnit, conflict};
+use super::record::{SharedUnit, claim, conflict};
 use crate::groups::record::Group;
 use crate::handle::Sites;
 use crate::pipe::within;
@@ -101,9 +101,9 @@ impl Sites {
             within(ACTIVATION_TIMEOUT, "the volumes", activated).await?;
         }
         let now = self.shared_unit(&shared.unit)?;
-        if !now.phase().is_owner() {
+        if !now.phase().is_owner() || self.read(|state| now.is_from_backup(state)) {
             let generation = now.generation().max(above?).min(GENERATION_MAX) + 1;
-            let action = now.with_ownership(Ownership { generation, phase: Phase::Primary, attempt: 0 });
+            let action = now.with_ownership(self.read(|state| claim(state, generation)));
             self.write(&Write { idempotency: None, ..write.clone() }, &now.key, action).await?;
         }
         forced

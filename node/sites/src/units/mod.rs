@@ -6,15 +6,13 @@
 
 mod definition;
 mod force;
-pub(crate) mod gates;
-pub(crate) mod messages;
 pub(crate) mod notes;
 mod plan;
 mod promote;
 mod reconcile;
 mod record;
 mod serve;
-pub(crate) mod stores;
+mod stores;
 mod sync;
 mod transfer;
 mod view;

@@ -3,7 +3,7 @@
 use raft_store::command::Phase;
 use smartnode_api_types::failure::{Class, Failure};
 
-use super::messages::UnitReport;
+use crate::protocol::units::UnitReport;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {

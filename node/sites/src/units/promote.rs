@@ -17,18 +17,17 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::force::rehearsal;
-use super::messages::UnitRequest;
 use super::plan::{command_for, is_destination};
 use super::record::{SharedUnit, conflict, describe};
 use super::transfer::wait_for_job;
 use super::view::{can_access, lone_groups};
 use crate::access::{is_local_name, local_name};
-use crate::api::deployments::check_target;
 use crate::groups::record::{Group, is_unschedulable};
 use crate::handle::Sites;
 use crate::jobs::JobKind;
 use crate::pipe;
 use crate::protocol::Event;
+use crate::protocol::units::UnitRequest;
 use crate::remote::{found, is_transient};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -196,7 +195,7 @@ impl Sites {
 
     async fn check_planned(&self, write: &Write, (shared, to_here): (&SharedUnit, bool), all: &[Move]) -> Result<()> {
         let (unit, site) = (&shared.unit, shared.site());
-        self.read(|state| check_target(state, &write.caller, shared.tenant(), site))?;
+        self.check_target(&write.caller, shared.tenant(), site)?;
         found(self.exchange_unit(shared, None).await).map_err(|failure| match is_transient(&failure) && to_here {
             true => failure
                 .hint(format!("if {site} is lost, promote the last copy: smartnode protect promote {unit} --force")),

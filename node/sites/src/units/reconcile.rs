@@ -17,7 +17,6 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::definition::{Definition, is_deploying};
-use super::messages::{SyncReport, UnitRef, UnitReport, UnitRequest};
 use super::plan::{Step, command_for, next_step, standby_problem};
 use super::record::{SharedUnit, conflict, describe};
 use crate::grant::check_mutual;
@@ -25,6 +24,7 @@ use crate::groups::record::is_unschedulable;
 use crate::handle::Sites;
 use crate::jobs::{Job, JobKind};
 use crate::pipe::{self, Pipe, within};
+use crate::protocol::units::{SyncReport, UnitRef, UnitReport, UnitRequest};
 use crate::protocol::{Event, NodeRequest};
 use crate::remote::{found, is_transient};
 
@@ -152,6 +152,7 @@ impl Sites {
         memory: &mut Memory,
     ) -> Result<()> {
         self.read(|state| check_mutual(state, shared.site(), shared.tenant()))?;
+        self.read(|state| shared.check_not_from_backup(state))?;
         let (definition, is_changing) =
             self.read(|state| (Definition::read(state, shared), is_deploying(state, &shared.unit)));
         let is_current = memory.sent.as_ref().is_some_and(|sent| {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::Refusal;
 use fabric::model::Name;
+use fabric::{Digest, Refusal};
 use raft_store::command::{Ownership, Phase, PolicyKey, SiteAction, SiteUnit};
 use raft_store::policies::protection::StandbyRule;
 use raft_store::policies::sites::{group_key, unit_key};
@@ -14,11 +14,11 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::StoreEntry;
 
-use super::messages::{SyncReport, UnitRef, UnitRequest};
 use crate::access::is_local_name;
 use crate::groups::record::Group;
 use crate::handle::Sites;
 use crate::protocol::Request;
+use crate::protocol::units::{SyncReport, UnitRef, UnitRequest};
 use crate::remote::Remote;
 
 const SYNC_RECORD_TTL: Duration = Duration::from_secs(90 * 24 * 3_600);
@@ -49,6 +49,18 @@ pub(super) fn describe(failure: &Failure) -> String {
 
 pub(super) fn conflict(message: String) -> Failure {
     Failure::new("conflict", message).hint("smartnode protect status")
+}
+
+/// Identifies the last restore of this cluster; 0 for none.
+fn lineage_tag(state: &State) -> u64 {
+    let digest = state.backup_lineage().map(|lineage| Digest::of(lineage.as_bytes()));
+    digest.and_then(|digest| digest.0.first_chunk().copied()).map_or(0, |bytes| u32::from_le_bytes(bytes).into())
+}
+
+/// The state of a site that becomes the primary. A unit's transfers need no attempt number, so that field records the
+/// cluster's lineage, which a later restore changes.
+pub(super) fn claim(state: &State, generation: u64) -> Ownership {
+    Ownership { generation, phase: Phase::Primary, attempt: lineage_tag(state) }
 }
 
 impl SharedUnit {
@@ -104,6 +116,28 @@ impl SharedUnit {
     pub(super) fn rule(&self, state: &State) -> Option<StandbyRule> {
         let rule = state.effective_protection(&self.unit).standby;
         rule.filter(|rule| rule.site == self.record.site || is_local_name(state, rule.site.as_str()))
+    }
+
+    /// Whether this site is the primary only according to a backup. Its standby may then be newer.
+    pub(super) fn is_from_backup(&self, state: &State) -> bool {
+        self.phase().is_owner() && self.record.ownership.attempt != lineage_tag(state)
+    }
+
+    pub(super) fn check_not_from_backup(&self, state: &State) -> Result<()> {
+        if !self.is_from_backup(state) {
+            return Ok(());
+        }
+        let (unit, site) = (&self.unit, self.site());
+        let message = format!("{unit} is not synced, since this cluster was restored and its standby may be newer");
+        Err(Failure::new("conflict", message).hint(format!(
+            "to use the standby: smartnode protect promote {unit} --force --site {site}; to replace it, omit --site"
+        )))
+    }
+
+    /// The record's state after seeing the other site's.
+    pub(super) fn observe(&self, state: &State, peer: Ownership) -> Ownership {
+        let next = state.observed_unit_ownership(&self.record, peer);
+        if next.phase.is_owner() && !self.phase().is_owner() { claim(state, next.generation) } else { next }
     }
 
     /// The action that replaces the record, unless it has changed since.

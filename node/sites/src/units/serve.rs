@@ -16,11 +16,11 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{IngressLogin, SetIngressLogin, parse_name};
 
 use super::definition::{Definition, secrets_in_use, workload_specs};
-use super::messages::{Attachment, Contents, SyncReport, UnitOffer, UnitRef, UnitReport, UnitRequest};
 use super::record::{SharedUnit, conflict};
 use crate::grant::Granted;
 use crate::handle::Sites;
 use crate::pipe::{self, Pipe, within};
+use crate::protocol::units::{Attachment, Contents, SyncReport, UnitOffer, UnitRef, UnitReport, UnitRequest};
 use crate::remote::found;
 use crate::serve::{Continuation, reply};
 
@@ -227,7 +227,7 @@ impl Sites {
         {
             self.record_unit_sync(&shared, &sync).await;
         }
-        let next = self.read(|state| state.observed_unit_ownership(&shared.record, peer));
+        let next = self.read(|state| shared.observe(state, peer));
         if next != shared.record.ownership {
             match self.write(write, &shared.key, shared.with_ownership(next)).await {
                 // This site's own request has changed the record first. The sender repeats the exchange if it must.

@@ -40,7 +40,7 @@ pub(super) fn unit_stores(state: &State, shared: &SharedUnit) -> BTreeSet<Name> 
 }
 
 /// Checks that only standbys of the sending site use a store, and that the sender is their current primary.
-pub(crate) fn check_mirror(state: &State, granted: &Granted, store: &Name, generation: u64) -> Result<()> {
+fn check_standby_store(state: &State, granted: &Granted, store: &Name, generation: u64) -> Result<()> {
     let tenant = granted.tenant();
     let services = state.services_of(tenant).map(|it| (&it.name, &it.spec.machine, state.standby_unit_of(it)));
     let machines = state.machines_of(tenant).filter(|it| it.desired != Desired::Deleted);
@@ -67,6 +67,10 @@ fn sent_key(tenant: &Name, store: &Name) -> String {
 }
 
 impl Sites {
+    pub(crate) fn check_mirror(&self, granted: &Granted, store: &Name, generation: u64) -> Result<()> {
+        self.read(|state| check_standby_store(state, granted, store, generation))
+    }
+
     async fn mirror_store(&self, site: &str, (tenant, store): (&Name, &Name), own: Ownership) -> Result<()> {
         let generation = own.generation;
         let (sites, id) = (self.to_arc(), self.parts.kv.store_of(tenant, store)?);

@@ -17,7 +17,6 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::Service;
 
 use super::definition::{Definition, Origin};
-use super::messages::{Attachment, Contents, SyncReport, UnitOffer, UnitReport, UnitRequest};
 use super::record::{SharedUnit, conflict};
 use super::transfer::wait_for_job;
 use crate::grant::require_member;
@@ -26,6 +25,7 @@ use crate::handle::Sites;
 use crate::jobs::JobKind;
 use crate::pipe::{self, within};
 use crate::protocol::GroupRequest;
+use crate::protocol::units::{Attachment, Contents, SyncReport, UnitOffer, UnitReport, UnitRequest};
 use crate::remote::{Remote, found, is_transient};
 
 const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -73,7 +73,7 @@ impl Sites {
         let request = shared.request(UnitRequest::Exchange { ownership: shared.record.ownership, sync });
         let report: UnitReport = self.call(shared.site(), &request).await?;
         let current = self.shared_unit(&shared.unit)?;
-        let next = self.read(|state| state.observed_unit_ownership(&current.record, report.ownership));
+        let next = self.read(|state| current.observe(state, report.ownership));
         if next != current.record.ownership {
             // A response must not do what the grant would deny to a request.
             self.read(|state| require_member(state, shared.site(), shared.tenant()))?;

@@ -20,7 +20,6 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::definition::{Definition, is_deploying};
-use super::messages::{SyncReport, UnitRequest};
 use super::record::{SharedUnit, conflict};
 use crate::grant::check_mutual;
 use crate::groups::record::Group;
@@ -28,6 +27,7 @@ use crate::handle::Sites;
 use crate::jobs::{Job, JobKind};
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::Event;
+use crate::protocol::units::{SyncReport, UnitRequest};
 
 /// How long a promotion waits for a deployment, or for an earlier transfer of a part.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -94,6 +94,7 @@ impl Sites {
         if !shared.phase().is_owner() {
             return Ok(None);
         }
+        self.read(|state| shared.check_not_from_backup(state))?;
         job.phase("sending images and specs", 0);
         let (rule, mut definition) = self.read(|state| (shared.rule(state), Definition::read(state, &shared)));
         let rule = rule.ok_or_else(|| conflict(format!("{unit} is no longer declared to have a standby")))?;
@@ -247,10 +248,12 @@ impl Sites {
             _ => return Ok(()),
         };
         self.wait_for_writers(&shared).await?;
-        self.mirror_unit_stores(&shared).await?;
-        let synced = SyncReport { age_ms: Some(0), problem: None };
-        self.record_unit_sync(&shared, &synced).await;
-        self.exchange_unit(&shared, Some(synced)).await?;
+        if !self.read(|state| shared.is_from_backup(state)) {
+            self.mirror_unit_stores(&shared).await?;
+            let synced = SyncReport { age_ms: Some(0), problem: None };
+            self.record_unit_sync(&shared, &synced).await;
+            self.exchange_unit(&shared, Some(synced)).await?;
+        }
         let released = Ownership { generation: shared.generation() + 1, phase: Phase::Released, attempt: 0 };
         self.set_unit_ownership(&shared, released).await.map(drop)
     }

@@ -2,7 +2,7 @@
 
 use fabric::model::Name;
 use fabric::{MoveId, random_bytes};
-use raft_store::command::{Ownership, Phase, SITE_ORIGIN_LABEL, SiteAction, SiteUnit, TargetMode};
+use raft_store::command::{Phase, SITE_ORIGIN_LABEL, SiteAction, SiteUnit, TargetMode};
 use raft_store::policies::sites::{deployment_key, unit_key};
 use raft_store::policies::units::Unit;
 use raft_store::state::State;
@@ -13,33 +13,17 @@ use smartnode_api_types::ops::Call;
 use smartnode_api_types::types::UnitStandby;
 
 use super::definition::workload_specs;
-use super::record::{SharedUnit, conflict, describe};
+use super::record::{SharedUnit, claim, conflict, describe};
 use super::stores::unit_stores;
 use crate::access::is_local_name;
-use crate::api::deployments::check_target;
 use crate::grant::check_mutual;
 use crate::groups::record::Group;
 use crate::handle::Sites;
 use crate::remote::{Remote, to_json};
 
-fn check_site(state: &State, caller: &Caller, (tenant, site): (&Name, &str), has_volumes: bool) -> Result<Name> {
-    if is_local_name(state, site) {
-        return Err(Failure::invalid("site", site, "another site").hint("for copies within this site, use --copies"));
-    }
-    let (name, link) = (check_target(state, caller, tenant, site)?, state.require_site(site)?);
-    if has_volumes && !link.peer_grant.allows_volumes {
-        return Err(Failure::denied(format!("site {site} does not accept volumes from this site"))
-            .hint(format!("an operator of {site} can run: smartnode site update {} --allow volumes", link.own_name)));
-    }
-    check_mutual(state, site, tenant).map(|()| name)
-}
-
-/// Checks that this site can become the home of a unit with a standby at `site`.
-fn check_can_begin(state: &State, unit: &Unit, site: &Name) -> Result<()> {
+/// Checks that a unit belongs to this site, and is not deployed to `site`.
+fn check_is_own(state: &State, unit: &Unit, site: &Name) -> Result<()> {
     let (tenant, workloads) = (&unit.tenant, workload_specs(state, unit));
-    let caller = Caller::new("sites", Rights::Tenant(tenant.clone()));
-    let has_volumes = workloads.iter().any(|(_, spec)| !spec.options.volumes.is_empty());
-    check_site(state, &caller, (tenant, site.as_str()), has_volumes)?;
     if workloads.is_empty() {
         return Err(conflict(format!("{unit} has no services")).hint("deploy it first"));
     }
@@ -90,7 +74,30 @@ fn role(phase: Phase) -> String {
 impl Sites {
     /// Checks that a caller may keep standbys of a tenant at a site, and returns the site's name.
     pub fn check_standby_site(&self, caller: &Caller, tenant: &Name, site: &str, has_volumes: bool) -> Result<Name> {
-        self.read(|state| check_site(state, caller, (tenant, site), has_volumes))
+        if self.read(|state| is_local_name(state, site)) {
+            return Err(
+                Failure::invalid("site", site, "another site").hint("for copies within this site, use --copies")
+            );
+        }
+        let name = self.check_target(caller, tenant, site)?;
+        self.read(|state| {
+            let link = state.require_site(site)?;
+            if has_volumes && !link.peer_grant.allows_volumes {
+                let hint =
+                    format!("an operator of {site} can run: smartnode site update {} --allow volumes", link.own_name);
+                return Err(Failure::denied(format!("site {site} does not accept volumes from this site")).hint(hint));
+            }
+            check_mutual(state, site, tenant).map(|()| name)
+        })
+    }
+
+    /// Checks that this site can become the home of a unit with a standby at `site`.
+    fn check_can_begin(&self, unit: &Unit, site: &Name) -> Result<()> {
+        let caller = Caller::new("sites", Rights::Tenant(unit.tenant.clone()));
+        let has_volumes =
+            self.read(|state| workload_specs(state, unit).iter().any(|(_, it)| !it.options.volumes.is_empty()));
+        self.check_standby_site(&caller, &unit.tenant, site.as_str(), has_volumes)?;
+        self.read(|state| check_is_own(state, unit, site))
     }
 
     /// Sends a request for one of a tenant's resources to another site, on this site's own behalf.
@@ -100,12 +107,12 @@ impl Sites {
 
     /// Makes this site the home of a unit. The leader then keeps the standby as the unit's protection declares.
     pub async fn begin_unit_standby(&self, unit: &Unit, site: &Name) -> Result<()> {
-        self.read(|state| check_can_begin(state, unit, site))?;
+        self.check_can_begin(unit, site)?;
         let record = SiteUnit {
             id: MoveId(random_bytes(&*self.cluster.seams().entropy)),
             site: site.clone(),
             is_home: true,
-            ownership: Ownership { generation: 1, phase: Phase::Primary, attempt: 0 },
+            ownership: self.read(|state| claim(state, 1)),
             groups: Vec::new(),
             running: Vec::new(),
         };
@@ -124,7 +131,7 @@ impl Sites {
             site: rule.site.to_string(),
             role: role(Phase::Primary),
             every_ms: rule.every_ms,
-            problem: self.read(|state| check_can_begin(state, unit, &rule.site)).err().as_ref().map(describe),
+            problem: self.check_can_begin(unit, &rule.site).err().as_ref().map(describe),
             ..UnitStandby::default()
         })
     }
@@ -144,7 +151,11 @@ impl Sites {
             tenant: shared.tenant().to_string(),
             unit: shared.unit.to_string(),
             site: shared.site().to_owned(),
-            role: role(shared.phase()),
+            role: role(if self.read(|state| shared.is_from_backup(state)) {
+                Phase::Unconfirmed
+            } else {
+                shared.phase()
+            }),
             promoted: shared.record.is_home != shared.phase().is_owner(),
             every_ms: rule.map_or(0, |rule| rule.every_ms),
             age_ms,
