@@ -144,10 +144,13 @@ fn standby_drills_run_at_the_standby_and_alert_at_the_primary() {
     sites.run_ok("protect set shop --standby-site ams --standby-every 1s");
     wait_synced(&sites);
     for at in [FRA, AMS] {
-        drill(&sites, at, "--source standby", "true").expect(5, &["the standby lacks shop-db"]);
+        drill(&sites, at, "--source standby", "true").expect(5, &["the standby lacks", "shop-db"]);
     }
     grant_port(&sites);
-    sites.wait_output(AMS, "service list", "shop-db");
+    poll::until_true("the standby is complete", || {
+        let standby = sites.get(AMS, "/v1/tenants/default/units/shop/standby");
+        standby.is_some_and(|it| it["problem"].is_null() && it["parts"][0]["age_ms"].is_u64())
+    });
     let before = inventory(&sites, AMS);
     let passed = drill(&sites, FRA, "--source standby", &format!("{FETCH_DB}; cat /run/secrets/word")).ok().stdout;
     assert!(passed.contains("runs at site ams") && passed.contains("  first\n  hunter2\n"), "{passed}");

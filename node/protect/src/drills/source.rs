@@ -139,6 +139,10 @@ impl Protect {
     }
 
     pub(super) async fn open_standby(&self, unit: &Unit, standby: StandbyState) -> Result<Source> {
+        // A problem of no part concerns the definition: this site has refused a service, and has no record of it.
+        if standby.problem.is_some() && standby.groups.iter().all(|group| group.problem.is_none()) {
+            return Err(standby.lacks("part of the unit"));
+        }
         let mut definition = self.capture(unit).await?;
         let running = self.read(|state| running_at_primary(state, unit, &standby.groups));
         let is_absent = |state: &State, name: &str| {
