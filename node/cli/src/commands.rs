@@ -102,6 +102,7 @@ pub enum Command {
     Standby(super::site::standbys::StandbyCommand),
     /// Protect whole applications with copies, backups and standbys
     #[command(subcommand)]
+    #[expect(private_interfaces, reason = "only this package runs the command")]
     Protect(super::protect::ProtectCommand),
     /// Forward connections to another site (internal)
     #[command(hide = true)]
