@@ -89,5 +89,5 @@ fn gaps_are_named_and_the_loss_of_a_node_is_as_predicted() {
     let gaps = || prediction(&cluster, survivor)["gaps"].to_string();
     poll::until_or(|| gaps().contains("\"quorum\"").then_some(()), gaps);
     cluster.kill_host(cluster.other_than(&[lost, survivor]));
-    cluster.cli_stale(survivor, &words("protect status --check")).expect(1, &["cannot fail over"]);
+    cluster.cli_stale(survivor, &words("protect status --check")).expect(1, &["project/shop: "]);
 }

@@ -58,7 +58,11 @@ pub(crate) async fn run(session: &mut Session, command: StatusCommand) -> Result
             output::print_object(format, unit, &qualified(unit), || localize(&details(unit, now_ms), &tenant))?;
         }
         units if format == Output::Name => {
-            output::print_names(format, &report, &units.iter().map(qualified).collect::<Vec<_>>())?;
+            output::print_names(
+                format,
+                &report,
+                &units.iter().map(|it| listed_name(it, args.all_tenants)).collect::<Vec<_>>(),
+            )?;
         }
         units => {
             output::print_object(format, &report, "", || localize(&table(units, args.all_tenants, now_ms), &tenant))?
@@ -89,6 +93,10 @@ async fn fetch(session: &mut Session, args: &SurvivalArgs) -> Result<SurvivalRep
 
 fn qualified(unit: &Survival) -> String {
     format!("{}/{}", unit.kind, unit.name)
+}
+
+fn listed_name(unit: &Survival, with_tenant: bool) -> String {
+    if with_tenant { format!("{}/{}", unit.tenant, qualified(unit)) } else { qualified(unit) }
 }
 
 /// Adapts the commands in `text` to this invocation.
@@ -162,10 +170,7 @@ fn table(units: &[Survival], with_tenants: bool, now_ms: u64) -> String {
     if units.is_empty() {
         return "no projects, apps, services or machines\n".to_owned();
     }
-    let name = |unit: &Survival| match with_tenants {
-        true => format!("{}/{}", unit.tenant, qualified(unit)),
-        false => qualified(unit),
-    };
+    let name = |unit: &Survival| listed_name(unit, with_tenants);
     let row = |unit: &Survival| {
         let cell = |cost: Option<&FailureCost>| match cost {
             _ if unit.is_standby => "standby".to_owned(),

@@ -29,6 +29,11 @@ impl Workload<'_> {
         Finding::new(impact, format!("{} {}", self.kind, self.name), reason)
     }
 
+    /// Names the machine only if it is not the workload itself.
+    fn state_of(&self, machine: &Name, state: &str) -> String {
+        if machine == self.name { state.to_owned() } else { format!("machine {machine} is {state}") }
+    }
+
     /// Whether it runs, or would start by itself.
     fn is_active(&self) -> bool {
         let starts_on_demand = |it: &ServiceRecord| it.spec.job.is_some() || it.spec.effective_scaling().is_some();
@@ -64,6 +69,7 @@ pub(super) fn machines_with_disks<'a>(facts: &UnitFacts<'a>) -> Vec<&'a MachineR
             && machine.placement.is_some()
             && options.root_disk().is_none()
             && !has_finished
+            && !facts.state().is_machine_draining(machine.id)
     };
     facts.members.machines.iter().copied().filter(has_disk).collect()
 }
@@ -79,7 +85,10 @@ impl<'a> Exposure<'a> {
             let (kind, name) = ("service", &service.name);
             workloads.insert((kind, name), Workload { kind, name, service: Some(service), running: Vec::new() });
         }
-        let should_run = |machine: &&MachineRecord| machine.desired == Desired::Running && !state.is_standby(machine);
+        // A draining replica is about to be deleted.
+        let should_run = |it: &&MachineRecord| {
+            it.desired == Desired::Running && !state.is_standby(it) && !state.is_machine_draining(it.id)
+        };
         for machine in facts.members.machines.iter().copied().filter(should_run) {
             let (kind, name) = facts.workload_of(machine);
             let lone = Workload { kind, name, service: None, running: Vec::new() };
@@ -178,7 +187,7 @@ impl<'a> Exposure<'a> {
             Obstacle::Pinned(_) if workload.service.is_some_and(|service| service.spec.every_node) => {
                 blocked("has no ready machine on a remaining node").closed_by("no-node", ADD_NODE)
             }
-            Obstacle::Pinned(machine) => blocked(&format!("machine {machine} is pinned to its node"))
+            Obstacle::Pinned(machine) => blocked(&workload.state_of(&machine, "pinned to its node"))
                 .closed_by("pinned", self.reset_command(&machine, "--node none", "node")),
             Obstacle::WaitsForDisk(machine) => blocked(&format!("machine {machine} waits for its disk"))
                 .closed_by("waits-for-disk", self.reset_command(&machine, "--on-loss restart", "on_loss")),
