@@ -50,6 +50,9 @@ pub enum Gap {
     Incomplete { volume: Resource, made_ms: u64 },
     /// Restored data would overwrite the standby, which is usually newer.
     Standby { volume: Resource, standby: String, site: String },
+    /// A whole unit has a standby, whose definition and key-value data a resumed link would replace with older ones.
+    /// `volumes` are not restored.
+    UnitStandby { unit: Resource, site: String, volumes: Vec<Resource> },
     /// The volume was created or first used after the cluster backup.
     Newer { volume: Resource, folder: String },
 }
@@ -57,7 +60,7 @@ pub enum Gap {
 impl Gap {
     /// Whether the operator must accept the gap before the rebuild starts. Other gaps can be closed afterwards.
     pub fn is_loss(&self) -> bool {
-        !matches!(self, Gap::Standby { .. } | Gap::Newer { .. })
+        !matches!(self, Gap::Standby { .. } | Gap::UnitStandby { .. } | Gap::Newer { .. })
     }
 
     pub fn kind(&self) -> &'static str {
@@ -65,6 +68,7 @@ impl Gap {
             Gap::Image { .. } => "image",
             Gap::Stores { .. } => "stores",
             Gap::Incomplete { .. } => "backup",
+            Gap::UnitStandby { .. } => "unit",
             Gap::NoBackup { .. } | Gap::Standby { .. } | Gap::Newer { .. } => "volume",
         }
     }
@@ -73,6 +77,7 @@ impl Gap {
         match self {
             Gap::Image { name, .. } => name.clone(),
             Gap::Stores { .. } => "env.KV".to_owned(),
+            Gap::UnitStandby { unit, .. } => unit.to_string(),
             Gap::NoBackup { volume, .. }
             | Gap::Incomplete { volume, .. }
             | Gap::Standby { volume, .. }
@@ -96,6 +101,11 @@ impl Gap {
                 "its standby is probably newer than any backup; promote it: smartnode site resume {site} && \
                  smartnode standby promote {standby} --force --site {site} --tenant {}",
                 volume.tenant
+            ),
+            Gap::UnitStandby { unit, site, .. } => format!(
+                "its standby is probably newer than any backup; before you resume the link, run at site {site}: \
+                 smartnode protect promote {} --force --tenant {}",
+                unit.name, unit.tenant
             ),
             Gap::Newer { volume, folder } => format!(
                 "newer than the cluster backup; restore it: smartnode volume restore NEW-NAME --volume {folder} \

@@ -2,6 +2,7 @@
 //! key.
 #![expect(clippy::disallowed_methods, reason = "reads and writes files of the user, which no seam covers")]
 
+mod default_schedule;
 mod images;
 mod rebuild;
 mod targets;
@@ -23,9 +24,9 @@ use smartnode_backup::{BackupScanner, OmissionScanner, RestoreScope};
 use smartnode_settings::config::{NodeArgs, NodeOptions, text};
 use smartnode_settings::error::{CliError, Exit};
 
-use self::images::Images;
-use self::rebuild::{Catalog, RebuildFlags};
-pub(crate) use self::targets::schedule_if_absent;
+pub(crate) use self::default_schedule::schedule_if_absent;
+use self::images::{Images, warn_about_omissions};
+use self::rebuild::{Catalog, RebuildFlags, Request};
 use self::targets::{BackupTargetArgs, RestoreTargetArgs};
 use super::daemon::Daemon;
 use super::files::{AtomicFile, check_private, file_error};
@@ -147,10 +148,6 @@ async fn download_backup<W: Write>(
     Ok((out, summary))
 }
 
-fn warn_about_omissions(session: &Session, omissions: &OmissionScanner) {
-    omissions.warnings().iter().for_each(|warning| session.info(&format!("warning: {warning}")));
-}
-
 fn warn_if_stale(session: &Session, summary: &BackupScanner) {
     if summary.header.as_ref().is_some_and(|header| !header.is_current) {
         session.info("warning: the cluster has no quorum, so the backup may lack recent changes");
@@ -227,7 +224,8 @@ fn read_passphrase_file(path: &Path, prompts: Prompts) -> Result<String, CliErro
 
 pub(crate) async fn restore(global: &Global, args: RestoreArgs, daemon: Daemon) -> Result<(), CliError> {
     if args.rebuild.all {
-        return rebuild::run(global, args, daemon).await;
+        let RestoreArgs { source, check, even_if_alive, rebuild: flags, node } = args;
+        return rebuild::run(global, Request { place: source.place, check, even_if_alive, flags, node }, daemon).await;
     }
     if global.dry_run && !args.check {
         let (data_dir, _) = global.place.resolve()?;

@@ -123,8 +123,12 @@ impl Plan {
         let (state, mut candidates) = (&backup.state, find_candidates(backup, stored, until_ms));
         let mut used: Vec<_> = state.volumes.values().filter(|it| needs_backup(it) && was_used(state, it)).collect();
         used.sort_by_key(|volume| name_of(volume));
-        let mut restored = Vec::new();
+        let (mut restored, in_units) = (Vec::new(), self.add_unit_standbys(state));
         for volume in used {
+            if in_units.contains(&name_of(volume)) {
+                candidates.remove(volume.id.to_string().as_str());
+                continue;
+            }
             let Some((standby, site)) = state.standby_of(volume) else {
                 restored.push(volume);
                 continue;
@@ -146,6 +150,21 @@ impl Plan {
             }
         }
         self.warn_about_other_volumes(state);
+    }
+
+    /// Reports the units that are primary here and have a standby. Returns their volumes that have one too.
+    fn add_unit_standbys(&mut self, state: &State) -> BTreeSet<Resource> {
+        let mut all = BTreeSet::new();
+        for unit in state.site_units() {
+            let Some(record) = state.site_unit(&unit).filter(|it| it.value.ownership.phase.is_owner()) else { continue };
+            let members = state.unit_members(&unit).volumes;
+            let volumes: Vec<_> =
+                members.into_iter().filter(|it| state.standby_of(it).is_some()).map(name_of).collect();
+            all.extend(volumes.iter().cloned());
+            let unit = Resource { tenant: unit.tenant.to_string(), name: unit.to_string() };
+            self.gaps.push(Gap::UnitStandby { unit, site: record.value.site.to_string(), volumes });
+        }
+        all
     }
 
     fn add_group(&mut self, group: &[&VolumeRecord], candidates: &[&[Candidate<'_>]]) {

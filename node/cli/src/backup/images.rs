@@ -1,7 +1,8 @@
-//! `backup --images`.
+//! `backup --images`, and the warnings about data that a backup omits.
 
 use clap::ValueEnum;
 use smartnode_api_types::types::{CreateBackup, VolumeBackups};
+use smartnode_backup::OmissionScanner;
 use smartnode_settings::error::Result;
 
 use crate::repository::lineage;
@@ -32,4 +33,8 @@ impl Images {
         let no_images = self == Images::None && lineage::of_cluster(session).await?.is_some();
         Ok(CreateBackup { images: self == Images::All, no_images })
     }
+}
+
+pub(super) fn warn_about_omissions(session: &Session, omissions: &OmissionScanner) {
+    omissions.warnings().iter().for_each(|warning| session.info(&format!("warning: {warning}")));
 }

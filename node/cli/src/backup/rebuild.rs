@@ -17,13 +17,12 @@ use fabric::model::Capacity;
 use smartnode_api_types::client::Address;
 use smartnode_backup::rebuild::Plan;
 use smartnode_backup::{Backup, list_names};
-use smartnode_settings::config::{NodeOptions, is_member};
+use smartnode_settings::config::{NodeArgs, NodeOptions, is_member};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 pub(super) use self::catalog::Catalog;
 use self::checkpoint::Checkpoint;
 use self::report::Report;
-use super::RestoreArgs;
 use super::targets::{self, RestoreTargetArgs};
 use crate::daemon::Daemon;
 use crate::flags::Global;
@@ -53,6 +52,16 @@ pub(crate) struct RebuildFlags {
     resume: bool,
 }
 
+/// The arguments of `restore` that apply to a rebuild.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub place: RestoreTargetArgs,
+    pub check: bool,
+    pub even_if_alive: bool,
+    pub flags: RebuildFlags,
+    pub node: NodeArgs,
+}
+
 /// The verified inputs of a rebuild.
 struct Prepared {
     /// The decrypted cluster backup.
@@ -63,18 +72,18 @@ struct Prepared {
     checkpoint: Checkpoint,
 }
 
-pub(super) async fn run(global: &Global, args: RestoreArgs, daemon: Daemon) -> Result<()> {
+pub(super) async fn run(global: &Global, request: Request, daemon: Daemon) -> Result<()> {
     tokio::select! {
         biased;
         Ok(()) = tokio::signal::ctrl_c() => {
             Err(CliError::new(Exit::Interrupted, "interrupted").hint("repeat the command to resume the rebuild"))
         }
-        result = Box::pin(rebuild(global, args, daemon)) => result,
+        result = Box::pin(rebuild(global, request, daemon)) => result,
     }
 }
 
-async fn rebuild(global: &Global, args: RestoreArgs, daemon: Daemon) -> Result<()> {
-    let RestoreArgs { source, check, even_if_alive, rebuild: flags, node } = args;
+async fn rebuild(global: &Global, request: Request, daemon: Daemon) -> Result<()> {
+    let Request { place, check, even_if_alive, flags, node } = request;
     if flags.volumes_from.len() > REPOSITORIES_MAX {
         return Err(CliError::new(Exit::Usage, format!("--volumes-from accepts at most {REPOSITORIES_MAX} values")));
     }
@@ -86,8 +95,7 @@ async fn rebuild(global: &Global, args: RestoreArgs, daemon: Daemon) -> Result<(
         return Err(CliError::new(Exit::Conflict, message)
             .hint("choose an empty directory with --data-dir, or only show the plan with --check"));
     }
-    let Prepared { file, backup, catalog, plan, mut checkpoint } =
-        prepare(global, &source.place, &flags, saved).await?;
+    let Prepared { file, backup, catalog, plan, mut checkpoint } = prepare(global, &place, &flags, saved).await?;
     let now_ms = output::now_ms();
     let warnings = backup.restore_warnings(now_ms, smartnode_backup::RestoreScope::All { resume: flags.resume });
     for warning in warnings.iter().chain(&plan.warnings).filter(|_| !global.quiet) {
@@ -118,7 +126,7 @@ async fn rebuild(global: &Global, args: RestoreArgs, daemon: Daemon) -> Result<(
     steps::report_gaps(&mut session, &plan, &mut missing, &mut report).await;
     machines::wait(&mut session, &plan, &missing, &mut report).await?;
     if flags.resume {
-        steps::resume(&mut session, &mut report).await;
+        steps::resume(&mut session, &plan, &mut report).await;
     }
     report.print(global.output)?;
     report.verdict()?;
@@ -175,8 +183,11 @@ fn check_plan(global: &Global, plan: &Plan, shortages: &[String], accepts_partia
     if problems.is_empty() {
         return Ok(());
     }
-    Err(CliError::new(Exit::Failed, format!("{}; nothing was changed", problems.join("; ")))
-        .hint("add --partial to rebuild the rest, or choose an earlier backup with --at"))
+    let hint = match losses.is_empty() {
+        true => "use a larger host, or add --partial and join more hosts afterwards",
+        false => "add --partial to rebuild the rest, or select other backups with --at or --volumes-from",
+    };
+    Err(CliError::new(Exit::Failed, format!("{}; nothing was changed", problems.join("; "))).hint(hint))
 }
 
 /// Starts the node unless it runs, through the systemd unit if that serves this data directory.

@@ -7,21 +7,19 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Args;
-use fabric::model::Retention;
 use fabric::{Digest, KernelEntropy, Refusal, human, random_bytes};
 use futures_util::{TryStreamExt, stream};
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{BackUpCluster, BackupTarget, TimeArg, UpdateBackupSchedule, VolumeBackups};
+use smartnode_api_types::types::{BackUpCluster, TimeArg, UpdateBackupSchedule, VolumeBackups};
 use smartnode_backup::OmissionScanner;
 use smartnode_backup::targets::{BackupOptions, store_backup};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::repository::{Backup, BackupKey, LockHolder, Repository, StoreConfig};
 
-use super::images::Images;
+use super::images::{Images, warn_about_omissions};
 use crate::output;
 use crate::progress::Progress;
 use crate::repository::schedule::{self, ScheduleFlags};
@@ -150,41 +148,6 @@ pub(super) async fn resume_backups(session: &mut Session) -> Result<String, CliE
     })
 }
 
-/// Schedules cluster backups to a named target unless the cluster has a schedule, so that the target alone suffices
-/// for `restore --all`. A failure is only a warning, because the target is already saved.
-pub(crate) async fn schedule_if_absent(session: &mut Session, place: BackupTarget, every_ms: u64, keep: Retention) {
-    let to = place.to.clone();
-    // The idempotency key belongs to the request that saved the target.
-    let mut client = session.client.duplicate();
-    let result = match client.call(ops::GetClusterSchedule::at()).await {
-        Ok(schedule) if schedule.to == to => return,
-        Ok(schedule) => Ok(format!(
-            "cluster backups still go to {0}; a rebuild needs both: smartnode restore --all --from {0} --volumes-from \
-             {to}",
-            schedule.to
-        )),
-        Err(failure) if failure.class == Class::NotFound => {
-            let Retention { last: keep, hourly: keep_hourly, daily: keep_daily, weekly: keep_weekly } = keep;
-            let (place, images, no_images) = (Some(place), false, false);
-            let body = BackUpCluster { place, every_ms, keep, keep_hourly, keep_daily, keep_weekly, images, no_images };
-            let every = human::duration(Duration::from_millis(every_ms));
-            client.call_only(ops::SetClusterSchedule::at().body(&body)).await.map(|_| {
-                format!(
-                    "also scheduled cluster backups to {to} every {every}; they contain the cluster's CA key, so do \
-                     not give tenants both the backup key and access to the storage"
-                )
-            })
-        }
-        Err(failure) => Err(failure),
-    };
-    session.info(&result.unwrap_or_else(|failure| {
-        format!(
-            "warning: failed to schedule cluster backups: {}; run: smartnode backup --to {to} --every 1d",
-            failure.refusal.message
-        )
-    }));
-}
-
 /// Downloads a backup, and writes it to the target from this host.
 async fn back_up_now(
     session: &mut Session,
@@ -212,7 +175,7 @@ async fn back_up_now(
     };
     let outcome = store_backup(chunks, (&store, key.write_key(), &env), &holder, options).await?;
     drop(progress);
-    super::warn_about_omissions(session, &omissions);
+    warn_about_omissions(session, &omissions);
     if let Some(error) = outcome.warning {
         return Err(Refusal { message: format!("backup created with a warning: {}", error.message), ..error }.into());
     }

@@ -138,6 +138,7 @@ pub(super) async fn report_gaps(session: &mut Session, plan: &Plan, missing: &mu
                 }
                 missing.volumes.insert(volume.clone());
             }
+            Gap::UnitStandby { volumes, .. } => missing.volumes.extend(volumes.iter().cloned()),
             Gap::Image { digest, .. } => missing.image_digests.extend([digest.to_string()]),
             Gap::Stores { .. } | Gap::Incomplete { .. } | Gap::Newer { .. } => {}
         }
@@ -146,7 +147,7 @@ pub(super) async fn report_gaps(session: &mut Session, plan: &Plan, missing: &mu
 }
 
 /// Resumes the backup schedules and site links that the restore has paused.
-pub(super) async fn resume(session: &mut Session, report: &mut Report) {
+pub(super) async fn resume(session: &mut Session, plan: &Plan, report: &mut Report) {
     let schedules = async {
         let resumed = resume_backups(session).await?;
         let call = ops::UpdateClusterSchedule::at().partial_body(&json!({ "resume": true }));
@@ -156,6 +157,10 @@ pub(super) async fn resume(session: &mut Session, report: &mut Report) {
         }
     };
     report.add_result("schedules", &"backups", schedules.await);
+    if plan.gaps.iter().any(|gap| matches!(gap, Gap::UnitStandby { .. })) {
+        let detail = "still paused, to protect the standbys; after their promotion, run: smartnode site resume";
+        return report.add("links", &"sites", Outcome::Missing, detail);
+    }
     let links = crate::site::resume_links(session, None).await;
     if links != Ok(0) {
         report.add_result("links", &"sites", links.map(|it| format!("resumed {}", human::count(it, "link"))));
