@@ -239,7 +239,7 @@ pub enum Command {
     /// Restore a cluster from a backup
     ///
     /// This host becomes the first node of the restored cluster.
-    Restore(RestoreArgs),
+    Restore(Box<RestoreArgs>),
     /// Recover from a permanent loss of quorum
     ///
     /// Removes the dead voters so that the cluster accepts changes again. Machines keep running.

@@ -15,7 +15,7 @@ pub(crate) fn run(cli: Cli, daemon: Daemon) -> Result<u8> {
         Command::Unit(unit) => systemd_unit::run(unit, &cli.global).map(|()| 0),
         Command::Doctor(args) => block_on(doctor::command::run(&cli.global, args)),
         Command::Debug(debug) => block_on(debug::run(&cli.global, debug)).map(|()| 0),
-        Command::Restore(restore) => block_on(backup::restore(&cli.global, restore, daemon)).map(|()| 0),
+        Command::Restore(restore) => block_on(backup::restore(&cli.global, *restore, daemon)).map(|()| 0),
         Command::Demo { app, sites } => block_on(demo::command::run(&cli.global, app, sites)).map(|()| 0),
         Command::CounterServer { port, file } => Ok(demo::counter::serve(port, &file).map(|()| 0)?),
         _ => unreachable!("`dispatch` runs all other commands"),

@@ -156,7 +156,9 @@ impl Plan {
     fn add_unit_standbys(&mut self, state: &State) -> BTreeSet<Resource> {
         let mut all = BTreeSet::new();
         for unit in state.site_units() {
-            let Some(record) = state.site_unit(&unit).filter(|it| it.value.ownership.phase.is_owner()) else { continue };
+            let Some(record) = state.site_unit(&unit).filter(|it| it.value.ownership.phase.is_owner()) else {
+                continue;
+            };
             let members = state.unit_members(&unit).volumes;
             let volumes: Vec<_> =
                 members.into_iter().filter(|it| state.standby_of(it).is_some()).map(name_of).collect();
