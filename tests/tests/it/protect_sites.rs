@@ -160,7 +160,7 @@ fn write_app(sites: &TwoSites, name: &str, version: &str) {
 
 fn keys(sites: &TwoSites, at: usize, store: &str) -> String {
     let list = sites.run(at, &format!("app kv list {store} -o json")).ok().json();
-    let names = list["items"].as_array().expect("items").iter().filter_map(|key| key["name"].as_str());
+    let names = list["items"].as_array().expect("items").iter().map(|key| key["key"].as_str().expect("a key"));
     let entry = |key: &str| format!("{key}={}", sites.run(at, &format!("app kv get {store} {key}")).stdout.trim());
     names.map(entry).collect::<Vec<_>>().join(" ")
 }

@@ -23,7 +23,7 @@ const INHERIT: &str = "inherit";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DeclarationCommand {
-    /// Declare the copies, backups and standby of a project, app, service or machine
+    /// Declare the copies, backups and standby of an application
     ///
     /// Omitted flags keep their values; without any, the command shows the rules. "none" turns a rule off, and
     /// "inherit" returns it to the default. The rules also cover volumes that are added later.
@@ -36,7 +36,7 @@ pub(crate) enum DeclarationCommand {
         #[arg(long, value_name = "SERVICE")]
         drill_service: Option<String>,
     },
-    /// Remove a declaration, so that the defaults apply; backups and standby data stay
+    /// Remove a declaration, but keep its backups and standby data
     Unset {
         /// NAME or KIND/NAME [default: the compose project in this directory]
         unit: Option<String>,
@@ -231,7 +231,7 @@ mod tests {
         let effective = ProtectionRules { copies: Some(1), ..declared.clone() };
         let text = describe("project/shop", &DeclaredProtection { declared, effective, ..Default::default() });
         let expected =
-            "project/shop\n  copies:  1 (default)\n  backup:  none\n  standby: ams, every 5s\n  drill:   none\n";
+            "project/shop\n  copies:  1 (default)\n  backup:  none\n  standby: ams, every 5.0s\n  drill:   none\n";
         assert_eq!(text, expected);
     }
 }

@@ -14,7 +14,7 @@ use crate::session::Session;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DrillCommand {
-    /// Start a private clone from a backup or standby, check it, and remove it
+    /// Test a backup or standby by starting a private clone
     ///
     /// The clone has no egress, domains, ports or schedules, and production keeps running. The drill passes if all health
     /// checks pass and the command exits with code 0. --timeout limits the whole drill, and defaults to 15m.

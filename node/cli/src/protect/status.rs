@@ -24,7 +24,7 @@ const TRANSIENT_GAPS: [&str; 4] = ["copy-pending", "image", "no-lease", "moving"
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum StatusCommand {
-    /// Show what the loss of a node, a zone or the site, or a deletion, would cost
+    /// Show what a lost node, zone or site, or a deletion, would cost
     Status(SurvivalArgs),
 }
 

@@ -28,7 +28,7 @@ pub(crate) enum TargetCommand {
     /// List the backup targets that you may use
     #[command(visible_alias = "ls")]
     List,
-    /// Delete a backup target that nothing uses; its backups stay (operators only)
+    /// Delete an unused target, but not its backups (operators only)
     #[command(visible_alias = "rm")]
     Delete {
         /// Name of the target
