@@ -27,6 +27,9 @@ fn set_phase(world: &mut World, phase: Phase) {
 
 fn create_member(service: &str, job: Option<Job>) -> Command {
     let mut spec = ServiceSpec { job, ..service_spec(1) };
+    if spec.job.is_some() {
+        spec.machine.restart = fabric::model::Restart::Never;
+    }
     spec.machine
         .labels
         .extend([("project", "shop"), ("aliases", service)].map(|(key, value)| (key.into(), value.into())));
