@@ -32,7 +32,7 @@ pub(super) struct Journal {
     pub source: String,
     pub backup: String,
     pub stage: Stage,
-    /// The volumes that the restore has begun to create.
+    /// The volumes that the restore has started to create.
     pub new_volumes: Vec<String>,
 }
 

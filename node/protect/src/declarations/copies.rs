@@ -44,7 +44,7 @@ struct Count {
     may_lower: bool,
 }
 
-/// The count that a volume should have next. Missing nodes lower only a count that nobody was promised, so that the
+/// The count that a volume should have next. Missing nodes lower only a count that is best effort, so that the
 /// cluster's default raises no alert in a cluster that has shrunk.
 fn next_count(current: Count, goal: CopyGoal, holders: Holders) -> u32 {
     let limit = if goal.is_promised { goal.copies } else { goal.copies.min(holders.admitted) };

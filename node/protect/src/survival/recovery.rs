@@ -117,7 +117,7 @@ pub(super) fn after_loss(facts: &UnitFacts<'_>, data: Data<'_>, lost: Finding) -
     recover(lost, [from_standby(facts, data), from_backup(facts, data)])
 }
 
-/// Adds the step that leads to a first or a newer backup.
+/// Adds the step that creates a first or a newer backup.
 fn closed_by_backup(facts: &UnitFacts<'_>, finding: Finding) -> Finding {
     let (state, unit) = (facts.state(), facts.unit);
     if facts.protection.backup.is_some() {

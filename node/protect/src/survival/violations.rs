@@ -43,7 +43,7 @@ pub(super) fn violations(facts: &UnitFacts<'_>, node: &FailureCost) -> Vec<Viola
     all
 }
 
-/// The cluster's default is no promise, and the volumes' own alerts cover the counts that users stated.
+/// The cluster's default is best effort, and the volumes' own alerts cover the counts that users stated.
 fn copy_violation(facts: &UnitFacts<'_>, node: &FailureCost) -> Option<Violation> {
     let (state, unit) = (facts.state(), facts.unit);
     state.protection_source(unit).filter(|key| key.tenant.is_some())?;
