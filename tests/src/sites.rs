@@ -1,6 +1,6 @@
 //! Two sites with a slow WAN link between them. Each is a cluster of its own, on the hosts of one [`Cluster`].
 
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 
 use serde_json::Value;
 
@@ -8,9 +8,9 @@ use crate::slow_link::{Conditions, SlowLink};
 use crate::tenants::words;
 use crate::{Cluster, CommandOutput, poll};
 
-/// The only host of the site `fra`.
+/// The first host of the site `fra`, and usually its only one.
 pub const FRA: usize = 0;
-/// The voter of the site `ams`. Any later host is a worker of that site.
+/// The voter of the site `ams`. Any later host is a worker of that site, except in [`TwoSites::with_voters_at_fra`].
 pub const AMS: usize = 1;
 /// The sites' names, by host index.
 pub const SITE_NAMES: [&str; 2] = ["fra", "ams"];
@@ -43,14 +43,9 @@ impl DerefMut for TwoSites {
 
 impl TwoSites {
     /// Starts both sites, with ingress, on hosts that run no daemon yet. Does not link them.
-    pub fn start(mut cluster: Cluster) -> Self {
+    pub fn start(cluster: Cluster) -> Self {
         let count = cluster.lab.hosts().len();
-        let wan = SlowLink::insert_before(&cluster, AMS..count, WAN);
-        for at in [FRA, AMS] {
-            cluster.lab.start_daemon(at, &["init", "--ingress"]).expect("a daemon");
-        }
-        [FRA, AMS].into_iter().for_each(|at| cluster.wait_ready(at));
-        let mut sites = TwoSites { wan, cluster };
+        let mut sites = TwoSites::init(cluster, AMS..count);
         for at in AMS + 1..count {
             let created = sites.run(AMS, "token create --role worker -o json").ok().json();
             let (peer, token) = (format!("{}:7420", sites.lab.host(AMS).address), created["token"].as_str());
@@ -58,6 +53,29 @@ impl TwoSites {
         }
         sites.wait_alive(AMS, count - AMS);
         sites
+    }
+
+    /// Like [`TwoSites::start`], but the hosts after [`AMS`] become voters of `fra`, each with ingress.
+    pub fn with_voters_at_fra(cluster: Cluster) -> Self {
+        let count = cluster.lab.hosts().len();
+        let mut sites = TwoSites::init(cluster, AMS..AMS + 1);
+        let (peer, token) = (format!("{}:7420", sites.lab.host(FRA).address), sites.create_token(count as u32 - 2));
+        for at in AMS + 1..count {
+            sites.lab.start_daemon(at, &["join", &peer, "--token", &token, "--ingress"]).expect("a daemon");
+        }
+        sites.wait_alive(FRA, count - 1);
+        sites.wait_tolerance(FRA);
+        sites
+    }
+
+    /// Starts the first node of each site.
+    fn init(mut cluster: Cluster, ams_hosts: Range<usize>) -> Self {
+        let wan = SlowLink::insert_before(&cluster, ams_hosts, WAN);
+        for at in [FRA, AMS] {
+            cluster.lab.start_daemon(at, &["init", "--ingress"]).expect("a daemon");
+        }
+        [FRA, AMS].into_iter().for_each(|at| cluster.wait_ready(at));
+        TwoSites { wan, cluster }
     }
 
     /// Starts and links both sites.

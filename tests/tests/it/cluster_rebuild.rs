@@ -3,13 +3,11 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
 use std::process::Stdio;
 
-use nix::sys::socket::{getsockopt, sockopt};
 use serde_json::Value;
 use smartnode_lab::processes;
+use smartnode_tests::guards::DetachedDaemon;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
@@ -17,20 +15,6 @@ use crate::image_retention::{push_tag, start_registry};
 
 const IDLE: &str = "trap exit TERM; sleep 9999 & wait";
 const APP: &str = "export default { async fetch(_, env) { return new Response(await env.KV.get('order')); } };";
-
-/// Kills the daemon that the rebuild has started, which the lab does not know.
-struct DetachedDaemon {
-    socket: PathBuf,
-}
-
-impl Drop for DetachedDaemon {
-    fn drop(&mut self) {
-        let Ok(stream) = UnixStream::connect(&self.socket) else { return };
-        if let Ok(peer) = getsockopt(&stream, sockopt::PeerCredentials) {
-            processes::kill(peer.pid());
-        }
-    }
-}
 
 struct Site {
     cluster: Cluster,
@@ -134,7 +118,7 @@ fn a_lost_cluster_is_rebuilt_by_one_command_that_resumes() {
     site.create_workloads(&push_tag(&site.cluster, &registry, 1));
     site.back_up();
     site.lose_all_hosts();
-    let _daemon = DetachedDaemon { socket: site.cluster.lab.host(0).admin_socket() };
+    let _daemon = DetachedDaemon::on(site.cluster.lab.host(0));
     site.bad_input_changes_nothing();
 
     let rebuild = "restore --all --from @repository --key @key --partial -o json NODE";
@@ -178,7 +162,7 @@ fn a_named_target_alone_rebuilds_the_cluster() {
     poll::until_true("the target has the cluster and its volumes", is_saved);
     site.lose_all_hosts();
 
-    let _daemon = DetachedDaemon { socket: site.cluster.lab.host(0).admin_socket() };
+    let _daemon = DetachedDaemon::on(site.cluster.lab.host(0));
     let rebuild = "restore --all --from @repository --key @key --resume NODE";
     site.run(rebuild).expect(0, &["rebuilt the cluster"]);
     assert_eq!(site.shell("db", "cat /data/word /wal/word"), "saved\nsaved\n");

@@ -5,11 +5,9 @@
 #![expect(clippy::disallowed_methods, reason = "writes files and drives real processes")]
 
 use std::fs;
-use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
-use smartnode_lab::processes;
+use smartnode_tests::guards::DetachedDaemon;
 use smartnode_tests::machines::owner;
 use smartnode_tests::registry::Registry;
 use smartnode_tests::{Cluster, CommandOutput, poll, postgres, project, smartnode};
@@ -191,12 +189,7 @@ impl Environment {
     }
 
     fn power_off(&mut self, at: usize) {
-        // The detached daemon is not a child of this process, so get its pid from the admin socket's peer credentials.
-        if let Ok(socket) = UnixStream::connect(self.cluster.lab.host(at).admin_socket())
-            && let Ok(daemon) = getsockopt(&socket, PeerCredentials)
-        {
-            processes::kill(daemon.pid());
-        }
+        drop(DetachedDaemon::on(self.cluster.lab.host(at)));
         self.cluster.kill_host(at);
     }
 }
