@@ -9,6 +9,7 @@
 mod capture;
 pub(crate) mod files;
 pub(crate) mod hooks;
+pub(crate) mod relay;
 pub(crate) mod remote;
 pub(crate) mod schedule;
 pub(crate) mod secrets;
@@ -81,6 +82,7 @@ pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, start
     router.on_with(remote::CHECK_DIRECTORY, starting, remote::serve_check);
     router.on_with(secrets::FETCH_SECRETS, starting, secrets::serve);
     streams.on_with(files::COPY_FILES, starting, files::serve);
+    streams.on_with(relay::RELAY_STORE, starting, relay::serve);
     streams.on_with(remote::BACKUP, starting, remote::serve);
     streams.on_with(staging::STAGE_BACKUP, starting, staging::serve);
 }
@@ -156,11 +158,15 @@ pub(crate) async fn create(
     };
     progress.set_phase("opening the backup repository", 10);
     let hooks = validated_hooks(&request.before, &request.after)?;
+    let store = match unit.and_then(|unit| unit.relay) {
+        Some(relay) => relay.open(cluster),
+        None => open_backup_target(&request.place, cluster.seams().clock.clone())?,
+    };
     let mut sources = Vec::new();
     for volume in members {
         // Always allow creating repositories for the other volumes, which may be new to the group. A replaced backup
         // target is still detected, because the requested volume is opened first.
-        let writer = open_writer(manager, &volume, (request, may_init || volume.id != id)).await?;
+        let writer = open_writer(manager, &volume, &store, (request, may_init || volume.id != id)).await?;
         let Some(path) = manager.store.image_path(volume.id) else {
             return Err(Refusal::new("backup", "the volume storage on this node does not support backups"));
         };
@@ -250,15 +256,16 @@ async fn upload_and_commit(
 async fn open_writer(
     manager: &VolumeManager,
     volume: &VolumeRecord,
+    store: &Arc<dyn ObjectStore>,
     (request, may_init): (&BackUpVolume, bool),
 ) -> Result<BackupWriter, Refusal> {
     let (cluster, seams) = (&manager.cluster, manager.cluster.seams());
-    let (store, key) = (open_backup_target(&request.place, seams.clock.clone())?, parse_write_key(&request.place)?);
+    let key = parse_write_key(&request.place)?;
     let env = BackupEnv { clock: seams.clock.clone(), entropy: seams.entropy.clone() };
     let folder = volume.id.to_string();
-    let repository = match Repository::open(&store, &folder, &key, &env).await? {
+    let repository = match Repository::open(store, &folder, &key, &env).await? {
         Some(repository) => repository,
-        None if may_init => Repository::create(&store, &folder, &key, &env).await?,
+        None if may_init => Repository::create(store, &folder, &key, &env).await?,
         None => {
             let message = format!(
                 "backup repository not found in {}; the disk or bucket may have been replaced",

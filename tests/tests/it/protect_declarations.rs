@@ -125,3 +125,40 @@ fn tenants_use_named_targets_within_their_roles() {
     as_role("admin", "protect default --backup inherit").ok();
     cluster.run("protect target delete nightly").ok();
 }
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_worker_is_backed_up_through_a_voter_and_the_cluster_follows_its_target() {
+    let cluster = crate::workers::cluster_with_worker(1, "relay");
+    let (key, first, second) = (cluster.path("backup.key"), cluster.path("first"), cluster.path("second"));
+    cluster.run(&format!("volume backups key {}", key.display())).ok();
+    for (folder, flags) in [(&first, "--keep 3"), (&second, "--keep 1")] {
+        fs::create_dir(folder).unwrap();
+        cluster
+            .run(&format!("protect target set nightly --to {} --key {} {flags}", folder.display(), key.display()))
+            .ok();
+    }
+    let schedule = cluster.get(0, "/v1/backup").unwrap();
+    assert_eq!((&schedule["to"], &schedule["keep"]), (&json!(second), &json!(1)));
+
+    cluster.run("volume create data --size 32MiB").ok();
+    let create = ["machine", "create", "db", "--image", IMAGE, "--node", "n2", "-v", "data:/data", "--wait", "--"];
+    cluster.cli(0, &[&create[..], &["/bin/sh", "-c", IDLE]].concat()).ok();
+    let shell = |script: &str| cluster.cli(0, &["exec", "db", "--", "/bin/sh", "-c", script]).ok().stdout;
+    let changes = std::thread::scope(|scope| {
+        let set = |line: &'static str| {
+            let mut command = cluster.client(0, &line.split(' ').collect::<Vec<_>>());
+            scope.spawn(move || command.output().unwrap())
+        };
+        [set("protect set db --backup nightly"), set("protect set db --copies 0")].map(|it| it.join().unwrap())
+    });
+    let declared = &cluster.run("protect set db -o json").ok().json()["declared"];
+    assert_eq!(*declared, json!({ "copies": 0, "backup": "nightly" }), "{changes:?}");
+    for content in ["old", "older", "kept"] {
+        shell(&format!("echo {content} > /data/file"));
+        cluster.run("protect backup db --wait").ok();
+    }
+    shell("echo mistake > /data/file");
+    cluster.run(&format!("protect restore db --key {} --yes", key.display())).ok();
+    assert_eq!(shell("cat /data/file"), "kept\n");
+}

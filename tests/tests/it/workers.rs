@@ -7,7 +7,7 @@ use smartnode_tests::machines::{COUNTER, HEARTBEAT, IDLE, owner, pid};
 use smartnode_tests::{Cluster, http, poll};
 
 /// Forms a cluster of `voters` voters plus one worker (the last node), and packs the test image.
-fn cluster_with_worker(voters: usize, tag: &str) -> Cluster {
+pub(crate) fn cluster_with_worker(voters: usize, tag: &str) -> Cluster {
     let mut cluster = Cluster::with_first_node(voters + 1, tag);
     for at in 1..voters {
         let token = cluster.create_token(1);

@@ -6,12 +6,16 @@ use raft_store::state::State;
 use serde::{Deserialize, Serialize};
 use smartnode_storage::repository::UnitLink;
 
+use super::relay::Relay;
+
 /// Makes a backup request part of a unit backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct UnitRequest {
     pub link: UnitLink,
     /// Captured at one instant.
     pub volumes: Vec<VolumeId>,
+    /// Set for a worker, which gets no credentials.
+    pub relay: Option<Relay>,
 }
 
 impl UnitRequest {

@@ -11,7 +11,7 @@ use smartnode_cluster::Progress;
 use smartnode_storage::repository::{Backup, BackupKey, Repository, UnitLink};
 
 use super::sources::UnitRequest;
-use super::{group_of, remote, staging};
+use super::{group_of, relay, remote, staging};
 use crate::manager::VolumeManager;
 use crate::volume_move::wait_settled;
 
@@ -36,11 +36,13 @@ impl VolumeManager {
         (target, link): (&BackupTarget, &UnitLink),
         progress: &Progress,
     ) -> Result<Option<String>, Refusal> {
-        let unit = UnitRequest { link: link.clone(), volumes };
+        let mut unit = UnitRequest { link: link.clone(), volumes, relay: None };
         let sources = self.cluster.ledger().read(|state| unit.sources(state))?;
+        let grant = relay::grant_to_worker(self, &sources, target)?;
+        unit.relay = grant.as_ref().map(|grant| grant.relay);
         let request = BackUpVolume {
             group: sources.len() > 1,
-            place: target.clone(),
+            place: if grant.is_some() { relay::keys_only(target) } else { target.clone() },
             keep: None,
             keep_hourly: 0,
             keep_daily: 0,
