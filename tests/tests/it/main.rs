@@ -100,6 +100,7 @@ mod route_access;
 mod route_changes;
 mod route_upgrades;
 mod routes;
+mod runbook;
 mod service_addresses;
 mod service_lifecycle;
 mod services;

@@ -23,6 +23,7 @@ mod releases;
 mod replicated_postgres;
 mod restored_sites;
 mod routes;
+mod runbook;
 mod runtimes;
 mod server;
 mod shop;
