@@ -648,6 +648,9 @@ impl CommandV1 {
             CommandV1::Service { command: ask, .. } => ask.needs_level(),
             CommandV1::Volume(command) => command.needs_level(),
             CommandV1::Ingress { command } => command.needs_level(),
+            CommandV1::Secret(request) if matches!(**request, SecretCommand::Append { .. }) => {
+                crate::limits::PROTECTION_LEVEL
+            }
             CommandV1::Secret(_) => 3,
             CommandV1::Setting(ask) => ask.needs_level(),
             CommandV1::TenantPolicy(ask) if ask.sets_level_5_limit() => 5,

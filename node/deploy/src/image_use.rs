@@ -14,12 +14,12 @@ use crate::deployer::Deployer;
 use crate::encoding::unpack;
 use crate::project::{ProjectSpec, view};
 
-/// The names and full references of the images in a project's versions. `None` if a version cannot be read.
+/// The names, digests and full references of the images in a project's versions. `None` if a version cannot be read.
 fn images_of_versions(record: &DeploymentRecord) -> Option<BTreeSet<String>> {
     let mut images = BTreeSet::new();
     for version in &record.versions {
         let ProjectSpec { source, images: overrides, .. } = unpack(&version.spec).ok()?;
-        let mut named: Vec<String> = overrides.into_values().chain(view::image_names(version)).collect();
+        let mut named: Vec<String> = overrides.into_values().chain(view::image_names_and_digests(version)).collect();
         let services = source.compose.as_object()?.get("services").and_then(|services| services.as_object());
         for (key, service) in services.into_iter().flatten() {
             named.extend(service["image"].as_str().map(str::to_owned));
@@ -66,7 +66,15 @@ impl DeployedImages for Deployer {
             let is_just_packed = reference.is_empty() && image.revision > running_since;
             let is_app_version = apps.iter().any(|app| parse_version(app, name).is_some());
             let is_engine = crate::engines::version_of(name).is_some();
-            if is_just_packed || is_app_version || is_engine || named.contains(name) || named.contains(reference) {
+            // A restore and a standby store the image of an earlier version under such a name.
+            let is_alias = name.contains("-from-") && named.contains(&image.digest.to_string());
+            if is_just_packed
+                || is_app_version
+                || is_engine
+                || is_alias
+                || named.contains(name)
+                || named.contains(reference)
+            {
                 needed.insert(image.name.clone());
             }
         }

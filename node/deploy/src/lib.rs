@@ -43,7 +43,7 @@ pub use app::secret_name as app_secret_name;
 pub use chunks::register;
 pub use deployer::Deployer;
 pub use imports::DeploymentHold;
-pub use project::transfer::{ExportedVersion, ProjectNeeds, ProjectRename, SecretMapping, base64_bytes};
+pub use project::transfer::{ExportedVersion, ProjectNeeds, ProjectRename, RollbackNeeds, SecretMapping, base64_bytes};
 
 #[doc(hidden)]
 pub mod messages {

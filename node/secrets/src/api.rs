@@ -20,6 +20,16 @@ fn ledger_command(request: SecretCommand) -> Command {
     Command::Secret(Box::new(request))
 }
 
+impl Secrets {
+    /// Adds the next version of a secret, and keeps all earlier ones until the secret is next set.
+    pub async fn append_version(&self, write: &Write, tenant: &Name, name: &Name, value: Vec<u8>) -> Result<()> {
+        let request = EncryptRequestV1 { tenant: tenant.clone(), name: name.clone(), value };
+        let encrypted = encryption::encrypt(self.cluster(), &request).await?;
+        let (tenant, name, key, sealed) = (request.tenant, request.name, encrypted.key_number, encrypted.sealed);
+        self.requests.write(write, ledger_command(SecretCommand::Append { tenant, name, key, sealed })).await.map(drop)
+    }
+}
+
 fn secret_view(state: &State, record: &SecretRecord) -> Secret {
     let current = record.version();
     let numbers = record.versions.iter().map(|version| version.number);

@@ -52,6 +52,13 @@ pub enum SecretCommandV1 {
         key: u64,
         values: Vec<Resealed>,
     },
+    /// Like `Set`, but keeps the unused versions, so that a restore can recreate a secret's history.
+    Append {
+        tenant: Name,
+        name: Name,
+        key: u64,
+        sealed: Vec<u8>,
+    },
 }
 pub type SecretCommand = SecretCommandV1;
 
@@ -59,7 +66,7 @@ impl SecretCommandV1 {
     /// The command's name in the audit log.
     pub fn verb(&self) -> &'static str {
         match self {
-            SecretCommandV1::Set { .. } => "set-secret",
+            SecretCommandV1::Set { .. } | SecretCommandV1::Append { .. } => "set-secret",
             SecretCommandV1::Delete { .. } => "delete-secret",
             SecretCommandV1::Rotate(_) => "rotate-secrets",
             SecretCommandV1::Reseal { .. } => "encrypt-secrets",
@@ -69,9 +76,9 @@ impl SecretCommandV1 {
     /// Tenant and name of the secret; none when the request is about all secrets.
     pub fn qualified_name(&self) -> Option<(&Name, &Name)> {
         match self {
-            SecretCommandV1::Set { tenant, name, .. } | SecretCommandV1::Delete { tenant, name, .. } => {
-                Some((tenant, name))
-            }
+            SecretCommandV1::Set { tenant, name, .. }
+            | SecretCommandV1::Append { tenant, name, .. }
+            | SecretCommandV1::Delete { tenant, name, .. } => Some((tenant, name)),
             SecretCommandV1::Rotate(_) | SecretCommandV1::Reseal { .. } => None,
         }
     }
@@ -81,7 +88,9 @@ impl SecretCommandV1 {
             SecretCommandV1::Rotate(SecretKeyV1 { number, .. }) | SecretCommandV1::Reseal { key: number, .. } => {
                 format!("with key {number}")
             }
-            SecretCommandV1::Set { name, .. } | SecretCommandV1::Delete { name, .. } => name.to_string(),
+            SecretCommandV1::Set { name, .. }
+            | SecretCommandV1::Append { name, .. }
+            | SecretCommandV1::Delete { name, .. } => name.to_string(),
         }
     }
 }

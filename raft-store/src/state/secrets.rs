@@ -165,7 +165,10 @@ impl State {
     pub(super) fn apply_secret(&mut self, command: &SecretCommand) -> Result<Outcome, Refusal> {
         match command {
             SecretCommand::Set { tenant, name, key, sealed, expected_revision } => {
-                self.set_secret((tenant, name), (*key, sealed), *expected_revision)
+                self.set_secret((tenant, name), (*key, sealed), *expected_revision, false)
+            }
+            SecretCommand::Append { tenant, name, key, sealed } => {
+                self.set_secret((tenant, name), (*key, sealed), None, true)
             }
             SecretCommand::Delete { tenant, name, expected_revision } => {
                 self.delete_secret(tenant, name, *expected_revision)
@@ -180,6 +183,7 @@ impl State {
         (tenant, name): (&Name, &Name),
         (key, sealed): (u64, &[u8]),
         expected: Option<u64>,
+        keeps_unused: bool,
     ) -> Result<Outcome, Refusal> {
         check_name("name", name)?;
         self.tenant_of(tenant)?;
@@ -201,7 +205,7 @@ impl State {
         let in_use = self.secret_versions_in_use(tenant, name);
         let earlier = existing.into_iter().flat_map(|existing| &existing.versions);
         let mut versions: Vec<SecretVersion> =
-            earlier.filter(|version| in_use.contains(&version.number)).cloned().collect();
+            earlier.filter(|version| keeps_unused || in_use.contains(&version.number)).cloned().collect();
         if versions.len() >= VERSIONS_MAX {
             let message = reason!(SecretVersionLimit, VERSIONS_MAX, name);
             return Err(Refusal::new(codes::LIMIT, message)

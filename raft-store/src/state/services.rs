@@ -314,11 +314,13 @@ impl State {
         Ok(changed)
     }
 
-    /// Accepts only the named image and those of the service's templates. Any other digest may be another tenant's, or
-    /// deleted.
+    /// Accepts only the tenant's named images and those of the service's templates. Any other digest may be another
+    /// tenant's, or deleted.
     fn retained_image(&self, service: &ServiceRecord, name: &Name, digest: Digest) -> Result<Digest, Refusal> {
-        let named = self.image_of(&service.tenant, name)?.digest;
-        if [named, service.image].contains(&digest) || service.history.iter().any(|it| it.image == digest) {
+        self.image_of(&service.tenant, name)?;
+        // A restore and a standby store the images of a project's earlier versions under other names.
+        let is_named = self.images_of(&service.tenant).any(|image| image.digest == digest);
+        if is_named || service.image == digest || service.history.iter().any(|it| it.image == digest) {
             return Ok(digest);
         }
         Err(Refusal::new(

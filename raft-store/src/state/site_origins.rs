@@ -208,7 +208,9 @@ impl State {
             },
             // An unchanged value never reaches the ledger.
             Command::Secret(secret) => match &**secret {
-                SecretCommand::Set { tenant, name, .. } => self.check_site_secret(&site, tenant, name),
+                SecretCommand::Set { tenant, name, .. } | SecretCommand::Append { tenant, name, .. } => {
+                    self.check_site_secret(&site, tenant, name)
+                }
                 _ => Ok(()),
             },
             // A standby can mount only the volumes of its group.

@@ -1,9 +1,10 @@
 //! Adapts project versions to another project name or cluster. Does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::Digest;
-use raft_store::state::{DeploymentRecord, ProjectVersion};
+use fabric::model::Name;
+use raft_store::state::{DeploymentRecord, ProjectVersion, State};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
@@ -12,7 +13,7 @@ use smartnode_compose::plan::names::{fnv1a, sanitize};
 
 use super::history::Resolved;
 use super::spec::{ProjectSpec, UNKNOWN_VERSION};
-use super::view::{last_deployed, planned_services, unverified_version};
+use super::view::{last_deployed, planned_services, unverified_version, was_deployed};
 use crate::encoding::{pack, split_packed, unpack};
 
 /// Translates the version of a secret to its number at the destination.
@@ -77,6 +78,49 @@ impl ProjectNeeds {
         let images = resolved.images.into_values().filter_map(|image| Some((image.name, image.digest.parse().ok()?)));
         let secrets = unpack::<ProjectSpec>(&version.spec).unwrap_or_default().secrets.into_keys().collect();
         ProjectNeeds { services: services.collect(), images: images.collect(), secrets }
+    }
+}
+
+/// The stored images and secret values with which a project can roll back, including those of its current version.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct RollbackNeeds {
+    /// The images that no registry has, newest first. Several may have had the same name.
+    pub images: Vec<(String, Digest)>,
+    /// Secret names and versions.
+    pub secrets: BTreeSet<(Name, u64)>,
+}
+
+impl RollbackNeeds {
+    /// Skips the versions that have failed, and the content that `state` no longer has.
+    pub fn of(state: &State, record: &DeploymentRecord) -> Self {
+        let (tenant, mut needs) = (&record.key.tenant, Self::default());
+        let templates = state.services_of(tenant).flat_map(|it| it.history.iter().map(|it| it.image).chain([it.image]));
+        let mut stored: BTreeSet<Digest> = templates.chain(state.images_of(tenant).map(|it| it.digest)).collect();
+        for image in state.images_of(tenant).filter(|it| it.source.pulled && !it.source.reference.is_empty()) {
+            stored.remove(&image.digest);
+        }
+        let facts = |version: &ProjectVersion| unpack::<Resolved>(split_packed(&version.spec).1).unwrap_or_default();
+        let healthy: BTreeSet<u64> = record.versions.iter().filter_map(|it| facts(it).replaces_healthy).collect();
+        for version in
+            record.versions.iter().rev().filter(|it| was_deployed(record, it) || healthy.contains(&it.number))
+        {
+            let images =
+                facts(version).images.into_values().filter_map(|it| Some((it.name, it.digest.parse::<Digest>().ok()?)));
+            for image in images.filter(|(_, digest)| stored.contains(digest)) {
+                if !needs.images.contains(&image) {
+                    needs.images.push(image);
+                }
+            }
+            for (name, number) in unpack::<ProjectSpec>(&version.spec).unwrap_or_default().secrets {
+                let Some(secret) = name.parse::<Name>().ok().and_then(|name| state.secret(tenant, &name)) else {
+                    continue;
+                };
+                // Without its own value, a rollback uses the current one.
+                let is_stored = secret.versions.iter().any(|it| it.number == number);
+                needs.secrets.insert((secret.name.clone(), if is_stored { number } else { secret.version() }));
+            }
+        }
+        needs
     }
 }
 

@@ -81,9 +81,9 @@ pub(super) fn planned_services(project: &str, version: &StoredVersion) -> Vec<pl
     loaded.and_then(|it| plan::plan(&it.bundle, &it.project).ok()).map(|plan| plan.services).unwrap_or_default()
 }
 
-/// The names of the images that a version ran.
-pub(crate) fn image_names(version: &StoredVersion) -> impl Iterator<Item = String> {
-    resolved(version).images.into_values().map(|image| image.name)
+/// The names and digests of the images that a version ran.
+pub(crate) fn image_names_and_digests(version: &StoredVersion) -> impl Iterator<Item = String> {
+    resolved(version).images.into_values().flat_map(|image| [image.name, image.digest])
 }
 
 fn settings(record: &DeploymentRecord, version: &StoredVersion) -> Result<Settings> {

@@ -421,6 +421,11 @@ pub(crate) fn set_secret(tenant: &str, secret: &str, key: u64) -> Command {
     Command::Secret(Box::new(SecretCommand::Set { tenant, name, key, sealed, expected_revision: None }))
 }
 
+pub(crate) fn append_secret(tenant: &str, secret: &str) -> Command {
+    let (tenant, name, sealed) = (name(tenant), name(secret), vec![7; 40]);
+    Command::Secret(Box::new(SecretCommand::Append { tenant, name, key: 0, sealed }))
+}
+
 pub(crate) fn secret_key(number: u64) -> SecretKey {
     SecretKey { number, part: Some([5; 32]) }
 }

@@ -250,7 +250,9 @@ fn other_cases() -> Vec<GrowthCase> {
     let upload = CertificateCommand::Upload(Box::new(certificate(1)));
     let route = PolicyKey::new(PolicyKind::SiteRoute, parent().as_ref(), "a.example");
     let set_route = SiteAction::Set { policy: Some(Policy::SiteRoute(vec![])), revision: 0 };
+    let protect = crate::policies::protection::set_default(parent().as_ref(), Some(&Default::default()));
     vec![
+        case("protection", "LedgerBytes", crate::policies::protection::if_revision(protect, 0)),
         case("tenant create", "Tenants LedgerBytes", Command::CreateTenant { name: sub(), parent: parent(), quota }),
         case("tenant with a volume quota", "Tenants LedgerBytes", volume_command(limited)),
         case("tenant with limits", "Tenants LedgerBytes", tenant_policy(with_policy)),
@@ -261,6 +263,7 @@ fn other_cases() -> Vec<GrowthCase> {
         case("network on a LAN", "Networks LedgerBytes", policy(attach)),
         case("network firewall", "LedgerBytes", firewall),
         case("secret", "Secrets SecretBytes LedgerBytes", set_secret("default", "new", 0)),
+        case("secret history", "Secrets SecretBytes LedgerBytes", append_secret("default", "new")),
         case("domain", "Domains LedgerBytes", claim_domain("default", "a.example", OwnershipProof::Dns)),
         case("certificate add", "Certificates LedgerBytes", certificate_command("default", "a.example", upload)),
         case("ACME order", "Certificates LedgerBytes", order_certificate("default", "a.example")),
