@@ -265,13 +265,13 @@ impl<'t> Tables<'t> {
 }
 
 /// The tables in a read transaction.
-struct ReadTables {
+pub(crate) struct ReadTables {
     headers: ReadOnlyTable<EntryKey<'static>, &'static [u8]>,
     values: ReadOnlyTable<EntryKey<'static>, &'static [u8]>,
 }
 
 impl ReadTables {
-    fn entry(&self, store: &str, key: &str) -> Result<Option<EntryV1>> {
+    pub(crate) fn entry(&self, store: &str, key: &str) -> Result<Option<EntryV1>> {
         let head = self.headers.get((store, key))?.map(|frame| decode_header(frame.value())).transpose()?;
         let Some(head) = head else { return Ok(None) };
         let value = self.values.get((store, key))?.map(|value| value.value().to_vec());
@@ -279,7 +279,7 @@ impl ReadTables {
     }
 
     /// Calls `each` for a store's keys in sorted order, stopping when it returns false.
-    fn scan(
+    pub(crate) fn scan(
         &self,
         store: &str,
         (begin, until): (Bound<&str>, Option<&str>),
@@ -349,7 +349,7 @@ impl Storage {
         Ok(Storage { database })
     }
 
-    fn read_tables(&self) -> Result<ReadTables> {
+    pub(crate) fn read_tables(&self) -> Result<ReadTables> {
         let read = self.database.begin_read()?;
         Ok(ReadTables { headers: read.open_table(HEADERS)?, values: read.open_table(VALUES)? })
     }

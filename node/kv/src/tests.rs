@@ -125,6 +125,26 @@ fn checksum(replica: &Replica) -> u64 {
 }
 
 #[tokio::test]
+async fn a_snapshot_ignores_later_writes() {
+    let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
+    let replica = net.add(1, data.path());
+    net.advance(1_000);
+    for key in ["a", "b", "gone"] {
+        put(&replica, key, "old", None).await;
+    }
+    delete(&replica, "gone").await;
+    sync_all(std::slice::from_ref(&replica)).await;
+    let snapshot = replica.snapshot().await.unwrap();
+    delete(&replica, "a").await;
+    put(&replica, "b", "new", None).await;
+    put(&replica, "c", "new", None).await;
+    let page = snapshot.page(STORE, None).unwrap();
+    let entries: Vec<_> = page.entries.iter().map(|it| (it.key.as_str(), it.value.as_slice())).collect();
+    assert_eq!(entries, [("a", &b"old"[..]), ("b", &b"old"[..])]);
+    assert_eq!(page.next, None);
+}
+
+#[tokio::test]
 async fn a_sealed_replica_acknowledges_only_writes_that_a_staying_node_has() {
     let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
     let old = net.add(1, data.path());
