@@ -346,6 +346,12 @@ pub enum PolicyCommandV1 {
         key: PolicyKeyV1,
         action: Box<SiteActionV1>,
     },
+    /// Like `Put`, or `Delete` without a policy, if the record still has this revision. A missing record has revision 0.
+    Replace {
+        key: PolicyKeyV1,
+        policy: Option<Box<PolicyV1>>,
+        revision: u64,
+    },
 }
 pub type PolicyCommand = PolicyCommandV1;
 
@@ -377,7 +383,9 @@ impl PolicyCommandV1 {
             (PolicyCommand::Delete(_), Some(PolicyKind::Provider)) => "delete-sso",
             (PolicyCommand::Delete(_), Some(PolicyKind::IngressLogin)) => "drop-login",
             (PolicyCommand::Delete(_), Some(PolicyKind::RegistryLogin)) => "delete-registry-login",
-            (PolicyCommand::Delete(_), Some(PolicyKind::Protection)) => "unset-protection",
+            (PolicyCommand::Delete(_) | PolicyCommand::Replace { policy: None, .. }, Some(PolicyKind::Protection)) => {
+                "unset-protection"
+            }
             (PolicyCommand::Delete(_), Some(PolicyKind::NamedTarget)) => "delete-backup-target",
             (PolicyCommand::Delete(_), Some(PolicyKind::Drill)) => "end-drill",
             (_, Some(PolicyKind::Protection)) => "set-protection",
@@ -405,6 +413,7 @@ impl PolicyCommandV1 {
         match self {
             PolicyCommand::Put { key, .. } | PolicyCommand::Delete(key) | PolicyCommand::Test(key) => Some(key),
             PolicyCommand::Attach { key, .. } | PolicyCommand::Site { key, .. } => Some(key),
+            PolicyCommand::Replace { key, .. } => Some(key),
             PolicyCommand::UpdateStatus(_)
             | PolicyCommand::Usage { .. }
             | PolicyCommand::ReleaseUsage { .. }
@@ -419,7 +428,8 @@ impl PolicyCommandV1 {
 
     pub(super) fn is_protection(&self) -> bool {
         use PolicyKindV1::{Drill, NamedTarget, Protection, SiteUnit};
-        self.key().is_some_and(|key| matches!(key.kind, Protection | NamedTarget | Drill | SiteUnit))
+        matches!(self, PolicyCommand::Replace { .. })
+            || self.key().is_some_and(|key| matches!(key.kind, Protection | NamedTarget | Drill | SiteUnit))
     }
 
     pub fn audit_target(&self) -> String {

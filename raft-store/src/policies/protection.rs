@@ -7,8 +7,8 @@ use fabric::model::{Name, Retention, VolumeRecord};
 use serde::{Deserialize, Serialize};
 
 use super::units::Unit;
-use super::{Stored, put_or_delete, stored};
-use crate::command::{Command, NamedTargetV1, Policy, PolicyKey, PolicyKind};
+use super::{Stored, put_or_delete, stored, wrap};
+use crate::command::{Command, NamedTargetV1, Policy, PolicyCommand, PolicyKey, PolicyKind};
 use crate::state::{PolicyRecord, State};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,6 +152,16 @@ pub fn set_target(name: &Name, target: Option<NamedTarget>) -> Command {
         Policy::NamedTarget(Box::new(NamedTargetV1 { settings, tenants, sealed, is_paused }))
     });
     put_or_delete(target_key(name), policy)
+}
+
+/// Makes one of the commands above fail if its record no longer has `revision`, which is 0 for a missing record.
+pub fn if_revision(command: Command, revision: u64) -> Command {
+    let Command::Policy(request) = command else { return command };
+    wrap(match *request {
+        PolicyCommand::Put { key, policy } => PolicyCommand::Replace { key, policy: Some(Box::new(policy)), revision },
+        PolicyCommand::Delete(key) => PolicyCommand::Replace { key, policy: None, revision },
+        other => other,
+    })
 }
 
 fn read_protection(record: &PolicyRecord) -> Option<Stored<'_, Protection>> {

@@ -150,7 +150,8 @@ impl State {
         };
         match command {
             Command::Secret(request) => match &**request {
-                SecretCommand::Set { tenant, name, key, sealed, .. } => {
+                SecretCommand::Set { tenant, name, key, sealed, .. }
+                | SecretCommand::Append { tenant, name, key, sealed } => {
                     decrypts(self.secret_scope(tenant, name, *key), sealed)
                 }
                 SecretCommand::Reseal { key, values } => {
@@ -161,6 +162,7 @@ impl State {
             Command::Policy(request) => {
                 let (key, policy) = match &**request {
                     PolicyCommand::Put { key, policy } => (key, policy),
+                    PolicyCommand::Replace { key, policy: Some(policy), .. } => (key, &**policy),
                     PolicyCommand::Site { key, action } => match &**action {
                         crate::command::SiteAction::Set { policy: Some(policy), .. } => (key, policy),
                         _ => return true,

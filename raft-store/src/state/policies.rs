@@ -170,6 +170,14 @@ impl State {
                 self.put_policy(actor, key, &policy)?;
                 self.mirror_routes(key);
             }
+            PolicyCommand::Replace { key, policy, revision } => {
+                super::check_revision(Some(*revision), self.policies.get(key).map_or(0, |it| it.revision))?;
+                let command = match policy {
+                    Some(policy) => PolicyCommand::Put { key: key.clone(), policy: (**policy).clone() },
+                    None => PolicyCommand::Delete(key.clone()),
+                };
+                return self.apply_policy(actor, &command);
+            }
             PolicyCommand::Attach { key, interface, subnets, mtu } => {
                 self.create_lan(key, interface, subnets, *mtu)?;
                 self.put_policy(actor, key, &Policy::Lan { interface: interface.clone() })?;

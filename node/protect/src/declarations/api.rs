@@ -9,7 +9,7 @@ use raft_store::policies::protection::{self, Protection};
 use raft_store::policies::units::{Unit, UnitKind};
 use raft_store::state::State;
 use smartnode_api::handler::{
-    ApiState, Json, JsonBody, ResourcePath, Route, TenantPath, bind_method, require_operator,
+    ApiState, Json, JsonBody, ResourcePath, Route, TenantPath, bind_method, require_operator, retry_on_conflict,
 };
 use smartnode_api_types::backend::{Caller, Read, Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -35,6 +35,7 @@ pub(super) fn routes(protect: &Weak<Protect>) -> Vec<Route> {
 }
 
 /// The subject of a declaration or default.
+#[derive(Clone)]
 enum Scope {
     Unit(Unit),
     Tenant(Name),
@@ -153,12 +154,26 @@ impl Protect {
         self.parts.sites.check_standby_site(caller, tenant, site.as_str(), has_volumes).map(drop)
     }
 
-    /// Replaces a scope's own rules with the result of `change`.
+    /// Replaces a scope's own rules with the result of `change`, which runs again after a concurrent change.
     async fn change_rules(
         &self,
         write: &Write,
         scope: Scope,
-        change: impl FnOnce(&Rules) -> Result<Protection> + Send,
+        change: impl Fn(&Rules) -> Result<Protection> + Send + Sync,
+    ) -> Result<Json<DeclaredProtection>> {
+        let (scope, change) = (&scope, &change);
+        let attempt = |read: Read, write: Write| async move {
+            self.parts.requests.prepare_read(&read).await?;
+            self.try_change_rules(&write, scope.clone(), change).await
+        };
+        retry_on_conflict(write, attempt).await
+    }
+
+    async fn try_change_rules(
+        &self,
+        write: &Write,
+        scope: Scope,
+        change: &(impl Fn(&Rules) -> Result<Protection> + Sync),
     ) -> Result<Json<DeclaredProtection>> {
         scope.tenant().map(|tenant| self.parts.requests.check_tenant(tenant)).transpose()?;
         let before = self.read(|state| scope.rules(state));
@@ -175,7 +190,8 @@ impl Protect {
                     .hint("change its protection at the primary site"));
             }
             self.check_references(&write.caller, &scope, &before.own, &after.own)?;
-            let revision = self.parts.requests.write_policy(write, scope.command(&after.own)).await?;
+            let command = protection::if_revision(scope.command(&after.own), before.revision);
+            let revision = self.parts.requests.write_policy(write, command).await?;
             after.revision = if after.own == Protection::default() { 0 } else { revision };
         }
         let mut notes = rules::removal_notes(&before.effective(), &after.effective());

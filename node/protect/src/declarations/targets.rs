@@ -4,11 +4,12 @@ use std::sync::{Arc, Weak};
 
 use fabric::codes;
 use fabric::model::{BackupPlan, Name, Retention};
-use raft_store::policies::protection::{NamedTarget, set_target};
+use raft_store::policies::protection::{NamedTarget, if_revision, set_target, target_key};
 use raft_store::state::State;
 use raft_store::state::encryption::target_label;
 use smartnode_api::handler::{
     Json, JsonBody, PathParams, Route, StatusCode, bind_method, require_operator, require_operator_or_tenant,
+    retry_on_conflict,
 };
 use smartnode_api_types::backend::{Query, Read, Result, Rights, Write};
 use smartnode_api_types::failure::Failure;
@@ -164,10 +165,16 @@ async fn set(
         return Err(Failure::invalid("name", name, "a name other than none and inherit"));
     }
     let name = parse_name("name", &name)?;
-    protect.cluster.ledger().linearizable().await?;
-    let target = protect.updated_target(&name, request)?;
-    protect.parts.requests.set_policy(&write, set_target(&name, Some(target.clone()))).await?;
-    Ok(Json(protect.read(|state| operator_view(state, &name, &target))))
+    let (protect, name, request) = (&protect, &name, &request);
+    let attempt = |_: Read, write: Write| async move {
+        protect.cluster.ledger().linearizable().await?;
+        let stored = protect.read(|state| state.policies.get(&target_key(name)).map_or(0, |it| it.revision));
+        let target = protect.updated_target(name, request.clone())?;
+        let command = if_revision(set_target(name, Some(target.clone())), write.if_revision.unwrap_or(stored));
+        protect.parts.requests.set_policy(&write, command).await?;
+        Ok(Json(protect.read(|state| operator_view(state, name, &target))))
+    };
+    retry_on_conflict(&write, attempt).await
 }
 
 async fn delete(protect: Arc<Protect>, write: Write, PathParams(name): PathParams<String>) -> Result<StatusCode> {

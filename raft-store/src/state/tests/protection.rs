@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::limits::PROTECTION_LEVEL;
-use crate::policies::protection::{CopyGoal, NamedTarget, Protection, set, set_default, set_target};
+use crate::policies::protection::{CopyGoal, NamedTarget, Protection, if_revision, set, set_default, set_target};
 use crate::policies::units::{DRILL_LABEL, Unit};
 use crate::snapshot::{CaKeys, from_records, to_records};
 use crate::state::encryption::{KeyScope, POLICIES_CONTEXT, target_label};
@@ -127,6 +127,18 @@ fn only_operators_set_targets_and_the_default_of_the_cluster() {
         assert_eq!(world.apply_as(member(), None, command).unwrap_err().code, codes::DENIED);
     }
     world.apply_as(member(), None, set(&unit("project/shop"), Some(&copies(1)))).unwrap();
+}
+
+#[test]
+fn a_change_from_an_outdated_revision_is_refused() {
+    let (mut world, shop) = (world(), unit("project/shop"));
+    world.ok(if_revision(set(&shop, Some(&copies(1))), 0));
+    let revision = world.state.declared_protection(&shop).unwrap().revision;
+    assert_eq!(world.err(if_revision(set(&shop, Some(&copies(2))), 0)), codes::REVISION);
+    assert_eq!(world.err(if_revision(set(&shop, None), revision + 1)), codes::REVISION);
+    assert_eq!(world.state.effective_protection(&shop), copies(1));
+    world.ok(if_revision(set(&shop, None), revision));
+    assert!(!world.state.has_protection());
 }
 
 #[test]
