@@ -19,12 +19,12 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::CreateBackup;
 use smartnode_backup as backup;
-use smartnode_backup::rebuild::{Gap, Plan};
+use smartnode_backup::rebuild::{Gap, Plan, Standbys};
 use smartnode_backup::{BackupScanner, OmissionScanner, RestoreScope};
 use smartnode_settings::config::{NodeArgs, NodeOptions, text};
 use smartnode_settings::error::{CliError, Exit};
 
-pub(crate) use self::default_schedule::schedule_if_absent;
+pub(crate) use self::default_schedule::{follow_target, schedule_if_absent};
 use self::images::{Images, warn_about_omissions};
 use self::rebuild::{Catalog, RebuildFlags, Request};
 use self::targets::{BackupTargetArgs, RestoreTargetArgs};
@@ -278,7 +278,9 @@ async fn check_verdict(backup: &backup::Backup, place: &RestoreTargetArgs) -> St
     let mut message = format!("the backup is intact (created {})", human::age(now_ms, backup.header.created_ms));
     let until_ms = place.at_ms().unwrap_or(u64::MAX);
     let plan = match place.from {
-        Some(_) => async { Catalog::read(place, &[], true).await?.plan(backup, until_ms).await }.await,
+        Some(_) => {
+            async { Catalog::read(place, &[], true).await?.plan(backup, until_ms, Standbys::Prefer).await }.await
+        }
         None => Ok(Plan::new(backup, &[], until_ms)),
     };
     let gaps = match plan {

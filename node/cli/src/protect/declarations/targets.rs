@@ -40,7 +40,7 @@ pub(crate) enum TargetCommand {
 pub(crate) struct SetTargetArgs {
     /// Name of the target
     name: String,
-    /// Backup repository: s3://BUCKET/PREFIX, or a directory that all nodes share
+    /// Backup repository: s3://BUCKET/PREFIX, or a directory that the nodes share
     #[arg(long, value_name = "DIR|URL")]
     to: Option<String>,
     /// Interval between backups [default: 1d]
@@ -57,7 +57,7 @@ pub(crate) struct SetTargetArgs {
     /// Resume backups that a cluster restore has paused
     #[arg(long)]
     resume: bool,
-    /// Do not schedule backups of the cluster itself to this target, even if it has none
+    /// Do not add or update a schedule for backups of the cluster itself
     #[arg(long)]
     no_cluster_backup: bool,
     #[command(flatten)]
@@ -100,9 +100,13 @@ async fn set(session: &mut Session, args: SetTargetArgs) -> Result<()> {
         tenants: args.tenants.map(|tenants| if tenants == ["all"] { Vec::new() } else { tenants }),
         resume: args.resume,
     };
+    let targets = list_all(session, ops::ListBackupTargets::at().full_page()).await?.items;
     let target = session.write(ops::SetBackupTarget::at(&args.name).body(&request)).await?;
     // A cluster backup contains the CA key, and the tenants of a restricted target may hold its key.
     let suits_cluster = target.tenants.is_none() && !args.no_cluster_backup && !session.global.dry_run;
+    if let Some(before) = targets.iter().find(|it| it.name == target.name).filter(|_| suits_cluster) {
+        crate::backup::follow_target(session, [before, &target], request.place.clone()).await;
+    }
     if let Some(place) = request.place.filter(|_| suits_cluster) {
         // The idempotency key belongs to the request that saved the target.
         session.client.idempotency_key = None;
