@@ -106,6 +106,11 @@ fn tenants_use_named_targets_within_their_roles() {
     as_role("member", "protect target delete nightly").expect(4, &[]);
     as_role("admin", "protect default --cluster --copies 2").expect(4, &[]);
 
+    let file = cluster.path("misplaced.yaml");
+    let misplaced = json!({ "name": "a", "services": { "db": { "image": IMAGE, "x-protect": { "copies": 1 } } } });
+    fs::write(&file, misplaced.to_string()).unwrap();
+    as_role("member", &format!("up --dry-run --file {}", file.display()))
+        .expect(0, &["services.db.x-protect: ignored"]);
     let up = write_project(&cluster, Some(json!({ "backup": "private" })));
     as_role("member", &up).expect(3, &["backup target private not found"]);
     assert_eq!(cluster.run("volume list -o json").ok().json()["items"], json!([]));

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::volume_options::{COPIES_MAX, Keys, parse_interval, parse_switch};
 use super::{is_default, names};
-use crate::error::Diagnostic;
+use crate::error::{Diagnostic, Level};
 use crate::load::Project;
 use crate::yaml::{Node, Value};
 
@@ -56,8 +56,28 @@ fn parse_command(node: &Node) -> Option<Vec<String>> {
     }
 }
 
+/// Other `x-` keys are ignored silently, but a user relies on this one.
+fn warn_of_misplaced_rules(root: &Node, diagnostics: &mut Vec<Diagnostic>) {
+    let mut check = |parent: &Node, prefix: &str| {
+        for (key, value) in parent.map().into_iter().flatten() {
+            let is_meant = [KEY, "x-protection"].contains(&key.to_ascii_lowercase().as_str());
+            if is_meant && !(prefix.is_empty() && key.as_str() == KEY) {
+                let message = "ignored; declare the protection of the whole project with the top-level key x-protect";
+                diagnostics.push(Diagnostic::at(Level::Warning, &value.location, format!("{prefix}{key}"), message));
+            }
+        }
+    };
+    check(root, "");
+    for section in ["services", "volumes"] {
+        for (name, entry) in root.get(section).and_then(Node::map).into_iter().flatten() {
+            check(entry, &format!("{section}.{name}."));
+        }
+    }
+}
+
 impl Protection {
     pub(super) fn parse(project: &Project, diagnostics: &mut Vec<Diagnostic>) -> Self {
+        warn_of_misplaced_rules(&project.root, diagnostics);
         let Some(node) = project.root.get(KEY).filter(|node| node.value != Value::Null) else { return Self::default() };
         let mut keys = Keys { node, path: KEY, diagnostics };
         let Some(map) = node.map() else {

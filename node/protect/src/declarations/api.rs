@@ -197,6 +197,7 @@ impl Protect {
         let mut notes = rules::removal_notes(&before.effective(), &after.effective());
         if let (Scope::Unit(unit), Some(count)) = (&scope, after.own.copies) {
             notes.extend(self.read(|state| copies::shortage_note(state, unit, count)));
+            notes.extend(copies::quota_note(self, unit, count));
         }
         Ok(Json(scope.view(&after, notes)))
     }

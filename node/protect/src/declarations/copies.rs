@@ -83,6 +83,25 @@ pub(super) fn shortage_note(state: &State, unit: &Unit, copies: u32) -> Option<S
     Some(format!("too few nodes can store the copies of volume {}; it gets them when that changes", volume.name))
 }
 
+/// Names the quota that prevents the copies that a declaration asks for.
+pub(super) fn quota_note(protect: &Protect, unit: &Unit, copies: u32) -> Option<String> {
+    let (requests, tenant) = (&protect.parts.requests, &unit.tenant);
+    let actor = requests.actor(&protect.controller_caller(tenant)).ok()?;
+    let name = protect.read(|state| {
+        let lacking = state.unit_members(unit).volumes.into_iter().filter(|it| it.desired_copies < copies);
+        lacking.max_by_key(|it| it.size_bytes).map(|it| it.name.clone())
+    })?;
+    let command = MaintenanceCommand::ManageCopies {
+        tenant: tenant.clone(),
+        name: name.clone(),
+        copies,
+        expected_revision: None,
+    };
+    let refusal = requests.dry_run_command(actor, command.into()).err()?.refusal;
+    (refusal.code == raft_store::codes::QUOTA)
+        .then(|| format!("volume {name} gets its copies once the quota allows: {}", refusal.message))
+}
+
 /// The goal of each volume in a tenant. A volume that units share gets the highest one.
 fn goals<'a>(state: &'a State, tenant: &Name) -> BTreeMap<VolumeId, (&'a VolumeRecord, CopyGoal)> {
     let mut goals: BTreeMap<VolumeId, (&VolumeRecord, CopyGoal)> = BTreeMap::new();

@@ -16,9 +16,12 @@ use crate::handle::Protect;
 /// The subject of the controllers' audit entries.
 const CONTROLLER_SUBJECT: &str = "protection";
 
-/// Finds the unit that `NAME` or `KIND/NAME` refers to.
-fn select_unit(units: Vec<Unit>, text: &str) -> Result<Unit> {
+/// Finds the unit that `NAME` or `KIND/NAME` refers to. A unit of which only the declaration remains comes last.
+fn select_unit(units: Vec<Unit>, text: &str, has_members: impl Fn(&Unit) -> bool) -> Result<Unit> {
     let mut matches: Vec<Unit> = units.into_iter().filter(|it| it.name == text || it.to_string() == text).collect();
+    if matches.len() > 1 && matches.iter().any(&has_members) {
+        matches.retain(has_members);
+    }
     if matches.len() > 1 {
         let names: Vec<String> = matches.iter().map(Unit::to_string).collect();
         return Err(Failure::new(codes::INVALID, format!("the name {text} is ambiguous"))
@@ -40,7 +43,7 @@ impl Protect {
     pub(crate) fn resolve_unit(&self, tenant: &Name, text: &str) -> Result<Unit> {
         self.parts.requests.check_tenant(tenant)?;
         self.read(|state| {
-            select_unit(state.units(tenant), text).map_err(|failure| {
+            select_unit(state.units(tenant), text, |unit| !state.unit_members(unit).is_empty()).map_err(|failure| {
                 let name = text.rsplit('/').next().and_then(|name| name.parse::<Name>().ok());
                 let owner = name.and_then(|name| match state.service(tenant, &name) {
                     Some(service) => state.unit_of_service(service),
@@ -104,12 +107,14 @@ mod tests {
     #[test]
     fn a_name_needs_its_kind_only_if_it_is_ambiguous() {
         let tenant: Name = "acme".parse().unwrap();
-        let units = ["project/shop", "service/shop", "app/blog"].map(|text| Unit::parse(&tenant, text).unwrap());
-        let select = |text: &str| match select_unit(units.to_vec(), text) {
+        let units = ["project/shop", "service/shop", "app/blog", "project/blog"]
+            .map(|text| Unit::parse(&tenant, text).unwrap());
+        let select = |text: &str| match select_unit(units.to_vec(), text, |unit| *unit != units[3]) {
             Ok(unit) => unit.to_string(),
             Err(failure) => failure.refusal.code.clone(),
         };
         assert_eq!(select("blog"), "app/blog");
+        assert_eq!(select("project/blog"), "project/blog");
         assert_eq!(select("service/shop"), "service/shop");
         assert_eq!(select("shop"), codes::INVALID);
         assert_eq!(select("machine/blog"), codes::NOT_FOUND);

@@ -1,9 +1,10 @@
 //! Admin API for named backup targets.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use fabric::codes;
 use fabric::model::{BackupPlan, Name, Retention};
+use fabric::{Refusal, codes};
 use raft_store::policies::protection::{NamedTarget, if_revision, set_target, target_key};
 use raft_store::state::State;
 use raft_store::state::encryption::target_label;
@@ -18,14 +19,15 @@ use smartnode_api_types::types::{
     BackupTarget, List, NamedBackupTarget, RULE_OFF, SetBackupTarget, UpdateBackupSchedule, parse_name,
 };
 use smartnode_secrets::encrypt_policy;
-use smartnode_storage::repository::BackupKey;
-use smartnode_volumes::{ScheduleSecrets, check_backup_target};
+use smartnode_storage::repository::{BackupKey, RepoError};
+use smartnode_volumes::{ScheduleSecrets, open_backup_target};
 
 use super::shared::target_not_found;
 use crate::handle::Protect;
 
 const INTERVAL_DEFAULT_MS: u64 = 86_400_000;
 const KEEP_DEFAULT: u32 = 7;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 const TENANTS_MAX: usize = 256;
 const LISTED_USERS_MAX: usize = 100;
 /// The values of `--backup` that name no target.
@@ -111,6 +113,17 @@ impl Protect {
         Ok(tenants)
     }
 
+    /// Fails unless this node can list the target.
+    async fn probe_target(&self, name: &Name, target: &NamedTarget) -> Result<()> {
+        let store = open_backup_target(&self.decrypt_target(name, target)?, self.cluster.seams().clock.clone());
+        let store = store.map_err(Refusal::from)?;
+        match tokio::time::timeout(PROBE_TIMEOUT, store.list_folders()).await {
+            Ok(listed) => Ok(listed.map(drop).map_err(|error| Refusal::from(RepoError::from(error)))?),
+            Err(_) => Err(Failure::new("backup", format!("backup target {} did not respond", target.location))
+                .hint("check --endpoint, and that the nodes can reach it")),
+        }
+    }
+
     /// Merges and validates the settings as for the schedule of a volume.
     fn updated_target(&self, name: &Name, request: SetBackupTarget) -> Result<NamedTarget> {
         let SetBackupTarget { place, every_ms, keep, keep_hourly, keep_daily, keep_weekly, tenants, resume } = request;
@@ -133,9 +146,6 @@ impl Protect {
         let update =
             UpdateBackupSchedule { place, every_ms, keep, keep_hourly, keep_daily, keep_weekly, ..Default::default() };
         let plan = secrets.update(&self.cluster, name.as_str(), &plan, update)?;
-        if has_place {
-            check_backup_target(&self.cluster, &secrets.target)?;
-        }
         let (is_restricted, tenants) = match tenants {
             Some(names) => (!names.is_empty(), self.existing_tenants(&names)?),
             None => (current.is_restricted, current.tenants),
@@ -170,6 +180,9 @@ async fn set(
         protect.cluster.ledger().linearizable().await?;
         let stored = protect.read(|state| state.policies.get(&target_key(name)).map_or(0, |it| it.revision));
         let target = protect.updated_target(name, request.clone())?;
+        if request.place.is_some() {
+            protect.probe_target(name, &target).await?;
+        }
         let command = if_revision(set_target(name, Some(target.clone())), write.if_revision.unwrap_or(stored));
         protect.parts.requests.set_policy(&write, command).await?;
         Ok(Json(protect.read(|state| operator_view(state, name, &target))))
