@@ -32,6 +32,11 @@ pub const TASKS_LABEL: &str = "tasks";
 pub trait Hosts: std::fmt::Debug + Send + Sync {
     fn addresses(&self, client: IpAddr, name: &str) -> Option<Vec<IpAddr>>;
     fn name_at(&self, client: IpAddr, address: IpAddr) -> Option<String>;
+
+    /// Whether these are the only names that exist, so that no query is forwarded.
+    fn is_isolated(&self) -> bool {
+        false
+    }
 }
 
 /// A fixed table that is the same for all clients.
@@ -113,7 +118,7 @@ impl DnsZone {
         // Never forward single-label names: they do not exist in public DNS (RFC 7085), and forwarding would leak a
         // tenant's machine names.
         let is_ours = matches!(sole.qtype(), Rtype::A | Rtype::AAAA) && (labels.len() == 1 || addresses.is_some());
-        if !is_internal && !is_ours {
+        if !is_internal && !is_ours && !self.hosts.is_isolated() {
             return Some(Resolution::Upstream);
         }
         let Some(addresses) = addresses else { return finish_response(&query, reply(Rcode::NXDOMAIN)?) };

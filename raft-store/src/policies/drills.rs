@@ -9,6 +9,15 @@ use super::{Stored, put_or_delete, stored};
 use crate::command::{Command, Policy, PolicyKey, PolicyKind};
 use crate::state::State;
 
+pub const ID_PREFIX: &str = "drill-";
+pub const ID_DIGITS: usize = 8;
+
+/// Whether a name has the form of those in a clone: a drill's id, alone or followed by a hyphen.
+pub fn is_clone_name(name: &str) -> bool {
+    let digits = name.strip_prefix(ID_PREFIX).and_then(|rest| rest.split('-').next());
+    digits.is_some_and(|it| it.len() == ID_DIGITS && it.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drill {
     pub unit: Unit,

@@ -19,6 +19,10 @@ const SERVER: &str = r#"$SIG{TERM} = sub { exit }; socket(S, 2, 1, 0); setsockop
 const FETCH: &str = r#"$SIG{ALRM} = sub { print "blocked\n"; exit }; alarm 2; socket(S, 2, 1, 0);
     print connect(S, pack("Sna4x8", 2, $ARGV[1], scalar gethostbyname $ARGV[0])) ? <S> : "blocked\n""#;
 const FETCH_DB: &str = r#"perl -e "$FETCH" db 5432"#;
+/// Prints the response code for an external DNS name. A forwarded query would fail with code 2, since hosts have no route.
+const RESOLVE: &str = r#"perl -e 'alarm 5; socket(S, 2, 2, 0); connect(S, pack("SnC4x8", 2, 53, 127, 0, 0, 11));
+    syswrite(S, pack("n6", 1, 256, 1, 0, 0, 0) . "\7outside\7example\0\0\1\0\1"); sysread(S, $r, 512);
+    print "rcode ", 15 & ord(substr $r, 3), "\n"'"#;
 const LISTS: [&str; 7] = ["service", "machine", "volume", "volume retained", "secret", "network", "image"];
 
 /// Deploys a database with a volume and a published port, and a client with a secret.
@@ -102,7 +106,7 @@ fn a_backup_drill_is_isolated_and_leaves_nothing_behind() {
     assert!(passed.contains("  first\n  hunter2\n  blocked\n  blocked\n") && passed.contains(" old\n"), "{passed}");
     assert_eq!(inventory(&cluster, FRA), before);
 
-    drill(&cluster, FRA, &flags, "echo no rows; exit 3").expect(1, &["exited with code 3", "no rows"]);
+    drill(&cluster, FRA, &flags, &format!("{RESOLVE}; exit 3")).expect(1, &["exited with code 3", "  rcode 3"]);
     assert_eq!(inventory(&cluster, FRA), before);
     let result = &cluster.get(FRA, "/v1/tenants/default/units/shop/survival").unwrap()["backup_drill"];
     assert!(result["succeeded_ms"].is_u64() && result["problem"] == "the command exited with code 3", "{result}");

@@ -38,4 +38,8 @@ impl Hosts for Names {
     fn name_at(&self, client: IpAddr, address: IpAddr) -> Option<String> {
         self.planner.lock().visible_to(self.vni, client).find_map(|members| members.name_at(address))
     }
+
+    fn is_isolated(&self) -> bool {
+        self.planner.lock().is_isolated(self.vni)
+    }
 }

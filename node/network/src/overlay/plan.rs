@@ -10,6 +10,7 @@ use fabric::{MachineId, NodeId};
 use netvirt::directory::{Endpoint, Entries, Network, RoutedEndpoint, Tenant};
 use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service};
 use raft_store::feed::{FeedView, Neighbour, NetworkUpdate};
+use raft_store::policies::drills::is_clone_name;
 use raft_store::state::ChangedMembers;
 use smartnode_cluster::Health;
 use smartnode_proxy::dns::{NameSnapshot, NetworkNames};
@@ -170,6 +171,11 @@ impl Planner {
         self.networks.iter().find(|it| it.record().vni == vni)
     }
 
+    /// Whether external DNS names must not resolve in a network.
+    pub(super) fn is_isolated(&self, vni: Vni) -> bool {
+        self.topology(vni).is_some_and(Topology::is_isolated)
+    }
+
     /// All members of a network and its peers.
     pub(super) fn content(&self, vni: Vni) -> Content {
         let mut content = Content::default();
@@ -211,6 +217,11 @@ impl Topology {
         &self.members[0].network
     }
 
+    /// A drill's clone has no egress, and DNS queries could carry its data out.
+    fn is_isolated(&self) -> bool {
+        is_clone_name(self.record().name.as_str()) && !self.record().firewall.is_empty()
+    }
+
     /// The networks of the same tenant. Another tenant could inject DNS names, or labels that match firewall rules.
     fn trusted(&self) -> impl Iterator<Item = &Members> {
         self.members.iter().filter(move |it| it.network.tenant == self.record().tenant)
@@ -232,7 +243,8 @@ impl Topology {
         }
         let NetworkRecord { vni, tenant, subnets, .. } = self.record();
         let (addresses, names) = (addresses.into_iter().collect(), names.into_iter().collect());
-        NetworkNames { vni: *vni, tenant: tenant.to_string(), subnets: subnets.clone(), addresses, names }
+        let is_isolated = self.is_isolated();
+        NetworkNames { vni: *vni, tenant: tenant.to_string(), subnets: subnets.clone(), addresses, names, is_isolated }
     }
 
     fn settle(&mut self, before: &Health, conditions: &Conditions<'_>) -> Option<Delta> {

@@ -25,7 +25,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fabric::{OperationId, codes, random_bytes};
-use raft_store::policies::drills::{self, Drill};
+use raft_store::policies::drills::{self, Drill, ID_DIGITS, ID_PREFIX};
 use raft_store::policies::units::Unit;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::{OperationView, Read, Result, Rights, SITE_SUBJECT_PREFIX, Write};
@@ -35,7 +35,7 @@ use smartnode_api_types::types::{DrillResult, DrillSource, Exec, Operation, Star
 use smartnode_cluster::{IdempotentRequest, find_operation};
 
 pub(crate) use self::controller::run;
-use self::plan::{ID_DIGITS, ID_PREFIX, Plan};
+use self::plan::Plan;
 use self::source::Source;
 use self::trial::Trial;
 use crate::handle::Protect;

@@ -9,7 +9,7 @@ use smartnode_api_types::backend::{Read, Result, StreamBackend};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Exec, LogLine, parse_name};
+use smartnode_api_types::types::{Exec, LogLine, MachineKind, Service, parse_name};
 use smartnode_cluster::Progress;
 
 use super::trial::Trial;
@@ -18,6 +18,9 @@ use crate::handle::Protect;
 const LINES_MAX: usize = 20;
 const OUTPUT_BYTES_MAX: usize = 8 << 10;
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
+/// The exit code of any command in a virtual machine whose guest agent does not respond.
+const NO_GUEST_AGENT: i32 = 126;
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The end of a process's output. Dropping it adds the note, so that a timeout shows the output too.
 struct Tail<'a> {
@@ -58,10 +61,15 @@ impl Protect {
         progress: &Progress,
     ) -> Result<()> {
         let failed = |message: String| Failure::new(codes::FAILED, message).hint("the clone started; check its data");
-        let machines = self.cloned_service(trial, service).await?.machines;
+        let Service { machines, spec, .. } = self.cloned_service(trial, service).await?;
         let machine = machines.first().ok_or_else(|| failed("the command's service has no machine".to_owned()))?;
         let (read, machine) = (Read { caller: trial.caller.clone(), linearizable: true }, &machine.name);
         let (machine, exec) = (parse_name("machine", machine)?, Exec { argv: command.to_vec(), ..Exec::default() });
+        if spec.machine.kind == MachineKind::Vm {
+            progress.set_phase("waiting for the guest agent", 700);
+            self.wait_for_guest_agent(&read, &trial.unit.tenant, &machine).await?;
+        }
+        progress.set_phase("running the command", 800);
         let mut frames = StreamBackend::exec(&*self.parts.agent, &read, &trial.unit.tenant, &machine, exec).await?;
         let mut tail = Tail { title: "the command's output".to_owned(), bytes: Vec::new(), progress };
         loop {
@@ -73,6 +81,22 @@ impl Protect {
                 Ok(Some(_)) => {}
                 Ok(None) | Err(_) => return Err(Failure::unreachable("lost the connection to the command's machine")),
             }
+        }
+    }
+
+    /// A virtual machine without a health check is ready before its guest has booted.
+    async fn wait_for_guest_agent(&self, read: &Read, tenant: &Name, machine: &Name) -> Result<()> {
+        loop {
+            let probe = Exec { argv: vec!["true".to_owned()], ..Exec::default() };
+            let mut frames = StreamBackend::exec(&*self.parts.agent, read, tenant, machine, probe).await?;
+            while let Ok(Some(frame)) = ExecFrame::read(&mut frames).await {
+                match frame {
+                    ExecFrame::Exit(NO_GUEST_AGENT) | ExecFrame::Failed(_) => break,
+                    ExecFrame::Exit(_) => return Ok(()),
+                    _ => {}
+                }
+            }
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 

@@ -12,10 +12,8 @@ use raft_store::policies::drills::DrillResources;
 use raft_store::policies::units::DRILL_LABEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{Attachment, MachineSpec, Restart, ServiceSpec, parse_name};
+use smartnode_api_types::types::{Attachment, HealthCheck, MachineKind, MachineSpec, Restart, ServiceSpec, parse_name};
 
-pub(super) const ID_PREFIX: &str = "drill-";
-pub(super) const ID_DIGITS: usize = 8;
 const ALIASES_LABEL: &str = "aliases";
 /// Leaves room for the number of a service's machine.
 const CLONE_NAME_BYTES_MAX: usize = NAME_BYTES_MAX - 8;
@@ -103,12 +101,6 @@ impl Workload {
     }
 }
 
-/// Whether a name has the form of those in a clone.
-pub(super) fn is_clone_name(name: &str) -> bool {
-    let digits = name.strip_prefix(ID_PREFIX).and_then(|rest| rest.split('-').next());
-    digits.is_some_and(|it| it.len() == ID_DIGITS && it.bytes().all(|byte| byte.is_ascii_hexdigit()))
-}
-
 /// Joins names for the aliases label, and omits those that do not fit.
 fn join_aliases<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let mut kept: Vec<&str> = Vec::new();
@@ -132,6 +124,12 @@ impl Plan {
         }
         for volume in &original.volumes {
             plan.volumes.insert(volume.clone(), plan.name_for(volume)?);
+        }
+        for Workload { name, spec, .. } in started.iter().copied() {
+            if spec.machine.kind == MachineKind::Vm && spec.machine.health == HealthCheck::default() {
+                plan.notes
+                    .insert(format!("{name} has no health check, so only a command can show that its guest boots"));
+            }
         }
         for workload in &started {
             for replica in workload.replicas(&original.volumes) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use fabric::model::Name;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use raft_store::policies::drills::is_clone_name;
 use raft_store::policies::units::Unit;
 use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, KvBackend, Result, Write};
@@ -14,7 +15,7 @@ use smartnode_cluster::Progress;
 use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1, PageV1};
 
-use super::plan::{Original, Plan, Workload, is_clone_name};
+use super::plan::{Original, Plan, Workload};
 use crate::backups::{Definition, OpenBackup};
 use crate::handle::Protect;
 

@@ -118,7 +118,6 @@ impl Protect {
             human::duration(started.elapsed())
         ));
         if let Some((service, command)) = &trial.command {
-            progress.set_phase("running the command", 800);
             self.run_command(trial, service, command, progress).await?;
         }
         Ok(data_ms)

@@ -24,6 +24,8 @@ pub struct NetworkNames {
     pub addresses: Vec<(String, Vec<IpAddr>)>,
     /// Sorted by address.
     pub names: Vec<(IpAddr, String)>,
+    /// See [`Hosts::is_isolated`].
+    pub is_isolated: bool,
 }
 
 #[derive(Debug)]
@@ -66,6 +68,10 @@ impl Hosts for SnapshotHosts {
             Some(network.names[at].1.clone())
         })
     }
+
+    fn is_isolated(&self) -> bool {
+        self.snapshot.network(self.vni).is_some_and(|network| network.is_isolated)
+    }
 }
 
 #[cfg(test)]
@@ -76,8 +82,14 @@ mod tests {
     fn names_of_another_network_resolve_only_for_its_members() {
         let [own, other] = [1, 2].map(|number| Vni::new(number).unwrap());
         let [member, stranger, db] = [2_u8, 3, 4].map(|host| IpAddr::from([10, 0, 0, host]));
-        let empty =
-            |vni| NetworkNames { vni, tenant: "acme".into(), subnets: vec![], addresses: vec![], names: vec![] };
+        let empty = |vni| NetworkNames {
+            vni,
+            tenant: "acme".into(),
+            subnets: vec![],
+            addresses: vec![],
+            names: vec![],
+            is_isolated: false,
+        };
         let (addresses, names) = (vec![("db".to_owned(), vec![db])], vec![(db, "db".to_owned())]);
         let networks = vec![empty(own), NetworkNames { addresses, names, ..empty(other) }];
         let snapshot = Arc::new(NameSnapshot { networks, multihomed: vec![vec![(own, member), (other, stranger)]] });
