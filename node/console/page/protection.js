@@ -4,7 +4,7 @@ import { h, acts, age, answer, command, empty, facts, find, mark, matches, missi
 import { opens, page, section, state, table, worstFirst } from './parts.js';
 import { capital, many, span } from './words.js';
 
-/** @typedef {{impact: string, lost_writes_seconds?: number, reason: string}} Cost */
+/** @typedef {{impact: string, lost_writes_seconds?: number, resets_disk?: boolean, reason: string}} Cost */
 /** @typedef {{succeeded_ms?: number, duration_ms?: number, attempted_ms: number, problem?: string}} Result */
 /** @typedef {{tenant: string, kind: string, name: string, node: Cost, gaps: object[], violations: string[]}} Survival */
 
@@ -28,9 +28,10 @@ const impactOf = (cost) => IMPACTS.get(cost.impact) ?? ['unknown', cost.impact];
 const unitLink = (unit, label = nameOf(unit)) => h('a', { href: href(['protection', nameOf(unit)], unit.tenant) }, label);
 
 /** @param {Cost} cost */
-function lostWrites({ impact, lost_writes_seconds: seconds }) {
+function lostWrites({ impact, lost_writes_seconds: seconds, resets_disk: resetsDisk }) {
   if (seconds == null) return impact !== 'lost' && 'no limit on lost writes';
-  return seconds > 0 && `up to ${exactSpan(seconds)} of writes`;
+  const losses = [seconds > 0 && `up to ${exactSpan(seconds)} of writes`, resetsDisk && 'files outside volumes'];
+  return losses.filter(Boolean).join(', and ') || false;
 }
 
 /**
@@ -111,7 +112,7 @@ function listPage() {
     'Last backup', 'Last drill', '#Gaps'];
   const row = (unit) => [
     [unitLink(unit), unit.violations.length > 0 && h('p', state('bad', 'not as declared'))],
-    unit.tenant, ...FAILURES.map(([key]) => costCell(unit[key])),
+    unit.tenant, ...FAILURES.map(([key]) => (unit.is_standby ? note('standby') : costCell(unit[key]))),
     resultCell(unit.backup, 'saved'), resultCell(lastDrill(unit), 'passed'), String(unit.gaps.length),
   ];
   const found = report.items.filter((unit) => matches(`${unit.tenant} ${nameOf(unit)}`));
@@ -155,7 +156,9 @@ function unitPage(name) {
   const costs = FAILURES.filter(([key]) => unit[key]).map(([key, label]) => [label, costCell(unit[key]), unit[key].reason]);
   return page(name, head,
     h('div', { key: 'violations' }, unit.violations.map((text) => answer('bad', text))),
-    h('section', { key: 'costs' }, table('Cost of failures', ['Failure', 'Cost', '~Reason'], costs),
+    h('section', { key: 'costs' }, unit.is_standby
+      ? h('p', `${capital(unit.node.reason)}.`)
+      : table('Cost of failures', ['Failure', 'Cost', '~Reason'], costs),
       command(cli('protect', 'status', name))),
     section('Backups and drills', null, facts([
       ['Last backup', resultDetails(unit.backup, 'saved')],

@@ -24,6 +24,7 @@ use smartnode_storage::images::service::Images;
 use smartnode_storage::stream::{read_frame, write_record};
 use tokio_util::io::ReaderStream;
 
+use crate::references::used_images;
 use crate::service::ImageService;
 
 /// Queries which of the given images a node stores. Uses the same messages as `IMAGE_REFS_RPC`.
@@ -143,6 +144,21 @@ impl ImageService {
                 Err(error) => Err(Refusal::new("unreachable", with_causes(&error))),
             }
         })
+    }
+}
+
+impl ImageService {
+    /// The nodes that store each image. Empty if gossip already lists the images of all nodes.
+    pub async fn holders_beyond_gossip(&self) -> BTreeMap<Digest, BTreeSet<NodeId>> {
+        let mut holders = BTreeMap::new();
+        if self.cluster.gossip_states().values().any(|state| state.images.len() >= GOSSIPED_IMAGES_MAX) {
+            let images = Vec::from_iter(used_images(&self.cluster.ledger().image_uses()));
+            for batch in images.chunks(IMAGE_REFS_MAX) {
+                let batch: BTreeSet<Digest> = batch.iter().copied().collect();
+                holders.extend(locate_images(self, &batch).await.0);
+            }
+        }
+        holders
     }
 }
 

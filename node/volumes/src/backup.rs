@@ -7,6 +7,7 @@
 //! Nodes can write backups but cannot read them: blocks are encrypted to a key that no node stores.
 
 mod capture;
+pub(crate) mod directories;
 pub(crate) mod files;
 pub(crate) mod hooks;
 pub(crate) mod relay;
@@ -80,6 +81,7 @@ pub(crate) fn validated_hooks(before: &[String], after: &[String]) -> Result<Hoo
 /// Registers the backup RPC handlers.
 pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
     router.on_with(remote::CHECK_DIRECTORY, starting, remote::serve_check);
+    router.on_with(directories::DIRECTORY_SERVERS, starting, |_, peer, body| directories::serve(peer, body));
     router.on_with(secrets::FETCH_SECRETS, starting, secrets::serve);
     streams.on_with(files::COPY_FILES, starting, files::serve);
     streams.on_with(relay::RELAY_STORE, starting, relay::serve);

@@ -74,6 +74,7 @@ mod unfinished_clones;
 mod volume_move;
 
 pub use api::routes;
+pub use backup::directories::directory_servers;
 pub use backup::schedule::backup_lineages;
 pub use backup::secrets::{ScheduleSecrets, load_cluster_backup_secrets};
 pub use backup::sources::has_data;

@@ -46,6 +46,13 @@ pub(super) fn execute(world: &mut World, at: usize, step: &Step) -> Option<Comma
             hosts::inject(&world.hosts, kind, at, Duration::ZERO);
             world.faults.insert(at, kind);
         }
+        ["lose", "site"] if world.has_faults() => return None,
+        ["lose", "site"] => {
+            for at in world.members_of(site) {
+                hosts::inject(&world.hosts, FaultKind::PowerCut, at, Duration::ZERO);
+                world.faults.insert(at, FaultKind::PowerCut);
+            }
+        }
         // The predictions oracle waits for the failovers.
         ["lose", node] => {
             return execute(world, at, &Step::new(&step.place, NO_TENANT, &format!("fault power-cut {node}")));

@@ -55,7 +55,13 @@ fn loss_of_a_node_is_no_worse_than_predicted() {
         fra acme: machine update a --node none
         fra acme: protect set machine/a --copies 1 => may volume/*:copies_wanted
         fra acme: protect status a --check --wait --timeout 2m
-        fra -: lose n4";
+        fra -: lose n4
+        fra -: heal
+        ams -: tenant create acme --allow-egress @monitor
+        ams -: site invite fra --tenant acme --allow volumes
+        fra -: site link ams --token - --mutual < site.token
+        fra acme: standby create a --site ams --every 2s --wait --timeout 2m => has standby/a
+        fra -: lose site";
     let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
     let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/prediction"));
     assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");

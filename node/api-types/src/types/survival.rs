@@ -73,6 +73,9 @@ pub struct FailureCost {
     /// At most this many seconds of writes are lost. Absent if there is no bound.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_writes_seconds: Option<u64>,
+    /// Whether a machine restarts with an empty disk. The bound covers only its volumes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resets_disk: bool,
     /// The cause, such as `service shop-db: volume shop-data has no copy on another node`.
     pub reason: String,
     /// The node or zone whose loss costs most.
@@ -94,7 +97,8 @@ pub struct ProtectionGap {
     pub subject: String,
     /// The cause.
     pub reason: String,
-    /// The command that closes the gap. Words in capitals are placeholders.
+    /// The shell command that closes the gap, after any change that `reason` asks for. Words in capitals are
+    /// placeholders.
     pub command: String,
 }
 

@@ -116,20 +116,22 @@ fn check_failure(unit: &Survival) -> Option<String> {
 }
 
 fn lost_writes(cost: &FailureCost) -> String {
-    match (cost.impact, cost.lost_writes_seconds) {
-        (FailureImpact::Lost, _) => "all".to_owned(),
-        (_, None) => "no limit".to_owned(),
+    let bound = match (cost.impact, cost.lost_writes_seconds) {
+        (FailureImpact::Lost, _) => return "all".to_owned(),
+        (_, None) => return "no limit".to_owned(),
         (_, Some(0)) => "none".to_owned(),
         (_, Some(seconds @ ..=120)) => format!("up to {seconds}s"),
         // The format drops its smaller units, and a bound must not shrink.
         (_, Some(seconds @ ..=7_200)) => format!("up to {}m", seconds.div_ceil(60)),
         (_, Some(seconds)) => format!("up to {}h", seconds.div_ceil(3_600)),
-    }
+    };
+    if cost.resets_disk { format!("{bound} in volumes, empty disk") } else { bound }
 }
 
 fn cost_cell(cost: &FailureCost) -> String {
     match (cost.impact, cost.lost_writes_seconds) {
-        (FailureImpact::Lost, _) | (_, Some(0)) => cost.impact.to_string(),
+        (FailureImpact::Lost, _) => cost.impact.to_string(),
+        (_, Some(0)) if !cost.resets_disk => cost.impact.to_string(),
         (impact, _) => format!("{impact} ({})", lost_writes(cost)),
     }
 }
@@ -156,7 +158,8 @@ fn problem_lines(unit: &Survival, prefix: &str) -> String {
     }
     for store in &unit.retained_stores {
         lines.push(format!(
-            "store {store} has values that the other site replaced. Next: smartnode app kv list {store}"
+            "store {store} has values that the other site replaced. Next: smartnode --tenant {} app kv list {store}",
+            unit.tenant
         ));
     }
     for ProtectionGap { failure, subject, reason, command, .. } in &unit.gaps {
@@ -207,7 +210,10 @@ fn details(unit: &Survival, now_ms: u64) -> String {
         Some(vec![failure, cost.impact.to_string(), lost_writes(cost), cost.reason.clone()])
     };
     let rows: Vec<Vec<String>> = costs.into_iter().filter_map(row).collect();
-    let mut text = output::format_table(&["FAILURE", "EFFECT", "LOST WRITES", "REASON"], &rows) + "\n";
+    let mut text = match unit.is_standby {
+        true => format!("{}\nThe status at the primary shows the cost of failures.\n\n", unit.node.reason),
+        false => output::format_table(&["FAILURE", "EFFECT", "LOST WRITES", "REASON"], &rows) + "\n",
+    };
     let results =
         [("backup", &unit.backup), ("backup drill", &unit.backup_drill), ("standby drill", &unit.standby_drill)];
     for (label, result) in results {
@@ -226,7 +232,7 @@ fn failover_gaps(unit: &Survival) -> impl Iterator<Item = &ProtectionGap> {
 fn failover_lines<'a>(gaps: impl Iterator<Item = &'a ProtectionGap>) -> Vec<String> {
     let mut groups: Vec<(&ProtectionGap, Vec<&str>)> = Vec::new();
     for gap in gaps {
-        match groups.iter_mut().find(|(first, _)| first.command == gap.command) {
+        match groups.iter_mut().find(|(first, _)| first.command == gap.command && first.code == gap.code) {
             Some((_, subjects)) if subjects.contains(&gap.subject.as_str()) => {}
             Some((_, subjects)) => subjects.push(&gap.subject),
             None => groups.push((gap, vec![&gap.subject])),
@@ -274,9 +280,10 @@ pub(crate) fn risk_lines(report: &SurvivalReport, tenant: &str) -> String {
         text.extend(failover_lines(failover_gaps(unit)).iter().map(|line| format!("{owner}{line}\n")));
     }
     if let more @ 1.. = report.at_risk.saturating_sub(report.items.len() as u64) {
-        text.push_str(&format!("{more} more cannot fail over. Next: smartnode protect status\n"));
+        let flag = if report.items.iter().any(|unit| unit.tenant != tenant) { " --all-tenants" } else { "" };
+        text.push_str(&format!("{more} more cannot fail over. Next: smartnode protect status{flag}\n"));
     }
-    text.replace(&format!("smartnode --tenant {tenant} "), "smartnode ")
+    localize(&text, tenant)
 }
 
 #[cfg(test)]
@@ -319,6 +326,8 @@ mod tests {
         let cells = [Some(0), Some(60), Some(121), Some(86_401), None].map(cell);
         let expected = ["", " (up to 60s)", " (up to 3m)", " (up to 25h)", " (no limit)"];
         assert_eq!(cells, expected.map(|bound| format!("restart{bound}")));
+        let lone = FailureCost { lost_writes_seconds: Some(60), resets_disk: true, ..FailureCost::default() };
+        assert_eq!(lost_writes(&lone), "up to 60s in volumes, empty disk");
     }
 
     #[test]

@@ -11,9 +11,9 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops::{self, SurvivalQuery};
 use smartnode_api_types::types::{Survival, SurvivalReport};
 
-use super::findings::ADD_NODE;
 use super::observe::Observer;
 use super::prediction::{node_findings, predict};
+use super::remedies::is_for_operators;
 use crate::handle::Protect;
 
 /// Maximum units in a response.
@@ -46,7 +46,7 @@ impl Selection {
 /// Replaces the commands that the caller may not run.
 fn for_caller(mut survival: Survival, caller: &Caller) -> Survival {
     if matches!(caller.rights, Rights::Tenant(_)) {
-        let for_operators = survival.gaps.iter_mut().filter(|gap| gap.command == ADD_NODE);
+        let for_operators = survival.gaps.iter_mut().filter(|gap| is_for_operators(&gap.command));
         for_operators.for_each(|gap| gap.command = "contact an operator".to_owned());
     }
     survival

@@ -1,9 +1,10 @@
 //! The inputs of a prediction.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::NodeId;
 use fabric::model::{MachineRecord, Name, VolumeRecord};
+use raft_store::command::Phase;
 use raft_store::policies::protection::Protection;
 use raft_store::policies::units::{Members, Unit};
 use raft_store::state::State;
@@ -11,6 +12,7 @@ use smartnode_api_types::types::{Standby, UnitStandby};
 use smartnode_cluster::Health;
 use smartnode_scheduler::{FailoverForecast, Outage};
 
+use super::directories::Directories;
 use crate::outcomes::Outcome;
 
 /// The members of the Raft group.
@@ -28,6 +30,11 @@ pub(super) struct ClusterFacts {
     pub health: Health,
     pub consensus: Consensus,
     pub now_ms: u64,
+    pub directories: Directories,
+    /// Only the nodes that are down already.
+    pub current_outage: Outage,
+    /// The services and machines whose primary is at another site, by tenant.
+    standby_workloads: BTreeMap<Name, BTreeSet<Name>>,
     pub node_outages: BTreeMap<NodeId, Outage>,
     /// Nodes without a zone form one zone. Empty if no node has a zone.
     pub zone_outages: BTreeMap<String, Outage>,
@@ -42,16 +49,43 @@ impl ClusterFacts {
             nodes.values().for_each(|node| zones.entry(node.zone.clone()).or_default().push(node.id));
         }
         let zone_outages = zones.into_iter().map(|(zone, nodes)| (zone, forecast.outage(nodes))).collect();
-        ClusterFacts { forecast, health, consensus, now_ms, node_outages, zone_outages }
+        let mut standby_workloads = BTreeMap::<Name, BTreeSet<Name>>::new();
+        for group in forecast.state().site_groups().filter(|it| it.value.ownership.phase != Phase::Primary) {
+            let Some(tenant) = group.key.tenant.clone() else { continue };
+            standby_workloads.entry(tenant).or_default().extend(group.value.machines.iter().cloned());
+        }
+        let (current_outage, directories) = (forecast.outage([]), Directories::default());
+        ClusterFacts {
+            forecast,
+            health,
+            consensus,
+            now_ms,
+            directories,
+            current_outage,
+            standby_workloads,
+            node_outages,
+            zone_outages,
+        }
     }
 
     pub(super) fn state(&self) -> &State {
         self.forecast.state()
     }
 
-    pub(super) fn has_quorum(&self, outage: &Outage) -> bool {
+    pub(super) fn with_directories(self, directories: Directories) -> Self {
+        ClusterFacts { directories, ..self }
+    }
+
+    /// The number of additional voters with which the quorum would survive an outage.
+    pub(super) fn missing_voters(&self, outage: &Outage) -> usize {
         let voters = &self.consensus.voters;
-        2 * voters.iter().filter(|node| !outage.has_lost(**node)).count() > voters.len()
+        (2 * voters.iter().filter(|node| outage.has_lost(**node)).count() + 1).saturating_sub(voters.len())
+    }
+
+    /// Like [`State::is_standby`], without a scan of the tenant's standbys.
+    pub(super) fn is_standby(&self, machine: &MachineRecord) -> bool {
+        let name = self.state().service_of(machine.id).map_or(&machine.name, |service| &service.name);
+        self.standby_workloads.get(&machine.tenant).is_some_and(|names| names.contains(name))
     }
 }
 
@@ -83,7 +117,8 @@ impl<'a> UnitFacts<'a> {
     /// Whether the unit runs at another site.
     pub(super) fn is_standby(&self) -> bool {
         let (state, machines) = (self.state(), &self.members.machines);
-        state.is_unit_standby(self.unit) || (!machines.is_empty() && machines.iter().all(|it| state.is_standby(it)))
+        state.is_unit_standby(self.unit)
+            || (!machines.is_empty() && machines.iter().all(|it| self.cluster.is_standby(it)))
     }
 
     /// The volumes with data that this site owns. An external volume counts only if a machine writes to it.
@@ -117,7 +152,7 @@ impl<'a> UnitFacts<'a> {
     /// Names a volume's user, since users know their services better than their volumes.
     pub(super) fn volume_subject(&self, volume: &VolumeRecord) -> String {
         let users = self.state().users_of(volume);
-        let own = users.into_iter().find(|user| self.members.machines.iter().any(|it| it.id == user.id));
+        let own = users.into_iter().find(|user| self.state().unit_of_machine(user).as_ref() == Some(self.unit));
         let (kind, name) = own.map_or(("volume", &volume.name), |user| self.workload_of(user));
         format!("{kind} {name}")
     }

@@ -2,8 +2,6 @@
 
 use smartnode_api_types::types::{FailureCost, FailureImpact, FailureKind, ProtectionGap};
 
-/// The remedy for too few nodes, which only operators can run.
-pub(super) const ADD_NODE: &str = "smartnode token create";
 /// Maximum gaps per unit.
 const GAPS_MAX: usize = 20;
 
@@ -20,6 +18,8 @@ pub(super) struct Finding {
     pub impact: FailureImpact,
     /// `None` if the loss has no bound.
     pub lost_ms: Option<u64>,
+    /// Whether a machine restarts with an empty disk, which `lost_ms` does not cover.
+    pub resets_disk: bool,
     pub subject: String,
     pub reason: String,
     pub remedy: Option<Remedy>,
@@ -29,11 +29,20 @@ impl Finding {
     /// A finding that loses no write, unless its impact is the loss of data.
     pub(super) fn new(impact: FailureImpact, subject: String, reason: impl Into<String>) -> Self {
         let lost_ms = (impact != FailureImpact::Lost).then_some(0);
-        Finding { impact, lost_ms, subject, reason: reason.into(), remedy: None }
+        Finding { impact, lost_ms, resets_disk: false, subject, reason: reason.into(), remedy: None }
     }
 
     pub(super) fn losing(self, lost_ms: Option<u64>) -> Self {
         Finding { lost_ms, ..self }
+    }
+
+    pub(super) fn because(self, reason: impl Into<String>) -> Self {
+        Finding { reason: reason.into(), ..self }
+    }
+
+    /// Appends a clause to the reason.
+    pub(super) fn noting(self, clause: &str) -> Self {
+        Finding { reason: format!("{}; {clause}", self.reason), ..self }
     }
 
     pub(super) fn closed_by(self, code: &'static str, command: impl Into<String>) -> Self {
@@ -61,6 +70,7 @@ impl Findings {
         FailureCost {
             impact: worst.map(|(_, finding)| finding.impact).unwrap_or_default(),
             lost_writes_seconds: lost_ms.map(|ms| ms.div_ceil(1000)),
+            resets_disk: self.0.iter().any(|(_, finding)| finding.resets_disk),
             reason: worst
                 .map_or("no service is interrupted".into(), |(_, it)| format!("{}: {}", it.subject, it.reason)),
             worst: worst.and_then(|(lost, _)| lost.as_deref()).map(Into::into),

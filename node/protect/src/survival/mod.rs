@@ -7,10 +7,13 @@
 //! |---|---|
 //! | the loss of a node or zone, according to the scheduler | `outages` |
 //! | backups and standbys; the loss of the site, and deletions | `recovery` |
+//! | the nodes that store backup directories | `directories` |
+//! | the commands that close the gaps | `remedies` |
 //! | the worst case of each kind of failure, and the gaps | `findings`, `prediction` |
 //! | declarations that do not hold, and their alerts | `violations`, `monitor` |
 
 mod api;
+mod directories;
 mod facts;
 mod findings;
 mod monitor;
@@ -18,6 +21,7 @@ mod observe;
 mod outages;
 mod prediction;
 mod recovery;
+mod remedies;
 #[cfg(test)]
 mod tests;
 mod violations;

@@ -1,15 +1,16 @@
-//! Collects the facts for predictions. A healthy cluster needs no RPC for them, and none needs a quorum.
+//! Collects the facts for predictions. None of them needs a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::NodeId;
-use fabric::model::{Name, Role, VolumeRecord};
+use fabric::model::{Name, Role};
 use raft_store::policies::units::{Members, Unit};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::Standby;
 use smartnode_cluster::Health;
 
+use super::directories::Directories;
 use super::facts::{ClusterFacts, Consensus, UnitFacts, UnitRecords};
 use crate::handle::Protect;
 use crate::outcomes::Activity;
@@ -18,7 +19,8 @@ use crate::outcomes::Activity;
 pub(super) struct Observer<'a> {
     protect: &'a Protect,
     cluster: &'a ClusterFacts,
-    standbys: BTreeMap<Name, Vec<Standby>>,
+    /// By tenant and volume.
+    standbys: BTreeMap<Name, BTreeMap<String, Standby>>,
     /// Whether to read the results of backups and drills that no declaration asks for.
     reads_all_outcomes: bool,
 }
@@ -40,9 +42,13 @@ impl Protect {
             *node == cluster.me() || supplements.condition(*node).is_some_and(|it| !it.volumes.is_empty())
         };
         let primaries: BTreeSet<NodeId> = health.active.iter().copied().filter(may_lag).collect();
-        let stale_copies = self.parts.volumes.degraded_on(primaries).await.stale_copies;
-        let forecast = self.parts.scheduler.forecast(stale_copies);
-        Ok(ClusterFacts::new(forecast, health, consensus, cluster.ledger().now_ms()))
+        let (degraded, image_holders, directories) = tokio::join!(
+            self.parts.volumes.degraded_on(primaries),
+            self.parts.images.holders_beyond_gossip(),
+            Directories::observe(cluster, &consensus.store_replicas),
+        );
+        let forecast = self.parts.scheduler.forecast(degraded.stale_copies, image_holders);
+        Ok(ClusterFacts::new(forecast, health, consensus, cluster.ledger().now_ms()).with_directories(directories))
     }
 }
 
@@ -74,15 +80,12 @@ impl<'a> Observer<'a> {
         if members.volumes.iter().any(|volume| volume.options.site.is_some()) {
             if !self.standbys.contains_key(&unit.tenant) {
                 let standbys = protect.parts.sites.standbys(&unit.tenant).await;
-                self.standbys.insert(unit.tenant.clone(), standbys);
+                let by_volume = standbys.iter().flat_map(|it| it.volumes.iter().map(|name| (name.clone(), it.clone())));
+                self.standbys.insert(unit.tenant.clone(), by_volume.collect());
             }
-            let own = self.standbys[&unit.tenant].iter().filter(|standby| has_any_volume(standby, &members.volumes));
+            let own = members.volumes.iter().filter_map(|volume| self.standbys[&unit.tenant].get(volume.name.as_str()));
             records.volume_standbys = own.cloned().collect();
         }
         UnitFacts { cluster: self.cluster, unit, members, protection, records }
     }
-}
-
-fn has_any_volume(standby: &Standby, volumes: &[&VolumeRecord]) -> bool {
-    standby.volumes.iter().any(|name| volumes.iter().any(|volume| volume.name.as_str() == name))
 }

@@ -1,7 +1,9 @@
 //! Combines the findings of all failures into a unit's prediction.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use fabric::human;
 use smartnode_api_types::types::{FailureCost, FailureKind, ProtectionResult, Survival};
 
 use super::facts::UnitFacts;
@@ -13,8 +15,11 @@ use crate::outcomes::Outcome;
 
 /// The findings for the loss of each single node.
 pub(super) fn node_findings(facts: &UnitFacts<'_>) -> Findings {
+    if facts.is_standby() {
+        return Findings::default();
+    }
     let (exposure, mut findings) = (Exposure::of(facts), Findings::default());
-    for node in exposure.nodes().into_iter().filter(|_| !facts.is_standby()) {
+    for node in exposure.nodes() {
         let Some(outage) = facts.cluster.node_outages.get(&node) else { continue };
         findings.add(Some(&facts.state().name_of(node)), exposure.findings(outage));
     }
@@ -29,6 +34,18 @@ fn zone_findings(facts: &UnitFacts<'_>) -> Findings {
         findings.add(Some(zone).filter(|zone| !zone.is_empty()), exposure.findings(outage));
     }
     findings
+}
+
+/// The state of the standby that this site has.
+fn standby_reason(facts: &UnitFacts<'_>) -> String {
+    let (whole, parts) = (facts.records.standby.as_ref(), &facts.records.volume_standbys);
+    let Some(site) = whole.map(|it| &it.site).or(parts.first().map(|it| &it.site)) else {
+        return "this site has the standby".to_owned();
+    };
+    let oldest_part_ms = || parts.iter().try_fold(0, |oldest: u64, part| Some(oldest.max(part.age_ms?)));
+    let age = whole.map_or_else(oldest_part_ms, |it| it.age_ms).map(Duration::from_millis);
+    let age = age.map_or("not complete yet".to_owned(), |age| format!("{} old", human::duration(age)));
+    format!("this site has the standby, which is {age}; the primary is at {site}")
 }
 
 fn result_view(outcome: &Outcome) -> Option<ProtectionResult> {
@@ -57,7 +74,7 @@ pub(super) fn predict(facts: &UnitFacts<'_>, nodes: Findings, with_zones: bool) 
         ..Survival::default()
     };
     if facts.is_standby() {
-        let reason = "this site has the standby; see the status at the primary".to_owned();
+        let reason = standby_reason(facts);
         let cost = FailureCost { lost_writes_seconds: Some(0), reason, ..FailureCost::default() };
         return Survival { is_standby: true, node: cost.clone(), site: cost.clone(), deletion: cost, ..survival };
     }

@@ -1,11 +1,11 @@
 //! Predictions for a cluster of three voters. The machine `m1` is on `n1`, and is the unit under test.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::model::{
-    Capacity, ExternalSource, LeaseWaiver, MAX_LOSS_LEVEL, MachineRecord, MaxLoss, NodeRecord, OnLoss, Role,
-    SERVICE_LABEL, VolumeRecord,
+    BackupPlan, Capacity, ExternalSource, LeaseWaiver, MAX_LOSS_LEVEL, MachineRecord, MaxLoss, NodeRecord, OnLoss,
+    Role, SERVICE_LABEL, VolumeRecord,
 };
 use fabric::{NodeId, VolumeId};
 use raft_store::command::{Policy, PolicyKey, PolicyStatus};
@@ -17,6 +17,7 @@ use smartnode_api_types::types::{FailureKind, Standby, Survival};
 use smartnode_cluster::{Health, fixtures};
 use smartnode_scheduler::FailoverForecast;
 
+use super::directories::Directories;
 use super::facts::{ClusterFacts, Consensus, UnitFacts, UnitRecords};
 use super::monitor::{Check, Monitor};
 use super::prediction::{node_findings, predict};
@@ -47,6 +48,8 @@ struct Scene {
     image_holders: Vec<NodeId>,
     stale_copies: BTreeSet<(VolumeId, NodeId)>,
     records: UnitRecords,
+    /// The node that stores `/backups`.
+    backup_host: Option<NodeId>,
 }
 
 impl Scene {
@@ -66,6 +69,7 @@ impl Scene {
             image_holders: all,
             stale_copies: BTreeSet::new(),
             records: UnitRecords::default(),
+            backup_host: None,
         }
     }
 
@@ -104,7 +108,9 @@ impl Scene {
         state.rebuild_index();
         let forecast = FailoverForecast::for_tests(state, self.image_holders.clone(), self.stale_copies.clone());
         let health = Health { active: [N1, N2, N3].into(), unready: Vec::new() };
-        let (cluster, unit) = (ClusterFacts::new(forecast, health, self.consensus.clone(), 1_000_000), unit());
+        let hosts = BTreeMap::from([("/backups".to_owned(), BTreeMap::from([(N1, self.backup_host)]))]);
+        let cluster = ClusterFacts::new(forecast, health, self.consensus.clone(), 1_000_000);
+        let (cluster, unit) = (cluster.with_directories(Directories { hosts, leaders: vec![N1] }), unit());
         let (members, protection) = (cluster.state().unit_members(&unit), cluster.state().effective_protection(&unit));
         let facts =
             UnitFacts { cluster: &cluster, unit: &unit, members: &members, protection, records: self.records.clone() };
@@ -146,6 +152,43 @@ fn files_of_a_lone_machine_have_no_bound_or_are_lost() {
 }
 
 #[test]
+fn volumes_of_a_lone_machine_have_a_bound_apart_from_its_disk() {
+    let mut scene = Scene::with_volume(&[N2]);
+    scene.machine.spec.labels.clear();
+    let node = scene.expect(Restart, None).node;
+    assert_eq!((node.lost_writes_seconds, node.resets_disk), (Some(60), true));
+}
+
+#[test]
+fn backup_directory_counts_only_if_its_host_remains() {
+    let mut scene = Scene::with_volume(&[]);
+    let plan = BackupPlan::new("/backups".into(), 60_000, 1, Vec::new());
+    scene.volume().backup = Some(BackupPlan { last_ms: Some(990_000), ..plan }.into());
+    for (host, node, site) in [(Some(N1), Lost, Lost), (Some(N2), Manual, Lost), (None, Manual, Manual)] {
+        scene.backup_host = host;
+        let survival = scene.expect(node, Some("no-copy"));
+        assert_eq!((survival.site.impact, survival.deletion.impact), (site, Manual));
+        assert_eq!(survival.gaps.iter().any(|gap| gap.code == "local-backup"), site == Lost, "{survival:#?}");
+    }
+}
+
+#[test]
+fn command_removes_the_cause_of_its_gap() {
+    let command = |change: &dyn Fn(&mut Scene)| {
+        let mut scene = Scene::new();
+        change(&mut scene);
+        scene.predict().gaps.remove(0).command
+    };
+    let constrained = command(&|scene| scene.machine.spec.options.constraints = vec!["zone==nowhere".into()]);
+    assert_eq!(constrained, "smartnode --tenant default machine update m1 --constraint none");
+    let cordoned = command(&|scene| [N2, N3].into_iter().for_each(|id| scene.node(id).cordoned = true));
+    assert_eq!(cordoned, "smartnode node uncordon n2");
+    let one_voter = command(&|scene| scene.consensus.voters = vec![N1]);
+    assert_eq!(one_voter, "smartnode token create --uses 2");
+    assert!(command(&|scene| scene.image_holders = vec![N1]).contains(" image prefetch "));
+}
+
+#[test]
 fn volume_without_a_copy_is_lost_unless_a_standby_has_it() {
     let mut scene = Scene::with_volume(&[]);
     let survival = scene.expect(Lost, Some("no-copy"));
@@ -157,7 +200,7 @@ fn volume_without_a_copy_is_lost_unless_a_standby_has_it() {
     assert_eq!((survival.site.impact, survival.site.lost_writes_seconds), (Manual, Some(12)));
     assert_eq!(survival.deletion.impact, Lost, "a standby repeats the deletion");
     scene.records.volume_standbys[0].problem = Some("behind".into());
-    scene.expect(Lost, Some("no-copy"));
+    assert!(scene.expect(Lost, Some("no-copy")).gaps.iter().any(|gap| gap.code == "standby-pending"));
 }
 
 #[test]

@@ -49,7 +49,7 @@ fn copy_violation(facts: &UnitFacts<'_>, node: &FailureCost) -> Option<Violation
     state.protection_source(unit).filter(|key| key.tenant.is_some())?;
     let promised =
         |volume: &VolumeRecord| state.copy_goal(unit, volume).filter(|it| it.is_promised).map(|it| it.copies);
-    let (volumes, now) = (facts.data_volumes(), facts.cluster.forecast.outage([]));
+    let (volumes, now) = (facts.data_volumes(), &facts.cluster.current_outage);
     let shortage = volumes.iter().find_map(|volume| {
         let holders = state.nodes_with_good_copy(volume).into_iter().filter(|node| !now.has_lost(*node));
         let (copies, wanted) = (holders.count().saturating_sub(1), promised(volume)? as usize);

@@ -4,16 +4,16 @@
 //! Nodes that are down already count as lost.
 
 mod capacity;
+mod nodes;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use fabric::limits::{LEASE_TTL, PLACE_CANDIDATES_MAX};
-use fabric::model::{Desired, ExternalSource, MachineRecord, Name, OnLoss, VolumeRecord};
+use fabric::model::{Capacity, Desired, ExternalSource, MachineRecord, Name, OnLoss, VolumeRecord};
 use fabric::{Digest, NodeId, VolumeId};
 use raft_store::state::{PlacementGroup, State};
-use smartnode_cluster::GOSSIPED_IMAGES_MAX;
 
 use self::capacity::{Amount, Contest, Demand};
 use crate::placement::inventory::BatchInventory;
@@ -35,13 +35,25 @@ pub enum Obstacle {
     NoLease(Name),
     /// No remaining node with the machine's volumes accepts machines of its tenant.
     NoNode,
-    Constraints,
+    /// A node could take over if it accepted new machines.
+    Cordoned(NodeId),
+    /// A node would meet the constraints if an operator approved its zone and labels.
+    Unapproved(NodeId),
+    Constraints(Name),
+    /// The image has no variant for the remaining nodes.
+    Architecture(Name),
+    /// No remaining node is on the LAN of an attached network.
+    Lan,
+    /// No remaining node can run the virtual machine.
+    Hypervisor,
     Capacity,
     /// No remaining node has the image.
-    Image,
+    Image(Name),
     /// The ledger would refuse the takeover, as during a move.
     Refused,
 }
+
+type ImageHolders = BTreeMap<Digest, BTreeSet<NodeId>>;
 
 /// One observation of the cluster, for any number of outages.
 pub struct FailoverForecast {
@@ -49,23 +61,30 @@ pub struct FailoverForecast {
     state: Arc<State>,
     /// The live nodes, most free memory first.
     live: Vec<NodeId>,
-    down: BTreeSet<NodeId>,
-    image_holders: BTreeMap<Digest, Vec<NodeId>>,
-    /// Nodes whose gossiped image list is cut off. They are assumed to have every image.
-    unlisted_holders: Vec<NodeId>,
+    /// The free capacity of each live node.
+    free: BTreeMap<NodeId, Capacity>,
+    down: Arc<BTreeSet<NodeId>>,
+    image_holders: ImageHolders,
     stale_copies: BTreeSet<(VolumeId, NodeId)>,
+    /// The machines that need a node already, and so compete in every outage.
+    waiting: OnceLock<Competition>,
+    /// The live nodes that meet a list of constraints.
+    matching: Mutex<BTreeMap<Vec<String>, Arc<Vec<NodeId>>>>,
 }
 
 /// A set of lost nodes.
 #[derive(Debug)]
 pub struct Outage {
+    /// Without those that are down already.
     lost: BTreeSet<NodeId>,
+    down: Arc<BTreeSet<NodeId>>,
+    /// The machines of `lost`.
     competition: OnceLock<Competition>,
 }
 
 impl Outage {
     pub fn has_lost(&self, node: NodeId) -> bool {
-        self.lost.contains(&node)
+        self.lost.contains(&node) || self.down.contains(&node)
     }
 }
 
@@ -80,37 +99,43 @@ struct Competition {
 }
 
 impl Scheduler {
-    /// `stale_copies` are too old for an automatic failover.
-    pub fn forecast(&self, stale_copies: BTreeSet<(VolumeId, NodeId)>) -> FailoverForecast {
-        FailoverForecast::new(BatchInventory::observe(&*self.cluster), stale_copies)
+    /// `stale_copies` are too old for an automatic failover. `image_holders` adds to those that gossip lists.
+    pub fn forecast(
+        &self,
+        stale_copies: BTreeSet<(VolumeId, NodeId)>,
+        image_holders: BTreeMap<Digest, BTreeSet<NodeId>>,
+    ) -> FailoverForecast {
+        FailoverForecast::new(BatchInventory::observe(&*self.cluster), stale_copies, image_holders)
     }
 }
 
 impl FailoverForecast {
-    fn new(batch: BatchInventory, stale_copies: BTreeSet<(VolumeId, NodeId)>) -> Self {
-        let (mut live, mut down) = (Vec::new(), BTreeSet::new());
-        let (mut image_holders, mut unlisted_holders) = (BTreeMap::<Digest, Vec<NodeId>>::new(), Vec::new());
+    fn new(batch: BatchInventory, stale_copies: BTreeSet<(VolumeId, NodeId)>, mut image_holders: ImageHolders) -> Self {
+        let (mut free, mut down) = (BTreeMap::new(), BTreeSet::new());
         for (node, reported) in batch.observed_nodes() {
             if !node.alive {
                 down.insert(node.id);
                 continue;
             }
-            live.push((Reverse(node.free.memory_bytes), node.id));
-            let Some(reported) = reported else { continue };
-            reported.images.iter().for_each(|image| image_holders.entry(*image).or_default().push(node.id));
-            unlisted_holders.extend((reported.images.len() >= GOSSIPED_IMAGES_MAX).then_some(node.id));
+            free.insert(node.id, node.free);
+            for image in reported.into_iter().flat_map(|reported| &reported.images) {
+                image_holders.entry(*image).or_default().insert(node.id);
+            }
         }
-        live.sort();
-        let (state, live) = (batch.state(), live.into_iter().map(|(_, node)| node).collect());
+        let (state, mut live) = (batch.state(), Vec::from_iter(free.keys().copied()));
+        live.sort_by_cached_key(|node| Reverse(free[node].memory_bytes));
         down.extend(state.nodes_with_machines().filter(|node| !state.nodes.contains_key(node)));
-        FailoverForecast { batch, state, live, down, image_holders, unlisted_holders, stale_copies }
+        let (down, waiting, matching) = (Arc::new(down), OnceLock::new(), Mutex::default());
+        FailoverForecast { batch, state, live, free, down, image_holders, stale_copies, waiting, matching }
     }
 
     /// A forecast in which every node is up, and only `image_holders` have images.
     #[cfg(any(test, feature = "fixtures"))]
     pub fn for_tests(state: State, image_holders: Vec<NodeId>, stale_copies: BTreeSet<(VolumeId, NodeId)>) -> Self {
+        let holders = BTreeSet::from_iter(image_holders);
+        let image_holders = state.machines.values().map(|machine| (machine.image, holders.clone())).collect();
         let batch = BatchInventory::new(state, 0, &Default::default(), &Default::default(), &|_| true);
-        FailoverForecast { unlisted_holders: image_holders, ..Self::new(batch, stale_copies) }
+        Self::new(batch, stale_copies, image_holders)
     }
 
     pub fn state(&self) -> &State {
@@ -123,21 +148,41 @@ impl FailoverForecast {
 
     /// The loss of `nodes`, and of those that are down now.
     pub fn outage(&self, nodes: impl IntoIterator<Item = NodeId>) -> Outage {
-        Outage { lost: nodes.into_iter().chain(self.down.iter().copied()).collect(), competition: OnceLock::new() }
+        let lost = nodes.into_iter().filter(|node| !self.down.contains(node)).collect();
+        Outage { lost, down: self.down.clone(), competition: OnceLock::new() }
     }
 
     /// Whether the copy on `node` is sure to be within the maximum loss, which also covers the primary's lease.
     pub fn is_copy_recent(&self, volume: &VolumeRecord, node: NodeId) -> bool {
+        Self::allows_one_interval(volume) && !self.stale_copies.contains(&(volume.id, node))
+    }
+
+    /// Whether a copy that is synced on time is within the maximum loss.
+    pub fn allows_one_interval(volume: &VolumeRecord) -> bool {
         let least_ms = volume.interval_ms.saturating_add(LEASE_TTL.as_millis() as u64);
-        volume.max_loss_ms().is_none_or(|max_ms| max_ms >= least_ms) && !self.stale_copies.contains(&(volume.id, node))
+        volume.max_loss_ms().is_none_or(|max_ms| max_ms >= least_ms)
     }
 
     /// Why a machine on a lost node would stay down; `None` if it is sure to get another node. Assumes a quorum.
     pub fn obstacle(&self, outage: &Outage, machine: &MachineRecord) -> Option<Obstacle> {
         let group = self.state.scheduling_group(machine);
-        self.nodes_with_data(outage, &group)
-            .and_then(|holders| self.check_placement(outage, machine, &group, holders.as_deref().unwrap_or(&self.live)))
-            .err()
+        match self.nodes_with_data(outage, &group) {
+            Ok(holders) => self.check_placement(outage, machine, &group, holders.as_deref()).err(),
+            // Copies go only to nodes that could run the machine.
+            Err(no_copy @ Obstacle::NoCopy(_)) => self.node_obstacle(outage, machine, &group).or(Some(no_copy)),
+            Err(obstacle) => Some(obstacle),
+        }
+    }
+
+    /// Why a machine without a node waits; `None` if a node could run it now.
+    pub fn wait_cause(&self, machine: &MachineRecord) -> Option<Obstacle> {
+        let (now, group) = (self.outage([]), self.state.scheduling_group(machine));
+        match self.nodes_with_data(&now, &group) {
+            Ok(Some(holders)) => Some(self.explain(&now, machine, &group, Some(&holders))),
+            // A machine without a node has no disk to wait for.
+            Ok(None) | Err(Obstacle::WaitsForDisk(_)) => self.node_obstacle(&now, machine, &group),
+            Err(obstacle) => Some(obstacle),
+        }
     }
 
     /// The remaining nodes that can provide the group's volumes; `None` if any node can.
@@ -175,12 +220,18 @@ impl FailoverForecast {
         }
     }
 
-    fn competition(&self, outage: &Outage) -> Competition {
+    fn waiting(&self) -> &Competition {
+        self.waiting.get_or_init(|| {
+            let displaced = self.down.iter().flat_map(|node| self.state.machines_on(*node));
+            // A machine with a wait reason fits nowhere even now.
+            let pending = self.state.unplaced().filter(|machine| machine.wait_reason.is_none());
+            self.competition(&self.outage([]), displaced.chain(pending).collect())
+        })
+    }
+
+    fn competition(&self, outage: &Outage, machines: Vec<&MachineRecord>) -> Competition {
         let (state, mut competition, mut seen) = (&*self.state, Competition::default(), BTreeSet::new());
-        let displaced = outage.lost.iter().flat_map(|node| state.machines_on(*node));
-        // A machine with a wait reason fits nowhere even now.
-        let pending = state.unplaced().filter(|machine| machine.wait_reason.is_none());
-        for machine in displaced.chain(pending).filter(|machine| machine.desired == Desired::Running) {
+        for machine in machines.into_iter().filter(|machine| machine.desired == Desired::Running) {
             let group = state.scheduling_group(machine);
             if !seen.insert(group.ids().into_iter().min()) {
                 continue;
@@ -211,44 +262,42 @@ impl FailoverForecast {
         outage: &Outage,
         machine: &MachineRecord,
         group: &PlacementGroup<'_>,
-        nodes: &[NodeId],
+        holders: Option<&[NodeId]>,
     ) -> Result<(), Obstacle> {
-        let (spec, competition) = (group.spec(), outage.competition.get_or_init(|| self.competition(outage)));
-        let mut contest = Contest::new(Amount::needed_by(&spec.resources), competition.all);
-        let (mut targets, mut obstacle) = (Vec::new(), Obstacle::NoNode);
+        let displaced = || outage.lost.iter().flat_map(|node| self.state.machines_on(*node)).collect();
+        let rivals = [self.waiting(), outage.competition.get_or_init(|| self.competition(outage, displaced()))];
+        let (spec, matching, mut targets) = (group.spec(), self.matching_nodes(group), Vec::new());
+        let mut contest = Contest::new(Amount::needed_by(&spec.resources), rivals[0].all.plus(rivals[1].all));
         let has_volumes = |node: &NodeId| group.missing_volume_reason(*node, |it| outage.has_lost(it)).is_none();
-        let remaining = nodes.iter().copied().filter(|node| !outage.has_lost(*node)).filter(has_volumes);
-        let is_safe = self.batch.any_candidate(machine, remaining, |node| {
-            if node.unschedulable.is_some() {
-                return false;
-            }
-            if node.mismatch.is_none() {
-                obstacle = Obstacle::Capacity;
-            } else if obstacle == Obstacle::NoNode {
-                obstacle = Obstacle::Constraints;
-            }
+        let nodes = holders.unwrap_or(&matching).iter().copied().filter(|node| self.has_space(outage, *node, &spec));
+        let is_safe = self.batch.any_candidate(machine, nodes.filter(has_volumes), |node| {
             if rejection_reason(node, &spec).is_some() {
                 return false;
             }
             targets.push(node.id);
-            let local = competition.by_node.get(&node.id).copied().unwrap_or_default();
-            contest.add_node(Amount::of(node.free), competition.anywhere.plus(local))
+            let [waiting, displaced] =
+                rivals.map(|it| it.anywhere.plus(it.by_node.get(&node.id).copied().unwrap_or_default()));
+            contest.add_node(Amount::of(node.free), waiting.plus(displaced))
         });
-        if !is_safe && !contest.totals_suffice() {
-            return Err(obstacle);
+        if targets.is_empty() {
+            return Err(self.explain(outage, machine, group, holders));
         }
-        if !targets.iter().all(|node| self.keeps_images(outage, group, *node)) {
-            return Err(Obstacle::Image);
+        if !is_safe && !contest.totals_suffice() {
+            return Err(Obstacle::Capacity);
+        }
+        if let Some(image) = targets.iter().find_map(|node| self.lost_image(outage, group, *node)) {
+            return Err(Obstacle::Image(image));
         }
         targets.truncate(PLACE_CANDIDATES_MAX);
         self.state.takeover_wait_reason(machine, &targets, "").map_or(Ok(()), |_| Err(Obstacle::Refused))
     }
 
-    /// Whether `target` could still fetch the group's images.
-    fn keeps_images(&self, outage: &Outage, group: &PlacementGroup<'_>, target: NodeId) -> bool {
-        group.machines().iter().all(|member| {
+    /// An image of the group that `target` could no longer fetch.
+    fn lost_image(&self, outage: &Outage, group: &PlacementGroup<'_>, target: NodeId) -> Option<Name> {
+        let lacking = group.machines().iter().find(|member| {
             let holders = self.image_holders.get(&member.image_for(self.state.architecture_of(target)));
-            holders.into_iter().flatten().chain(&self.unlisted_holders).any(|node| !outage.has_lost(*node))
-        })
+            holders.into_iter().flatten().all(|node| outage.has_lost(*node))
+        });
+        lacking.map(|member| member.spec.image.clone())
     }
 }

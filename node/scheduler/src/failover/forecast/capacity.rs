@@ -54,6 +54,11 @@ impl Demand {
         self.count += 1;
         (self.total, self.largest) = (self.total.plus(need), self.largest.combine(need, u64::max));
     }
+
+    pub(super) fn plus(self, other: Demand) -> Demand {
+        let (total, largest) = (self.total.plus(other.total), self.largest.combine(other.largest, u64::max));
+        Demand { count: self.count + other.count, total, largest }
+    }
 }
 
 /// One machine against its rivals. Each of the three proofs is sufficient, and none is necessary.
