@@ -5,17 +5,21 @@
 //! tenant's own images, so that knowing a digest gives no access to another tenant's files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use fabric::human::with_causes;
 use fabric::{Digest, Refusal};
 
 use super::fetch::Pipe;
 use super::image::{ContentV1, Image};
-use super::limits::REQUEST_CHUNKS_MAX;
+use super::limits::{REQUEST_BYTES_MAX, REQUEST_CHUNKS_MAX};
 use super::manifest::ChunkRequestV1;
 use super::session::Session;
 use super::store::{FILE_OVERHEAD_BYTES, Store, StoreError};
 use crate::stream::{self, IDLE_TIMEOUT, StreamError, blocking, read_block, read_frame, read_record, write_block};
+
+/// The receiver flushes chunks between two requests, which can take minutes on a busy disk.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExchangeError {
@@ -37,7 +41,7 @@ pub(super) async fn send(store: &Store, digest: Digest, pipe: &mut Pipe) -> Resu
     stream::write_frame(&mut pipe.writer, &record).await?;
     loop {
         stream::flush(&mut pipe.writer).await?;
-        let request: ChunkRequestV1 = read_record(&mut pipe.reader, IDLE_TIMEOUT * 3).await?;
+        let request: ChunkRequestV1 = read_record(&mut pipe.reader, REQUEST_TIMEOUT).await?;
         if request.chunks.is_empty() {
             return Ok(());
         }
@@ -47,6 +51,22 @@ pub(super) async fn send(store: &Store, digest: Digest, pipe: &mut Pipe) -> Resu
             write_block(&mut pipe.writer, content.as_deref()).await?;
         }
     }
+}
+
+/// Splits chunks with their lengths into requests whose content fits in memory.
+fn batches(mut chunks: &[(Digest, usize)]) -> Vec<&[(Digest, usize)]> {
+    let mut found = Vec::new();
+    while !chunks.is_empty() {
+        let mut bytes = 0;
+        let has_space = |(_, length): &&(Digest, usize)| {
+            let before = bytes;
+            bytes += length;
+            before < REQUEST_BYTES_MAX
+        };
+        let count = chunks.iter().take(REQUEST_CHUNKS_MAX).take_while(has_space).count();
+        found.extend(chunks.split_off(..count));
+    }
+    found
 }
 
 /// Stores the chunks that are not `known`, and adds them to it.
@@ -60,17 +80,24 @@ async fn download(
         |(digest, length): &(Digest, usize)| !session.pin_and_check(digest, *length) || !known.contains(digest);
     let needed: Vec<(Digest, usize)> = chunks.into_iter().filter(is_needed).collect();
     session.store().check_space(needed.iter().map(|(_, length)| (length + FILE_OVERHEAD_BYTES) as u64).sum())?;
-    for batch in needed.chunks(REQUEST_CHUNKS_MAX) {
+    for batch in batches(&needed) {
         let request = ChunkRequestV1 { chunks: batch.iter().map(|(digest, _)| *digest).collect() };
         stream::write_record(&mut pipe.writer, &request).await?;
         stream::flush(&mut pipe.writer).await?;
+        // Reads the whole response first, since the sender would time out while a slow flush blocks the stream.
+        let mut received = Vec::with_capacity(batch.len());
         for &(digest, length) in batch {
             let content = read_block(&mut pipe.reader, &digest).await?.filter(|content| content.len() == length);
             let content =
                 content.ok_or_else(|| ExchangeError::Invalid(format!("chunk {} is missing", digest.short())))?;
-            session = blocking(move || session.put_verified(digest, &content).map(|()| session)).await??;
-            known.insert(digest);
+            received.push((digest, content));
         }
+        let store = move || {
+            let stored = received.iter().try_for_each(|(digest, content)| session.put_verified(*digest, content));
+            stored.map(|()| session)
+        };
+        session = blocking(store).await??;
+        known.extend(batch.iter().map(|(digest, _)| *digest));
     }
     Ok(blocking(move || session.commit().map(|()| session)).await??)
 }
@@ -101,4 +128,20 @@ pub(super) async fn receive(
     blocking(move || session.finish(&image)).await??;
     stream::write_record(&mut pipe.writer, &ChunkRequestV1 { chunks: Vec::new() }).await?;
     Ok(stream::flush(&mut pipe.writer).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_limited_by_bytes_and_by_count() {
+        let counts = |count: usize, length: usize| {
+            let chunks = vec![(Digest::of(b""), length); count];
+            batches(&chunks).iter().map(|batch| batch.len()).collect::<Vec<_>>()
+        };
+        assert!(counts(0, 1).is_empty());
+        assert_eq!(counts(REQUEST_CHUNKS_MAX + 1, 1), [REQUEST_CHUNKS_MAX, 1]);
+        assert_eq!(counts(9, REQUEST_BYTES_MAX / 4), [4, 4, 1]);
+    }
 }
