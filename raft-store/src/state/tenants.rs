@@ -187,6 +187,16 @@ impl State {
         self.check_usage(tenant, wanted).map_err(|refusal| refusal.hint(reason!(ReduceVolumeUsage)))
     }
 
+    /// Checks that the quotas leave space for further resources.
+    pub fn check_extra_usage(&self, tenant: &Name, extra: Usage) -> Result<(), Refusal> {
+        self.check_usage(tenant, |used| Usage {
+            cpu_millis: used.cpu_millis.saturating_add(extra.cpu_millis),
+            memory_bytes: used.memory_bytes.saturating_add(extra.memory_bytes),
+            machines: used.machines.saturating_add(extra.machines),
+            volume_bytes: used.volume_bytes.saturating_add(extra.volume_bytes),
+        })
+    }
+
     /// Checks a change against the quotas of a tenant and its ancestors. `apply_change` maps the current usage to the
     /// usage after the change.
     pub(super) fn check_usage(&self, tenant: &Name, apply_change: impl Fn(Usage) -> Usage) -> Result<(), Refusal> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use fabric::human;
-use smartnode_api_types::ops::{self, SurvivalQuery};
+use smartnode_api_types::ops::{self, ReadOptions, SurvivalQuery};
 use smartnode_api_types::types::{
     FailureCost, FailureImpact, FailureKind, ProtectionGap, ProtectionResult, Survival, SurvivalReport,
 };
@@ -45,7 +45,11 @@ pub(crate) async fn run(session: &mut Session, command: StatusCommand) -> Result
     let StatusCommand::Status(args) = command;
     let (waits, started) = (args.check && session.global.wait, tokio::time::Instant::now());
     let (report, problem) = loop {
-        let report = fetch(session, &args).await?;
+        let mut report = fetch(session, &args, false).await?;
+        // A failure is reported even without a quorum, but a node that is behind must not pass the check.
+        if args.check && report.items.iter().all(|unit| check_failure(unit).is_none()) {
+            report = fetch(session, &args, true).await?;
+        }
         let problem = report.items.iter().find_map(check_failure).filter(|_| args.check);
         if !waits || problem.is_none() || started.elapsed() >= session.global.timeout {
             break (report, problem);
@@ -79,15 +83,23 @@ pub(crate) async fn run(session: &mut Session, command: StatusCommand) -> Result
     }
 }
 
-async fn fetch(session: &mut Session, args: &SurvivalArgs) -> Result<SurvivalReport> {
+async fn fetch(session: &mut Session, args: &SurvivalArgs, is_linearizable: bool) -> Result<SurvivalReport> {
     let tenant = session.tenant().to_owned();
+    let consistency = is_linearizable.then_some("linearizable");
     Ok(match &args.unit {
         Some(unit) => {
-            let unit = session.client.call(ops::GetSurvival::at(&tenant, unit)).await?;
+            let call = ops::GetSurvival::at(&tenant, unit).with_each(ReadOptions::CONSISTENCY, consistency);
+            let unit = session.client.call(call).await?;
             SurvivalReport { total: 1, at_risk: u64::from(!unit.node.impact.is_automatic()), items: vec![unit] }
         }
-        None if args.all_tenants => session.client.call(ops::ListClusterSurvival::at()).await?,
-        None => session.client.call(ops::ListSurvival::at(&tenant)).await?,
+        None if args.all_tenants => {
+            let call = ops::ListClusterSurvival::at().with_each(ReadOptions::CONSISTENCY, consistency);
+            session.client.call(call).await?
+        }
+        None => {
+            let call = ops::ListSurvival::at(&tenant).with_each(ReadOptions::CONSISTENCY, consistency);
+            session.client.call(call).await?
+        }
     })
 }
 

@@ -193,6 +193,8 @@ impl Protect {
             }
         };
         self.check_no_drill(unit, None).await?;
+        let fits = self.read(|state| state.check_extra_usage(&unit.tenant, source.usage(state, &plan)));
+        fits.map_err(|it| Failure::from(it).hint("the clone counts towards the quota; free some of it, or raise it"))?;
         let record =
             Drill { unit: unit.clone(), operation: random, node: self.cluster.me(), resources: plan.resources() };
         let rehearsal = Write { dry_run: true, idempotency: None, if_revision: None, caller: write.caller.clone() };

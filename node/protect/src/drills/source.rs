@@ -6,7 +6,7 @@ use fabric::model::Name;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_store::policies::drills::is_clone_name;
 use raft_store::policies::units::Unit;
-use raft_store::state::State;
+use raft_store::state::{State, Usage};
 use smartnode_api_types::backend::{Caller, KvBackend, Result, Write};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
@@ -61,6 +61,24 @@ impl Source {
         match self {
             Source::Backup(backup) => &backup.definition,
             Source::Standby(definition, _) => definition,
+        }
+    }
+
+    /// The clone's share of the quotas, without its empty volumes.
+    pub(super) fn usage(&self, state: &State, plan: &Plan) -> Usage {
+        let definition = self.definition();
+        let size = |name: &String| match self {
+            Source::Backup(_) => {
+                Some(definition.volumes.iter().find(|it| it.settings.name == *name)?.settings.size_bytes)
+            }
+            Source::Standby(..) => Some(state.volume_by_name(&definition.unit.tenant, &name.parse().ok()?)?.size_bytes),
+        };
+        let machines = || plan.services.iter().map(|service| &service.spec.machine);
+        Usage {
+            cpu_millis: machines().map(|it| u64::from(it.cpu_millis)).sum(),
+            memory_bytes: machines().map(|it| it.memory_bytes).fold(0, u64::saturating_add),
+            machines: plan.services.len() as u32,
+            volume_bytes: plan.volumes.keys().filter_map(size).fold(0, u64::saturating_add),
         }
     }
 

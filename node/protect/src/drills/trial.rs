@@ -80,7 +80,12 @@ impl Protect {
             }
             self.publish_result(trial, self.summarize(trial, &result, started.elapsed()), progress).await;
         }
+        let last = progress.view();
         self.remove_clone(id, &record, was_interrupted, progress).await;
+        if result.is_err() {
+            // The error is reported with the phase in which it happened.
+            progress.set_phase(&last.phase, last.progress_permille);
+        }
         result.map(drop)
     }
 

@@ -253,14 +253,14 @@ impl<'a> Remedies<'a> {
         let (name, limit) = (&volume.name, volume.options.max_loss);
         let reason = format!("a failover of volume {name} could exceed its maximum loss ({limit}), and would wait");
         let finding = finding.because(reason).losing(None);
-        // Otherwise the copies are behind, and no limit is sure to cover that.
-        let is_too_low = !FailoverForecast::allows_one_interval(volume);
-        if self.is_project() {
-            let edit = if is_too_low { "raise its x-max-loss" } else { "set its x-max-loss to any" };
-            return self.edit_file(finding, "max-loss", edit);
+        if FailoverForecast::allows_one_interval(volume) {
+            return finding.noting("its copies are behind").closed_by("max-loss", self.wait());
         }
-        let (copies, wider) = (volume.desired_copies, if is_too_low { "default" } else { "any" });
-        finding.closed_by("max-loss", self.facts.command(&format!("volume copies {name} {copies} --max-loss {wider}")))
+        if self.is_project() {
+            return self.edit_file(finding, "max-loss", "raise its x-max-loss");
+        }
+        let widen = format!("volume copies {name} {} --max-loss default", volume.desired_copies);
+        finding.closed_by("max-loss", self.facts.command(&widen))
     }
 
     /// A target that the unit may use, if possible one that survives the site, and whether it does.
