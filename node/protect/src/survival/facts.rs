@@ -100,6 +100,12 @@ pub(super) struct UnitRecords {
     pub volume_standbys: Vec<Standby>,
 }
 
+/// Whether a unit has a key-value store.
+pub(super) fn has_store(members: &Members<'_>) -> bool {
+    let services = members.services.iter().map(|service| &service.spec.machine);
+    services.chain(members.machines.iter().map(|machine| &machine.spec)).any(|it| !it.options.kv.is_empty())
+}
+
 /// A unit in its cluster.
 pub(super) struct UnitFacts<'a> {
     pub cluster: &'a ClusterFacts,
@@ -132,11 +138,6 @@ impl<'a> UnitFacts<'a> {
             }
         };
         self.members.volumes.iter().copied().filter(has_data).collect()
-    }
-
-    pub(super) fn has_store(&self) -> bool {
-        let services = self.members.services.iter().map(|service| &service.spec.machine);
-        services.chain(self.members.machines.iter().map(|machine| &machine.spec)).any(|it| !it.options.kv.is_empty())
     }
 
     /// The kind and name of the service that a machine belongs to, or of the machine itself.

@@ -2,6 +2,8 @@
 
 use smartnode_api_types::types::{FailureCost, FailureImpact, FailureKind, ProtectionGap};
 
+use super::remedies::ADD_NODE;
+
 /// Maximum gaps per unit.
 const GAPS_MAX: usize = 20;
 
@@ -82,6 +84,8 @@ impl Findings {
         self.0.sort_by_key(|(_, finding)| std::cmp::Reverse(finding.impact));
         for (_, Finding { impact, subject, reason, remedy, .. }) in self.0 {
             let Some(Remedy { code, command }) = remedy else { continue };
+            let needs_zone = failure == FailureKind::Zone && command.starts_with(ADD_NODE);
+            let reason = if needs_zone { format!("{reason}; add nodes in another zone") } else { reason };
             let is_known = |gap: &ProtectionGap| {
                 let is_same_step = !matches!(failure, FailureKind::Node) && gap.command == command;
                 is_same_step || (gap.code == code && gap.subject == subject)

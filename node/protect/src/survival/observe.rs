@@ -11,7 +11,7 @@ use smartnode_api_types::types::Standby;
 use smartnode_cluster::Health;
 
 use super::directories::Directories;
-use super::facts::{ClusterFacts, Consensus, UnitFacts, UnitRecords};
+use super::facts::{ClusterFacts, Consensus, UnitFacts, UnitRecords, has_store};
 use crate::handle::Protect;
 use crate::outcomes::Activity;
 
@@ -75,7 +75,11 @@ impl<'a> Observer<'a> {
             records.standby_drill = protect.outcome(unit, Activity::StandbyDrill).await;
         }
         if protection.standby.is_some() || self.cluster.state().site_unit(unit).is_some() {
-            records.standby = protect.parts.sites.unit_standby(unit).await;
+            // Looking for retained stores scans the tenant.
+            records.standby = match has_store(members) {
+                true => protect.parts.sites.unit_standby(unit).await,
+                false => protect.parts.sites.storeless_unit_standby(unit).await,
+            };
         }
         if members.volumes.iter().any(|volume| volume.options.site.is_some()) {
             if !self.standbys.contains_key(&unit.tenant) {

@@ -10,7 +10,7 @@ use smartnode_api_types::types::FailureImpact;
 use smartnode_kv::limits::{PUSH_TIMEOUT, SYNC_INTERVAL};
 use smartnode_scheduler::{Obstacle, Outage};
 
-use super::facts::UnitFacts;
+use super::facts::{UnitFacts, has_store};
 use super::findings::Finding;
 use super::recovery::{Data, after_loss};
 use super::remedies::{ADD_NODE, Remedies};
@@ -104,7 +104,7 @@ impl<'a> Exposure<'a> {
         };
         let volumes = facts.data_volumes().into_iter().filter_map(with_holders).collect();
         let (workloads, disks) = (workloads.into_values().collect(), machines_with_disks(facts));
-        Exposure { facts, workloads, volumes, disks, has_store: facts.has_store() }
+        Exposure { facts, workloads, volumes, disks, has_store: has_store(facts.members) }
     }
 
     /// The nodes whose loss can affect the unit.

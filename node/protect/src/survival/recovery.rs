@@ -5,7 +5,7 @@ use fabric::model::{BackupPlan, OnLoss, VolumeRecord};
 use smartnode_api_types::types::FailureImpact;
 use smartnode_scheduler::Outage;
 
-use super::facts::UnitFacts;
+use super::facts::{UnitFacts, has_store};
 use super::findings::Finding;
 use super::outages::{machines_with_disks, without_disk};
 use super::remedies::Remedies;
@@ -130,7 +130,7 @@ pub(super) fn after_loss(facts: &UnitFacts<'_>, outage: Option<&Outage>, data: D
 /// The findings for all data of a unit. `find` gives the cost of losing one item.
 fn data_findings(facts: &UnitFacts<'_>, lack: &str, find: impl Fn(Data<'_>, Finding) -> Finding) -> Vec<Finding> {
     let (mut findings, volumes) = (Vec::new(), facts.data_volumes());
-    for data in volumes.into_iter().map(Data::Volume).chain(facts.has_store().then_some(Data::Store)) {
+    for data in volumes.into_iter().map(Data::Volume).chain(has_store(facts.members).then_some(Data::Store)) {
         let (lost, name) = (Finding::new(FailureImpact::Lost, facts.subject(), ""), data.describe());
         findings.push(match data {
             Data::Volume(volume) if volume.options.outside.is_some() => {
