@@ -92,7 +92,8 @@ impl Progress {
         let outage =
             operation.predicted_outage_ms.map(|ms| format!(", estimated downtime {}", span(ms))).unwrap_or_default();
         let measured = operation.outage_ms.map(|ms| format!(", downtime {}", span(ms))).unwrap_or_default();
-        let (kind, subject) = (operation.kind.trim_start_matches("site-"), &operation.subject);
+        let (kind, subject) =
+            (operation.kind.trim_start_matches("site-").trim_start_matches("unit-"), &operation.subject);
         let phase = phase_label(&operation.phase);
         if self.bar.is_none() && operation.state == OperationState::Running && phase.starts_with(WAITING_PHASE) {
             // One line per cause, so that a lasting cause is not repeated whenever another one changes.
