@@ -54,6 +54,11 @@ fn next_count(current: Count, goal: CopyGoal, holders: Holders) -> u32 {
     }
 }
 
+/// The counts to try for a change, best first. A quota may allow only some of the new copies.
+fn attempts(current: u32, next: u32) -> impl Iterator<Item = u32> {
+    (next.min(current + 1)..=next).rev()
+}
+
 /// Counts up to `enough` nodes of each kind.
 fn count_holders(state: &State, volume: &VolumeRecord, is_up: &dyn Fn(NodeId) -> bool, enough: u32) -> Holders {
     let is_allowed = |node: NodeId, purpose| state.check_eligibility(node, &volume.tenant, purpose).is_ok();
@@ -117,7 +122,8 @@ fn goals<'a>(state: &'a State, tenant: &Name) -> BTreeMap<VolumeId, (&'a VolumeR
 
 #[derive(Default)]
 struct Plan {
-    changes: Vec<(Name, Command)>,
+    /// Each has alternative commands, best first.
+    changes: Vec<(Name, Vec<Command>)>,
     /// Whether a volume lacks copies that a node which is down could store.
     is_waiting: bool,
 }
@@ -137,20 +143,23 @@ fn plan(state: &State, down: &BTreeSet<NodeId>) -> Plan {
         let copies = next_count(current, goal, count_holders(state, volume, &is_up, goal.copies));
         plan.is_waiting |= copies != goal.copies && !down.is_empty();
         if copies != volume.desired_copies {
-            let (tenant, name, expected_revision) = (volume.tenant.clone(), volume.name.clone(), Some(volume.revision));
-            let command = MaintenanceCommand::ManageCopies { tenant, name, copies, expected_revision };
-            plan.changes.push((volume.tenant.clone(), command.into()));
+            let command = |copies| {
+                let (tenant, name) = (volume.tenant.clone(), volume.name.clone());
+                MaintenanceCommand::ManageCopies { tenant, name, copies, expected_revision: Some(volume.revision) }
+            };
+            let commands = attempts(volume.desired_copies, copies).map(command).map(Command::from);
+            plan.changes.push((volume.tenant.clone(), commands.collect()));
         }
     }
     plan
 }
 
-/// A dry run comes first, so that an exhausted quota does not fill the audit log.
-async fn submit(protect: &Protect, tenant: &Name, command: Command) -> Result<()> {
+/// Writes the first command that passes a dry run, so that an exhausted quota does not fill the audit log.
+async fn submit(protect: &Protect, tenant: &Name, commands: Vec<Command>) -> Result<()> {
     let (requests, caller) = (&protect.parts.requests, protect.controller_caller(tenant));
-    if requests.dry_run_command(requests.actor(&caller)?, command.clone()).is_err() {
-        return Ok(());
-    }
+    let actor = requests.actor(&caller)?;
+    let passes = |command: &Command| requests.dry_run_command(actor.clone(), command.clone()).is_ok();
+    let Some(command) = commands.into_iter().find(passes) else { return Ok(()) };
     requests.write(&Write { caller, idempotency: None, if_revision: None, dry_run: false }, command).await.map(drop)
 }
 
@@ -166,8 +175,8 @@ pub(crate) async fn run(protect: &Arc<Protect>) {
             plan(&state, &state.nodes.keys().copied().filter(is_down).collect())
         };
         let pause = PAUSE_MIN.max(started.elapsed() * PAUSE_FACTOR);
-        for (tenant, command) in changes {
-            if let Err(failure) = submit(protect, &tenant, command).await {
+        for (tenant, commands) in changes {
+            if let Err(failure) = submit(protect, &tenant, commands).await {
                 tracing::debug!(%tenant, reason = %failure.refusal, "failed to set the number of a volume's copies");
                 is_waiting = true;
                 if matches!(failure.class, Class::Timeout | Class::Unreachable) {
@@ -201,6 +210,12 @@ mod tests {
             let holders = Holders { ready, admitted: 3 };
             assert_eq!(next_count(Count { copies: 0, ..MANAGED }, goal(2, false), holders), expected);
         }
+    }
+
+    #[test]
+    fn a_raise_falls_back_to_fewer_copies() {
+        assert_eq!(attempts(1, 4).collect::<Vec<_>>(), [4, 3, 2]);
+        assert_eq!(attempts(3, 1).collect::<Vec<_>>(), [1]);
     }
 
     #[test]
