@@ -119,7 +119,13 @@ impl Protect {
     async fn show_rules(&self, read: &Read, scope: Scope) -> Result<Json<DeclaredProtection>> {
         self.parts.requests.prepare_read(read).await?;
         scope.tenant().map(|tenant| self.parts.requests.check_tenant(tenant)).transpose()?;
-        Ok(Json(scope.view(&self.read(|state| scope.rules(state)), Vec::new())))
+        let rules = self.read(|state| scope.rules(state));
+        Ok(Json(scope.view(&rules, Vec::from_iter(self.omission_warning(&scope, &rules)))))
+    }
+
+    fn omission_warning(&self, scope: &Scope, rules: &Rules) -> Option<String> {
+        let (Scope::Unit(unit), Some(_)) = (scope, rules.effective().standby) else { return None };
+        Some(format!("warning: {}", self.parts.sites.standby_omissions(unit)?))
     }
 
     /// Checks the target and the site where they change. Unchanged ones may have come from another site, and must not
@@ -147,6 +153,9 @@ impl Protect {
             return Err(Failure::new(codes::INVALID, "the cluster's default cannot have a standby")
                 .hint(format!("sites grant access by tenant; run: smartnode protect default --standby-site {site}")));
         };
+        if let Scope::Unit(unit) = scope {
+            self.parts.sites.check_standby_size(unit)?;
+        }
         let has_volumes = match scope {
             Scope::Unit(unit) => self.read(|state| !state.unit_members(unit).volumes.is_empty()),
             Scope::Tenant(_) | Scope::Cluster => true,
@@ -199,6 +208,7 @@ impl Protect {
             notes.extend(self.read(|state| copies::shortage_note(state, unit, count)));
             notes.extend(copies::quota_note(self, unit, count));
         }
+        notes.extend(self.omission_warning(&scope, &after));
         Ok(Json(scope.view(&after, notes)))
     }
 }

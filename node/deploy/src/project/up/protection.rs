@@ -127,6 +127,10 @@ impl Up {
         {
             job.note(format!("protection of project {} set: {}", plan.project, change.fields.join(", ")));
         }
+        // These name the services that the standby lacks, also if a default or `protect set` has declared it.
+        if let Ok(Some(protection)) = job.protection(&format!("project/{}", plan.project)).await {
+            protection.notes.iter().for_each(|note| job.note(note));
+        }
         Ok(())
     }
 }
