@@ -43,7 +43,7 @@ pub struct PromoteUnit {
     pub force: bool,
     /// With `force`, promote even if some machines do not fit at this site.
     pub ignore_capacity: bool,
-    /// Machines with volumes are stopped only once their expected downtime is below this limit. Excludes `force`.
+    /// Nothing stops until the expected downtime of the whole unit is below this limit. Excludes `force`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_outage_ms: Option<u64>,
 }
