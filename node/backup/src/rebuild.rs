@@ -2,6 +2,7 @@
 
 #[cfg(test)]
 pub(crate) mod tests;
+mod units;
 mod volumes;
 
 use std::collections::BTreeSet;
@@ -11,6 +12,7 @@ use fabric::model::{Capacity, Desired, ImageRecord, Name, OnLoss};
 use fabric::{Digest, human};
 use raft_store::state::State;
 
+pub use self::units::{Takeover, UnitRestore};
 pub use self::volumes::{Condition, StoredVolume, VolumeRestore};
 use crate::Backup;
 use crate::omissions::lost_images;
@@ -99,18 +101,19 @@ impl Gap {
             }
             Gap::Standby { volume, standby, site } => format!(
                 "its standby is probably newer than any backup; promote it: smartnode site resume {site} && \
-                 smartnode standby promote {standby} --force --site {site} --tenant {}",
+                 smartnode standby promote {standby} --force --site {site} --tenant {}; if {site} is lost too, add \
+                 --ignore-standbys",
                 volume.tenant
             ),
             Gap::UnitStandby { unit, site, .. } => format!(
                 "its standby is probably newer than any backup; before you resume the link, run at site {site}: \
-                 smartnode protect promote {} --force --tenant {}",
+                 smartnode protect promote {} --force --tenant {}; if {site} is lost too, add --ignore-standbys",
                 unit.name, unit.tenant
             ),
             Gap::Newer { volume, folder } => format!(
-                "newer than the cluster backup; restore it: smartnode volume restore NEW-NAME --volume {folder} \
+                "newer than the cluster backup; restore it: smartnode volume restore {} --volume {folder} \
                  --tenant {} --from TARGET",
-                volume.tenant
+                volume.name, volume.tenant
             ),
         }
     }
@@ -133,6 +136,15 @@ pub struct LostDisk {
     pub epoch: u64,
 }
 
+/// How a rebuild treats data that has a standby at another site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standbys {
+    /// The data is not restored, since the standby is usually newer.
+    Prefer,
+    /// The other site is lost too.
+    Ignore,
+}
+
 /// The resources that the rebuilt cluster needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Demand {
@@ -146,6 +158,8 @@ pub struct Plan {
     pub tenants: Vec<String>,
     /// Volumes of one placement group are adjacent.
     pub volumes: Vec<VolumeRestore>,
+    pub units: Vec<UnitRestore>,
+    pub takeovers: Vec<Takeover>,
     pub pulls: Vec<ImagePull>,
     pub pinned_services: Vec<Resource>,
     /// Without the machines of services, which follow their template.
@@ -159,16 +173,29 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Chooses among the `stored` volume backups that are not newer than `until_ms`.
+    /// Chooses among the `stored` backups of volumes and units that are not newer than `until_ms`.
     pub fn new(backup: &Backup, stored: &[StoredVolume], until_ms: u64) -> Self {
+        Self::with_standbys(backup, stored, until_ms, Standbys::Prefer)
+    }
+
+    pub fn with_standbys(backup: &Backup, stored: &[StoredVolume], until_ms: u64, standbys: Standbys) -> Self {
         let state = &backup.state;
         let tenants = state.tenants.keys().map(ToString::to_string).collect();
         let mut plan = Plan { tenants, ..Plan::default() };
         plan.gaps.extend(backup.stores_problem.clone().map(|problem| Gap::Stores { problem }));
         plan.add_images(state, &backup.images);
-        plan.add_volumes(backup, stored, until_ms);
+        if standbys == Standbys::Ignore {
+            plan.add_takeovers(state);
+        }
+        plan.add_volumes(backup, stored, until_ms, standbys);
         plan.add_machines(state);
         plan
+    }
+
+    /// The positions of all chosen volume backups among the stored ones.
+    pub fn chosen_backups(&self) -> BTreeSet<usize> {
+        let parts = self.units.iter().flat_map(|unit| &unit.volumes);
+        self.volumes.iter().chain(parts).map(|restore| restore.stored).collect()
     }
 
     fn add_images(&mut self, state: &State, included: &BTreeSet<Digest>) {

@@ -192,7 +192,7 @@ pub(crate) fn read_key_file(path: &Path) -> Result<String, CliError> {
 }
 
 impl RepositoryAccessArgs {
-    fn read_key_text(&self) -> Result<String, CliError> {
+    pub(crate) fn read_key_text(&self) -> Result<String, CliError> {
         let path = self.key.as_deref().ok_or_else(|| {
             CliError::new(Exit::Usage, "a backup encryption key is required")
                 .hint("pass --key PATH; create a key with: smartnode volume backups key PATH")

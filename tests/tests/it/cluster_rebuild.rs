@@ -3,10 +3,12 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
 use std::process::Stdio;
 
 use serde_json::Value;
 use smartnode_lab::processes;
+use smartnode_tests::bucket::{ACCESS, BUCKET, REGION, Server, ServerOptions};
 use smartnode_tests::guards::DetachedDaemon;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, poll};
@@ -30,6 +32,13 @@ impl Site {
 
     fn run(&self, line: &str) -> CommandOutput {
         self.cluster.cli(0, &words(&self.expand(line)))
+    }
+
+    fn run_with(&self, bucket: &Server, line: &str) -> CommandOutput {
+        let mut command = self.cluster.client(0, &words(&self.expand(line)));
+        command.env("AWS_ACCESS_KEY_ID", ACCESS.0).env("AWS_SECRET_ACCESS_KEY", ACCESS.1);
+        command.env("AWS_REGION", REGION).env("AWS_ENDPOINT_URL", &bucket.endpoint);
+        CommandOutput::from_output(&command.stdin(Stdio::null()).output().unwrap())
     }
 
     fn shell(&self, machine: &str, script: &str) -> String {
@@ -142,6 +151,11 @@ fn a_lost_cluster_is_rebuilt_by_one_command_that_resumes() {
     site.run(&format!("{rebuild} --resume")).expect(1, &["volume default/cache"]);
     assert_eq!(site.shell("db", "cat /data/word /wal/word"), "third\nthird\n", "a volume with data is never replaced");
     assert!(!is_paused());
+
+    site.run("machine delete cached --yes --wait").ok();
+    site.run("volume delete cache --yes").ok();
+    let output = site.run(rebuild).ok();
+    assert_eq!(rows(&output.json(), "accepted"), ["backup default/wal"], "{output:?}");
 }
 
 #[test]
@@ -151,20 +165,38 @@ fn a_named_target_alone_rebuilds_the_cluster() {
     site.cluster.pack_image(0);
     site.cluster.create_machine(0, "db", &["-v", "data:/data", "-v", "wal:/wal"], IDLE);
     site.write("saved");
-    fs::create_dir(site.cluster.path("repository")).unwrap();
+    let address = (site.cluster.lab.host(0).address, 9000);
+    let listener = site.cluster.in_network(Some(0), || TcpListener::bind(address).unwrap());
+    let bucket = Server::start(listener, ServerOptions::STANDARD);
+    let url = format!("s3://{BUCKET}/all");
     site.run("volume backups key @key").ok();
-    site.run("protect target set nightly --to @repository --key @key").expect(0, &["also scheduled cluster backups"]);
+    site.run_with(&bucket, &format!("protect target set nightly --to {url} --key @key"))
+        .expect(0, &["also scheduled cluster backups"]);
+    poll::until_true("the cluster has a backup", || {
+        site.run("backup --schedule -o json").ok().json()["last_ms"].is_u64()
+    });
+
+    // The cluster backup has neither the app nor the declarations.
+    fs::write(site.cluster.path("app.js"), APP).unwrap();
+    site.run("app deploy @app.js --name shop --port 8282").ok();
+    site.run("app kv put shop order apples").ok();
     site.run("protect set db --backup nightly").ok();
-    let is_saved = || {
-        let has_run = site.run("backup --schedule -o json").ok().json()["last_ms"].is_u64();
-        has_run && site.run("restore --all --check --from @repository --key @key").code == 0
-    };
-    poll::until_true("the target has the cluster and its volumes", is_saved);
+    site.run("protect set shop --backup nightly").ok();
+    poll::until_true("both units have a backup", || {
+        site.run("protect backups -o name").ok().stdout.lines().count() == 2
+    });
     site.lose_all_hosts();
 
     let _daemon = DetachedDaemon::on(site.cluster.lab.host(0));
-    let rebuild = "restore --all --from @repository --key @key --resume NODE";
-    site.run(rebuild).expect(0, &["rebuilt the cluster"]);
+    let rebuild = format!("restore --all --from {url} --key @key --resume -o json NODE");
+    let output = site.run_with(&bucket, &rebuild);
+    output.expect(0, &["rebuilt the cluster"]);
+    let done = rows(&output.json(), "done");
+    assert!(
+        ["unit default/machine/db", "unit default/app/shop"].iter().all(|row| done.iter().any(|it| it == row)),
+        "{output:?}"
+    );
     assert_eq!(site.shell("db", "cat /data/word /wal/word"), "saved\nsaved\n");
-    site.run(rebuild).expect(5, &["already belongs to a cluster"]);
+    assert_eq!(site.run("app kv get shop order").ok().stdout.trim(), "apples");
+    site.run_with(&bucket, &rebuild).expect(5, &["already belongs to a cluster"]);
 }

@@ -50,6 +50,10 @@ pub struct RestoreUnit {
     /// How long to wait for the unit to become healthy, from 1 s to 1 d. Default: 10 min.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_timeout_ms: Option<u64>,
+    /// Change nothing if the unit's volumes have data, or if it was restored within the last seven days. An interrupted
+    /// restore still resumes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_data: bool,
 }
 
 impl std::fmt::Debug for RestoreUnit {

@@ -1,6 +1,6 @@
 use fabric::model::{EpochOrigin, ImageSource, MachineRecord, MachineSpec, VolumePrimary, VolumeRecord};
 use fabric::{ClusterId, MachineId, NodeId, VolumeId};
-use smartnode_storage::repository::{self, BackupGroup};
+use smartnode_storage::repository::{self, BackupGroup, UnitPart, UnitRecord};
 
 use super::*;
 use crate::BackupHeader;
@@ -138,6 +138,46 @@ fn volume_that_is_newer_than_the_cluster_backup_is_named() {
     let all = [stored(VolumeId([9; 16]), CLUSTER_BACKUP_MS + 1, None)];
     let plan = Plan::new(&cluster_backup(State::default()), &all, 99);
     assert!(matches!(&plan.gaps[..], [gap @ Gap::Newer { .. }] if !gap.is_loss()), "{plan:?}");
+}
+
+/// The record of a backup of `project/shop` with one volume `data`.
+fn unit_record(part: &StoredVolume) -> StoredVolume {
+    let (folder, id) = (part.folder.clone(), part.backup.id.clone());
+    let parts = vec![UnitPart { volume: "data".into(), folder, id, ..UnitPart::default() }];
+    let unit = Some(Box::new(UnitRecord { name: "project/shop".into(), parts, ..UnitRecord::default() }));
+    let backup = repository::Backup { unit, ..part.backup.clone() };
+    StoredVolume { folder: "unit-shop".into(), backup, condition: Condition::Unchecked }
+}
+
+#[test]
+fn unit_returns_from_its_newest_complete_backup_after_the_cluster_backup() {
+    let parts = [5, 20, 30].map(|made_ms| stored(VolumeId([9; 16]), made_ms, None));
+    let mut all: Vec<StoredVolume> = parts.iter().cloned().chain(parts.iter().map(unit_record)).collect();
+    let backup = cluster_backup(State::default());
+    let chosen = |plan: &Plan| plan.units.iter().map(|unit| (unit.stored, unit.volumes[0].stored)).collect::<Vec<_>>();
+    let plan = Plan::new(&backup, &all, 99);
+    assert_eq!((chosen(&plan), plan.demand.disk_bytes), (vec![(5, 2)], 1_000));
+    assert!(plan.gaps.is_empty(), "{plan:?}");
+    assert!(Plan::new(&backup, &all, 19).units.is_empty(), "the unit was deleted before the cluster backup");
+
+    all[2].condition = Condition::Incomplete;
+    let plan = Plan::new(&backup, &all, 99);
+    assert_eq!(chosen(&plan), [(4, 1)]);
+    assert!(matches!(plan.gaps[0], Gap::Incomplete { made_ms: 30, .. }), "{plan:?}");
+}
+
+#[test]
+fn unit_backup_does_not_replace_a_newer_volume_backup() {
+    let mut state = State::default();
+    let data = add_volume(&mut state, "data");
+    let all = [stored(data, 20, None), unit_record(&stored(data, 20, None)), stored(data, 30, None)];
+    let backup = cluster_backup(state);
+    assert_eq!(Plan::new(&backup, &all, 29).units.len(), 1);
+    let plan = Plan::new(&backup, &all, 99);
+    assert!(
+        plan.units.is_empty() && plan.warnings[0].contains("protect restore project/shop --backup 0020"),
+        "{plan:?}"
+    );
 }
 
 #[test]

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::human::count;
 use fabric::model::VolumeRecord;
 use raft_store::state::State;
-use smartnode_storage::repository::{self, ORIGINAL_LINEAGE};
+use smartnode_storage::repository::{self, ORIGINAL_LINEAGE, UNIT_PREFIX};
 
-use super::{Gap, Plan, Resource};
+use super::{Gap, Plan, Resource, Standbys};
 use crate::Backup;
 use crate::omissions::{list_names, needs_backup, was_used};
 
@@ -19,10 +19,10 @@ pub enum Condition {
     Incomplete,
 }
 
-/// A volume backup in a repository.
+/// A volume backup, or the record of a unit backup, in a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredVolume {
-    /// The volume's id.
+    /// The volume's id, or the unit's folder.
     pub folder: String,
     pub backup: repository::Backup,
     pub condition: Condition,
@@ -37,16 +37,16 @@ pub struct VolumeRestore {
 
 /// A backup that the cluster or one of its ancestors wrote in time.
 #[derive(Debug, Clone, Copy)]
-struct Candidate<'a> {
-    index: usize,
-    stored: &'a StoredVolume,
+pub(super) struct Candidate<'a> {
+    pub index: usize,
+    pub stored: &'a StoredVolume,
     /// Higher for a nearer ancestor.
     lineage: usize,
 }
 
 impl<'a> Candidate<'a> {
     /// Ids sort in creation order even if a clock was wrong.
-    fn rank(&self) -> (usize, &'a str) {
+    pub(super) fn rank(&self) -> (usize, &'a str) {
         (self.lineage, &self.stored.backup.id)
     }
 
@@ -60,7 +60,7 @@ impl<'a> Candidate<'a> {
 }
 
 /// The candidates of each repository folder.
-type Candidates<'a> = BTreeMap<&'a str, Vec<Candidate<'a>>>;
+pub(super) type Candidates<'a> = BTreeMap<&'a str, Vec<Candidate<'a>>>;
 
 fn find_candidates<'a>(backup: &Backup, stored: &'a [StoredVolume], until_ms: u64) -> Candidates<'a> {
     let cluster = backup.header.cluster.to_string();
@@ -119,17 +119,22 @@ fn name_of(volume: &VolumeRecord) -> Resource {
 }
 
 impl Plan {
-    pub(super) fn add_volumes(&mut self, backup: &Backup, stored: &[StoredVolume], until_ms: u64) {
-        let (state, mut candidates) = (&backup.state, find_candidates(backup, stored, until_ms));
+    pub(super) fn add_volumes(&mut self, backup: &Backup, stored: &[StoredVolume], until_ms: u64, standbys: Standbys) {
+        let state = &backup.state;
+        let (records, mut candidates): (Candidates<'_>, Candidates<'_>) = find_candidates(backup, stored, until_ms)
+            .into_iter()
+            .partition(|(folder, _)| folder.starts_with(UNIT_PREFIX));
+        let prefers_standbys = standbys == Standbys::Prefer;
         let mut used: Vec<_> = state.volumes.values().filter(|it| needs_backup(it) && was_used(state, it)).collect();
         used.sort_by_key(|volume| name_of(volume));
-        let (mut restored, in_units) = (Vec::new(), self.add_unit_standbys(state));
+        let (mut restored, in_units) =
+            (Vec::new(), if prefers_standbys { self.add_unit_standbys(state) } else { BTreeSet::new() });
         for volume in used {
             if in_units.contains(&name_of(volume)) {
                 candidates.remove(volume.id.to_string().as_str());
                 continue;
             }
-            let Some((standby, site)) = state.standby_of(volume) else {
+            let Some((standby, site)) = state.standby_of(volume).filter(|_| prefers_standbys) else {
                 restored.push(volume);
                 continue;
             };
@@ -141,10 +146,15 @@ impl Plan {
             let found: Vec<Vec<Candidate<'_>>> = found.map(Option::unwrap_or_default).collect();
             self.add_group(&group, &found.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
+        self.add_units(backup, stored, &records, standbys);
+        let chosen = self.chosen_backups();
         // Older backups of other volumes belong to deleted ones.
         for newest in candidates.values().filter_map(|all| all.iter().max_by_key(|it| it.rank())) {
             let StoredVolume { folder, backup: stored, .. } = newest.stored;
-            if stored.made_ms > backup.header.created_ms && !stored.cluster.is_empty() {
+            if stored.made_ms > backup.header.created_ms
+                && !stored.cluster.is_empty()
+                && !chosen.contains(&newest.index)
+            {
                 let volume = Resource { tenant: stored.tenant.clone(), name: stored.volume.clone() };
                 self.gaps.push(Gap::Newer { volume, folder: folder.clone() });
             }

@@ -4,6 +4,8 @@
 
 mod catalog;
 mod checkpoint;
+mod data;
+mod gaps;
 mod machines;
 mod report;
 mod steps;
@@ -15,13 +17,15 @@ use std::process::Stdio;
 use clap::Args;
 use fabric::model::Capacity;
 use smartnode_api_types::client::Address;
-use smartnode_backup::rebuild::Plan;
+use smartnode_backup::rebuild::{Plan, Standbys};
 use smartnode_backup::{Backup, list_names};
 use smartnode_settings::config::{NodeArgs, NodeOptions, is_member};
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_storage::space::{DiskSpace, usable_bytes};
 
 pub(super) use self::catalog::Catalog;
 use self::checkpoint::Checkpoint;
+use self::data::DataRestore;
 use self::report::Report;
 use super::targets::{self, RestoreTargetArgs};
 use crate::daemon::Daemon;
@@ -47,6 +51,9 @@ pub(crate) struct RebuildFlags {
     /// Rebuild even if some data has no complete backup, or this host is too small
     #[arg(long, requires = "all")]
     partial: bool,
+    /// Also restore and start what has a standby at another site, because that site is lost too
+    #[arg(long, requires = "all")]
+    ignore_standbys: bool,
     /// Resume backup schedules and site links after the rebuild; omit it in a drill
     #[arg(long, requires = "all")]
     resume: bool,
@@ -122,13 +129,17 @@ async fn rebuild(global: &Global, request: Request, daemon: Daemon) -> Result<()
         checkpoint.is_unpinned = true;
         checkpoint.save(&options.data_dir)?;
     }
-    let mut missing = steps::restore_data(&mut session, &plan, &catalog, &mut report).await;
-    steps::report_gaps(&mut session, &plan, &mut missing, &mut report).await;
+    let (key, data_dir) = (place.access.read_key_text()?, options.data_dir.as_path());
+    let mut data =
+        DataRestore { plan: &plan, catalog: &catalog, key, is_resumed, checkpoint: &mut checkpoint, data_dir };
+    let mut missing = data.run(&mut session, &mut report).await?;
+    gaps::report(&mut session, &plan, checkpoint.has_reported && flags.partial, &mut missing, &mut report).await;
     machines::wait(&mut session, &plan, &missing, &mut report).await?;
     if flags.resume {
         steps::resume(&mut session, &plan, &mut report).await;
     }
     report.print(global.output)?;
+    Checkpoint { has_reported: true, ..checkpoint }.save(data_dir)?;
     report.verdict()?;
     Checkpoint::remove(&options.data_dir);
     session.info("rebuilt the cluster on this host; add other hosts with a new token: smartnode token create");
@@ -155,15 +166,17 @@ async fn prepare(
     let mut catalog = Catalog::read(place, &flags.volumes_from, global.quiet).await?;
     let until_ms = at_ms.unwrap_or_else(|| catalog.newest_ms().max(output::now_ms()));
     let checkpoint = saved.unwrap_or_else(|| Checkpoint::new(&stored, place.at, until_ms));
-    let plan = catalog.plan(&backup, checkpoint.until_ms).await?;
+    let standbys = if flags.ignore_standbys { Standbys::Ignore } else { Standbys::Prefer };
+    let plan = catalog.plan(&backup, checkpoint.until_ms, standbys).await?;
     Ok(Prepared { file, backup, catalog, plan, checkpoint })
 }
 
-/// The capacity of this host, with the free space of the data directory's file system.
+/// The capacity of this host, with the space that the node can fill before its disk counts as full.
 fn available(options: &NodeOptions, daemon: Daemon) -> Result<Capacity> {
     let existing = options.data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     let disk = rustix::fs::statvfs(existing).map_err(|error| CliError::unusable_path(existing, &error.into()))?;
-    Ok(Capacity { disk_bytes: disk.f_bavail.saturating_mul(disk.f_frsize), ..(daemon.capacity)(options) })
+    let [total_bytes, free_bytes] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+    Ok(Capacity { disk_bytes: usable_bytes(DiskSpace { total_bytes, free_bytes }), ..(daemon.capacity)(options) })
 }
 
 /// Fails if the rebuild would be partial and the operator has not accepted that.
@@ -199,8 +212,13 @@ async fn start_node(global: &Global, options: &NodeOptions) -> Result<Session> {
         if let Some(config) = &config {
             command.arg("--config").arg(config);
         }
-        let has_unit = check_unit(&DaemonPaths { binary, data_dir: options.data_dir.clone(), config }).is_ok();
-        command.arg(if has_unit { "--systemd" } else { "--detach" });
+        let unit = check_unit(&DaemonPaths { binary, data_dir: options.data_dir.clone(), config });
+        if let Err(error) = &unit
+            && !global.quiet
+        {
+            output::print_diagnostic(&format!("warning: the node will not start after a reboot: {}", error.cause));
+        }
+        command.arg(if unit.is_ok() { "--systemd" } else { "--detach" });
         command.arg(format!("--timeout={}ms", global.timeout.as_millis())).args(global.quiet.then_some("--quiet"));
         for variable in SECRET_VARIABLES {
             command.env_remove(variable);

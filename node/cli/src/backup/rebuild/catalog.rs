@@ -1,11 +1,11 @@
-//! Lists the volume backups that a rebuild can use, and checks the chosen ones.
+//! Lists the volume and unit backups that a rebuild can use, and checks the chosen ones.
 
 use std::sync::Arc;
 
 use smartnode_backup::Backup;
-use smartnode_backup::rebuild::{Condition, Plan, StoredVolume};
+use smartnode_backup::rebuild::{Condition, Plan, Standbys, StoredVolume};
 use smartnode_settings::error::Result;
-use smartnode_storage::repository::{BackupKey, RepoError, Repository};
+use smartnode_storage::repository::{BackupKey, RepoError, Repository, UNIT_PREFIX};
 
 use crate::backup::targets::RestoreTargetArgs;
 use crate::output;
@@ -32,7 +32,13 @@ impl Catalog {
                 Err(RepoError::WrongKey) if !others.contains(location) => continue,
                 found => found.map_err(repository_error)?,
             };
-            for repository in found {
+            let units = match Repository::open_matching(&store, key.write_key(), &env, |it| it.starts_with(UNIT_PREFIX))
+                .await
+            {
+                Err(RepoError::WrongKey) => Vec::new(),
+                units => units.map_err(repository_error)?,
+            };
+            for repository in found.into_iter().chain(units) {
                 let (backups, unreadable) = repository.list_backups().await.map_err(repository_error)?;
                 for error in unreadable.iter().filter(|_| !quiet) {
                     output::print_diagnostic(&format!("warning: failed to read a backup: {error}"));
@@ -55,11 +61,11 @@ impl Catalog {
     }
 
     /// Plans again until all chosen backups are known to be complete.
-    pub(crate) async fn plan(&mut self, backup: &Backup, until_ms: u64) -> Result<Plan> {
+    pub(crate) async fn plan(&mut self, backup: &Backup, until_ms: u64, standbys: Standbys) -> Result<Plan> {
         let progress = Progress::new(self.quiet);
         loop {
-            let plan = Plan::new(backup, &self.stored, until_ms);
-            let chosen = plan.volumes.iter().map(|restore| restore.stored);
+            let plan = Plan::with_standbys(backup, &self.stored, until_ms, standbys);
+            let chosen = plan.chosen_backups().into_iter();
             let unchecked: Vec<usize> =
                 chosen.filter(|it| self.stored[*it].condition == Condition::Unchecked).collect();
             if unchecked.is_empty() {

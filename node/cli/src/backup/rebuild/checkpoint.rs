@@ -1,6 +1,7 @@
 //! The file that marks a data directory as partly rebuilt, and records the backups that the rebuild uses.
 #![expect(clippy::disallowed_methods, reason = "uses the data directory before there are seams")]
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::DirBuilderExt;
@@ -17,7 +18,7 @@ use smartnode_storage::repository::Backup;
 use crate::files::{AtomicFile, file_error};
 
 const FILE_NAME: &str = "rebuild.json";
-const FILE_BYTES_MAX: u64 = 4096;
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
@@ -30,6 +31,12 @@ pub(super) struct Checkpoint {
     pub until_ms: u64,
     /// Once set, any pin is the operator's and stays.
     pub is_unpinned: bool,
+    /// The units that have returned from their own backups.
+    #[serde(default)]
+    pub restored_units: BTreeSet<String>,
+    /// Whether a run has ended with a report, which has named the data that no backup has.
+    #[serde(default)]
+    pub has_reported: bool,
 }
 
 fn normalize(at: Option<TimeArg>) -> Option<String> {
@@ -42,7 +49,15 @@ fn normalize(at: Option<TimeArg>) -> Option<String> {
 impl Checkpoint {
     pub(super) fn new(backup: &Backup, at: Option<TimeArg>, until_ms: u64) -> Self {
         let (cluster, backup_id) = (backup.cluster.clone(), backup.id.clone());
-        Checkpoint { cluster, backup_id, at: normalize(at), until_ms, is_unpinned: false }
+        Checkpoint {
+            cluster,
+            backup_id,
+            at: normalize(at),
+            until_ms,
+            is_unpinned: false,
+            restored_units: BTreeSet::new(),
+            has_reported: false,
+        }
     }
 
     /// Returns the checkpoint of a rebuild that has restored its ledger into `data_dir`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Desired, Machine, MachineState};
 use smartnode_backup::rebuild::{LostDisk, Plan, Resource};
-use smartnode_settings::error::Result;
+use smartnode_settings::error::{Exit, Result};
 use tokio::time::{Instant, sleep};
 
 use super::report::{Outcome, Report};
@@ -60,7 +60,11 @@ fn blocked_reason(machine: &Machine, missing: &Missing) -> Option<String> {
 async fn list_machines(session: &mut Session, plan: &Plan) -> Result<Vec<Machine>> {
     let mut machines = Vec::new();
     for tenant in &plan.tenants {
-        machines.extend(list_all(session, ops::ListMachines::at(tenant).full_page()).await?.items);
+        match list_all::<Machine>(session, ops::ListMachines::at(tenant).full_page()).await {
+            // The operator has deleted the tenant since an earlier run.
+            Err(error) if error.exit == Exit::NotFound => {}
+            listed => machines.extend(listed?.items),
+        }
     }
     Ok(machines)
 }

@@ -2,7 +2,7 @@
 
 use fabric::human;
 use serde::Serialize;
-use smartnode_backup::rebuild::{Gap, Plan};
+use smartnode_backup::rebuild::{Gap, Plan, Takeover};
 use smartnode_backup::{Backup, list_names};
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -16,6 +16,8 @@ pub(super) enum Outcome {
     Planned,
     Done,
     Missing,
+    /// Missing, as an earlier run has reported, and accepted with `--partial`.
+    Accepted,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -39,6 +41,7 @@ impl Row for Item {
             Outcome::Planned => "planned",
             Outcome::Done => "done",
             Outcome::Missing => "missing",
+            Outcome::Accepted => "accepted",
         };
         let age = self.made_ms.map_or("-".to_owned(), |made_ms| human::age(now_ms, made_ms));
         vec![self.kind.to_owned(), self.name.clone(), outcome.to_owned(), age, self.detail.clone()]
@@ -73,6 +76,19 @@ impl Report {
             let made_ms = catalog.stored[restore.stored].backup.made_ms;
             report.add_volume(&restore.volume, Outcome::Planned, Some(made_ms), "restore");
         }
+        for restore in &plan.units {
+            let backup = &catalog.stored[restore.stored].backup;
+            report.add_dated(
+                "unit",
+                &restore.unit,
+                Outcome::Planned,
+                Some(backup.made_ms),
+                &format!("restore backup {}", backup.id),
+            );
+        }
+        for Takeover { subject, site, .. } in &plan.takeovers {
+            report.add("standby", subject, Outcome::Planned, format!("run here without site {site}"));
+        }
         for pull in &plan.pulls {
             report.add("image", &pull.image, Outcome::Planned, format!("pull {}", pull.reference));
         }
@@ -88,7 +104,18 @@ impl Report {
     }
 
     pub(super) fn add_volume(&mut self, name: &dyn ToString, outcome: Outcome, made_ms: Option<u64>, detail: &str) {
-        self.items.push(Item { kind: "volume", name: name.to_string(), outcome, made_ms, detail: detail.to_owned() });
+        self.add_dated("volume", name, outcome, made_ms, detail);
+    }
+
+    pub(super) fn add_dated(
+        &mut self,
+        kind: &'static str,
+        name: &dyn ToString,
+        outcome: Outcome,
+        made_ms: Option<u64>,
+        detail: &str,
+    ) {
+        self.items.push(Item { kind, name: name.to_string(), outcome, made_ms, detail: detail.to_owned() });
     }
 
     pub(super) fn add_gap(&mut self, gap: &Gap) {

@@ -7,7 +7,7 @@ use serde_json::json;
 use smartnode_api_types::client::Body;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
-use smartnode_api_types::types::Volume;
+use smartnode_api_types::types::{Image, Machine, SiteState, Volume};
 use smartnode_backup::rebuild::{Gap, ImagePull, Plan, Resource, VolumeRestore};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::repository::RepoError;
@@ -17,12 +17,15 @@ use super::Catalog;
 use super::report::{Outcome, Report};
 use crate::backup::targets::resume_backups;
 use crate::image;
+use crate::lists::list_all;
 use crate::progress::ByteCounter;
 use crate::repository::repository_error;
 use crate::session::Session;
 
 /// Size of the pipe between reading a backup and uploading it.
 const PIPE_BYTES: usize = 1 << 20;
+pub(super) const HAS_DATA: &str = "already has data; left unchanged";
+pub(super) const DELETED: &str = "deleted since the rebuild started";
 
 /// The data that did not come back. Machines that need it cannot start.
 #[derive(Debug, Default)]
@@ -51,31 +54,54 @@ pub(super) async fn unpin(session: &mut Session, plan: &Plan, report: &mut Repor
     is_complete
 }
 
-/// Pulls the images and restores the volumes.
-pub(super) async fn restore_data(
-    session: &mut Session,
-    plan: &Plan,
-    catalog: &Catalog,
-    report: &mut Report,
-) -> Missing {
-    let mut missing = Missing::default();
+pub(super) async fn pull_images(session: &mut Session, plan: &Plan, missing: &mut Missing, report: &mut Report) {
     for pull in &plan.pulls {
-        if !report.add_result("image", &pull.image, pull_image(session, pull).await) {
-            missing.image_digests.insert(pull.digest.to_string());
+        let (image, digest) = (&pull.image, pull.digest.to_string());
+        if is_image_settled(session, &image.tenant, &digest).await {
+            report.add("image", image, Outcome::Done, "already present, or no longer used");
+        } else if !report.add_result("image", image, pull_image(session, pull).await) {
+            missing.image_digests.insert(digest);
         }
     }
-    for restore in &plan.volumes {
+}
+
+/// Whether the node has an image's files, or the tenant no longer refers to it.
+pub(super) async fn is_image_settled(session: &mut Session, tenant: &str, digest: &str) -> bool {
+    let Ok(images) = list_all::<Image>(session, ops::ListImages::at(tenant).full_page()).await else { return false };
+    if let Some(image) = images.items.iter().find(|image| image.digest == digest) {
+        return !image.nodes.is_empty();
+    }
+    let machines = list_all::<Machine>(session, ops::ListMachines::at(tenant).full_page()).await;
+    machines.is_ok_and(|machines| machines.items.iter().all(|machine| machine.image_digest != digest))
+}
+
+/// Returns the volumes that this call has filled.
+pub(super) async fn restore_volumes(
+    session: &mut Session,
+    volumes: &[&VolumeRestore],
+    catalog: &Catalog,
+    missing: &mut Missing,
+    report: &mut Report,
+) -> BTreeSet<Resource> {
+    let mut filled = BTreeSet::new();
+    for restore in volumes {
         let (volume, made_ms) = (&restore.volume, catalog.stored[restore.stored].backup.made_ms);
         match restore_volume(session, catalog, restore).await {
-            Ok(true) => report.add_volume(volume, Outcome::Done, Some(made_ms), "restored"),
-            Ok(false) => report.add_volume(volume, Outcome::Done, None, "already has data; left unchanged"),
+            Ok(true) => {
+                report.add_volume(volume, Outcome::Done, Some(made_ms), "restored");
+                filled.insert(volume.clone());
+            }
+            Ok(false) => report.add_volume(volume, Outcome::Done, None, HAS_DATA),
+            Err(error) if error.exit == Exit::NotFound && is_deleted(session, volume).await => {
+                report.add_volume(volume, Outcome::Done, None, DELETED);
+            }
             Err(error) => {
                 report.add_result("volume", volume, Err(error));
                 missing.volumes.insert(volume.clone());
             }
         }
     }
-    missing
+    filled
 }
 
 async fn pull_image(session: &mut Session, ImagePull { image, reference, digest }: &ImagePull) -> Result<String> {
@@ -91,19 +117,31 @@ async fn pull_image(session: &mut Session, ImagePull { image, reference, digest 
         .hint("to run the new content: smartnode service update NAME --pull, or smartnode machine update NAME --pull"))
 }
 
-async fn get_volume(session: &mut Session, volume: &Resource) -> Result<Volume> {
+pub(super) async fn get_volume(session: &mut Session, volume: &Resource) -> Result<Volume> {
     Ok(session.client.call(ops::GetVolume::at(&volume.tenant, &volume.name).linearizable()).await?.item)
+}
+
+async fn is_deleted(session: &mut Session, volume: &Resource) -> bool {
+    get_volume(session, volume).await.is_err_and(|error| error.exit == Exit::NotFound)
+}
+
+/// False once the operator has resumed or removed the link.
+pub(super) async fn is_link_paused(session: &mut Session, site: &str) -> bool {
+    match session.client.call(ops::GetSite::at(site)).await {
+        Ok(site) => site.item.state == SiteState::Paused,
+        Err(failure) => failure.class != Class::NotFound,
+    }
 }
 
 /// Uploads a backup into its lost volume. Returns false if the volume has data, which an import never replaces.
 async fn restore_volume(session: &mut Session, catalog: &Catalog, restore: &VolumeRestore) -> Result<bool> {
     let (stored, repository) = (&catalog.stored[restore.stored], &catalog.repositories[restore.stored]);
     let current = get_volume(session, &restore.volume).await?;
-    if current.id != stored.folder {
-        return Err(CliError::new(Exit::Conflict, "another volume now has this name"));
-    }
     if !current.lost {
         return Ok(false);
+    }
+    if current.id != stored.folder {
+        return Err(CliError::new(Exit::Conflict, "another volume now has this name"));
     }
     session.info(&format!("restoring volume {}", restore.volume));
     let call = ops::ImportVolume::at(&restore.volume.tenant, &restore.volume.name)
@@ -127,25 +165,6 @@ async fn restore_volume(session: &mut Session, catalog: &Catalog, restore: &Volu
     }
 }
 
-/// Reports the gaps of the plan, except for volumes that the operator has restored since an earlier run.
-pub(super) async fn report_gaps(session: &mut Session, plan: &Plan, missing: &mut Missing, report: &mut Report) {
-    for gap in &plan.gaps {
-        match gap {
-            Gap::NoBackup { volume, .. } | Gap::Standby { volume, .. } => {
-                if get_volume(session, volume).await.is_ok_and(|volume| !volume.lost) {
-                    report.add_volume(volume, Outcome::Done, None, "already has data; left unchanged");
-                    continue;
-                }
-                missing.volumes.insert(volume.clone());
-            }
-            Gap::UnitStandby { volumes, .. } => missing.volumes.extend(volumes.iter().cloned()),
-            Gap::Image { digest, .. } => missing.image_digests.extend([digest.to_string()]),
-            Gap::Stores { .. } | Gap::Incomplete { .. } | Gap::Newer { .. } => {}
-        }
-        report.add_gap(gap);
-    }
-}
-
 /// Resumes the backup schedules and site links that the restore has paused.
 pub(super) async fn resume(session: &mut Session, plan: &Plan, report: &mut Report) {
     let schedules = async {
@@ -157,9 +176,20 @@ pub(super) async fn resume(session: &mut Session, plan: &Plan, report: &mut Repo
         }
     };
     report.add_result("schedules", &"backups", schedules.await);
-    if plan.gaps.iter().any(|gap| matches!(gap, Gap::UnitStandby { .. })) {
-        let detail = "still paused, to protect the standbys; after their promotion, run: smartnode site resume";
-        return report.add("links", &"sites", Outcome::Missing, detail);
+    if let Some(takeover) = plan.takeovers.first() {
+        let detail = format!(
+            "still paused, so that no sync replaces a standby; if {} is lost for good, run: smartnode site unlink {0} --force",
+            takeover.site
+        );
+        return report.add("links", &"sites", Outcome::Done, detail);
+    }
+    for gap in &plan.gaps {
+        if let Gap::UnitStandby { site, .. } = gap
+            && is_link_paused(session, site).await
+        {
+            let detail = "still paused, to protect the standbys; after their promotion, run: smartnode site resume";
+            return report.add("links", &"sites", Outcome::Missing, detail);
+        }
     }
     let links = crate::site::resume_links(session, None).await;
     if links != Ok(0) {

@@ -1,0 +1,138 @@
+//! Brings back the data of a rebuilt cluster: images, volumes, and the units whose backups are newer than the ledger.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Operation, OperationState, PromoteStandby, PromoteUnit, RestoreUnit, Standby};
+use smartnode_backup::rebuild::{Plan, Resource, Takeover, UnitRestore, VolumeRestore};
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::Catalog;
+use super::checkpoint::Checkpoint;
+use super::report::{Outcome, Report};
+use super::steps::{self, Missing};
+use crate::lists::list_all;
+use crate::session::Session;
+
+pub(super) struct DataRestore<'a> {
+    pub plan: &'a Plan,
+    pub catalog: &'a Catalog,
+    /// The content of the key file.
+    pub key: String,
+    /// The cluster may then have data that is newer than any backup.
+    pub is_resumed: bool,
+    pub checkpoint: &'a mut Checkpoint,
+    pub data_dir: &'a Path,
+}
+
+impl DataRestore<'_> {
+    /// A unit's volumes are imported only if the unit's restore has not filled them.
+    pub(super) async fn run(&mut self, session: &mut Session, report: &mut Report) -> Result<Missing> {
+        let (plan, mut missing) = (self.plan, Missing::default());
+        await_earlier_operations(session).await?;
+        steps::pull_images(session, plan, &mut missing, report).await;
+        let (late, early): (Vec<&UnitRestore>, Vec<&UnitRestore>) = plan.units.iter().partition(|it| it.has_standby);
+        let in_units: BTreeSet<&Resource> = early.iter().flat_map(|unit| &unit.volumes).map(|it| &it.volume).collect();
+        let (mut deferred, others): (Vec<&VolumeRestore>, Vec<&VolumeRestore>) =
+            plan.volumes.iter().partition(|it| in_units.contains(&it.volume));
+        let filled = steps::restore_volumes(session, &others, self.catalog, &mut missing, report).await;
+        for unit in early {
+            if self.restore_unit(session, unit, self.is_resumed, report).await? {
+                for part in &unit.volumes {
+                    let made_ms = self.catalog.stored[part.stored].backup.made_ms;
+                    report.add_volume(&part.volume, Outcome::Done, Some(made_ms), "restored");
+                    deferred.retain(|it| it.volume != part.volume);
+                }
+            }
+        }
+        steps::restore_volumes(session, &deferred, self.catalog, &mut missing, report).await;
+        for takeover in &plan.takeovers {
+            report.add_result("standby", &takeover.subject, take_over(session, takeover).await);
+        }
+        for unit in late {
+            let is_fresh = !unit.volumes.is_empty() && unit.volumes.iter().all(|part| filled.contains(&part.volume));
+            self.restore_unit(session, unit, self.is_resumed && !is_fresh, report).await?;
+        }
+        Ok(missing)
+    }
+
+    /// Returns whether this run has restored the unit.
+    async fn restore_unit(
+        &mut self,
+        session: &mut Session,
+        restore: &UnitRestore,
+        keep_data: bool,
+        report: &mut Report,
+    ) -> Result<bool> {
+        let (unit, backup) = (&restore.unit, &self.catalog.stored[restore.stored].backup);
+        if self.checkpoint.restored_units.contains(&unit.to_string()) {
+            report.add_dated("unit", unit, Outcome::Done, Some(backup.made_ms), "restored by an earlier run");
+            return Ok(false);
+        }
+        session.info(&format!("restoring {unit}"));
+        let request =
+            RestoreUnit { key: self.key.clone(), backup: Some(backup.id.clone()), keep_data, ..RestoreUnit::default() };
+        let command = restore.command(&backup.id);
+        match run_restore(session, unit, &request).await {
+            Ok(true) => {
+                report.add_dated("unit", unit, Outcome::Done, Some(backup.made_ms), "restored");
+                self.checkpoint.restored_units.insert(unit.to_string());
+                return self.checkpoint.save(self.data_dir).map(|()| true);
+            }
+            Ok(false) => {
+                report.add("unit", unit, Outcome::Done, format!("{}; to replace it: {command}", steps::HAS_DATA))
+            }
+            Err(error) if error.exit == Exit::Interrupted => return Err(error),
+            Err(error) => {
+                report.add("unit", unit, Outcome::Missing, format!("{}; fix that, then run: {command}", error.cause))
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Returns false if the node has left the unit unchanged.
+async fn run_restore(session: &mut Session, unit: &Resource, request: &RestoreUnit) -> Result<bool> {
+    let started = session.client.call(ops::RestoreUnit::at(&unit.tenant, &unit.name).body(request)).await?;
+    let notes = session.follow_or_cancel(started).await?.notes;
+    notes.iter().filter(|note| note.starts_with("warning: ")).for_each(|note| session.info(note));
+    // A restore has a note about its backup, and one about its result.
+    Ok(notes.len() > 1)
+}
+
+/// Waits for the restores that an interrupted run has left running on the node.
+async fn await_earlier_operations(session: &mut Session) -> Result<()> {
+    let operations = list_all::<Operation>(session, ops::ListOperations::at().full_page()).await?.items;
+    for operation in
+        operations.into_iter().filter(|it| it.kind == "unit-restore" && it.state == OperationState::Running)
+    {
+        // The unit's own step finds the result of any other failure.
+        if let Err(error) = session.follow_or_cancel(operation).await
+            && error.exit == Exit::Interrupted
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+/// Does nothing once the link is in use again, since the other site may have become the primary.
+async fn take_over(session: &mut Session, Takeover { subject, is_unit, site }: &Takeover) -> Result<String> {
+    let (tenant, name) = (&subject.tenant, &subject.name);
+    if !steps::is_link_paused(session, site).await {
+        return Ok(format!("the link to {site} is no longer paused; left unchanged"));
+    }
+    let done = format!("runs here without site {site}");
+    let started = if *is_unit {
+        let request = PromoteUnit { force: true, ignore_capacity: true, ..PromoteUnit::default() };
+        session.client.call(ops::PromoteUnit::at(tenant, name).body(&request)).await
+    } else {
+        let standbys = list_all::<Standby>(session, ops::ListStandbys::at(tenant).full_page()).await?.items;
+        let standby = standbys.iter().find(|it| it.name == *name || it.machines.contains(name));
+        let Some(standby) = standby.filter(|it| it.role == "unconfirmed") else { return Ok(done) };
+        let request = PromoteStandby { force: true, ignore_capacity: true, ..PromoteStandby::default() };
+        session.client.call(ops::PromoteStandby::at(tenant, &standby.name).body(&request)).await
+    };
+    session.follow_or_cancel(started.map_err(CliError::from)?).await.map(|_| done)
+}
