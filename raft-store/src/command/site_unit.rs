@@ -21,5 +21,12 @@ pub struct SiteUnitV1 {
     pub groups: Vec<Name>,
     /// The services outside groups to start when this site becomes the primary.
     pub running: Vec<Name>,
+    /// When this site last became the primary or was confirmed as such, in Unix milliseconds; 0 for never.
+    pub confirmed_ms: u64,
 }
 pub type SiteUnit = SiteUnitV1;
+
+impl SiteUnitV1 {
+    /// The record can list this many names of the greatest length.
+    pub const WORKLOADS_MAX: usize = 200;
+}

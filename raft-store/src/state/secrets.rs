@@ -25,6 +25,8 @@ pub(super) const TOTAL_BYTES_MAX: usize = 64 << 20;
 const SEAL_OVERHEAD_MAX: usize = 64;
 /// Versions retained per secret.
 const VERSIONS_MAX: usize = 32;
+/// Unused versions that a unit's standby retains, for a rollback after its promotion.
+const STANDBY_VERSIONS: u64 = 8;
 /// Error code for a value that is not encrypted with the newest key.
 const OUTDATED_KEY: &str = "other-key";
 
@@ -162,6 +164,12 @@ impl State {
         templates.chain(machines).collect()
     }
 
+    /// Whether a unit's standby uses a secret. Its services lack the primary's history, which retains the versions.
+    fn is_standby_secret(&self, tenant: &Name, name: &Name) -> bool {
+        let users = self.tagged_services(Tag::Secret { tenant, name }).filter(|it| it.tenant == *tenant);
+        users.filter_map(|service| self.unit_of_service(service)).any(|unit| self.is_unit_standby(&unit))
+    }
+
     pub(super) fn apply_secret(&mut self, command: &SecretCommand) -> Result<Outcome, Refusal> {
         match command {
             SecretCommand::Set { tenant, name, key, sealed, expected_revision } => {
@@ -202,7 +210,10 @@ impl State {
         let (now_ms, revision) = (self.now_ms(), self.revision());
         let (number, created_ms) =
             existing.map_or((1, now_ms), |existing| (existing.version() + 1, existing.created_ms));
-        let in_use = self.secret_versions_in_use(tenant, name);
+        let mut in_use = self.secret_versions_in_use(tenant, name);
+        if self.is_standby_secret(tenant, name) {
+            in_use.extend(number.saturating_sub(STANDBY_VERSIONS)..number);
+        }
         let earlier = existing.into_iter().flat_map(|existing| &existing.versions);
         let mut versions: Vec<SecretVersion> =
             earlier.filter(|version| keeps_unused || in_use.contains(&version.number)).cloned().collect();

@@ -15,6 +15,7 @@ use crate::command::{Actor, Ownership, Phase, Policy, PolicyKey, PolicyKind, Sit
 use crate::ownership::GENERATION_MAX;
 
 mod guards;
+mod homes;
 mod lineage;
 mod members;
 mod overflow;
@@ -421,8 +422,12 @@ impl State {
     ) -> Result<(), Refusal> {
         let known = self.policies.get(key).and_then(|record| record.site_group());
         let group = SiteGroup { changed_ms: known.map_or(self.now_ms(), |known| known.changed_ms), ..group };
+        let was_synced = known.is_some_and(|known| known.interval_ms > 0);
         if known != Some(&group) {
             self.put_policy(actor, key, &Policy::SiteGroup(Box::new(group.clone())))?;
+        }
+        if !was_synced {
+            self.record_group_home(key, &group);
         }
         self.mark_site_volumes(tenant, &group);
         Ok(())
@@ -437,6 +442,10 @@ impl State {
         }
         if before.is_some_and(Phase::is_owner) && !phase.is_owner() && self.has_site_safety() {
             self.hand_over_origins(tenant, &group);
+        }
+        // A standby from version 0.5 has no home yet.
+        if let Some(first) = record.site_group().filter(|it| it.ownership.generation == 1) {
+            self.record_group_home(key, first);
         }
         group.is_forced &= phase.is_owner();
         if before != Some(phase) {
@@ -457,6 +466,7 @@ impl State {
             volume.options.site = None;
             self.put_volume(volume);
         }
+        self.forget_group_home(key);
         self.policies.remove(key);
     }
 

@@ -95,6 +95,11 @@ impl State {
         Ok((names, volumes.into_iter().collect()))
     }
 
+    /// Whether a service's replicas could be in one group.
+    pub fn can_be_grouped(spec: &ServiceSpec) -> bool {
+        is_on_one_node(spec)
+    }
+
     pub(super) fn check_transferable(&self, tenant: &Name, name: &Name) -> Result<(), Refusal> {
         let is_supported = |spec: &ServiceSpec| {
             let options = &spec.machine.options;

@@ -20,6 +20,7 @@ fn set_phase(world: &mut World, phase: Phase) {
         ownership: Ownership { generation: 1, phase, attempt: 0 },
         groups: Vec::new(),
         running: vec![name("web"), name("cron")],
+        confirmed_ms: 0,
     };
     let revision = world.state.site_unit(&shop()).map_or(0, |it| it.revision);
     world.ok(site_command(&unit_key(&shop()), SiteAction::set_unit(Some(record), revision)));
@@ -36,8 +37,7 @@ fn create_member(service: &str, job: Option<Job>) -> Command {
     service_command(service, ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false })))
 }
 
-#[test]
-fn services_and_jobs_run_only_at_the_primary() {
+fn linked() -> World {
     let mut world = World::at_level(6);
     let link = SiteLink {
         id: TokenId::default(),
@@ -52,6 +52,24 @@ fn services_and_jobs_run_only_at_the_primary() {
         created_ms: 0,
     };
     world.ok(site_command(&link_key("ams"), SiteAction::set_link(Some(link), 0)));
+    world
+}
+
+#[test]
+fn a_primary_with_the_most_services_can_step_down() {
+    let mut world = linked();
+    set_phase(&mut world, Phase::Primary);
+    for number in 0..SiteUnit::WORKLOADS_MAX {
+        world.ok(create_member(&format!("{}{number:03}", "a".repeat(48)), None));
+    }
+    assert_eq!(world.err(create_member("web", None)), codes::LIMIT);
+    set_phase(&mut world, Phase::Standby);
+    assert_eq!(world.state.site_unit(&shop()).unwrap().value.running.len(), SiteUnit::WORKLOADS_MAX);
+}
+
+#[test]
+fn services_and_jobs_run_only_at_the_primary() {
+    let mut world = linked();
     set_phase(&mut world, Phase::Standby);
     world.ok(create_member("web", None));
     world.ok(create_member("spare", None));
