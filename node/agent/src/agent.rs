@@ -17,7 +17,7 @@ use smartnode_tenancy::Tenancy;
 use tokio::sync::watch;
 
 use crate::engine::Engine;
-use crate::hooks::{AgentHooks, MigrationHooks, NetworkHooks, STOPPING, TelemetryHooks, VolumeHooks};
+use crate::hooks::{AgentHooks, MigrationHooks, NetworkHooks, STOPPING, StartGate, TelemetryHooks, VolumeHooks};
 use crate::lease::Lease;
 use crate::locks::MachineLocks;
 use crate::move_markers::MoveMarkers;
@@ -42,6 +42,7 @@ pub struct AgentParts {
 pub struct Agent {
     this: Weak<Agent>,
     hooks: OnceLock<AgentHooks>,
+    pub(crate) start_gate: OnceLock<StartGate>,
     /// Disk space reserved for layers and volumes that are being received.
     incoming_bytes: IncomingBytes,
     pub(crate) cluster: Cluster,
@@ -94,6 +95,7 @@ impl Agent {
             reachability: Arc::default(),
             this: this.clone(),
             hooks: OnceLock::new(),
+            start_gate: OnceLock::new(),
             incoming_bytes: IncomingBytes::default(),
             offered_capacity: offered_capacity(host.total()),
             lease: Lease::new(cluster.clone(), runtime.clone()),
@@ -119,6 +121,11 @@ impl Agent {
     /// Connects the agent to the other subsystems. Call it once, before [`Agent::resume`] and [`Agent::tasks`].
     pub fn bind_hooks(&self, hooks: AgentHooks) {
         let _ = self.hooks.set(hooks);
+    }
+
+    /// Sets a check that precedes each start. Call it before [`Agent::tasks`].
+    pub fn bind_start_gate(&self, gate: StartGate) {
+        let _ = self.start_gate.set(gate);
     }
 
     pub fn cluster(&self) -> &Cluster {

@@ -47,7 +47,7 @@ pub use self::crashes::{STABLE_AFTER, exit_reason};
 pub use self::disk_space::release_reserve_if_full;
 pub use self::garbage_collection::driver::{QUARANTINE, quarantine_time};
 pub use self::guests::configure_monitor;
-pub use self::hooks::{AgentHooks, MigrationHooks, NetworkHooks, TelemetryHooks, VolumeHooks};
+pub use self::hooks::{AgentHooks, MigrationHooks, NetworkHooks, StartGate, TelemetryHooks, VolumeHooks};
 pub use self::lease::{LEASE_WAIVERS_FILE, Lease};
 pub use self::locks::{MachineGuard, MachineLocks};
 pub use self::mounts::{VOLUME_LOST, VOLUME_POPULATING, mounted_volumes, volume_wait_reason};

@@ -77,6 +77,12 @@ pub(crate) async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) ->
     if let Some(guest) = resumable_guest(agent, record).await? {
         return resume_guest(agent, record, epoch, guest).await;
     }
+    if let Some(gate) = agent.start_gate.get()
+        && let Some(reason) = gate(record).await
+    {
+        // With this code, the wait does not count as a failed start.
+        return Err(Refusal::new(VOLUME_POPULATING, reason));
+    }
     let mut launch = prepare(agent, record, epoch).await?;
     launch.secrets = smartnode_secrets::decrypt_for_machine(&agent.cluster, record).await?;
     let hooks = agent.volumes()?;
