@@ -58,8 +58,14 @@ fn check_primary(state: &State, key: &DeploymentKey) -> Result<()> {
             Failure::new(codes::MOVING, format!("{unit} is moving to site {site}")).hint("smartnode protect status")
         );
     }
-    Err(Failure::new("conflict", format!("{unit} runs at site {site}, and this site has its standby"))
-        .hint(format!("add `--site {site}` to change it there, or first run `smartnode protect {verb} {unit}`")))
+    let force = format!("if {site} is lost, run `smartnode protect promote {unit} --force`");
+    if record.value.ownership.phase.is_owner() {
+        let message = format!("{unit} is stopped until {site} confirms that this site is still the primary");
+        return Err(Failure::new("conflict", message).hint(force));
+    }
+    Err(Failure::new("conflict", format!("{unit} runs at site {site}, and this site has its standby")).hint(format!(
+        "add `--site {site}` to change it there, or first run `smartnode protect {verb} {unit}`; {force}"
+    )))
 }
 
 fn read_job<'a>(context: &'a NodeDeployContext<'_>) -> DeployJob<'a> {

@@ -1,13 +1,24 @@
 //! Makes the parts of a unit stop together. Otherwise, a small one would be down while a large one is still being copied.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_store::command::PolicyKey;
 
-/// The groups whose transfers must not stop their machines yet, and whether each is ready to.
+/// The pause between the syncs of a transfer that is held.
+pub(crate) const PASS_DELAY: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy)]
+enum Held {
+    Copying,
+    /// With the time that its last changes would take, if known.
+    Ready(Option<Duration>),
+}
+
+/// The groups whose transfers must not stop their machines yet.
 #[derive(Default)]
-pub(crate) struct Gates(Mutex<BTreeMap<PolicyKey, bool>>);
+pub(crate) struct Gates(Mutex<BTreeMap<PolicyKey, Held>>);
 
 /// Holds back transfers until it is dropped.
 pub(crate) struct Gate<'a> {
@@ -17,25 +28,30 @@ pub(crate) struct Gate<'a> {
 
 impl Gates {
     pub(crate) fn close(&self, groups: Vec<PolicyKey>) -> Gate<'_> {
-        self.0.lock().extend(groups.iter().map(|key| (key.clone(), false)));
+        self.0.lock().extend(groups.iter().map(|key| (key.clone(), Held::Copying)));
         Gate { gates: self, groups }
     }
 
     /// Reports that a group's transfer is ready to stop the machines, and returns whether it may.
-    pub(crate) fn may_stop(&self, group: &PolicyKey) -> bool {
-        self.0.lock().get_mut(group).map(|is_ready| *is_ready = true).is_none()
+    pub(crate) fn may_stop(&self, group: &PolicyKey, final_sync: Option<Duration>) -> bool {
+        self.0.lock().get_mut(group).map(|held| *held = Held::Ready(final_sync)).is_none()
     }
 }
 
 impl Gate<'_> {
-    pub(crate) fn are_all_ready(&self) -> bool {
+    /// The time that each group needs for its last changes; `None` until all are ready.
+    pub(crate) fn final_syncs(&self) -> Option<Vec<Option<Duration>>> {
         let gates = self.gates.0.lock();
-        self.groups.iter().all(|key| gates.get(key) == Some(&true))
+        let final_sync = |key: &PolicyKey| match gates.get(key)? {
+            Held::Copying => None,
+            Held::Ready(final_sync) => Some(*final_sync),
+        };
+        self.groups.iter().map(final_sync).collect()
     }
 
     /// Leaves the transfers held until they have noticed that their client is gone.
     pub(crate) async fn cancel(self) {
-        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
@@ -56,9 +72,10 @@ mod tests {
         let [db, cache, other] = ["db", "cache", "other"].map(|it| PolicyKey::new(PolicyKind::SiteGroup, None, it));
         let gates = Gates::default();
         let gate = gates.close(vec![db.clone(), cache.clone()]);
-        assert!(gates.may_stop(&other) && !gates.may_stop(&db) && !gate.are_all_ready());
-        assert!(!gates.may_stop(&cache) && gate.are_all_ready());
+        assert!(gates.may_stop(&other, None) && !gates.may_stop(&db, None) && gate.final_syncs().is_none());
+        assert!(!gates.may_stop(&cache, Some(PASS_DELAY)));
+        assert_eq!(gate.final_syncs(), Some(vec![None, Some(PASS_DELAY)]));
         drop(gate);
-        assert!(gates.may_stop(&db));
+        assert!(gates.may_stop(&db, None));
     }
 }

@@ -23,6 +23,7 @@ use smartnode_volumes::VolumeManager;
 use crate::gates::Gates;
 use crate::jobs::Mailboxes;
 use crate::link_table::LinkTable;
+use crate::units::cold_start::ClearedStarts;
 
 /// A problem's numbers are rewritten at most this often, since each change is a ledger write.
 const PROBLEM_UPDATE_INTERVAL_MS: u64 = 300_000;
@@ -48,6 +49,7 @@ pub struct Sites {
     pub(crate) links: LinkTable,
     pub(crate) mailboxes: Mailboxes,
     pub(crate) gates: Gates,
+    pub(crate) cleared_starts: Mutex<ClearedStarts>,
     /// When this node last wrote each status, for recent writes only.
     status_written_ms: Mutex<BTreeMap<PolicyKey, u64>>,
     api: OnceLock<Weak<dyn LocalApi>>,
@@ -70,11 +72,13 @@ impl Sites {
             links: LinkTable::default(),
             mailboxes: Mailboxes::default(),
             gates: Gates::default(),
+            cleared_starts: Mutex::default(),
             status_written_ms: Mutex::default(),
             api: OnceLock::new(),
             this: this.clone(),
         });
         sites.bind_start_gate();
+        sites.bind_unit_start_gate();
         sites
     }
 

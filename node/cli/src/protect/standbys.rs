@@ -50,7 +50,7 @@ pub(crate) enum StandbyCommand {
         /// NAME or KIND/NAME [default: the compose project in this directory]
         #[arg(conflicts_with = "all")]
         unit: Option<String>,
-        /// Move all promoted units back
+        /// Move all promoted units and standbys back
         #[arg(long)]
         all: bool,
         /// Keep syncing, for up to five minutes, until the expected downtime is below this limit
@@ -110,7 +110,7 @@ fn expected_loss(standby: &UnitStandby) -> String {
     let UnitStandby { tenant, unit, site, .. } = standby;
     if standby.role == "unconfirmed" {
         return format!(
-            "{unit} (tenant {tenant}) is from a backup. It will replace the standby at {site}, which may be newer."
+            "{unit} (tenant {tenant}) is from a backup, or this site was down. The data at {site} may be newer."
         );
     }
     let loss = match standby.age_ms.map(|ms| human::duration(Duration::from_secs(ms.div_ceil(1_000)))) {

@@ -84,6 +84,10 @@ impl Sites {
     async fn was_up_since_confirmation(&self, group: &Group) -> bool {
         let primary_for = Duration::from_millis(self.cluster.ledger().now_ms().saturating_sub(group.record.changed_ms));
         let confirmed_ago = self.standby_age(group).await.map_or(primary_for, |age| age.min(primary_for));
+        self.has_stayed_up_for(confirmed_ago).await
+    }
+
+    pub(crate) async fn has_stayed_up_for(&self, confirmed_ago: Duration) -> bool {
         let (request, mut queries) = (NodeRequest::Uptime, Vec::new());
         for voter in self.live_voters() {
             queries.push(within(QUERY_TIMEOUT, "a voter", self.call_node::<u64>(voter, &request)));

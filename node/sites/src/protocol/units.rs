@@ -65,6 +65,8 @@ pub(crate) enum UnitRequest {
     Offer(Box<UnitOffer>),
     /// Ends the update of the definition.
     Commit { generation: u64, contents: Contents },
+    /// Offers the images of a project's earlier versions. Returns those to send, each with its name at the receiver.
+    EarlierImages { generation: u64, images: Vec<(Name, Digest)> },
     /// An [`Attachment`] follows, then a second result.
     Attach { generation: u64 },
     /// Returns the receiver's [`UnitReport`] after it has seen the sender's state.
@@ -77,12 +79,22 @@ pub(crate) enum UnitRequest {
     Remove,
 }
 
+/// The version numbers of one value of a secret, at the sender and at the receiver.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SecretTranslation {
+    pub name: String,
+    pub from: u64,
+    pub to: u64,
+}
+
 /// A part of the definition that can exceed the size of a request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Attachment {
     /// `secrets` has the names and versions that the sender's services use.
-    Versions { versions: Vec<ExportedVersion>, secrets: BTreeSet<(String, u64)> },
+    Versions { versions: Vec<ExportedVersion>, secrets: BTreeSet<(String, u64)>, earlier: Vec<SecretTranslation> },
+    /// This many values of a secret follow as bytes, the current one last. Returns the receiver's version of each.
+    Secret { name: Name, count: usize },
     /// The project's claim on a volume. The volume's manifest follows as bytes.
     Origin { volume: Name, sources: Vec<String> },
 }

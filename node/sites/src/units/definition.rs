@@ -40,7 +40,7 @@ pub(super) struct Definition {
     pub digest: Digest,
 }
 
-fn deployment<'a>(state: &'a State, unit: &Unit) -> Option<&'a DeploymentRecord> {
+pub(super) fn deployment<'a>(state: &'a State, unit: &Unit) -> Option<&'a DeploymentRecord> {
     let kind = match unit.kind {
         UnitKind::Project => DeploymentKind::Project,
         UnitKind::App => DeploymentKind::App,

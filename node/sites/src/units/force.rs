@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raft_store::command::Phase;
-use raft_store::ownership::GENERATION_MAX;
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::{OperationState, Result, Write};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::PromoteStandby;
 use smartnode_cluster::wait_for_topics;
 
-use super::record::{SharedUnit, claim, conflict};
+use super::plan::{forced_generation, is_split};
+use super::record::{SharedUnit, UnitSyncStatus, claim, conflict};
 use crate::groups::record::Group;
 use crate::handle::Sites;
 use crate::pipe::within;
@@ -69,7 +69,8 @@ impl Sites {
         if is_empty && !shared.phase().is_owner() && self.unit_sync_status(shared).await.synced_ms.is_none() {
             return Err(conflict(format!("this site has no complete copy of {}", shared.unit)));
         }
-        if shared.phase() == Phase::Stopping {
+        if shared.phase() == Phase::Stopping && !self.read(|state| is_split(shared.phase(), &shared.part_phases(state)))
+        {
             return Err(conflict(format!("{} is moving to site {}", shared.unit, shared.site())));
         }
         if !ignore_capacity {
@@ -101,9 +102,15 @@ impl Sites {
             within(ACTIVATION_TIMEOUT, "the volumes", activated).await?;
         }
         let now = self.shared_unit(&shared.unit)?;
-        if !now.phase().is_owner() || self.read(|state| now.is_from_backup(state)) {
-            let generation = now.generation().max(above?).min(GENERATION_MAX) + 1;
-            let action = now.with_ownership(self.read(|state| claim(state, generation)));
+        let generation = forced_generation(now.record.ownership, above?);
+        let (claimed, waits) = self.read(|state| (claim(state, generation), now.waits_for_peer(state)));
+        if !now.phase().is_owner() {
+            // The other site has nothing of what this one writes from now on.
+            self.store_unit_sync(&now, &UnitSyncStatus::default()).await;
+        }
+        // For a unit that waits, the command also confirms a primary that is not suspended yet.
+        if claimed != now.record.ownership || waits {
+            let action = now.with_ownership(claimed, self.cluster.ledger().now_ms());
             self.write(&Write { idempotency: None, ..write.clone() }, &now.key, action).await?;
         }
         forced

@@ -4,13 +4,17 @@
 //! the standby's site too, where the ledger keeps them stopped. The primary sends those, the project's versions, the
 //! key-value stores and the declaration. In a promotion, the parts move first, and the unit's own record last.
 
+pub(crate) mod cold_start;
 mod definition;
 mod force;
 pub(crate) mod notes;
+mod obstacles;
+mod outage;
 mod plan;
 mod promote;
 mod reconcile;
 mod record;
+mod rollback;
 mod serve;
 mod stores;
 mod sync;

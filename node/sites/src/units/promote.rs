@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::force::rehearsal;
-use super::plan::{command_for, is_destination};
+use super::plan::{command_for, failback_direction, is_destination, is_split};
 use super::record::{SharedUnit, conflict, describe};
 use super::transfer::wait_for_job;
 use super::view::{can_access, lone_groups};
@@ -31,7 +31,12 @@ use crate::protocol::units::UnitRequest;
 use crate::remote::{found, is_transient};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
+/// The services may depend on a part that is missing.
+const INCOMPLETE_READY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How long a promotion tries to resume after it has lost a leader or the link.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
+const RESUME_DELAY: Duration = Duration::from_secs(2);
 const CONCURRENT_MOVES_MAX: usize = 4;
 
 #[derive(Clone)]
@@ -100,10 +105,12 @@ fn select_moves(state: &State, write: &Write, request: &PromoteUnits) -> Result<
             moves.push(Move { subject: Subject::Unit(shared), to_here });
         }
     }
-    for group in lone_groups(state).into_iter().filter(|it| !request.failback && is_selected(it.tenant())) {
-        if is_from(group.site()) && group.phase().is_owner() == from_here {
-            moves.push(Move { subject: Subject::Group(group), to_here: !from_here });
-        }
+    for group in lone_groups(state).into_iter().filter(|it| is_selected(it.tenant()) && is_from(it.site())) {
+        let to_here = match request.failback {
+            true => failback_direction(state.is_group_home(&group.key), group.phase()),
+            false => (group.phase().is_owner() == from_here).then_some(!from_here),
+        };
+        moves.extend(to_here.map(|to_here| Move { subject: Subject::Group(group), to_here }));
     }
     let is_known = |site: &str| from_here || !moves.is_empty() || state.site_link(site).is_some();
     match from.filter(|site| !is_known(site)) {
@@ -194,7 +201,8 @@ impl Sites {
     }
 
     async fn check_planned(&self, write: &Write, (shared, to_here): (&SharedUnit, bool), all: &[Move]) -> Result<()> {
-        let (unit, site) = (&shared.unit, shared.site());
+        let site = shared.site();
+        let unit = if all.len() > 1 { format!("--all --from-site {site}") } else { shared.unit.to_string() };
         self.check_target(&write.caller, shared.tenant(), site)?;
         found(self.exchange_unit(shared, None).await).map_err(|failure| match is_transient(&failure) && to_here {
             true => failure
@@ -220,19 +228,28 @@ impl Sites {
                 self.run_primary_job(&self.shared_unit(&shared.unit)?, one.to_here, JobKind::SYNC, progress).await?;
             }
         }
-        let mut failures = Vec::new();
-        for batch in moves.chunks(CONCURRENT_MOVES_MAX) {
+        let (mut moved, mut failures) = (Vec::new(), Vec::new());
+        // A forecast cannot include the units that would share the link.
+        for batch in moves.chunks(if options.max_outage_ms.is_some() { 1 } else { CONCURRENT_MOVES_MAX }) {
             let checks = moves.len() > 1 && options.force;
             let results =
                 join_all(batch.iter().map(|one| self.run_move(write, one, (options, checks), progress))).await;
-            failures.extend(batch.iter().zip(results).filter_map(|(one, result)| Some((one.name(), result.err()?))));
+            for (one, result) in batch.iter().zip(results) {
+                match result {
+                    Ok(()) => moved.push(one.name()),
+                    Err(failure) => failures.push((one.name(), failure)),
+                }
+            }
         }
         if moves.len() == 1 || failures.is_empty() {
             return failures.pop().map_or(Ok(()), |(_, failure)| Err(failure));
         }
         let causes: Vec<String> =
             failures.iter().map(|(name, failure)| format!("{name}: {}", describe(failure))).collect();
-        let message = format!("failed to move {} of {}: {}", failures.len(), moves.len(), causes.join("; "));
+        let mut message = format!("failed to move {} of {}: {}", failures.len(), moves.len(), causes.join("; "));
+        if !moved.is_empty() {
+            message = format!("moved {}, but {message}", moved.join(", "));
+        }
         Err(Failure::new(codes::FAILED, message).hint("remove the cause, and repeat the command"))
     }
 
@@ -256,6 +273,7 @@ impl Sites {
             }
         };
         let was_there = shared.phase().is_owner() == one.to_here;
+        let shortfall = self.standby_shortfall(&shared).await.filter(|_| options.force);
         if options.force {
             if checks {
                 self.check_force(write, &shared, options.ignore_capacity).await?;
@@ -263,19 +281,29 @@ impl Sites {
             progress.set_phase("verifying volumes", 100);
             self.force_unit(write, &shared, options.ignore_capacity).await?;
         } else {
-            self.run_primary_job(&shared, one.to_here, JobKind::transfer(options.max_outage_ms), progress).await?;
+            self.transfer_with_resume((&shared.unit, one.to_here), options, progress).await?;
             self.gather_parts(write, (&shared.unit, one.to_here), options).await?;
         }
-        progress.set_phase("starting", 950);
+        progress.set_phase(&format!("{}: starting", shared.unit), 950);
         let (name, site) = (one.name(), self.destination(shared.site(), one.to_here));
         let back = command_for(&name, shared.record.is_home, !one.to_here);
-        self.wait_until_ready(write, (&shared.unit, one.to_here)).await.map_err(|failure| {
+        let timeout = if shortfall.is_some() { INCOMPLETE_READY_TIMEOUT } else { READY_TIMEOUT };
+        self.wait_until_ready(write, (&shared.unit, one.to_here), timeout).await.map_err(|failure| {
             let message = format!(
                 "{name} now belongs to site {site}, but is not ready: {}",
                 wait_reason(&failure.refusal.message)
             );
-            Failure::new(codes::FAILED, message).hint(format!("to move it back: {back}"))
+            match &shortfall {
+                Some(cause) => Failure::new(codes::FAILED, format!("{message}; its standby was incomplete: {cause}"))
+                    .hint(format!(
+                        "deploy the missing parts here, or run: smartnode protect restore {name} --key FILE"
+                    )),
+                None => Failure::new(codes::FAILED, message).hint(format!("to move it back: {back}")),
+            }
         })?;
+        if let Some(cause) = shortfall {
+            progress.add_note(format!("warning: the standby of {name} was incomplete: {cause}"));
+        }
         progress.add_note(match was_there {
             true => format!("{name} already runs at site {site}; to move it: {back}"),
             false => format!("site {site} is now the primary of {name}"),
@@ -292,6 +320,25 @@ impl Sites {
         if to_here { self.read(local_name) } else { other.to_owned() }
     }
 
+    /// A change of leader at either site ends the job, and may leave the unit split until it is repeated.
+    async fn transfer_with_resume(
+        &self,
+        (unit, to_here): (&Unit, bool),
+        options: Options,
+        progress: &Progress,
+    ) -> Result<()> {
+        let (kind, mut deadline) = (JobKind::transfer(options.max_outage_ms), None);
+        loop {
+            let result = self.run_primary_job(&self.shared_unit(unit)?, to_here, kind, progress).await;
+            let is_interrupted = result.as_ref().is_err_and(|it| is_transient(it) && it.class != Class::Timeout);
+            if !is_interrupted || Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + RESUME_TIMEOUT) {
+                return result;
+            }
+            progress.set_phase("resuming", 0);
+            tokio::time::sleep(RESUME_DELAY).await;
+        }
+    }
+
     /// Runs a job at the site that the unit must leave, unless it has left.
     async fn run_primary_job(
         &self,
@@ -302,6 +349,10 @@ impl Sites {
     ) -> Result<()> {
         let events = match (to_here, shared.phase()) {
             (true, Phase::Primary) => return Ok(()),
+            // The caller then moves the other parts back.
+            (true, Phase::Stopping) if self.read(|state| is_split(shared.phase(), &shared.part_phases(state))) => {
+                return self.abort_unit_transfer(shared).await;
+            }
             (true, Phase::Stopping) => {
                 return Err(conflict(format!("{} is moving to site {}", shared.unit, shared.site())));
             }
@@ -310,7 +361,9 @@ impl Sites {
         };
         let has_stopped = watch::Sender::new(false);
         let show = |event: Event| match event {
-            Event::Phase { name, permille } => progress.set_phase(&pipe::truncate(&name), permille),
+            Event::Phase { name, permille } => {
+                progress.set_phase(&format!("{}: {}", shared.unit, pipe::truncate(&name)), permille)
+            }
             Event::Note(note) => progress.add_note(pipe::truncate(&note)),
             Event::Stopped | Event::Done { .. } => _ = has_stopped.send_replace(true),
         };
@@ -347,8 +400,8 @@ impl Sites {
     }
 
     /// Waits until the services that the promotion has started pass their health checks.
-    async fn wait_until_ready(&self, write: &Write, (unit, is_here): (&Unit, bool)) -> Result<()> {
-        let (shared, deadline) = (self.shared_unit(unit)?, Instant::now() + READY_TIMEOUT);
+    async fn wait_until_ready(&self, write: &Write, (unit, is_here): (&Unit, bool), timeout: Duration) -> Result<()> {
+        let (shared, deadline) = (self.shared_unit(unit)?, Instant::now() + timeout);
         let names: Vec<Name> = self.read(|state| {
             let grouped = shared.parts(state).into_iter().flat_map(|part| part.record.running);
             let is_awaited = |name: &Name| {

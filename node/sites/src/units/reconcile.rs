@@ -5,19 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::{Digest, codes};
-use raft_store::command::Phase;
+use raft_store::command::{GroupAlert, Phase};
 use raft_store::policies::protection::StandbyRule;
 use raft_store::policies::sites::unit_key;
-use raft_store::policies::units::Unit;
+use raft_store::policies::units::{Unit, UnitKind};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::{Caller, Result, Rights, Write};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_cluster::wait_for_topics;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::definition::{Definition, is_deploying};
-use super::plan::{Step, command_for, next_step, standby_problem};
+use super::plan::{Step, command_for, is_split, next_step, standby_problem};
 use super::record::{SharedUnit, conflict, describe};
 use crate::grant::check_mutual;
 use crate::groups::record::is_unschedulable;
@@ -33,6 +34,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// An unreachable site is a problem only after this time, since links reconnect after each change of leader.
 const UNREACHABLE_GRACE: Duration = Duration::from_secs(30);
+/// The parts of a unit move a moment apart.
+const SPLIT_GRACE: Duration = Duration::from_secs(10);
+/// After this time, an interrupted promotion whose remaining parts are refused is left to the user.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
 const TASK_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The last attempt to send the definition.
@@ -51,6 +56,15 @@ struct Memory {
     /// The last capacity check, and why the standby could not start then.
     checked: Option<(Instant, Option<Failure>)>,
     unreachable_since: Option<Instant>,
+    split_since: Option<Instant>,
+    /// The task that sends a project's earlier images, with the digest of its definition.
+    earlier_images: Option<(Digest, AbortOnDropHandle<()>)>,
+}
+
+fn split_error(shared: &SharedUnit) -> Failure {
+    let (name, is_arriving) = (shared.unit.to_string(), !shared.phase().is_owner());
+    conflict(format!("{name} is split between this site and {}", shared.site()))
+        .hint(format!("to move the rest: {}", command_for(&name, shared.record.is_home, is_arriving)))
 }
 
 impl Sites {
@@ -63,7 +77,11 @@ impl Sites {
                 let is_unreachable = result.as_ref().is_err_and(is_transient);
                 let since = *memory.unreachable_since.get_or_insert(start);
                 memory.unreachable_since = is_unreachable.then_some(since);
-                if !is_unreachable || since.elapsed() >= UNREACHABLE_GRACE {
+                let is_apart = self.read(|state| is_split(shared.phase(), &shared.part_phases(state)));
+                memory.split_since = is_apart.then(|| memory.split_since.unwrap_or(start));
+                if memory.split_since.is_some_and(|since| since.elapsed() >= SPLIT_GRACE) {
+                    self.report_split(&shared, result.err().filter(|failure| !is_transient(failure))).await;
+                } else if !is_unreachable || since.elapsed() >= UNREACHABLE_GRACE {
                     self.set_problem(&shared.key, result.as_ref().err().map(describe)).await;
                 }
                 sleep_until(start + self.pass_interval(&shared, is_unreachable)).await;
@@ -81,6 +99,20 @@ impl Sites {
                 let _ = job.events.send(self.run_unit_job(&unit, &job).await);
             }
         }
+    }
+
+    async fn report_split(&self, shared: &SharedUnit, cause: Option<Failure>) {
+        let problem = describe(&cause.unwrap_or_else(|| split_error(shared)));
+        self.set_status(&shared.key, Some(problem), GroupAlert::PromoteHere as u64).await;
+    }
+
+    async fn finish_transfer(&self, shared: &SharedUnit, split_since: Option<Instant>) -> Result<()> {
+        let Err(mut failure) = self.move_remaining_parts(shared).await else { return Ok(()) };
+        if !is_transient(&failure) && split_since.is_some_and(|since| since.elapsed() >= FINISH_TIMEOUT) {
+            self.abort_unit_transfer(shared).await?;
+        }
+        failure.refusal.message.insert_str(0, &format!("{} is split, and the rest failed to move: ", shared.unit));
+        Err(failure)
     }
 
     fn pass_interval(&self, shared: &SharedUnit, is_unreachable: bool) -> Duration {
@@ -112,12 +144,21 @@ impl Sites {
             };
         }
         let peer = found(peer);
+        if shared.phase() == Phase::Unconfirmed {
+            return self.resume_if_never_synced(shared, matches!(peer, Ok(None))).await;
+        }
+        if peer.is_err() {
+            self.check_idle_primary(shared).await;
+        }
         match (next_step(shared.phase(), &parts, peer.as_ref().ok().and_then(Option::as_ref)), rule) {
             (Step::Wait, _) => peer.map(drop),
             (Step::Abort, _) => self.abort_unit_transfer(shared).await,
             (Step::HandOver, _) => self.release_unit(shared).await,
-            (Step::Split, _) => Err(conflict(format!("{name} is split between this site and {}", shared.site()))
-                .hint(format!("to move the rest: {}", command_for(&name, shared.record.is_home, false)))),
+            (Step::Finish, _) => {
+                peer?;
+                self.finish_transfer(shared, memory.split_since).await
+            }
+            (Step::Split, _) => Err(split_error(shared)),
             (Step::Sync, None) => {
                 peer?;
                 self.end_unit(shared).await
@@ -163,6 +204,13 @@ impl Sites {
             (memory.sent, memory.checked) = (None, None);
             let (refusal, at_standby) = self.send_definition((shared, rule), &definition).await?;
             memory.sent = Some(Sent { digest: definition.digest, at_standby, at: Instant::now(), refusal });
+            let is_new = memory.earlier_images.as_ref().is_none_or(|(digest, _)| *digest != definition.digest);
+            if is_new && shared.unit.kind == UnitKind::Project {
+                // Large images must not delay the next version.
+                let (sites, shared) = (self.to_arc(), shared.clone());
+                let task = tokio::spawn(async move { sites.send_earlier_images(&shared).await });
+                memory.earlier_images = Some((definition.digest, AbortOnDropHandle::new(task)));
+            }
         }
         let (shared, start) = (&self.shared_unit(&shared.unit)?, Instant::now());
         let has_definition = memory.sent.is_some() || self.unit_sync_status(shared).await.synced_ms.is_some();

@@ -14,6 +14,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::StoreEntry;
 
+use super::plan::confirms_primary;
 use crate::access::is_local_name;
 use crate::groups::record::Group;
 use crate::handle::Sites;
@@ -118,6 +119,10 @@ impl SharedUnit {
         rule.filter(|rule| rule.site == self.record.site || is_local_name(state, rule.site.as_str()))
     }
 
+    pub(super) fn waits_for_peer(&self, state: &State) -> bool {
+        self.rule(state).is_some_and(|rule| rule.wait_for_peer)
+    }
+
     /// Whether this site is the primary only according to a backup. Its standby may then be newer.
     pub(super) fn is_from_backup(&self, state: &State) -> bool {
         self.phase().is_owner() && self.record.ownership.attempt != lineage_tag(state)
@@ -134,8 +139,11 @@ impl SharedUnit {
         )))
     }
 
-    /// The record's state after seeing the other site's.
-    pub(super) fn observe(&self, state: &State, peer: Ownership) -> Ownership {
+    /// The record's state after seeing the other site's. `is_fresh` means that it responds to the present state.
+    pub(super) fn observe(&self, state: &State, peer: Ownership, is_fresh: bool) -> Ownership {
+        if is_fresh && self.phase() == Phase::Unconfirmed && confirms_primary(self.record.ownership, peer) {
+            return self.record.ownership.with_phase(Phase::Primary);
+        }
         let next = state.observed_unit_ownership(&self.record, peer);
         if next.phase.is_owner() && !self.phase().is_owner() { claim(state, next.generation) } else { next }
     }
@@ -145,8 +153,11 @@ impl SharedUnit {
         SiteAction::set_unit(Some(record), self.revision)
     }
 
-    pub(super) fn with_ownership(&self, ownership: Ownership) -> SiteAction {
-        self.replace(SiteUnit { ownership, ..self.record.clone() })
+    pub(super) fn with_ownership(&self, ownership: Ownership, now_ms: u64) -> SiteAction {
+        // An aborted transfer proves nothing about the other site.
+        let is_confirmed = ownership.phase == Phase::Primary && self.phase() != Phase::Stopping;
+        let confirmed_ms = if is_confirmed { now_ms } else { self.record.confirmed_ms };
+        self.replace(SiteUnit { ownership, confirmed_ms, ..self.record.clone() })
     }
 
     fn sync_key(&self) -> String {
@@ -161,11 +172,11 @@ impl Sites {
 
     /// Commits a new state on this node's own behalf, and returns the record.
     pub(super) async fn set_unit_ownership(&self, shared: &SharedUnit, ownership: Ownership) -> Result<SharedUnit> {
-        self.submit(&shared.key, shared.with_ownership(ownership)).await?;
+        self.submit(&shared.key, shared.with_ownership(ownership, self.cluster.ledger().now_ms())).await?;
         self.shared_unit(&shared.unit)
     }
 
-    pub(super) async fn stored_entry(&self, key: &str) -> Option<StoreEntry> {
+    pub(crate) async fn stored_entry(&self, key: &str) -> Option<StoreEntry> {
         let store = self.cluster.merge_store();
         match store.is_replica() {
             true => store.get(key),
@@ -186,13 +197,17 @@ impl Sites {
     }
 
     pub(super) async fn record_unit_sync(&self, shared: &SharedUnit, report: &SyncReport) {
-        let (now_ms, before) = (self.cluster.ledger().stamp_ms(), self.stored_entry(&shared.sync_key()).await);
-        let version = before.map_or(now_ms, |entry| now_ms.max(entry.version + 1));
         let synced_ms = match report.age_ms {
-            Some(age_ms) => Some(now_ms.saturating_sub(age_ms)),
+            Some(age_ms) => Some(self.cluster.ledger().stamp_ms().saturating_sub(age_ms)),
             None => self.unit_sync_status(shared).await.synced_ms,
         };
         let status = UnitSyncStatus { synced_ms, problem: report.problem.as_deref().map(crate::pipe::truncate) };
-        self.store_entry(shared.sync_key(), version, crate::pipe::encode(&status));
+        self.store_unit_sync(shared, &status).await;
+    }
+
+    pub(super) async fn store_unit_sync(&self, shared: &SharedUnit, status: &UnitSyncStatus) {
+        let (now_ms, before) = (self.cluster.ledger().stamp_ms(), self.stored_entry(&shared.sync_key()).await);
+        let version = before.map_or(now_ms, |entry| now_ms.max(entry.version + 1));
+        self.store_entry(shared.sync_key(), version, crate::pipe::encode(status));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::model::Name;
+use fabric::model::{Name, SECRET_BYTES_MAX};
 use fabric::{Digest, codes};
 use raft_store::command::{Command, OriginChange, Ownership, Phase, SetOrigin, SiteAction, SiteUnit, VolumeCommand};
 use raft_store::ownership::GENERATION_MAX;
@@ -17,6 +17,7 @@ use smartnode_api_types::types::{IngressLogin, SetIngressLogin, parse_name};
 
 use super::definition::{Definition, secrets_in_use, workload_specs};
 use super::record::{SharedUnit, conflict};
+use super::rollback::SECRET_VERSIONS_MAX;
 use crate::grant::Granted;
 use crate::handle::Sites;
 use crate::pipe::{self, Pipe, within};
@@ -92,6 +93,9 @@ impl Sites {
             UnitRequest::Commit { generation, contents } => {
                 reply(self.commit_contents(&write, &receiving(shared, generation)?, contents).await?)
             }
+            UnitRequest::EarlierImages { generation, images } => {
+                reply(self.select_earlier_images(&write, &receiving(shared, generation)?, images).await)
+            }
             UnitRequest::Attach { generation } => {
                 let ((near, far), shared, sites) = (pipe::pair(), receiving(shared, generation)?, self.to_arc());
                 self.spawn(async move { sites.serve_attachment(&write, &shared, far).await });
@@ -134,6 +138,7 @@ impl Sites {
             ownership: Ownership { generation: offer.generation, phase: Phase::Standby, attempt: 0 },
             groups: Vec::new(),
             running: Vec::new(),
+            confirmed_ms: 0,
         };
         self.write(&granted.write(), &unit_key(unit), SiteAction::set_unit(Some(record), 0)).await?;
         self.shared_unit(unit)
@@ -227,9 +232,9 @@ impl Sites {
         {
             self.record_unit_sync(&shared, &sync).await;
         }
-        let next = self.read(|state| shared.observe(state, peer));
+        let next = self.read(|state| shared.observe(state, peer, false));
         if next != shared.record.ownership {
-            match self.write(write, &shared.key, shared.with_ownership(next)).await {
+            match self.write(write, &shared.key, shared.with_ownership(next, self.cluster.ledger().now_ms())).await {
                 // This site's own request has changed the record first. The sender repeats the exchange if it must.
                 Err(failure) if failure.refusal.code == codes::REVISION => {}
                 written => written?,
@@ -246,23 +251,35 @@ impl Sites {
             let attachment: Attachment = pipe::receive(&mut pipe).await?;
             let shared = &receiving(self.shared_unit(&shared.unit), shared.generation())?;
             match attachment {
-                Attachment::Versions { versions, secrets } => {
+                Attachment::Versions { versions, secrets, earlier } => {
                     let own = self.read(|state| secrets_in_use(state, &shared.unit));
                     let newest = |all: &std::collections::BTreeSet<(String, u64)>, name: &str| {
                         all.iter().filter(|(other, _)| other == name).map(|(_, version)| *version).max()
                     };
                     let translate = |name: &str, version: u64| {
-                        newest(&own, name).filter(|_| newest(&secrets, name) == Some(version))
+                        let current = newest(&own, name).filter(|_| newest(&secrets, name) == Some(version));
+                        current.or_else(|| Some(earlier.iter().find(|it| it.name == name && it.from == version)?.to))
                     };
                     let versions = versions.into_iter().take(raft_store::state::VERSIONS_MAX).map(Into::into).collect();
                     self.parts
                         .deployer
                         .replace_versions(write, shared.tenant(), &shared.unit.name, versions, &translate)
                         .await
+                        .map(|()| Vec::new())
+                }
+                Attachment::Secret { name, count } => {
+                    if count > SECRET_VERSIONS_MAX {
+                        return Err(Failure::invalid("count", count, format!("at most {SECRET_VERSIONS_MAX} values")));
+                    }
+                    let mut values = Vec::new();
+                    for _ in 0..count {
+                        values.push(pipe::receive_bytes(&mut pipe, SECRET_BYTES_MAX).await?);
+                    }
+                    self.store_earlier_secret(write, (shared.tenant(), &name), &values).await
                 }
                 Attachment::Origin { volume, sources } => {
                     let manifest = pipe::receive_bytes(&mut pipe, pipe::MESSAGE_BYTES_MAX).await?;
-                    self.set_volume_origin(write, shared, (&volume, sources), &manifest).await
+                    self.set_volume_origin(write, shared, (&volume, sources), &manifest).await.map(|()| Vec::new())
                 }
             }
         };
@@ -308,6 +325,7 @@ impl Sites {
         self.delete_unit_leftovers(write, shared, (&[], &[])).await?;
         if unit.kind == UnitKind::Project {
             self.parts.deployer.replace_versions(write, &unit.tenant, &unit.name, Vec::new(), &|_, _| None).await?;
+            self.delete_expired_aliases(write, shared).await;
         }
         self.write(write, &shared.key, SiteAction::set_unit(None, shared.revision)).await
     }

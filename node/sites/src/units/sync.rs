@@ -17,6 +17,7 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::Service;
 
 use super::definition::{Definition, Origin};
+use super::obstacles::{check_size, obstacles, summary};
 use super::record::{SharedUnit, conflict};
 use super::transfer::wait_for_job;
 use crate::grant::require_member;
@@ -25,13 +26,12 @@ use crate::handle::Sites;
 use crate::jobs::JobKind;
 use crate::pipe::{self, within};
 use crate::protocol::GroupRequest;
-use crate::protocol::units::{Attachment, Contents, SyncReport, UnitOffer, UnitReport, UnitRequest};
+use crate::protocol::units::{Attachment, Contents, SecretTranslation, SyncReport, UnitOffer, UnitReport, UnitRequest};
 use crate::remote::{Remote, found, is_transient};
 
 const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The first refusal of a sync that continues without the refused piece.
-#[derive(Default)]
 struct Refusals(Option<Failure>);
 
 impl Refusals {
@@ -73,7 +73,7 @@ impl Sites {
         let request = shared.request(UnitRequest::Exchange { ownership: shared.record.ownership, sync });
         let report: UnitReport = self.call(shared.site(), &request).await?;
         let current = self.shared_unit(&shared.unit)?;
-        let next = self.read(|state| current.observe(state, report.ownership));
+        let next = self.read(|state| current.observe(state, report.ownership, current.revision == shared.revision));
         if next != current.record.ownership {
             // A response must not do what the grant would deny to a request.
             self.read(|state| require_member(state, shared.site(), shared.tenant()))?;
@@ -147,12 +147,18 @@ impl Sites {
         Ok(names.into_iter().collect())
     }
 
-    async fn attach(&self, shared: &SharedUnit, attachment: &Attachment, bytes: Option<&[u8]>) -> Result<()> {
+    /// Returns the other site's version numbers for a secret, and otherwise nothing.
+    pub(super) async fn attach(
+        &self,
+        shared: &SharedUnit,
+        attachment: &Attachment,
+        frames: &[&[u8]],
+    ) -> Result<Vec<Option<u64>>> {
         let request = shared.request(UnitRequest::Attach { generation: shared.generation() });
         let ((), mut pipe) = self.open(shared.site(), &request).await?;
         let exchange = async {
             pipe::send(&mut pipe, attachment).await?;
-            if let Some(bytes) = bytes {
+            for bytes in frames {
                 pipe::send_bytes(&mut pipe, bytes).await?;
             }
             pipe::receive_result(&mut pipe).await
@@ -161,14 +167,19 @@ impl Sites {
     }
 
     /// Sends a project's versions and its claims on volumes, which a later `up` at the other site needs.
-    async fn send_project(&self, shared: &SharedUnit, definition: &Definition, refusals: &mut Refusals) -> Result<()> {
+    async fn send_project(
+        &self,
+        shared: &SharedUnit,
+        (definition, earlier): (&Definition, Vec<SecretTranslation>),
+        refusals: &mut Refusals,
+    ) -> Result<()> {
         for Origin { volume, sources, manifest } in &definition.origins {
             let origin = Attachment::Origin { volume: volume.clone(), sources: sources.clone() };
-            refusals.tolerate(volume.as_str(), self.attach(shared, &origin, Some(manifest)).await)?;
+            refusals.tolerate(volume.as_str(), self.attach(shared, &origin, &[manifest.as_slice()]).await)?;
         }
         let versions = definition.versions.iter().cloned().map(Into::into).collect();
-        let attachment = Attachment::Versions { versions, secrets: definition.secrets.clone() };
-        refusals.tolerate("versions", self.attach(shared, &attachment, None).await).map(drop)
+        let attachment = Attachment::Versions { versions, secrets: definition.secrets.clone(), earlier };
+        refusals.tolerate("versions", self.attach(shared, &attachment, &[]).await).map(drop)
     }
 
     /// Fails if a job mounts a volume that none of the groups has.
@@ -195,7 +206,11 @@ impl Sites {
     ) -> Result<(Option<Failure>, Digest)> {
         // After a restore, the standby's definition is newer, and matches its data.
         self.read(|state| shared.parts(state)).iter().try_for_each(|group| self.check_not_lost(group))?;
-        let (remote, generation, mut refusals) = (shared.remote(self), shared.generation(), Refusals::default());
+        check_size(&shared.unit, definition.grouped.len() + definition.services.len())?;
+        let omitted = self.read(|state| obstacles(state, &shared.unit));
+        let mut refusals = Refusals(summary(&omitted).map(|text| Failure::new("conflict", text)));
+        let (remote, generation, mut grouped) = (shared.remote(self), shared.generation(), definition.grouped.clone());
+        grouped.retain(|name| omitted.iter().all(|obstacle| obstacle.workload != *name));
         let offer = UnitOffer {
             generation,
             is_home: shared.record.is_home,
@@ -209,7 +224,8 @@ impl Sites {
         for (name, digest) in &definition.images {
             refusals.tolerate(name.as_str(), remote.send_image(name, *digest).await)?;
         }
-        let groups = self.sync_parts((shared, rule), &definition.grouped, &mut refusals).await?;
+        let earlier = self.send_earlier_secrets(shared, &definition.secrets).await?;
+        let groups = self.sync_parts((shared, rule), &grouped, &mut refusals).await?;
         let mut running = definition.running.clone();
         for name in &definition.services {
             let sent = async {
@@ -221,7 +237,7 @@ impl Sites {
             }
         }
         if shared.unit.kind == UnitKind::Project {
-            self.send_project(shared, definition, &mut refusals).await?;
+            self.send_project(shared, (definition, earlier), &mut refusals).await?;
         }
         if groups != shared.record.groups {
             self.submit(&shared.key, shared.replace(SiteUnit { groups: groups.clone(), ..shared.record.clone() }))

@@ -1,7 +1,7 @@
 //! The primary's side of a planned promotion.
 //!
 //! All parts copy while the unit runs. Once each is ready, the ungrouped services stop, the parts move, and the unit's
-//! record follows. If this code fails or its node dies, the unit's task completes the promotion if all parts have moved,
+//! record follows. If this code fails or its node dies, the unit's task completes the promotion if a part has moved,
 //! and otherwise restarts the ungrouped services.
 
 use std::time::Duration;
@@ -19,8 +19,12 @@ use smartnode_cluster::wait_for_topics;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::cold_start::unconfirmed;
 use super::definition::{Definition, is_deploying};
+use super::outage::Forecast;
+use super::plan::is_split;
 use super::record::{SharedUnit, conflict};
+use crate::gates::Gate;
 use crate::grant::check_mutual;
 use crate::groups::record::Group;
 use crate::handle::Sites;
@@ -31,6 +35,8 @@ use crate::protocol::units::{SyncReport, UnitRequest};
 
 /// How long a promotion waits for a deployment, or for an earlier transfer of a part.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a promotion with a limit waits for the services to write less.
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -67,10 +73,9 @@ impl Sites {
         };
         let result = self.transfer_unit(&shared, digest, job).await;
         let now = self.shared_unit(unit)?;
-        let is_staying = |part: &Phase| *part == Phase::Primary;
         let parts = self.read(|state| now.part_phases(state));
         // Restart the services before the client learns of the failure.
-        if now.phase() == Phase::Stopping && (parts.is_empty() || parts.iter().any(is_staying)) {
+        if now.phase() == Phase::Stopping && !is_split(now.phase(), &parts) {
             let _ = self.abort_unit_transfer(&now).await;
         }
         Ok(Event::Done { outage_ms: Some(result?.as_millis() as u64) })
@@ -93,6 +98,9 @@ impl Sites {
         let shared = self.shared_unit(unit)?;
         if !shared.phase().is_owner() {
             return Ok(None);
+        }
+        if shared.phase() == Phase::Unconfirmed {
+            return Err(unconfirmed(&shared));
         }
         self.read(|state| shared.check_not_from_backup(state))?;
         job.phase("sending images and specs", 0);
@@ -141,15 +149,63 @@ impl Sites {
     /// Reports a failure to `failed` too, so that the other parts need not wait.
     async fn move_part(&self, part: &Group, job: &Job, failed: &mpsc::UnboundedSender<Failure>) -> Result<()> {
         let moved = async {
+            // Another leader would not hold the part at the gate.
+            if self.cluster.ledger().status().leader != Some(self.cluster.me()) {
+                return Err(Failure::unreachable("the leader has changed"));
+            }
             let events = self.start_job(part, JobKind::transfer(job.kind.max_outage_ms)).await?;
             wait_for_job(events, &|event| job.report(event)).await
         };
         moved.await.map(drop).inspect_err(|failure| _ = failed.send(failure.clone()))
     }
 
+    /// Moves the parts that an interrupted promotion has left. The unit is down already, so no limit applies.
+    pub(super) async fn move_remaining_parts(&self, shared: &SharedUnit) -> Result<()> {
+        self.wait_for_writers(shared).await?;
+        let parts = self.remaining_parts(shared);
+        let moves = parts.iter().map(|part| async move {
+            wait_for_job(self.start_job(part, JobKind::transfer(None)).await?, &|_| {}).await.map(drop)
+        });
+        join_all(moves).await.into_iter().collect()
+    }
+
+    async fn forecast(&self, shared: &SharedUnit, parts: Vec<Option<Duration>>) -> Result<Forecast> {
+        let start = Instant::now();
+        self.exchange_unit(shared, None).await?;
+        let round_trip = start.elapsed();
+        self.mirror_unit_stores(shared).await?;
+        let (stores, mut restart) = (start.elapsed().saturating_sub(round_trip), Duration::ZERO);
+        for part in self.remaining_parts(shared) {
+            restart = restart.max(self.last_restart(&part).await.unwrap_or_default());
+        }
+        Ok(Forecast { round_trip, stores, restart, parts })
+    }
+
+    /// Returns once all parts have little left to send, and the whole unit would stay within the job's limit.
+    async fn wait_until_stoppable(&self, shared: &SharedUnit, gate: &Gate<'_>, job: &Job) -> Result<()> {
+        while gate.final_syncs().is_none() {
+            sleep(POLL_INTERVAL).await;
+        }
+        let Some(limit) = job.kind.max_outage_ms.map(Duration::from_millis) else { return Ok(()) };
+        let deadline = Instant::now() + CONVERGE_TIMEOUT;
+        loop {
+            let measured = self.forecast(shared, Vec::new()).await?;
+            let forecast = Forecast { parts: gate.final_syncs().unwrap_or_default(), ..measured };
+            match forecast.check(&shared.unit.to_string(), limit) {
+                Err(_) if Instant::now() < deadline => job.phase("waiting for fewer writes", 900),
+                checked => return checked,
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// Returns the time from the first stop until the other site has taken over.
     async fn transfer_unit(&self, shared: &SharedUnit, digest: Digest, job: &Job) -> Result<Duration> {
         let parts = self.remaining_parts(shared);
+        if let Some(limit) = job.kind.max_outage_ms.map(Duration::from_millis) {
+            let idle = self.forecast(shared, vec![Some(Duration::ZERO); parts.len()]).await?;
+            idle.check(&shared.unit.to_string(), limit)?;
+        }
         let gate = self.gates.close(parts.iter().map(|part| part.key.clone()).collect());
         let (failed, mut failures) = mpsc::unbounded_channel();
         let mut moves = Box::pin(join_all(parts.iter().map(|part| self.move_part(part, job, &failed))));
@@ -157,7 +213,7 @@ impl Sites {
             tokio::select! {
                 biased;
                 () = job.events.closed() => return Err(cancelled()),
-                () = async { while !gate.are_all_ready() { sleep(POLL_INTERVAL).await } } => {}
+                ready = self.wait_until_stoppable(shared, &gate, job) => ready?,
             }
             self.stop_services(shared, digest, job).await
         };
@@ -178,8 +234,9 @@ impl Sites {
         };
         drop(gate);
         let failure = moves.await.into_iter().find_map(Result::err);
-        if let Some(failure) = failure.clone().filter(|_| !self.remaining_parts(shared).is_empty()) {
-            return Err(failure.hint("parts that have moved stay there; repeat the command to move the rest"));
+        if !self.remaining_parts(shared).is_empty() {
+            let failure = failure.unwrap_or_else(|| conflict(format!("a part of {} has returned", shared.unit)));
+            return Err(failure.hint("if a part has moved, the rest follows by itself; otherwise, repeat the command"));
         }
         self.release_unit(&self.shared_unit(&shared.unit)?).await?;
         self.confirm_release(shared).await?;

@@ -1,5 +1,7 @@
 //! Starts the standbys of units, and describes them.
 
+use std::collections::BTreeSet;
+
 use fabric::model::Name;
 use fabric::{MoveId, random_bytes};
 use raft_store::command::{Phase, SITE_ORIGIN_LABEL, SiteAction, SiteUnit, TargetMode};
@@ -13,6 +15,8 @@ use smartnode_api_types::ops::Call;
 use smartnode_api_types::types::UnitStandby;
 
 use super::definition::workload_specs;
+use super::obstacles::{check_size, obstacles, summary};
+use super::plan::failback_direction;
 use super::record::{SharedUnit, claim, conflict, describe};
 use super::stores::unit_stores;
 use crate::access::is_local_name;
@@ -27,6 +31,7 @@ fn check_is_own(state: &State, unit: &Unit, site: &Name) -> Result<()> {
     if workloads.is_empty() {
         return Err(conflict(format!("{unit} has no services")).hint("deploy it first"));
     }
+    check_size(unit, workloads.len())?;
     let mut keys = vec![deployment_key(tenant, unit.kind.as_str(), &unit.name)];
     for (name, spec) in workloads {
         let group = state.site_group_containing(tenant, name).filter(|it| !it.value.ownership.phase.is_owner());
@@ -57,6 +62,17 @@ pub(super) fn lone_groups(state: &State) -> Vec<Group> {
     let groups = state.site_groups().filter_map(|stored| Group::read(state, stored.key).ok());
     let has_workload = |group: &Group| !state.site_workloads(group.tenant(), &group.record).is_empty();
     groups.filter(|group| group.record.interval_ms > 0 && has_workload(group) && !is_part(group)).collect()
+}
+
+/// The groups of a unit's services that are not among its parts yet.
+fn unlisted_groups(state: &State, shared: &SharedUnit) -> Vec<Group> {
+    let is_member = |name: &Name| {
+        state.service(shared.tenant(), name).and_then(|it| state.unit_of_service(it)).as_ref() == Some(&shared.unit)
+    };
+    let is_listed = |name: &str| shared.record.groups.iter().any(|listed| listed.as_str() == name);
+    let own =
+        state.site_groups().filter(|it| it.key.tenant.as_ref() == Some(shared.tenant()) && !is_listed(&it.key.name));
+    own.filter(|it| it.value.machines.iter().any(is_member)).filter_map(|it| Group::read(state, it.key).ok()).collect()
 }
 
 pub(super) fn can_access(state: &State, caller: &Caller, tenant: &Name) -> bool {
@@ -91,6 +107,16 @@ impl Sites {
         })
     }
 
+    /// Checks that a unit has few enough services for a standby.
+    pub fn check_standby_size(&self, unit: &Unit) -> Result<()> {
+        check_size(unit, self.read(|state| workload_specs(state, unit).len()))
+    }
+
+    /// Names the services of a unit that cannot have a standby, if there are any.
+    pub fn standby_omissions(&self, unit: &Unit) -> Option<String> {
+        summary(&self.read(|state| obstacles(state, unit)))
+    }
+
     /// Checks that this site can become the home of a unit with a standby at `site`.
     fn check_can_begin(&self, unit: &Unit, site: &Name) -> Result<()> {
         let caller = Caller::new("sites", Rights::Tenant(unit.tenant.clone()));
@@ -115,6 +141,7 @@ impl Sites {
             ownership: self.read(|state| claim(state, 1)),
             groups: Vec::new(),
             running: Vec::new(),
+            confirmed_ms: self.cluster.ledger().now_ms(),
         };
         self.submit(&unit_key(unit), SiteAction::set_unit(Some(record), 0)).await.map(drop)
     }
@@ -131,14 +158,43 @@ impl Sites {
             site: rule.site.to_string(),
             role: role(Phase::Primary),
             every_ms: rule.every_ms,
-            problem: self.check_can_begin(unit, &rule.site).err().as_ref().map(describe),
+            problem: self
+                .check_can_begin(unit, &rule.site)
+                .err()
+                .as_ref()
+                .map(describe)
+                .or_else(|| self.standby_omissions(unit)),
             ..UnitStandby::default()
         })
     }
 
+    /// Like [`Sites::unit_standby`], without the retained stores, which cost a scan of the tenant.
+    pub async fn storeless_unit_standby(&self, unit: &Unit) -> Option<UnitStandby> {
+        match self.shared_unit(unit) {
+            Ok(shared) => Some(self.view_with_stores(&shared, BTreeSet::new()).await),
+            Err(_) => self.unit_standby(unit).await,
+        }
+    }
+
+    /// At the standby's site, why a forced promotion would start less than the primary runs, or an outdated version.
+    pub(super) async fn standby_shortfall(&self, shared: &SharedUnit) -> Option<String> {
+        if shared.phase().is_owner() {
+            return None;
+        }
+        for group in self.read(|state| unlisted_groups(state, shared)) {
+            if self.standby_age(&group).await.is_none() {
+                return Some(format!("the first sync of {} has not finished", group.key.name));
+            }
+        }
+        self.unit_sync_status(shared).await.problem
+    }
+
     pub(super) async fn unit_view(&self, shared: &SharedUnit) -> UnitStandby {
-        let (groups, rule, stores) =
-            self.read(|state| (shared.parts(state), shared.rule(state), unit_stores(state, shared)));
+        self.view_with_stores(shared, self.read(|state| unit_stores(state, shared))).await
+    }
+
+    async fn view_with_stores(&self, shared: &SharedUnit, stores: BTreeSet<Name>) -> UnitStandby {
+        let (groups, rule) = self.read(|state| (shared.parts(state), shared.rule(state)));
         let (status, mut parts) = (self.unit_sync_status(shared).await, Vec::new());
         for group in &groups {
             parts.push(self.standby_view(group).await);
@@ -161,7 +217,7 @@ impl Sites {
             age_ms,
             parts,
             retained_stores: self.retained_stores(shared.tenant(), stores),
-            problem: status.problem.filter(|_| !shared.phase().is_owner()).or(own_problem).or(part_problem),
+            problem: self.standby_shortfall(shared).await.or(own_problem).or(part_problem),
         }
     }
 
@@ -183,7 +239,8 @@ impl Sites {
                 unit: format!("standby/{}", part.name),
                 site: part.site.clone(),
                 role: part.role.clone(),
-                promoted: false,
+                promoted: failback_direction(self.read(|state| state.is_group_home(&group.key)), group.phase())
+                    .is_some(),
                 every_ms: part.every_ms,
                 age_ms: part.age_ms,
                 retained_stores: self.retained_group_stores(group),

@@ -3,6 +3,7 @@
 use fabric::model::VolumeRecord;
 use raft_store::command::{GroupAlert, Phase, SiteDeployment, SiteGroup, SiteLink};
 use raft_store::policies::Stored;
+use raft_store::policies::units::Unit;
 use raft_store::state::State;
 
 use super::policies::record_alert;
@@ -17,7 +18,21 @@ pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     let links = state.stored_site_links().filter_map(|link| link_alert(state, link, now_ms));
     let groups = state.site_groups().filter_map(|group| group_alert(state, group));
     let backups = state.site_groups().flat_map(|group| stopped_backup_alerts(state, group));
-    links.chain(groups).chain(backups).chain(state.site_deployments().filter_map(deployment_alert)).collect()
+    let units = state.site_units().filter_map(|unit| split_alert(state, &unit));
+    links
+        .chain(groups)
+        .chain(backups)
+        .chain(units)
+        .chain(state.site_deployments().filter_map(deployment_alert))
+        .collect()
+}
+
+/// A unit whose parts are at different sites serves at neither.
+fn split_alert(state: &State, unit: &Unit) -> Option<Alert> {
+    let record = state.site_unit(unit).filter(|record| record.watermark == GroupAlert::PromoteHere as u64)?;
+    let (reason, since_ms) = record.problem.cloned()?;
+    let command = format!("protect status {unit}");
+    Some(record_alert(record.key, format!("standby {unit}"), "no-primary", reason, Some(since_ms), &command))
 }
 
 /// A volume's own backup schedule stays at this site, and runs only while this is the primary.
