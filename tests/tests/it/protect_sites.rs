@@ -12,13 +12,14 @@ use smartnode_tests::tenants::words;
 use smartnode_tests::{CommandOutput, poll};
 
 use crate::retained_volumes::wait_retained;
+use crate::site_safety::idle;
 use crate::sites::{CLIENT, DOMAIN, HEALTH_PATH, SERVER, pack_image, request, wait_status, write_word};
 
 const TENANT_PATH: &str = "/v1/tenants/default";
-const UP: &str = "up --wait --stable-for 0s";
+pub(crate) const UP: &str = "up --wait --stable-for 0s";
 
 /// Runs a command in the directory of the compose file and the apps.
-fn run(sites: &TwoSites, at: usize, line: &str) -> CommandOutput {
+pub(crate) fn run(sites: &TwoSites, at: usize, line: &str) -> CommandOutput {
     let mut command = sites.client(at, &words(line));
     command.current_dir(sites.path("")).stdin(Stdio::null());
     CommandOutput::from_output(&command.output().expect("the CLI runs"))
@@ -29,12 +30,12 @@ fn write(sites: &TwoSites, path: &str, text: &str) {
     fs::write(sites.path(path), text).expect("a file");
 }
 
-fn standby(sites: &TwoSites, at: usize, unit: &str) -> Value {
+pub(crate) fn standby(sites: &TwoSites, at: usize, unit: &str) -> Value {
     sites.get(at, &format!("{TENANT_PATH}/units/{unit}/standby")).unwrap_or_default()
 }
 
 /// Waits until the standby at a site has everything that was written before this call.
-fn wait_synced(sites: &TwoSites, at: usize, unit: &str, parts: usize) {
+pub(crate) fn wait_synced(sites: &TwoSites, at: usize, unit: &str, parts: usize) {
     let start = std::time::Instant::now();
     let is_synced = || {
         let (elapsed_ms, view) = (start.elapsed().as_millis() as u64, standby(sites, at, unit));
@@ -46,12 +47,12 @@ fn wait_synced(sites: &TwoSites, at: usize, unit: &str, parts: usize) {
     });
 }
 
-fn wait_stopped(sites: &TwoSites, at: usize, service: &str, is_stopped: bool) {
+pub(crate) fn wait_stopped(sites: &TwoSites, at: usize, service: &str, is_stopped: bool) {
     let stopped = || Some(sites.get(at, &format!("{TENANT_PATH}/services/{service}"))?["stopped"] == true);
     poll::until_true(&format!("{service} is stopped: {is_stopped}"), || stopped() == Some(is_stopped));
 }
 
-fn write_project(sites: &TwoSites, version: &str, has_files: bool) {
+pub(crate) fn write_project(sites: &TwoSites, version: &str, has_files: bool) {
     let service = |command: Value, extra: Value| {
         let mut service = json!({
             "image": IMAGE, "command": command, "secrets": ["word"], "cpus": 0.2, "mem_limit": "32m",
@@ -77,7 +78,7 @@ fn write_project(sites: &TwoSites, version: &str, has_files: bool) {
 }
 
 /// Checks that only one site is healthy, that both reach it, and that its services have this version and data.
-fn expect_primary(sites: &TwoSites, at: usize, others: &[usize], (version, word): (&str, &str)) {
+pub(crate) fn expect_primary(sites: &TwoSites, at: usize, others: &[usize], (version, word): (&str, &str)) {
     wait_status(sites, at, HEALTH_PATH, "200");
     others.iter().for_each(|other| wait_status(sites, *other, HEALTH_PATH, "503"));
     for site in others.iter().chain([&at]) {
@@ -153,12 +154,12 @@ fn a_project_is_promoted_deployed_during_the_outage_and_fails_back() {
     assert!(sites.get(AMS, &format!("{TENANT_PATH}/volumes/shop-data")).is_some());
 }
 
-fn write_app(sites: &TwoSites, name: &str, version: &str) {
+pub(crate) fn write_app(sites: &TwoSites, name: &str, version: &str) {
     let source = format!("export default {{ fetch() {{ return new Response('{version}') }}, scheduled() {{}} }}");
     write(sites, &format!("{name}/main.js"), &source);
 }
 
-fn keys(sites: &TwoSites, at: usize, store: &str) -> String {
+pub(crate) fn keys(sites: &TwoSites, at: usize, store: &str) -> String {
     let list = sites.run(at, &format!("app kv list {store} -o json")).ok().json();
     let names = list["items"].as_array().expect("items").iter().map(|key| key["key"].as_str().expect("a key"));
     let entry = |key: &str| format!("{key}={}", sites.run(at, &format!("app kv get {store} {key}")).stdout.trim());
@@ -202,10 +203,14 @@ fn apps_take_their_stores_and_schedules_along() {
     wait_eq("v1 200", || request(&sites, AMS, "/"));
     wait_status(&sites, AMS, HEALTH_PATH, "503");
 
+    sites.run(FRA, "image from-host sleeper /bin/sleep").ok();
+    sites.run(FRA, &idle("machine create lone --image sleeper")).ok();
+    sites.run(FRA, "standby create lone --site ams --wait").ok();
+
     sites.wan.set_cut(true);
     ["put notes both fra", "put notes only-fra 1"].into_iter().for_each(|line| kv(FRA, line));
     run(&sites, AMS, "protect promote --all --from-site fra --force --yes --wait")
-        .expect(0, &["app/books", "app/notes"]);
+        .expect(0, &["app/books", "app/notes", "standby/lone"]);
     wait_stopped(&sites, AMS, "notes-cron-1-1", false);
     ["put notes both ams", "delete notes deleted", "put books a 3"].into_iter().for_each(|line| kv(AMS, line));
     write_app(&sites, "notes", "v2");
@@ -223,7 +228,9 @@ fn apps_take_their_stores_and_schedules_along() {
     run(&sites, FRA, &deploy).expect(5, &["runs at site ams", "protect failback app/notes"]);
 
     kv(AMS, "put notes last 1");
-    run(&sites, AMS, "protect failback --all --wait").ok();
+    sites.wait_field(FRA, &format!("{TENANT_PATH}/standbys/lone"), "/role", "standby");
+    run(&sites, AMS, "protect failback --all --wait").expect(0, &["site fra is now the primary of standby/lone"]);
+    run(&sites, FRA, "protect failback --all --wait").expect(0, &["nothing to move"]);
     assert_eq!(
         (keys(&sites, FRA, "notes"), keys(&sites, FRA, "books")),
         ("both=ams kept=1 last=1".into(), "a=3".into())
@@ -233,6 +240,7 @@ fn apps_take_their_stores_and_schedules_along() {
     run(&sites, FRA, "app rollback notes --wait").ok();
     wait_eq("v1 200", || request(&sites, FRA, "/"));
 
+    run(&sites, FRA, "protect promote notes --max-outage 100ms --wait").expect_failure("exceeds the limit");
     run(&sites, FRA, "protect promote notes --max-outage 30s --wait").expect(0, &["site ams is now the primary"]);
     wait_status(&sites, AMS, HEALTH_PATH, "200");
     assert_eq!(request(&sites, AMS, "/"), "v1 200");
@@ -247,6 +255,11 @@ fn refusals_stop_nothing_and_an_interrupted_promotion_resumes() {
         poll::until_or(has_problem, || format!("no {text:?} in {}", standby(sites, FRA, "shop")));
     };
     sites.run(AMS, &format!("domain add {DOMAIN}")).ok();
+    // The first version's image and secret value never run at the other site.
+    sites.run(FRA, &format!("image from-host {IMAGE} /bin/sh /bin/cat /bin/echo /usr/bin/perl")).ok();
+    write_project(&sites, "v0", true);
+    write(&sites, "site/page", "page-v1");
+    run(&sites, FRA, UP).ok();
     pack_image(&sites);
     write_project(&sites, "v1", true);
     run(&sites, FRA, UP).ok();
@@ -278,6 +291,11 @@ fn refusals_stop_nothing_and_an_interrupted_promotion_resumes() {
     sites.wait_link("connected");
     run(&sites, AMS, "protect promote --wait").ok();
     expect_primary(&sites, AMS, &[FRA], ("v1", "second"));
+    run(&sites, AMS, UP).expect(0, &["shop-web unchanged", "shop-db unchanged"]);
+    run(&sites, AMS, &format!("{UP} --rollback --restore-secrets")).ok();
+    wait_eq("secret-v0 200", || request(&sites, AMS, "/"));
+    sites.cli(AMS, &["exec", "shop-db", "--", "/bin/echo"]).ok();
+    run(&sites, AMS, UP).ok();
 
     // The other services follow once all groups have been moved by hand.
     sites.move_machine(AMS, "shop-db").ok();

@@ -31,4 +31,5 @@ mod sinks;
 mod slow_links;
 mod standby_hosts;
 mod standbys;
+mod unit_standbys;
 mod worker_copies;
