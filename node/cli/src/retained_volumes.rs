@@ -63,8 +63,9 @@ impl RetainedCommand {
 fn describe_reason(code: &str) -> &str {
     match code {
         "deleted" => "deleted",
-        "left-behind" => "left by a failover or repair",
+        "left-behind" => "left by a failover, promotion or repair",
         "standby" => "standby was ahead of its primary",
+        "promoted" => "checkpoints before a promotion",
         "replaced" => "replaced",
         "adopted" => "from a former node",
         "restored" => "from a backup",

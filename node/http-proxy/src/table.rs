@@ -60,6 +60,8 @@ pub struct VirtualHost {
     pub scaled_to_zero: BTreeMap<String, Vec<[u8; 2]>>,
     /// Path prefixes that only keep the access rules of a service without replicas.
     pub dormant: BTreeSet<String>,
+    /// Whether a route's application needs a primary at another site, which is unreachable.
+    pub lacks_primary: bool,
     /// The domain's certificate, if it has one.
     pub key: Option<Arc<CertifiedKey>>,
     /// Whether plain HTTP is refused even without a usable `key`, as after a certificate has expired.
@@ -98,11 +100,12 @@ impl VirtualHost {
 
     /// Whether this site can serve every route by itself.
     pub fn is_healthy(&self) -> bool {
-        self.paths.iter().all(|(prefix, targets)| {
-            targets.iter().any(|target| target.rank == 0 && target.is_ready && target.share[0] < target.share[1])
-                || self.scaled_to_zero.contains_key(prefix)
-                || self.dormant.contains(prefix)
-        })
+        !self.lacks_primary
+            && self.paths.iter().all(|(prefix, targets)| {
+                targets.iter().any(|target| target.rank == 0 && target.is_ready && target.share[0] < target.share[1])
+                    || self.scaled_to_zero.contains_key(prefix)
+                    || self.dormant.contains(prefix)
+            })
     }
 
     /// The options of the route with exactly this prefix, if it has any.

@@ -15,7 +15,7 @@ use smartnode_http_proxy::rules;
 use smartnode_http_proxy::table::{MachinePort, Table, Target, VirtualHost};
 
 use crate::coverage::Coverage;
-use crate::site_routes::{REMOTE_NODE, options_text, site_routes};
+use crate::site_routes::{REMOTE_NODE, options_text, routes_without_primary, site_routes};
 
 /// Bounds the hashes that one request can be checked against.
 const PASSWORD_LISTS_MAX: usize = 4;
@@ -75,6 +75,9 @@ impl TableBuilder {
                 let is_ready = is_ready(REMOTE_NODE, endpoint.machine);
                 targets.push(Target { endpoint, is_ready, is_app: false, rank, share: [0, 100], load, options });
             }
+        }
+        for route in routes_without_primary(config) {
+            hosts.entry(route.host.clone()).and_modify(|vhost| vhost.lacks_primary = true);
         }
         self.loads.retain(|machine, _| routed.contains(machine));
         metrics.retain(|host| hosts.contains_key(host));

@@ -3,7 +3,7 @@
 use fabric::model::{Name, RouteOptions};
 use fabric::{Digest, MachineId, NodeId};
 use raft_store::feed::{IngressRoute, IngressView, ROUTE_APP_PREFIX};
-use raft_store::state::{ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
+use raft_store::state::{ROUTE_LACKS_PRIMARY, ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
 
 /// No key hashes to this id.
 pub const REMOTE_NODE: NodeId = NodeId([0; 32]);
@@ -39,6 +39,15 @@ pub(crate) fn options_text(text: &str) -> &str {
     text.split_once(ROUTE_SITES_SEPARATOR).map_or(text, |(options, _)| options)
 }
 
+/// The routes whose application needs a primary at a site that is unreachable.
+pub(crate) fn routes_without_primary(view: &IngressView) -> impl Iterator<Item = &IngressRoute> {
+    let is_marked = |text: &str| {
+        text.split_once(ROUTE_SITES_SEPARATOR).is_some_and(|(_, sites)| sites.ends_with(ROUTE_LACKS_PRIMARY))
+    };
+    let groups = view.options.iter().filter(move |group| is_marked(&group.text));
+    groups.flat_map(|group| &group.routes).filter_map(move |at| view.routes.get(*at as usize))
+}
+
 /// Each remote route with the index of its local route, and its [rank](smartnode_http_proxy::table::Target::rank).
 pub(crate) fn site_routes(view: &IngressView) -> Vec<(SiteRoute, usize, u8)> {
     let mut found = Vec::new();
@@ -47,7 +56,7 @@ pub(crate) fn site_routes(view: &IngressView) -> Vec<(SiteRoute, usize, u8)> {
         let protections = RouteOptions::parse(options_text(&group.text)).unwrap_or_default().protections();
         for at in group.routes.iter().map(|at| *at as usize) {
             let Some(IngressRoute { tenant, host, path, .. }) = view.routes.get(at) else { continue };
-            for (site, rank) in sites.split(' ').zip(1..=u8::MAX) {
+            for (site, rank) in sites.split(' ').filter(|site| *site != ROUTE_LACKS_PRIMARY).zip(1..=u8::MAX) {
                 let (site, rank) = site.strip_prefix(ROUTE_SITE_ACTIVE).map_or((site, rank), |site| (site, 0));
                 let route = SiteRoute {
                     site: site.to_owned(),

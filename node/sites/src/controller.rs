@@ -14,6 +14,7 @@ use smartnode_cluster::poll_delay;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::handle::Sites;
+use crate::names::has_proxies;
 
 /// Changes of leadership and liveness are polled for, and only while there are site records.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,6 +24,7 @@ const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 enum Duty {
     Dial(String),
     WatchLinks,
+    Proxies,
     Group(PolicyKey),
     Deployment(PolicyKey),
     Unit(Unit),
@@ -36,7 +38,7 @@ impl Sites {
         });
         let groups: Vec<_> = self.read(|state| state.site_groups().map(|it| it.key.clone()).collect());
         let units: Vec<Unit> = self.read(|state| state.site_units().collect());
-        if linked.is_empty() && groups.is_empty() && units.is_empty() {
+        if linked.is_empty() && groups.is_empty() && units.is_empty() && !self.read(has_proxies) {
             return None;
         }
         let (me, voters) = (self.cluster.me(), self.live_voters());
@@ -44,7 +46,7 @@ impl Sites {
         let mut duties: Vec<Duty> =
             active.filter(|site| self.gateway_of(site, &voters) == Some(me)).map(Duty::Dial).collect();
         if self.cluster.ledger().status().leader == Some(me) {
-            duties.push(Duty::WatchLinks);
+            duties.extend([Duty::WatchLinks, Duty::Proxies]);
             duties.extend(groups.into_iter().map(Duty::Group));
             duties.extend(units.into_iter().map(Duty::Unit));
             self.read(|state| duties.extend(state.site_deployments().map(|it| Duty::Deployment(it.key.clone()))));
@@ -56,6 +58,7 @@ impl Sites {
         match duty {
             Duty::Dial(site) => Box::pin(self.clone().dial_loop(site)),
             Duty::WatchLinks => Box::pin(self.clone().watch_links()),
+            Duty::Proxies => Box::pin(self.clone().run_proxies()),
             Duty::Group(key) => Box::pin(self.clone().run_group(key)),
             Duty::Unit(unit) => Box::pin(self.clone().run_unit(unit)),
             Duty::Deployment(key) => Box::pin(self.clone().run_deployment(key)),

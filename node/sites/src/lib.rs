@@ -8,6 +8,7 @@
 //! | moves and standbys | the leader, and the node that has the volumes | `groups` |
 //! | standbys of whole projects and apps, and of key-value stores | the leader | `units` |
 //! | services, projects, apps and exports at other sites | the leader | `deployments` |
+//! | proxies that give a standby's names to its primary | the leader | `names` |
 //! | shared key-value stores of apps | the leader | `kv` |
 //! | connections to machines at other sites | any node, through a voter | `traffic` |
 //!
@@ -26,6 +27,7 @@ mod jobs;
 mod kv;
 mod link_table;
 mod links;
+mod names;
 mod node_streams;
 mod pipe;
 mod protocol;

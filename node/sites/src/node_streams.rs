@@ -25,7 +25,10 @@ async fn serve(starting: Starting<Sites>, stream: StreamRequest) {
     let peer = stream.peer;
     let prepare = || {
         let request = pipe::decode(&stream.header).map_err(|failure| *failure.refusal)?;
-        if !matches!(request, NodeRequest::Relay { .. } | NodeRequest::ConfirmStart { .. }) {
+        if !matches!(
+            request,
+            NodeRequest::Relay { .. } | NodeRequest::ConfirmStart { .. } | NodeRequest::ConfirmUnitStart { .. }
+        ) {
             require_voter(peer)?;
         }
         Ok((require_started(&starting)?, request))
@@ -59,6 +62,9 @@ impl Sites {
                     pipe::finish(pipe, self.duplicate_locally(volumes, nonce).await).await
                 }
                 NodeRequest::ConfirmStart { volume } => pipe::finish(pipe, self.confirm_start(volume).await).await,
+                NodeRequest::ConfirmUnitStart { machine } => {
+                    pipe::finish(pipe, self.confirm_unit_start(machine).await).await
+                }
                 NodeRequest::Uptime => {
                     pipe::finish(pipe, Ok(self.cluster.started_at().elapsed().as_millis() as u64)).await
                 }
@@ -66,6 +72,8 @@ impl Sites {
                 NodeRequest::Activate { local, should_verify } => {
                     pipe::finish(pipe, self.activate_locally(&local, should_verify).await).await
                 }
+                NodeRequest::RetainCheckpoints(local) => self.serve_retain_checkpoints(&local, pipe).await,
+                NodeRequest::ListeningPorts(machine) => pipe::finish(pipe, self.listening_ports(machine).await).await,
                 NodeRequest::Retain(local) => pipe::finish(pipe, self.retain_locally(&local).await).await,
             }
         })

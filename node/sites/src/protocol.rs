@@ -142,6 +142,15 @@ pub(crate) struct Report {
     pub volume_count: usize,
 }
 
+/// The parts of a group that its standby has accepted.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Holdings {
+    pub machines: Vec<Name>,
+    pub volumes: Vec<Name>,
+    /// Whether a volume may still lack its first checkpoint.
+    pub has_empty_volume: bool,
+}
+
 /// A request about a group.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -155,6 +164,10 @@ pub(crate) enum GroupRequest {
     CheckCapacity,
     /// Checks that a node has capacity for a group that the receiver does not have yet.
     CheckOffer(Offer),
+    /// Returns the standby's [`Holdings`].
+    Holdings,
+    /// Retains the earlier checkpoints for a transfer. A second result names the volumes for which that failed.
+    RetainCheckpoints,
     /// The first phase of a transfer. `checkpoints` has the nonce of each volume's final checkpoint.
     Prepare { ownership: Ownership, running: Vec<Name>, checkpoints: Vec<(Name, u64)> },
     /// The volume sync protocol follows. Sites of version 0.5 send no ancestry.
@@ -238,6 +251,17 @@ pub(crate) enum Request {
         export: Name,
         port: u16,
     },
+    /// Returns the TCP ports of a workload whose standby is at the sender.
+    PrimaryPorts {
+        tenant: Name,
+        workload: Name,
+    },
+    /// A connection to such a workload follows.
+    Primary {
+        tenant: Name,
+        workload: Name,
+        port: u16,
+    },
     /// A key-value message follows, then a second result and the response.
     Kv {
         tenant: Name,
@@ -270,13 +294,17 @@ impl Request {
             | Request::Ingress { tenant, .. }
             | Request::Import { tenant, .. }
             | Request::Export { tenant, .. }
+            | Request::PrimaryPorts { tenant, .. }
+            | Request::Primary { tenant, .. }
             | Request::Kv { tenant, .. } => Some(tenant),
         }
     }
 
     pub(crate) fn lane(&self) -> Lane {
         match self {
-            Request::Api(_) | Request::Ingress { .. } | Request::Export { .. } => Lane::Traffic,
+            Request::Api(_) | Request::Ingress { .. } | Request::Export { .. } | Request::Primary { .. } => {
+                Lane::Traffic
+            }
             Request::Image { .. }
             | Request::ImageVariant { .. }
             | Request::Kv { .. }
@@ -391,12 +419,18 @@ pub(crate) enum NodeRequest {
     Duplicate { volumes: Vec<(VolumeId, VolumeId)>, nonce: Option<u64> },
     /// Asks a voter whether the machines of a volume may start although the other site may have been promoted.
     ConfirmStart { volume: VolumeId },
+    /// Like `ConfirmStart`, for any machine of a unit. Returns whether any unit of this site waits for its peer.
+    ConfirmUnitStart { machine: fabric::MachineId },
     /// Returns the daemon's uptime in milliseconds.
     Uptime,
     /// Returns the [`Checkpoint`] of each volume that is complete.
     Inspect(LocalGroup),
     /// Returns the volumes' new epochs.
     Activate { local: LocalGroup, should_verify: bool },
+    /// See [`GroupRequest::RetainCheckpoints`].
+    RetainCheckpoints(LocalGroup),
+    /// Returns the TCP ports on which a container accepts connections from its networks.
+    ListeningPorts(MachineId),
     /// Retains diverged volumes once their machines have stopped.
     Retain(LocalGroup),
 }
@@ -418,6 +452,10 @@ pub(crate) enum SendCommand {
     Checkpoint,
     Verify,
     PrepareStop,
+    /// Like `Finish`, without the sync. Needs feature level 6.
+    AwaitStop {
+        index: u64,
+    },
     /// Waits until the machines have stopped for the transfer at this ledger index, then syncs for the last time.
     Finish {
         index: u64,

@@ -159,6 +159,10 @@ impl Sites {
             Request::Export { export, port, .. } => {
                 Continuation::Splice(self.connect_export(granted, &export, port).await?)
             }
+            Request::PrimaryPorts { workload, .. } => reply(self.primary_ports(granted, &workload).await?),
+            Request::Primary { workload, port, .. } => {
+                Continuation::Splice(self.connect_primary((granted.site(), tenant), &workload, port).await?)
+            }
             Request::Kv { store, kind, .. } => {
                 self.read(|state| check_app_origin(state, granted, &store))?;
                 Continuation::Kv(tenant.clone(), store, kind)

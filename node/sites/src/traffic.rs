@@ -7,10 +7,11 @@ use std::time::Duration;
 use fabric::model::{Desired, Domain, MachineRecord, Name, RolloutState, RouteOptions, RouteSource};
 use fabric::{ConnectionClass, MachineId, NodeId, codes, random_bytes, wire};
 use raft_store::command::Command;
-use raft_store::state::State;
+use raft_store::policies::units::IMPORTED_LABEL as SITE_LABEL;
+use raft_store::state::{State, proxied_workload};
 use serde_json::{Value, json};
 use smartnode_agent::{EXPOSED_PORT, UpstreamRequestV1};
-use smartnode_api_types::backend::{Duplex, Result};
+use smartnode_api_types::backend::{Duplex, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1, Health, is_unready};
@@ -20,13 +21,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::grant::{Granted, require_member};
 use crate::handle::Sites;
+use crate::names::proxy_name;
 use crate::pipe::{self, Pipe};
 use crate::protocol::Request;
 use crate::remote::{found, merge_patch};
 
-/// Labels of a proxy service: the exporting site, and the export's name there.
-const SITE_LABEL: &str = "imported-from";
-const EXPORT_LABEL: &str = "imported-service";
+/// The label of a proxy service with the export's name at its site.
+pub(crate) const EXPORT_LABEL: &str = "imported-service";
 /// Has no content, since the proxy is the node's own binary.
 const PROXY_IMAGE: &str = "site-proxy";
 pub(crate) const EXPORT_PORTS_MAX: usize = 32;
@@ -51,6 +52,25 @@ fn serving_node(state: &State, health: &Health, machine: &MachineRecord) -> Opti
     let is_active = machine.desired == Desired::Running && !state.is_machine_draining(machine.id);
     let is_ready = health.active.contains(&node) && !health.is_unready(node, machine.id);
     (is_active && is_ready && share.is_none_or(|[from, to]| from < to)).then_some(node)
+}
+
+/// A service's replicas, or else the machine with this name.
+pub(crate) fn workload_machines<'a>(state: &'a State, tenant: &Name, name: &Name) -> Vec<&'a MachineRecord> {
+    match state.service(tenant, name) {
+        Some(service) => service.members.keys().filter_map(|id| state.machines.get(id)).collect(),
+        None => state.machine_by_name(tenant, name).into_iter().collect(),
+    }
+}
+
+pub(crate) fn proxy_command(ports: impl Iterator<Item = u16>) -> Vec<String> {
+    ["site-proxy".to_owned()].into_iter().chain(ports.map(|port| port.to_string())).collect()
+}
+
+/// Adds the fields that the templates of all proxies share.
+pub(crate) fn proxy_template(mut machine: Value) -> Value {
+    (machine["image"], machine["engine"], machine["api"]) = (PROXY_IMAGE.into(), true.into(), true.into());
+    (machine["cpu_millis"], machine["memory_bytes"]) = (10.into(), (16 << 20).into());
+    machine
 }
 
 /// Requests from another site bypass this site's ingress, so the other ingress must protect the route too.
@@ -165,32 +185,48 @@ impl Sites {
 
     /// Connects to an exported service or machine.
     pub(crate) async fn connect_export(&self, granted: &Granted, name: &Name, port: u16) -> Result<Pipe> {
-        let (health, tenant) = (self.health(), granted.tenant());
+        self.connect_workload((granted.tenant(), name), port, false).await
+    }
+
+    pub(crate) async fn connect_workload(
+        &self,
+        (tenant, name): (&Name, &Name),
+        port: u16,
+        from_network: bool,
+    ) -> Result<Pipe> {
+        let health = self.health();
         let backends = self.read(|state| {
-            let machines: Vec<&MachineRecord> = match state.service(tenant, name) {
-                Some(service) => service.members.keys().filter_map(|id| state.machines.get(id)).collect(),
-                None => state.machine_by_name(tenant, name).into_iter().collect(),
-            };
             let backend = |it: &MachineRecord| {
-                Some(Backend { node: serving_node(state, &health, it)?, machine: it.id, port, from_network: false })
+                Some(Backend { node: serving_node(state, &health, it)?, machine: it.id, port, from_network })
             };
-            machines.into_iter().filter_map(backend).collect()
+            workload_machines(state, tenant, name).into_iter().filter_map(backend).collect()
         });
         self.connect_any(backends).await
     }
 
-    /// Connects a proxy service to the export that it represents.
+    /// Connects a proxy service to the export or the primary that it represents.
     pub(crate) async fn open_import(&self, tenant: &Name, service: &Name, port: u16) -> Result<Duplex> {
         let labels = self
             .read(|state| state.service(tenant, service).map(|it| it.spec.machine.labels.clone()))
             .unwrap_or_default();
-        let (Some(site), Some(Ok(export))) = (labels.get(SITE_LABEL), labels.get(EXPORT_LABEL).map(|it| it.parse()))
-        else {
-            return Err(Failure::denied(format!("service {service} is not the proxy of an export")));
+        let no_proxy = || Failure::denied(format!("service {service} is not the proxy of an export"));
+        let site = labels.get(SITE_LABEL).ok_or_else(no_proxy)?;
+        // A token that may change only other services cannot make them such a proxy.
+        let workload = proxied_workload(&labels).filter(|workload| proxy_name(workload, site) == service.as_str());
+        let request = match (workload.map(str::parse::<Name>), labels.get(EXPORT_LABEL).map(|it| it.parse::<Name>())) {
+            (Some(Ok(workload)), _) => {
+                // After a promotion, the proxy runs for a moment longer.
+                if let Ok(pipe) = self.connect_primary((site, tenant), &workload, port).await {
+                    return Ok(pipe::into_duplex(pipe));
+                }
+                Request::Primary { tenant: tenant.clone(), workload, port }
+            }
+            (None, Some(Ok(export))) => Request::Export { tenant: tenant.clone(), export, port },
+            _ => return Err(no_proxy()),
         };
         // Any member can set these labels, so the exporting site must be trusted in this tenant.
         self.read(|state| require_member(state, site, tenant))?;
-        let ((), pipe) = self.open(site, &Request::Export { tenant: tenant.clone(), export, port }).await?;
+        let ((), pipe) = self.open(site, &request).await?;
         let (exporter, tenant) = (site.clone(), tenant.clone());
         let open = self.watch_grant(site, move |state| require_member(state, &exporter, &tenant))?;
         Ok(pipe::into_duplex(open.guard(pipe)))
@@ -212,8 +248,7 @@ impl Sites {
         let machine = existing.as_ref().map(|service| &service["spec"]["machine"]);
         let is_ours =
             |machine: &Value| [SITE_LABEL, EXPORT_LABEL].iter().all(|key| machine["labels"][key] == labels[key]);
-        let command: Vec<String> =
-            ["site-proxy".to_owned()].into_iter().chain(ports.iter().map(u16::to_string)).collect();
+        let command = proxy_command(ports.iter().copied());
         let call = match machine {
             Some(machine) if is_ours(machine) && ports.is_empty() => {
                 ops::DeleteService::at(tenant, alias.as_str()).erase()
@@ -229,11 +264,9 @@ impl Sites {
                     .hint("export it under another name with --as NAME"));
             }
             None => {
-                self.put_proxy_image(granted).await?;
-                let machine = json!({
-                    "image": PROXY_IMAGE, "engine": true, "api": true, "command": command, "labels": labels,
-                    "networks": [{ "network": "default" }], "cpu_millis": 10, "memory_bytes": 16 << 20,
-                });
+                self.put_proxy_image(&granted.write(), granted.tenant()).await?;
+                let networks = json!([{ "network": "default" }]);
+                let machine = proxy_template(json!({ "command": command, "labels": labels, "networks": networks }));
                 let body = json!({ "name": alias, "spec": { "machine": machine, "replicas": 2 } });
                 ops::CreateService::at(tenant).partial_body(&body).erase()
             }
@@ -241,11 +274,11 @@ impl Sites {
         self.call_api(caller, call).await.map(drop)
     }
 
-    async fn put_proxy_image(&self, granted: &Granted) -> Result<()> {
+    pub(crate) async fn put_proxy_image(&self, write: &Write, tenant: &Name) -> Result<()> {
         // An image needs at least one file.
         let marker = UploadedFile { path: format!("/{PROXY_IMAGE}"), mode: 0o444, parts: Vec::new() };
         let packed = self.parts.images.store().pack_uploads(vec![marker], false).await?;
-        let (tenant, name) = (granted.tenant().clone(), smartnode_api_types::types::parse_name("image", PROXY_IMAGE)?);
+        let (tenant, name) = (tenant.clone(), smartnode_api_types::types::parse_name("image", PROXY_IMAGE)?);
         let command = Command::PutImage {
             tenant,
             name,
@@ -253,7 +286,7 @@ impl Sites {
             size_bytes: packed.size_bytes,
             expected_revision: None,
         };
-        self.parts.requests.write(&granted.write(), command).await.map(drop)
+        self.parts.requests.write(write, command).await.map(drop)
     }
 }
 

@@ -13,7 +13,7 @@ use smartnode_storage::volumes::RetainedContent;
 
 use crate::handover::retained::last_copy;
 use crate::manager::VolumeManager;
-use crate::retained::{self, DELETED, LEFT_BEHIND, REPLACED, RESTORED};
+use crate::retained::{self, DELETED, LEFT_BEHIND, PROMOTED, REPLACED, RESTORED};
 
 /// Maximum time between the retention of two volumes by one failover, restore or deletion.
 const SAME_EVENT_MS: u64 = 3_600_000;
@@ -31,7 +31,7 @@ struct Candidate {
 impl Candidate {
     fn rank(&self) -> u8 {
         match self.content.retention.reason.as_str() {
-            RESTORED | DELETED => 0,
+            RESTORED | DELETED | PROMOTED => 0,
             REPLACED => 1,
             LEFT_BEHIND if self.has_open_loss => 3,
             _ => 2,

@@ -47,6 +47,8 @@ pub(crate) const REPLACED: &str = "replaced";
 pub(crate) const ADOPTED: &str = "adopted";
 /// Retention reason: the content was restored from a backup.
 pub(crate) const RESTORED: &str = "restored";
+/// Retention reason: a standby's checkpoints from before its promotion.
+pub(crate) const PROMOTED: &str = "promoted";
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ListRetainedResponseV1 {
@@ -396,7 +398,7 @@ pub(crate) fn name_of(retained: &RetainedContent) -> String {
     retained.identity.as_ref().map_or_else(|| retained.volume.short(), |meta| format!("{}/{}", meta.tenant, meta.name))
 }
 
-/// Frees the space of the checkpoints that a promotion has made useless.
+/// Removes the undo logs of promoted standbys, which only their retained duplicates can still use.
 async fn discard_promoted_checkpoints(manager: &VolumeManager) {
     let promoted: Vec<VolumeId> = manager.cluster.ledger().read(|state| {
         state.volumes_on(manager.cluster.me()).filter(|it| !it.options.is_standby()).map(|it| it.id).collect()

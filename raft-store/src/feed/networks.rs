@@ -10,7 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::services::{self, NetworkService, NetworkServicesV1};
 use crate::command::{FloatingAddressV1, PolicyKind};
-use crate::state::{PolicyRecord, State};
+use crate::state::{PolicyRecord, State, network_labels};
 
 /// The feature level from which members send deltas.
 pub(crate) const DELTA_LEVEL: u32 = 5;
@@ -43,7 +43,7 @@ impl NeighbourV1 {
         Some(Neighbour {
             machine: machine.id,
             name: machine.name.clone(),
-            labels: machine.spec.labels.clone(),
+            labels: network_labels(&machine.spec.labels),
             addresses: interface.addresses.clone(),
             node: placement.node,
             epoch: placement.epoch,

@@ -9,6 +9,9 @@ use crate::command::{
 };
 use crate::state::{PolicyRecord, State};
 
+/// Marks a scheduled job that runs at another site. It is created stopped, and can be started if that site is lost.
+pub const SPARE_JOB_LABEL: &str = "spare-schedule";
+
 pub fn link_key(site: &str) -> PolicyKey {
     PolicyKey::new(PolicyKind::SiteLink, None, site)
 }

@@ -17,7 +17,7 @@ const PROJECT_LABEL: &str = "project";
 const COMPOSED_LABEL: &str = "aliases";
 const APP_LABEL: &str = "app";
 /// Marks a service that only forwards to another site.
-const IMPORTED_LABEL: &str = "imported-from";
+pub const IMPORTED_LABEL: &str = "imported-from";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -56,6 +56,12 @@ pub struct Unit {
 impl Unit {
     pub fn new(tenant: &Name, kind: UnitKind, name: &str) -> Self {
         Unit { tenant: tenant.clone(), kind, name: name.to_owned() }
+    }
+
+    /// The project or app of a workload with this spec.
+    pub fn of_spec(tenant: &Name, spec: &MachineSpec) -> Option<Self> {
+        let (kind, name) = classify(spec, (UnitKind::Service, "")).filter(|(kind, _)| *kind != UnitKind::Service)?;
+        Some(Unit::new(tenant, kind, name))
     }
 
     /// Parses `KIND/NAME`.

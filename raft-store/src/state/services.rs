@@ -160,7 +160,17 @@ impl State {
         self.check_unit_service((tenant, name), command)?;
         let group_before = self.project_standby_key(tenant, name);
         let outcome = match command {
-            ServiceCommand::Create(request) => self.create_service(tenant, name, request, is_standby)?,
+            ServiceCommand::Create(request) => {
+                self.create_service(tenant, name, request, is_standby || self.is_spare_job(&request.spec))?
+            }
+            ServiceCommand::Change {
+                change: change @ (ServiceChange::Start | ServiceChange::Stop { .. }),
+                expected_revision,
+            } if self.service(tenant, name).is_some_and(|it| self.is_spare_job(&it.spec)) => {
+                check_revision(*expected_revision, self.require_service(tenant, name)?.revision)?;
+                self.switch_service(tenant, name, matches!(change, ServiceChange::Start));
+                Outcome::Done { revision: self.require_service(tenant, name)?.revision }
+            }
             ServiceCommand::Change { change, expected_revision } => {
                 let outcome = self.change_service(tenant, name, change, *expected_revision)?;
                 self.switch_members(tenant, name, change);

@@ -1,5 +1,6 @@
 //! Links to other sites, and the deployments and routes that use them. Groups are in [`super::site_groups`].
 
+pub(super) mod proxies;
 mod units;
 
 use fabric::model::{Domain, MachineRecord, Name, ServiceRecord};
@@ -15,6 +16,8 @@ use crate::command::{
 pub const ROUTE_SITES_SEPARATOR: char = '\n';
 /// Marks a site that shares a route's requests with the local machines, instead of being their fallback.
 pub const ROUTE_SITE_ACTIVE: char = '+';
+/// Listed among a route's sites while its project needs a primary that is unreachable. The health URL then fails.
+pub const ROUTE_LACKS_PRIMARY: &str = "!";
 
 impl PolicyRecord {
     pub(crate) fn site_link(&self) -> Option<&SiteLink> {
@@ -197,6 +200,9 @@ impl State {
         let mut sites: Vec<String> = overflow.map(|target| format!("{ROUTE_SITE_ACTIVE}{}", target.site)).collect();
         let primary = group.map(|group| &group.site).or_else(|| self.serving_site(service.or(owner)?));
         sites.extend(primary.into_iter().chain(self.fallback_sites(tenant, host)).map(Name::to_string));
+        if service.or(owner).is_some_and(|service| self.lacks_primary(service)) {
+            sites.push(ROUTE_LACKS_PRIMARY.to_owned());
+        }
         if !sites.is_empty() {
             out.push(ROUTE_SITES_SEPARATOR);
             out.push_str(&sites.join(" "));

@@ -135,6 +135,13 @@ fn app_with_a_shared_store_runs_its_schedules_at_one_site() {
     sites.run_ok(&format!("app init {reporter} --example reporter"));
     let flags = "--instances 1 --cron @yearly --sites local,ams --shared-kv --stable-for 0s --wait";
     sites.run_ok(&format!("app deploy {reporter} {flags}"));
-    let exists = |name: &str| [FRA, AMS].map(|at| sites.run(at, &format!("service inspect {name}")).code == 0);
-    assert_eq!((exists("reporter"), exists("reporter-cron-1-1")), ([true, true], [true, false]));
+    let job = "/v1/tenants/default/services/reporter-cron-1-1";
+    let stopped = || [FRA, AMS].map(|at| sites.get(at, job).expect("the job")["stopped"] == true);
+    assert_eq!(stopped(), [false, true]);
+
+    // A site whose peer is lost takes over, and the deploying site reports that.
+    sites.run(AMS, "service start reporter-cron-1-1").ok();
+    assert_eq!(stopped(), [false, false]);
+    let deployment = "/v1/tenants/default/site-deployments/app/reporter";
+    sites.wait_field(FRA, deployment, "/problem", "at ams: service reporter-cron-1-1 was started");
 }

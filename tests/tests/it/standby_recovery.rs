@@ -10,8 +10,8 @@ use smartnode_tests::poll;
 use smartnode_tests::sites::{AMS, FRA, TwoSites};
 use smartnode_tests::tenants::words;
 
-use crate::site_safety::{idle, read, sync};
-use crate::sites::{pack_image, write_word};
+use crate::site_safety::{idle, read, sync, wait_alert};
+use crate::sites::{CLIENT, DOMAIN, HEALTH_PATH, SERVER, pack_image, wait_status, write_word};
 
 const TENANT_PATH: &str = "/v1/tenants/default";
 const STANDBY_PATH: &str = "/v1/tenants/default/standbys/db";
@@ -23,7 +23,8 @@ fn items(sites: &TwoSites, at: usize, path: &str, field: &str) -> Vec<Value> {
     sites.get(at, path).and_then(|list| list[field].as_array().cloned()).unwrap_or_default()
 }
 
-fn check_clones(sites: &TwoSites) {
+/// Returns the id of the checkpoint from before the mistake.
+fn check_clones(sites: &TwoSites) -> String {
     write_word(sites, FRA, "db-1", "/data/word", "mistake");
     sites.run_ok("standby create db --site ams --every 1s --wait");
     let checkpoints = items(sites, AMS, &format!("{STANDBY_PATH}/checkpoints"), "checkpoints");
@@ -43,6 +44,7 @@ fn check_clones(sites: &TwoSites) {
     assert!(first == second || first == second + 1, "{first} and {second} are not from one instant");
     let retained = items(sites, AMS, "/v1/kept-volumes", "items");
     assert!(retained.iter().all(|it| it["reason"] == "deleted"), "checkpoints are not retained volumes: {retained:?}");
+    oldest.to_owned()
 }
 
 fn check_changing_volumes(sites: &TwoSites) {
@@ -87,11 +89,101 @@ fn standby_follows_its_volumes_and_clones_its_checkpoints() {
     sites.run(AMS, "site update fra --privileged").ok();
     sync(&sites, FRA, "db", "ams");
 
-    check_clones(&sites);
+    let oldest = check_clones(&sites);
     check_changing_volumes(&sites);
     sites.run_ok("standby promote db --wait");
     wait_eq("migrated", || read(&sites, AMS, "db-1", "/data/word"));
     wait_eq("added", || read(&sites, AMS, "web-2", "/new/word"));
+
+    sites.run(AMS, "standby checkpoints db").expect(0, &[&oldest]);
+    sites.run(AMS, "standby clone db").expect(5, &["--site fra"]);
+    sites.run(AMS, &format!("standby clone db --checkpoint {oldest} --volume data=before")).ok();
+    sites.run(AMS, &idle(&format!("machine create late --image {IMAGE} -v before:/before"))).ok();
+    assert_eq!(read(&sites, AMS, "late", "/before/word"), "good");
+}
+
+const STORE_STANDBY_PATH: &str = "/v1/tenants/default/standbys/store-db";
+
+/// Deploys the project `store` at fra, with a standby of its database.
+fn deploy_store(sites: &TwoSites) {
+    let service = |word: &str, key: &str, value: &str| {
+        let command = ["/usr/bin/perl", "-e", &SERVER.replace("/word", word).replace('$', "$$")].map(str::to_owned);
+        let deploy = json!({ "update_config": { "monitor": "100ms" } });
+        json!({ "image": IMAGE, "command": command, "cpus": 0.05, "deploy": deploy, key: [value] })
+    };
+    let (db, web) =
+        (service("/data/word", "volumes", "data:/data"), service("/word", "x-domains", &format!("{DOMAIN}=80")));
+    let volumes = json!({ "data": { "x-size": "16MiB" } });
+    let file = sites.path("store.yaml").display().to_string();
+    fs::write(&file, json!({ "name": "store", "services": { "db": db, "web": web }, "volumes": volumes }).to_string())
+        .unwrap();
+    sites.run(AMS, &format!("domain add {DOMAIN}")).ok();
+    sites.run_ok(&format!("up --file {file} --wait"));
+    sites.run_ok("standby create store-db --site ams --every 1s --wait");
+}
+
+fn check_names_follow_the_primary(sites: &TwoSites) {
+    let fetch = |at: usize, name: &str| sites.exec(at, "store-web-1", &["/usr/bin/perl", "-e", CLIENT, name]).stdout;
+    let has_proxy = |at: usize, name: &str| sites.run(at, &format!("service inspect store-db-via-{name}")).code == 0;
+    assert!(!has_proxy(AMS, "fra"), "a standby without clients needs no proxy");
+
+    // Only the database moves, so fra depends on ams.
+    sites.run_ok("standby promote store-db --wait");
+    write_word(sites, AMS, "store-db-1", "/data/word", "ams");
+    wait_eq("ams", || fetch(FRA, "db"));
+    wait_status(sites, FRA, HEALTH_PATH, "200");
+    sites.wan.set_cut(true);
+    wait_status(sites, FRA, HEALTH_PATH, "503");
+    sites.wan.set_cut(false);
+    sites.wait_link("connected");
+
+    sites.wait_output(FRA, "standby promote store-db --wait", "");
+    write_word(sites, FRA, "store-db-1", "/data/word", "fra");
+    sites.run_ok("service update store-web --sites local,ams --wait");
+    for (at, name) in [(FRA, "db"), (AMS, "db"), (AMS, "store-db"), (AMS, "tasks.db")] {
+        wait_eq("fra", || fetch(at, name));
+    }
+    poll::until_true("the primary's site has no proxy", || !has_proxy(FRA, "ams"));
+    wait_status(sites, AMS, HEALTH_PATH, "503");
+
+    let db = sites.get(AMS, &format!("{TENANT_PATH}/services/store-db")).expect("the standby");
+    let network = db["spec"]["machine"]["networks"][0]["network"].as_str().expect("a network");
+    sites.cli(AMS, &["network", "firewall", network, "deny out tcp 80 to tag service=store-db"]).ok();
+    wait_eq("", || fetch(AMS, "db"));
+    sites.run(AMS, &format!("network firewall {network} --clear")).ok();
+    wait_eq("fra", || fetch(AMS, "db"));
+}
+
+fn check_promotion_without_a_new_volume(sites: &TwoSites) {
+    for (at, volume) in [(AMS, "taken"), (FRA, "taken"), (FRA, "large")] {
+        sites.run(at, &format!("volume create {volume} --size 32MiB")).ok();
+    }
+    sites.run_ok("service update store-db --volume taken:/taken --wait");
+    assert!(wait_alert(sites, FRA, "standby-outdated").to_string().contains("volume taken is not synced"));
+    write_word(sites, FRA, "store-db-1", "/data/word", "last");
+    sites.run(FRA, "standby create store-db --site ams --wait").expect_failure("volume taken is not synced");
+
+    sites.run_ok(&idle(&format!("machine create filler --image {IMAGE} --volume large:/large")));
+    sites.exec(FRA, "filler", &words("/bin/dd if=/dev/urandom of=/large/blob bs=1M count=16 conv=fsync")).ok();
+    sites.run_ok("machine delete filler --yes --wait");
+    sites.run_ok("site update ams --bandwidth 1Mbit");
+    sites.run_ok("service update store-db --volume large:/large --wait");
+    sites.wait_field(AMS, STORE_STANDBY_PATH, "/volumes", ["large", "store-data"]);
+    sites.wan.set_cut(true);
+    sites.run(AMS, "standby promote store-db --force --yes --wait").expect(0, &["lacks volume large"]);
+    wait_eq("last", || sites.exec(AMS, "store-web-1", &["/usr/bin/perl", "-e", CLIENT, "db"]).stdout);
+    wait_status(sites, AMS, HEALTH_PATH, "200");
+    sites.run(AMS, "volume retained list").expect(0, &["before a promotion"]);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn names_follow_the_primary_and_an_unfinished_volume_does_not_block_its_promotion() {
+    let sites = TwoSites::linked(2, "sbname");
+    pack_image(&sites);
+    deploy_store(&sites);
+    check_names_follow_the_primary(&sites);
+    check_promotion_without_a_new_volume(&sites);
 }
 
 #[test]

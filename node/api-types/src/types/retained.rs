@@ -24,7 +24,8 @@ pub struct RetainedVolume {
     pub node: NodeName,
     /// Why the data is retained: `deleted` (the volume was deleted), `left-behind` (it failed over to a copy on another
     /// node), `replaced` (its content was replaced), `adopted` (from a former node's data directory), `restored` (from
-    /// a backup), `standby` (a standby that was ahead of its primary).
+    /// a backup), `standby` (a standby that was ahead of its primary), `promoted` (a standby's checkpoints before its
+    /// promotion).
     pub reason: String,
     /// When the data was last written.
     pub as_of_ms: u64,

@@ -8,6 +8,7 @@ use fabric::{Digest, MachineId, NodeId};
 use netvirt::dns::TASKS_LABEL;
 use netvirt::switch::{Service, ServiceMachine};
 use raft_store::feed::{Neighbour, NetworkExtras, NetworkService, NetworkView};
+use raft_store::policies::units::IMPORTED_LABEL;
 use raft_store::state::ChangedMembers;
 use smartnode_cluster::Health;
 use smartnode_settings::ALIASES_LABEL;
@@ -263,7 +264,11 @@ impl Members {
     /// Resolves a DNS name; a machine's name takes precedence. A service's names resolve to its own address, or to its
     /// serving machines if it has none or this host cannot balance it.
     pub(super) fn addresses_of(&self, name: &str, is_balanced: bool) -> Vec<IpAddr> {
-        if let Some(machine) = self.find_machines(Key::Name(name.to_owned())).next() {
+        let is_proxy = |it: &Member| it.neighbour.labels.contains_key(IMPORTED_LABEL);
+        // A stopped standby yields its name to the proxy that forwards to its primary.
+        let keeps_name =
+            |it: &&Member| it.neighbour.is_running || !self.find_machines(Key::Alias(name.to_owned())).any(is_proxy);
+        if let Some(machine) = self.find_machines(Key::Name(name.to_owned())).next().filter(keeps_name) {
             return machine.neighbour.addresses.clone();
         }
         let mut addresses = self.alias_addresses(name, is_balanced);

@@ -27,6 +27,13 @@ struct History {
     volumes: Vec<(Name, Vec<Checkpoint>)>,
     /// The present time by the clock of the primary's site, or a little later.
     peer_now_ms: u64,
+    /// Whether this site is the primary, and has only the checkpoints from before its promotion.
+    is_promoted: bool,
+}
+
+fn primary_error(group: &Group) -> Failure {
+    Failure::new("conflict", format!("this site is the primary of {}", group.key.name))
+        .hint(format!("the current checkpoints are at the standby's site: add --site {}", group.site()))
 }
 
 fn checkpoint_id(nonce: u64) -> String {
@@ -38,7 +45,7 @@ impl History {
     fn new(node: NodeId, volumes: Vec<(Name, Vec<Checkpoint>)>, age_ms: Option<u64>, now_ms: u64) -> Self {
         let latest_ms = volumes.iter().filter_map(|(_, all)| all.last()?.at_ms).max();
         let peer_now_ms = latest_ms.zip(age_ms).map_or(now_ms, |(at_ms, age_ms)| at_ms.saturating_add(age_ms));
-        History { node, volumes, peer_now_ms }
+        History { node, volumes, peer_now_ms, is_promoted: false }
     }
 
     fn age_ms(&self, checkpoint: Checkpoint) -> u64 {
@@ -51,8 +58,12 @@ impl History {
         for (name, all) in &self.volumes {
             for checkpoint in all {
                 let (id, age_ms) = (checkpoint_id(checkpoint.nonce), self.age_ms(*checkpoint));
-                let view =
-                    StandbyCheckpoint { id, age_ms, latest: all.last() == Some(checkpoint), volumes: Vec::new() };
+                let view = StandbyCheckpoint {
+                    id,
+                    age_ms,
+                    latest: !self.is_promoted && all.last() == Some(checkpoint),
+                    volumes: Vec::new(),
+                };
                 views.entry(checkpoint.nonce).or_insert(view).volumes.push(name.to_string());
             }
         }
@@ -110,12 +121,17 @@ impl ClonePlan {
 
 impl Sites {
     async fn history(&self, group: &Group) -> Result<History> {
-        let name = &group.key.name;
-        if group.phase().is_owner() {
-            return Err(Failure::new("conflict", format!("this site is the primary of {name}"))
-                .hint(format!("checkpoints are at the standby's site: add --site {}", group.site())));
+        if !group.phase().is_owner() {
+            return self.read_history(group).await;
         }
-        if group.phase() != Phase::Standby || group.record.has_diverged {
+        let retained =
+            self.read_history(group).await.ok().filter(|it| it.volumes.iter().any(|(_, all)| !all.is_empty()));
+        retained.map(|history| History { is_promoted: true, ..history }).ok_or_else(|| primary_error(group))
+    }
+
+    async fn read_history(&self, group: &Group) -> Result<History> {
+        let name = &group.key.name;
+        if !matches!(group.phase(), Phase::Standby | Phase::Primary) || group.record.has_diverged {
             return Err(Failure::new(codes::MOVING, format!("the standby of {name} is changing its role"))
                 .hint("smartnode standby list"));
         }
@@ -126,7 +142,8 @@ impl Sites {
         }
         let node = node.ok_or_else(|| Failure::new("conflict", format!("the standby of {name} has no volumes")))?;
         // Read first, so that a sync in between makes the ages too high and not too low.
-        let age_ms = self.standby_age(group).await.map(|age| age.as_millis() as u64);
+        let age_ms =
+            self.standby_age(group).await.filter(|_| !group.phase().is_owner()).map(|age| age.as_millis() as u64);
         let names: Vec<Name> = local.volumes.iter().map(|(_, name)| name.clone()).collect();
         let request = NodeRequest::Checkpoints(local);
         let lists: Vec<Vec<Checkpoint>> =
@@ -170,6 +187,9 @@ impl Sites {
         let group = self.find_group(tenant, name)?;
         let names = clone_names(&group.record.volumes, &request.volumes)?;
         let (history, id) = (self.history(&group).await?, request.checkpoint.as_deref());
+        if history.is_promoted && id.is_none() {
+            return Err(primary_error(&group));
+        }
         let dry_run = Write { dry_run: true, idempotency: None, ..write.clone() };
         let (mut members, mut checkpoint) = (Vec::new(), None);
         for (from, to) in names {

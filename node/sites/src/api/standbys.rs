@@ -15,6 +15,7 @@ use smartnode_cluster::{IdempotentRequest, Progress, wait_for_topics};
 use super::deployments::check_target;
 use crate::access::{is_local_name, local_name};
 use crate::grant::check_mutual;
+use crate::groups::parts::omission_note;
 use crate::groups::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, is_running, is_unschedulable};
 use crate::handle::Sites;
 use crate::jobs::JobKind;
@@ -206,7 +207,10 @@ impl Sites {
             Task::Force => self.wait_until_running(group, write, progress).await?,
             Task::ForceWithoutStart => drop(self.wait_until_promoted(group, progress).await?),
         }
-        let machines = group.record.machines.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
+        let promoted = self.group(&group.key).ok().filter(|_| matches!(task, Task::Force | Task::ForceWithoutStart));
+        let record = promoted.as_ref().map_or(&group.record, |now| &now.record);
+        omission_note(&group.record, record).into_iter().for_each(|note| progress.add_note(note));
+        let machines = record.machines.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
         let own_site = self.read(local_name);
         let has_layers = self.read(|state| {
             state.site_machines(group.tenant(), &group.record).iter().any(|it| it.spec.options.root_disk().is_none())
@@ -498,15 +502,19 @@ impl Sites {
             return Err(retaining());
         }
         self.check_not_lost(group)?;
-        if group.phase() != Phase::Unconfirmed && self.checkpoints(group).await?.contains(&None) {
+        let part = match group.phase() {
+            Phase::Unconfirmed => Some(group.clone()),
+            _ => self.promotable_part(group).await?,
+        };
+        let Some(part) = part else {
             let since = self.standby_age(group).await.map(|age| format!(" (last sync {} ago)", human::duration(age)));
             return Err(conflict(format!(
                 "this site has no complete copy of the volumes of {name}{}",
                 since.unwrap_or_default()
             )));
-        }
+        };
         // The promotion would stop the primary, and start nothing here.
-        let task = match self.read(|state| group.start_obstacle(state)).filter(|_| !group.phase().is_owner()) {
+        let task = match self.read(|state| part.start_obstacle(state)).filter(|_| !group.phase().is_owner()) {
             None => Task::Force,
             Some(obstacle) if !is_unschedulable(&obstacle) => return Err(obstacle),
             Some(_) if ignores_capacity => Task::ForceWithoutStart,
@@ -521,13 +529,16 @@ impl Sites {
         if group.phase().is_owner() && !self.group(&group.key)?.phase().is_owner() {
             return Err(retaining());
         }
-        self.write(
-            &Write { idempotency: None, ..write.clone() },
-            &group.key,
-            SiteAction::Force { above: peer.map_or(0, |peer| peer.ownership.generation) },
-        )
-        .await
-        .map(|()| task)
+        let write = &Write { idempotency: None, ..write.clone() };
+        match write.dry_run {
+            // The ledger would check the members that are left out.
+            true if part.record.machines != group.record.machines => return Ok(task),
+            true => {}
+            false => self.reduce_standby(write, group, &part).await?,
+        }
+        self.write(write, &group.key, SiteAction::Force { above: peer.map_or(0, |peer| peer.ownership.generation) })
+            .await
+            .map(|()| task)
     }
 
     /// A site keeps its role against one that it has not granted the tenant. If it is unreachable, its last known grant

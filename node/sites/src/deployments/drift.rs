@@ -6,14 +6,16 @@ use std::collections::BTreeMap;
 
 use fabric::model::Name;
 use raft_store::command::{SITE_ORIGIN_LABEL, SiteTarget};
+use raft_store::policies::sites::SPARE_JOB_LABEL;
 use serde::Deserialize;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{MachineSpec, ServiceSpec};
+use smartnode_api_types::types::{MachineSpec, ServiceSpec, parse_name};
 
 use super::plan::{Deployment, Version};
 use crate::handle::Sites;
 use crate::remote::{Remote, from_json};
+use crate::traffic::{EXPORT_LABEL, proxy_command};
 
 /// The first difference at each site.
 #[derive(Debug, Default)]
@@ -55,6 +57,7 @@ struct Deployed {
 fn portable(mut template: MachineSpec) -> MachineSpec {
     (template.image, template.node) = (String::new(), None);
     template.labels.remove(SITE_ORIGIN_LABEL);
+    template.labels.remove(SPARE_JOB_LABEL);
     template.secrets.values_mut().for_each(String::clear);
     template.networks.iter_mut().for_each(|attachment| attachment.addresses.clear());
     template
@@ -65,6 +68,7 @@ fn difference(original: &Deployed, copy: &Deployed, replicas: Option<u32>) -> Op
     let scaling = original.spec.scaling.as_ref().filter(|_| replicas.is_none());
     let is_changed = portable(copy.spec.machine.clone()) != portable(original.spec.machine.clone())
         || copy.spec.scaling.as_ref() != scaling
+        || (&copy.spec.update, &copy.spec.share) != (&original.spec.update, &original.spec.share)
         || (&copy.spec.job, copy.spec.every_node) != (&original.spec.job, original.spec.every_node);
     let fixed_replicas = replicas.or(original.spec.scaling.is_none().then_some(original.spec.replicas));
     if is_changed || copy.image_digest != original.image_digest {
@@ -76,13 +80,35 @@ fn difference(original: &Deployed, copy: &Deployed, replicas: Option<u32>) -> Op
     }
 }
 
+/// Names the difference between the proxy of an export and what its rollout has created.
+fn proxy_difference(proxy: &Deployed, export: &str, ports: &[u16]) -> Option<&'static str> {
+    let machine = &proxy.spec.machine;
+    let is_ours = machine.labels.get(EXPORT_LABEL).is_some_and(|name| name == export);
+    if !is_ours || machine.command != proxy_command(ports.iter().copied()) {
+        return Some("changed");
+    }
+    (proxy.stopped || proxy.spec.replicas == 0).then_some("stopped")
+}
+
 impl Remote<'_> {
-    async fn compare_service(&self, name: &Name, replicas: Option<u32>) -> Result<Option<&'static str>> {
+    async fn compare_export(&self, deployment: &Deployment, ports: &[u16]) -> Result<Option<String>> {
+        let alias = deployment.record.alias.clone().map_or_else(|| parse_name("name", &deployment.name), Ok)?;
+        let difference = match self.find(self.at(ops::GetService::at, &alias)).await? {
+            Some(proxy) => proxy_difference(&from_json(proxy)?, &deployment.name, ports),
+            None => Some("deleted"),
+        };
+        Ok(difference.map(|difference| format!("proxy service {alias} was {difference}")))
+    }
+
+    async fn compare_service(&self, name: &Name, version: &Version) -> Result<Option<&'static str>> {
         let get = self.at(ops::GetService::at, name);
-        let original: Deployed = self.read_local(get.clone()).await?;
-        let Some(copy) = self.find(get).await? else { return Ok(Some("deleted")) };
+        let mut original: Deployed = self.read_local(get.clone()).await?;
+        let is_spare = version.has_spare_jobs && original.spec.job.is_some();
+        original.stopped |= is_spare;
+        // A site of version 0.5 gets no spare jobs.
+        let Some(copy) = self.find(get).await? else { return Ok((!is_spare).then_some("deleted")) };
         let copy: Deployed = from_json(copy)?;
-        if let Some(difference) = difference(&original, &copy, replicas) {
+        if let Some(difference) = difference(&original, &copy, version.replicas) {
             return Ok(Some(difference));
         }
         // Both have the same paths.
@@ -94,9 +120,12 @@ impl Remote<'_> {
         Ok(None)
     }
 
-    async fn compare_version(&self, version: &Version) -> Result<Option<String>> {
+    async fn compare_version(&self, deployment: &Deployment, version: &Version) -> Result<Option<String>> {
+        if !version.ports.is_empty() {
+            return self.compare_export(deployment, &version.ports).await;
+        }
         for name in &version.services {
-            if let Some(difference) = self.compare_service(name, version.replicas).await? {
+            if let Some(difference) = self.compare_service(name, version).await? {
                 return Ok(Some(format!("service {name} was {difference}")));
             }
         }
@@ -114,7 +143,8 @@ impl Sites {
             };
             let Some(version) = deployed() else { continue };
             let remote = Remote { sites: self, site: target.site.as_str(), tenant: &deployment.tenant };
-            let found = remote.compare_version(&version).await.unwrap_or_else(|_| before.remove(&target.site));
+            let found =
+                remote.compare_version(deployment, &version).await.unwrap_or_else(|_| before.remove(&target.site));
             // The original may have changed during the comparison.
             drift.0.extend(found.filter(|_| deployed().is_some()).map(|text| (target.site.clone(), text)));
         }
@@ -149,6 +179,18 @@ mod tests {
         assert_eq!(compare(Deployed { image_digest: "0b".into(), ..original.clone() }, None), Some("changed"));
         assert_eq!(compare(Deployed { stopped: true, ..original.clone() }, None), Some("stopped"));
         assert_eq!([1, 2].map(|replicas| compare(original.clone(), Some(replicas))), [Some("scaled"), None]);
+        let mut slower = original.clone();
+        slower.spec.update.monitor_ms += 1;
+        assert_eq!(compare(slower, None), Some("changed"));
+    }
+
+    #[test]
+    fn proxy_differs_if_it_no_longer_forwards_the_export() {
+        let labels = json!({ EXPORT_LABEL: "db" });
+        let proxy = service(json!({ "image": "site-proxy", "command": ["site-proxy", "80"], "labels": labels }));
+        assert_eq!([80, 81].map(|port| proxy_difference(&proxy, "db", &[port])), [None, Some("changed")]);
+        assert_eq!(proxy_difference(&proxy, "other", &[80]), Some("changed"));
+        assert_eq!(proxy_difference(&Deployed { stopped: true, ..proxy }, "db", &[80]), Some("stopped"));
     }
 
     #[test]

@@ -33,6 +33,8 @@ pub(crate) struct Version {
     pub replicas: Option<u32>,
     /// The ports of an export; empty if the site should have nothing.
     pub ports: Vec<u16>,
+    /// Whether jobs are stopped at the site. With a shared store, each run of an app's schedule must happen once.
+    pub has_spare_jobs: bool,
     /// False until the version has worked at this site.
     pub is_proven: bool,
     /// The target came from a backup, so the site may have newer services. Nothing is sent until a request names it.
@@ -122,9 +124,8 @@ impl Deployment {
 
     pub(crate) fn version(&self, state: &State, target: &SiteTarget) -> Version {
         let is_sent = matches!(target.mode, TargetMode::Copy | TargetMode::Overflow);
-        let mut services = if is_sent { self.services(state) } else { Vec::new() };
-        // With a shared store, each run of an app's schedule must happen once.
-        services.retain(|service| !self.record.shares_kv || service.spec.job.is_none());
+        let services = if is_sent { self.services(state) } else { Vec::new() };
+        let has_spare_jobs = self.record.shares_kv && services.iter().any(|service| service.spec.job.is_some());
         let replicas =
             (target.mode == TargetMode::Overflow).then(|| services.iter().map(|it| unplaced_replicas(state, it)).sum());
         let ports = if target.mode == TargetMode::Export && self.exists(state) {
@@ -132,7 +133,7 @@ impl Deployment {
         } else {
             Vec::new()
         };
-        let mut text = format!("{replicas:?}{ports:?}");
+        let mut text = format!("{replicas:?}{ports:?}{}", if has_spare_jobs { "spare" } else { "" });
         for service in &services {
             text.push_str(&format!("{}{:?}{}{}", service.name, service.spec, service.image, service.options.stopped));
             text.extend(state.variant_digests(&service.tenant, service.image).iter().skip(1).map(Digest::to_string));
@@ -143,6 +144,7 @@ impl Deployment {
         }
         Version {
             id,
+            has_spare_jobs,
             is_held: !services.is_empty() && is_from_backup(state, target),
             is_proven: target.mode != TargetMode::Copy
                 || (!self.is_changing(state) && services.iter().all(|it| has_worked(it))),

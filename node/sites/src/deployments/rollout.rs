@@ -5,6 +5,7 @@ use std::time::Duration;
 use fabric::codes;
 use fabric::model::Name;
 use raft_store::command::{SITE_ORIGIN_LABEL as ORIGIN_LABEL, SiteTarget, TargetMode};
+use raft_store::policies::sites::SPARE_JOB_LABEL;
 use serde_json::json;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure, wait_reason};
@@ -16,7 +17,7 @@ use super::plan::{Deployment, Version};
 use super::preflight::service_exists;
 use crate::handle::Sites;
 use crate::protocol::Request;
-use crate::remote::{Remote, found};
+use crate::remote::{Remote, found, is_transient};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -45,10 +46,10 @@ impl Remote<'_> {
         }
     }
 
-    async fn put_service(&self, name: &Name, origin: &str, replicas: Option<u32>) -> Result<()> {
+    async fn put_service(&self, name: &Name, origin: &str, version: &Version) -> Result<()> {
         let get = self.at(ops::GetService::at, name);
         let Service { mut spec, image_digest, stopped, .. } = self.read_local(get.clone()).await?;
-        let existing = self.find(get).await?;
+        let mut existing = self.find(get).await?;
         if existing.as_ref().is_some_and(|it| it["spec"]["machine"]["labels"][ORIGIN_LABEL] != origin) {
             return Err(service_exists(name, origin));
         }
@@ -58,12 +59,25 @@ impl Remote<'_> {
             self.ensure_volume(&mount).await?;
         }
         spec.machine.labels.insert(ORIGIN_LABEL.to_owned(), origin.to_owned());
+        let (replicas, is_job) = (version.replicas, spec.job.is_some());
         if let Some(replicas) = replicas {
             (spec.replicas, spec.scaling) = (replicas, None);
         }
-        let is_job = spec.job.is_some();
+        let is_spare = is_job && version.has_spare_jobs;
+        if is_spare {
+            spec.machine.labels.insert(SPARE_JOB_LABEL.to_owned(), "true".to_owned());
+        }
+        // A job can neither become a spare nor stop being one.
+        let was_spare = existing.as_ref().map(|it| it["spec"]["machine"]["labels"].get(SPARE_JOB_LABEL).is_some());
+        if is_job && was_spare == Some(!is_spare) {
+            self.call(self.at(ops::DeleteService::at, name)).await?;
+            existing = None;
+        }
         let (create, update) = (ops::CreateService::at(self.tenant.as_str()), self.at(ops::UpdateService::at, name));
         self.put(create, update, existing.as_ref(), json!({ "name": name, "spec": spec }), image).await?;
+        if is_spare {
+            return self.stop_spare_job(name).await;
+        }
         if existing.is_some_and(|it| it["stopped"] == true) != stopped {
             match stopped {
                 true => self.call(self.at(ops::StopService::at, name)).await?,
@@ -72,6 +86,14 @@ impl Remote<'_> {
         }
         // An overflow site must follow the local count even if it is full itself.
         if stopped || replicas.is_some() { Ok(()) } else { self.wait_ready(name, is_job).await }
+    }
+
+    async fn stop_spare_job(&self, name: &Name) -> Result<()> {
+        match self.call(self.at(ops::StopService::at, name)).await {
+            // A site of version 0.5 cannot stop a job, and must not run it.
+            Err(failure) if !is_transient(&failure) => self.call(self.at(ops::DeleteService::at, name)).await.map(drop),
+            stopped => stopped.map(drop),
+        }
     }
 
     async fn wait_ready(&self, name: &Name, is_job: bool) -> Result<()> {
@@ -137,7 +159,7 @@ impl Sites {
         let origin = self.read(|state| state.require_site(site).map(|link| link.own_name.to_string()))?;
         let remote = Remote { sites: self, site, tenant };
         for name in &version.services {
-            remote.put_service(name, &origin, version.replicas).await?;
+            remote.put_service(name, &origin, version).await?;
         }
         remote.remove_others(deployment, &origin, &version.services).await
     }

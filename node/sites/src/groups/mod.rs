@@ -6,6 +6,7 @@
 mod cold_start;
 mod diverged;
 mod outage;
+pub(crate) mod parts;
 mod privileges;
 mod reconcile;
 pub(crate) mod record;

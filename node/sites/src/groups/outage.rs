@@ -42,10 +42,22 @@ pub(super) struct Forecast {
 }
 
 impl Forecast {
-    /// Fails if the handover alone would exceed the limit.
-    pub(super) fn new(limit: Option<Duration>, round_trip: Duration) -> Result<Self, Failure> {
-        let forecast = Forecast { limit, handover: round_trip * HANDOVER_ROUND_TRIPS, bytes_per_sec: None, last: None };
+    /// Fails if the handover alone would exceed the limit. `restart` is how long the machines took to stop and start in
+    /// their last transfer.
+    pub(super) fn new(
+        limit: Option<Duration>,
+        round_trip: Duration,
+        restart: Option<Duration>,
+    ) -> Result<Self, Failure> {
+        // Without a limit, the estimate only selects the warning about writes.
+        let restart = limit.and(restart).unwrap_or_default();
+        let handover = (round_trip * HANDOVER_ROUND_TRIPS).saturating_add(restart);
+        let forecast = Forecast { limit, handover, bytes_per_sec: None, last: None };
         match limit.is_some_and(|limit| forecast.handover >= limit) {
+            true if !restart.is_zero() => Err(forecast.limit_error().hint(format!(
+                "stopping and starting took {} in the last move; increase --max-outage",
+                duration(restart)
+            ))),
             true => Err(forecast.limit_error()),
             false => Ok(forecast),
         }
@@ -55,16 +67,19 @@ impl Forecast {
         self.bytes_per_sec = Some(((bytes as f64 / took.as_secs_f64()) as u64).max(1));
     }
 
-    /// `None` while the standby is behind and the link's rate is unknown.
-    fn outage(&self) -> Option<Duration> {
-        let sync = match self.last {
+    /// The time to send the last changes. `None` while the standby is behind and the link's rate is unknown.
+    pub(super) fn final_sync(&self) -> Option<Duration> {
+        Some(match self.last {
             None => Duration::ZERO,
             Some(Pass { took, behind_bytes: None }) => took,
             Some(Pass { took, behind_bytes: Some(bytes) }) => {
                 took.max(Duration::from_millis(bytes.saturating_mul(1_000) / self.bytes_per_sec?))
             }
-        };
-        Some(sync.saturating_add(self.handover))
+        })
+    }
+
+    fn outage(&self) -> Option<Duration> {
+        Some(self.final_sync()?.saturating_add(self.handover))
     }
 
     pub(super) fn next_step(&mut self, pass: Pass) -> Step {
@@ -95,6 +110,14 @@ impl Forecast {
     }
 }
 
+/// For a transfer that has exceeded its limit.
+pub(super) fn overrun_note(limit: Option<Duration>, outage: Duration, restart: Duration) -> Option<String> {
+    let [limit, outage, restart] = [limit.filter(|limit| outage > *limit)?, outage, restart].map(duration);
+    Some(format!(
+        "warning: the downtime of {outage} exceeded the limit of {limit}; stopping and starting took {restart}"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,7 +126,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn forecast(limit_ms: Option<u32>) -> Forecast {
-        Forecast::new(limit_ms.map(|ms| ms * MS), 100 * MS).unwrap()
+        Forecast::new(limit_ms.map(|ms| ms * MS), 100 * MS, None).unwrap()
     }
 
     fn current(took_ms: u32) -> Pass {
@@ -126,8 +149,19 @@ mod tests {
 
     #[test]
     fn limit_below_the_handover_fails_at_once() {
-        let failure = Forecast::new(Some(300 * MS), 100 * MS).unwrap_err();
+        let failure = Forecast::new(Some(300 * MS), 100 * MS, None).unwrap_err();
         assert_eq!(failure.refusal.code, "outage");
+    }
+
+    #[test]
+    fn stop_and_start_of_the_last_transfer_count_towards_the_limit() {
+        let with_restart = |ms: u32| Forecast::new(Some(1_000 * MS), 100 * MS, Some(ms * MS));
+        assert!(with_restart(700).unwrap_err().refusal.hint.as_ref().unwrap().contains("last move"));
+        let mut forecast = with_restart(600).unwrap();
+        assert_eq!([101, 100].map(|ms| forecast.next_step(current(ms))), [Step::Wait, Step::Stop]);
+        let notes =
+            [None, Some(2_000 * MS), Some(1_999 * MS)].map(|limit| overrun_note(limit, 2_000 * MS, MS).is_some());
+        assert_eq!(notes, [false, false, true]);
     }
 
     #[test]

@@ -50,7 +50,8 @@ impl Sites {
     pub(crate) async fn run_group(self: Arc<Self>, key: PolicyKey) {
         let (mut jobs, mut memory) = (self.mailboxes.open(&key), Memory::default());
         while let Ok(group) = self.group(&key) {
-            let (error, obstacle) = (memory.last_error.clone(), memory.obstacle.clone());
+            // A pass that takes long has reached the other site.
+            let (error, obstacle) = (memory.last_error.clone().filter(|it| !is_transient(it)), memory.obstacle.clone());
             let exchanged = memory.exchanged.take();
             let step = async {
                 let mut result = self.reconcile(&group, &mut memory).await;

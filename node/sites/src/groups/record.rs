@@ -169,6 +169,10 @@ impl Group {
         }
     }
 
+    fn restart_key(&self) -> String {
+        format!("sites/{}/restart-{}", self.tenant(), self.reference.id)
+    }
+
     fn sync_key(&self) -> String {
         format!("sites/{}/{}", self.tenant(), self.reference.id)
     }
@@ -211,15 +215,32 @@ impl Sites {
         }
     }
 
+    /// Records how long the machines took to stop here and to start at the other site.
+    pub(super) fn record_restart(&self, group: &Group, took: Duration) {
+        let (version, value) = (self.cluster.ledger().stamp_ms(), crate::pipe::encode(&(took.as_millis() as u64)));
+        let expires_ms = version + SYNC_RECORD_TTL.as_millis() as u64;
+        let entry = StoreEntry { key: group.restart_key(), version, expires_ms, value };
+        if let Err(refusal) = self.cluster.merge_store().put(&[entry]) {
+            tracing::debug!(%refusal, "failed to record the duration of a move");
+        }
+    }
+
+    pub(crate) async fn last_restart(&self, group: &Group) -> Option<Duration> {
+        serde_json::from_slice(&self.stored_entry(&group.restart_key()).await?.value).ok().map(Duration::from_millis)
+    }
+
     async fn stored_sync_status(&self, group: &Group) -> Option<(u64, SyncStatus)> {
-        let (store, key) = (self.cluster.merge_store(), group.sync_key());
-        let entry = if store.is_replica() { store.get(&key) } else { store.read(&key).await.ok()?.pop() }?;
+        let entry = self.stored_entry(&group.sync_key()).await?;
         // Version 0.5 stores no value.
         Some((entry.version, serde_json::from_slice(&entry.value).unwrap_or_default()))
     }
 
     pub(crate) async fn sync_status(&self, group: &Group) -> SyncStatus {
         let Some((version, status)) = self.stored_sync_status(group).await else { return SyncStatus::default() };
+        // After a forced promotion, the other site has no copy until the first sync in the new direction.
+        if group.record.is_forced && self.cluster.ledger().time_of(version) < group.record.changed_ms {
+            return SyncStatus::default();
+        }
         let is_lost = status.is_lost || (!group.phase().is_owner() && self.lost_volume(group).is_some());
         let age = Duration::from_millis(self.cluster.ledger().stamp_ms().saturating_sub(version));
         SyncStatus { age: (!is_lost).then_some(age), is_lost, ..status }

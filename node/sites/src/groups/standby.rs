@@ -75,6 +75,16 @@ impl Sites {
                 let group = group?;
                 reply(self.read(|state| state.check_site_capacity(tenant, &group.record))?)
             }
+            GroupRequest::Holdings => reply(self.holdings(&group?).await),
+            GroupRequest::RetainCheckpoints => {
+                let group = group?;
+                let (node, local) = self.read(|state| (group.storage_node(state), group.local(state)));
+                let node = node.filter(|_| group.phase() == Phase::Standby && self.has_safety_level());
+                let request = NodeRequest::RetainCheckpoints(local);
+                Continuation::Splice(
+                    self.open_node::<()>(node.ok_or_else(|| not_receiving(&group))?, &request).await?.1,
+                )
+            }
             GroupRequest::CheckOffer(offer) => reply(self.choose_node(reference, &offer).map(drop)?),
             GroupRequest::Prepare { ownership, running, checkpoints } => {
                 self.check_checkpoints(&group?, &checkpoints).await?;

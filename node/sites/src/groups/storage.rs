@@ -16,6 +16,10 @@ use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Checkpoint, GroupRef, GroupRequest, LocalGroup, Request, SendCommand, SendResult};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node without reflinks may copy a standby to retain its checkpoints, while the primary keeps running.
+const PLANNED_RETENTION_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// The same limit in a forced promotion, where the copy adds to the downtime.
+const FORCED_RETENTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn volume_ids(local: &LocalGroup) -> Vec<VolumeId> {
     local.volumes.iter().map(|(id, _)| *id).collect()
@@ -98,6 +102,10 @@ impl Sites {
             SendCommand::Verify => sender.verify().await.map(|()| SiteSync::Current(Vec::new())),
             SendCommand::PrepareStop => {
                 sender.prepare_stop().await;
+                Ok(SiteSync::Current(Vec::new()))
+            }
+            SendCommand::AwaitStop { index } => {
+                self.wait_stopped(local, index).await?;
                 Ok(SiteSync::Current(Vec::new()))
             }
             SendCommand::Finish { index } => {
@@ -186,8 +194,20 @@ impl Sites {
         self.parts.volumes.duplicate_standby(&volumes.into_iter().collect(), nonce).await.map(checkpoint_of)
     }
 
+    /// Serves [`crate::protocol::NodeRequest::RetainCheckpoints`].
+    pub(crate) async fn serve_retain_checkpoints(&self, local: &LocalGroup, mut pipe: Pipe) {
+        if pipe::reply(&mut pipe, Ok(())).await.is_ok() {
+            let lost = self.parts.volumes.retain_before_promotion(&volume_ids(local), PLANNED_RETENTION_TIMEOUT).await;
+            pipe::finish(pipe, Ok(lost)).await;
+        }
+    }
+
     pub(crate) async fn activate_locally(&self, local: &LocalGroup, should_verify: bool) -> Result<Vec<u64>> {
         self.wait_stopped(local, local.index).await?;
+        // Only a forced promotion verifies. A planned one has also retained the checkpoints already.
+        if should_verify {
+            self.parts.volumes.retain_before_promotion(&volume_ids(local), FORCED_RETENTION_TIMEOUT).await;
+        }
         Ok(self.parts.volumes.activate_standby(&volume_ids(local), should_verify).await?)
     }
 

@@ -1,5 +1,6 @@
 //! The primary's side of a sync: brings the standby's machines and volumes up to date.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use fabric::model::Name;
@@ -12,13 +13,14 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{Machine, Service};
 use tokio::time::Instant;
 
+use super::parts::Offered;
 use super::record::Group;
 use crate::grant::require_member;
 use crate::handle::Sites;
 use crate::jobs::Job;
 use crate::pipe::{self, Pipe};
 use crate::protocol::{GroupRequest, NodeRequest, Report, SendCommand, SendResult};
-use crate::remote::{Remote, found};
+use crate::remote::{Remote, found, is_transient};
 
 pub(super) const TWO_PRIMARIES: &str = "two-primaries";
 /// A sync gives up after this many passes in a row that leave no less to send.
@@ -27,12 +29,16 @@ const STALLED_PASSES_MAX: u32 = 5;
 const SPOOL_LEVEL: u32 = 6;
 const SPEC_PASSES_MAX: u32 = 3;
 const SPEC_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// A standby counts as outdated once its new specs and images have been under way for this long.
+const SPEC_TRANSFER_GRACE: Duration = Duration::from_secs(30);
 
 /// The last attempt to update the standby's specs.
 pub(super) struct SentSpecs {
     version: Digest,
     at: Instant,
     error: Option<Failure>,
+    /// The volumes that the standby has accepted.
+    volumes: Vec<Name>,
     /// The standby's [`Report::specs`] afterwards. A report that differs starts another sync.
     pub at_standby: Option<Digest>,
 }
@@ -94,6 +100,17 @@ fn two_primaries(group: &Group, cause: &str) -> Failure {
 }
 
 impl Remote<'_> {
+    async fn send_standby_machine(&self, name: &Name) -> Result<()> {
+        let get = self.at(ops::GetMachine::at, name);
+        let Machine { mut spec, image_digest, .. } = self.read_local(get.clone()).await?;
+        let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
+        let existing = self.find(get).await?;
+        self.prepare_spec(&mut spec, image, existing.as_ref()).await?;
+        let new = json!({ "name": name, "spec": spec, "desired": "stopped" });
+        let (create, update) = (ops::CreateMachine::at(self.tenant.as_str()), self.at(ops::UpdateMachine::at, name));
+        self.put(create, update, existing.as_ref(), new, image).await
+    }
+
     /// The other site keeps the service stopped, since its name is in the standby's group.
     async fn send_standby_service(&self, name: &Name) -> Result<()> {
         let get = self.at(ops::GetService::at, name);
@@ -160,11 +177,16 @@ impl Sites {
     /// Creates or updates the standby's volumes and stopped machines. Returns the version that it sent.
     pub(super) async fn send_specs(&self, group: &Group, may_create: bool) -> Result<Digest> {
         let (version, workloads) = self.send_offer(group, may_create).await?;
-        self.send_workloads(group, &workloads).await.map(|()| version)
+        self.fill_new_volumes(group, None).await?;
+        tokio::select! {
+            biased;
+            sent = self.send_workloads(group, &workloads) => sent.map(|()| version),
+            never = self.sync_meanwhile(group, None) => match never {},
+        }
     }
 
     /// Creates or updates the standby's group and volumes. Returns the version, and the workloads to send next.
-    async fn send_offer(&self, group: &Group, may_create: bool) -> Result<(Digest, Vec<Name>)> {
+    pub(super) async fn send_offer(&self, group: &Group, may_create: bool) -> Result<(Digest, Vec<Name>)> {
         // The standby keeps its data, so it must keep the matching specs. After a restore, this site's are older.
         self.check_not_lost(group)?;
         let (offer, version) = self.read(|state| (group.offer(state), group.version(state)));
@@ -192,24 +214,21 @@ impl Sites {
         Ok(())
     }
 
+    /// A refused spec does not hold back the others.
     async fn send_workloads(&self, group: &Group, names: &[Name]) -> Result<()> {
         let remote = Remote { sites: self, site: group.site(), tenant: group.tenant() };
+        let mut result = Ok(());
         for name in names {
-            if self.read(|state| state.service(group.tenant(), name).is_some()) {
-                remote.send_standby_service(name).await?;
-                continue;
+            let sent = match self.read(|state| state.service(group.tenant(), name).is_some()) {
+                true => remote.send_standby_service(name).await,
+                false => remote.send_standby_machine(name).await,
+            };
+            if sent.as_ref().is_err_and(is_transient) {
+                return sent;
             }
-            let get = remote.at(ops::GetMachine::at, name);
-            let Machine { mut spec, image_digest, .. } = remote.read_local(get.clone()).await?;
-            let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
-            let existing = remote.find(get).await?;
-            remote.prepare_spec(&mut spec, image, existing.as_ref()).await?;
-            let new = json!({ "name": name, "spec": spec, "desired": "stopped" });
-            let (create, update) =
-                (ops::CreateMachine::at(remote.tenant.as_str()), remote.at(ops::UpdateMachine::at, name));
-            remote.put(create, update, existing.as_ref(), new, image).await?;
+            result = result.and(sent);
         }
-        Ok(())
+        result
     }
 
     /// Returns the standby's [`Report::specs`], and why it refused a spec. Only a pass that changes nothing shows that
@@ -262,17 +281,25 @@ impl Sites {
         sent: &mut Option<SentSpecs>,
         job: Option<&Job>,
     ) -> Result<()> {
-        let current = self.read(|state| group.version(state));
+        let (current, mut accepted, mut refusal) = (self.read(|state| group.version(state)), group.clone(), None);
         if job.is_some() || sent.as_ref().is_none_or(|sent| sent.version != current || sent.is_retry_due()) {
             job.iter().for_each(|job| job.phase("sending images and specs", 0));
-            let (version, workloads) = self.send_offer(group, job.is_some()).await?;
-            *sent = None;
+            let Offered { group: part, version, workloads, refusal: refused } =
+                self.offer_parts(group, job.is_some()).await?;
+            (*sent, accepted, refusal) = (None, part, refused);
+            self.fill_new_volumes(&accepted, job).await?;
             if job.is_some() || !self.read(|state| group.awaits_volumes(state)) {
-                let (at_standby, error) = self.send_until_unchanged(group, &workloads).await?;
-                *sent = Some(SentSpecs { version, at: Instant::now(), error, at_standby });
+                let (at_standby, error) = tokio::select! {
+                    biased;
+                    specs = self.send_until_unchanged(&accepted, &workloads) => specs?,
+                    never = self.sync_meanwhile(&accepted, refusal.as_ref()) => match never {},
+                };
+                let (error, volumes) = (refusal.take().or(error), accepted.record.volumes.clone());
+                *sent = Some(SentSpecs { version, at: Instant::now(), error, volumes, at_standby });
             }
         }
-        let error = sent.as_ref().and_then(|sent| sent.error.as_ref());
+        sent.iter().for_each(|sent| accepted.record.volumes.clone_from(&sent.volumes));
+        let error = sent.as_ref().map_or(refusal.as_ref(), |sent| sent.error.as_ref());
         if let Some(error) = error.filter(|_| job.is_some())
             && self.standby_age(group).await.is_none()
         {
@@ -280,6 +307,25 @@ impl Sites {
             return Err(error.clone());
         }
         job.iter().for_each(|job| job.phase("copying volumes", 100));
+        self.sync_data(&accepted, error, job).await
+    }
+
+    /// Keeps the data of an established standby current while a large image is sent.
+    async fn sync_meanwhile(&self, group: &Group, refusal: Option<&Failure>) -> Infallible {
+        let (start, interval) = (Instant::now(), Duration::from_millis(group.record.interval_ms));
+        let pending = Failure::new("conflict", "a new image is still being sent");
+        while !interval.is_zero() {
+            tokio::time::sleep(interval).await;
+            let Some(_) = self.standby_age(group).await else { break };
+            let error = refusal.or((start.elapsed() >= SPEC_TRANSFER_GRACE).then_some(&pending));
+            // The sync after the specs reports a lasting failure.
+            let _ = self.sync_data(group, error, None).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Syncs the volumes and stores. `error` is why the standby's specs are outdated, and fails only a job.
+    async fn sync_data(&self, group: &Group, error: Option<&Failure>, job: Option<&Job>) -> Result<()> {
         let mut sender = self.open_sender(group).await?;
         let start = self.sync_volumes(&mut sender, job).await?;
         drop(sender);

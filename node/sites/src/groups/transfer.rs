@@ -13,13 +13,13 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_cluster::wait_for_topics;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::outage::{CONVERGE_TIMEOUT, Forecast, Pass, Step};
+use super::outage::{CONVERGE_TIMEOUT, Forecast, Pass, Step, overrun_note};
 use super::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, is_running};
 use super::sync::Sender;
 use crate::grant::check_mutual;
 use crate::handle::Sites;
 use crate::jobs::Job;
-use crate::pipe::within;
+use crate::pipe::{self, within};
 use crate::protocol::{Event, GroupRequest, SendCommand, SendResult};
 use crate::remote::{Remote, is_transient};
 
@@ -29,6 +29,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 fn cancelled() -> Failure {
     Failure::new(codes::CANCELLED, "the move was cancelled")
+}
+
+async fn timed_pass(sender: &mut Sender) -> Result<Pass> {
+    let start = Instant::now();
+    let behind_bytes = match sender.run(SendCommand::Sync).await? {
+        SendResult::Behind(bytes) => Some(bytes),
+        _ => None,
+    };
+    Ok(Pass { took: start.elapsed(), behind_bytes })
 }
 
 impl Sites {
@@ -42,7 +51,9 @@ impl Sites {
         let asked = Instant::now();
         self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await?;
         let limit = job.kind.max_outage_ms.map(Duration::from_millis);
-        let mut forecast = Forecast::new(limit, asked.elapsed())?;
+        let round_trip = asked.elapsed();
+        let mut forecast = Forecast::new(limit, round_trip, self.last_restart(group).await)?;
+        self.retain_peer_checkpoints(group, job).await?;
         job.phase("copying volumes", 100);
         let mut sender = self.open_sender(group).await?;
         if let Some(start) = self.sync_volumes(&mut sender, Some(job)).await? {
@@ -60,22 +71,40 @@ impl Sites {
         forecast.warning().into_iter().for_each(|warning| job.report(Event::Note(warning)));
         self.mirror_group_stores(group).await?;
         // The groups of a unit stop together.
-        while !self.gates.may_stop(&group.key) {
-            sender.run(SendCommand::Sync).await?;
-            sleep(RETRY_DELAY).await;
+        while !self.gates.may_stop(&group.key, forecast.final_sync()) {
+            sleep(crate::gates::PASS_DELAY).await;
+            forecast.next_step(timed_pass(&mut sender).await?);
         }
         Ok((sender, version))
+    }
+
+    /// Has the standby retain its earlier checkpoints while the machines still run here.
+    async fn retain_peer_checkpoints(&self, group: &Group, job: &Job) -> Result<()> {
+        if group.record.interval_ms == 0 || group.record.volumes.is_empty() {
+            return Ok(());
+        }
+        let mut stream = match self.open::<()>(group.site(), &group.request(GroupRequest::RetainCheckpoints)).await {
+            Ok(((), stream)) => stream,
+            Err(failure) if is_transient(&failure) => return Err(failure),
+            // A site of version 0.5 keeps none.
+            Err(_) => return Ok(()),
+        };
+        job.phase("retaining earlier checkpoints", 50);
+        let lost: Vec<String> = pipe::receive_result(&mut stream).await?;
+        if !lost.is_empty() {
+            let (site, names) = (group.site(), lost.join(", "));
+            job.report(Event::Note(format!(
+                "warning: site {site} failed to retain the earlier checkpoints of {names}; see smartnode events there"
+            )));
+        }
+        Ok(())
     }
 
     /// Syncs until the machines may stop.
     async fn converge(&self, (group, job): (&Group, &Job), sender: &mut Sender, forecast: &mut Forecast) -> Result<()> {
         loop {
             let start = Instant::now();
-            let behind_bytes = match sender.run(SendCommand::Sync).await? {
-                SendResult::Behind(bytes) => Some(bytes),
-                _ => None,
-            };
-            let synced_at = match forecast.next_step(Pass { took: start.elapsed(), behind_bytes }) {
+            let synced_at = match forecast.next_step(timed_pass(sender).await?) {
                 Step::Stop => return Ok(()),
                 Step::Sync => continue,
                 Step::Wait => Some(start),
@@ -118,6 +147,10 @@ impl Sites {
             return Err(Failure::new("conflict", format!("{} was changed during the move", group.key.name))
                 .hint("retry the move"));
         }
+        if self.has_safety_level() {
+            sender.run(SendCommand::AwaitStop { index }).await?;
+        }
+        let stop_took = start.elapsed();
         let nonces = loop {
             if let SendResult::Current(nonces) = sender.run(SendCommand::Finish { index }).await? {
                 break nonces;
@@ -135,9 +168,14 @@ impl Sites {
         check_grant(&group)?;
         self.submit(&group.key, SiteAction::Release { attempt: ownership.attempt }).await?;
         job.phase("starting", 950);
-        let outage = self.await_start(&group).await.map(|started| started - start);
+        let (released, started) = (Instant::now(), self.await_start(&group).await);
         self.record_sync(&group, start.elapsed(), None);
-        Ok(Some(outage?.as_millis() as u64).filter(|_| !group.record.running.is_empty()))
+        let Some(started) = Some(started?).filter(|_| !group.record.running.is_empty()) else { return Ok(None) };
+        let (outage, restart) = (started - start, stop_took + (started - released));
+        self.record_restart(&group, restart);
+        let limit = job.kind.max_outage_ms.map(Duration::from_millis);
+        overrun_note(limit, outage, restart).into_iter().for_each(|note| job.report(Event::Note(note)));
+        Ok(Some(outage.as_millis() as u64))
     }
 
     /// Tells the other site of the release, and returns when its machines were seen running.

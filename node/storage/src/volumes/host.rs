@@ -301,7 +301,9 @@ impl HostVolumes {
             if live.generation != generation {
                 return Ok(());
             }
-            past::discard(dir)?;
+            if past::discard(dir)? {
+                past::mark_dropped(dir);
+            }
             recover(dir)?;
             if dir.meta()?.epoch == 0 {
                 fs::remove_dir_all(&dir.0)?;

@@ -18,12 +18,15 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::blocks::BLOCK;
 use super::dir::{IMAGE, VolumeDir};
 use super::earlier::{Earlier, LogFiles};
+use super::files::OpenMode;
 use super::image::Image;
 use super::messages::{Stamp, StampV1};
 use crate::space::{DiskSpace, space, watermarks};
 
 pub(crate) const INDEX: &str = "past";
 const LOG_PREFIX: &str = "past-";
+/// Marks that checkpoints were dropped before their time, until that is reported.
+const DROPPED: &str = "dropped-past";
 /// The logs leave `1 / SPARE_DIVISOR` of the disk free for other data, but at most [`SPARE_BYTES_MAX`].
 const SPARE_DIVISOR: u64 = 10;
 const SPARE_BYTES_MAX: u64 = 4 << 30;
@@ -93,6 +96,20 @@ pub(crate) fn discard(dir: &VolumeDir) -> io::Result<bool> {
     dir.sync().map(|()| true)
 }
 
+/// Records an early drop for [`take_dropped`]. A disk without space for an empty file has its own alert.
+pub(crate) fn mark_dropped(dir: &VolumeDir) {
+    let _ = dir.open(DROPPED, OpenMode::Create);
+}
+
+/// Whether checkpoints were dropped early since the last call.
+pub(crate) fn take_dropped(dir: &VolumeDir) -> io::Result<bool> {
+    let has_dropped = dir.has(DROPPED)?;
+    if has_dropped {
+        dir.remove(DROPPED)?;
+    }
+    Ok(has_dropped)
+}
+
 /// The kept checkpoints, oldest first, and then the image's. Needs no lock.
 pub(crate) fn list(dir: &VolumeDir) -> io::Result<Vec<Stamp>> {
     let index = read_index(dir)?;
@@ -158,7 +175,7 @@ impl Past {
         let Err(error) = result else { return Ok(()) };
         tracing::warn!(volume = %self.dir.0.display(), %error, "failed to keep a standby's earlier checkpoints");
         (self.index.checkpoints, self.index.is_pinned) = (Vec::new(), false);
-        self.store()
+        self.store().inspect(|()| mark_dropped(&self.dir))
     }
 
     fn log(&self, stamp: Stamp) -> io::Result<Earlier> {
@@ -194,6 +211,7 @@ impl Past {
                 return Ok(());
             }
             self.drop_oldest()?;
+            mark_dropped(&self.dir);
         }
     }
 
@@ -253,6 +271,15 @@ impl Past {
         self.remove_log(pinned)
     }
 
+    /// Gives a duplicate of the image the same checkpoints. The logs are shared: any block that a later sync adds to one
+    /// is still that of its checkpoint.
+    pub(crate) fn link_into(&self, duplicate: &VolumeDir) -> io::Result<()> {
+        for LogFiles { data, flags } in self.index.checkpoints.iter().copied().map(log_files) {
+            [data, flags].iter().try_for_each(|name| fs::hard_link(self.dir.file(name), duplicate.file(name)))?;
+        }
+        duplicate.write(INDEX, &self.index)
+    }
+
     /// The logs that lead back to a checkpoint, newest first. `None` if it is not kept.
     pub(crate) fn logs_to(&self, stamp: Stamp) -> io::Result<Option<Vec<Earlier>>> {
         let all = &self.index.checkpoints;
@@ -263,9 +290,9 @@ impl Past {
 
 #[cfg(test)]
 mod tests {
-    use super::super::files::OpenMode;
     use super::super::incoming::IncomingCopy;
     use super::super::messages::{BlockRunV1, CommitV1};
+    use super::super::retained::{RetentionInfo, promoted};
     use super::super::superblock;
     use super::*;
 
@@ -344,6 +371,27 @@ mod tests {
             open(&dir).rotate(POLICY).unwrap();
         }
         assert_eq!((times(&dir), content(&dir, 11)), (vec![11, 21], [11; 3]));
+        assert_eq!([(); 2].map(|()| take_dropped(&dir).unwrap()), [true, false]);
+    }
+
+    #[test]
+    fn retained_checkpoints_outlast_later_syncs_and_the_standbys_logs() {
+        let directory = tempfile::tempdir().unwrap();
+        let (dir, volume) = (VolumeDir::new(directory.path().join("v")), fabric::VolumeId([1; 16]));
+        for (at_ms, blocks) in [(1, 1..4), (11, 1..2), (15, 2..3)] {
+            sync(&dir, at_ms, blocks);
+            open(&dir).rotate(POLICY).unwrap();
+        }
+        let retain = |id: u8, timeout| {
+            let info = RetentionInfo { id: fabric::VolumeId([id; 16]), reason: String::new(), since_ms: 0, host_ms: 0 };
+            promoted::retain(&dir, volume, &info, (true, timeout)).unwrap()
+        };
+        assert_eq!([2, 3].map(|id| retain(id, std::time::Duration::from_secs(600))), [true, false]);
+        sync(&dir, 16, 1..4);
+        discard(&dir).unwrap();
+        let retained = promoted::find(directory.path(), volume, 1).unwrap().unwrap();
+        assert_eq!(times(&retained), [1, 11, 15]);
+        assert_eq!([1, 11].map(|at_ms| content(&retained, at_ms)), [[1, 1, 1], [11, 1, 1]]);
     }
 
     #[test]

@@ -29,6 +29,7 @@ use super::{VolumeError, btrfs, handover, past};
 use crate::space::{space, usable_bytes};
 
 pub(super) mod checkpoint;
+pub(super) mod promoted;
 
 pub(super) const IDENTITY_FILE: &str = "about";
 pub(super) const RETENTION_FILE: &str = "kept";

@@ -286,9 +286,37 @@ pub trait VolumeRetention: VolumeInventory {
         Ok(false)
     }
 
-    /// Keeps a standby's present checkpoint if the policy selects it, and drops older ones. Ends a running sync.
-    async fn keep_checkpoints(&self, _volume: VolumeId, _policy: CheckpointPolicy) -> Result<(), VolumeError> {
-        Ok(())
+    /// Keeps a standby's present checkpoint if the policy selects it, and drops older ones. Ends a running sync. Returns
+    /// whether checkpoints were dropped early since the last call.
+    async fn keep_checkpoints(&self, _volume: VolumeId, _policy: CheckpointPolicy) -> Result<bool, VolumeError> {
+        Ok(false)
+    }
+
+    /// Retains a standby's earlier checkpoints before its promotion, and returns whether any were new. Needs space like
+    /// [`VolumeRetention::retain_checkpoint`], and fails if copying takes longer than the timeout.
+    async fn retain_checkpoints(
+        &self,
+        _volume: VolumeId,
+        _retention: RetentionInfo,
+        _has_space: bool,
+        _timeout: std::time::Duration,
+    ) -> Result<bool, VolumeError> {
+        Ok(false)
+    }
+
+    /// The checkpoints from [`VolumeRetention::retain_checkpoints`], oldest first.
+    async fn list_retained_checkpoints(&self, _volume: VolumeId) -> Result<Vec<Stamp>, VolumeError> {
+        Ok(Vec::new())
+    }
+
+    /// Like [`VolumeRetention::duplicate_checkpoints`], for a retained checkpoint. `None` unless all volumes have it.
+    async fn duplicate_retained_checkpoint(
+        &self,
+        _volumes: &BTreeMap<VolumeId, RetentionInfo>,
+        _nonce: u64,
+        _has_space: bool,
+    ) -> Result<Option<Stamp>, VolumeError> {
+        Ok(None)
     }
 
     /// A standby's checkpoints, oldest first. The last is the present one. Empty if it is incomplete.

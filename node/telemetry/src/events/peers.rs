@@ -32,6 +32,7 @@ const EVENT_BYTES_MAX: usize = 2048;
 /// The local events that other nodes show. Membership events are absent, because every node records its own.
 pub(super) const SHARED_KINDS: &[&str] = &[
     "acme-config-invalid",
+    "checkpoints-dropped",
     "disk-full",
     "disk-room",
     "front-door-closed",

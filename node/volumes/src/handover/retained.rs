@@ -60,9 +60,9 @@ fn describe(content: &RetainedContent) -> String {
     format!("retained volume {} ({}, {})", content.retention.id.short(), name_of(content), content.retention.reason)
 }
 
-/// Content that is staged for a restore is still in its backup.
+/// Content that is staged for a restore is still in its backup, and a promoted standby's lives on in its volume.
 fn is_unique(content: &RetainedContent) -> bool {
-    content.retention.reason != RESTORED
+    ![RESTORED, crate::retained::PROMOTED].contains(&content.retention.reason.as_str())
 }
 
 /// The loss if this content is deleted, whether with its node or to free disk space.

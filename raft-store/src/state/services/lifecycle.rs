@@ -4,11 +4,12 @@
 //! change, but takes effect only when the service starts again.
 
 use fabric::model::{
-    Desired, JobRun, Name, Rollout, RolloutState, SecretRef, ServiceChange, ServiceMember, ServiceRecord,
+    Desired, JobRun, Name, Rollout, RolloutState, SecretRef, ServiceChange, ServiceMember, ServiceRecord, ServiceSpec,
 };
 use fabric::{MachineId, Refusal, reason};
 
 use crate::codes;
+use crate::policies::sites::SPARE_JOB_LABEL;
 use crate::state::State;
 use crate::state::machines::QuotaCheck;
 
@@ -114,6 +115,10 @@ impl State {
             }
             None => {}
         }
+    }
+
+    pub(super) fn is_spare_job(&self, spec: &ServiceSpec) -> bool {
+        spec.job.is_some() && spec.machine.labels.contains_key(SPARE_JOB_LABEL) && self.has_site_safety()
     }
 
     /// Suspends or resumes a job. Runs that were due meanwhile belong to the other site, and are not made up.

@@ -74,6 +74,8 @@ impl State {
         let (was_primary, phase) = (before == Some(Phase::Primary), new.ownership.phase);
         if was_primary && phase != Phase::Primary {
             new.running = self.services_to_start(&unit);
+            // A primary must always be able to step down.
+            new.running.truncate(SiteUnit::WORKLOADS_MAX.saturating_sub(new.groups.len()));
         }
         self.put_policy(actor, key, &Policy::SiteUnit(Box::new(new.clone())))?;
         if before.is_some() && was_primary != (phase == Phase::Primary) {
@@ -87,19 +89,35 @@ impl State {
         Ok(())
     }
 
-    /// Rejects a command that would start a service of a standby unit.
+    /// Rejects a command that would start a service of a standby unit, or add more services than its record can list.
     pub(in crate::state) fn check_unit_service(
         &self,
         (tenant, name): (&Name, &Name),
         command: &ServiceCommand,
     ) -> Result<(), Refusal> {
-        let ServiceCommand::Change { change, .. } = command else { return Ok(()) };
+        let change = match command {
+            ServiceCommand::Create(request) => return self.check_unit_size(tenant, &request.spec.machine),
+            ServiceCommand::Change { change, .. } => change,
+            _ => return Ok(()),
+        };
         match self.service(tenant, name).and_then(|service| self.standby_unit_of(service)) {
             Some(record) if !matches!(change, ServiceChange::Spec(_) | ServiceChange::Stop { .. }) => {
                 Err(Refusal::new(codes::IN_USE, reason!(NotPrimaryHere, name, reason!(StandbyOfSite, record.site))))
             }
             _ => Ok(()),
         }
+    }
+
+    fn check_unit_size(&self, tenant: &Name, spec: &fabric::model::MachineSpec) -> Result<(), Refusal> {
+        let Some(unit) = Unit::of_spec(tenant, spec).filter(|unit| self.site_unit(unit).is_some()) else {
+            return Ok(());
+        };
+        let count = self.services_of(tenant).filter(|it| self.unit_of_service(it).as_ref() == Some(&unit)).count();
+        if count < SiteUnit::WORKLOADS_MAX {
+            return Ok(());
+        }
+        let what = format!("service to {unit}, which has a standby");
+        Err(Refusal::new(codes::LIMIT, reason!(PolicyLimit, what, count, SiteUnit::WORKLOADS_MAX)))
     }
 
     /// Stops a service that has joined a standby unit.
@@ -163,7 +181,10 @@ impl State {
             let groups = stored.value.groups.iter().filter_map(|name| self.site_group(&group_key(&unit.tenant, name)));
             for group in groups.filter(|it| it.value.ownership.phase != Phase::Primary) {
                 started.policies.remove(group.key);
-                workloads.extend(group.value.running.iter().map(|name| (&unit.tenant, name)));
+                // A forced promotion leaves out a new member that has not arrived.
+                let present = self.site_workloads(&unit.tenant, group.value);
+                let running = group.value.running.iter().filter(|name| present.is_empty() || present.contains(name));
+                workloads.extend(running.map(|name| (&unit.tenant, name)));
             }
             if stored.value.ownership.phase != Phase::Primary {
                 started.policies.remove(stored.key);

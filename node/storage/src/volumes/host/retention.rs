@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::VolumeRecord;
@@ -14,6 +15,7 @@ use crate::transfer::SpaceCheck;
 use crate::volumes::dir::{EARLIER_BLOCKS, EARLIER_WANTED, VolumeDir};
 use crate::volumes::earlier::Earlier;
 use crate::volumes::incoming::replay;
+use crate::volumes::retained::promoted;
 use crate::volumes::traits::{VolumeLifecycle, VolumeRetention};
 use crate::volumes::{
     CheckpointPolicy, ContentId, RetentionInfo, Stamp, VolumeError, handover, past, retained, supports_reflinks,
@@ -78,8 +80,52 @@ impl VolumeRetention for HostVolumes {
         Ok(retained.await?.0)
     }
 
-    async fn keep_checkpoints(&self, volume: VolumeId, policy: CheckpointPolicy) -> Result<(), VolumeError> {
-        self.rotate_checkpoints(volume, policy).await
+    async fn keep_checkpoints(&self, volume: VolumeId, policy: CheckpointPolicy) -> Result<bool, VolumeError> {
+        self.rotate_checkpoints(volume, policy).await?;
+        Ok(past::take_dropped(&self.dir(volume))?)
+    }
+
+    async fn retain_checkpoints(
+        &self,
+        volume: VolumeId,
+        retention: RetentionInfo,
+        has_space: bool,
+        timeout: Duration,
+    ) -> Result<bool, VolumeError> {
+        if !self.dir(volume).has(past::INDEX)? {
+            return Ok(false);
+        }
+        let retained = self.with_volume(volume, move |dir, live| {
+            live.close();
+            replay(dir)?;
+            promoted::retain(dir, volume, &retention, (has_space, timeout))
+        });
+        Ok(retained.await?.0)
+    }
+
+    async fn list_retained_checkpoints(&self, volume: VolumeId) -> Result<Vec<Stamp>, VolumeError> {
+        let root = self.root.clone();
+        Ok(blocking(move || promoted::list(&root, volume)).await??)
+    }
+
+    async fn duplicate_retained_checkpoint(
+        &self,
+        volumes: &BTreeMap<VolumeId, RetentionInfo>,
+        nonce: u64,
+        has_space: bool,
+    ) -> Result<Option<Stamp>, VolumeError> {
+        let (mut sources, mut stamp) = (Vec::new(), None);
+        for (&id, retention) in volumes {
+            let root = self.root.clone();
+            let Some(dir) = blocking(move || promoted::find(&root, id, nonce)).await?? else { return Ok(None) };
+            sources.push((dir, id, retention.clone()));
+        }
+        for (dir, id, retention) in sources {
+            let lock = self.state(id).cloning.clone();
+            let _cloning = lock.lock_owned().await;
+            stamp = Some(blocking(move || promoted::duplicate((&dir, id), nonce, &retention, has_space)).await??);
+        }
+        Ok(stamp)
     }
 
     async fn list_checkpoints(&self, volume: VolumeId) -> Result<Vec<Stamp>, VolumeError> {

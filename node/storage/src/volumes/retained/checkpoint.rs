@@ -4,6 +4,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
+use std::time::{Duration, Instant};
 
 use fabric::VolumeId;
 
@@ -18,9 +19,12 @@ use crate::volumes::{BLOCK, CHUNK_BLOCKS, VolumeError, btrfs};
 const STAGING_DIR: &str = "retaining";
 const CLONING_DIR: &str = "cloning";
 
-fn copy_sparse(dir: &VolumeDir, to: &File) -> io::Result<()> {
-    let (image, mut next) = (dir.image()?, 0);
+fn copy_sparse(dir: &VolumeDir, to: &File, timeout: Duration) -> io::Result<()> {
+    let (image, start, mut next) = (dir.image()?, Instant::now(), 0);
     while let Some(chunk) = image.next_data_chunk(next)? {
+        if start.elapsed() > timeout {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "copying the volume took too long"));
+        }
         let bytes = image.read_chunk(chunk)?.unwrap_or_default();
         write_blocks(to, chunk * CHUNK_BLOCKS, (bytes.len() as u64 / BLOCK) as u32, Some(&bytes))?;
         next = chunk + 1;
@@ -42,7 +46,7 @@ impl Drop for Duplicate {
 }
 
 impl Duplicate {
-    fn create(dir: &VolumeDir, name: &str, has_space: bool) -> Result<Self, VolumeError> {
+    fn create(dir: &VolumeDir, name: &str, has_space: bool, timeout: Duration) -> Result<Self, VolumeError> {
         let (from, staging) = (File::open(dir.file(IMAGE))?, VolumeDir::new(dir.file(name)));
         fabric::ignore_not_found(fs::remove_dir_all(&staging.0))?;
         staging.create_dir()?;
@@ -54,7 +58,7 @@ impl Duplicate {
         }
         match rustix::fs::ioctl_ficlone(&duplicate.image, &from) {
             Ok(()) => {}
-            Err(_) if has_space => copy_sparse(dir, &duplicate.image)?,
+            Err(_) if has_space => copy_sparse(dir, &duplicate.image, timeout)?,
             Err(_) => return Err(VolumeError::NoSpace),
         }
         Ok(duplicate)
@@ -62,7 +66,16 @@ impl Duplicate {
 
     /// Duplicates an image that syncs may be changing.
     pub(crate) fn for_clone(dir: &VolumeDir, has_space: bool) -> Result<Self, VolumeError> {
-        Self::create(dir, CLONING_DIR, has_space)
+        Self::create(dir, CLONING_DIR, has_space, Duration::MAX)
+    }
+
+    /// Duplicates an image at rest. Fails if it has to be copied, and that takes longer than `timeout`.
+    pub(crate) fn within(dir: &VolumeDir, has_space: bool, timeout: Duration) -> Result<Self, VolumeError> {
+        Self::create(dir, STAGING_DIR, has_space, timeout)
+    }
+
+    pub(crate) fn staging(&self) -> &VolumeDir {
+        &self.staging
     }
 
     /// Applies undo logs in order, and retains the result.
@@ -103,5 +116,5 @@ pub(crate) fn retain(
     if retained_path(dir.0.parent().unwrap_or(&dir.0), volume, retention.id).try_exists()? {
         return Ok(false);
     }
-    Duplicate::create(dir, STAGING_DIR, has_space)?.retain(earlier, volume, retention).map(|()| true)
+    Duplicate::within(dir, has_space, Duration::MAX)?.retain(earlier, volume, retention).map(|()| true)
 }
