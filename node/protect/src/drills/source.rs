@@ -19,7 +19,8 @@ use super::plan::{Original, Plan, Workload};
 use crate::backups::{Definition, OpenBackup};
 use crate::handle::Protect;
 
-pub(super) const KV_CONCURRENCY: usize = 16;
+/// Concurrent writes share one commit, which leaves the disk to the syncs of production.
+pub(super) const KV_CONCURRENCY: usize = 64;
 /// Copied keys expire in case the removal misses them. As long as the longest drill.
 const KEY_TTL_SECONDS: u64 = 86_400;
 
@@ -227,6 +228,7 @@ impl Protect {
             let Some(name) = plan.stores.get(store.owner.as_str()).and_then(|app| store.name_for(app)) else {
                 continue;
             };
+            progress.set_phase(&format!("copying key-value store {}", store.name), 400);
             match source {
                 Source::Backup(backup) => self.load_store(caller, backup, store, &name).await?,
                 Source::Standby(..) => self.copy_store(tenant, &parse_name("store", &store.name)?, &name).await?,

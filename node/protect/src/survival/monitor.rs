@@ -1,7 +1,8 @@
 //! The leader's check of declared protection. The result is the status of the nearest protection record, from which
 //! every node derives the alerts.
 //!
-//! A status has two lines: the violations and the failed drills. Either may be empty.
+//! A status has three lines: the violations, the failed drills, and the times at which these two began. Either of the
+//! first two may be empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,8 +27,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 20;
 /// A status whose alerts stay the same is rewritten at most this often.
 const REWRITE_INTERVAL_MS: u64 = 300_000;
-/// Two lines must fit into a status.
-const PROBLEM_BYTES_MAX: usize = 230;
+/// All lines must fit into a status.
+const PROBLEM_BYTES_MAX: usize = 215;
 const STATUSES_PER_WRITE_MAX: usize = 256;
 
 /// The result of checking one unit.
@@ -66,8 +67,21 @@ fn line(problems: &[String]) -> String {
 
 /// Whether a status has violations, and whether it has failed drills.
 fn alerts_of(status: Option<&str>) -> (bool, bool) {
-    let (violations, drills) = status.and_then(|text| text.split_once('\n')).unwrap_or_default();
-    (!violations.is_empty(), !drills.is_empty())
+    let has_line = |at: usize| status.and_then(|text| text.split('\n').nth(at)).is_some_and(|line| !line.is_empty());
+    (has_line(0), has_line(1))
+}
+
+impl Problems {
+    /// An alert that `old` has raised keeps its time.
+    fn status(&self, old: Option<&str>, now_ms: u64) -> String {
+        let times = old.and_then(|text| text.split('\n').nth(2)).unwrap_or_default();
+        let since_ms = |at: usize, problems: &[String]| {
+            let earlier = times.split(' ').nth(at).and_then(|time| time.parse::<u64>().ok()).filter(|time| *time > 0);
+            if problems.is_empty() { 0 } else { earlier.unwrap_or(now_ms) }
+        };
+        let (violations, drills) = (&self.violations, &self.drills);
+        format!("{}\n{}\n{} {}", line(violations), line(drills), since_ms(0, violations), since_ms(1, drills))
+    }
 }
 
 impl Monitor {
@@ -76,9 +90,9 @@ impl Monitor {
         self.written_ms.retain(|_, written_ms| now_ms < written_ms.saturating_add(REWRITE_INTERVAL_MS));
         let mut statuses = Vec::new();
         for record in state.stored_protections() {
-            let problem =
-                problems.remove(record.key).map(|it| format!("{}\n{}", line(&it.violations), line(&it.drills)));
-            let (new, old) = (problem.as_deref(), record.problem.map(|(text, _)| text.as_str()));
+            let old = record.problem.map(|(text, _)| text.as_str());
+            let problem = problems.remove(record.key).map(|it| it.status(old, now_ms));
+            let new = problem.as_deref();
             let is_due = alerts_of(new) != alerts_of(old) || !self.written_ms.contains_key(record.key);
             if new != old && is_due && statuses.len() < STATUSES_PER_WRITE_MAX {
                 self.written_ms.insert(record.key.clone(), now_ms);

@@ -45,7 +45,9 @@ fn standby_reason(facts: &UnitFacts<'_>) -> String {
     let oldest_part_ms = || parts.iter().try_fold(0, |oldest: u64, part| Some(oldest.max(part.age_ms?)));
     let age = whole.map_or_else(oldest_part_ms, |it| it.age_ms).map(Duration::from_millis);
     let age = age.map_or("not complete yet".to_owned(), |age| format!("{} old", human::duration(age)));
-    format!("this site has the standby, which is {age}; the primary is at {site}")
+    let problem = whole.and_then(|it| it.problem.as_ref()).or(parts.iter().find_map(|it| it.problem.as_ref()));
+    let problem = problem.map(|problem| format!("; {problem}")).unwrap_or_default();
+    format!("this site has the standby, which is {age}; the primary is at {site}{problem}")
 }
 
 fn result_view(outcome: &Outcome) -> Option<ProtectionResult> {

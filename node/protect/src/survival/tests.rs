@@ -314,9 +314,12 @@ fn status_waits_for_the_grace_time_and_is_rarely_rewritten() {
     };
     let monitor = &mut Monitor::default();
     assert_eq!(check(monitor, Some("0 of 2"), None, 100_000), None);
-    assert_eq!(check(monitor, Some("0 of 2"), None, 160_000).as_deref(), Some("0 of 2\n"));
+    assert_eq!(check(monitor, Some("0 of 2"), None, 160_000).as_deref(), Some("0 of 2\n\n160000 0"));
     assert_eq!(check(monitor, Some("1 of 2"), None, 170_000), None);
-    assert_eq!(check(monitor, Some("1 of 2"), Some("failed"), 180_000).as_deref(), Some("1 of 2\nfailed"));
+    assert_eq!(
+        check(monitor, Some("1 of 2"), Some("failed"), 180_000).as_deref(),
+        Some("1 of 2\nfailed\n160000 180000")
+    );
     let new_leader = &mut Monitor::default();
     assert_eq!(check(new_leader, Some("1 of 2"), Some("failed"), 190_000), None);
     assert_eq!(check(new_leader, None, None, 200_000).as_deref(), Some(""));

@@ -34,12 +34,12 @@ impl Violation {
 
 /// `node` is the cost of losing the worst node.
 pub(super) fn violations(facts: &UnitFacts<'_>, node: &FailureCost) -> Vec<Violation> {
-    let mut all = Vec::new();
+    // An alert shows only the first, and the standby's problem may be an outage.
+    let mut all = Vec::from_iter(standby_violation(facts));
     if !facts.is_standby() && !facts.members.is_empty() {
         all.extend(copy_violation(facts, node));
         all.extend(facts.protection.backup.as_ref().and_then(|target| backup_violation(facts, target)));
     }
-    all.extend(standby_violation(facts));
     all
 }
 

@@ -1,5 +1,5 @@
 //! Alerts for declared protection that does not hold, and for failed drills. The leader stores both as the status of a
-//! protection record, on one line each.
+//! protection record, on one line each. A third line has the time at which each began.
 
 use raft_store::command::PolicyKey;
 use raft_store::state::State;
@@ -20,9 +20,13 @@ fn record_alerts(key: &PolicyKey, status: &str, since_ms: u64) -> Vec<Alert> {
         ("", Some(_)) => ("protection".to_owned(), "protect status".to_owned()),
         (unit, _) => (unit.replacen('/', " ", 1), format!("protect status {unit}")),
     };
-    let lines =
-        ["protection-broken", DRILL_FAILED].into_iter().zip(status.split('\n')).filter(|(_, line)| !line.is_empty());
-    lines.map(|(code, line)| record_alert(key, name.clone(), code, line.to_owned(), Some(since_ms), &command)).collect()
+    let times = status.split('\n').nth(2).unwrap_or_default();
+    let lines = ["protection-broken", DRILL_FAILED].into_iter().zip(status.split('\n')).enumerate();
+    let alert = |(at, (code, line)): (usize, (&'static str, &str))| {
+        let since_ms = times.split(' ').nth(at).and_then(|time| time.parse().ok()).unwrap_or(since_ms);
+        (!line.is_empty()).then(|| record_alert(key, name.clone(), code, line.to_owned(), Some(since_ms), &command))
+    };
+    lines.filter_map(alert).collect()
 }
 
 #[cfg(test)]
