@@ -118,6 +118,9 @@ async fn rebuild(global: &Global, request: Request, daemon: Daemon) -> Result<()
     let _lock = checkpoint::lock(&options.data_dir)?;
     if !is_resumed {
         checkpoint.save(&options.data_dir)?;
+        if !global.quiet {
+            output::print_diagnostic("restoring the ledger, images and key-value stores");
+        }
         let open = || -> Result<Box<dyn Read>> { Ok(targets::reopen(&file)?) };
         let restored = (daemon.restore)(&options, &open, even_if_alive, &|_| {}).await;
         restored.inspect_err(|_| Checkpoint::remove(&options.data_dir))?;
@@ -139,7 +142,8 @@ async fn rebuild(global: &Global, request: Request, daemon: Daemon) -> Result<()
         steps::resume(&mut session, &plan, &mut report).await;
     }
     report.print(global.output)?;
-    Checkpoint { has_reported: true, ..checkpoint }.save(data_dir)?;
+    checkpoint.has_reported = true;
+    checkpoint.save(data_dir)?;
     report.verdict()?;
     Checkpoint::remove(&options.data_dir);
     session.info("rebuilt the cluster on this host; add other hosts with a new token: smartnode token create");
