@@ -155,6 +155,11 @@ fn a_project_is_restored_in_place_under_a_new_name_and_after_its_deletion() {
     site.run(OWN, "volume backups verify --from @target --key @key").ok();
     site.run(OWN, "protect restore shop --key @key --yes").ok();
     site.expect_project(OWN, "shop", "first", "v1");
+
+    site.run(OWN, "protect backup shop --wait").ok();
+    fs::create_dir(site.cluster.path("second")).unwrap();
+    site.run(OWN, "protect target set nightly --to @second --key @key").ok();
+    poll::until_true("the target's new place has a backup", || !site.backups(OWN, "shop").is_empty());
 }
 
 #[test]
@@ -168,6 +173,8 @@ fn a_project_and_an_app_are_restored_in_an_empty_cluster() {
     site.run(OWN, &format!("image from-host {IMAGE} /bin/sh /bin/sleep /bin/cat")).ok();
     site.create_target("");
     site.up(OWN, "shop", "v0");
+    let first_image = site.service(OWN, "shop-web")["image_digest"].clone();
+    site.run(OWN, &format!("image from-host {IMAGE} /bin/sh /bin/sleep /bin/cat /bin/true")).ok();
     site.up(OWN, "shop", "v1");
     site.write_rows("first");
     fs::write(site.cluster.path("app.js"), APP).unwrap();
@@ -181,6 +188,7 @@ fn a_project_and_an_app_are_restored_in_an_empty_cluster() {
     assert_eq!(site.stored_keys(OWN, "blog"), "order=apples");
     let retained = restored.split_whitespace().find(|word| word.starts_with("blog-replaced-")).unwrap();
     assert_eq!(site.stored_keys(OWN, retained), "extra=plums order=pears");
+    site.run(OWN, "protect restore shop --key @key --to blog").expect(5, &["app blog already exists"]);
 
     site.run(EMPTY, "protect restore shop --key @key --yes").expect(3, &["no backup target"]);
     site.run(EMPTY, "protect target set nightly --to @target --key @key --every 1d").ok();
@@ -190,6 +198,9 @@ fn a_project_and_an_app_are_restored_in_an_empty_cluster() {
     site.run(EMPTY, "protect restore shop --key @key --yes").expect_failure(&format!("backup {shop} is incomplete"));
     assert_eq!(site.run(EMPTY, "image list -o name").ok().stdout, "");
     fs::rename(site.cluster.path("packs"), &packs).unwrap();
+    site.run(EMPTY, "tenant update default --limit image_bytes=4KiB").ok();
+    site.run(EMPTY, "protect restore shop --key @key --dry-run").expect_failure("image_bytes");
+    site.run(EMPTY, "tenant update default --limit image_bytes=1GiB").ok();
 
     site.interrupt(EMPTY, "protect restore shop --key @key --yes");
     site.run(EMPTY, "protect restore shop --key @key --yes")
@@ -199,7 +210,9 @@ fn a_project_and_an_app_are_restored_in_an_empty_cluster() {
     site.run(EMPTY, "protect backup shop --wait").ok();
     let project = site.run(EMPTY, "projects shop -o json").ok().json();
     assert_eq!(project["versions"].as_array().map(Vec::len), Some(2), "{project}");
-    // The new value gets the version number that the old one had in the first cluster.
+    site.run(EMPTY, "up -p shop --rollback --restore-secrets --wait --stable-for=0s").ok();
+    site.expect_project(EMPTY, "shop", "first", "v0");
+    assert_eq!(site.service(EMPTY, "shop-web")["image_digest"], first_image);
     site.up(EMPTY, "shop", "v2");
     site.expect_project(EMPTY, "shop", "first", "v2");
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use fabric::human;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Operation, RestoreUnit, TimeArg, UnitBackup};
+use smartnode_api_types::types::{NamedBackupTarget, Operation, RestoreUnit, TimeArg, UnitBackup};
 use smartnode_settings::config::text;
-use smartnode_settings::error::Result;
+use smartnode_settings::error::{Exit, Result};
 use smartnode_settings::units;
 
 use super::units::unit_name;
-use crate::lists::print_all;
+use crate::lists::{list_all, print_all};
 use crate::output::{self, Row};
 use crate::repository::{parse_time, read_key_file};
 use crate::session::Session;
@@ -88,14 +88,35 @@ impl Row for UnitBackup {
 pub(crate) async fn run(session: &mut Session, command: BackupCommand) -> Result<()> {
     match command {
         BackupCommand::Backup { unit } => back_up(session, unit).await,
-        BackupCommand::Backups { unit, from } => {
-            let call = ops::ListUnitBackups::at(session.tenant())
-                .with_each(ops::ListUnitBackupsQuery::UNIT, unit.as_deref())
-                .with_each(ops::ListUnitBackupsQuery::TARGET, from.as_deref());
-            print_all::<UnitBackup>(session, call.full_page()).await
-        }
+        BackupCommand::Backups { unit, from } => list(session, unit.as_deref(), from.as_deref()).await,
         BackupCommand::Restore(args) => restore(session, *args).await,
     }
+}
+
+/// A target that fails does not hide the backups in the others.
+async fn list(session: &mut Session, unit: Option<&str>, from: Option<&str>) -> Result<()> {
+    let all = ops::ListUnitBackups::at(session.tenant()).with_each(ops::ListUnitBackupsQuery::UNIT, unit).full_page();
+    let call = |target: Option<&str>| all.clone().with_each(ops::ListUnitBackupsQuery::TARGET, target);
+    let error = match print_all::<UnitBackup>(session, call(from)).await {
+        Err(error) if from.is_none() && error.exit != Exit::Denied => error,
+        listed => return listed,
+    };
+    let Ok(targets) = list_all::<NamedBackupTarget>(session, ops::ListBackupTargets::at().full_page()).await else {
+        return Err(error);
+    };
+    let (mut backups, mut failures) = (Vec::new(), Vec::new());
+    for target in &targets.items {
+        match list_all::<UnitBackup>(session, call(Some(&target.name))).await {
+            Ok(listed) => backups.extend(listed.items),
+            Err(error) => failures.push(error),
+        }
+    }
+    if backups.is_empty() {
+        return Err(error);
+    }
+    failures.iter().for_each(|error| output::print_diagnostic(&format!("warning: {}", error.cause)));
+    backups.sort_by(|a, b| a.id.cmp(&b.id));
+    output::print_items(session.global.output, backups)
 }
 
 async fn back_up(session: &mut Session, unit: Option<String>) -> Result<()> {
@@ -123,6 +144,7 @@ async fn restore(session: &mut Session, args: RestoreArgs) -> Result<()> {
         from,
         from_tenant,
         health_timeout_ms: health_timeout.map(|timeout| timeout.as_millis() as u64),
+        keep_data: false,
     };
     let unit = unit_name(session, unit).await?;
     let call = ops::RestoreUnit::at(session.tenant(), &unit).body(&request);

@@ -11,7 +11,7 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{List, RestoreUnit, UnitBackup};
 use smartnode_cluster::{IdempotentRequest, Progress};
 
-use super::catalog::Search;
+use super::catalog::{Findings, Search};
 use super::create::{BACKUP_KIND, check_can_back_up};
 use crate::handle::Protect;
 
@@ -43,7 +43,10 @@ impl Protect {
         let unit: Option<String> = params.get(ops::ListUnitBackupsQuery::UNIT, "NAME or KIND/NAME")?;
         let target: Option<String> = params.get(ops::ListUnitBackupsQuery::TARGET, "the name of a backup target")?;
         let search = Search { tenant, owner: tenant, unit: unit.as_deref(), target: target.as_deref(), key: None };
-        let found = self.find_backups(&read.caller, &search).await?;
+        let Findings { backups: found, failures } = self.find_backups(&read.caller, &search).await?;
+        if let Some((_, failure)) = failures.into_iter().next() {
+            return Err(failure);
+        }
         let page = self.parts.requests.paginate(&query, found.into_iter().map(|it| (it.view.id.clone(), it.view)));
         Ok(Json(List::from_page(page, |backup| backup.id.clone())))
     }

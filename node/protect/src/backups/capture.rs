@@ -12,7 +12,7 @@ use smartnode_api_types::types::{
     CreateNetwork, CreateVolume, MachineSpec, ServiceSpec, SetSecret, SnapshotSchedule, VolumeVerification,
     format_rules,
 };
-use smartnode_deploy::{ExportedVersion, ProjectNeeds};
+use smartnode_deploy::{ExportedVersion, ProjectNeeds, RollbackNeeds};
 use smartnode_secrets::{decrypt_secret, require_ca_key};
 use smartnode_volumes::backup_groups;
 
@@ -113,12 +113,12 @@ fn secrets(state: &State, definition: &Definition, needs: &ProjectNeeds) -> Resu
             used.insert((secret.name.clone(), secret.version()));
         }
     }
-    let mut secrets = Vec::new();
-    for (name, version) in used {
-        let value = decrypt_secret(state, tenant, &SecretRef { name: name.clone(), version: Some(version) })?;
-        secrets.push(SecretDefinition { name: name.to_string(), version, value: SetSecret::from_bytes(value) });
-    }
-    Ok(secrets)
+    used.into_iter().map(|(name, version)| define_secret(state, tenant, name, version)).collect()
+}
+
+fn define_secret(state: &State, tenant: &Name, name: Name, version: u64) -> Result<SecretDefinition> {
+    let value = decrypt_secret(state, tenant, &SecretRef { name: name.clone(), version: Some(version) })?;
+    Ok(SecretDefinition { name: name.to_string(), version, value: SetSecret::from_bytes(value) })
 }
 
 /// The images of the workloads, of a project's deployed version, and of all versions of an app.
@@ -131,24 +131,45 @@ fn images(state: &State, definition: &Definition, needs: &ProjectNeeds) -> Vec<I
     used.extend(needs.images.iter().filter(|(_, digest)| named(*digest).next().is_some()).cloned());
     let versions = state.images_of(tenant).filter(|image| app_version(unit, image.name.as_str()).is_some());
     used.extend(versions.filter(|_| *kind == UnitKind::App).map(|image| (image.name.to_string(), image.digest)));
-    let define = |(name, digest): (String, Digest)| {
-        let pulled = named(digest).map(|image| &image.source).find(|it| it.pulled && !it.reference.is_empty());
-        let others = state.variants_of(tenant, digest).into_iter().flat_map(|variants| &variants.others);
-        let variant = |it: &model::ImageVariant| VariantDefinition {
-            architecture: it.architecture.clone(),
-            digest: it.digest,
-            record: Vec::new(),
-        };
-        ImageDefinition {
-            name,
-            digest,
-            size_bytes: named(digest).next().map_or(0, |image| image.size_bytes),
-            registry: pulled.map(|it| RegistrySource { reference: it.reference.clone(), digest: it.named.clone() }),
-            record: Vec::new(),
-            variants: others.filter(|_| pulled.is_none()).map(variant).collect(),
-        }
+    used.into_iter().map(|(name, digest)| define_image(state, tenant, name, digest)).collect()
+}
+
+fn define_image(state: &State, tenant: &Name, name: String, digest: Digest) -> ImageDefinition {
+    let named = || state.images_of(tenant).filter(move |image| image.digest == digest);
+    let pulled = named().map(|image| &image.source).find(|it| it.pulled && !it.reference.is_empty());
+    let others = state.variants_of(tenant, digest).into_iter().flat_map(|variants| &variants.others);
+    let variant = |it: &model::ImageVariant| VariantDefinition {
+        architecture: it.architecture.clone(),
+        digest: it.digest,
+        size_bytes: it.size_bytes,
+        record: Vec::new(),
     };
-    used.into_iter().map(define).collect()
+    let (size_bytes, layers) = named().next().map(|it| (it.size_bytes, it.source.layers.clone())).unwrap_or_default();
+    ImageDefinition {
+        name,
+        digest,
+        size_bytes,
+        layers,
+        registry: pulled.map(|it| RegistrySource { reference: it.reference.clone(), digest: it.named.clone() }),
+        record: Vec::new(),
+        variants: others.filter(|_| pulled.is_none()).map(variant).collect(),
+    }
+}
+
+/// Adds the images and secrets that only a project's earlier versions use.
+fn add_rollback_needs(state: &State, definition: &mut Definition, needs: RollbackNeeds) -> Result<()> {
+    let tenant = definition.unit.tenant.clone();
+    for (name, digest) in needs.images {
+        if !definition.images.iter().any(|it| it.name == name && it.digest == digest) {
+            definition.earlier_images.push(define_image(state, &tenant, name, digest));
+        }
+    }
+    for (name, version) in needs.secrets {
+        if !definition.secrets.iter().any(|it| it.name == name.as_str() && it.version == version) {
+            definition.earlier_secrets.push(define_secret(state, &tenant, name, version)?);
+        }
+    }
+    Ok(())
 }
 
 /// Fills in what the workloads refer to.
@@ -195,8 +216,13 @@ fn define(state: &State, unit: &Unit) -> Result<Definition> {
         versions: record.as_deref().map(ExportedVersion::all_of).unwrap_or_default(),
         domains: Vec::new(),
         protection: state.declared_protection(unit).map(|declared| declared.value),
+        earlier_images: Vec::new(),
+        earlier_secrets: Vec::new(),
     };
     add_references(state, &mut definition, &needs)?;
+    if let Some(record) = record.as_deref().filter(|_| unit.kind == UnitKind::Project) {
+        add_rollback_needs(state, &mut definition, RollbackNeeds::of(state, record))?;
+    }
     Ok(definition)
 }
 

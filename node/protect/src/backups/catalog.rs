@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use smartnode_api::handler::require_operator;
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{RestoreUnit, UnitBackup, parse_name};
+use smartnode_api_types::types::{BackupTarget, RestoreUnit, UnitBackup, parse_name};
 use smartnode_secrets::require_ca_key;
 use smartnode_storage::repository::{
     Backup, BackupKey, RecordReader, RepoError, Repository, tenant_folder_prefix, unit_folder_prefix,
@@ -30,6 +30,13 @@ pub(super) struct Found {
     generation: Option<usize>,
     repository: Repository,
     backup: Backup,
+}
+
+pub(super) struct Findings {
+    /// Oldest first.
+    pub backups: Vec<Found>,
+    /// The targets that could not be read.
+    pub failures: Vec<(Name, Failure)>,
 }
 
 /// Where to look for backups.
@@ -55,10 +62,20 @@ pub(crate) struct OpenBackup {
     pub(super) id: String,
     /// Describes the other cluster or tenant that wrote the backup.
     pub(super) foreign_origin: Option<String>,
+    /// About the targets that could not be searched.
+    pub(super) warnings: Vec<String>,
     pub(super) key: Arc<BackupKey>,
     pub(super) reader: RecordReader,
     /// By the volume's id at the time of the backup.
-    pub(super) parts: BTreeMap<String, (Repository, Backup)>,
+    pub(super) parts: BTreeMap<String, Part>,
+}
+
+/// The backup of one volume.
+pub(super) struct Part {
+    pub repository: Repository,
+    pub backup: Backup,
+    /// The disk space that its data needs.
+    pub data_bytes: u64,
 }
 
 fn named_units(tenant: &Name, text: &str) -> Result<Vec<Unit>> {
@@ -125,7 +142,7 @@ fn parse_root(json: &[u8]) -> Result<Definition> {
 }
 
 impl Protect {
-    fn searched_targets(&self, search: &Search<'_>) -> Result<Vec<(Name, OpenTarget)>> {
+    fn searched_targets(&self, search: &Search<'_>) -> Result<Vec<(Name, BackupTarget)>> {
         let names = match search.target {
             Some(name) => vec![parse_name("from", name)?],
             None => self.read(|state| {
@@ -138,49 +155,70 @@ impl Protect {
             let (_, target) = self.open_target(search.tenant, name)?;
             let write_key = parse_write_key(&target)?;
             if search.key.is_none_or(|key| *key.write_key() == write_key) {
-                targets.push((name.clone(), self.connect_target(&target).map_err(|it| in_target(name, it))?));
+                targets.push((name.clone(), target));
             }
         }
         match (search.key, names.is_empty()) {
             (Some(_), true) => Err(Failure::new(codes::NOT_FOUND, "no backup target is defined for this tenant")
                 .hint("an operator can define one: smartnode protect target set NAME --to TARGET --key FILE")),
             (Some(_), false) if targets.is_empty() => {
-                Err(Failure::new(codes::INVALID, "the backups are encrypted with a different key"))
+                let names = Vec::from_iter(names.iter().map(Name::as_str)).join(", ");
+                Err(Failure::new(codes::INVALID, format!("the backups in {names} are encrypted with a different key"))
+                    .hint("pass the key file with which the backup target was defined"))
             }
             _ => Ok(targets),
         }
     }
 
-    /// The backups that the caller may use, oldest first.
-    pub(super) async fn find_backups(&self, caller: &Caller, search: &Search<'_>) -> Result<Vec<Found>> {
+    /// The backups that the caller may use.
+    pub(super) async fn find_backups(&self, caller: &Caller, search: &Search<'_>) -> Result<Findings> {
         require_ca_key(&self.cluster)?;
         let units = search.unit.map(|text| named_units(search.owner, text)).transpose()?;
         let (cluster, owner) = (self.cluster.id().to_string(), search.owner.as_str());
         let lineages = self.read(backup_lineages);
         let created_ms = self.read(|state| state.tenants.get(search.owner).map_or(u64::MAX, |it| it.created_ms));
         let is_operator = caller.rights == Rights::Operator;
-        let mut found = BTreeMap::new();
-        for (name, OpenTarget { store, key, env }) in self.searched_targets(search)? {
-            let prefixes: Vec<String> = match &units {
-                Some(units) => units.iter().map(|unit| unit_folder_prefix(&key, owner, &unit.to_string())).collect(),
-                None => vec![tenant_folder_prefix(&key, owner)],
+        let (mut found, mut failures) = (BTreeMap::new(), Vec::new());
+        for (name, target) in self.searched_targets(search)? {
+            let stored = match self.list_target(&target, owner, units.as_deref()).await {
+                Ok(stored) => stored,
+                Err(cause) => {
+                    failures.push((name.clone(), in_target(&name, cause, is_operator)));
+                    continue;
+                }
             };
-            let is_wanted = |folder: &str| prefixes.iter().any(|prefix| folder.starts_with(prefix));
-            let failed = |error| in_target(&name, repository_failure(error));
-            for repository in Repository::open_matching(&store, &key, &env, is_wanted).await.map_err(failed)? {
-                for backup in repository.list_backups().await.map_err(failed)?.0 {
-                    // An older backup belongs to a deleted tenant of the same name.
-                    let is_own = backup.cluster == cluster && backup.made_ms >= created_ms;
-                    let generation = lineages.iter().position(|it| it == backup.lineage()).filter(|_| is_own);
-                    let is_visible = backup.tenant == owner && (is_operator || generation.is_some());
-                    if let Some(view) = view_of(&name, &backup).filter(|_| is_visible) {
-                        let repository = repository.clone();
-                        found.entry(view.id.clone()).or_insert(Found { view, generation, repository, backup });
-                    }
+            for (repository, backup) in stored {
+                // An older backup belongs to a deleted tenant of the same name.
+                let is_own = backup.cluster == cluster && backup.made_ms >= created_ms;
+                let generation = lineages.iter().position(|it| it == backup.lineage()).filter(|_| is_own);
+                let is_visible = backup.tenant == owner && (is_operator || generation.is_some());
+                if let Some(view) = view_of(&name, &backup).filter(|_| is_visible) {
+                    found.entry(view.id.clone()).or_insert(Found { view, generation, repository, backup });
                 }
             }
         }
-        Ok(found.into_values().collect())
+        Ok(Findings { backups: found.into_values().collect(), failures })
+    }
+
+    /// The backups of `units`, or of all units of the tenant `owner`.
+    async fn list_target(
+        &self,
+        target: &BackupTarget,
+        owner: &str,
+        units: Option<&[Unit]>,
+    ) -> Result<Vec<(Repository, Backup)>> {
+        let OpenTarget { store, key, env } = self.connect_target(target)?;
+        let prefixes: Vec<String> = match units {
+            Some(units) => units.iter().map(|unit| unit_folder_prefix(&key, owner, &unit.to_string())).collect(),
+            None => vec![tenant_folder_prefix(&key, owner)],
+        };
+        let is_wanted = |folder: &str| prefixes.iter().any(|prefix| folder.starts_with(prefix));
+        let mut stored = Vec::new();
+        for repository in Repository::open_matching(&store, &key, &env, is_wanted).await.map_err(repository_failure)? {
+            let (backups, _) = repository.list_backups().await.map_err(repository_failure)?;
+            stored.extend(backups.into_iter().map(|backup| (repository.clone(), backup)));
+        }
+        Ok(stored)
     }
 
     /// Opens the backup that a request selects. Fails if the key is wrong or the backup is incomplete.
@@ -204,15 +242,32 @@ impl Protect {
         let key = request.key.parse::<BackupKey>().map_err(|error| Failure::new(codes::INVALID, error.to_string()))?;
         let (owner, target) = (owner.as_ref().unwrap_or(tenant), request.from.as_deref());
         let search = Search { tenant, owner, unit: Some(unit), target, key: Some(&key) };
-        let mut found = self.find_backups(caller, &search).await?;
-        let candidates: Vec<_> = found.iter().map(|it| (&it.view, it.generation)).collect();
-        let index = select(&candidates, unit, request.backup.as_deref(), request.at_ms)?;
-        open(found.swap_remove(index), tenant, Arc::new(key)).await
+        let Findings { mut backups, mut failures } = self.find_backups(caller, &search).await?;
+        let candidates: Vec<_> = backups.iter().map(|it| (&it.view, it.generation)).collect();
+        let found = match select(&candidates, unit, request.backup.as_deref(), request.at_ms) {
+            Ok(index) => backups.swap_remove(index),
+            Err(failure) => return Err(failures.pop().map_or(failure, |(_, failure)| failure)),
+        };
+        let mut backup = open(found, tenant, Arc::new(key)).await?;
+        let declared = self.read(|state| state.effective_protection(&backup.definition.unit).backup);
+        for (name, failure) in failures.into_iter().filter(|_| request.backup.is_none()) {
+            // The unit's own target probably has a newer backup.
+            if declared.as_ref() == Some(&name) {
+                return Err(failure);
+            }
+            backup.warnings.push(format!("warning: {}", failure.refusal.message));
+        }
+        Ok(backup)
     }
 }
 
-fn in_target(name: &Name, mut failure: Failure) -> Failure {
-    failure.refusal.message = format!("backup target {name}: {}", failure.refusal.message);
+/// The cause names the bucket or directory, so only an operator gets it.
+fn in_target(name: &Name, mut failure: Failure, is_operator: bool) -> Failure {
+    if is_operator {
+        failure.refusal.message = format!("backup target {name}: {}", failure.refusal.message);
+    } else {
+        failure = Failure::new("backup", format!("failed to read backup target {name}"));
+    }
     failure.hint("ask an operator to check the target, or choose another with --from TARGET")
 }
 
@@ -238,8 +293,8 @@ async fn open(found: Found, tenant: &Name, key: Arc<BackupKey>) -> Result<OpenBa
     for part in &record.parts {
         let volume = repository.sibling(&part.folder);
         let stored = volume.read_backup(&part.id).await.map_err(failed)?;
-        volume.check_packs(&stored).await.map_err(failed)?;
-        parts.insert(part.folder.clone(), (volume, stored));
+        let data_bytes = volume.check_complete(&stored).await.map_err(failed)?;
+        parts.insert(part.folder.clone(), Part { repository: volume, backup: stored, data_bytes });
     }
     let reader = RecordReader::open(repository, key.clone(), &backup).await.map_err(failed)?;
     let mut definition = parse_root(&reader.read(&record.root).await.map_err(failed)?)?;
@@ -247,7 +302,17 @@ async fn open(found: Found, tenant: &Name, key: Arc<BackupKey>) -> Result<OpenBa
     let foreign_origin = (generation.is_none() || backup.tenant != tenant.as_str())
         .then(|| format!("tenant {} of cluster {}, lineage {}", backup.tenant, view.cluster, view.lineage));
     let (data_ms, target) = (view.created_ms, parse_name("target", &view.target)?);
-    Ok(OpenBackup { definition, data_ms, target, id: view.id, foreign_origin, key, reader, parts })
+    Ok(OpenBackup {
+        definition,
+        data_ms,
+        target,
+        id: view.id,
+        foreign_origin,
+        warnings: Vec::new(),
+        key,
+        reader,
+        parts,
+    })
 }
 
 #[cfg(test)]

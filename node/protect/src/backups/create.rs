@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::capture::deployment_key;
 use super::definition::Definition;
 use crate::handle::Protect;
-use crate::outcomes::{Activity, Success};
+use crate::outcomes::{Activity, Place, Success};
 
 pub(super) const BACKUP_KIND: &str = "unit-backup";
 /// The version of [`Root`] that this build writes and reads.
@@ -219,7 +219,9 @@ impl Protect {
         warnings.extend(pruned.err().map(|it| format!("failed to prune old backups: {}", Refusal::from(it).message)));
         let finished_ms = self.cluster.ledger().now_ms();
         let duration_ms = finished_ms.saturating_sub(started_ms);
-        Ok((Success { finished_ms, duration_ms, data_ms: started_ms, source: name.to_string(), volumes }, warnings))
+        let (source, place) = (name.to_string(), Some(Place::new(&settings.location, Some(&target))));
+        let volume_ids = definition.volumes.iter().map(|volume| volume.id).collect();
+        Ok((Success { finished_ms, duration_ms, data_ms: started_ms, source, volumes, volume_ids, place }, warnings))
     }
 
     async fn back_up_volumes(

@@ -36,6 +36,12 @@ pub(crate) struct Definition {
     pub domains: Vec<String>,
     /// The unit's own declaration.
     pub protection: Option<Protection>,
+    /// The images that only a rollback of the project needs, newest first.
+    #[serde(default)]
+    pub earlier_images: Vec<ImageDefinition>,
+    /// Likewise for secrets.
+    #[serde(default)]
+    pub earlier_secrets: Vec<SecretDefinition>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -63,11 +69,14 @@ pub(crate) struct SecretDefinition {
     pub value: SetSecret,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ImageDefinition {
     pub name: String,
     pub digest: Digest,
     pub size_bytes: u64,
+    /// The id and size of each layer. A quota counts a shared layer once.
+    #[serde(default)]
+    pub layers: Vec<(Digest, u64)>,
     /// Set if a registry has the image, and the backup therefore does not.
     pub registry: Option<RegistrySource>,
     /// The image's record, which lists its chunks.
@@ -87,6 +96,8 @@ pub(crate) struct RegistrySource {
 pub(crate) struct VariantDefinition {
     pub architecture: String,
     pub digest: Digest,
+    #[serde(default)]
+    pub size_bytes: u64,
     pub record: Blocks,
 }
 
@@ -116,6 +127,13 @@ pub(crate) struct StoreDefinition {
     pub parts: Vec<Blocks>,
 }
 
+impl ImageDefinition {
+    /// The size of all variants.
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.variants.iter().fold(self.size_bytes, |total, variant| total.saturating_add(variant.size_bytes))
+    }
+}
+
 impl StoreDefinition {
     /// The name of this store for machines whose `kv` field is `owner`.
     pub(crate) fn name_for(&self, owner: &Name) -> Option<Name> {
@@ -142,6 +160,10 @@ impl Definition {
         self.secrets.iter().rfind(|it| it.name == name.as_str() && version.is_none_or(|version| version == it.version))
     }
 
+    pub(super) fn all_secrets(&self) -> impl Iterator<Item = &SecretDefinition> {
+        self.secrets.iter().chain(&self.earlier_secrets)
+    }
+
     /// Renames the secrets for which `rename` returns a name, and their uses.
     pub(super) fn rename_secrets(&mut self, rename: impl Fn(&str) -> Option<String>) {
         for (spec, _) in self.specs_mut() {
@@ -152,7 +174,7 @@ impl Definition {
                 }
             }
         }
-        for secret in &mut self.secrets {
+        for secret in self.secrets.iter_mut().chain(&mut self.earlier_secrets) {
             if let Some(name) = rename(&secret.name) {
                 secret.name = name;
             }
@@ -190,6 +212,8 @@ pub(super) mod fixtures {
             versions: Vec::new(),
             domains: Vec::new(),
             protection: None,
+            earlier_images: Vec::new(),
+            earlier_secrets: Vec::new(),
         }
     }
 

@@ -17,7 +17,7 @@ use smartnode_storage::repository::{RecordWriter, RepoError};
 
 use super::catalog::OpenBackup;
 use super::create::repository_failure;
-use super::definition::{Blocks, Definition, RegistrySource, app_version, stem};
+use super::definition::{Blocks, Definition, ImageDefinition, RegistrySource, app_version, stem};
 use super::write_as;
 use crate::handle::Protect;
 
@@ -25,6 +25,25 @@ const PIPE_BYTES: usize = 2 << 20;
 const PULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Leaves space for the suffix of an alias.
 const ALIAS_STEM_BYTES_MAX: usize = 44;
+
+/// With `-from-` in its name, an image does not take over its registry reference.
+fn alias_of(image: &ImageDefinition) -> String {
+    let start = image.name[..image.name.len().min(ALIAS_STEM_BYTES_MAX)].trim_end_matches('-');
+    format!("{start}-from-{}", image.digest.short())
+}
+
+/// The name under which a rollback will find an earlier image. `None` if it finds the image already.
+fn earlier_image_name(
+    image: &ImageDefinition,
+    existing: &BTreeMap<String, Digest>,
+    templates: &[Digest],
+) -> Option<String> {
+    if !existing.contains_key(&image.name) {
+        return Some(image.name.clone());
+    }
+    let is_stored = existing.values().chain(templates).any(|digest| *digest == image.digest);
+    (!is_stored).then(|| alias_of(image))
+}
 
 /// Chooses a name for each image, and returns those that the tenant lacks. `existing` has the tenant's images.
 ///
@@ -44,9 +63,7 @@ pub(super) fn choose_image_names(
         };
         let is_free = existing.get(&image.name).is_none_or(|it| *it == image.digest) || (is_own && may_replace);
         if !is_free || chosen.contains_key(&image.name) {
-            let start = image.name[..image.name.len().min(ALIAS_STEM_BYTES_MAX)].trim_end_matches('-');
-            // With `-from-` in its name, an image does not take over its registry reference.
-            let alias = format!("{start}-from-{}", image.digest.short());
+            let alias = alias_of(image);
             renamed.insert((std::mem::replace(&mut image.name, alias.clone()), image.digest), alias);
         }
         chosen.insert(image.name.clone(), image.digest);
@@ -94,6 +111,24 @@ impl Protect {
         record.add(&listing).await.map_err(repository_failure)
     }
 
+    async fn back_up_variants(
+        &self,
+        image: &mut ImageDefinition,
+        record: &mut RecordWriter,
+        progress: &Progress,
+    ) -> Result<()> {
+        progress.set_phase(&format!("uploading image {}", image.name), 850);
+        image.record = self.back_up_image(image.digest, record).await?;
+        if image.size_bytes == 0 {
+            // The ledger has the size only of an image with a name.
+            image.size_bytes = self.parts.images.store().inspect(image.digest).await?.size_bytes;
+        }
+        for variant in &mut image.variants {
+            variant.record = self.back_up_image(variant.digest, record).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn back_up_images(
         &self,
         definition: &mut Definition,
@@ -101,11 +136,28 @@ impl Protect {
         progress: &Progress,
     ) -> Result<()> {
         for image in definition.images.iter_mut().filter(|image| image.registry.is_none()) {
-            progress.set_phase(&format!("uploading image {}", image.name), 850);
-            image.record = self.back_up_image(image.digest, record).await?;
-            for variant in &mut image.variants {
-                variant.record = self.back_up_image(variant.digest, record).await?;
+            self.back_up_variants(image, record, progress).await?;
+        }
+        for mut image in std::mem::take(&mut definition.earlier_images) {
+            // The unit runs without this image, so its loss must not stop the backups.
+            match self.download_variants(&image).await {
+                Ok(()) => {
+                    self.back_up_variants(&mut image, record, progress).await?;
+                    definition.earlier_images.push(image);
+                }
+                Err(_) => progress.add_note(format!(
+                    "warning: an earlier version of image {} is skipped, because its files are not available",
+                    image.name
+                )),
             }
+        }
+        Ok(())
+    }
+
+    async fn download_variants(&self, image: &ImageDefinition) -> Result<()> {
+        let digests: Vec<Digest> = image.variants.iter().map(|it| it.digest).chain([image.digest]).collect();
+        for digest in digests {
+            self.parts.images.store().download(digest, self.cluster.image_sources(digest)).await?;
         }
         Ok(())
     }
@@ -125,7 +177,8 @@ impl Protect {
         progress: &Progress,
     ) -> Result<()> {
         let (tenant, images, write) = (&backup.definition.unit.tenant, &self.parts.images, &write_as(caller));
-        let image = backup.definition.images.iter().find(|image| image.digest == digest);
+        let mut stored = backup.definition.images.iter().chain(&backup.definition.earlier_images);
+        let image = stored.find(|image| image.digest == digest);
         let image = image.ok_or_else(|| Failure::not_found("image", name))?;
         self.api()?.check_permission(caller, "import", "image")?;
         progress.set_phase(&format!("restoring image {name}"), 0);
@@ -210,24 +263,61 @@ impl Protect {
         }
         Ok(())
     }
+
+    /// Provides the images of a project's earlier versions. A failure is a warning, since the unit runs without them.
+    pub(super) async fn restore_earlier_images(
+        &self,
+        caller: &Caller,
+        (backup, definition): (&OpenBackup, &Definition),
+        progress: &Progress,
+    ) -> Result<()> {
+        let unit = &definition.unit;
+        for image in &definition.earlier_images {
+            let has_files = self.has_image_files(image.digest).await;
+            let name = self.read(|state| {
+                let services = state.unit_members(unit).services;
+                let templates: Vec<Digest> = services.iter().flat_map(|it| &it.history).map(|it| it.image).collect();
+                earlier_image_name(image, &tenant_images(state, &unit.tenant), &templates)
+            });
+            let Some(name) = name.or_else(|| (!has_files).then(|| alias_of(image))) else { continue };
+            let name = parse_name("image", &name)?;
+            if let Err(failure) = self.provide_image(caller, backup, image.digest, &name, progress).await {
+                let (name, cause) = (&image.name, &failure.refusal.message);
+                progress.add_note(format!("warning: failed to restore an earlier version of image {name}: {cause}"));
+            }
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use super::super::definition::{ImageDefinition, fixtures};
+    use super::super::definition::fixtures;
     use super::*;
 
     /// The image name in the spec, and the number of missing images.
     fn chosen(image: &str, existing: Option<u8>, may_replace: bool) -> (String, usize) {
         let (mut definition, digest) = (fixtures::unit(UnitKind::Project, "shop"), Digest::default());
         definition.services.push(fixtures::service("shop-web", json!({ "machine": { "image": image } })));
-        let (name, record, variants) = (image.to_owned(), Vec::new(), Vec::new());
-        definition.images.push(ImageDefinition { name, digest, size_bytes: 1, registry: None, record, variants });
+        definition.images.push(ImageDefinition { name: image.to_owned(), digest, ..ImageDefinition::default() });
         let existing = existing.map(|byte| (image.to_owned(), Digest([byte; 32]))).into_iter().collect();
         let missing = choose_image_names(&mut definition, &existing, may_replace);
         (definition.services[0].spec.machine.image.clone(), missing.len())
+    }
+
+    #[test]
+    fn an_earlier_image_never_repoints_a_name() {
+        let (old, new) = (Digest([1; 32]), Digest([2; 32]));
+        let image = ImageDefinition { name: "web".into(), digest: old, ..ImageDefinition::default() };
+        let name = |existing: &[(&str, Digest)], templates: &[Digest]| {
+            earlier_image_name(&image, &existing.iter().map(|it| (it.0.to_owned(), it.1)).collect(), templates)
+        };
+        assert_eq!(name(&[], &[]), Some("web".into()));
+        assert_eq!(name(&[("web", new)], &[]), Some(format!("web-from-{}", old.short())));
+        assert_eq!(name(&[("web", new)], &[old]), None);
+        assert_eq!(name(&[("web", new), ("other", old)], &[]), None);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Stops a unit, and creates or updates its networks, secrets and workloads. Every step can be repeated.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::codes;
@@ -19,6 +20,7 @@ use tokio::time::Instant;
 use super::capture::{machine_spec, service_spec};
 use super::definition::{Definition, MachineDefinition, SecretDefinition, ServiceDefinition};
 use super::preflight::stored_version;
+use super::write_as;
 use crate::handle::Protect;
 
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -157,6 +159,26 @@ impl Installer<'_> {
         Ok(self.protect.call(self.caller, set).await?.version)
     }
 
+    /// Creates the missing secrets that a rollback needs, each with all its versions in their original order.
+    async fn create_secret_histories(&self) -> Result<()> {
+        let (protect, tenant, write) = (self.protect, &self.unit().tenant, write_as(self.caller));
+        let names: BTreeSet<&str> = self.definition.earlier_secrets.iter().map(|it| it.name.as_str()).collect();
+        for text in names {
+            let name = parse_name("secret", text)?;
+            if protect.read(|state| state.secret(tenant, &name).is_some()) {
+                continue;
+            }
+            protect.api()?.check_permission(self.caller, "set", "secret")?;
+            let mut versions: Vec<&SecretDefinition> =
+                self.definition.all_secrets().filter(|it| it.name == text).collect();
+            versions.sort_by_key(|secret| secret.version);
+            for secret in versions {
+                protect.parts.secrets.append_version(&write, tenant, &name, secret.value.decode()?).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Stores a spec's secrets just before its first use, since a secret keeps only the versions in use.
     async fn localize(&self, spec: &MachineSpec) -> Result<MachineSpec> {
         let mut spec = spec.clone();
@@ -235,6 +257,7 @@ impl Installer<'_> {
                 self.send(ops::CreateNetwork::at(self.tenant()).body(&request)).await?;
             }
         }
+        self.create_secret_histories().await?;
         for service in services {
             let awaited = services.iter().filter(|it| service.after.contains(&it.name) && !service.is_stopped);
             for dependency in awaited.collect::<Vec<_>>() {

@@ -1,6 +1,9 @@
 //! The progress of a unit's unfinished restore, with which any voter can resume it. It holds no key.
 
-use fabric::{OperationId, codes};
+use std::collections::BTreeMap;
+
+use fabric::model::VolumeRecord;
+use fabric::{Digest, OperationId, codes};
 use raft_store::policies::units::Unit;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{OperationState, Result};
@@ -22,6 +25,8 @@ pub(super) enum Stage {
     Changing,
     /// Only the unit's health is open.
     Installed,
+    /// The restore has ended.
+    Done,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -34,6 +39,14 @@ pub(super) struct Journal {
     pub stage: Stage,
     /// The volumes that the restore has started to create.
     pub new_volumes: Vec<String>,
+    /// The [`content_id`] of those that it has filled, by name.
+    pub filled: BTreeMap<String, Digest>,
+}
+
+/// Changes if the volume is replaced, gets other content, or is used by a machine.
+fn content_id(backup: &str, volume: &VolumeRecord) -> Digest {
+    let epoch = volume.primary.map(|primary| primary.epoch);
+    Digest::of(format!("{backup} {} {epoch:?} {}", volume.id, volume.options.uses.count).as_bytes())
 }
 
 impl Journal {
@@ -42,15 +55,27 @@ impl Journal {
         match self.stage {
             Stage::Downloading => !self.new_volumes.is_empty(),
             Stage::Changing => true,
-            Stage::Installed => false,
+            Stage::Installed | Stage::Done => false,
         }
+    }
+
+    pub(super) fn record_filled(&mut self, volume: &VolumeRecord) {
+        self.filled.insert(volume.name.to_string(), content_id(&self.backup, volume));
+    }
+
+    /// Whether an earlier attempt has filled the volume from this journal's backup, and nothing has changed it since.
+    pub(super) fn has_filled(&self, volume: &VolumeRecord) -> bool {
+        self.stage == Stage::Downloading
+            && self.filled.get(volume.name.as_str()) == Some(&content_id(&self.backup, volume))
     }
 }
 
 impl Protect {
     fn journal_key(&self, unit: &Unit) -> String {
         let created_ms = self.read(|state| state.tenants.get(&unit.tenant).map_or(0, |tenant| tenant.created_ms));
-        format!("protect/{}/{unit}/restore/{created_ms}", unit.tenant)
+        // A restored cluster must not resume a restore of the original, whose downloads are lost.
+        let lineage = self.read(|state| state.backup_lineage()).unwrap_or_default();
+        format!("protect/{}/{unit}/restore/{created_ms}{lineage}", unit.tenant)
     }
 
     pub(super) fn journal(&self, unit: &Unit) -> Option<Journal> {
@@ -81,5 +106,29 @@ impl Protect {
             }
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::VolumeId;
+
+    use super::*;
+
+    #[test]
+    fn a_volume_is_skipped_only_while_it_has_the_content_of_the_chosen_backup() {
+        let key = (VolumeId([1; 16]), "acme".parse().unwrap(), "data".parse().unwrap());
+        let volume = VolumeRecord::new(key, 1 << 30, (0, 1_000), 0);
+        let mut journal = Journal { backup: "a".into(), new_volumes: vec!["data".into()], ..Journal::default() };
+        assert!(!journal.has_filled(&volume), "someone else may have created it");
+        journal.record_filled(&volume);
+        assert!(journal.has_filled(&volume));
+
+        assert!(!Journal { backup: "b".into(), ..journal.clone() }.has_filled(&volume));
+        assert!(!Journal { stage: Stage::Changing, ..journal.clone() }.has_filled(&volume));
+        assert!(!journal.has_filled(&VolumeRecord { id: VolumeId([2; 16]), ..volume.clone() }));
+        let mut used = volume;
+        used.options.uses.count += 1;
+        assert!(!journal.has_filled(&used));
     }
 }

@@ -6,15 +6,17 @@
 //! | writing a backup, on request and on the leader's schedule | `create`, `schedule` |
 //! | finding and opening a backup | `catalog` |
 //! | the steps of a restore, and its resumption | `restore`, `journal` |
-//! | the checks before any change | `preflight`, `placement` |
+//! | the checks before any change | `preflight`, `placement`, `disk` |
 //! | a restore under a new name | `rename` |
-//! | each kind of content | `volumes`, `images`, `stores`, `install` |
+//! | each kind of content | `volumes`, `images`, `stores`, `install`, `declaration` |
 
 mod api;
 mod capture;
 mod catalog;
 mod create;
+mod declaration;
 mod definition;
+mod disk;
 mod images;
 mod install;
 mod journal;

@@ -1,16 +1,18 @@
 //! Checks that the nodes have capacity for a restored unit, and chooses a node for each group of its volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{self, MachineRecord, Name, VolumeMount, VolumeRecord};
-use fabric::{Digest, MachineId, NodeId, codes};
+use fabric::{Digest, MachineId, NodeId, codes, human};
 use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{CreateMachine, Desired, MachineSpec, parse_name};
+use smartnode_cluster::reports_disk_full;
 use smartnode_scheduler::rank_nodes;
 
 use super::definition::Definition;
+use super::disk::{DiskNeeds, FreeSpace, Shortage};
 use crate::handle::Protect;
 
 /// The node of each group of volumes.
@@ -82,8 +84,31 @@ fn scheduled_spec(bundle: &MachineSpec, pinned: Option<NodeId>) -> Result<model:
 }
 
 impl Protect {
-    /// Fails if the workloads do not fit. Unless this `is_clone`, existing workloads and volumes keep their nodes.
-    pub(super) fn place_unit(&self, caller: &Caller, definition: &Definition, is_clone: bool) -> Result<GroupNodes> {
+    fn free_space(&self) -> FreeSpace {
+        let states = self.cluster.gossip().states();
+        let known = states.iter().filter(|(_, state)| state.free.disk_bytes > 0 || reports_disk_full(state));
+        FreeSpace(known.map(|(node, state)| (*node, state.free.disk_bytes)).collect())
+    }
+
+    /// A tenant does not learn a node's name or space.
+    fn disk_failure(&self, caller: &Caller, subject: &str, shortage: Shortage) -> Failure {
+        let mut message =
+            format!("not enough disk space for {subject}: {} needed", human::bytes(shortage.needed_bytes));
+        if caller.rights == Rights::Operator {
+            let (free, node) = (human::bytes(shortage.free_bytes), self.cluster.node_name(shortage.node));
+            message += &format!(", {free} available on node {node}");
+        }
+        Failure::new(codes::CAPACITY, message).hint("free up disk space or add a node, then repeat the command")
+    }
+
+    /// Fails if the workloads or their data do not fit. Unless this `is_clone`, existing workloads and volumes keep their nodes.
+    pub(super) fn place_unit(
+        &self,
+        caller: &Caller,
+        definition: &Definition,
+        needs: &DiskNeeds,
+        is_clone: bool,
+    ) -> Result<GroupNodes> {
         let (state, tenant) = (self.read(State::clone), &definition.unit.tenant);
         let mut nodes = GroupNodes::new();
         for volume in definition.volumes.iter().filter(|_| !is_clone) {
@@ -92,10 +117,18 @@ impl Protect {
         }
         let exists =
             |name: Name| state.service(tenant, &name).is_some() || state.machine_by_name(tenant, &name).is_some();
+        let lacks_space = |name: &str, it| self.disk_failure(caller, &format!("{name} of {}", definition.unit), it);
+        let (mut space, mut unpacked) = (self.free_space(), BTreeSet::<(NodeId, &str)>::new());
+        // This node stores the chunks of the images, and each machine's node unpacks them.
+        let chunk_bytes = needs.images.values().fold(0, |total: u64, bytes| total.saturating_add(*bytes));
+        space.reserve(&[(self.cluster.me(), chunk_bytes)]).map_err(|it| lacks_space("the images", it))?;
         let mut taken: BTreeMap<NodeId, (u32, u64)> = BTreeMap::new();
         for Bundle { name, spec, group } in bundles(definition, |name| is_clone || !name.parse().is_ok_and(exists)) {
             let required = group.and_then(|group| nodes.get(&group).copied());
-            if required.is_some() && spec.memory_bytes == 0 {
+            let data_bytes = group.and_then(|group| needs.groups.get(&group).copied()).unwrap_or(0);
+            let image = needs.images.get_key_value(&spec.image);
+            if let Some(node) = required.filter(|_| spec.memory_bytes == 0) {
+                space.reserve(&[(node, data_bytes)]).map_err(|it| lacks_space(&name, it))?;
                 continue;
             }
             let spec = scheduled_spec(&spec, required.or(pinned_node(&state, &spec).filter(|_| !is_clone)))?;
@@ -112,10 +145,17 @@ impl Protect {
                 Failure::new(codes::CAPACITY, format!("no node can take {name} of {}{cause}", definition.unit))
                     .hint("free some capacity or add a node, then repeat the command")
             })?;
-            let (cpu_millis, memory_bytes) = taken.entry(ranked[0]).or_default();
+            let with_bytes = |node: NodeId| {
+                let image = image.filter(|(name, _)| !unpacked.contains(&(node, name.as_str())));
+                (node, data_bytes.saturating_add(image.map_or(0, |(_, bytes)| *bytes)))
+            };
+            let candidates: Vec<(NodeId, u64)> = ranked.into_iter().map(with_bytes).collect();
+            let node = space.reserve(&candidates).map_err(|it| lacks_space(&name, it))?;
+            unpacked.extend(image.map(|(name, _)| (node, name.as_str())));
+            let (cpu_millis, memory_bytes) = taken.entry(node).or_default();
             *cpu_millis += machine.spec.resources.cpu_millis;
             *memory_bytes += machine.spec.resources.memory_bytes;
-            nodes.extend(group.map(|group| (group, ranked[0])));
+            nodes.extend(group.map(|group| (group, node)));
         }
         Ok(nodes)
     }

@@ -4,17 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{self, Name, SecretRef, ServiceChange, ServiceSpecUpdate};
 use fabric::{Digest, MachineId, VolumeId, codes};
-use raft_store::command::{Actor, Command, Envelope, ServiceCommand};
+use raft_store::command::{Actor, Command, Envelope, ImageAction, ImageCommand, ImageContent, ServiceCommand};
 use raft_store::policies::units::{Unit, UnitKind};
 use raft_store::state::{EntryContext, State};
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{CreateMachine, CreateNetwork, Desired, parse_name};
 use smartnode_secrets::decrypt_secret;
+use smartnode_volumes::has_data;
 
 use super::capture::deployment_key;
+use super::catalog::OpenBackup;
 use super::create::running_deployment;
-use super::definition::{Definition, SecretDefinition, app_version, stem};
+use super::definition::{Definition, ImageDefinition, SecretDefinition, app_version, stem};
 use super::placement::{GroupNodes, pinned_node};
 use super::volumes::{restore_command, restore_request};
 
@@ -46,9 +48,14 @@ pub(super) fn stored_version(state: &State, tenant: &Name, secret: &SecretDefini
 
 fn check_free_names(state: &State, definition: &Definition) -> Result<()> {
     let unit @ Unit { tenant, kind, name } = &definition.unit;
+    // Commands take a unit's bare name, which would become ambiguous.
+    let mut namesakes = UnitKind::ALL.into_iter().map(|kind| Unit::new(tenant, kind, name));
+    if let Some(other) = namesakes.find(|it| !state.unit_members(it).is_empty()) {
+        return Err(taken(other.kind.as_str(), name));
+    }
     let has_versions =
         deployment_key(unit).and_then(|key| state.deployments.get(&key)).is_some_and(|it| !it.versions.is_empty());
-    if has_versions || !state.unit_members(unit).is_empty() {
+    if has_versions {
         return Err(taken(kind.as_str(), name));
     }
     for secret in &definition.secrets {
@@ -122,6 +129,23 @@ pub(super) fn check_names(state: &State, definition: &Definition, existing: Exis
         }
     }
     check_volumes(state, definition, existing)
+}
+
+/// Whether all of a unit's volumes in a backup have data. Fails if only some have, since a restore would replace those.
+pub(super) fn has_all_data(state: &State, backup: &OpenBackup, definition: &Definition) -> Result<bool> {
+    let unit = &definition.unit;
+    let is_filled = |name: &&str| {
+        let volume = name.parse::<Name>().ok().and_then(|name| state.volume_by_name(&unit.tenant, &name));
+        volume.is_some_and(|volume| has_data(volume) && !state.is_lost(volume))
+    };
+    let stored = definition.volumes.iter().filter(|volume| backup.parts.contains_key(&volume.id.to_string()));
+    let (filled, empty): (Vec<&str>, Vec<&str>) = stored.map(|it| it.settings.name.as_str()).partition(is_filled);
+    match (filled.first(), empty.first()) {
+        (Some(filled), Some(empty)) => {
+            Err(Failure::new("conflict", format!("volume {filled} of {unit} has data, but volume {empty} has none")))
+        }
+        (filled, _) => Ok(filled.is_some()),
+    }
 }
 
 /// Gives another name to each secret whose restore would change the value for others.
@@ -211,6 +235,14 @@ impl Rehearsal {
         spec.options.api &= !spec.networks.is_empty();
     }
 
+    fn register_image(&mut self, tenant: &Name, image: &ImageDefinition, layers: Vec<(Digest, u64)>) -> Result<()> {
+        let content = ImageContent { digest: image.digest, is_pulled: false, layers };
+        let (size_bytes, reference, resolved_digest) = (image.total_bytes(), String::new(), String::new());
+        let action = ImageAction::Register { content, size_bytes, reference, resolved_digest };
+        let name = parse_name("image", &image.name)?;
+        self.apply(Command::Image(Box::new(ImageCommand { tenant: tenant.clone(), name, action })))
+    }
+
     /// `networks` and `images` are the missing ones.
     pub(super) fn create_resources(
         &mut self,
@@ -219,9 +251,12 @@ impl Rehearsal {
     ) -> Result<()> {
         let tenant = &definition.unit.tenant;
         for image in definition.images.iter().filter(|it| images.iter().any(|(name, _)| *name == it.name)) {
-            // Layers that the tenant has are free, so the import checks the size.
-            let (tenant, name, digest) = (tenant.clone(), parse_name("image", &image.name)?, image.digest);
-            self.apply(Command::PutImage { tenant, name, digest, size_bytes: 1, expected_revision: None })?;
+            let is_stored = self.state.images_of(tenant).any(|it| it.digest == image.digest);
+            if image.registry.is_none() && !is_stored {
+                // An import is admitted with its full size, before its layers are known.
+                self.register_image(tenant, image, Vec::new())?;
+            }
+            self.register_image(tenant, image, image.layers.clone())?;
         }
         for network in networks {
             let new = network.into_model()?;

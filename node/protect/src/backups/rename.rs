@@ -38,7 +38,7 @@ impl Renaming {
         let written: BTreeSet<String> = mounts.filter(|mount| !mount.read_only).map(|mount| mount.source).collect();
         renaming.shared_volumes =
             definition.external_volumes.iter().filter(|it| !written.contains(*it)).cloned().collect();
-        renaming.secrets = definition.secrets.iter().map(|it| (it.name.clone(), renaming.name(&it.name))).collect();
+        renaming.secrets = definition.all_secrets().map(|it| (it.name.clone(), renaming.name(&it.name))).collect();
         for path in definition.workloads().flat_map(|(_, spec)| spec.secrets.keys()).filter(|_| kind == UnitKind::App) {
             let key = path.split(':').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
             if let Some(name) = renaming.secrets.get_mut(&app_secret_name(&definition.unit.name, key)) {
@@ -119,14 +119,23 @@ impl Renaming {
     }
 }
 
+fn invalid_name(to: &str, rule: &str) -> Failure {
+    let mut failure = Failure::invalid("new name", to, rule);
+    failure.refusal.field = Some("to".to_owned());
+    failure
+}
+
 fn check_new_name(kind: UnitKind, from: &str, to: &str) -> Result<()> {
     if to == from {
-        return Err(Failure::invalid("to", to, "a new name").hint("omit --to to restore in place"));
+        return Err(invalid_name(to, "another name than that of the original").hint("omit --to to restore in place"));
     }
     if kind == UnitKind::Project && !is_deployment_name(DeploymentKind::Project, to) {
-        return Err(Failure::invalid("to", to, "a project name of a-z, 0-9, - and _"));
+        return Err(invalid_name(to, "a project name of a-z, 0-9, - and _"));
     }
-    parse_name("to", &if kind == UnitKind::Project { stem(to) } else { to.to_owned() }).map(drop)
+    let name = if kind == UnitKind::Project { stem(to) } else { to.to_owned() };
+    parse_name("to", &name)
+        .map(drop)
+        .map_err(|_| invalid_name(to, "1 to 63 of a-z, 0-9 and -, with no - at either end"))
 }
 
 /// Fails if a new name is too long, or two resources have the same one.
@@ -140,7 +149,7 @@ fn check_names(renamed: &Definition, is_longer: bool) -> Result<()> {
     }
     let workloads = renamed.workloads().map(|(name, _)| name);
     let too_long = workloads.chain(volumes).find(|name| is_longer && name.len() > NAME_BYTES_MAX);
-    too_long.map_or(Ok(()), |name| Err(Failure::invalid("to", to, format!("a shorter name, since {name} is too long"))))
+    too_long.map_or(Ok(()), |name| Err(invalid_name(to, &format!("a shorter name, since {name} is too long"))))
 }
 
 impl Definition {

@@ -2,26 +2,27 @@
 
 use std::time::Duration;
 
-use fabric::model::Name;
+use fabric::model::{Name, VolumeRecord};
 use fabric::{Digest, codes, human};
 use raft_store::command::RestoreRetained;
-use raft_store::policies::protection::{Protection, StandbyRule};
 use raft_store::policies::units::{Unit, UnitKind};
 use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{RestoreUnit, UpdateProtection, parse_name};
+use smartnode_api_types::types::{RestoreUnit, parse_name};
 use smartnode_cluster::Progress;
 
 use super::capture::deployment_key;
 use super::catalog::OpenBackup;
+use super::declaration::omitted_rules;
 use super::definition::{Definition, stem};
+use super::disk::DiskNeeds;
 use super::images::{choose_image_names, tenant_images};
 use super::install::Installer;
 use super::journal::{Journal, Stage};
 use super::placement::{GroupNodes, required_node};
-use super::preflight::{Existing, Rehearsal, adapt, check_names, stored_version, taken};
+use super::preflight::{Existing, Rehearsal, adapt, check_names, has_all_data, stored_version, taken};
 use super::write_as;
 use crate::handle::Protect;
 
@@ -43,9 +44,26 @@ pub(super) struct RestorePlan {
     pub notes: Vec<String>,
 }
 
+impl RestorePlan {
+    fn unchanged(backup: OpenBackup, definition: Definition) -> Self {
+        let notes = vec![format!("{} already has data; left unchanged", definition.unit)];
+        let journal = Journal { stage: Stage::Done, ..Journal::default() };
+        RestorePlan {
+            backup,
+            definition,
+            journal,
+            missing_images: Vec::new(),
+            nodes: GroupNodes::new(),
+            timeout: Duration::ZERO,
+            notes,
+        }
+    }
+}
+
 fn describe(state: &State, backup: &OpenBackup, definition: &Definition, now_ms: u64) -> Vec<String> {
     let (unit, source, age) = (&definition.unit, &backup.definition.unit, human::age(now_ms, backup.data_ms));
     let mut notes = vec![format!("using backup {} of {source} in {}, created {age}", backup.id, backup.target)];
+    notes.extend(backup.warnings.iter().cloned());
     notes.extend(backup.foreign_origin.iter().map(|origin| format!("warning: the backup is from {origin}")));
     let exists = |name: &&str| name.parse().is_ok_and(|name| state.volume_by_name(&unit.tenant, &name).is_some());
     let stored = definition.volumes.iter().filter(|volume| backup.parts.contains_key(&volume.id.to_string()));
@@ -56,8 +74,15 @@ fn describe(state: &State, backup: &OpenBackup, definition: &Definition, now_ms:
     if definition.workloads().next().is_none() {
         notes.push(format!("warning: {source} had no services or machines at that time"));
     }
+    let declared = backup.definition.protection.as_ref();
+    if unit == source && state.declared_protection(unit).is_none() {
+        notes.extend(declared.and_then(|declared| omitted_rules(unit, declared)));
+    }
     if unit != source {
         notes.push(format!("domains and published ports stay with {source}"));
+        if declared.is_some_and(|it| it.standby.is_some() || it.drill.is_some()) {
+            notes.push(format!("the standby and the drill schedule stay with {source}"));
+        }
         let external = backup.definition.external_volumes.iter().filter(|it| !definition.external_volumes.contains(it));
         notes.extend(external.map(|name| format!("warning: {unit} gets an empty volume in place of {name}")));
         if definition.stores.len() < backup.definition.stores.len() {
@@ -100,6 +125,7 @@ impl Protect {
         if !HEALTH_TIMEOUT_RANGE_MS.contains(&timeout_ms) {
             return Err(Failure::invalid("health_timeout_ms", timeout_ms, "1 s to 1 d"));
         }
+        let timeout = Duration::from_millis(timeout_ms);
         let backup = self.open_for_restore(caller, tenant, text, request).await?;
         let mut definition = match &request.to {
             Some(name) => backup.definition.renamed(name)?,
@@ -119,6 +145,13 @@ impl Protect {
             (None, Some(_)) => Existing::Refuse,
             (None, None) => Existing::ReplaceOwn,
         };
+        let mut notes = describe(&state, &backup, &definition, self.cluster.ledger().now_ms());
+        if request.keep_data && interrupted.is_none() {
+            let is_restored = |it: Journal| matches!(it.stage, Stage::Installed | Stage::Done);
+            if self.journal(&definition.unit).is_some_and(is_restored) || has_all_data(&state, &backup, &definition)? {
+                return Ok(RestorePlan::unchanged(backup, definition));
+            }
+        }
         check_names(&state, &definition, existing)?;
         for store in &definition.stores {
             self.api()?.check_permission(caller, "set", "key")?;
@@ -126,29 +159,49 @@ impl Protect {
                 return Err(taken("key-value store", &store.name));
             }
         }
-        let mut notes = describe(&state, &backup, &definition, self.cluster.ledger().now_ms());
         adapt(&state, caller, &mut definition, &mut notes);
         if interrupted.as_ref().is_some_and(|it| it.stage == Stage::Installed) {
             notes = vec![format!("{} is already restored from backup {}; waiting for it", definition.unit, backup.id)];
         }
         let missing_images = choose_image_names(&mut definition, &tenant_images(&state, tenant), request.to.is_none());
-        let nodes = self.place_unit(caller, &definition, false)?;
+        let journal = Journal { source, backup: backup.id.clone(), ..interrupted.unwrap_or_default() };
+        let mut plan =
+            RestorePlan { backup, definition, journal, missing_images, nodes: GroupNodes::new(), timeout, notes };
+        plan.nodes = self.rehearse(caller, state, &plan).await?;
+        Ok(plan)
+    }
+
+    /// Checks capacity, disk space and quotas, and chooses the nodes.
+    async fn rehearse(&self, caller: &Caller, state: State, plan: &RestorePlan) -> Result<GroupNodes> {
+        let RestorePlan { backup, definition, journal, missing_images, .. } = plan;
+        let tenant = &definition.unit.tenant;
+        let is_downloaded = |name: &str| {
+            journal.stage == Stage::Installed
+                || self.find_volume(tenant, name).is_some_and(|it| journal.has_filled(&it))
+        };
+        let mut needs =
+            DiskNeeds::of_volumes(backup, definition.volumes.iter().filter(|it| !is_downloaded(&it.settings.name)));
+        let absent =
+            definition.images.iter().filter(|image| state.images_of(tenant).all(|it| it.digest != image.digest));
+        needs.images = absent.map(|image| (image.name.clone(), image.total_bytes())).collect();
+        let nodes = self.place_unit(caller, definition, &needs, false)?;
         let mut networks = Vec::new();
         for network in &definition.networks {
             networks.extend(self.plan_network(caller, tenant, network).await?);
         }
         let (actor, now_ms) = (self.parts.requests.actor(caller)?, self.cluster.ledger().stamp_ms());
         let mut rehearsal = Rehearsal { state, actor, now_ms };
-        rehearsal.create_resources(&definition, (networks, &missing_images, &nodes))?;
-        rehearsal.create_workloads(&definition)?;
-        let journal = Journal { source, ..interrupted.unwrap_or_default() };
-        let timeout = Duration::from_millis(timeout_ms);
-        Ok(RestorePlan { backup, definition, journal, missing_images, nodes, timeout, notes })
+        rehearsal.create_resources(definition, (networks, missing_images, &nodes))?;
+        rehearsal.create_workloads(definition)?;
+        Ok(nodes)
     }
 
     /// Restores a unit, and waits until it is healthy.
     pub(super) async fn run_restore(&self, caller: &Caller, plan: &RestorePlan, progress: &Progress) -> Result<()> {
         plan.notes.iter().for_each(|note| progress.add_note(note.clone()));
+        if plan.journal.stage == Stage::Done {
+            return Ok(());
+        }
         let mut staged = Vec::new();
         let steps = Box::pin(self.restore_steps(caller, plan, &mut staged, progress));
         let result = progress.cancelled.run_until_cancelled(steps).await;
@@ -162,6 +215,8 @@ impl Protect {
         };
         if self.is_half_restored(&plan.definition.unit) {
             failure.refusal.message += "; repeat the command to resume the restore";
+        } else if self.journal(&plan.definition.unit).is_some_and(|it| it.stage == Stage::Downloading) {
+            failure.refusal.message += "; no data was replaced, and the command can be repeated";
         }
         Err(failure)
     }
@@ -176,7 +231,7 @@ impl Protect {
     ) -> Result<()> {
         let RestorePlan { backup, definition, timeout, .. } = plan;
         let unit = &definition.unit;
-        let mut journal = Journal { operation: Some(progress.id()), backup: backup.id.clone(), ..plan.journal.clone() };
+        let mut journal = Journal { operation: Some(progress.id()), ..plan.journal.clone() };
         self.save_journal(unit, Some(&journal))?;
         let installer = Installer { protect: self, caller, definition, progress, timeout: *timeout };
         if journal.stage != Stage::Installed {
@@ -197,12 +252,14 @@ impl Protect {
             };
             replaced.and(released)?;
             self.restore_records(caller, definition, progress).await?;
+            // Only now do the project's versions keep these images from being pruned.
+            self.restore_earlier_images(caller, (backup, definition), progress).await?;
             journal.stage = Stage::Installed;
             self.save_journal(unit, Some(&journal))?;
         }
         installer.wait_healthy().await?;
         progress.add_note(format!("{unit} restored"));
-        self.save_journal(unit, None)
+        self.save_journal(unit, Some(&Journal { stage: Stage::Done, ..Journal::default() }))
     }
 
     /// Creates the missing volumes, and stages the data of the others.
@@ -214,28 +271,25 @@ impl Protect {
         progress: &Progress,
     ) -> Result<()> {
         let RestorePlan { backup, definition: Definition { unit, volumes, .. }, nodes, .. } = plan;
+        let is_intact = |state: &State, it: &VolumeRecord| state.users_of(it).is_empty() && !state.is_lost(it);
         for volume in volumes {
             let (name, node) = (&volume.settings.name, nodes[&volume.group]);
-            let is_new = journal.new_volumes.contains(name);
             match self.find_volume(&unit.tenant, name) {
                 None => {
-                    journal.new_volumes.extend((!is_new).then(|| name.clone()));
+                    if !journal.new_volumes.contains(name) {
+                        journal.new_volumes.push(name.clone());
+                    }
                     self.save_journal(unit, Some(journal))?;
                     self.create_volume(caller, backup, (volume, node), progress).await?;
-                }
-                Some(existing) => {
-                    // No machine can have changed a volume of an earlier attempt that never reached the next stage.
-                    let is_unused = self.read(|state| state.users_of(&existing).is_empty());
-                    if is_new
-                        && is_unused
-                        && plan.journal.stage == Stage::Downloading
-                        && plan.journal.backup == backup.id
-                    {
-                        self.parts.volumes.wait_for_content(&existing).await?;
-                    } else {
-                        let node = self.read(|state| required_node(state, &existing)).unwrap_or(node);
-                        staged.extend(self.stage_volume(backup, volume, node, progress).await?);
+                    if let Some(created) = self.find_volume(&unit.tenant, name) {
+                        journal.record_filled(&created);
                     }
+                    self.save_journal(unit, Some(journal))?;
+                }
+                Some(existing) if journal.has_filled(&existing) && self.read(|state| is_intact(state, &existing)) => {}
+                Some(existing) => {
+                    let node = self.read(|state| required_node(state, &existing)).unwrap_or(node);
+                    staged.extend(self.stage_volume(backup, volume, node, progress).await?);
                 }
             }
             if journal.new_volumes.contains(name) {
@@ -268,7 +322,7 @@ impl Protect {
             let retained = store.name_for(&owner).unwrap_or_else(|| owner.clone());
             if let count @ 1.. = self.restore_store(backup, store, &retained).await? {
                 let (count, binding) = (human::count(count, "replaced key"), store.binding.as_deref().unwrap_or("KV"));
-                progress.add_note(format!("{count} of {binding} retained for seven days in key-value store {owner}"));
+                progress.add_note(format!("{count} of {binding} retained for seven days; list with: smartnode app kv list {owner} --namespace {binding}"));
             }
         }
         installer.start().await
@@ -278,7 +332,7 @@ impl Protect {
     async fn restore_records(&self, caller: &Caller, definition: &Definition, progress: &Progress) -> Result<()> {
         let (unit, tenant, write) = (&definition.unit, &definition.unit.tenant, write_as(caller));
         let secrets = |name: &str, version: u64| {
-            let secret = definition.secret(&format!("{name}@{version}"))?;
+            let secret = definition.all_secrets().find(|it| it.name == name && it.version == version)?;
             self.read(|state| stored_version(state, tenant, secret))
         };
         if !definition.versions.is_empty() {
@@ -298,30 +352,5 @@ impl Protect {
             self.restore_protection(caller, unit, declared, progress).await;
         }
         Ok(())
-    }
-
-    /// Declares each rule on its own, since this cluster may refuse some.
-    async fn restore_protection(&self, caller: &Caller, unit: &Unit, declared: &Protection, progress: &Progress) {
-        let off = |is_off: bool| is_off.then(|| "none".to_owned());
-        let rules = [
-            UpdateProtection { copies: declared.copies, ..UpdateProtection::default() },
-            UpdateProtection {
-                backup: declared.backup.as_ref().map(Name::to_string).or(off(declared.no_backup)),
-                ..UpdateProtection::default()
-            },
-            UpdateProtection { standby_site: off(declared.no_standby), ..UpdateProtection::default() },
-            UpdateProtection { drill_every_ms: declared.no_drill.then_some(0), ..UpdateProtection::default() },
-        ];
-        let set = ops::SetProtection::at(unit.tenant.as_str(), &unit.to_string());
-        for rule in rules.into_iter().filter(|rule| *rule != UpdateProtection::default()) {
-            if let Err(failure) = self.send(caller, set.clone().body(&rule)).await {
-                progress.add_note(format!("warning: failed to protect {unit} as before: {}", failure.refusal.message));
-            }
-        }
-        // An existing standby may be newer than the backup, and the first sync would replace it.
-        if let Some(StandbyRule { site, .. }) = &declared.standby {
-            let command = format!("smartnode protect set {unit} --standby-site {site}");
-            progress.add_note(format!("warning: {unit} had a standby; to declare it again, run `{command}`"));
-        }
     }
 }

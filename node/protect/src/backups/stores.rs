@@ -1,4 +1,4 @@
-//! The key-value stores in a unit backup. Keys are read one by one, so a store is not from one instant.
+//! The key-value stores in a unit backup. All of a unit's stores are read from one snapshot of this replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +12,7 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::parse_name;
 use smartnode_cluster::Progress;
 use smartnode_deploy::base64_bytes;
+use smartnode_kv::SnapshotEntry;
 use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::namespace::{DEFAULT_BINDING, is_namespace_of, store_name};
 use smartnode_kv::request::{ExpiryV1, KeyV1, KvRequestV1, KvResponseV1, PageV1};
@@ -156,18 +157,20 @@ impl Protect {
         record: &mut RecordWriter,
         progress: &Progress,
     ) -> Result<()> {
+        if definition.stores.is_empty() {
+            return Ok(());
+        }
+        progress.set_phase("uploading key-value data", 800);
+        let snapshot = self.parts.kv.replica().snapshot().await?;
         for stored in &mut definition.stores {
-            progress.set_phase("uploading key-value data", 800);
-            let name = parse_name("kv", &stored.name)?;
-            let store = Store { protect: self, tenant: &definition.unit.tenant, name: &name };
-            let (mut after, mut entries, mut bytes) = (None, Vec::new(), 0);
+            let id = self.parts.kv.store_of(&definition.unit.tenant, &parse_name("kv", &stored.name)?)?;
+            let (mut after, mut entries, mut bytes) = (None::<String>, Vec::new(), 0);
             loop {
-                let page = store.page(after).await?;
-                for key in page.keys {
-                    let Some(entry) = store.get(key).await? else { continue };
-                    bytes += entry.key.len() + entry.value.len();
-                    let ends_part = bytes >= PART_BYTES || Digest::of(entry.key.as_bytes()).0[0] == 0;
-                    entries.push(entry);
+                let page = snapshot.page(&id, after.as_deref())?;
+                for SnapshotEntry { key, value, metadata, expires_ms } in page.entries {
+                    bytes += key.len() + value.len();
+                    let ends_part = bytes >= PART_BYTES || Digest::of(key.as_bytes()).0[0] == 0;
+                    entries.push(Entry { key, value, metadata, expires_ms });
                     if ends_part {
                         stored.parts.push(write_part(record, std::mem::take(&mut entries)).await?);
                         bytes = 0;

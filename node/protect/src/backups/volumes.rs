@@ -12,8 +12,9 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{CreateVolume, UpdateVolume, parse_name};
 use smartnode_cluster::Progress;
 
-use super::catalog::OpenBackup;
+use super::catalog::{OpenBackup, Part};
 use super::definition::VolumeDefinition;
+use super::disk::DiskNeeds;
 use super::write_as;
 use crate::handle::Protect;
 
@@ -57,7 +58,9 @@ impl Protect {
         node: NodeId,
         progress: &Progress,
     ) -> Result<Option<RestoreRetained>> {
-        let Some((repository, part)) = backup.parts.get(&volume.id.to_string()) else { return Ok(None) };
+        let Some(Part { repository, backup: part, .. }) = backup.parts.get(&volume.id.to_string()) else {
+            return Ok(None);
+        };
         let tenant = &backup.definition.unit.tenant;
         let request =
             restore_request(tenant, &volume.settings, node, VolumeId(random_bytes(&*self.cluster.seams().entropy)))?;
@@ -113,7 +116,12 @@ impl Protect {
         progress: &Progress,
     ) -> Result<()> {
         self.api()?.check_permission(caller, "restore", "backup")?;
-        let nodes = self.place_unit(caller, &backup.definition, true)?;
+        let nodes = self.place_unit(
+            caller,
+            &backup.definition,
+            &DiskNeeds::of_volumes(backup, &backup.definition.volumes),
+            true,
+        )?;
         for mut volume in backup.definition.volumes.clone() {
             let Some(name) = names.get(&volume.settings.name) else { continue };
             if self.find_volume(&backup.definition.unit.tenant, name.as_str()).is_some() {

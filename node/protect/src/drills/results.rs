@@ -47,7 +47,7 @@ impl Protect {
         let (data_ms, source) = (finished_ms.saturating_sub(age_ms), source.to_owned());
         let outcome = match problem {
             Some(problem) => Err(truncated(&problem, PROBLEM_BYTES_MAX).to_owned()),
-            None => Ok(Success { finished_ms, duration_ms, data_ms, source, volumes }),
+            None => Ok(Success { finished_ms, duration_ms, data_ms, source, volumes, ..Success::default() }),
         };
         self.record_outcome(unit, activity, outcome).await;
     }

@@ -96,11 +96,6 @@ impl Repository {
         let missing = content.names().find(|name| index.find(*name).is_none());
         missing.map_or(Ok(index), |name| Err(RepoError::Missing(self.object_name(&format!("block {name:?}")))))
     }
-
-    /// Fails unless the target has every pack of a backup. Reads no block.
-    pub async fn check_packs(&self, backup: &Backup) -> Result<(), RepoError> {
-        self.complete_index(backup).await.map(drop)
-    }
 }
 
 /// A record that is being written.
