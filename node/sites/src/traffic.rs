@@ -31,6 +31,7 @@ pub(crate) const EXPORT_LABEL: &str = "imported-service";
 /// Has no content, since the proxy is the node's own binary.
 const PROXY_IMAGE: &str = "site-proxy";
 pub(crate) const EXPORT_PORTS_MAX: usize = 32;
+const EXPORT_REPLICAS: u32 = 2;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPTS_MAX: usize = 3;
 /// How long a connection waits for a service that has scaled to zero.
@@ -256,7 +257,13 @@ impl Sites {
             _ if ports.is_empty() => return Ok(()),
             Some(machine) if is_ours(machine) => {
                 let patch = merge_patch(&json!({ "command": machine["command"] }), &json!({ "command": command }));
-                let body = json!({ "spec": { "machine": patch } });
+                let mut body = json!({ "spec": { "machine": patch } });
+                if existing.as_ref().is_some_and(|it| it["spec"]["replicas"] == 0) {
+                    body["spec"]["replicas"] = EXPORT_REPLICAS.into();
+                }
+                if existing.as_ref().is_some_and(|it| it["stopped"] == true) {
+                    self.call_api(caller, ops::StartService::at(tenant, alias.as_str())).await?;
+                }
                 ops::UpdateService::at(tenant, alias.as_str()).partial_body(&body).erase()
             }
             Some(_) => {
@@ -267,7 +274,7 @@ impl Sites {
                 self.put_proxy_image(&granted.write(), granted.tenant()).await?;
                 let networks = json!([{ "network": "default" }]);
                 let machine = proxy_template(json!({ "command": command, "labels": labels, "networks": networks }));
-                let body = json!({ "name": alias, "spec": { "machine": machine, "replicas": 2 } });
+                let body = json!({ "name": alias, "spec": { "machine": machine, "replicas": EXPORT_REPLICAS } });
                 ops::CreateService::at(tenant).partial_body(&body).erase()
             }
         };

@@ -124,7 +124,12 @@ fn deployment_reports_changes_at_its_site_and_survives_a_wider_grant() {
         sites.get(FRA, DEPLOYMENT_PATH).is_some_and(|it| it["sites"][0]["state"] == "deployed")
     });
     check_grant_ends_only_revoked_streams(&sites);
-    sites.run(FRA, "site unlink ams --yes").expect(0, &["default/service/web"]);
+
+    sites.run(AMS, "service update web --remove-label origin-site --env VERSION=2 --wait").ok();
+    sites.run_ok("service update web --sites local --label origin-site=ams --wait");
+    sites.run(AMS, "service update web --sites local,fra --wait").ok();
+    sites.wait_field(FRA, "/v1/tenants/default/services/web", "/spec/machine/env/VERSION", "2");
+    sites.run(AMS, "site unlink fra --yes").expect(0, &["default/service/web"]);
 }
 
 #[test]

@@ -175,6 +175,11 @@ fn check_export(sites: &TwoSites) {
     // This also shows that ams, which cannot dial fra, can open streams to it.
     sites.run_ok(&format!("--site ams machine create client --image {IMAGE} --cpu 0.05 --wait -- /bin/sleep 9999"));
     wait_eq("exported", || sites.exec(AMS, "client", &["/usr/bin/perl", "-e", CLIENT, "fra-db"]).stdout);
+
+    sites.run(AMS, "service delete fra-db --yes --wait").ok();
+    wait_deployment(sites, "export/db", "failed");
+    sites.run_ok("service export db --to ams --port 80 --as fra-db");
+    wait_eq("exported", || sites.exec(AMS, "client", &["/usr/bin/perl", "-e", CLIENT, "fra-db"]).stdout);
 }
 
 fn deploy_app(sites: &TwoSites) {

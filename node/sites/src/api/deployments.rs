@@ -80,6 +80,9 @@ fn apply_request(
     deployment: &mut Deployment,
     request: PutSiteDeployment,
 ) -> Result<()> {
+    let drift = state.site_status(&deployment.key).map_or(0, |status| status.watermark);
+    let targets = deployment.record.targets.iter().zip(0..).filter(|(_, index)| has_drifted(drift, *index));
+    let drifted: Vec<Name> = targets.map(|(target, _)| target.site.clone()).collect();
     let Deployment { tenant, kind, record, .. } = deployment;
     let (is_export, PutSiteDeployment { sites, overflow, shared_kv, ports, alias, .. }) =
         (*kind == SiteDeploymentKind::Export, request);
@@ -133,6 +136,8 @@ fn apply_request(
         return Err(Failure::new("conflict", "the export already has a name at other sites")
             .hint(format!("remove it first: smartnode service unexport {}", deployment.name)));
     }
+    // A repeated export repairs a proxy that was changed at its site.
+    record.targets.iter_mut().filter(|it| is_export && drifted.contains(&it.site)).for_each(|it| it.version = None);
     record.shares_kv = shared_kv.unwrap_or(record.shares_kv);
     record.alias = alias.or(record.alias.take());
     ports.into_iter().for_each(|ports| record.ports = ports);
@@ -141,7 +146,11 @@ fn apply_request(
 
 /// Why a site keeps something other than the current version, and how to replace it.
 fn overwrite_reason(cause: &str, target: &SiteTarget) -> String {
-    let flag = if target.mode == TargetMode::Overflow { "--overflow" } else { "--sites" };
+    let flag = match target.mode {
+        TargetMode::Overflow => "--overflow",
+        TargetMode::Export => "service export",
+        TargetMode::Copy | TargetMode::Removed => "--sites",
+    };
     format!("{cause}; compare with --site {}, then deploy again with {flag} to overwrite it", target.site)
 }
 

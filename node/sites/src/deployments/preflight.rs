@@ -33,8 +33,12 @@ fn check_count(count: usize) -> Result<()> {
 }
 
 pub(super) fn service_exists(name: &Name, origin: &str) -> Failure {
-    Failure::new(codes::EXISTS, format!("service {name} already exists, and site {origin} did not create it"))
-        .hint("give the service a name that is unused at both sites")
+    Failure::new(codes::EXISTS, format!("service {name} already exists, and site {origin} did not create it")).hint(
+        format!(
+            "give the service a name that is unused at both sites; to replace that service, run at its site: smartnode \
+             service update {name} --label {SITE_ORIGIN_LABEL}={origin}"
+        ),
+    )
 }
 
 fn secret_digest(state: &State, tenant: &Name, secret: &SecretRef) -> Option<Digest> {
