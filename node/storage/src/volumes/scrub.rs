@@ -15,11 +15,11 @@ use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use super::blocks::BLOCK;
+use super::blocks::{BLOCK, BlockSet};
 use super::checksums::{CheckChunksV1, CheckedChunksV1};
 use super::dir::VolumeDir;
 use super::image::{CHUNK_BLOCKS, Image};
-use super::messages::{DescribeRequestV1, DigestRequestV1, DigestResponseV1};
+use super::messages::{CompareRequestV1, DescribeRequestV1, DigestRequestV1, DigestResponseV1};
 use super::primary::{LiveVolume, Preemption, Replica, preemptible};
 use super::{VolumeError, boottime, is_real_node};
 use crate::stream::{self, blocking, read_record, write_record};
@@ -224,6 +224,30 @@ impl LiveVolume {
         Ok((batch, end))
     }
 
+    /// Like [`Self::next_batch`], for a copy that cannot list its chunks, such as one at another site. One round trip
+    /// covers up to 1 GiB, and leaves only the chunks that differ without having been `written`.
+    async fn next_suspects(
+        &mut self,
+        node: NodeId,
+        (chunks, written): (Range<u64>, &BlockSet),
+        preempt: &mut Preemption,
+    ) -> Result<(Vec<u64>, u64), VolumeError> {
+        let (image, Range { start: first, end }) = (self.image.clone().ok_or(VolumeError::Preempted)?, chunks);
+        let digests = blocking(move || image.digests(first, image.batch_length(first, end)?)).await??;
+        let end = first + (digests.len() as u64).max(1);
+        let mut replica = self.replicas.remove(&node).ok_or(VolumeError::Preempted)?;
+        let response = preemptible(preempt, replica.compare(CompareRequestV1 { first, digests })).await??;
+        self.replicas.insert(node, replica);
+        let is_suspect =
+            |chunk: &u64| (first..end).contains(chunk) && written.chunk_bitmap(chunk * CHUNK_BLOCKS) == [0; 4];
+        let mut suspects: Vec<u64> = response.chunks.into_iter().filter(is_suspect).collect();
+        suspects.sort_unstable();
+        suspects.dedup();
+        let end = suspects.get(RECHECK_CHUNKS).copied().unwrap_or(end);
+        suspects.truncate(RECHECK_CHUNKS);
+        Ok((suspects, end))
+    }
+
     /// Returns each chunk's digest on the primary and on the copies in `nodes`. A copy is omitted for any chunk that
     /// was written after that copy's last checkpoint.
     async fn collect_digests(
@@ -312,10 +336,15 @@ impl LiveVolume {
         preempt: &mut Preemption,
     ) -> Result<Option<u64>, VolumeError> {
         let written = self.replicas.get(&node).and_then(|replica| self.history.since(replica.checkpoint?));
-        let Some(image) = self.image.clone().filter(|_| written.is_some() && self.is_traced()) else { return Ok(None) };
+        let Some((image, written)) = self.image.clone().zip(written).filter(|_| self.is_traced()) else {
+            return Ok(None);
+        };
         let chunks = blocking(move || image.block_count()).await??.div_ceil(CHUNK_BLOCKS);
         while *next < chunks {
-            let (mut differing, end) = self.next_batch(node, (*next..chunks, RECHECK_CHUNKS), preempt).await?;
+            let (mut differing, end) = match self.replicas.get(&node).is_some_and(|replica| replica.is_extended) {
+                true => self.next_batch(node, (*next..chunks, RECHECK_CHUNKS), preempt).await?,
+                false => self.next_suspects(node, (*next..chunks, &written), preempt).await?,
+            };
             // The second pass rules out writes that the kernel had not reported yet.
             for _ in 0..2 {
                 if !differing.is_empty() {

@@ -267,6 +267,30 @@ async fn unmountable_file_system_is_repaired_before_attach() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
+async fn unverified_primary_is_compared_with_a_copy_that_cannot_list_its_chunks() {
+    unshare_mounts();
+    let directory = tempfile::tempdir().unwrap();
+    let primary = node_with_volume(directory.path(), "doubts").await;
+    let other = HostVolumes::new(directory.path().join("older"), format!("smartnode-older-{}", std::process::id()));
+    [&primary, &other].into_iter().for_each(|node| node.set_feature_level(5));
+    let marker = directory.path().join("doubts").join(VOLUME.to_string()).join(dir::UNVERIFIED);
+    let mut nonce = 0;
+    sync_copy(&primary, &other, &mut nonce).await;
+    File::create(&marker).unwrap();
+    sync_copy(&primary, &other, &mut nonce).await;
+    assert!(!marker.exists());
+
+    let flipped = image(directory.path(), "doubts");
+    flipped.write_all_at(b"x", 200 << 20).unwrap();
+    flipped.sync_all().unwrap();
+    File::create(&marker).unwrap();
+    let ((near, far), mut space) = (pipes(), |_: u64| -> Option<u64> { None });
+    let (connected, _) = tokio::join!(primary.connect_copy(VOLUME, COPY, near), other.receive(VOLUME, far, &mut space));
+    assert!(matches!(connected, Err(VolumeError::Damaged(_))), "{connected:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
 async fn scrub_finds_and_repairs_corruption_in_a_copy() {
     unshare_mounts();
     let directory = tempfile::tempdir().unwrap();

@@ -222,7 +222,7 @@ impl Replica {
         }
     }
 
-    async fn compare(&mut self, request: CompareRequestV1) -> Result<CompareResponseV1, VolumeError> {
+    pub(crate) async fn compare(&mut self, request: CompareRequestV1) -> Result<CompareResponseV1, VolumeError> {
         write_record(&mut self.pipe.writer, &request).await?;
         stream::flush(&mut self.pipe.writer).await?;
         Ok(read_record::<CompareResponseV1>(&mut self.pipe.reader, RESPONSE_TIMEOUT).await?)
