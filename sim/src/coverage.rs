@@ -15,7 +15,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 132] = [
+pub const SITUATIONS: [&str; 142] = [
     "alert-without-quorum",
     "balanced",
     "ca-retired",
@@ -80,9 +80,16 @@ pub const SITUATIONS: [&str; 132] = [
     "packets-lost",
     "partitions",
     "pauses",
+    "prediction-tested",
     "primaries-damaged",
     "primary-isolated",
     "promoted",
+    "protection-broken",
+    "protection-cluster-default",
+    "protection-declared",
+    "protection-holds",
+    "protection-tenant-default",
+    "protection-unset",
     "quota-refused",
     "quota-surge",
     "reinstalled",
@@ -94,6 +101,9 @@ pub const SITUATIONS: [&str; 132] = [
     "rot-refused",
     "rotted",
     "route-options",
+    "rule-filled-quota",
+    "rule-lowered-copies",
+    "rule-raised-copies",
     "service-replaced",
     "slow-disks",
     "snapshot-installed",
@@ -150,13 +160,29 @@ pub const SITUATIONS: [&str; 132] = [
     "worker",
 ];
 
+/// Situations that a long swarm must reach when it runs linked sites with all faults.
+pub const SITE_SITUATIONS: [&str; 12] = [
+    "interrupted-in-unit-primary",
+    "interrupted-in-unit-released",
+    "interrupted-in-unit-stopping",
+    "unit-aborted",
+    "unit-ends-split",
+    "unit-ends-whole",
+    "unit-failed-back",
+    "unit-forced",
+    "unit-move-repeated",
+    "unit-promoted",
+    "unit-superseded",
+    "unit-updated",
+];
+
 /// Logged situations that are too rare to require of a swarm. A scenario reaches each.
 const SCRIPTED_SITUATIONS: [&str; 2] = ["batch-interrupted", "takeover-dropped"];
 
-/// The situations that a swarm with this tally has not reached.
-pub fn unreached(tally: &BTreeMap<String, u64>) -> Vec<&'static str> {
+/// The `expected` situations that a swarm with this tally has not reached.
+pub fn unreached(expected: &[&'static str], tally: &BTreeMap<String, u64>) -> Vec<&'static str> {
     let reached = |situation: &&str| tally.get(*situation).is_some_and(|count| *count > 0);
-    SITUATIONS.into_iter().filter(|situation| !reached(situation)).collect()
+    expected.iter().copied().filter(|situation| !reached(situation)).collect()
 }
 
 /// Counts the log events that are named after a situation, as in `info!(name: "taken-over", ...)`.
@@ -221,9 +247,9 @@ mod tests {
     #[test]
     fn unreached_situations_are_listed() {
         let mut tally: BTreeMap<_, _> = SITUATIONS.map(|situation| (situation.to_owned(), 1)).into();
-        assert!(unreached(&tally).is_empty());
+        assert!(unreached(&SITUATIONS, &tally).is_empty());
         tally.insert("torn".to_owned(), 0);
         tally.remove("moved");
-        assert_eq!(unreached(&tally), ["moved", "torn"]);
+        assert_eq!(unreached(&SITUATIONS, &tally), ["moved", "torn"]);
     }
 }

@@ -236,6 +236,11 @@ impl Node {
         self.api.backends()
     }
 
+    /// The admin API, without a transport.
+    pub fn api(&self) -> &LocalServer {
+        &self.api
+    }
+
     pub fn cluster(&self) -> &Cluster {
         self.components.requests.cluster()
     }

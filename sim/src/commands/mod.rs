@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use smartnode_sim::actor::Software;
-use smartnode_sim::coverage::LoggedSituations;
+use smartnode_sim::coverage::{self, LoggedSituations};
 use smartnode_sim::faults::{Fault, Faults, SkippedActions};
 use smartnode_sim::limits::{ACTIONS_MAX, OPERATIONS_MAX};
 use smartnode_sim::report::Report;
@@ -44,6 +44,7 @@ const SITES_WARMUP: Duration = Duration::from_secs(8);
 /// A large multi-seed run (`swarm`) must reach full coverage if each run has at least this many nodes and seconds.
 const COVERAGE_NODES_MIN: u64 = 5;
 const COVERAGE_SECONDS_MIN: u64 = 60;
+const SITES_COVERAGE_SECONDS_MIN: u64 = 90;
 /// Length of the fault-free phase at the start.
 const WARMUP: Duration = Duration::from_secs(3);
 
@@ -159,6 +160,12 @@ const HOLD_SEED_PERIOD: u64 = 12;
 const MIXED_SEED: u64 = 7;
 /// One seed in this many has guests on the hosts' LAN.
 const LAN_SEED_PERIOD: u64 = 4;
+/// Of every five seeds, this one declares protection.
+const PROTECTION_SEED: u64 = 2;
+/// Of every 20 seeds, these also wait for alerts and lose a node.
+const LONG_ENDING_SEEDS: [u64; 2] = [12, 17];
+/// One seed in this many has a project with a standby at the other site.
+const UNIT_SEED_PERIOD: u64 = 3;
 
 /// A run with sites keeps one in this many of the fault plan's actions, since few transfers start at the full rate.
 /// `None` leaves only the faults between sites.
@@ -180,12 +187,14 @@ impl Settings {
                 let is_held = seed % HOLD_SEED_PERIOD == HOLD_SEED_PERIOD - 1;
                 let nodes = if is_held { nodes.with_held_upgrade() } else { nodes };
                 let nodes = if self.faults.has(Fault::Island) { nodes.with_stationary(seed) } else { nodes };
+                let has_long_ending = LONG_ENDING_SEEDS.contains(&(seed % 20));
+                let nodes = if seed % 5 == PROTECTION_SEED { nodes.with_protection(has_long_ending) } else { nodes };
                 // The database workload damages volumes, so it runs only if the disk corruption fault is enabled.
                 Arc::new(if self.faults.has(Fault::Rot) { nodes.with_database(seed) } else { nodes })
             }
             SoftwareKind::Sites => {
                 let interrupts_hosts = self.faults.has(Fault::Crash) && site_fault_period(seed).is_some();
-                let driver = Driver::Random { seed, interrupts_hosts };
+                let driver = Driver::Random { seed, interrupts_hosts, has_unit: seed % UNIT_SEED_PERIOD == 1 };
                 Arc::new(Sites::new(self.nodes, calm_us, budget, driver)?)
             }
             SoftwareKind::Fragile => Arc::new(Fragile),
@@ -259,12 +268,16 @@ impl Settings {
         })
     }
 
-    /// Whether a large multi-seed run with these settings must hit every coverage counter. False for few hosts, short
-    /// runs, or restricted faults and operations.
-    pub(crate) fn expects_full_coverage(&self) -> bool {
-        let large = self.nodes >= COVERAGE_NODES_MIN && self.seconds >= COVERAGE_SECONDS_MIN;
-        let complete = self.software == SoftwareKind::Node && self.faults.is_all() && self.operations == OPERATIONS_MAX;
-        large && complete && self.skip.is_none()
+    /// The coverage counters that a large multi-seed run with these settings must hit. Empty for few hosts, short runs,
+    /// or restricted faults and operations.
+    pub(crate) fn expected_situations(&self) -> &'static [&'static str] {
+        let is_complete = self.faults.is_all() && self.operations == OPERATIONS_MAX && self.skip.is_none();
+        match self.software {
+            _ if !is_complete || self.nodes < COVERAGE_NODES_MIN => &[],
+            SoftwareKind::Node if self.seconds >= COVERAGE_SECONDS_MIN => &coverage::SITUATIONS,
+            SoftwareKind::Sites if self.seconds >= SITES_COVERAGE_SECONDS_MIN => &coverage::SITE_SITUATIONS,
+            _ => &[],
+        }
     }
 
     /// The command-line options that reproduce these settings.

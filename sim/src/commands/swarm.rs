@@ -163,9 +163,8 @@ impl Swarm {
         let mut summary = Summary { from: self.from, seeds: self.seeds, ..Summary::default() };
         let result = runtime.block_on(self.run(self.from..=last, jobs, &mut summary));
         // A short or interrupted swarm need not reach every situation.
-        let is_complete = self.settings.expects_full_coverage() && summary.completed() == self.seeds;
-        if is_complete && self.seeds >= COVERAGE_SEEDS_MIN {
-            summary.unreached = coverage::unreached(&summary.tally);
+        if summary.completed() == self.seeds && self.seeds >= COVERAGE_SEEDS_MIN {
+            summary.unreached = coverage::unreached(self.settings.expected_situations(), &summary.tally);
         }
         print_result(&match self.output {
             Output::Json => join_lines([serde_json::to_string_pretty(&summary)?]),

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{Capacity, DISK_FORMAT_LABEL, Hypervisor};
 use fabric::{Digest, NodeId, Refusal, Stream};
+use parking_lot::Mutex;
 use smartnode_cluster::{Host, Usage};
 use smartnode_storage::images::config::ImageConfig;
 use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, SizeCheck};
@@ -50,13 +52,22 @@ impl Host for IdleHost {
     }
 }
 
+/// The images that any host has fetched.
+pub(super) type SharedImages = Arc<Mutex<BTreeSet<Digest>>>;
+
 /// A fake image store in which every image exists and can also serve as a VM disk.
 #[derive(Debug)]
-pub(super) struct FakeImages;
+pub(super) struct FakeImages {
+    /// The images that the store lists. Most runs list none.
+    pub listed: Option<SharedImages>,
+}
 
 #[async_trait]
 impl Images for FakeImages {
-    async fn fetch(&self, _: Digest, _: Vec<NodeId>) -> Result<ReadyImage, Refusal> {
+    async fn fetch(&self, digest: Digest, _: Vec<NodeId>) -> Result<ReadyImage, Refusal> {
+        if let Some(listed) = &self.listed {
+            listed.lock().insert(digest);
+        }
         let (command, env, workdir) = (vec!["simulated".to_owned()], Vec::new(), String::new());
         let config = ImageConfig { labels: [(DISK_FORMAT_LABEL.into(), "raw".into())].into(), ..Default::default() };
         Ok(ReadyImage { rootfs: PathBuf::from("simulated"), command, env, workdir, config })
@@ -86,7 +97,7 @@ impl Images for FakeImages {
         Ok(architectures::inspect(digest).unwrap_or(plain))
     }
     fn local_images(&self) -> Vec<Digest> {
-        Vec::new()
+        self.listed.iter().flat_map(|listed| listed.lock().clone()).collect()
     }
     async fn collect_garbage(&self, _: BTreeSet<Digest>, _: Duration) -> Result<Option<Digest>, Refusal> {
         Ok(None)

@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use smartnode_api::Backends;
-use smartnode_api_types::backend::Write;
+use smartnode_api_types::backend::{LocalApi, Result, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops::{Call, JsonOperation};
 use smartnode_cluster::{Cluster, Operations};
 use smartnode_daemon::Node;
 use smartnode_migration::Migrator;
@@ -37,4 +40,15 @@ pub(crate) fn has_stale_view(node: &Node) -> bool {
 
 pub(crate) fn root_write(backends: &Backends) -> Write {
     Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false }
+}
+
+/// Sends a request to the node's admin API as root, and returns the response body.
+pub(crate) async fn send_to_api<O>(node: &Node, call: Call<O>) -> Result<Bytes> {
+    let caller = node.backends().auth.root_caller();
+    node.api().request(&caller, call.method(), call.target(), call.http_body(), None).await
+}
+
+pub(crate) async fn call_api<O: JsonOperation>(node: &Node, call: Call<O>) -> Result<O::Output> {
+    let body = send_to_api(node, call).await?;
+    serde_json::from_slice(&body).map_err(|error| Failure::internal(format!("failed to parse API response: {error}")))
 }

@@ -13,19 +13,16 @@ use std::time::Duration;
 
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Labels, Role};
-use fabric::wire::WireError;
-use fabric::{BoxFuture, Digest, IdentityError, JoinToken, NodeId, NodeKey, TokenId, random_bytes};
+use fabric::{BoxFuture, Digest, JoinToken, NodeId, NodeKey, TokenId, random_bytes};
 use netvirt::plane::Plane;
 use parking_lot::Mutex;
 use raft_store::command::{Actor, Command};
-use raft_store::ledger::{HaltKind, HaltReason, Ledger};
+use raft_store::ledger::{HaltKind, Ledger};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
-use smartnode_cluster::{
-    BootstrapError, Cluster, MemberOptions, NodeConfig, StartError, init_cluster, join_cluster, member_id,
-};
+use smartnode_cluster::{Cluster, MemberOptions, NodeConfig, init_cluster, join_cluster, member_id};
 use smartnode_daemon::{HostServices, Node};
 use smartnode_network::Overlay;
-use smartnode_settings::cluster_file::{ClusterFile, DataDirError};
+use smartnode_settings::cluster_file::ClusterFile;
 use tokio::time::sleep;
 
 use crate::actor::{Boot, CheckContext, ExitAction, HostId, Software};
@@ -46,6 +43,7 @@ use crate::software::budget::Budget;
 use crate::software::clocks::ClockObserver;
 use crate::software::cluster::PORT;
 use crate::software::database::{self, Database, ScriptedOperator};
+use crate::software::exits::{exit_kind, expire_failures};
 use crate::software::fake_host::{FakeImages, IdleHost};
 use crate::software::fuzzer::Fuzzer;
 use crate::software::greedy_tenant::{self, GreedyTenant};
@@ -54,6 +52,7 @@ use crate::software::history::{History, WRITES_IN_CALM_US, is_full_replica};
 use crate::software::kv::KvWorkload;
 use crate::software::operators::Operators;
 use crate::software::projects;
+use crate::software::protection::Protection;
 use crate::software::role_changes;
 use crate::software::roster::Roster;
 use crate::software::rotations::Rotations;
@@ -69,8 +68,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 const DISK_VERIFIED_AFTER: Duration = Duration::from_secs(3);
 /// Entries between ledger snapshots. Kept small so that each run creates, sends and restores several.
 const SNAPSHOT_EVERY: std::ops::Range<u64> = 100..400;
-/// A daemon exit within this time after a disk failure counts as caused by that failure.
-const DISK_FAILURE_WINDOW: Duration = Duration::from_secs(2);
 /// How far `expect relayed` looks back.
 const RELAYED_WITHIN_US: u64 = 10_000_000;
 
@@ -92,6 +89,7 @@ pub struct Nodes {
     stationary: Option<Stationary>,
     rotations: Option<Rotations>,
     held_upgrade: Option<HeldUpgrade>,
+    protection: Option<Protection>,
     /// Replaces all other workloads if the cluster is one of several sites.
     site: Option<SiteWorkload>,
     /// Replaces the random operators.
@@ -138,6 +136,7 @@ impl Nodes {
             stationary: None,
             rotations: None,
             held_upgrade: None,
+            protection: None,
             site: None,
             script: None,
             has_streams: false,
@@ -189,6 +188,11 @@ impl Nodes {
     /// Runs the cluster at the previous release's feature level, while hosts change between both versions.
     pub fn with_held_upgrade(self) -> Self {
         Nodes { held_upgrade: Some(HeldUpgrade::default()), ..self }
+    }
+
+    pub fn with_protection(self, has_long_ending: bool) -> Self {
+        let (budget, roster, store) = (self.budget.clone(), self.roster.clone(), self.volume_store.clone());
+        Nodes { protection: Some(Protection::new(has_long_ending, budget, roster, store)), ..self }
     }
 
     /// Makes the cluster one of several sites, which share `volume_store`.
@@ -403,6 +407,7 @@ impl Nodes {
         self.ensure_member(boot).await?;
         let me = member_id(&*boot.seams.disk)?;
         let switches = FakeSwitches::new(boot, &self.overlay_net);
+        let listed = self.protection.as_ref().and_then(|protection| protection.images.clone());
         let parts = HostServices {
             host: Arc::new(IdleHost::new(boot, self.is_mixed)),
             runtime: boot.machines.clone(),
@@ -415,7 +420,7 @@ impl Nodes {
             )),
             ports: Arc::new(FakePorts::default()),
             overlay: Overlay::new(me, Plane::new(me, boot.seams.clock.clone()), Box::new(switches)),
-            images: Box::new(|_| Arc::new(FakeImages)),
+            images: Box::new(|_| Arc::new(FakeImages { listed })),
             sink_transport: Arc::new(self.sink.clone()),
         };
         let listen = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT);
@@ -530,8 +535,13 @@ impl Nodes {
                 super::architectures::run(boot, ledger, &self.budget, &self.roster).await;
             }
         };
+        // Shares a branch too, so that runs without protection keep their schedule.
+        let optional = async {
+            let Some(protection) = &self.protection else { return streams.await };
+            tokio::join!(streams, protection.run(boot, node, &self.admins.drains));
+        };
         let work = async {
-            tokio::join!(self.drive(boot, node), streams);
+            tokio::join!(self.drive(boot, node), optional);
             std::future::pending::<()>().await;
         };
         // The daemon exits when its ledger has stopped, and is restarted.
@@ -567,35 +577,6 @@ impl Nodes {
     async fn confirm_disk(&self, boot: &Boot) {
         sleep(DISK_VERIFIED_AFTER).await;
         self.roster.mark_healthy(boot.host);
-    }
-}
-
-/// Keeps `failures` trailing the disk's failure count by at least `DISK_FAILURE_WINDOW`. An exit is accepted only if
-/// the current count is higher, which means that the disk failed recently. Never returns.
-async fn expire_failures<T>(boot: &Boot, failures: &AtomicU64) -> T {
-    loop {
-        let count = boot.disk.counts().failures();
-        sleep(DISK_FAILURE_WINDOW).await;
-        failures.store(count, Ordering::Relaxed);
-    }
-}
-
-/// Classifies the error with which a daemon exited.
-fn exit_kind(error: &anyhow::Error) -> HaltKind {
-    error.chain().find_map(cause_kind).unwrap_or(HaltKind::Other)
-}
-
-fn cause_kind(cause: &(dyn std::error::Error + 'static)) -> Option<HaltKind> {
-    // `Error::source` skips errors wrapped in `#[error(transparent)]` variants, so unwrap those explicitly.
-    match (cause.downcast_ref(), cause.downcast_ref()) {
-        (Some(StartError::Dir(inner)), _) | (_, Some(BootstrapError::Dir(inner))) => cause_kind(inner),
-        (Some(StartError::Identity(inner)), _) | (_, Some(BootstrapError::Identity(inner))) => cause_kind(inner),
-        (Some(StartError::Ledger(inner)), _) => Some(inner.kind()),
-        (Some(StartError::Boot(_) | StartError::Moves { .. }), _) => Some(HaltKind::Corrupt),
-        _ if matches!(cause.downcast_ref(), Some(DataDirError::Damaged { .. })) => Some(HaltKind::Corrupt),
-        _ if matches!(cause.downcast_ref(), Some(IdentityError::Damaged { .. })) => Some(HaltKind::Corrupt),
-        _ if matches!(cause.downcast_ref(), Some(WireError::Protocol(_))) => Some(HaltKind::Outdated),
-        _ => cause.downcast_ref::<HaltReason>().map(|reason| reason.kind),
     }
 }
 
@@ -649,8 +630,9 @@ impl Software for Nodes {
         drop(removed);
     }
 
-    fn due_actions(&self, _: u64) -> Vec<Action> {
-        self.script.as_ref().map(ScriptedOperator::take_faults).unwrap_or_default()
+    fn due_actions(&self, now_us: u64) -> Vec<Action> {
+        let scripted = self.script.iter().flat_map(ScriptedOperator::take_faults);
+        scripted.chain(self.protection.as_ref().and_then(|protection| protection.due_action(now_us))).collect()
     }
 
     fn on_action(&self, action: &Action) {
@@ -660,7 +642,8 @@ impl Software for Nodes {
     }
 
     fn earliest_end_us(&self) -> u64 {
-        self.admins.drains.running().end_us(self.calm_us)
+        let protection_us = self.protection.as_ref().map_or(0, |protection| protection.end_us(self.calm_us));
+        self.admins.drains.running().end_us(self.calm_us).max(protection_us)
     }
 
     fn final_violations(&self, up: &[HostId]) -> Vec<String> {
@@ -767,7 +750,7 @@ impl Software for Nodes {
         let violation = violation.or_else(|| self.stationary.as_ref()?.check(running, &self.roster));
         let torn = self.database.as_ref().and_then(|database| database.check(running, &self.roster));
         self.volume_store.write_all(running, |host| self.roster.node(host));
-        violation.or(torn)
+        violation.or(torn).or_else(|| self.protection.as_ref()?.check_machines(running))
     }
 
     fn leader(&self, up: &[HostId]) -> Option<HostId> {

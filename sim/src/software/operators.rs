@@ -231,6 +231,7 @@ fn is_operator_owned(record: &MachineRecord) -> bool {
         && !super::constraints::owns(&record.tenant)
         && record.tenant.as_str() != super::architectures::TENANT
         && !super::domains::owns(&record.tenant)
+        && !super::protection::owns(&record.tenant)
 }
 
 fn has_volume(record: &MachineRecord) -> bool {

@@ -194,6 +194,11 @@ impl VolumeStore {
         violation
     }
 
+    /// The nodes that a volume's record lists, and whose data is intact.
+    pub fn good_nodes(&self, state: &State, volume: &VolumeRecord) -> BTreeSet<NodeId> {
+        self.lock().good_nodes(state, volume)
+    }
+
     /// The nodes whose disks exist and have good copies of all the database's volumes.
     pub fn intact_nodes(&self, state: &State) -> BTreeSet<NodeId> {
         let all = self.lock();

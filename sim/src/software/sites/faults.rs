@@ -22,6 +22,7 @@ pub enum Driver {
     Random {
         seed: u64,
         interrupts_hosts: bool,
+        has_unit: bool,
     },
 }
 
@@ -37,6 +38,7 @@ const OUTAGE_US: Range<u64> = 200_000..12_000_000;
 const INTERRUPT_LAG_US: Range<u64> = 0..60_000;
 /// Time from the request for a transfer until its copying is under way.
 const COPYING_LAG_US: u64 = 200_000;
+const UNIT_STEPS: [TransferStep; 3] = [TransferStep::Stopping, TransferStep::Released, TransferStep::Primary];
 
 #[derive(Debug)]
 pub(super) struct SiteFaults {
@@ -49,6 +51,8 @@ pub(super) struct SiteFaults {
     /// Actions with the time at which they are due.
     planned: Vec<(u64, Action)>,
     armed: Option<Interrupt>,
+    /// Whether `armed` waits for a step of the unit instead of a group.
+    is_armed_for_unit: bool,
     pub counts: BTreeMap<String, u64>,
 }
 
@@ -59,8 +63,19 @@ impl SiteFaults {
             Driver::Random { seed, .. } => (seed, FIRST_FAULT_US),
         };
         let (rng, planned, counts) = (random::stream(seed, "sites", &[]), Vec::new(), BTreeMap::new());
-        let mut faults =
-            SiteFaults { host_count, calm_us, driver, rng, now_us: 0, next_fault_us, planned, armed: None, counts };
+        let (armed, is_armed_for_unit) = (None, false);
+        let mut faults = SiteFaults {
+            host_count,
+            calm_us,
+            driver,
+            rng,
+            now_us: 0,
+            next_fault_us,
+            planned,
+            armed,
+            is_armed_for_unit,
+            counts,
+        };
         for (one, other) in [(Site::Ams, Site::Fra), (Site::Ams, Site::Lon)] {
             faults.restore(0, one, other);
         }
@@ -115,6 +130,13 @@ impl SiteFaults {
             _ => InterruptTarget::Link,
         };
         self.armed = Some(Interrupt { target, step, length_us: self.rng.random_range(OUTAGE_US) });
+        self.is_armed_for_unit = false;
+    }
+
+    pub(super) fn arm_for_unit(&mut self) {
+        self.arm_at_random();
+        let step = UNIT_STEPS[self.rng.random_range(0..UNIT_STEPS.len())];
+        (self.armed, self.is_armed_for_unit) = (self.armed.map(|armed| Interrupt { step, ..armed }), true);
     }
 
     pub(super) fn is_armed(&self) -> bool {
@@ -127,8 +149,9 @@ impl SiteFaults {
 
     /// Injects the armed interrupt, if it waits for this step.
     pub(super) fn reach(&mut self, reached: ReachedStep, observer: &Observer) {
-        let ReachedStep { group, source, step } = reached;
-        let Some(Interrupt { target, length_us, .. }) = self.armed.take_if(|armed| armed.step == step) else { return };
+        let ReachedStep { group, source, step, is_unit } = reached;
+        let is_due = |armed: &mut Interrupt| armed.step == step && self.is_armed_for_unit == is_unit;
+        let Some(Interrupt { target, length_us, .. }) = self.armed.take_if(is_due) else { return };
         let mut at_us = self.now_us + if step == TransferStep::Copying { COPYING_LAG_US } else { 0 };
         if self.driver != Driver::Script {
             at_us += self.rng.random_range(INTERRUPT_LAG_US);
@@ -137,7 +160,8 @@ impl SiteFaults {
             return;
         }
         let name = TransferStep::ALL.into_iter().find(|(it, _)| *it == step).map_or("", |(_, name)| name);
-        *self.counts.entry(format!("interrupted-in-{name}")).or_default() += 1;
+        let subject = if is_unit { "unit-" } else { "" };
+        *self.counts.entry(format!("interrupted-in-{subject}{name}")).or_default() += 1;
         let hosts = match target {
             InterruptTarget::Source => source.hosts(self.host_count),
             InterruptTarget::Destination => source.peer().hosts(self.host_count),

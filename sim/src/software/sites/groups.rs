@@ -17,7 +17,8 @@ use crate::volumes::{LastWrite, VolumeStore};
 /// A group in one site's ledger.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct GroupView {
-    pub machine: Option<MachineId>,
+    /// The lone machine, or those of the service.
+    pub machines: Vec<MachineId>,
     pub volumes: Vec<VolumeId>,
     /// The primary of the first volume.
     pub node: Option<NodeId>,
@@ -26,10 +27,13 @@ pub(super) struct GroupView {
 
 impl GroupView {
     pub(super) fn read(state: &State, group: &str) -> Self {
-        let machine = setup::machine(state, SHARED_TENANT, group);
-        let volumes: Vec<_> = machine.iter().flat_map(|it| state.mounts_of(it)).map(|(_, volume)| volume).collect();
+        let (tenant, lone) = (name(SHARED_TENANT), setup::machine(state, SHARED_TENANT, group));
+        let replicas = state.machines_of(&tenant).filter(|machine| machine.spec.service() == Some(group));
+        let spec = lone.map(|it| &it.spec).or_else(|| Some(&state.service(&tenant, &name(group))?.spec.machine));
+        let mounts = spec.into_iter().flat_map(|spec| spec.options.mounts());
+        let volumes: Vec<_> = mounts.filter_map(|mount| state.volume_by_name(&tenant, &mount.volume()?)).collect();
         GroupView {
-            machine: machine.map(|machine| machine.id),
+            machines: lone.into_iter().chain(replicas).map(|machine| machine.id).collect(),
             volumes: volumes.iter().map(|volume| volume.id).collect(),
             node: volumes.first().and_then(|volume| Some(volume.primary?.node)),
             record: state.site_group_containing(&name(SHARED_TENANT), &name(group)).map(|it| it.value.clone()),
@@ -197,7 +201,7 @@ impl GroupHistory {
         let sides = Site::PAIR.map(|site| site_convergence::Side {
             site: site.name(),
             record: self.view(site).record.clone(),
-            is_running: self.view(site).machine.is_some_and(&is_running),
+            is_running: self.view(site).machines.iter().copied().any(&is_running),
             write: self.checkpoint(site),
         });
         site_convergence::check_group(self.name, &sides, self.calm_sequence.unwrap_or(0))

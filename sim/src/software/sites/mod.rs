@@ -2,6 +2,7 @@
 //!
 //! `ams` and `fra` grant each other a tenant, in which they exchange two groups of machines and share a service. With
 //! an odd number of hosts, the last one is `lon`, whose link to `ams` has a narrow grant and is revoked repeatedly.
+//! Some runs add a project with a standby (`unit`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ mod guest;
 mod observer;
 mod operators;
 mod setup;
+mod unit;
 
 #[derive(Debug)]
 struct Records {
@@ -104,7 +106,8 @@ impl Sites {
         // Requests from another site pass through the HTTP server, which dates its responses.
         crate::ambient::allow_wall_clock();
         let store = VolumeStore::for_sites();
-        let observer = Observer::new(host_count, store.clone());
+        let observer =
+            Observer::new(host_count, store.clone(), matches!(driver, Driver::Random { has_unit: true, .. }));
         let records = Records { observer, faults: SiteFaults::new(host_count, calm_us, driver), desk: Desk::default() };
         let workload = SiteWorkload { host_count, driver, budget, records: Arc::new(Mutex::new(records)) };
         let cluster = || Nodes::new(calm_us, Budget::default(), None).into_site(workload.clone(), store.clone());
@@ -127,6 +130,7 @@ impl Software for Sites {
 
     fn due_actions(&self, now_us: u64) -> Vec<Action> {
         let Records { observer, faults, .. } = &mut *self.workload.records.lock();
+        observer.now_us = now_us;
         if faults.is_calm(now_us) {
             observer.begin_calm();
         }
@@ -168,7 +172,8 @@ impl Software for Sites {
     }
 
     fn final_violations(&self, _: &[HostId]) -> Vec<String> {
-        self.workload.records.lock().observer.final_violations()
+        let observer = &mut self.workload.records.lock().observer;
+        observer.final_violations().into_iter().chain(observer.check_unit_settled()).collect()
     }
 
     fn check_expectation(&self, expectation: &Expectation, _: &CheckContext<'_>) -> Option<String> {

@@ -1,4 +1,5 @@
-//! Follows the newest committed state of every site and the running machines, and checks the invariants I26 to I31 and I34.
+//! Follows the newest committed state of every site and the running machines, and checks the invariants
+//! I26 to I31, I34, I51 and I52.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,9 +11,10 @@ use super::groups::{GroupHistory, GroupView};
 use super::setup::{
     self, COLLIDING, DATABASE, GROUPS, GUEST_TENANT, PRIVATE_TENANT, SERVICE, SHARED_TENANT, UNLINKED_MACHINE, name,
 };
+use super::unit::{self, UnitHistory};
 use crate::actor::{HostId, Recorder};
 use crate::invariants::site_isolation::Isolation;
-use crate::invariants::{site_convergence, site_grants, site_overwrites};
+use crate::invariants::{site_convergence, site_grants, site_overwrites, unit_convergence};
 use crate::kernel::RunningMachine;
 use crate::scenario::TransferStep;
 use crate::site::Site;
@@ -24,6 +26,8 @@ pub(super) struct ReachedStep {
     pub group: &'static str,
     pub source: Site,
     pub step: TransferStep,
+    /// Whether the step is that of the unit, of which `group` is a part.
+    pub is_unit: bool,
 }
 
 #[derive(Debug)]
@@ -37,7 +41,9 @@ struct Newest {
 pub(super) struct Observer {
     host_count: u64,
     newest: BTreeMap<Site, Newest>,
-    groups: [GroupHistory; 2],
+    groups: Vec<GroupHistory>,
+    pub unit: Option<UnitHistory>,
+    pub now_us: u64,
     running: BTreeSet<MachineId>,
     /// Only the first violation among running machines is reported, since it repeats at every step.
     has_failed: bool,
@@ -74,13 +80,16 @@ fn counter_name(before: Phase, after: Phase) -> Option<&'static str> {
 }
 
 impl Observer {
-    pub(super) fn new(host_count: u64, store: VolumeStore) -> Self {
-        let groups = GROUPS.map(|(group, _)| GroupHistory::new(group, store.clone()));
+    pub(super) fn new(host_count: u64, store: VolumeStore, has_unit: bool) -> Self {
+        let names = GROUPS.map(|(group, _)| group).into_iter().chain(unit::PARTS.into_iter().filter(|_| has_unit));
+        let groups = names.map(|group| GroupHistory::new(group, store.clone())).collect();
         let (newest, running, nodes, isolation, full_disks, revoked_probes, counts) = Default::default();
         Observer {
             host_count,
             newest,
             groups,
+            unit: has_unit.then(UnitHistory::default),
+            now_us: 0,
             running,
             has_failed: false,
             nodes,
@@ -100,7 +109,7 @@ impl Observer {
     }
 
     pub(super) fn group(&self, name: &str) -> &GroupHistory {
-        self.groups.iter().find(|group| group.name == name).expect("one of GROUPS")
+        self.groups.iter().find(|group| group.name == name).expect("a group of this run")
     }
 
     pub(super) fn request_force(&mut self, name: &str, site: Site) {
@@ -108,7 +117,7 @@ impl Observer {
     }
 
     pub(super) fn is_running(&self, site: Site, group: &str) -> bool {
-        self.group(group).view(site).machine.is_some_and(|machine| self.running.contains(&machine))
+        self.group(group).view(site).machines.iter().any(|machine| self.running.contains(machine))
     }
 
     pub(super) fn storage_host(&self, site: Site, group: &str) -> Option<HostId> {
@@ -142,7 +151,12 @@ impl Observer {
                 group.view(site).phase().zip(view.phase()).filter(|(one, other)| one != other)
             {
                 let step = transfer_step(site, before, after);
-                steps.extend(step.map(|(source, step)| ReachedStep { group: group.name, source, step }));
+                steps.extend(step.map(|(source, step)| ReachedStep {
+                    group: group.name,
+                    source,
+                    step,
+                    is_unit: false,
+                }));
                 if let Some(counter) = counter_name(before, after) {
                     *self.counts.entry(counter.to_owned()).or_default() += 1;
                 }
@@ -150,7 +164,36 @@ impl Observer {
             violations.extend(group.update(site, view));
         }
         violations.iter().for_each(|violation| recorder.violation(violation));
+        steps.extend(self.observe_unit(recorder, site, state));
         steps
+    }
+
+    fn observe_unit(&mut self, recorder: &Recorder, site: Site, state: &State) -> Option<ReachedStep> {
+        let history = self.unit.as_mut().filter(|_| site != Site::Lon)?;
+        let before = history.ownership(site);
+        history.update(site, state).iter().for_each(|violation| recorder.violation(violation));
+        let after = history.ownership(site).filter(|after| Some(*after) != before)?;
+        recorder.event(format_args!("unit at {}: {after:?}", site.name()));
+        let (counter, source, step) = match (before?.phase, after.phase) {
+            (_, Phase::Stopping) => (None, site, Some(TransferStep::Stopping)),
+            (_, Phase::Released) => (None, site, Some(TransferStep::Released)),
+            (Phase::Stopping, Phase::Primary) => (Some("unit-aborted"), site, None),
+            (_, Phase::Primary) if history.owners.is_forced(after.generation) => (Some("unit-forced"), site, None),
+            (_, Phase::Primary) => {
+                let counter = if site == unit::HOME { "unit-failed-back" } else { "unit-promoted" };
+                (Some(counter), site.peer(), Some(TransferStep::Primary))
+            }
+            (before, _) => (before.is_owner().then_some("unit-superseded"), site, None),
+        };
+        counter.into_iter().for_each(|counter| self.count(counter));
+        Some(ReachedStep { group: unit::PARTS[0], source, step: step?, is_unit: true })
+    }
+
+    pub(super) fn check_unit_settled(&mut self) -> Option<String> {
+        let history = self.unit.as_ref()?;
+        let sides = Site::PAIR.map(|site| history.side((site, self.state(site)), self.running.iter().copied()));
+        self.count(if unit_convergence::is_split(&sides) { "unit-ends-split" } else { "unit-ends-whole" });
+        unit_convergence::check(&sides, unit::SERVICES.len())
     }
 
     /// Checks the running machines, and lets those of groups write.
@@ -159,11 +202,14 @@ impl Observer {
         let mut violation = None;
         for group in &mut self.groups {
             let instance = |(host, machine): &(HostId, RunningMachine)| {
-                let site = Site::PAIR.into_iter().find(|site| group.view(*site).machine == Some(machine.id))?;
+                let site = Site::PAIR.into_iter().find(|site| group.view(*site).machines.contains(&machine.id))?;
                 Some((site, *self.nodes.get(host)?))
             };
             let instances: Vec<_> = running.iter().filter_map(instance).collect();
             violation = violation.or(group.write(&instances));
+        }
+        if let Some(history) = self.unit.as_mut().filter(|_| !self.isolation.has_local_faults) {
+            violation = violation.or(history.check_machines(self.running.iter().copied(), self.now_us));
         }
         for (site, newest) in &self.newest {
             let is_running = newest.unlinked_machine.is_some_and(|machine| self.running.contains(&machine));
@@ -182,6 +228,7 @@ impl Observer {
     fn check_service(&self, site: Site) -> Option<String> {
         let service = self.state(Site::Ams).and_then(|state| state.service(&name(SHARED_TENANT), &name(SERVICE)));
         let machines = self.state(site).into_iter().flat_map(|state| state.machines.values());
+        let machines = machines.filter(|machine| self.unit.as_ref().is_none_or(|unit| !unit.has_machine(machine.id)));
         let running = machines.filter(|machine| machine.spec.service().is_some() && self.running.contains(&machine.id));
         let versions: Vec<_> = running.map(|machine| setup::version(&machine.spec)).collect();
         site_convergence::check_service(site.name(), &versions, service.and_then(|it| setup::version(&it.spec.machine)))

@@ -12,8 +12,10 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use smartnode_api::Backends;
 use smartnode_api_types::backend::{OperationState, OperationView, Result, Write};
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    InviteSite, LinkSite, PromoteStandby, PutSiteDeployment, PutStandby, SiteDeploymentKind, SiteGrant,
+    InviteSite, LOCAL_SITE, LinkSite, PromoteStandby, PromoteUnit, PutSiteDeployment, PutStandby, SiteDeploymentKind,
+    SiteGrant,
 };
 use smartnode_daemon::Node;
 use tokio::time::{sleep, timeout};
@@ -22,10 +24,12 @@ use super::observer::ReachedStep;
 use super::setup::{
     self, COLLIDING, DATABASE, GROUPS, GUEST_TENANT, PRIVATE_TENANT, SERVICE, SHARED_TENANT, UNLINKED_MACHINE, name,
 };
+use super::unit::{self, UnitRequest};
 use super::{Driver, Records, Site, SiteWorkload};
 use crate::actor::Boot;
 use crate::invariants::site_isolation::WRITE_TIME_MAX;
 use crate::scenario::{SiteStep, TransferStep};
+use crate::software::handles::send_to_api;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An operator waits this long for an operation, and then leaves it running.
@@ -36,6 +40,10 @@ const PAUSE_MS: Range<u64> = 500..5_000;
 /// Time until a revoked site is invited again.
 const REVOKED_US: Range<u64> = 2_000_000..10_000_000;
 const STANDBY_INTERVAL_MS: u64 = 2_000;
+/// The share of the requests that are for the unit, in a run that has one.
+const UNIT_CHANCE: f64 = 0.75;
+/// Timeout for each wait in a deployment of the unit.
+const DEPLOY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The information that the operators of all sites share.
 #[derive(Debug, Default)]
@@ -58,6 +66,7 @@ enum Request {
     Deploy(&'static str),
     Move { group: &'static str, to: Site },
     Force(&'static str),
+    Unit(UnitRequest),
 }
 
 /// The operators' client on one node.
@@ -126,7 +135,8 @@ impl<'a> Client<'a> {
             return Some(Request::Deploy(SERVICE));
         }
         let has_standby = observer.group(DATABASE).checkpoint(Site::Fra).is_some();
-        (!has_standby && observer.is_running(site, DATABASE)).then_some(Request::CreateStandby)
+        let standby = (!has_standby && observer.is_running(site, DATABASE)).then_some(Request::CreateStandby);
+        standby.or_else(|| observer.unit.as_ref().and_then(|_| unit::next_setup_request(state)).map(Request::Unit))
     }
 
     /// Sends a script's requests, or random ones until the faults stop.
@@ -166,10 +176,19 @@ impl<'a> Client<'a> {
 
     fn random_request(&self, rng: &mut StdRng, may_force: bool) -> Option<Request> {
         let Records { observer, faults, desk } = &mut *self.workload.records.lock();
+        if let Some(history) = observer.unit.as_ref().filter(|_| rng.random_bool(UNIT_CHANCE)) {
+            let request = history.random_request(self.site, rng, may_force)?;
+            match (request, rng.random_range(0..5)) {
+                (UnitRequest::MoveTo(_) | UnitRequest::Force, 0) => faults.arm_at_random(),
+                (UnitRequest::MoveTo(_), 1..3) => faults.arm_for_unit(),
+                _ => {}
+            }
+            return Some(Request::Unit(request));
+        }
         let (group, _) = GROUPS[usize::from(rng.random_bool(0.3))];
         let (site, view) = (self.site, observer.group(group).view(self.site));
         let is_owner = view.phase().is_none_or(Phase::is_owner);
-        view.machine?;
+        view.machines.first()?;
         observer.state(site)?.require_site(site.peer().name()).ok()?;
         Some(match (rng.random_range(0..10), site) {
             (0, Site::Ams) if observer.state(site)?.site_deployments().count() == 1 => Request::Deploy(COLLIDING),
@@ -197,6 +216,7 @@ impl<'a> Client<'a> {
             other => format!("{other:?}"),
         };
         self.boot.recorder.event(format_args!("operator requests {description}"));
+        let unit_request = if let Request::Unit(request) = &request { Some(*request) } else { None };
         let result = match self.execute(request).await {
             Ok(Some(operation)) => {
                 timeout(FOLLOW_TIMEOUT, self.follow(operation)).await.unwrap_or(Err("still running".into()))
@@ -205,6 +225,10 @@ impl<'a> Client<'a> {
             Err(failure) => Err(failure.refusal.message),
         };
         self.boot.recorder.event(format_args!("operator's {description}: {result:?}"));
+        if let (Some(UnitRequest::MoveTo(site)), Ok(())) = (unit_request, &result) {
+            let history = &mut self.workload.records.lock().observer.unit;
+            history.iter_mut().for_each(|history| _ = history.unfinished.take_if(|unfinished| *unfinished == site));
+        }
         result.is_ok()
     }
 
@@ -258,7 +282,10 @@ impl<'a> Client<'a> {
             Request::Move { group, to } => {
                 let operation = self.backends.site.move_to_site(write, (tenant, &name(group)), to.name(), None).await?;
                 let Records { observer, faults, .. } = &mut *self.workload.records.lock();
-                faults.reach(ReachedStep { group, source: to.peer(), step: TransferStep::Copying }, observer);
+                faults.reach(
+                    ReachedStep { group, source: to.peer(), step: TransferStep::Copying, is_unit: false },
+                    observer,
+                );
                 return Ok(Some(operation));
             }
             Request::Force(group) => {
@@ -266,8 +293,47 @@ impl<'a> Client<'a> {
                 let request = PromoteStandby { force: true, ..PromoteStandby::default() };
                 return sites.promote(write, (tenant, &name(group)), request).await.map(Some);
             }
+            Request::Unit(request) => return self.execute_for_unit(write, request).await,
         }
         Ok(None)
+    }
+
+    async fn execute_for_unit(&self, write: &Write, request: UnitRequest) -> Result<Option<OperationView>> {
+        let (sites, unit) = (self.node.sites(), unit::unit());
+        let promotion = match request {
+            UnitRequest::Up(version) => {
+                let (project, change) = ((&unit.tenant, unit::PROJECT), unit::project_version(version));
+                self.node.deployer().change_project(write, project, change, DEPLOY_TIMEOUT).await?;
+                if version > 0 {
+                    self.workload.records.lock().observer.count("unit-updated");
+                }
+                return Ok(None);
+            }
+            UnitRequest::Declare => {
+                let call = ops::SetProtection::at(SHARED_TENANT, &unit.to_string()).body(&unit::declaration());
+                return send_to_api(self.node, call).await.map(|_| None);
+            }
+            UnitRequest::MovePart(part) => {
+                let phase = self.workload.records.lock().observer.group(part).view(self.site).phase();
+                let site = if phase.is_some_and(Phase::is_owner) { self.site.peer().name() } else { LOCAL_SITE };
+                let request = PromoteStandby { site: Some(site.to_owned()), ..PromoteStandby::default() };
+                return sites.promote(write, (&unit.tenant, &name(part)), request).await.map(Some);
+            }
+            UnitRequest::MoveTo(site) => {
+                let observer = &mut self.workload.records.lock().observer;
+                if observer.unit.as_mut().and_then(|history| history.unfinished.replace(site)) == Some(site) {
+                    observer.count("unit-move-repeated");
+                }
+                PromoteUnit { failback: site == unit::HOME, ..PromoteUnit::default() }
+            }
+            UnitRequest::Force => {
+                let observer = &mut self.workload.records.lock().observer;
+                unit::PARTS.into_iter().for_each(|part| observer.request_force(part, self.site));
+                observer.unit.iter_mut().for_each(|history| history.owners.request_force(self.site));
+                PromoteUnit { force: true, ..PromoteUnit::default() }
+            }
+        };
+        sites.promote_unit(write, &unit, promotion).await.map(Some)
     }
 
     /// Writes to the site's own ledger for as long as all faults are between sites.
