@@ -262,8 +262,17 @@ pub(crate) async fn note_after_up(session: &mut Session, project: &str) {
         return;
     }
     let tenant = session.tenant().to_owned();
-    let call = session.client.call(ops::GetSurvival::at(&tenant, &format!("project/{project}")));
-    let Ok(Ok(unit)) = tokio::time::timeout(NOTE_TIMEOUT, call).await else { return };
+    let get = || ops::GetSurvival::at(&tenant, &format!("project/{project}"));
+    let fetch = async {
+        let unit = session.client.call(get()).await.ok()?;
+        if failover_gaps(&unit).all(|gap| gap.code != "quorum") {
+            return Some(unit);
+        }
+        // A node that has missed one ping counts as lost until it responds.
+        tokio::time::sleep(POLL_INTERVAL).await;
+        session.client.call(get()).await.ok()
+    };
+    let Ok(Some(unit)) = tokio::time::timeout(NOTE_TIMEOUT, fetch).await else { return };
     for line in failover_lines(failover_gaps(&unit).filter(|gap| !TRANSIENT_GAPS.contains(&gap.code.as_str()))) {
         session.info(&localize(&format!("note: {line}"), &tenant));
     }

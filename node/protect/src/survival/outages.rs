@@ -13,7 +13,7 @@ use smartnode_scheduler::{Obstacle, Outage};
 use super::facts::{UnitFacts, has_store};
 use super::findings::Finding;
 use super::recovery::{Data, after_loss};
-use super::remedies::{ADD_NODE, Remedies};
+use super::remedies::{ADD_NODE, Remedies, about_machine};
 
 /// A service, or a machine without one.
 struct Workload<'a> {
@@ -203,9 +203,9 @@ impl<'a> Exposure<'a> {
             let reason = "restarts on another node with a new disk, without the files outside its volumes";
             return without_disk(Finding::new(FailureImpact::Restart, subject, reason), machine);
         }
-        let reason = format!("machine {} waits for its disk, which has no copy", machine.name);
-        Remedies::new(self.facts, outage)
-            .restart_on_loss(Finding::new(FailureImpact::Lost, subject, reason), &machine.name)
+        let lost = Finding::new(FailureImpact::Lost, subject, "");
+        let lost = about_machine(lost, &machine.name, "waits for its disk, which has no copy");
+        Remedies::new(self.facts, outage).restart_on_loss(lost, &machine.name)
     }
 
     fn store_finding(&self, outage: &Outage) -> Option<Finding> {

@@ -10,7 +10,8 @@ use super::facts::UnitFacts;
 use super::findings::Findings;
 use super::outages::Exposure;
 use super::recovery::{deletion_findings, site_findings};
-use super::violations::violations;
+use super::remedies::Remedies;
+use super::violations::{copy_shortage, violations};
 use crate::outcomes::Outcome;
 
 /// The findings for the loss of each single node.
@@ -61,7 +62,7 @@ fn result_view(outcome: &Outcome) -> Option<ProtectionResult> {
 }
 
 /// `nodes` is the result of [`node_findings`]. Zones take the most time, so a caller can omit them.
-pub(super) fn predict(facts: &UnitFacts<'_>, nodes: Findings, with_zones: bool) -> Survival {
+pub(super) fn predict(facts: &UnitFacts<'_>, mut nodes: Findings, with_zones: bool) -> Survival {
     let (unit, records, node) = (facts.unit, &facts.records, nodes.cost());
     let mut survival = Survival {
         tenant: unit.tenant.to_string(),
@@ -79,6 +80,9 @@ pub(super) fn predict(facts: &UnitFacts<'_>, nodes: Findings, with_zones: bool) 
         let reason = standby_reason(facts);
         let cost = FailureCost { lost_writes_seconds: Some(0), reason, ..FailureCost::default() };
         return Survival { is_standby: true, node: cost.clone(), site: cost.clone(), deletion: cost, ..survival };
+    }
+    if let Some(shortage) = copy_shortage(facts).filter(|_| survival.node.impact.is_automatic()) {
+        nodes.add(None, vec![Remedies::new(facts, &facts.cluster.current_outage).add_copies(shortage)]);
     }
     nodes.append_gaps(FailureKind::Node, &mut survival.gaps);
     if with_zones && !facts.cluster.zone_outages.is_empty() {

@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 
 use fabric::model::{MachineRecord, Name, VOLUME_COPIES_MAX, VolumeMount, VolumeRecord};
 use raft_store::policies::units::UnitKind;
+use smartnode_api_types::types::FailureImpact;
 use smartnode_scheduler::{FailoverForecast, Obstacle, Outage};
 
 use super::facts::UnitFacts;
 use super::findings::Finding;
+use super::violations::Shortage;
 
 pub(super) const ADD_NODE: &str = "smartnode token create";
 const BUCKET_FLAGS: &str = "--to s3://BUCKET/PREFIX --key KEY_FILE";
@@ -23,6 +25,14 @@ pub(super) fn is_for_operators(command: &str) -> bool {
 fn quote(word: &str) -> String {
     let is_plain = word.chars().all(|it| it.is_ascii_alphanumeric() || "-_./:=".contains(it));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+/// Names the machine in the reason, unless it is the subject.
+pub(super) fn about_machine(finding: Finding, machine: &Name, state: &str) -> Finding {
+    match finding.subject == format!("machine {machine}") {
+        true => finding.because(state),
+        false => finding.because(format!("machine {machine} {state}")),
+    }
 }
 
 /// Adds reasons and commands to the findings of one unit and outage.
@@ -110,7 +120,7 @@ impl<'a> Remedies<'a> {
         match obstacle {
             Obstacle::Pinned(machine) => self.unpin(finding.clone(), &machine),
             Obstacle::WaitsForDisk(machine) => {
-                self.restart_on_loss(because(&format!("machine {machine} waits for its disk")), &machine)
+                self.restart_on_loss(about_machine(finding.clone(), &machine, "waits for its disk"), &machine)
             }
             Obstacle::HostDirectory(name) => of_volume(&name, Self::host_directory),
             Obstacle::NoCopy(name) => of_volume(&name, Self::missing_copy),
@@ -145,10 +155,7 @@ impl<'a> Remedies<'a> {
     }
 
     fn unpin(&self, finding: Finding, machine: &Name) -> Finding {
-        let finding = match finding.subject == format!("machine {machine}") {
-            true => finding.because("pinned to its node"),
-            false => finding.because(format!("machine {machine} is pinned to its node")),
-        };
+        let finding = about_machine(finding, machine, "is pinned to its node");
         match self.is_in_file(machine) {
             true => self.edit_file(finding, "pinned", "remove its node.hostname constraint"),
             false => finding.closed_by("pinned", self.reset(machine, "--node none", "node")),
@@ -204,14 +211,29 @@ impl<'a> Remedies<'a> {
         finding.closed_by("host-directory", commands.join(" && "))
     }
 
-    /// The tenant whose quota prevents another copy, and the quota that would allow it.
-    fn quota_shortage(&self, volume: &VolumeRecord) -> Option<(Name, u64)> {
+    /// The command for a quota that prevents another copy.
+    fn raise_quota(&self, volume: &VolumeRecord) -> Option<String> {
         let state = self.facts.state();
         let own = state.tenants.get(&volume.tenant);
         std::iter::successors(own, |tenant| state.tenants.get(tenant.parent.as_ref()?)).find_map(|tenant| {
             let needed = state.usage(&tenant.name).volume_bytes.saturating_add(volume.size_bytes);
-            (needed > tenant.quota.later.volume_bytes?).then(|| (tenant.name.clone(), needed))
+            let raise = || format!("smartnode tenant update {} --volumes {}MiB", tenant.name, needed.div_ceil(1 << 20));
+            (needed > tenant.quota.later.volume_bytes?).then(raise)
         })
+    }
+
+    /// For a volume that can fail over, but has fewer copies than its declaration.
+    pub(super) fn add_copies(&self, Shortage { volume, promised, text }: Shortage<'_>) -> Finding {
+        let (facts, is_requested) = (self.facts, volume.desired_copies as usize >= promised);
+        let finding = Finding::new(FailureImpact::Restart, facts.volume_subject(volume), text);
+        let nodes = facts.cluster.forecast.live_nodes().iter().filter(|node| !facts.state().is_witness(**node));
+        if nodes.take(promised + 1).count() <= promised {
+            return finding.noting("too few nodes are up").closed_by("no-node", ADD_NODE);
+        }
+        match self.raise_quota(volume).filter(|_| !is_requested) {
+            Some(raise) => finding.noting("the volume quota allows no more").closed_by("quota", raise),
+            None => finding.closed_by("copy-pending", self.wait()),
+        }
     }
 
     /// For a volume that has no copy on a remaining node.
@@ -235,8 +257,7 @@ impl<'a> Remedies<'a> {
         if volume.copies.len() < wanted as usize {
             return because("has no complete copy on a remaining node yet").closed_by("copy-pending", wait(wanted));
         }
-        if let Some((tenant, bytes)) = self.quota_shortage(volume) {
-            let raise = format!("smartnode tenant update {tenant} --volumes {}MiB", bytes.div_ceil(1 << 20));
+        if let Some(raise) = self.raise_quota(volume) {
             return because("has no copy on a remaining node, and the volume quota allows none")
                 .closed_by("quota", raise);
         }

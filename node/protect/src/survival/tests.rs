@@ -296,7 +296,7 @@ fn only_a_declaration_promises_copies_and_a_failover() {
     scene.volume = Scene::with_volume(&[N2]).volume;
     assert_eq!(scene.predict().violations, Vec::<String>::new());
     scene.machine.spec.pinned = Some(N1);
-    assert_eq!(scene.predict().violations, ["cannot fail over: machine m1: pinned to its node"]);
+    assert_eq!(scene.predict().violations, ["cannot fail over: machine m1: is pinned to its node"]);
 }
 
 #[test]

@@ -43,23 +43,35 @@ pub(super) fn violations(facts: &UnitFacts<'_>, node: &FailureCost) -> Vec<Viola
     all
 }
 
-/// The cluster's default is best effort, and the volumes' own alerts cover the counts that users stated.
+/// The copies that a rule promises. The cluster's default is best effort, and the volumes' own alerts cover the counts
+/// that users stated.
+fn promised_copies(facts: &UnitFacts<'_>, volume: &VolumeRecord) -> Option<usize> {
+    facts.state().protection_source(facts.unit).filter(|key| key.tenant.is_some())?;
+    facts.state().copy_goal(facts.unit, volume).filter(|it| it.is_promised).map(|it| it.copies as usize)
+}
+
+/// A volume with fewer copies than promised.
+pub(super) struct Shortage<'a> {
+    pub volume: &'a VolumeRecord,
+    pub promised: usize,
+    pub text: String,
+}
+
+pub(super) fn copy_shortage<'a>(facts: &UnitFacts<'a>) -> Option<Shortage<'a>> {
+    facts.data_volumes().into_iter().find_map(|volume| {
+        let holders = facts.state().nodes_with_good_copy(volume).into_iter();
+        let copies = holders.filter(|node| !facts.cluster.current_outage.has_lost(*node)).count().saturating_sub(1);
+        let promised = promised_copies(facts, volume).filter(|promised| copies < *promised)?;
+        Some(Shortage { volume, promised, text: format!("volume {} has {copies} of {promised} copies", volume.name) })
+    })
+}
+
 fn copy_violation(facts: &UnitFacts<'_>, node: &FailureCost) -> Option<Violation> {
-    let (state, unit) = (facts.state(), facts.unit);
-    state.protection_source(unit).filter(|key| key.tenant.is_some())?;
-    let promised =
-        |volume: &VolumeRecord| state.copy_goal(unit, volume).filter(|it| it.is_promised).map(|it| it.copies);
-    let (volumes, now) = (facts.data_volumes(), &facts.cluster.current_outage);
-    let shortage = volumes.iter().find_map(|volume| {
-        let holders = state.nodes_with_good_copy(volume).into_iter().filter(|node| !now.has_lost(*node));
-        let (copies, wanted) = (holders.count().saturating_sub(1), promised(volume)? as usize);
-        (copies < wanted).then(|| format!("volume {} has {copies} of {wanted} copies", volume.name))
-    });
-    if let Some(text) = shortage {
-        return Some(Violation::new(Rule::Copies, text));
+    if let Some(shortage) = copy_shortage(facts) {
+        return Some(Violation::new(Rule::Copies, shortage.text));
     }
-    let is_declared = state.declared_protection(unit).is_some_and(|it| it.value.copies > Some(0));
-    let expects_failover = is_declared || volumes.iter().any(|volume| promised(volume) > Some(0));
+    let is_declared = facts.state().declared_protection(facts.unit).is_some_and(|it| it.value.copies > Some(0));
+    let expects_failover = is_declared || facts.data_volumes().iter().any(|it| promised_copies(facts, it) > Some(0));
     (expects_failover && !node.impact.is_automatic())
         .then(|| Violation::new(Rule::Failover, format!("cannot fail over: {}", node.reason)))
 }
