@@ -339,6 +339,47 @@ fn volume_maintenance_commands_keep_their_encoding() {
 }
 
 #[test]
+fn protection_commands_require_level_6_and_keep_their_encoding() {
+    use crate::policies::protection::{self, DrillRule, NamedTarget, Protection, StandbyRule};
+    use crate::policies::sites::{site_command, unit_key};
+    use crate::policies::units::{Unit, UnitKind};
+    let unit = Unit::new(&name("sub"), UnitKind::Project, "shop");
+    let rules = Protection {
+        copies: Some(1),
+        backup: Some(name("nightly")),
+        standby: Some(StandbyRule { site: name("ams"), every_ms: 2, wait_for_peer: true }),
+        drill: Some(DrillRule { every_ms: 3, command: vec!["true".into()], service: Some("db".into()) }),
+        ..Protection::default()
+    };
+    let off = Protection { no_backup: true, no_standby: true, no_drill: true, ..Protection::default() };
+    let (location, tenants) = ("s3://a/b".to_owned(), vec![name("sub")]);
+    let target = NamedTarget { location, every_ms: 4, tenants, sealed: vec![5], is_paused: true, ..Default::default() };
+    let record = SiteUnit {
+        id: fabric::MoveId([6; 16]),
+        site: name("ams"),
+        is_home: true,
+        ownership: Ownership { generation: 7, phase: Phase::Released, attempt: 8 },
+        groups: vec![name("db")],
+        running: vec![name("web")],
+        confirmed_ms: 9,
+    };
+    let (tenant, volume) = (name("sub"), name("data"));
+    let commands = [
+        protection::set(&unit, Some(&rules)),
+        protection::set(&unit, None),
+        protection::set_default(None, Some(&off)),
+        protection::if_revision(protection::set(&unit, Some(&rules)), 9),
+        protection::set_target(&name("nightly"), Some(target)),
+        MaintenanceCommand::ManageCopies { tenant, name: volume, copies: 2, expected_revision: Some(3) }.into(),
+        site_command(&unit_key(&unit), SiteAction::set_unit(Some(record), 4)),
+        site_command(&unit_key(&unit), SiteAction::set_unit(None, 5)),
+    ];
+    assert!(commands.iter().all(|command| command.needs_level() == 6));
+    let digests = commands.map(|command| Digest::of(&encode_envelope(command)).short());
+    assert_eq!(digests.join(" "), "");
+}
+
+#[test]
 fn dns_challenge_commands_keep_their_encoding() {
     let zone = AcmeZone { zone: "acme.a.example".into(), nameserver: "ns.a.example".into(), port: 53 };
     let commands = [
