@@ -123,12 +123,12 @@ fn deployment_reports_changes_at_its_site_and_survives_a_wider_grant() {
     poll::holds_for("an unchanged site is deployed", std::time::Duration::from_secs(3), || {
         sites.get(FRA, DEPLOYMENT_PATH).is_some_and(|it| it["sites"][0]["state"] == "deployed")
     });
-    check_grant_ends_only_revoked_streams(&sites);
 
     sites.run(AMS, "service update web --remove-label origin-site --env VERSION=2 --wait").ok();
     sites.run_ok("service update web --sites local --label origin-site=ams --wait");
     sites.run(AMS, "service update web --sites local,fra --wait").ok();
     sites.wait_field(FRA, "/v1/tenants/default/services/web", "/spec/machine/env/VERSION", "2");
+    check_grant_ends_only_revoked_streams(&sites);
     sites.run(AMS, "site unlink fra --yes").expect(0, &["default/service/web"]);
 }
 
