@@ -45,7 +45,7 @@ pub(crate) enum StandbyCommand {
     },
     /// Move a promoted project, app, service or machine back
     ///
-    /// No write is lost. Works from either site. Repeat the command to resume it.
+    /// Without --force, no write is lost. Works from either site. Repeat the command to resume it.
     Failback {
         /// NAME or KIND/NAME [default: the compose project in this directory]
         #[arg(conflicts_with = "all")]
@@ -53,8 +53,11 @@ pub(crate) enum StandbyCommand {
         /// Move all promoted units and standbys back
         #[arg(long)]
         all: bool,
+        /// At the home site, start from the last sync because the other site is lost; later writes are lost
+        #[arg(short, long, conflicts_with = "all")]
+        force: bool,
         /// Keep syncing, for up to five minutes, until the expected downtime is below this limit
-        #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, conflicts_with = "force")]
         max_outage: Option<Duration>,
     },
 }
@@ -66,9 +69,9 @@ pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Resul
             let max_outage_ms = millis(max_outage);
             (unit, all, from_site, PromoteUnit { failback: false, force, ignore_capacity, max_outage_ms })
         }
-        StandbyCommand::Failback { unit, all, max_outage } => {
+        StandbyCommand::Failback { unit, all, force, max_outage } => {
             let max_outage_ms = millis(max_outage);
-            (unit, all, None, PromoteUnit { failback: true, max_outage_ms, ..PromoteUnit::default() })
+            (unit, all, None, PromoteUnit { failback: true, force, max_outage_ms, ..PromoteUnit::default() })
         }
     };
     let operation = match all {

@@ -1,6 +1,7 @@
 //! The leader's task for one unit: keeps its standby current, runs clients' jobs, and completes or undoes a transfer
 //! that was interrupted.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::definition::{Definition, is_deploying};
 use super::plan::{Step, command_for, is_split, next_step, standby_problem};
 use super::record::{SharedUnit, conflict, describe};
+use super::stores::unit_stores;
 use crate::grant::check_mutual;
 use crate::groups::record::is_unschedulable;
 use crate::handle::Sites;
@@ -186,6 +188,25 @@ impl Sites {
         result
     }
 
+    /// Keeps the stores of a complete standby current while a new version's image is being sent.
+    async fn mirror_meanwhile(&self, shared: &SharedUnit, rule: &StandbyRule) -> Infallible {
+        let is_complete = self.unit_sync_status(shared).await.synced_ms.is_some();
+        if !is_complete || self.read(|state| unit_stores(state, shared).is_empty()) {
+            return std::future::pending().await;
+        }
+        loop {
+            sleep(Duration::from_millis(rule.every_ms)).await;
+            let start = Instant::now();
+            if self.mirror_unit_stores(shared).await.is_ok() {
+                let report = SyncReport { age_ms: Some(start.elapsed().as_millis() as u64), problem: None };
+                self.record_unit_sync(shared, &report).await;
+                let problem = self.read(|state| Some(state.site_status(&shared.key)?.problem?.0.clone()));
+                // The transfer itself reports a failure of the link.
+                let _ = self.exchange_unit(shared, Some(SyncReport { problem, ..report })).await;
+            }
+        }
+    }
+
     async fn sync_unit(
         &self,
         (shared, rule): (&SharedUnit, &StandbyRule),
@@ -202,7 +223,11 @@ impl Sites {
         });
         if !is_current && !is_changing && !definition.is_empty() {
             (memory.sent, memory.checked) = (None, None);
-            let (refusal, at_standby) = self.send_definition((shared, rule), &definition).await?;
+            let (refusal, at_standby) = tokio::select! {
+                biased;
+                sent = self.send_definition((shared, rule), &definition) => sent?,
+                never = self.mirror_meanwhile(shared, rule) => match never {},
+            };
             memory.sent = Some(Sent { digest: definition.digest, at_standby, at: Instant::now(), refusal });
             let is_new = memory.earlier_images.as_ref().is_none_or(|(digest, _)| *digest != definition.digest);
             if is_new && shared.unit.kind == UnitKind::Project {
