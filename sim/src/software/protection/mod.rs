@@ -194,8 +194,11 @@ impl Protection {
             let is_settled = now_us >= drains.running().end_us(boot.calm_us).max(boot.calm_us + SETTLED_AFTER_US);
             let is_waiting = matches!(self.records.lock().ending, Ending::AwaitingAlerts);
             if is_waiting && is_settled && !ages.has(Shortage::Unreported) && !ages.has(Shortage::CountTooLow) {
-                let has_alert = ages.has(Shortage::Reported);
-                self.roster.record_coverage(if has_alert { "protection-broken" } else { "protection-holds" });
+                if ages.has(Shortage::Reported) {
+                    self.roster.record_coverage("protection-broken");
+                } else if ledger.read(State::has_protection) {
+                    self.roster.record_coverage("protection-holds");
+                }
                 self.lose_node(boot, node).await;
             }
         }
