@@ -174,8 +174,10 @@ fn site_gap(facts: &UnitFacts<'_>, data: Option<Data<'_>>, finding: Finding) -> 
     };
     match data {
         _ if has_backup => remedies.move_backups(finding),
-        Some(data) => remedies.back_up(finding.because(format!("{} has no backup or standby", data.describe()))),
-        None => remedies.back_up(finding),
+        Some(data) => {
+            remedies.back_up_off_site(finding.because(format!("{} has no backup or standby", data.describe())))
+        }
+        None => remedies.back_up_off_site(finding),
     }
 }
 

@@ -290,7 +290,7 @@ impl<'a> Remedies<'a> {
         let usable =
             state.named_targets().into_iter().filter(|(_, it)| state.may_use_target(&self.facts.unit.tenant, it));
         let ranked = usable.map(|(name, target)| (name, directories.hosts(&target.location, None).is_empty()));
-        ranked.min_by_key(|(_, is_external)| !is_external)
+        ranked.min_by_key(|(name, is_external)| (!is_external, self.facts.protection.backup.as_ref() != Some(name)))
     }
 
     fn use_target(&self, finding: Finding, code: &'static str, target: &Name) -> Finding {
@@ -319,6 +319,16 @@ impl<'a> Remedies<'a> {
                 Some((target, _)) => self.use_target(finding, "no-backup", &target),
                 None => self.create_target(finding, "no-backup"),
             },
+        }
+    }
+
+    /// Like [`Remedies::back_up`], with a target that survives the site.
+    pub(super) fn back_up_off_site(&self, finding: Finding) -> Finding {
+        match self.best_target() {
+            Some((_, false)) => {
+                self.create_target(finding.noting("no backup target is outside the cluster"), "local-backup")
+            }
+            _ => self.back_up(finding),
         }
     }
 
