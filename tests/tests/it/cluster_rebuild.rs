@@ -164,6 +164,7 @@ fn a_named_target_alone_rebuilds_the_cluster() {
     let mut site = Site { cluster: Cluster::with_first_node(2, "named") };
     site.cluster.pack_image(0);
     site.cluster.create_machine(0, "db", &["-v", "data:/data", "-v", "wal:/wal"], IDLE);
+    site.run("service create log --image base -v log:/log -e V=1 --wait -- /bin/sleep 9999").ok();
     site.write("saved");
     let address = (site.cluster.lab.host(0).address, 9000);
     let listener = site.cluster.in_network(Some(0), || TcpListener::bind(address).unwrap());
@@ -176,14 +177,16 @@ fn a_named_target_alone_rebuilds_the_cluster() {
         site.run("backup --schedule -o json").ok().json()["last_ms"].is_u64()
     });
 
-    // The cluster backup has neither the app nor the declarations.
+    // The cluster backup lacks the app, the service's update and the declarations.
     fs::write(site.cluster.path("app.js"), APP).unwrap();
     site.run("app deploy @app.js --name shop --port 8282").ok();
     site.run("app kv put shop order apples").ok();
-    site.run("protect set db --backup nightly").ok();
-    site.run("protect set shop --backup nightly").ok();
-    poll::until_true("both units have a backup", || {
-        site.run("protect backups -o name").ok().stdout.lines().count() == 2
+    site.run("service update log --env V=2 --wait").ok();
+    for unit in ["db", "shop", "log"] {
+        site.run(&format!("protect set {unit} --backup nightly")).ok();
+    }
+    poll::until_true("all units have a backup", || {
+        site.run("protect backups -o name").ok().stdout.lines().count() == 3
     });
     site.lose_all_hosts();
 
@@ -197,6 +200,7 @@ fn a_named_target_alone_rebuilds_the_cluster() {
         "{output:?}"
     );
     assert_eq!(site.shell("db", "cat /data/word /wal/word"), "saved\nsaved\n");
+    assert_eq!(site.run("service inspect log -o json").ok().json()["spec"]["machine"]["env"]["V"], "2");
     assert_eq!(site.run("app kv get shop order").ok().stdout.trim(), "apples");
     site.run_with(&bucket, &rebuild).expect(5, &["already belongs to a cluster"]);
 }

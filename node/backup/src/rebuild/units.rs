@@ -133,6 +133,13 @@ impl Plan {
         if restore.has_standby && standbys == Standbys::Prefer {
             return;
         }
+        if let Some(volume) = members.volumes.iter().find(|volume| state.units_of_volume(volume).len() > 1) {
+            let (name, volume) = (&restore.unit, &volume.name);
+            return self.warnings.push(format!(
+                "{name} gets its definition from the cluster backup, because it shares volume {volume}; for the \
+                 unit's newer backup, stop the volume's other users and run: {command}"
+            ));
+        }
         let planned =
             |part: &VolumeRestore| self.volumes.iter().find(|it| it.volume == part.volume).map(|it| it.stored);
         // A newer part belongs to a unit backup that never finished.

@@ -133,10 +133,18 @@ async fn rebuild(global: &Global, request: Request, daemon: Daemon) -> Result<()
         checkpoint.save(&options.data_dir)?;
     }
     let (key, data_dir) = (place.access.read_key_text()?, options.data_dir.as_path());
-    let mut data =
-        DataRestore { plan: &plan, catalog: &catalog, key, is_resumed, checkpoint: &mut checkpoint, data_dir };
+    let accepts_losses = checkpoint.has_reported && flags.partial;
+    let mut data = DataRestore {
+        plan: &plan,
+        catalog: &catalog,
+        key,
+        is_resumed,
+        accepts_losses,
+        checkpoint: &mut checkpoint,
+        data_dir,
+    };
     let mut missing = data.run(&mut session, &mut report).await?;
-    gaps::report(&mut session, &plan, checkpoint.has_reported && flags.partial, &mut missing, &mut report).await;
+    gaps::report(&mut session, &plan, accepts_losses, &mut missing, &mut report).await;
     machines::wait(&mut session, &plan, &missing, &mut report).await?;
     if flags.resume {
         steps::resume(&mut session, &plan, &mut report).await;

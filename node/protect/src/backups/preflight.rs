@@ -304,6 +304,19 @@ impl Rehearsal {
                 commands.push(Command::CreateMachine { id, tenant, name: new.name, spec, desired: new.desired });
             }
         }
-        commands.into_iter().try_for_each(|command| self.apply(command))
+        // The restore stops the machines and gives the volumes a node first, which this copy of the ledger does not show.
+        let is_placed = |name: &str| {
+            let volume = name.parse::<Name>().ok().and_then(|name| self.state.volume_by_name(tenant, &name));
+            volume.is_none_or(|it| !self.state.is_lost(it) && it.primary.is_none_or(|primary| primary.settled))
+        };
+        let has_all_volumes = definition.volumes.iter().all(|volume| is_placed(&volume.settings.name));
+        for command in commands {
+            let is_update = matches!(&command, Command::Service { command, .. } if matches!(**command, ServiceCommand::Change { .. }));
+            match self.apply(command) {
+                Err(failure) if is_update && !has_all_volumes && failure.refusal.code == codes::NO_NODE => {}
+                applied => applied?,
+            }
+        }
+        Ok(())
     }
 }

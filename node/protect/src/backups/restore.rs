@@ -45,8 +45,7 @@ pub(super) struct RestorePlan {
 }
 
 impl RestorePlan {
-    fn unchanged(backup: OpenBackup, definition: Definition) -> Self {
-        let notes = vec![format!("{} already has data; left unchanged", definition.unit)];
+    fn unchanged(backup: OpenBackup, definition: Definition, notes: Vec<String>) -> Self {
         let journal = Journal { stage: Stage::Done, ..Journal::default() };
         RestorePlan {
             backup,
@@ -148,8 +147,14 @@ impl Protect {
         let mut notes = describe(&state, &backup, &definition, self.cluster.ledger().now_ms());
         if request.keep_data && interrupted.is_none() {
             let is_restored = |it: Journal| matches!(it.stage, Stage::Installed | Stage::Done);
-            if self.journal(&definition.unit).is_some_and(is_restored) || has_all_data(&state, &backup, &definition)? {
-                return Ok(RestorePlan::unchanged(backup, definition));
+            if self.journal(&definition.unit).is_some_and(is_restored) {
+                notes.truncate(1);
+                notes.push(format!("{} is already restored", definition.unit));
+                return Ok(RestorePlan::unchanged(backup, definition, notes));
+            }
+            if has_all_data(&state, &backup, &definition)? {
+                let notes = vec![format!("{} already has data; left unchanged", definition.unit)];
+                return Ok(RestorePlan::unchanged(backup, definition, notes));
             }
         }
         check_names(&state, &definition, existing)?;

@@ -22,31 +22,36 @@ pub(super) struct DataRestore<'a> {
     pub key: String,
     /// The cluster may then have data that is newer than any backup.
     pub is_resumed: bool,
+    pub accepts_losses: bool,
     pub checkpoint: &'a mut Checkpoint,
     pub data_dir: &'a Path,
 }
 
 impl DataRestore<'_> {
-    /// A unit's volumes are imported only if the unit's restore has not filled them.
+    /// If a unit's restore fails, its volumes stay lost, so that its older specs do not start on their newer data.
     pub(super) async fn run(&mut self, session: &mut Session, report: &mut Report) -> Result<Missing> {
         let (plan, mut missing) = (self.plan, Missing::default());
         await_earlier_operations(session).await?;
         steps::pull_images(session, plan, &mut missing, report).await;
         let (late, early): (Vec<&UnitRestore>, Vec<&UnitRestore>) = plan.units.iter().partition(|it| it.has_standby);
         let in_units: BTreeSet<&Resource> = early.iter().flat_map(|unit| &unit.volumes).map(|it| &it.volume).collect();
-        let (mut deferred, others): (Vec<&VolumeRestore>, Vec<&VolumeRestore>) =
-            plan.volumes.iter().partition(|it| in_units.contains(&it.volume));
+        let others: Vec<&VolumeRestore> = plan.volumes.iter().filter(|it| !in_units.contains(&it.volume)).collect();
         let filled = steps::restore_volumes(session, &others, self.catalog, &mut missing, report).await;
         for unit in early {
-            if self.restore_unit(session, unit, self.is_resumed, report).await? {
-                for part in &unit.volumes {
-                    let made_ms = self.catalog.stored[part.stored].backup.made_ms;
-                    report.add_volume(&part.volume, Outcome::Done, Some(made_ms), "restored");
-                    deferred.retain(|it| it.volume != part.volume);
+            let is_restored = self.restore_unit(session, unit, self.is_resumed, report).await?;
+            for VolumeRestore { volume, stored } in &unit.volumes {
+                if is_restored {
+                    report.add_volume(
+                        volume,
+                        Outcome::Done,
+                        Some(self.catalog.stored[*stored].backup.made_ms),
+                        "restored",
+                    );
+                } else if !steps::get_volume(session, volume).await.is_ok_and(|it| !it.lost) {
+                    missing.volumes.insert(volume.clone());
                 }
             }
         }
-        steps::restore_volumes(session, &deferred, self.catalog, &mut missing, report).await;
         for takeover in &plan.takeovers {
             report.add_result("standby", &takeover.subject, take_over(session, takeover).await);
         }
@@ -81,11 +86,21 @@ impl DataRestore<'_> {
                 return self.checkpoint.save(self.data_dir).map(|()| true);
             }
             Ok(false) => {
-                report.add("unit", unit, Outcome::Done, format!("{}; to replace it: {command}", steps::HAS_DATA))
+                let outcome = if self.accepts_losses { Outcome::Accepted } else { Outcome::Missing };
+                let detail = format!(
+                    "its volumes have data, but its specs may be older; keep both with --partial, or replace both: {command}"
+                );
+                report.add("unit", unit, outcome, detail);
             }
             Err(error) if error.exit == Exit::Interrupted => return Err(error),
             Err(error) => {
-                report.add("unit", unit, Outcome::Missing, format!("{}; fix that, then run: {command}", error.cause))
+                let hint = match error.exit {
+                    Exit::NotFound => {
+                        "; if the repository has moved, point its target there with smartnode protect target set"
+                    }
+                    _ => "",
+                };
+                report.add("unit", unit, Outcome::Missing, format!("{}{hint}", error.cause));
             }
         }
         Ok(false)
