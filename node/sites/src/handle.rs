@@ -23,6 +23,7 @@ use smartnode_volumes::VolumeManager;
 use crate::gates::Gates;
 use crate::jobs::Mailboxes;
 use crate::link_table::LinkTable;
+use crate::remote::ImageLocks;
 use crate::units::cold_start::ClearedStarts;
 
 /// A problem's numbers are rewritten at most this often, since each change is a ledger write.
@@ -49,6 +50,7 @@ pub struct Sites {
     pub(crate) links: LinkTable,
     pub(crate) mailboxes: Mailboxes,
     pub(crate) gates: Gates,
+    pub(crate) image_locks: ImageLocks,
     pub(crate) cleared_starts: Mutex<ClearedStarts>,
     /// When this node last wrote each status, for recent writes only.
     status_written_ms: Mutex<BTreeMap<PolicyKey, u64>>,
@@ -72,6 +74,7 @@ impl Sites {
             links: LinkTable::default(),
             mailboxes: Mailboxes::default(),
             gates: Gates::default(),
+            image_locks: ImageLocks::default(),
             cleared_starts: Mutex::default(),
             status_written_ms: Mutex::default(),
             api: OnceLock::new(),

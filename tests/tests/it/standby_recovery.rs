@@ -95,7 +95,7 @@ fn standby_follows_its_volumes_and_clones_its_checkpoints() {
     wait_eq("migrated", || read(&sites, AMS, "db-1", "/data/word"));
     wait_eq("added", || read(&sites, AMS, "web-2", "/new/word"));
 
-    sites.run(AMS, "standby checkpoints db").expect(0, &[&oldest]);
+    assert!(sites.run(AMS, "standby checkpoints db").ok().stdout.contains(&oldest));
     sites.run(AMS, "standby clone db").expect(5, &["--site fra"]);
     sites.run(AMS, &format!("standby clone db --checkpoint {oldest} --volume data=before")).ok();
     sites.run(AMS, &idle(&format!("machine create late --image {IMAGE} -v before:/before"))).ok();
@@ -173,7 +173,7 @@ fn check_promotion_without_a_new_volume(sites: &TwoSites) {
     sites.run(AMS, "standby promote store-db --force --yes --wait").expect(0, &["lacks volume large"]);
     wait_eq("last", || sites.exec(AMS, "store-web-1", &["/usr/bin/perl", "-e", CLIENT, "db"]).stdout);
     wait_status(sites, AMS, HEALTH_PATH, "200");
-    sites.run(AMS, "volume retained list").expect(0, &["before a promotion"]);
+    assert!(sites.run(AMS, "volume retained list").ok().stdout.contains("before a promotion"));
 }
 
 #[test]
