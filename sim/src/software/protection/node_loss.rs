@@ -32,17 +32,18 @@ fn machines_of<'a>(state: &'a State, survival: &Survival) -> Vec<&'a MachineReco
 }
 
 impl NodeLoss {
-    /// Picks the node that has the most volumes of units that would restart. `None` if no unit would.
+    /// Picks the node that has the most machines and volumes of units that would restart. `None` if no unit would.
     pub(super) fn plan(state: &State, units: &[Survival], hosts: &[(HostId, NodeId)], now_us: u64) -> Option<Self> {
-        let surviving = units.iter().filter(|unit| unit.node.impact <= FailureImpact::Restart);
-        let machines: Vec<&MachineRecord> = surviving.flat_map(|unit| machines_of(state, unit)).collect();
-        let volume_count = |node: NodeId| {
-            let local = machines.iter().filter(|it| it.placement.is_some_and(|placement| placement.node == node));
-            local.map(|machine| machine.spec.options.volumes.len()).sum::<usize>()
+        let machines_with = |impact: FailureImpact| -> Vec<&MachineRecord> {
+            units.iter().filter(|unit| unit.node.impact == impact).flat_map(|unit| machines_of(state, unit)).collect()
         };
-        let losses = hosts.iter().map(|(host, node)| (*host, *node, Awaited::new(state, &machines, *node)));
-        let (host, _, awaited) =
-            losses.filter(|(.., awaited)| !awaited.is_empty()).max_by_key(|(_, node, _)| volume_count(*node))?;
+        let restarting = machines_with(FailureImpact::Restart);
+        let weight = |node: NodeId| {
+            let local = restarting.iter().filter(|it| it.placement.is_some_and(|placement| placement.node == node));
+            local.map(|machine| 1 + machine.spec.options.volumes.len()).sum::<usize>()
+        };
+        let (host, node) = *hosts.iter().filter(|(_, node)| weight(*node) > 0).max_by_key(|(_, node)| weight(*node))?;
+        let awaited = Awaited::new(state, &[restarting, machines_with(FailureImpact::NoDowntime)].concat(), node);
         let crash = Some(Action::Crash(host, WriteLoss::DropAll, DOWN_US));
         Some(NodeLoss { host, since_us: now_us, crash, awaited })
     }
