@@ -43,6 +43,12 @@ fn standby_reason(facts: &UnitFacts<'_>) -> String {
     let Some(site) = whole.map(|it| &it.site).or(parts.first().map(|it| &it.site)) else {
         return "this site has the standby".to_owned();
     };
+    if whole.is_some_and(|it| it.role == "unconfirmed") {
+        let command = facts.command(&format!("protect promote {} --force", facts.unit));
+        return format!(
+            "unconfirmed: stopped until {site} confirms that this site is still the primary; if {site} is lost: {command}"
+        );
+    }
     let oldest_part_ms = || parts.iter().try_fold(0, |oldest: u64, part| Some(oldest.max(part.age_ms?)));
     let age = whole.map_or_else(oldest_part_ms, |it| it.age_ms).map(Duration::from_millis);
     let age = age.map_or("not complete yet".to_owned(), |age| format!("{} old", human::duration(age)));

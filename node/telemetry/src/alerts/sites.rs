@@ -18,7 +18,7 @@ pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     let links = state.stored_site_links().filter_map(|link| link_alert(state, link, now_ms));
     let groups = state.site_groups().filter_map(|group| group_alert(state, group));
     let backups = state.site_groups().flat_map(|group| stopped_backup_alerts(state, group));
-    let units = state.site_units().filter_map(|unit| split_alert(state, &unit));
+    let units = state.site_units().filter_map(|unit| unit_alert(state, &unit));
     links
         .chain(groups)
         .chain(backups)
@@ -27,9 +27,11 @@ pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
         .collect()
 }
 
-/// A unit whose parts are at different sites serves at neither.
-fn split_alert(state: &State, unit: &Unit) -> Option<Alert> {
-    let record = state.site_unit(unit).filter(|record| record.watermark == GroupAlert::PromoteHere as u64)?;
+/// A split unit serves at neither site, and an unconfirmed one may not.
+fn unit_alert(state: &State, unit: &Unit) -> Option<Alert> {
+    let record = state.site_unit(unit).filter(|record| {
+        record.watermark == GroupAlert::PromoteHere as u64 || record.value.ownership.phase == Phase::Unconfirmed
+    })?;
     let (reason, since_ms) = record.problem.cloned()?;
     let command = format!("protect status {unit}");
     Some(record_alert(record.key, format!("standby {unit}"), "no-primary", reason, Some(since_ms), &command))
