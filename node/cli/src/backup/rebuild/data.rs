@@ -52,14 +52,32 @@ impl DataRestore<'_> {
                 }
             }
         }
+        let keeps_data = |unit: &UnitRestore| {
+            let is_fresh = !unit.volumes.is_empty() && unit.volumes.iter().all(|part| filled.contains(&part.volume));
+            self.is_resumed && !is_fresh
+        };
+        let late: Vec<(&UnitRestore, bool)> = late.into_iter().map(|unit| (unit, keeps_data(unit))).collect();
+        for (unit, _) in late.iter().filter(|(_, keep_data)| !keep_data) {
+            self.stop_workloads(session, unit).await;
+        }
         for takeover in &plan.takeovers {
             report.add_result("standby", &takeover.subject, take_over(session, takeover).await);
         }
-        for unit in late {
-            let is_fresh = !unit.volumes.is_empty() && unit.volumes.iter().all(|part| filled.contains(&part.volume));
-            self.restore_unit(session, unit, self.is_resumed && !is_fresh, report).await?;
+        for (unit, keep_data) in late {
+            self.restore_unit(session, unit, keep_data, report).await?;
         }
         Ok(missing)
+    }
+
+    /// Keeps the unit's older specs from running after its takeover. Its restore starts it again.
+    async fn stop_workloads(&self, session: &mut Session, restore: &UnitRestore) {
+        let (tenant, record) = (&restore.unit.tenant, self.catalog.stored[restore.stored].backup.unit.as_deref());
+        for name in record.map_or(&[][..], |record| &record.workloads) {
+            // The cluster backup may lack the workload.
+            if session.client.call_only(ops::StopService::at(tenant, name)).await.is_err() {
+                _ = session.client.call_only(ops::StopMachine::at(tenant, name)).await;
+            }
+        }
     }
 
     /// Returns whether this run has restored the unit.
