@@ -96,6 +96,11 @@ impl Protect {
         self.journal(unit).is_some_and(|journal| journal.is_partial())
     }
 
+    /// Whether a restore has changed the unit in part, and no node continues it.
+    pub(crate) async fn has_interrupted_restore(&self, unit: &Unit) -> bool {
+        self.is_half_restored(unit) && self.check_no_restore(unit).await.is_ok()
+    }
+
     /// Fails if any node is restoring the unit.
     pub(super) async fn check_no_restore(&self, unit: &Unit) -> Result<()> {
         let Some(id) = self.journal(unit).and_then(|journal| journal.operation) else { return Ok(()) };

@@ -93,6 +93,7 @@ impl ClusterFacts {
 #[derive(Debug, Clone, Default)]
 pub(super) struct UnitRecords {
     pub backup: Outcome,
+    pub has_interrupted_restore: bool,
     pub backup_drill: Outcome,
     pub standby_drill: Outcome,
     pub standby: Option<UnitStandby>,

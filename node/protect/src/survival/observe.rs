@@ -66,7 +66,8 @@ impl<'a> Observer<'a> {
     {
         tokio::task::yield_now().await;
         let (protect, protection) = (self.protect, self.cluster.state().effective_protection(unit));
-        let mut records = UnitRecords::default();
+        let has_interrupted_restore = protect.has_interrupted_restore(unit).await;
+        let mut records = UnitRecords { has_interrupted_restore, ..UnitRecords::default() };
         if self.reads_all_outcomes || protection.backup.is_some() {
             records.backup = protect.outcome(unit, Activity::Backup).await;
             records.backup_drill = protect.outcome(unit, Activity::BackupDrill).await;

@@ -36,6 +36,10 @@ impl Violation {
 pub(super) fn violations(facts: &UnitFacts<'_>, node: &FailureCost) -> Vec<Violation> {
     // An alert shows only the first, and the standby's problem may be an outage.
     let mut all = Vec::from_iter(standby_violation(facts));
+    if facts.records.has_interrupted_restore {
+        let text = "a restore was interrupted, and backups are paused; repeat that `protect restore` command";
+        all.insert(0, Violation { grace_ms: 0, ..Violation::new(Rule::Backup, text.to_owned()) });
+    }
     if !facts.is_standby() && !facts.members.is_empty() {
         all.extend(copy_violation(facts, node));
         all.extend(facts.protection.backup.as_ref().and_then(|target| backup_violation(facts, target)));
