@@ -142,7 +142,19 @@ impl Installer<'_> {
         }
         for name in &machines {
             self.send(ops::StopMachine::at(tenant, name)).await?;
+        }
+        // A machine on a removed node never reports that it has stopped, and cannot write to the restored volumes.
+        let (lost, reachable): (Vec<_>, Vec<_>) = self.protect.read(|state| {
+            let is_lost =
+                |it: &model::MachineRecord| it.placement.is_some_and(|at| !state.nodes.contains_key(&at.node));
+            let own = state.unit_members(unit).machines.into_iter().filter(|it| it.desired != model::Desired::Running);
+            own.map(|it| (it.name.to_string(), is_lost(it))).partition(|(_, is_lost)| *is_lost)
+        });
+        for (name, _) in &reachable {
             self.wait_stopped(ops::GetMachine::at(tenant, name).wait("stopped")).await?;
+        }
+        if !lost.is_empty() {
+            return Ok(());
         }
         for name in &stopped {
             self.wait_stopped(ops::GetService::at(tenant, name).wait("stopped")).await?;

@@ -10,6 +10,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::Catalog;
 use super::checkpoint::Checkpoint;
+use super::machines::keep_abandoning;
 use super::report::{Outcome, Report};
 use super::steps::{self, Missing};
 use crate::lists::list_all;
@@ -97,7 +98,14 @@ impl DataRestore<'_> {
         let request =
             RestoreUnit { key: self.key.clone(), backup: Some(backup.id.clone()), keep_data, ..RestoreUnit::default() };
         let command = restore.command(&backup.id);
-        match run_restore(session, unit, &request).await {
+        let (client, mut abandoned) = (session.client.duplicate(), Vec::new());
+        let result = tokio::select! {
+            biased;
+            result = run_restore(session, unit, &request) => result,
+            never = keep_abandoning(client, &self.plan.lost_disks, &mut abandoned) => match never {},
+        };
+        abandoned.iter().for_each(|machine| report.add("disk", machine, Outcome::Done, "abandoned"));
+        match result {
             Ok(true) => {
                 report.add_dated("unit", unit, Outcome::Done, Some(backup.made_ms), "restored");
                 self.checkpoint.restored_units.insert(unit.to_string());

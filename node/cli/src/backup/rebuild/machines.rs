@@ -1,7 +1,9 @@
 //! Waits for the node and the machines of a rebuilt cluster.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use smartnode_api_types::client::Client;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Desired, Machine, MachineState};
 use smartnode_backup::rebuild::{LostDisk, Plan, Resource};
@@ -76,6 +78,27 @@ async fn abandon_disks(session: &mut Session, disks: &mut Vec<LostDisk>, machine
         let Some(position) = disk.and_then(|disk| disks.iter().position(|lost| *lost == disk)) else { continue };
         if session.client.call_only(ops::AbandonDisk::at(&machine.tenant, &machine.name)).await.is_ok() {
             report.add("disk", &disks.remove(position).machine, Outcome::Done, "abandoned");
+        }
+    }
+}
+
+/// Abandons lost disks while a unit's restore waits for its machines. Never returns.
+pub(super) async fn keep_abandoning(
+    mut client: Client,
+    disks: &[LostDisk],
+    abandoned: &mut Vec<Resource>,
+) -> Infallible {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        for LostDisk { machine, epoch } in disks {
+            let found = client.call(ops::GetMachine::at(&machine.tenant, &machine.name)).await;
+            let is_lost = found.is_ok_and(|it| it.item.placement.is_some_and(|placement| placement.epoch == *epoch));
+            if is_lost
+                && !abandoned.contains(machine)
+                && client.call_only(ops::AbandonDisk::at(&machine.tenant, &machine.name)).await.is_ok()
+            {
+                abandoned.push(machine.clone());
+            }
         }
     }
 }
