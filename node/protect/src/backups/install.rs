@@ -150,7 +150,10 @@ impl Installer<'_> {
             let own = state.unit_members(unit).machines.into_iter().filter(|it| it.desired != model::Desired::Running);
             own.map(|it| (it.name.to_string(), is_lost(it))).partition(|(_, is_lost)| *is_lost)
         });
-        for (name, _) in &reachable {
+        // Without a lost machine, the wait for each service covers its machines.
+        let mut awaited: Vec<String> = reachable.into_iter().map(|(name, _)| name).collect();
+        awaited.retain(|name| !lost.is_empty() || machines.contains(name));
+        for name in &awaited {
             self.wait_stopped(ops::GetMachine::at(tenant, name).wait("stopped")).await?;
         }
         if !lost.is_empty() {
