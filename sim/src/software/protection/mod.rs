@@ -44,7 +44,7 @@ use crate::volumes::VolumeStore;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two requests in the cluster.
-const PAUSE_MS: Range<u64> = 1_000..4_000;
+const PAUSE_MS: Range<u64> = 300..2_000;
 const COPIES: [u32; 6] = [0, 1, 1, 2, 2, 3];
 const UNSET_CHANCE: f64 = 0.2;
 /// A node is lost only after the usual fault-free phase.

@@ -34,9 +34,12 @@ use crate::software::handles::send_to_api;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An operator waits this long for an operation, and then leaves it running.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(8);
+/// Shorter, so that requests for the unit also overlap with its unfinished operations.
+const UNIT_FOLLOW_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCAL_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two requests at a site.
 const PAUSE_MS: Range<u64> = 500..5_000;
+const UNIT_PAUSE_MS: Range<u64> = 200..2_500;
 /// Time until a revoked site is invited again.
 const REVOKED_US: Range<u64> = 2_000_000..10_000_000;
 const STANDBY_INTERVAL_MS: u64 = 2_000;
@@ -147,8 +150,9 @@ impl<'a> Client<'a> {
         let mut rng = StdRng::seed_from_u64(self.boot.seed.rotate_left(23));
         let site_size = self.site.hosts(self.workload.host_count).len() as u64;
         loop {
-            let request = if let Driver::Random { seed, .. } = self.workload.driver {
-                sleep(Duration::from_millis(rng.random_range(PAUSE_MS) * site_size)).await;
+            let request = if let Driver::Random { seed, has_unit, .. } = self.workload.driver {
+                let pause_ms = if has_unit { UNIT_PAUSE_MS } else { PAUSE_MS };
+                sleep(Duration::from_millis(rng.random_range(pause_ms) * site_size)).await;
                 if self.is_calm() || !self.workload.budget.try_spend() {
                     return;
                 }
@@ -219,7 +223,8 @@ impl<'a> Client<'a> {
         let unit_request = if let Request::Unit(request) = &request { Some(*request) } else { None };
         let result = match self.execute(request).await {
             Ok(Some(operation)) => {
-                timeout(FOLLOW_TIMEOUT, self.follow(operation)).await.unwrap_or(Err("still running".into()))
+                let limit = if unit_request.is_some() { UNIT_FOLLOW_TIMEOUT } else { FOLLOW_TIMEOUT };
+                timeout(limit, self.follow(operation)).await.unwrap_or(Err("still running".into()))
             }
             Ok(None) => Ok(()),
             Err(failure) => Err(failure.refusal.message),
