@@ -1,5 +1,5 @@
 //! A standby follows changes of its primary, keeps earlier checkpoints, and survives the return of a damaged site.
-#![expect(clippy::disallowed_methods, reason = "writes a compose file")]
+#![expect(clippy::disallowed_methods, reason = "writes compose files and times a sync")]
 
 use std::fs;
 
@@ -160,13 +160,27 @@ fn check_promotion_without_a_new_volume(sites: &TwoSites) {
     }
     sites.run_ok("service update store-db --volume taken:/taken --wait");
     assert!(wait_alert(sites, FRA, "standby-outdated").to_string().contains("volume taken is not synced"));
-    write_word(sites, FRA, "store-db-1", "/data/word", "last");
     sites.run(FRA, "standby create store-db --site ams --wait").expect_failure("volume taken is not synced");
 
     sites.run_ok(&idle(&format!("machine create filler --image {IMAGE} --volume large:/large")));
     sites.exec(FRA, "filler", &words("/bin/dd if=/dev/urandom of=/large/blob bs=1M count=16 conv=fsync")).ok();
     sites.run_ok("machine delete filler --yes --wait");
     sites.run_ok("site update ams --bandwidth 1Mbit");
+
+    // The data keeps syncing while the image takes minutes.
+    sites.run_ok("image from-host heavy /bin/sh /bin/dd /usr/bin/perl /usr/bin/curl");
+    sites.run_ok("service update store-db --image heavy --wait");
+    write_word(sites, FRA, "store-db-1", "/data/word", "last");
+    let written = std::time::Instant::now();
+    poll::until_true("the standby has the write", || {
+        let elapsed_ms = written.elapsed().as_millis() as u64;
+        sites
+            .get(AMS, STORE_STANDBY_PATH)
+            .and_then(|it| it["age_ms"].as_u64())
+            .is_some_and(|age_ms| age_ms < elapsed_ms)
+    });
+    assert_eq!(sites.run(AMS, "image inspect heavy").code, 3);
+
     sites.run_ok("service update store-db --volume large:/large --wait");
     sites.wait_field(AMS, STORE_STANDBY_PATH, "/volumes", ["large", "store-data"]);
     sites.wan.set_cut(true);
