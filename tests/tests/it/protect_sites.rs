@@ -256,7 +256,7 @@ fn refusals_stop_nothing_and_an_interrupted_promotion_resumes() {
     };
     sites.run(AMS, &format!("domain add {DOMAIN}")).ok();
     // The first version's image and secret value never run at the other site.
-    sites.run(FRA, &format!("image from-host {IMAGE} /bin/sh /bin/cat /bin/echo /usr/bin/perl")).ok();
+    sites.run(FRA, &format!("image from-host {IMAGE} /bin/sh /bin/sleep /bin/cat /bin/echo /usr/bin/perl")).ok();
     write_project(&sites, "v0", true);
     write(&sites, "site/page", "page-v1");
     run(&sites, FRA, UP).ok();

@@ -65,8 +65,12 @@ struct Memory {
 
 fn split_error(shared: &SharedUnit) -> Failure {
     let (name, is_arriving) = (shared.unit.to_string(), !shared.phase().is_owner());
-    conflict(format!("{name} is split between this site and {}", shared.site()))
-        .hint(format!("to move the rest: {}", command_for(&name, shared.record.is_home, is_arriving)))
+    let command = command_for(&name, shared.record.is_home, is_arriving);
+    conflict(format!("{name} is split between this site and {}", shared.site())).hint(match shared.phase() {
+        Phase::Stopping => "the rest follows by itself".to_owned(),
+        Phase::Primary => format!("to move the rest: {command}"),
+        _ => format!("an interrupted promotion resumes by itself; otherwise, run: {command}"),
+    })
 }
 
 impl Sites {
@@ -109,6 +113,10 @@ impl Sites {
     }
 
     async fn finish_transfer(&self, shared: &SharedUnit, split_since: Option<Instant>) -> Result<()> {
+        // The move can take minutes.
+        if self.read(|state| state.site_status(&shared.key).is_some_and(|it| it.watermark == 0)) {
+            self.report_split(shared, None).await;
+        }
         let Err(mut failure) = self.move_remaining_parts(shared).await else { return Ok(()) };
         if !is_transient(&failure) && split_since.is_some_and(|since| since.elapsed() >= FINISH_TIMEOUT) {
             self.abort_unit_transfer(shared).await?;
