@@ -138,6 +138,9 @@ fn a_project_is_restored_in_place_under_a_new_name_and_after_its_deletion() {
 
     site.run(OWN, &format!("protect restore shop --key @key --backup {first} --yes")).ok();
     site.expect_project(OWN, "shop", "first", "v1");
+    let secret = site.run(OWN, "secret inspect shop-word -o json").ok().json();
+    let mounted = &site.service(OWN, "shop-web")["spec"]["machine"]["secrets"];
+    assert!(mounted.to_string().contains(&format!("shop-word@{}", secret["version"])), "a restart keeps the value");
     assert!(site.run(OWN, "volume retained list").ok().stdout.contains("shop-wal"));
 
     site.run(1, "protect restore shop --key @key --to copy").ok();

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::capture::{machine_spec, service_spec};
 use super::definition::{Definition, MachineDefinition, SecretDefinition, ServiceDefinition};
-use super::preflight::stored_version;
+use super::preflight::{is_own_secret, stored_version};
 use super::write_as;
 use crate::handle::Protect;
 
@@ -174,6 +174,23 @@ impl Installer<'_> {
         Ok(self.protect.call(self.caller, set).await?.version)
     }
 
+    /// Makes the backup's value the current one of the unit's own secrets, since a restart applies the current value.
+    async fn revert_secrets(&self) -> Result<()> {
+        for secret in &self.definition.secrets {
+            let (name, unit) = (parse_name("secret", &secret.name)?, self.unit());
+            let is_newest = self.definition.secret(&secret.name).is_some_and(|it| it.version == secret.version);
+            let is_superseded = self.protect.read(|state| {
+                let current = state.secret(&unit.tenant, &name).map(|record| record.version());
+                stored_version(state, &unit.tenant, secret).is_some_and(|version| Some(version) != current)
+                    && is_own_secret(state, unit, &name)
+            });
+            if is_newest && is_superseded {
+                self.send(ops::SetSecret::at(self.tenant(), &secret.name).body(&secret.value)).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Creates the missing secrets that a rollback needs, each with all its versions in their original order.
     async fn create_secret_histories(&self) -> Result<()> {
         let (protect, tenant, write) = (self.protect, &self.unit().tenant, write_as(self.caller));
@@ -272,6 +289,7 @@ impl Installer<'_> {
                 self.send(ops::CreateNetwork::at(self.tenant()).body(&request)).await?;
             }
         }
+        self.revert_secrets().await?;
         self.create_secret_histories().await?;
         for service in services {
             let awaited = services.iter().filter(|it| service.after.contains(&it.name) && !service.is_stopped);

@@ -148,21 +148,32 @@ pub(super) fn has_all_data(state: &State, backup: &OpenBackup, definition: &Defi
     }
 }
 
-/// Gives another name to each secret whose restore would change the value for others.
-fn alias_secrets(state: &State, definition: &mut Definition, notes: &mut Vec<String>) {
-    let Unit { tenant, name: unit, .. } = definition.unit.clone();
-    let members = state.unit_members(&definition.unit);
+/// Whether a new value of an existing secret would affect only this unit.
+pub(super) fn is_own_secret(state: &State, unit: &Unit, name: &Name) -> bool {
+    let members = state.unit_members(unit);
     let own_services = members.services.iter().map(|it| format!("service {}", it.name));
     let own: BTreeSet<String> =
         own_services.chain(members.machines.iter().map(|it| format!("machine {}", it.name))).collect();
-    let prefixes = [format!("{}-", stem(&unit)), format!("app-{unit}-")];
-    let mut aliases = BTreeMap::new();
-    for secret in definition.secrets.iter().filter(|it| stored_version(state, &tenant, it).is_none()) {
-        let Some(record) = secret.name.parse().ok().and_then(|name| state.secret(&tenant, &name)) else { continue };
-        let users = state.users_of_secret(&tenant, &record.name);
-        let has_prefix = prefixes.iter().any(|prefix| secret.name.starts_with(prefix));
-        if !users.is_subset(&own) || (users.is_empty() && !has_prefix) {
-            aliases.insert(secret.name.clone(), format!("{}{}", prefixes[0], secret.name));
+    let prefixes = [format!("{}-", stem(&unit.name)), format!("app-{}-", unit.name)];
+    let users = state.users_of_secret(&unit.tenant, name);
+    users.is_subset(&own) && (!users.is_empty() || prefixes.iter().any(|prefix| name.as_str().starts_with(prefix)))
+}
+
+/// Gives another name to each secret whose restore would change the value for others.
+fn alias_secrets(state: &State, definition: &mut Definition, notes: &mut Vec<String>) {
+    let (unit, mut aliases) = (&definition.unit, BTreeMap::new());
+    for secret in &definition.secrets {
+        let Some(record) = secret.name.parse().ok().and_then(|name| state.secret(&unit.tenant, &name)) else {
+            continue;
+        };
+        match stored_version(state, &unit.tenant, secret) {
+            Some(version) if version == record.version() => {}
+            _ if is_own_secret(state, unit, &record.name) => {}
+            Some(_) => notes.push(format!(
+                "warning: secret {} is shared and has a newer value, which a restart would apply",
+                secret.name
+            )),
+            None => _ = aliases.insert(secret.name.clone(), format!("{}-{}", stem(&unit.name), secret.name)),
         }
     }
     let note = |(name, alias)| format!("secret {name} keeps its value; the backup's value is stored as {alias}");
