@@ -29,9 +29,13 @@ fn quote(word: &str) -> String {
 
 /// Names the machine in the reason, unless it is the subject.
 pub(super) fn about_machine(finding: Finding, machine: &Name, state: &str) -> Finding {
-    match finding.subject == format!("machine {machine}") {
+    about(finding, &format!("machine {machine}"), state)
+}
+
+fn about(finding: Finding, resource: &str, state: &str) -> Finding {
+    match finding.subject == resource {
         true => finding.because(state),
-        false => finding.because(format!("machine {machine} {state}")),
+        false => finding.because(format!("{resource} {state}")),
     }
 }
 
@@ -239,7 +243,7 @@ impl<'a> Remedies<'a> {
     /// For a volume that has no copy on a remaining node.
     pub(super) fn missing_copy(&self, finding: Finding, volume: &VolumeRecord) -> Finding {
         let (facts, state, name, wanted) = (self.facts, self.facts.state(), &volume.name, volume.desired_copies);
-        let because = |reason: &str| finding.clone().because(format!("volume {name} {reason}"));
+        let because = |reason: &str| about(finding.clone(), &format!("volume {name}"), reason);
         let holders = state.nodes_with_good_copy(volume);
         if holders.is_empty() {
             let restore = facts.command(&format!("protect restore {} --key KEY_FILE", facts.unit));
