@@ -283,6 +283,14 @@ impl Remote<'_> {
 
     /// Creates a network with the same firewall. An existing one is not changed, since other machines may use it.
     async fn ensure_network(&self, name: &Name) -> Result<()> {
+        match self.try_ensure_network(name).await {
+            // The sync of another group has just created it.
+            Err(failure) if failure.refusal.code == codes::EXISTS => self.try_ensure_network(name).await,
+            result => result,
+        }
+    }
+
+    async fn try_ensure_network(&self, name: &Name) -> Result<()> {
         let local: Value = self.read_local(self.at(ops::GetNetwork::at, name)).await?;
         let has_rules = local["firewall"].as_array().is_some_and(|rules| !rules.is_empty());
         if let Some(existing) = self.find(self.at(ops::GetNetwork::at, name)).await? {
