@@ -66,6 +66,7 @@ mod sites;
 mod sizes;
 mod snapshot_schedule;
 mod status;
+mod store_grants;
 mod stranded;
 mod sync_times;
 mod tasks;

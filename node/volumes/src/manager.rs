@@ -47,7 +47,7 @@ pub struct VolumeManager {
     pub(crate) sync_times: SyncTimes,
     /// Only one backup runs at a time, since each reads a whole volume.
     pub(crate) backup_lock: tokio::sync::Mutex<()>,
-    pub(crate) backup_relays: crate::backup::relay::Grants,
+    pub(crate) backup_relays: crate::store_grants::Grants,
     pub(crate) standby_move_lock: Arc<tokio::sync::Mutex<()>>,
     pub(crate) retained_move_lock: tokio::sync::Mutex<()>,
     /// Wakes the task that reports damage.

@@ -383,9 +383,8 @@ impl PolicyCommandV1 {
             (PolicyCommand::Delete(_), Some(PolicyKind::Provider)) => "delete-sso",
             (PolicyCommand::Delete(_), Some(PolicyKind::IngressLogin)) => "drop-login",
             (PolicyCommand::Delete(_), Some(PolicyKind::RegistryLogin)) => "delete-registry-login",
-            (PolicyCommand::Delete(_) | PolicyCommand::Replace { policy: None, .. }, Some(PolicyKind::Protection)) => {
-                "unset-protection"
-            }
+            (PolicyCommand::Delete(_), Some(PolicyKind::Protection)) => "unset-protection",
+            (PolicyCommand::Replace { policy: None, .. }, Some(PolicyKind::Protection)) => "unset-protection",
             (PolicyCommand::Delete(_), Some(PolicyKind::NamedTarget)) => "delete-backup-target",
             (PolicyCommand::Delete(_), Some(PolicyKind::Drill)) => "end-drill",
             (_, Some(PolicyKind::Protection)) => "set-protection",

@@ -4,7 +4,6 @@
 //! each of the worker's requests, one per stream. A request's content follows its header. A response is one line of
 //! JSON, followed by the content.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,7 +13,6 @@ use fabric::human::with_causes;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Role, VolumeRecord};
 use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, Stream, StreamRequest, VolumeId, random_bytes, wire};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::types::BackupTarget;
 use smartnode_cluster::{Cluster, Starting, accept_or_refuse, decode_message, require_started};
@@ -25,12 +23,11 @@ use tokio::sync::Semaphore;
 use super::remote::BackupRequestV1;
 use super::{open_backup_target, parse_write_key};
 use crate::manager::VolumeManager;
+use crate::store_grants::{Grant, Grants, Scope, StoreRequest};
 
 /// One request to a target. The header is a [`BackupRequestV1`] with the grant's id and a [`StoreRequest`].
 pub(crate) const RELAY_STORE: RpcKind = 1110;
 
-/// Packs, the largest objects of a usual backup, have about 17 MiB.
-const OBJECT_BYTES_MAX: u64 = 256 << 20;
 /// Bounds the voter's memory for one grant.
 const PARALLEL_REQUESTS_MAX: usize = 4;
 
@@ -39,14 +36,6 @@ const PARALLEL_REQUESTS_MAX: usize = 4;
 pub(crate) struct Relay {
     voter: NodeId,
     grant: VolumeId,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-enum StoreRequest {
-    Put { name: String, bytes: u64 },
-    Get { name: String, part: Option<Range<u64>> },
-    List { folder: String },
-    Remove { name: String },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -70,41 +59,6 @@ struct ListedObject {
     bytes: u64,
     modified_ms: u64,
 }
-
-/// The objects that a worker may access.
-struct Scope {
-    /// The repositories of its volumes.
-    writable: Vec<String>,
-    /// The start of the folders with the tenant's unit records, which decide when a volume's backups expire.
-    readable_prefix: String,
-}
-
-impl Scope {
-    fn allows(&self, request: &StoreRequest) -> bool {
-        let (name, is_read) = match request {
-            StoreRequest::Put { bytes, .. } if *bytes > OBJECT_BYTES_MAX => return false,
-            StoreRequest::Put { name, .. } | StoreRequest::Remove { name } => (name, false),
-            StoreRequest::Get { name, .. } | StoreRequest::List { folder: name } => (name, true),
-        };
-        let is_plain = |segment: &str| {
-            segment.starts_with(|first: char| first != '.')
-                && segment.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it))
-        };
-        let Some((folder, _)) = name.split_once('/').filter(|_| name.split('/').all(is_plain)) else { return false };
-        self.writable.iter().any(|it| it == folder) || (is_read && folder.starts_with(&self.readable_prefix))
-    }
-}
-
-struct Grant {
-    worker: NodeId,
-    scope: Scope,
-    store: Arc<dyn ObjectStore>,
-    slots: Semaphore,
-}
-
-/// The grants of the backups that this voter is running.
-#[derive(Default)]
-pub(crate) struct Grants(Mutex<BTreeMap<VolumeId, Arc<Grant>>>);
 
 /// Revokes a grant when it is dropped.
 pub(super) struct GrantGuard<'a> {
@@ -271,21 +225,6 @@ impl ObjectStore for RelayedStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn worker_writes_only_its_volumes_and_reads_only_its_tenants_records() {
-        let scope = Scope { writable: vec!["v1".into()], readable_prefix: "unit-t1-".into() };
-        let access = |name: &str| {
-            let get = StoreRequest::Get { name: name.into(), part: None };
-            (scope.allows(&get), scope.allows(&StoreRequest::Remove { name: name.into() }))
-        };
-        assert_eq!(access("v1/packs/a"), (true, true));
-        assert_eq!(access("unit-t1-shop/backups/1"), (true, false));
-        for name in ["v1", "v12/format", "unit-t2-shop/format", "v1/../v2/format", "/v1/format", "v1//a", "v1/%2e"] {
-            assert_eq!(access(name), (false, false), "{name}");
-        }
-        assert!(!scope.allows(&StoreRequest::Put { name: "v1/packs/a".into(), bytes: OBJECT_BYTES_MAX + 1 }));
-    }
 
     #[tokio::test]
     async fn truncated_content_is_an_error() {
