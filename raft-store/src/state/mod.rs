@@ -297,7 +297,13 @@ impl State {
             }
             CreateMachine { id, tenant, name, spec, desired } => self.create_machine(*id, tenant, name, spec, *desired),
             SetDesired { machine, desired, exited_run, expected_revision } => {
-                self.set_desired(*machine, *desired, *exited_run, *expected_revision)
+                let outcome = self.set_desired(*machine, *desired, *exited_run, *expected_revision)?;
+                let is_stop = *desired == fabric::model::Desired::Stopped && exited_run.is_none();
+                if let Some(it) = self.machines.get(machine).filter(|_| is_stop) {
+                    let (tenant, name) = (it.tenant.clone(), it.name.clone());
+                    self.cancel_site_start(&tenant, &name);
+                }
+                Ok(outcome)
             }
             UpdateLabels { machine, patch, expected_revision: expected } => {
                 self.update_labels(*machine, patch, *expected)

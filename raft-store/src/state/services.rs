@@ -174,6 +174,9 @@ impl State {
             ServiceCommand::Change { change, expected_revision } => {
                 let outcome = self.change_service(tenant, name, change, *expected_revision)?;
                 self.switch_members(tenant, name, change);
+                if matches!(change, ServiceChange::Stop { .. }) {
+                    self.cancel_site_start(tenant, name);
+                }
                 outcome
             }
             ServiceCommand::Delete { expected_revision } => self.delete_service(tenant, name, *expected_revision)?,

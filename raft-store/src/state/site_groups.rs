@@ -461,6 +461,15 @@ impl State {
         self.policies.insert(key.clone(), changed.into());
     }
 
+    /// Keeps a workload stopped once its suspended group is confirmed or forced.
+    pub(super) fn cancel_site_start(&mut self, tenant: &Name, name: &Name) {
+        let Some(record) = self.site_group_of(tenant, name).filter(|_| self.has_site_safety()) else { return };
+        let Some(group) = record.site_group().filter(|it| it.ownership.phase == Phase::Unconfirmed) else { return };
+        let (key, mut group) = (record.key.clone(), group.clone());
+        group.running.retain(|it| it != name);
+        self.put_site_group(tenant, &key, group);
+    }
+
     fn dissolve_site_group(&mut self, tenant: &Name, key: &PolicyKey, group: &SiteGroup) {
         for mut volume in self.site_volumes(tenant, group).into_iter().cloned().collect::<Vec<_>>() {
             volume.options.site = None;

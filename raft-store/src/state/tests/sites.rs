@@ -416,6 +416,15 @@ fn a_suspended_primary_runs_again_once_its_standby_confirms_it() {
 }
 
 #[test]
+fn a_service_that_is_stopped_while_suspended_stays_stopped() {
+    let mut world = upgraded(promoted());
+    world.ok(group_command(SiteAction::Suspend));
+    world.ok(change_service("db", ServiceChange::Stop { force: false }));
+    world.ok(group_command(SiteAction::Force { above: 0 }));
+    assert_eq!((group(&world).ownership.phase, replica(&world).desired), (Phase::Primary, Desired::Stopped));
+}
+
+#[test]
 fn only_diverged_volumes_are_relocated() {
     let relocate = |generation| group_command(SiteAction::Relocate { generation, node: node_id(2) });
     assert_eq!(upgraded(standby(0)).err(relocate(1)), codes::STALE_EPOCH);
