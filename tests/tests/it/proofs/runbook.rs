@@ -29,7 +29,7 @@ const NOTES: Unit = Unit {
     version_file: "notes/main.js",
     replacements: &[
         ("up --sync", "app deploy notes"),
-        ("down -p shop-old --volumes", "app delete notes-old"),
+        ("down -p shop-old --volumes", "app delete notes-old --wait; volume delete notes-old-db"),
         ("shop", "notes"),
     ],
 };

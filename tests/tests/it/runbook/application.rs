@@ -21,7 +21,8 @@ pub(crate) struct Unit {
     pub volumes: &'static [&'static str],
     /// The file that contains the version, `v1`.
     pub version_file: &'static str,
-    /// Replacements in the commands of the runbook, which are written for the project `shop`.
+    /// Replacements in the commands of the runbook, which are written for the project `shop`. A semicolon
+    /// starts a further command.
     pub replacements: &'static [(&'static str, &'static str)],
 }
 

@@ -71,8 +71,8 @@ impl Operator {
             let for_units = self.application.units.iter().map(|unit| replace(&command.arguments, unit.replacements));
             let mut lines: Vec<String> = for_units.collect();
             lines.dedup();
-            for line in lines {
-                let line = replace(&replace(&line, placeholders), &[("TOKEN", &self.token), HOST_REPLACEMENT]);
+            for line in lines.iter().flat_map(|line| line.split("; ")) {
+                let line = replace(&replace(line, placeholders), &[("TOKEN", &self.token), HOST_REPLACEMENT]);
                 let output = self.run(at, &line).stdout;
                 if let Some(token) = output.split_whitespace().find(|word| word.starts_with("sn1-")) {
                     token.clone_into(&mut self.token);

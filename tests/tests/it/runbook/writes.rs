@@ -102,7 +102,7 @@ impl Writer {
         assert!(acks.iter().any(|ack| !ack.overlaps(at_risk)), "{} has no write to check", store.name);
         // The key-value replica that serves a read may be behind.
         let check = || missing().filter(|missing| missing.iter().all(|ack| ack.overlaps(at_risk)));
-        let message = || format!("{} may lose only the writes in {at_risk:?}, but lacks {:#?}", store.name, missing());
+        let message = || format!("{} may lose only the writes in {at_risk:?}, but lacks {:?}", store.name, missing());
         let (lost, _) = poll::until_every(WRITE_INTERVAL, fabric::testing::deadline(), check, message);
         let period = lost.first().map(|ack| at_risk.end.saturating_duration_since(ack.received)).unwrap_or_default();
         eprintln!("{}: lost {} of {} writes, from the last {period:.1?}", store.name, lost.len(), acks.len());
