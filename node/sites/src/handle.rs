@@ -21,9 +21,9 @@ use smartnode_scheduler::Scheduler;
 use smartnode_volumes::VolumeManager;
 
 use crate::gates::Gates;
+use crate::image_locks::ImageLocks;
 use crate::jobs::Mailboxes;
 use crate::link_table::LinkTable;
-use crate::remote::ImageLocks;
 use crate::units::cold_start::ClearedStarts;
 
 /// A problem's numbers are rewritten at most this often, since each change is a ledger write.

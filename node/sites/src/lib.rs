@@ -23,6 +23,7 @@ mod gates;
 mod grant;
 mod groups;
 mod handle;
+mod image_locks;
 mod jobs;
 mod kv;
 mod link_table;

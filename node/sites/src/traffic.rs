@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use fabric::model::{Desired, Domain, MachineRecord, Name, RolloutState, RouteOptions, RouteSource};
-use fabric::{ConnectionClass, MachineId, NodeId, codes, random_bytes, wire};
+use fabric::{ConnectionClass, Digest, MachineId, NodeId, codes, random_bytes, wire};
 use raft_store::command::Command;
 use raft_store::policies::units::IMPORTED_LABEL as SITE_LABEL;
 use raft_store::state::{State, proxied_workload};
@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::grant::{Granted, require_member};
 use crate::handle::Sites;
-use crate::names::proxy_name;
 use crate::pipe::{self, Pipe};
 use crate::protocol::Request;
 use crate::remote::{found, merge_patch};
@@ -31,6 +30,9 @@ pub(crate) const EXPORT_LABEL: &str = "imported-service";
 /// Has no content, since the proxy is the node's own binary.
 const PROXY_IMAGE: &str = "site-proxy";
 pub(crate) const EXPORT_PORTS_MAX: usize = 32;
+/// The longest name of a service.
+const NAME_BYTES_MAX: usize = 56;
+const HASH_CHARS: usize = 8;
 const EXPORT_REPLICAS: u32 = 2;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPTS_MAX: usize = 3;
@@ -61,6 +63,17 @@ pub(crate) fn workload_machines<'a>(state: &'a State, tenant: &Name, name: &Name
         Some(service) => service.members.keys().filter_map(|id| state.machines.get(id)).collect(),
         None => state.machine_by_name(tenant, name).into_iter().collect(),
     }
+}
+
+/// The name of the service that stands in for a workload whose primary is at `site`.
+pub(crate) fn proxy_name(workload: &str, site: &str) -> String {
+    let name = format!("{workload}-via-{site}");
+    if name.len() <= NAME_BYTES_MAX {
+        return name;
+    }
+    let (stem, hash) =
+        (&name[..name.floor_char_boundary(NAME_BYTES_MAX - HASH_CHARS - 1)], Digest::of(name.as_bytes()));
+    format!("{}-{}", stem.trim_end_matches('-'), &hash.to_string()[..HASH_CHARS])
 }
 
 pub(crate) fn proxy_command(ports: impl Iterator<Item = u16>) -> Vec<String> {
@@ -300,6 +313,13 @@ impl Sites {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_proxy_names_are_valid_and_distinct() {
+        assert_eq!(proxy_name("db", "fra"), "db-via-fra");
+        let [first, second] = ["fra", "ams"].map(|site| proxy_name(&"a".repeat(60), site));
+        assert!(first != second && first.len() == NAME_BYTES_MAX && first.parse::<Name>().is_ok());
+    }
 
     #[test]
     fn protected_routes_refuse_sites_that_do_not_protect_them() {

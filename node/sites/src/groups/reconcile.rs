@@ -204,7 +204,7 @@ impl Sites {
         })
     }
 
-    fn has_joining_volumes(&self, group: &Group) -> bool {
+    pub(super) fn has_joining_volumes(&self, group: &Group) -> bool {
         self.read(|state| !state.joining_site_volumes(group.tenant(), &group.record).is_empty())
     }
 

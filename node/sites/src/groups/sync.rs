@@ -29,6 +29,8 @@ const STALLED_PASSES_MAX: u32 = 5;
 const SPOOL_LEVEL: u32 = 6;
 const SPEC_PASSES_MAX: u32 = 3;
 const SPEC_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Specs without a new image are sent within this time, and need no sync alongside.
+const SPEC_HEAD_START: Duration = Duration::from_secs(10);
 /// A standby counts as outdated once its new specs and images have been under way for this long.
 const SPEC_TRANSFER_GRACE: Duration = Duration::from_secs(30);
 
@@ -314,12 +316,19 @@ impl Sites {
     async fn sync_meanwhile(&self, group: &Group, refusal: Option<&Failure>) -> Infallible {
         let (start, interval) = (Instant::now(), Duration::from_millis(group.record.interval_ms));
         let pending = Failure::new("conflict", "a new image is still being sent");
+        tokio::time::sleep(SPEC_HEAD_START).await;
         while !interval.is_zero() {
-            tokio::time::sleep(interval).await;
-            let Some(_) = self.standby_age(group).await else { break };
+            if self.standby_age(group).await.is_none() {
+                break;
+            }
+            if self.group(&group.key).is_ok_and(|now| self.has_joining_volumes(&now)) {
+                // The changed record ends this pass, and the next one sends the volumes first.
+                let _ = self.submit(&group.key, SiteAction::Extend).await;
+            }
             let error = refusal.or((start.elapsed() >= SPEC_TRANSFER_GRACE).then_some(&pending));
             // The sync after the specs reports a lasting failure.
             let _ = self.sync_data(group, error, None).await;
+            tokio::time::sleep(interval).await;
         }
         std::future::pending().await
     }

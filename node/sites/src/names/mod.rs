@@ -7,4 +7,4 @@ mod plan;
 mod ports;
 mod reconcile;
 
-pub(crate) use plan::{has_proxies, proxy_name};
+pub(crate) use plan::has_proxies;

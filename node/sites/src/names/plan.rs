@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::Digest;
 use fabric::limits::{LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX};
 use fabric::model::{Desired, Labels, MachineRecord, MachineSpec, Name, SERVICE_LABEL, ServiceRecord};
 use raft_store::command::Phase;
@@ -11,11 +10,7 @@ use raft_store::state::{PROXY_LABEL_PREFIX, State, proxied_workload};
 use serde_json::{Value, json};
 use smartnode_project::COMPOSED_LABEL as ALIASES_LABEL;
 
-use crate::traffic::{EXPORT_PORTS_MAX, proxy_command};
-
-/// The longest name of a service.
-const NAME_BYTES_MAX: usize = 56;
-const HASH_CHARS: usize = 8;
+use crate::traffic::{EXPORT_PORTS_MAX, proxy_command, proxy_name};
 
 /// The tenant and the name of a proxy service.
 pub(super) type ProxyKey = (Name, Name);
@@ -55,16 +50,6 @@ pub(super) struct Standby {
     /// Has no ports, which only the primary knows.
     pub template: Template,
     pub has_clients: bool,
-}
-
-pub(crate) fn proxy_name(workload: &str, site: &str) -> String {
-    let name = format!("{workload}-via-{site}");
-    if name.len() <= NAME_BYTES_MAX {
-        return name;
-    }
-    let (stem, hash) =
-        (&name[..name.floor_char_boundary(NAME_BYTES_MAX - HASH_CHARS - 1)], Digest::of(name.as_bytes()));
-    format!("{}-{}", stem.trim_end_matches('-'), &hash.to_string()[..HASH_CHARS])
 }
 
 fn proxy_labels(workload: &str, site: &str, own: &Labels) -> Labels {
@@ -161,13 +146,6 @@ mod tests {
 
     fn labels(pairs: &[(&str, &str)]) -> Labels {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
-    }
-
-    #[test]
-    fn long_proxy_names_are_valid_and_distinct() {
-        assert_eq!(proxy_name("db", "fra"), "db-via-fra");
-        let [first, second] = ["fra", "ams"].map(|site| proxy_name(&"a".repeat(60), site));
-        assert!(first != second && first.len() == NAME_BYTES_MAX && first.parse::<Name>().is_ok());
     }
 
     #[test]
