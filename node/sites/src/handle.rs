@@ -20,11 +20,11 @@ use smartnode_kv_service::KvService;
 use smartnode_scheduler::Scheduler;
 use smartnode_volumes::VolumeManager;
 
+use crate::cleared_starts::ClearedStarts;
 use crate::gates::Gates;
 use crate::image_locks::ImageLocks;
 use crate::jobs::Mailboxes;
 use crate::link_table::LinkTable;
-use crate::units::cold_start::ClearedStarts;
 
 /// A problem's numbers are rewritten at most this often, since each change is a ledger write.
 const PROBLEM_UPDATE_INTERVAL_MS: u64 = 300_000;

@@ -17,6 +17,7 @@
 
 mod access;
 mod api;
+mod cleared_starts;
 mod controller;
 mod deployments;
 mod gates;

@@ -21,6 +21,13 @@ pub(crate) enum StoreRequest {
     Remove { name: String },
 }
 
+/// Tells a worker where to send its requests.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Relay {
+    pub voter: NodeId,
+    pub grant: VolumeId,
+}
+
 /// The objects that a worker may access.
 pub(crate) struct Scope {
     /// The repositories of its volumes.

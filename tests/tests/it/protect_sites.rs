@@ -166,6 +166,18 @@ pub(crate) fn keys(sites: &TwoSites, at: usize, store: &str) -> String {
     names.map(entry).collect::<Vec<_>>().join(" ")
 }
 
+/// A leftover at the other site neither replaces a live value nor vanishes.
+fn move_past_a_leftover_store(sites: &TwoSites) {
+    run(sites, AMS, "app deploy books --port 5001 --stable-for 0s --wait").ok();
+    sites.run(AMS, "app kv put books a leftover").ok();
+    run(sites, AMS, "app delete books --yes --wait").ok();
+    sites.move_machine(FRA, "books").ok();
+    assert_eq!(keys(sites, AMS, "books"), "a=1");
+    sites.run(AMS, "app kv put books a 2").ok();
+    sites.move_machine(AMS, "books").ok();
+    assert_eq!(keys(sites, FRA, "books"), "a=2");
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn apps_take_their_stores_and_schedules_along() {
@@ -180,15 +192,7 @@ fn apps_take_their_stores_and_schedules_along() {
         .into_iter()
         .for_each(|line| kv(FRA, line));
 
-    // A leftover at the other site neither replaces a live value nor vanishes.
-    run(&sites, AMS, "app deploy books --port 5001 --stable-for 0s --wait").ok();
-    kv(AMS, "put books a leftover");
-    run(&sites, AMS, "app delete books --yes --wait").ok();
-    sites.move_machine(FRA, "books").ok();
-    assert_eq!(keys(&sites, AMS, "books"), "a=1");
-    kv(AMS, "put books a 2");
-    sites.move_machine(AMS, "books").ok();
-    assert_eq!(keys(&sites, FRA, "books"), "a=2");
+    move_past_a_leftover_store(&sites);
 
     for unit in ["notes", "books"] {
         run(&sites, FRA, &format!("protect set {unit} --standby-site ams --standby-every 1s")).ok();

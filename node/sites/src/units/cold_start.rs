@@ -3,12 +3,11 @@
 //! Machines with volumes wait for [their group](crate::groups). For the others, each node asks a voter before its first
 //! start. If the other site stays silent, the unit becomes unconfirmed, which stops its services and schedules.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::MachineId;
-use fabric::model::{Desired, MachineRecord, Name};
+use fabric::model::{Desired, MachineRecord};
 use raft_store::command::Phase;
 use raft_store::state::State;
 use smartnode_api_types::backend::Result;
@@ -26,15 +25,6 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 const CLEARED_MAX: usize = 10_000;
 const UNCONFIRMED: &str = "conflict";
-
-/// A cold start restarts this daemon too, so a voter's response holds until it exits.
-#[derive(Default)]
-pub(crate) struct ClearedStarts {
-    /// Tenants and workloads.
-    workloads: BTreeSet<(Name, String)>,
-    /// Whether a voter has reported that no unit waits.
-    is_unneeded: bool,
-}
 
 pub(super) fn unconfirmed(shared: &SharedUnit) -> Failure {
     let (unit, site) = (&shared.unit, shared.site());

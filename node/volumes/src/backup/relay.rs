@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use fabric::human::with_causes;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Role, VolumeRecord};
-use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, Stream, StreamRequest, VolumeId, random_bytes, wire};
+use fabric::{ConnectionClass, Refusal, RpcKind, Stream, StreamRequest, VolumeId, random_bytes, wire};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::types::BackupTarget;
 use smartnode_cluster::{Cluster, Starting, accept_or_refuse, decode_message, require_started};
@@ -23,20 +23,13 @@ use tokio::sync::Semaphore;
 use super::remote::BackupRequestV1;
 use super::{open_backup_target, parse_write_key};
 use crate::manager::VolumeManager;
-use crate::store_grants::{Grant, Grants, Scope, StoreRequest};
+use crate::store_grants::{Grant, Grants, Relay, Scope, StoreRequest};
 
 /// One request to a target. The header is a [`BackupRequestV1`] with the grant's id and a [`StoreRequest`].
 pub(crate) const RELAY_STORE: RpcKind = 1110;
 
 /// Bounds the voter's memory for one grant.
 const PARALLEL_REQUESTS_MAX: usize = 4;
-
-/// Tells a worker where to send its requests.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Relay {
-    voter: NodeId,
-    grant: VolumeId,
-}
 
 #[derive(Debug, Serialize, Deserialize)]
 enum StoreResponse {

@@ -6,7 +6,7 @@ use raft_store::state::State;
 use serde::{Deserialize, Serialize};
 use smartnode_storage::repository::UnitLink;
 
-use super::relay::Relay;
+use crate::store_grants::Relay;
 
 /// Makes a backup request part of a unit backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
