@@ -376,7 +376,8 @@ fn protection_commands_require_level_6_and_keep_their_encoding() {
     ];
     assert!(commands.iter().all(|command| command.needs_level() == 6));
     let digests = commands.map(|command| Digest::of(&encode_envelope(command)).short());
-    assert_eq!(digests.join(" "), "");
+    let expected = "97c65fd274 a93da720a1 d6275e69f3 1054338238 27ed6d9156 f8f5db6349 383c3db9cf 0d7e1b2071";
+    assert_eq!(digests.join(" "), expected);
 }
 
 #[test]
