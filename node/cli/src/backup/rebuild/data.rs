@@ -33,6 +33,10 @@ impl DataRestore<'_> {
     pub(super) async fn run(&mut self, session: &mut Session, report: &mut Report) -> Result<Missing> {
         let (plan, mut missing) = (self.plan, Missing::default());
         await_earlier_operations(session).await?;
+        // No lost volume holds these units back, and their restore replaces the keys that they would write meanwhile.
+        for unit in plan.units.iter().filter(|it| !self.is_resumed && it.volumes.is_empty()) {
+            self.stop_workloads(session, unit).await;
+        }
         steps::pull_images(session, plan, &mut missing, report).await;
         let (late, early): (Vec<&UnitRestore>, Vec<&UnitRestore>) = plan.units.iter().partition(|it| it.has_standby);
         let in_units: BTreeSet<&Resource> = early.iter().flat_map(|unit| &unit.volumes).map(|it| &it.volume).collect();
@@ -70,7 +74,7 @@ impl DataRestore<'_> {
         Ok(missing)
     }
 
-    /// Keeps the unit's older specs from running after its takeover. Its restore starts it again.
+    /// Keeps the unit's older specs from running. Its restore starts it again.
     async fn stop_workloads(&self, session: &mut Session, restore: &UnitRestore) {
         let (tenant, record) = (&restore.unit.tenant, self.catalog.stored[restore.stored].backup.unit.as_deref());
         for name in record.map_or(&[][..], |record| &record.workloads) {
