@@ -76,6 +76,9 @@ impl DataRestore<'_> {
 
     /// Keeps the unit's older specs from running. Its restore starts it again.
     async fn stop_workloads(&self, session: &mut Session, restore: &UnitRestore) {
+        if self.checkpoint.restored_units.contains(&restore.unit.to_string()) {
+            return;
+        }
         let (tenant, record) = (&restore.unit.tenant, self.catalog.stored[restore.stored].backup.unit.as_deref());
         for name in record.map_or(&[][..], |record| &record.workloads) {
             // The cluster backup may lack the workload.
