@@ -78,7 +78,9 @@ fn standby_is_repaired_and_refuses_promotions_that_would_fail() {
 
 /// Opens a session at ams from fra, and changes the grant under it.
 fn check_grant_ends_only_revoked_streams(sites: &TwoSites) {
-    let machine = sites.run(AMS, "machine list -o name").ok().stdout;
+    let (machine, _) = poll::until("the replaced machine is gone", || {
+        Some(sites.run(AMS, "machine list -o name").ok().stdout).filter(|names| names.lines().count() == 1)
+    });
     let mut command = sites.client(FRA, &words(&format!("--site ams exec -i {machine} -- /bin/cat")));
     let mut session = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the CLI starts");
     let (mut input, mut output) = (session.stdin.take().unwrap(), BufReader::new(session.stdout.take().unwrap()));
