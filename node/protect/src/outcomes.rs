@@ -86,7 +86,7 @@ impl Protect {
         Some((entry.version, serde_json::from_slice(&entry.value).ok()?))
     }
 
-    /// The part of a backup that still protects the unit. `None` if its target no longer leads to it.
+    /// The part of a backup that still protects the unit. `None` if its target can no longer restore it.
     fn still_valid(&self, unit: &Unit, mut backup: Success) -> Option<Success> {
         let name: Name = backup.source.parse().ok()?;
         let target = self.read(|state| state.named_target(&name))?;

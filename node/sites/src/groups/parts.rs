@@ -58,7 +58,7 @@ fn without(record: &SiteGroup, parts: &[Part]) -> SiteGroup {
     rest
 }
 
-/// What a standby has.
+/// The contents of a standby.
 struct Arrived {
     workloads: Vec<Name>,
     complete_volumes: Vec<Name>,
