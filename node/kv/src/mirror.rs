@@ -21,17 +21,25 @@ const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 const RETAINED_INFIX: &str = "-retained-";
 const LABEL_CHARS_MAX: usize = 30;
 
-/// Identifies the writes of this site that the other one may lack.
+/// Identifies the entries at this site that the other one may lack.
 #[derive(Debug, Clone, Default)]
 pub struct OwnWrites {
     pub nodes: Vec<NodeId>,
     /// When the last complete mirror to the other site started, in Unix milliseconds; 0 for never.
     pub sent_ms: u64,
+    /// When the other site was restored from a backup, in Unix milliseconds. It may have lost any earlier entry. 0 if it
+    /// was never restored, or has completed a mirror since.
+    pub peer_restored_ms: u64,
 }
 
 impl OwnWrites {
     fn is_unsent(&self, stamp: StampV1) -> bool {
         stamp.ms() >= self.sent_ms && self.nodes.iter().any(|node| node.0[..8] == stamp.node.to_be_bytes())
+    }
+
+    /// Whether a later write at the other site may have been made without this one.
+    fn may_be_missing(&self, stamp: StampV1) -> bool {
+        stamp.ms() < self.peer_restored_ms || self.is_unsent(stamp)
     }
 }
 
@@ -67,7 +75,7 @@ impl Replacement {
         // Keeps a tombstone from being dropped before it has replaced the value.
         new.head.replaced_expiry_ms = new.head.replaced_expiry_ms.max(old.head.lives_until_ms());
         self.entries.push(new);
-        if old.head.is_live(now_ms) && !is_same && (!is_superseded || own.is_unsent(old.head.stamp)) {
+        if old.head.is_live(now_ms) && !is_same && (!is_superseded || own.may_be_missing(old.head.stamp)) {
             let stamp = StampV1::after(old.head.stamp, now_ms, old.head.stamp.node);
             let expires_ms = Some(old.head.lives_until_ms().min(now_ms + RETENTION.as_millis() as u64));
             let head = EntryHeaderV1 { stamp, expires_ms, replaced_expiry_ms: 0, ..old.head };
@@ -176,7 +184,7 @@ mod tests {
 
     /// The value that wins at the standby, and whether the old one is retained.
     fn replace(old: EntryV1, new: Option<EntryV1>) -> (Option<Vec<u8>>, bool) {
-        let own = OwnWrites { nodes: vec![NodeId([1; 32])], sent_ms: 500 };
+        let own = OwnWrites { nodes: vec![NodeId([1; 32])], sent_ms: 500, peer_restored_ms: 0 };
         let (mut replacement, stamp) = (Replacement::default(), old.head.stamp);
         replacement.add(old, new, &own, NOW_MS);
         let written = replacement.entries.remove(0);
@@ -193,6 +201,19 @@ mod tests {
         assert_eq!(replace(entry("newer than a restored primary", 800, 2), new(700)), (won.clone(), true));
         assert_eq!(replace(entry("new", 800, OWN_NODE), new(700)), (won, false));
         assert_eq!(replace(entry("leftover", 100, 3), None), (None, true));
+    }
+
+    #[test]
+    fn a_restored_primary_does_not_discard_values_from_before_its_restore() {
+        let own = OwnWrites { peer_restored_ms: 650, ..OwnWrites::default() };
+        let is_retained = |old: EntryV1| {
+            let mut replacement = Replacement::default();
+            replacement.add(old, Some(entry("new", 700, 3)), &own, NOW_MS);
+            !replacement.retained.is_empty()
+        };
+        assert!(is_retained(entry("missing from the backup", 600, 2)));
+        assert!(!is_retained(entry("new", 600, 2)));
+        assert!(!is_retained(entry("sent by an interrupted mirror", 660, 3)), "it would replace the retained value");
     }
 
     #[test]

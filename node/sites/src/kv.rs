@@ -58,18 +58,18 @@ impl Sites {
         within(KV_TIMEOUT, "a key-value response", exchange).await.map_err(|failure| at_site(site, failure))
     }
 
-    /// Serves the message that follows [`Request::Kv`] or [`Request::Mirror`].
+    /// Serves the message that follows [`Request::Kv`] or [`Request::Mirror`]. Only the latter has `restored_ms`.
     pub(crate) async fn serve_kv(
         &self,
         (tenant, store): (&Name, &Name),
-        (kind, is_mirror): (RpcKind, bool),
+        (kind, restored_ms): (RpcKind, Option<u64>),
         mut pipe: Pipe,
     ) {
         let served = async {
             let body = pipe::receive_bytes(&mut pipe, FRAME_BYTES_MAX).await?;
-            match is_mirror {
-                true => self.serve_mirror((tenant, store), kind, &body).await,
-                false => Ok(self.parts.kv.serve_site(tenant, store, kind, &body).await?),
+            match restored_ms {
+                Some(restored_ms) => self.serve_mirror((tenant, store), (kind, restored_ms), &body).await,
+                None => Ok(self.parts.kv.serve_site(tenant, store, kind, &body).await?),
             }
         };
         match within(KV_TIMEOUT, "a key-value message", served).await {

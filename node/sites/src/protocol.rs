@@ -274,6 +274,9 @@ pub(crate) enum Request {
         store: Name,
         generation: u64,
         kind: u16,
+        /// When the sender's cluster was restored, until it has completed a mirror of the store. Otherwise 0.
+        #[serde(default)]
+        restored_ms: u64,
     },
     Unit(UnitRef, UnitRequest),
 }

@@ -43,7 +43,12 @@ pub(crate) enum Continuation {
         digest: Digest,
     },
     Kv(Name, Name, u16),
-    Mirror(Name, Name, u16),
+    Mirror {
+        tenant: Name,
+        store: Name,
+        kind: u16,
+        restored_ms: u64,
+    },
 }
 
 pub(crate) fn reply<T: serde::Serialize>(value: T) -> Continuation {
@@ -167,9 +172,9 @@ impl Sites {
                 self.read(|state| check_app_origin(state, granted, &store))?;
                 Continuation::Kv(tenant.clone(), store, kind)
             }
-            Request::Mirror { store, generation, kind, .. } => {
+            Request::Mirror { store, generation, kind, restored_ms, .. } => {
                 self.check_mirror(granted, &store, generation)?;
-                Continuation::Mirror(tenant.clone(), store, kind)
+                Continuation::Mirror { tenant: tenant.clone(), store, kind, restored_ms }
             }
             Request::Unit(unit, request) => Box::pin(self.serve_unit(granted, &unit, request)).await?,
         })
@@ -244,11 +249,11 @@ impl Sites {
             }
             Continuation::Kv(tenant, store, kind) => {
                 let _permit = limits.requests.acquire().await;
-                self.serve_kv((&tenant, &store), (kind, false), pipe).await;
+                self.serve_kv((&tenant, &store), (kind, None), pipe).await;
             }
-            Continuation::Mirror(tenant, store, kind) => {
+            Continuation::Mirror { tenant, store, kind, restored_ms } => {
                 let _permit = limits.requests.acquire().await;
-                self.serve_kv((&tenant, &store), (kind, true), pipe).await;
+                self.serve_kv((&tenant, &store), (kind, Some(restored_ms)), pipe).await;
             }
         }
     }

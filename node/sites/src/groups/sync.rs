@@ -283,6 +283,7 @@ impl Sites {
         sent: &mut Option<SentSpecs>,
         job: Option<&Job>,
     ) -> Result<()> {
+        self.check_part_not_from_backup(group)?;
         let (current, mut accepted, mut refusal) = (self.read(|state| group.version(state)), group.clone(), None);
         if job.is_some() || sent.as_ref().is_none_or(|sent| sent.version != current || sent.is_retry_due()) {
             job.iter().for_each(|job| job.phase("sending images and specs", 0));

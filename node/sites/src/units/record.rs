@@ -170,6 +170,16 @@ impl Sites {
         self.read(|state| SharedUnit::read(state, unit))
     }
 
+    /// Fails if a group is a part of a unit that is the primary only according to a backup.
+    pub(crate) fn check_part_not_from_backup(&self, group: &Group) -> Result<()> {
+        self.read(|state| {
+            let units = state.site_units().filter(|unit| unit.tenant == *group.tenant());
+            let mut units = units.filter_map(|unit| SharedUnit::read(state, &unit).ok());
+            let shared = units.find(|shared| shared.record.groups.contains(&group.reference.name));
+            shared.map_or(Ok(()), |shared| shared.check_not_from_backup(state))
+        })
+    }
+
     /// Commits a new state on this node's own behalf, and returns the record.
     pub(super) async fn set_unit_ownership(&self, shared: &SharedUnit, ownership: Ownership) -> Result<SharedUnit> {
         self.submit(&shared.key, shared.with_ownership(ownership, self.cluster.ledger().now_ms())).await?;

@@ -66,6 +66,13 @@ fn sent_key(tenant: &Name, store: &Name) -> String {
     format!("sites/{tenant}/kv/{store}")
 }
 
+/// When this cluster was restored, or 0 if the last complete mirror had its present lineage.
+fn unmirrored_restore_ms(state: &State, mirrored_lineage: &[u8]) -> u64 {
+    let is_new = state.backup_lineage().is_some_and(|lineage| lineage.as_bytes() != mirrored_lineage);
+    // A restore admits one node, and removes all others.
+    state.nodes.values().map(|node| node.admitted_ms).min().filter(|_| is_new).unwrap_or(0)
+}
+
 impl Sites {
     pub(crate) fn check_mirror(&self, granted: &Granted, store: &Name, generation: u64) -> Result<()> {
         self.read(|state| check_standby_store(state, granted, store, generation))
@@ -74,9 +81,13 @@ impl Sites {
     async fn mirror_store(&self, site: &str, (tenant, store): (&Name, &Name), own: Ownership) -> Result<()> {
         let generation = own.generation;
         let (sites, id) = (self.to_arc(), self.parts.kv.store_of(tenant, store)?);
+        let mirrored = self.stored_entry(&sent_key(tenant, store)).await.map(|entry| entry.value).unwrap_or_default();
+        let (restored_ms, lineage) =
+            self.read(|state| (unmirrored_restore_ms(state, &mirrored), state.backup_lineage().unwrap_or_default()));
         let call = |kind: RpcKind, body: Vec<u8>| -> BoxFuture<std::result::Result<Vec<u8>, Refusal>> {
             let (sites, site) = (sites.clone(), site.to_owned());
-            let request = Request::Mirror { tenant: tenant.clone(), store: store.clone(), generation, kind };
+            let request =
+                Request::Mirror { tenant: tenant.clone(), store: store.clone(), generation, kind, restored_ms };
             Box::pin(async move { sites.call_kv(&site, &request, &body).await.map_err(|failure| *failure.refusal) })
         };
         let (replica, start_ms) = (self.parts.kv.replica(), self.cluster.now_ms());
@@ -84,7 +95,7 @@ impl Sites {
             replica.catch_up().await?;
         }
         replica.mirror_to_site(&id, &call).await?;
-        self.store_entry(sent_key(tenant, store), start_ms, Vec::new());
+        self.store_entry(sent_key(tenant, store), start_ms, lineage.into_bytes());
         Ok(())
     }
 
@@ -111,11 +122,12 @@ impl Sites {
     pub(crate) async fn serve_mirror(
         &self,
         (tenant, store): (&Name, &Name),
-        kind: RpcKind,
+        (kind, peer_restored_ms): (RpcKind, u64),
         body: &[u8],
     ) -> Result<Vec<u8>> {
         let sent_ms = self.stored_entry(&sent_key(tenant, store)).await.map_or(0, |entry| entry.version);
-        let own = OwnWrites { nodes: self.read(|state| state.nodes.keys().copied().collect()), sent_ms };
+        let own =
+            OwnWrites { nodes: self.read(|state| state.nodes.keys().copied().collect()), sent_ms, peer_restored_ms };
         Ok(self.parts.kv.replica().serve_mirror(&self.parts.kv.store_of(tenant, store)?, &own, kind, body).await?)
     }
 
