@@ -99,6 +99,9 @@ function sitesSection() {
     && section('Standby sites', buttons, table('Standby sites', ['Site', '#Running here', '#Running there', ''], sites, row));
 }
 
+/** The role of a unit that does not run at this site. @param {{gaps: {code: string}[]}} unit */
+const idleRole = (unit) => (unit.gaps.some((gap) => gap.code === 'unconfirmed') ? 'unconfirmed' : 'standby');
+
 function listPage() {
   const path = showsAllTenants() ? 'v1/survival' : T('survival');
   const report = get(path, PREDICTION_REFRESH_MS);
@@ -112,7 +115,7 @@ function listPage() {
     'Last backup', 'Last drill', '#Gaps'];
   const row = (unit) => [
     [unitLink(unit), unit.violations.length > 0 && h('p', state('bad', 'not as declared'))],
-    unit.tenant, ...FAILURES.map(([key]) => (unit.is_standby ? note('standby') : costCell(unit[key]))),
+    unit.tenant, ...FAILURES.map(([key]) => (unit.is_standby ? note(idleRole(unit)) : costCell(unit[key]))),
     resultCell(unit.backup, 'saved'), resultCell(lastDrill(unit), 'passed'), String(unit.gaps.length),
   ];
   const found = report.items.filter((unit) => matches(`${unit.tenant} ${nameOf(unit)}`));

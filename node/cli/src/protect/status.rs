@@ -181,6 +181,11 @@ fn problem_lines(unit: &Survival, prefix: &str) -> String {
     lines.iter().map(|line| format!("{prefix}{line}\n")).collect()
 }
 
+/// The role of a unit that does not run at this site.
+fn idle_role(unit: &Survival) -> &'static str {
+    if unit.gaps.iter().any(|gap| gap.code == "unconfirmed") { "unconfirmed" } else { "standby" }
+}
+
 fn table(units: &[Survival], with_tenants: bool, now_ms: u64) -> String {
     if units.is_empty() {
         return "no projects, apps, services or machines\n".to_owned();
@@ -188,7 +193,7 @@ fn table(units: &[Survival], with_tenants: bool, now_ms: u64) -> String {
     let name = |unit: &Survival| listed_name(unit, with_tenants);
     let row = |unit: &Survival| {
         let cell = |cost: Option<&FailureCost>| match cost {
-            _ if unit.is_standby => "standby".to_owned(),
+            _ if unit.is_standby => idle_role(unit).to_owned(),
             Some(cost) => cost_cell(cost),
             None => "-".to_owned(),
         };
@@ -337,6 +342,15 @@ mod tests {
             "service db, service redis cannot fail over: volume data has no copy. Next: smartnode copy\n\
              2 more cannot fail over. Next: smartnode protect status\n"
         );
+    }
+
+    #[test]
+    fn an_unconfirmed_unit_is_not_listed_as_a_standby() {
+        let standby = Survival { is_standby: true, ..shop() };
+        assert!(table(std::slice::from_ref(&standby), false, 0).contains("standby"));
+        let gaps = vec![ProtectionGap { code: "unconfirmed".into(), ..gap("project/shop", "promote") }];
+        let text = table(&[Survival { gaps, ..standby }], false, 0);
+        assert!(text.contains("unconfirmed") && !text.contains("standby"), "{text}");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::human;
-use smartnode_api_types::types::{FailureCost, FailureKind, ProtectionResult, Survival};
+use smartnode_api_types::types::{FailureCost, FailureImpact, FailureKind, ProtectionGap, ProtectionResult, Survival};
 
 use super::facts::UnitFacts;
 use super::findings::Findings;
@@ -37,18 +37,33 @@ fn zone_findings(facts: &UnitFacts<'_>) -> Findings {
     findings
 }
 
+/// The gap of a unit that is stopped until the other site confirms this one as its primary.
+fn unconfirmed_gap(facts: &UnitFacts<'_>) -> Option<ProtectionGap> {
+    let (site, promote) = match &facts.records.standby {
+        Some(whole) if whole.role == "unconfirmed" => (&whole.site, format!("protect promote {}", facts.unit)),
+        _ => {
+            let part = facts.records.volume_standbys.iter().find(|it| it.role == "unconfirmed")?;
+            (&part.site, format!("standby promote {}", part.name))
+        }
+    };
+    Some(ProtectionGap {
+        failure: FailureKind::Site,
+        impact: FailureImpact::Manual,
+        code: "unconfirmed".to_owned(),
+        subject: facts.unit.to_string(),
+        reason: format!(
+            "stopped until {site} confirms that this site is still the primary; promote it if {site} is lost"
+        ),
+        command: facts.command(&format!("{promote} --force")),
+    })
+}
+
 /// The state of the standby that this site has.
 fn standby_reason(facts: &UnitFacts<'_>) -> String {
     let (whole, parts) = (facts.records.standby.as_ref(), &facts.records.volume_standbys);
     let Some(site) = whole.map(|it| &it.site).or(parts.first().map(|it| &it.site)) else {
         return "this site has the standby".to_owned();
     };
-    if whole.is_some_and(|it| it.role == "unconfirmed") {
-        let command = facts.command(&format!("protect promote {} --force", facts.unit));
-        return format!(
-            "unconfirmed: stopped until {site} confirms that this site is still the primary; if {site} is lost: {command}"
-        );
-    }
     let oldest_part_ms = || parts.iter().try_fold(0, |oldest: u64, part| Some(oldest.max(part.age_ms?)));
     let age = whole.map_or_else(oldest_part_ms, |it| it.age_ms).map(Duration::from_millis);
     let age = age.map_or("not complete yet".to_owned(), |age| format!("{} old", human::duration(age)));
@@ -83,7 +98,11 @@ pub(super) fn predict(facts: &UnitFacts<'_>, mut nodes: Findings, with_zones: bo
         ..Survival::default()
     };
     if facts.is_standby() {
-        let reason = standby_reason(facts);
+        survival.gaps.extend(unconfirmed_gap(facts));
+        let reason = match survival.gaps.first() {
+            Some(_) => "unconfirmed: the other site may have become the primary".to_owned(),
+            None => standby_reason(facts),
+        };
         let cost = FailureCost { lost_writes_seconds: Some(0), reason, ..FailureCost::default() };
         return Survival { is_standby: true, node: cost.clone(), site: cost.clone(), deletion: cost, ..survival };
     }
