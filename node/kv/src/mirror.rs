@@ -15,6 +15,7 @@ use crate::entry::{EntryHeaderV1, EntryV1};
 use crate::messages::{EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PUSH, PushV1, decode_message};
 use crate::replica::{NOT_READY, Replica};
 use crate::sites::local_id;
+use crate::storage::Storage;
 use crate::sync::SiteCall;
 
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -27,8 +28,8 @@ pub struct OwnWrites {
     pub nodes: Vec<NodeId>,
     /// When the last complete mirror to the other site started, in Unix milliseconds; 0 for never.
     pub sent_ms: u64,
-    /// When the other site was restored from a backup, in Unix milliseconds. It may have lost any earlier entry. 0 if it
-    /// was never restored, or has completed a mirror since.
+    /// When the other site was restored from a backup, in Unix milliseconds. It may have lost any earlier entry. 0 if
+    /// it was never restored, or has completed a mirror since.
     pub peer_restored_ms: u64,
 }
 
@@ -166,6 +167,12 @@ impl Replica {
         let ids = self.store_sizes()?.into_iter().map(|(id, _)| id);
         let ids = ids.filter(|id| id.contains(RETAINED_INFIX) && id.ends_with(&suffix));
         Ok(ids.filter_map(|id| Some(id.split_once('/')?.1.to_owned())).collect())
+    }
+
+    /// A number that changes with the entries of a store. `None` if this node has no such store.
+    pub fn content_checksum(&self, store: &str) -> Option<u64> {
+        let sums = self.with_storage(Storage::store_checksums).ok()?;
+        sums.into_iter().find(|one| one.store == store).map(|one| one.sum)
     }
 }
 

@@ -309,9 +309,11 @@ impl Sites {
             false => format!("site {site} is now the primary of {name}"),
         });
         for store in self.unit_view(&self.shared_unit(&shared.unit)?).await.retained_stores {
-            progress.add_note(format!(
-                "values of {name} that the other site lacked are retained: smartnode app kv list {store}"
-            ));
+            if self.mark_retained_reported(shared.tenant(), &store).await {
+                progress.add_note(format!(
+                    "values of {name} that the other site lacked are retained: smartnode app kv list {store}"
+                ));
+            }
         }
         Ok(())
     }

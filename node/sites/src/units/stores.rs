@@ -137,6 +137,18 @@ impl Sites {
         ids.flat_map(|id| self.parts.kv.replica().retained_stores(&id).unwrap_or_default()).collect()
     }
 
+    /// Records that a promotion reports a retained store. Returns `false` if an earlier one reported the same values.
+    pub(super) async fn mark_retained_reported(&self, tenant: &Name, store: &str) -> bool {
+        let id = store.parse::<Name>().ok().and_then(|name| self.parts.kv.store_of(tenant, &name).ok());
+        let Some(checksum) = id.and_then(|id| self.parts.kv.replica().content_checksum(&id)) else { return true };
+        let (key, value) = (format!("sites/{tenant}/kv-reported/{store}"), checksum.to_le_bytes().to_vec());
+        let is_new = self.stored_entry(&key).await.is_none_or(|entry| entry.value != value);
+        if is_new {
+            self.store_entry(key, self.cluster.ledger().stamp_ms(), value);
+        }
+        is_new
+    }
+
     pub(super) fn retained_group_stores(&self, group: &Group) -> Vec<String> {
         self.retained_stores(group.tenant(), self.read(|state| group_stores(state, group)))
     }
