@@ -102,6 +102,7 @@ fn restores_never_discard_the_newer_data_of_a_standby() {
     back_up(&sites, FRA);
     write_word(&sites, FRA, "shop-db", "/data/word", "third");
     run(&sites, FRA, "app kv put notes a new").ok();
+    run(&sites, FRA, "app kv put notes b new").ok();
     wait_synced(&sites, AMS, "shop", 2);
     wait_synced(&sites, AMS, "notes", 0);
     sites.kill_host(FRA);
@@ -111,15 +112,16 @@ fn restores_never_discard_the_newer_data_of_a_standby() {
     let is_held = || standby(&sites, AMS, "notes")["problem"].as_str().is_some_and(|it| it.contains("was restored"));
     poll::until_true("the restored site declines to sync", is_held);
     ["shop", "notes"].into_iter().for_each(|unit| wait_role(&sites, heir, unit, "unconfirmed"));
-    assert_eq!(keys(&sites, AMS, "notes"), "a=new");
+    run(&sites, heir, "app kv put notes b restored").ok();
+    assert_eq!(keys(&sites, AMS, "notes"), "a=new b=new");
 
     // The operator keeps the standby's project, and the backup's app.
     run(&sites, AMS, "protect promote shop --force --yes --wait").ok();
     assert_eq!(word(&sites, AMS), "third\n");
     run(&sites, heir, "protect promote notes --force --yes --wait").ok();
-    wait_eq("a=old", || keys(&sites, AMS, "notes"));
+    wait_eq("a=old b=restored", || keys(&sites, AMS, "notes"));
     let retained = standby(&sites, AMS, "notes")["retained_stores"][0].clone();
-    assert_eq!(keys(&sites, AMS, retained.as_str().expect("a store")), "a=new");
+    assert_eq!(keys(&sites, AMS, retained.as_str().expect("a store")), "a=new b=new");
 }
 
 #[test]
