@@ -90,6 +90,23 @@ pub struct Progress {
     operations: Arc<Operations>,
     /// Set when a client cancels the operation; checked between phases.
     pub cancelled: CancellationToken,
+    share: Share,
+}
+
+/// The part of an operation's progress that one handle reports, in thousandths.
+#[derive(Debug, Clone, Copy)]
+struct Share {
+    start: u32,
+    end: u32,
+}
+
+impl Share {
+    const WHOLE: Share = Share { start: 0, end: 1000 };
+
+    /// Converts progress within this share to progress of the operation.
+    fn scale(self, permille: u32) -> u32 {
+        self.start + self.end.saturating_sub(self.start) * permille.min(1000) / 1000
+    }
 }
 
 impl Operations {
@@ -132,7 +149,7 @@ impl Operations {
         let mut entries = self.entries.lock();
         if let Some(entry) = entries.get_mut(&id).filter(|entry| entry.view.state == OperationState::Running) {
             entry.handles += 1;
-            return Ok(Progress { id, operations: self.clone(), cancelled: entry.cancel.clone() });
+            return Ok(Progress { id, operations: self.clone(), cancelled: entry.cancel.clone(), share: Share::WHOLE });
         }
         self.insert(&mut entries, (id, kind), Some(tenant), incarnation, subject, None)
     }
@@ -231,7 +248,7 @@ impl Operations {
         let cancel = CancellationToken::new();
         let handles = entries.get(&id).map_or(0, |entry| entry.handles) + 1;
         entries.insert(id, Entry { view, cancel: cancel.clone(), incarnation, request, handles, parent: None });
-        Ok(Progress { id, operations: self.clone(), cancelled: cancel })
+        Ok(Progress { id, operations: self.clone(), cancelled: cancel, share: Share::WHOLE })
     }
 
     pub fn get(&self, id: OperationId) -> Option<OperationView> {
@@ -290,6 +307,15 @@ impl Progress {
         self.operations.get(self.id).expect("a running operation is never evicted")
     }
 
+    /// A handle for a step that counts from 0 to 1000 itself, and takes the operation from `start` to `end`.
+    pub fn within(&self, start: u32, end: u32) -> Progress {
+        if let Some(entry) = self.operations.entries.lock().get_mut(&self.id) {
+            entry.handles += 1;
+        }
+        let share = Share { start: self.share.scale(start), end: self.share.scale(end) };
+        Progress { id: self.id, operations: self.operations.clone(), cancelled: self.cancelled.clone(), share }
+    }
+
     pub fn set_phase(&self, phase: &str, permille: u32) {
         tracing::debug!(operation = %self.id.short(), phase, permille, "operation");
         let is_new = self.operations.entries.lock().get(&self.id).is_some_and(|entry| entry.view.phase != phase);
@@ -298,7 +324,7 @@ impl Progress {
         }
         self.operations.update(self.id, |view| {
             view.phase = phase.into();
-            view.progress_permille = permille.min(1000);
+            view.progress_permille = self.share.scale(permille);
         });
     }
 
@@ -448,6 +474,18 @@ mod tests {
         assert_eq!((*steps.borrow(), progress.view().progress_permille), (100, 1000));
         progress.fail(Refusal::new("cancelled", "at another node"));
         assert_eq!(operations.list()[0].state, OperationState::Cancelled);
+    }
+
+    #[test]
+    fn a_step_reports_within_its_share_and_does_not_end_the_operation() {
+        let progress = operations().begin("unit-restore", None, "a").unwrap();
+        let step = progress.within(200, 600);
+        step.set_phase("downloading", 0);
+        assert_eq!(progress.view().progress_permille, 200);
+        step.meter().set(500);
+        assert_eq!(progress.view().progress_permille, 400);
+        drop(step);
+        assert_eq!(progress.view().state, OperationState::Running);
     }
 
     #[test]

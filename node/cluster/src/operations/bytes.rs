@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::OperationState;
 use smartnode_api_types::types::ByteProgress;
 
-use super::{Operations, Progress};
+use super::{Operations, Progress, Share};
 
 /// From this feature level on, nodes report the progress of long work to each other.
 pub const PROGRESS_LEVEL: u32 = 6;
@@ -45,6 +45,7 @@ impl From<ByteProgressV1> for ByteProgress {
 pub struct ProgressMeter {
     id: OperationId,
     operations: Arc<Operations>,
+    share: Share,
     reported: AtomicU32,
     /// Time since boot.
     started: Duration,
@@ -57,7 +58,7 @@ impl ProgressMeter {
     pub fn set(&self, permille: u32) {
         if permille >= self.reported.load(Ordering::Relaxed) + STEP_PERMILLE {
             self.reported.store(permille, Ordering::Relaxed);
-            self.operations.update(self.id, |view| view.progress_permille = permille.min(1000));
+            self.operations.update(self.id, |view| view.progress_permille = self.share.scale(permille));
         }
     }
 
@@ -97,7 +98,14 @@ impl Progress {
     /// Returns a meter for reporting progress within the current phase.
     pub fn meter(&self) -> ProgressMeter {
         let (operations, started) = (self.operations.clone(), self.operations.clock.boottime());
-        ProgressMeter { id: self.id, operations, reported: AtomicU32::new(0), started, published_ms: AtomicU64::new(0) }
+        ProgressMeter {
+            id: self.id,
+            operations,
+            share: self.share,
+            reported: AtomicU32::new(0),
+            started,
+            published_ms: AtomicU64::new(0),
+        }
     }
 
     /// Sets the progress of the current phase. A new phase clears it.

@@ -103,7 +103,7 @@ impl Installer<'_> {
                             format!("timed out after {}: {reason}", fabric::human::duration(timeout));
                         return Err(failure);
                     }
-                    self.progress.set_phase(reason, 900);
+                    self.progress.set_phase(reason, self.progress.view().progress_permille);
                     tokio::time::sleep(LONG_POLL_PAUSE).await;
                 }
                 result => return result,

@@ -30,6 +30,9 @@ const HEALTH_TIMEOUT_MS: u64 = 600_000;
 const HEALTH_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 /// Leaves space for the suffix of a store with replaced values.
 const STORE_STEM_BYTES_MAX: usize = 36;
+/// A restore's progress before and after the download of its volumes.
+const VOLUMES_START_PERMILLE: u32 = 100;
+const VOLUMES_END_PERMILLE: u32 = 800;
 
 /// A restore that has passed all checks.
 pub(super) struct RestorePlan {
@@ -57,6 +60,13 @@ impl RestorePlan {
             notes,
         }
     }
+}
+
+/// The progress of a restore that has downloaded the first `count` volumes. `sizes` has the data bytes of all.
+fn download_permille(sizes: &[u64], count: usize) -> u32 {
+    let sum = |sizes: &[u64]| sizes.iter().copied().map(u128::from).sum::<u128>();
+    let span = u128::from(VOLUMES_END_PERMILLE - VOLUMES_START_PERMILLE);
+    VOLUMES_START_PERMILLE + (span * sum(&sizes[..count]) / sum(sizes).max(1)) as u32
 }
 
 fn describe(state: &State, backup: &OpenBackup, definition: &Definition, now_ms: u64) -> Vec<String> {
@@ -240,7 +250,8 @@ impl Protect {
         self.save_journal(unit, Some(&journal))?;
         let installer = Installer { protect: self, caller, definition, progress, timeout: *timeout };
         if journal.stage != Stage::Installed {
-            self.restore_images(caller, backup, (definition, &plan.missing_images), progress).await?;
+            let step = progress.within(0, VOLUMES_START_PERMILLE);
+            self.restore_images(caller, backup, (definition, &plan.missing_images), &step).await?;
             self.download_volumes(caller, plan, (&mut journal, staged), progress).await?;
             journal.stage = Stage::Changing;
             self.save_journal(unit, Some(&journal))?;
@@ -258,10 +269,11 @@ impl Protect {
             replaced.and(released)?;
             self.restore_records(caller, definition, progress).await?;
             // Only now do the project's versions keep these images from being pruned.
-            self.restore_earlier_images(caller, (backup, definition), progress).await?;
+            self.restore_earlier_images(caller, (backup, definition), &progress.within(900, 950)).await?;
             journal.stage = Stage::Installed;
             self.save_journal(unit, Some(&journal))?;
         }
+        progress.set_phase("checking health", 950);
         installer.wait_healthy().await?;
         progress.add_note(format!("{unit} restored"));
         self.save_journal(unit, Some(&Journal { stage: Stage::Done, ..Journal::default() }))
@@ -277,15 +289,18 @@ impl Protect {
     ) -> Result<()> {
         let RestorePlan { backup, definition: Definition { unit, volumes, .. }, nodes, .. } = plan;
         let is_intact = |state: &State, it: &VolumeRecord| state.users_of(it).is_empty() && !state.is_lost(it);
-        for volume in volumes {
+        let parts = volumes.iter().map(|volume| backup.parts.get(&volume.id.to_string()));
+        let sizes: Vec<u64> = parts.map(|part| part.map_or(0, |part| part.data_bytes)).collect();
+        for (index, volume) in volumes.iter().enumerate() {
             let (name, node) = (&volume.settings.name, nodes[&volume.group]);
+            let step = progress.within(download_permille(&sizes, index), download_permille(&sizes, index + 1));
             match self.find_volume(&unit.tenant, name) {
                 None => {
                     if !journal.new_volumes.contains(name) {
                         journal.new_volumes.push(name.clone());
                     }
                     self.save_journal(unit, Some(journal))?;
-                    self.create_volume(caller, backup, (volume, node), progress).await?;
+                    self.create_volume(caller, backup, (volume, node), &step).await?;
                     if let Some(created) = self.find_volume(&unit.tenant, name) {
                         journal.record_filled(&created);
                     }
@@ -294,7 +309,7 @@ impl Protect {
                 Some(existing) if journal.has_filled(&existing) && self.read(|state| is_intact(state, &existing)) => {}
                 Some(existing) => {
                     let node = self.read(|state| required_node(state, &existing)).unwrap_or(node);
-                    staged.extend(self.stage_volume(backup, volume, node, progress).await?);
+                    staged.extend(self.stage_volume(backup, volume, node, &step).await?);
                 }
             }
             if journal.new_volumes.contains(name) {
@@ -312,7 +327,7 @@ impl Protect {
         staged: &mut Vec<RestoreRetained>,
     ) -> Result<()> {
         let (unit, progress) = (&definition.unit, installer.progress);
-        progress.set_phase(&format!("stopping {unit}"), 800);
+        progress.set_phase(&format!("stopping {unit}"), VOLUMES_END_PERMILLE);
         installer.stop().await?;
         progress.set_phase("replacing the data", 850);
         while let Some(request) = staged.pop() {
@@ -357,5 +372,18 @@ impl Protect {
             self.restore_protection(caller, unit, declared, progress).await;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_share_the_progress_by_their_data() {
+        let steps = |sizes: &[u64]| (0..=sizes.len()).map(|count| download_permille(sizes, count)).collect::<Vec<_>>();
+        assert_eq!(steps(&[10, 0, 60]), [100, 200, 200, 800]);
+        assert_eq!(steps(&[u64::MAX, u64::MAX]), [100, 450, 800]);
+        assert_eq!(steps(&[0]), [100, 100]);
     }
 }
