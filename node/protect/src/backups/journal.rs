@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use fabric::model::VolumeRecord;
-use fabric::{Digest, OperationId, codes};
+use fabric::model::{EpochOrigin, VolumeRecord};
+use fabric::{Digest, OperationId, VolumeId, codes};
 use raft_store::policies::units::Unit;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{OperationState, Result};
@@ -39,13 +39,16 @@ pub(super) struct Journal {
     pub stage: Stage,
     /// The volumes that the restore has started to create.
     pub new_volumes: Vec<String>,
-    /// The [`content_id`] of those that it has filled, by name.
+    /// The [`content_id`] of the volumes that it has filled or is replacing, by name.
     pub filled: BTreeMap<String, Digest>,
 }
 
 /// Changes if the volume is replaced, gets other content, or is used by a machine.
 fn content_id(backup: &str, volume: &VolumeRecord) -> Digest {
-    let epoch = volume.primary.map(|primary| primary.epoch);
+    content_id_at(backup, volume, volume.primary.map(|primary| (primary.epoch, primary.origin)))
+}
+
+fn content_id_at(backup: &str, volume: &VolumeRecord, epoch: Option<(u64, EpochOrigin)>) -> Digest {
     Digest::of(format!("{backup} {} {epoch:?} {}", volume.id, volume.options.uses.count).as_bytes())
 }
 
@@ -63,9 +66,15 @@ impl Journal {
         self.filled.insert(volume.name.to_string(), content_id(&self.backup, volume));
     }
 
+    /// Call this before the `staged` download replaces the volume's content. The record matches only once it has.
+    pub(super) fn record_replacement(&mut self, volume: &VolumeRecord, staged: VolumeId) {
+        let next = (volume.primary.map_or(0, |primary| primary.epoch) + 1, EpochOrigin::Volume(staged));
+        self.filled.insert(volume.name.to_string(), content_id_at(&self.backup, volume, Some(next)));
+    }
+
     /// Whether an earlier attempt has filled the volume from this journal's backup, and nothing has changed it since.
     pub(super) fn has_filled(&self, volume: &VolumeRecord) -> bool {
-        self.stage == Stage::Downloading
+        matches!(self.stage, Stage::Downloading | Stage::Changing)
             && self.filled.get(volume.name.as_str()) == Some(&content_id(&self.backup, volume))
     }
 }
@@ -116,7 +125,8 @@ impl Protect {
 
 #[cfg(test)]
 mod tests {
-    use fabric::VolumeId;
+    use fabric::NodeId;
+    use fabric::model::VolumePrimary;
 
     use super::*;
 
@@ -130,10 +140,31 @@ mod tests {
         assert!(journal.has_filled(&volume));
 
         assert!(!Journal { backup: "b".into(), ..journal.clone() }.has_filled(&volume));
-        assert!(!Journal { stage: Stage::Changing, ..journal.clone() }.has_filled(&volume));
+        assert!(!Journal { stage: Stage::Installed, ..journal.clone() }.has_filled(&volume));
         assert!(!journal.has_filled(&VolumeRecord { id: VolumeId([2; 16]), ..volume.clone() }));
         let mut used = volume;
         used.options.uses.count += 1;
         assert!(!journal.has_filled(&used));
+    }
+
+    #[test]
+    fn a_replaced_volume_is_replaced_again_only_if_it_may_have_other_data() {
+        let volume = |epoch: u64, origin: EpochOrigin| {
+            let key = (VolumeId([1; 16]), "acme".parse().unwrap(), "data".parse().unwrap());
+            let node = NodeId::default();
+            let primary =
+                VolumePrimary { node, epoch, origin, previous_node: None, settled: true, lost: false, since_ms: 0 };
+            VolumeRecord { primary: Some(primary), ..VolumeRecord::new(key, 1 << 30, (0, 1_000), 0) }
+        };
+        let (before, staged) = (volume(3, EpochOrigin::Empty), VolumeId([7; 16]));
+        let mut journal = Journal { backup: "a".into(), stage: Stage::Changing, ..Journal::default() };
+        journal.record_replacement(&before, staged);
+        assert!(!journal.has_filled(&before), "the ledger has not replaced it");
+        assert!(!journal.has_filled(&volume(4, EpochOrigin::Epoch(3))), "it has moved instead");
+
+        let mut replaced = volume(4, EpochOrigin::Volume(staged));
+        assert!(journal.has_filled(&replaced));
+        replaced.options.uses.count += 1;
+        assert!(!journal.has_filled(&replaced), "a machine may have written to it");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::model::{Name, VolumeRecord};
+use fabric::model::{Desired, Name, VolumeRecord};
 use fabric::{Digest, codes, human};
 use raft_store::command::RestoreRetained;
 use raft_store::policies::units::{Unit, UnitKind};
@@ -252,7 +252,7 @@ impl Protect {
         if journal.stage != Stage::Installed {
             let step = progress.within(0, VOLUMES_START_PERMILLE);
             self.restore_images(caller, backup, (definition, &plan.missing_images), &step).await?;
-            self.download_volumes(caller, plan, (&mut journal, staged), progress).await?;
+            let kept = self.download_volumes(caller, plan, (&mut journal, staged), progress).await?;
             journal.stage = Stage::Changing;
             self.save_journal(unit, Some(&journal))?;
             let hold = match deployment_key(unit) {
@@ -260,7 +260,8 @@ impl Protect {
                 None => None,
             };
             let fenced = hold.as_ref().map_or_else(|| caller.clone(), |hold| hold.fence(caller));
-            let replaced = self.replace_unit((caller, &Installer { caller: &fenced, ..installer }), plan, staged).await;
+            let fenced_installer = Installer { caller: &fenced, ..installer };
+            let replaced = self.replace_unit((caller, &fenced_installer), plan, (&mut journal, staged), &kept).await;
             let error = replaced.as_ref().err().map(|failure| (*failure.refusal).clone());
             let released = match hold {
                 Some(hold) => self.parts.deployer.release(hold, error).await,
@@ -279,16 +280,19 @@ impl Protect {
         self.save_journal(unit, Some(&Journal { stage: Stage::Done, ..Journal::default() }))
     }
 
-    /// Creates the missing volumes, and stages the data of the others.
+    /// Creates the missing volumes, and stages the data of the others. Returns those that need no download.
     async fn download_volumes(
         &self,
         caller: &Caller,
         plan: &RestorePlan,
         (journal, staged): (&mut Journal, &mut Vec<RestoreRetained>),
         progress: &Progress,
-    ) -> Result<()> {
+    ) -> Result<Vec<VolumeRecord>> {
         let RestorePlan { backup, definition: Definition { unit, volumes, .. }, nodes, .. } = plan;
-        let is_intact = |state: &State, it: &VolumeRecord| state.users_of(it).is_empty() && !state.is_lost(it);
+        let is_intact = |state: &State, it: &VolumeRecord| {
+            state.users_of(it).iter().all(|user| user.desired != Desired::Running) && !state.is_lost(it)
+        };
+        let mut kept = Vec::new();
         let parts = volumes.iter().map(|volume| backup.parts.get(&volume.id.to_string()));
         let sizes: Vec<u64> = parts.map(|part| part.map_or(0, |part| part.data_bytes)).collect();
         for (index, volume) in volumes.iter().enumerate() {
@@ -306,7 +310,9 @@ impl Protect {
                     }
                     self.save_journal(unit, Some(journal))?;
                 }
-                Some(existing) if journal.has_filled(&existing) && self.read(|state| is_intact(state, &existing)) => {}
+                Some(existing) if journal.has_filled(&existing) && self.read(|state| is_intact(state, &existing)) => {
+                    kept.push(existing);
+                }
                 Some(existing) => {
                     let node = self.read(|state| required_node(state, &existing)).unwrap_or(node);
                     staged.extend(self.stage_volume(backup, volume, node, &step).await?);
@@ -316,7 +322,16 @@ impl Protect {
                 self.configure_volume(caller, &unit.tenant, &volume.settings, progress).await?;
             }
         }
-        Ok(())
+        Ok(kept)
+    }
+
+    /// Fails if a volume that an earlier attempt has filled was used while the others were downloaded.
+    async fn check_still_filled(&self, journal: &Journal, volume: &VolumeRecord) -> Result<()> {
+        self.parts.volumes.wait_for_content(volume).await?;
+        if self.find_volume(&volume.tenant, volume.name.as_str()).is_some_and(|it| journal.has_filled(&it)) {
+            return Ok(());
+        }
+        Err(Failure::new(codes::IN_USE, format!("volume {} was used or moved during the restore", volume.name)))
     }
 
     /// Stops the unit, replaces its data and starts it.
@@ -324,12 +339,22 @@ impl Protect {
         &self,
         (caller, installer): (&Caller, &Installer<'_>),
         RestorePlan { backup, definition, .. }: &RestorePlan,
-        staged: &mut Vec<RestoreRetained>,
+        (journal, staged): (&mut Journal, &mut Vec<RestoreRetained>),
+        kept: &[VolumeRecord],
     ) -> Result<()> {
         let (unit, progress) = (&definition.unit, installer.progress);
         progress.set_phase(&format!("stopping {unit}"), VOLUMES_END_PERMILLE);
         installer.stop().await?;
         progress.set_phase("replacing the data", 850);
+        for volume in kept {
+            self.check_still_filled(journal, volume).await?;
+        }
+        for request in staged.iter() {
+            if let Some(volume) = self.find_volume(&unit.tenant, request.name.as_str()) {
+                journal.record_replacement(&volume, request.retained_id);
+            }
+        }
+        self.save_journal(unit, Some(journal))?;
         while let Some(request) = staged.pop() {
             self.swap_volume(installer.caller, request).await?;
         }
