@@ -167,6 +167,21 @@ fn unit_returns_from_its_newest_complete_backup_after_the_cluster_backup() {
 }
 
 #[test]
+fn unit_that_the_cluster_backup_lacks_stays_deleted_unless_its_backup_is_newer() {
+    let parts = [3, 5, 20].map(|made_ms| stored(VolumeId([9; 16]), made_ms, None));
+    let all: Vec<StoredVolume> = parts.iter().cloned().chain(parts.iter().map(unit_record)).collect();
+    let backup = cluster_backup(State::default());
+    let plan = Plan::new(&backup, &all, 19);
+    assert!(plan.units.is_empty() && plan.gaps.is_empty() && plan.warnings.len() == 1, "{plan:?}");
+    assert!(plan.warnings[0].contains("stays deleted"), "{plan:?}");
+    assert!(plan.warnings[0].contains("protect restore project/shop --backup 0005 --tenant acme"), "{plan:?}");
+
+    let plan = Plan::new(&backup, &all, 99);
+    assert!(plan.units.len() == 1 && plan.warnings.len() == 1, "{plan:?}");
+    assert!(plan.warnings[0].contains("delete it again"), "{plan:?}");
+}
+
+#[test]
 fn unit_backup_does_not_replace_a_newer_volume_backup() {
     let mut state = State::default();
     let data = add_volume(&mut state, "data");

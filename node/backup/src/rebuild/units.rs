@@ -27,9 +27,12 @@ pub struct UnitRestore {
 impl UnitRestore {
     /// The command that restores the unit from the backup with this id.
     pub fn command(&self, id: &str) -> String {
-        let Resource { tenant, name } = &self.unit;
-        format!("smartnode protect restore {name} --backup {id} --tenant {tenant} --key KEY")
+        restore_command(&self.unit, id)
     }
+}
+
+fn restore_command(Resource { tenant, name }: &Resource, id: &str) -> String {
+    format!("smartnode protect restore {name} --backup {id} --tenant {tenant} --key KEY")
 }
 
 /// A forced promotion that lets this site run something without its standby's site.
@@ -61,6 +64,10 @@ fn find_parts(
         });
     }
     Some(parts)
+}
+
+fn parse_unit(unit: &Resource) -> Option<Unit> {
+    Unit::parse(&unit.tenant.parse::<Name>().ok()?, &unit.name)
 }
 
 impl Plan {
@@ -115,11 +122,32 @@ impl Plan {
                 }
             }
         }
+        self.warn_about_deleted_units(backup, records);
+    }
+
+    /// Names the units that the cluster backup lacks, although their last backup precedes it.
+    fn warn_about_deleted_units(&mut self, backup: &Backup, records: &Candidates<'_>) {
+        let mut by_unit: BTreeMap<Resource, Vec<&Candidate<'_>>> = BTreeMap::new();
+        for candidate in records.values().flatten() {
+            let Some(record) = candidate.stored.backup.unit.as_deref() else { continue };
+            let unit = Resource { tenant: candidate.stored.backup.tenant.clone(), name: record.name.clone() };
+            by_unit.entry(unit).or_default().push(candidate);
+        }
+        for (unit, candidates) in by_unit {
+            let Some(newest) = candidates.into_iter().max_by_key(|it| it.rank()) else { continue };
+            let is_older = newest.stored.backup.made_ms <= backup.header.created_ms;
+            if is_older && parse_unit(&unit).is_some_and(|it| backup.state.unit_members(&it).is_empty()) {
+                let command = restore_command(&unit, &newest.stored.backup.id);
+                self.warnings.push(format!(
+                    "{unit} was deleted before the cluster backup and stays deleted; to restore it, run afterwards: \
+                     {command}"
+                ));
+            }
+        }
     }
 
     fn add_unit(&mut self, state: &State, stored: &[StoredVolume], mut restore: UnitRestore, standbys: Standbys) {
-        let tenant = restore.unit.tenant.parse::<Name>().ok();
-        let Some(unit) = tenant.and_then(|tenant| Unit::parse(&tenant, &restore.unit.name)) else { return };
+        let Some(unit) = parse_unit(&restore.unit) else { return };
         let members = state.unit_members(&unit);
         restore.has_standby =
             state.site_unit(&unit).is_some() || members.volumes.iter().any(|it| it.options.site.is_some());
@@ -164,6 +192,14 @@ impl Plan {
         let is_covered =
             |volume: &Resource| !restore.has_standby && restore.volumes.iter().any(|part| part.volume == *volume);
         self.gaps.retain(|gap| !matches!(gap, Gap::NoBackup { volume, .. } if is_covered(volume)));
+        // A deletion leaves no record in the repository.
+        if members.is_empty() {
+            self.warnings.push(format!(
+                "{} is newer than the cluster backup and is restored; if it was deleted after its last backup, delete \
+                 it again",
+                restore.unit
+            ));
+        }
         self.units.push(restore);
     }
 }
