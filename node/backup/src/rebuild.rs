@@ -1,5 +1,6 @@
 //! Plans the rebuild of a whole cluster on one host, from a cluster backup and volume backups. Does no I/O.
 
+mod content;
 #[cfg(test)]
 pub(crate) mod tests;
 mod units;
@@ -12,6 +13,7 @@ use fabric::model::{Capacity, Desired, ImageRecord, Name, OnLoss};
 use fabric::{Digest, human};
 use raft_store::state::State;
 
+pub use self::content::UnitContent;
 pub use self::units::{Takeover, UnitRestore};
 pub use self::volumes::{Condition, StoredVolume, VolumeRestore};
 use crate::Backup;

@@ -192,6 +192,8 @@ fn a_named_target_alone_rebuilds_the_cluster() {
 
     let _daemon = DetachedDaemon::on(site.cluster.lab.host(0));
     let rebuild = format!("restore --all --from {url} --key @key --resume -o json NODE");
+    let planned = site.run_with(&bucket, &format!("{rebuild} --dry-run")).ok();
+    assert!(planned.stdout.contains("2 volumes, 1 workload, 1 image, 0 key-value stores"), "{planned:?}");
     let output = site.run_with(&bucket, &rebuild);
     output.expect(0, &["rebuilt the cluster"]);
     let done = rows(&output.json(), "done");

@@ -182,6 +182,31 @@ fn unit_that_the_cluster_backup_lacks_stays_deleted_unless_its_backup_is_newer()
 }
 
 #[test]
+fn machines_and_images_of_a_newer_unit_are_counted() {
+    let part = stored(VolumeId([9; 16]), 20, None);
+    let all = [unit_record(&part), part];
+    let (included, added) = (Digest::of(b"included"), Digest::of(b"added"));
+    let mut backup = cluster_backup(State::default());
+    backup.images.insert(included);
+    let machine = serde_json::json!({ "image": "web", "cpu_millis": 100, "memory_bytes": 50 });
+    let root = serde_json::json!({ "format": 1, "definition": {
+        "services": [
+            { "spec": { "machine": machine, "replicas": 3 }, "is_stopped": false },
+            { "spec": { "machine": machine, "replicas": 1 }, "is_stopped": true },
+            { "spec": { "machine": machine, "replicas": 1, "job": {} }, "is_stopped": false }
+        ],
+        "machines": [],
+        "images": [{ "digest": included, "size_bytes": 7 }, { "digest": added, "size_bytes": 100 }],
+        "stores": [{ "name": "shop" }]
+    } });
+    let content = UnitContent::parse(root.to_string().as_bytes()).unwrap();
+    assert_eq!(content.describe(), "3 workloads, 2 images, 1 key-value store");
+    let mut plan = Plan::new(&backup, &all, 99);
+    plan.add_unit_demand(&backup, &[Some(content)]);
+    assert_eq!(plan.demand, Demand { cpu_millis: 300, memory_bytes: 150, disk_bytes: 1_200 });
+}
+
+#[test]
 fn unit_backup_does_not_replace_a_newer_volume_backup() {
     let mut state = State::default();
     let data = add_volume(&mut state, "data");

@@ -66,7 +66,7 @@ fn find_parts(
     Some(parts)
 }
 
-fn parse_unit(unit: &Resource) -> Option<Unit> {
+pub(super) fn parse_unit(unit: &Resource) -> Option<Unit> {
     Unit::parse(&unit.tenant.parse::<Name>().ok()?, &unit.name)
 }
 

@@ -17,7 +17,7 @@ use std::process::Stdio;
 use clap::Args;
 use fabric::model::Capacity;
 use smartnode_api_types::client::Address;
-use smartnode_backup::rebuild::{Plan, Standbys};
+use smartnode_backup::rebuild::{Plan, Standbys, UnitContent};
 use smartnode_backup::{Backup, list_names};
 use smartnode_settings::config::{NodeArgs, NodeOptions, is_member};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -76,6 +76,8 @@ struct Prepared {
     backup: Backup,
     catalog: Catalog,
     plan: Plan,
+    /// The content of each unit in the plan.
+    contents: Vec<Option<UnitContent>>,
     checkpoint: Checkpoint,
 }
 
@@ -102,7 +104,8 @@ async fn rebuild(global: &Global, request: Request, daemon: Daemon) -> Result<()
         return Err(CliError::new(Exit::Conflict, message)
             .hint("choose an empty directory with --data-dir, or only show the plan with --check"));
     }
-    let Prepared { file, backup, catalog, plan, mut checkpoint } = prepare(global, &place, &flags, saved).await?;
+    let Prepared { file, backup, catalog, plan, contents, mut checkpoint } =
+        prepare(global, &place, &flags, saved).await?;
     let now_ms = output::now_ms();
     let warnings = backup.restore_warnings(now_ms, smartnode_backup::RestoreScope::All { resume: flags.resume });
     for warning in warnings.iter().chain(&plan.warnings).filter(|_| !global.quiet) {
@@ -112,7 +115,7 @@ async fn rebuild(global: &Global, request: Request, daemon: Daemon) -> Result<()
     let shortages = if is_resumed { vec![] } else { plan.shortages(available(&options, daemon)?) };
     let verdict = check_plan(global, &plan, &shortages, flags.partial);
     if check || global.dry_run || verdict.is_err() {
-        Report::planned(&backup, &plan, &catalog).print(global.output)?;
+        Report::planned(&backup, &plan, &catalog, &contents).print(global.output)?;
         return verdict;
     }
     let _lock = checkpoint::lock(&options.data_dir)?;
@@ -179,8 +182,10 @@ async fn prepare(
     let until_ms = at_ms.unwrap_or_else(|| catalog.newest_ms().max(output::now_ms()));
     let checkpoint = saved.unwrap_or_else(|| Checkpoint::new(&stored, place.at, until_ms));
     let standbys = if flags.ignore_standbys { Standbys::Ignore } else { Standbys::Prefer };
-    let plan = catalog.plan(&backup, checkpoint.until_ms, standbys).await?;
-    Ok(Prepared { file, backup, catalog, plan, checkpoint })
+    let mut plan = catalog.plan(&backup, checkpoint.until_ms, standbys).await?;
+    let contents = catalog.read_units(&mut plan).await;
+    plan.add_unit_demand(&backup, &contents);
+    Ok(Prepared { file, backup, catalog, plan, contents, checkpoint })
 }
 
 /// The capacity of this host, with the space that the node can fill before its disk counts as full.

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use smartnode_backup::Backup;
-use smartnode_backup::rebuild::{Condition, Plan, Standbys, StoredVolume};
-use smartnode_settings::error::Result;
-use smartnode_storage::repository::{BackupKey, RepoError, Repository, UNIT_PREFIX};
+use smartnode_backup::rebuild::{Condition, Plan, Standbys, StoredVolume, UnitContent};
+use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_storage::repository::{BackupKey, RecordReader, RepoError, Repository, UNIT_PREFIX};
 
 use crate::backup::targets::RestoreTargetArgs;
 use crate::output;
@@ -58,6 +58,28 @@ impl Catalog {
 
     pub(super) fn newest_ms(&self) -> u64 {
         self.stored.iter().map(|stored| stored.backup.made_ms).max().unwrap_or_default()
+    }
+
+    async fn read_unit(&self, index: usize) -> Result<UnitContent> {
+        let (repository, backup) = (self.repositories[index].clone(), &self.stored[index].backup);
+        let reader = RecordReader::open(repository, self.key.clone(), backup).await.map_err(repository_error)?;
+        let blocks = backup.unit.as_deref().map_or(&[][..], |record| &record.root);
+        let root = reader.read(blocks).await.map_err(repository_error)?;
+        UnitContent::parse(&root).map_err(|_| CliError::new(Exit::Failed, "unsupported format"))
+    }
+
+    /// The content of each unit in the plan. An unreadable one is a warning, since its restore reports the failure.
+    pub(super) async fn read_units(&self, plan: &mut Plan) -> Vec<Option<UnitContent>> {
+        let mut contents = Vec::new();
+        for restore in &plan.units {
+            let content = self.read_unit(restore.stored).await;
+            if let Err(error) = &content {
+                let (unit, cause) = (&restore.unit, &error.cause);
+                plan.warnings.push(format!("failed to read the backup of {unit}, so only its volumes count: {cause}"));
+            }
+            contents.push(content.ok());
+        }
+        contents
     }
 
     /// Plans again until all chosen backups are known to be complete.

@@ -2,7 +2,7 @@
 
 use fabric::human;
 use serde::Serialize;
-use smartnode_backup::rebuild::{Gap, Plan, Takeover};
+use smartnode_backup::rebuild::{Gap, Plan, Takeover, UnitContent};
 use smartnode_backup::{Backup, list_names};
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -70,21 +70,18 @@ impl Report {
         Report { items: vec![Item { kind: "cluster", name, outcome, made_ms, detail: counts.join(", ") }] }
     }
 
-    pub(super) fn planned(backup: &Backup, plan: &Plan, catalog: &Catalog) -> Self {
+    pub(super) fn planned(backup: &Backup, plan: &Plan, catalog: &Catalog, contents: &[Option<UnitContent>]) -> Self {
         let mut report = Self::with_cluster(backup, Outcome::Planned);
         for restore in &plan.volumes {
             let made_ms = catalog.stored[restore.stored].backup.made_ms;
             report.add_volume(&restore.volume, Outcome::Planned, Some(made_ms), "restore");
         }
-        for restore in &plan.units {
+        for (restore, content) in plan.units.iter().zip(contents) {
             let backup = &catalog.stored[restore.stored].backup;
-            report.add_dated(
-                "unit",
-                &restore.unit,
-                Outcome::Planned,
-                Some(backup.made_ms),
-                &format!("restore backup {}", backup.id),
-            );
+            let others = content.as_ref().map(|it| format!(", {}", it.describe())).unwrap_or_default();
+            let volumes = human::count(restore.volumes.len(), "volume");
+            let detail = format!("restore backup {}: {volumes}{others}", backup.id);
+            report.add_dated("unit", &restore.unit, Outcome::Planned, Some(backup.made_ms), &detail);
         }
         for Takeover { subject, site, .. } in &plan.takeovers {
             report.add("standby", subject, Outcome::Planned, format!("run here without site {site}"));
