@@ -5,6 +5,7 @@
 mod catalog;
 mod checkpoint;
 mod data;
+mod decisions;
 mod gaps;
 mod machines;
 mod report;

@@ -10,6 +10,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::Catalog;
 use super::checkpoint::Checkpoint;
+use super::decisions::{self, Action};
 use super::machines::keep_abandoning;
 use super::report::{Outcome, Report};
 use super::steps::{self, Missing};
@@ -33,9 +34,10 @@ impl DataRestore<'_> {
     pub(super) async fn run(&mut self, session: &mut Session, report: &mut Report) -> Result<Missing> {
         let (plan, mut missing) = (self.plan, Missing::default());
         await_earlier_operations(session).await?;
-        // No lost volume holds these units back, and their restore replaces the keys that they would write meanwhile.
-        for unit in plan.units.iter().filter(|it| !self.is_resumed && it.volumes.is_empty()) {
-            self.stop_workloads(session, unit).await;
+        for unit in &plan.units {
+            if self.action(unit, &BTreeSet::new()).stops_at_start(unit) {
+                self.stop_workloads(session, unit).await;
+            }
         }
         steps::pull_images(session, plan, &mut missing, report).await;
         let (late, early): (Vec<&UnitRestore>, Vec<&UnitRestore>) = plan.units.iter().partition(|it| it.has_standby);
@@ -43,7 +45,8 @@ impl DataRestore<'_> {
         let others: Vec<&VolumeRestore> = plan.volumes.iter().filter(|it| !in_units.contains(&it.volume)).collect();
         let filled = steps::restore_volumes(session, &others, self.catalog, &mut missing, report).await;
         for unit in early {
-            let is_restored = self.restore_unit(session, unit, self.is_resumed, report).await?;
+            let action = self.action(unit, &filled);
+            let is_restored = self.restore_unit(session, unit, action, report).await?;
             for VolumeRestore { volume, stored } in &unit.volumes {
                 if is_restored {
                     report.add_volume(
@@ -57,28 +60,27 @@ impl DataRestore<'_> {
                 }
             }
         }
-        let keeps_data = |unit: &UnitRestore| {
-            let is_fresh = !unit.volumes.is_empty() && unit.volumes.iter().all(|part| filled.contains(&part.volume));
-            self.is_resumed && !is_fresh
-        };
-        let late: Vec<(&UnitRestore, bool)> = late.into_iter().map(|unit| (unit, keeps_data(unit))).collect();
-        for (unit, _) in late.iter().filter(|(_, keep_data)| !keep_data) {
-            self.stop_workloads(session, unit).await;
+        for &unit in &late {
+            if self.action(unit, &filled).stops_for_takeover(unit) {
+                self.stop_workloads(session, unit).await;
+            }
         }
         for takeover in &plan.takeovers {
             report.add_result("standby", &takeover.subject, take_over(session, takeover).await);
         }
-        for (unit, keep_data) in late {
-            self.restore_unit(session, unit, keep_data, report).await?;
+        for unit in late {
+            let action = self.action(unit, &filled);
+            self.restore_unit(session, unit, action, report).await?;
         }
         Ok(missing)
     }
 
+    fn action(&self, unit: &UnitRestore, filled: &BTreeSet<Resource>) -> Action {
+        Action::choose(unit, self.is_resumed, &self.checkpoint.restored_units, filled)
+    }
+
     /// Keeps the unit's older specs from running. Its restore starts it again.
     async fn stop_workloads(&self, session: &mut Session, restore: &UnitRestore) {
-        if self.checkpoint.restored_units.contains(&restore.unit.to_string()) {
-            return;
-        }
         let (tenant, record) = (&restore.unit.tenant, self.catalog.stored[restore.stored].backup.unit.as_deref());
         for name in record.map_or(&[][..], |record| &record.workloads) {
             // The cluster backup may lack the workload.
@@ -93,15 +95,16 @@ impl DataRestore<'_> {
         &mut self,
         session: &mut Session,
         restore: &UnitRestore,
-        keep_data: bool,
+        action: Action,
         report: &mut Report,
     ) -> Result<bool> {
         let (unit, backup) = (&restore.unit, &self.catalog.stored[restore.stored].backup);
-        if self.checkpoint.restored_units.contains(&unit.to_string()) {
+        if action == Action::Skip {
             report.add_dated("unit", unit, Outcome::Done, Some(backup.made_ms), "restored by an earlier run");
             return Ok(false);
         }
         session.info(&format!("restoring {unit}"));
+        let keep_data = action == Action::KeepData;
         let request =
             RestoreUnit { key: self.key.clone(), backup: Some(backup.id.clone()), keep_data, ..RestoreUnit::default() };
         let command = restore.command(&backup.id);
@@ -119,10 +122,7 @@ impl DataRestore<'_> {
                 return self.checkpoint.save(self.data_dir).map(|()| true);
             }
             Ok(false) => {
-                let outcome = if self.accepts_losses { Outcome::Accepted } else { Outcome::Missing };
-                let detail = format!(
-                    "its volumes have data, but its specs may be older; keep both with --partial, or replace both: {command}"
-                );
+                let (outcome, detail) = decisions::describe_unchanged(restore, self.accepts_losses, &command);
                 report.add("unit", unit, outcome, detail);
             }
             Err(error) if error.exit == Exit::Interrupted => return Err(error),
@@ -145,8 +145,7 @@ async fn run_restore(session: &mut Session, unit: &Resource, request: &RestoreUn
     let started = session.client.call(ops::RestoreUnit::at(&unit.tenant, &unit.name).body(request)).await?;
     let notes = session.follow_or_cancel(started).await?.notes;
     notes.iter().filter(|note| note.starts_with("warning: ")).for_each(|note| session.info(note));
-    // A restore has a note about its backup, and one about its result.
-    Ok(notes.len() > 1)
+    Ok(decisions::is_restored(&notes))
 }
 
 /// Waits for the restores that an interrupted run has left running on the node.
