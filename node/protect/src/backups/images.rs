@@ -18,7 +18,7 @@ use smartnode_storage::repository::{RecordWriter, RepoError};
 use super::catalog::OpenBackup;
 use super::create::repository_failure;
 use super::definition::{Blocks, Definition, ImageDefinition, RegistrySource, app_version, stem};
-use super::write_as;
+use super::{step_of, write_as};
 use crate::handle::Protect;
 
 const PIPE_BYTES: usize = 2 << 20;
@@ -256,9 +256,10 @@ impl Protect {
         (definition, missing): (&Definition, &[(String, Digest)]),
         progress: &Progress,
     ) -> Result<()> {
-        for image in &definition.images {
+        for (index, image) in definition.images.iter().enumerate() {
             if missing.iter().any(|(name, _)| *name == image.name) || !self.has_image_files(image.digest).await {
-                self.provide_image(caller, backup, image.digest, &parse_name("image", &image.name)?, progress).await?;
+                let step = step_of(progress, index, definition.images.len());
+                self.provide_image(caller, backup, image.digest, &parse_name("image", &image.name)?, &step).await?;
             }
         }
         Ok(())
@@ -272,7 +273,7 @@ impl Protect {
         progress: &Progress,
     ) -> Result<()> {
         let unit = &definition.unit;
-        for image in &definition.earlier_images {
+        for (index, image) in definition.earlier_images.iter().enumerate() {
             let has_files = self.has_image_files(image.digest).await;
             let name = self.read(|state| {
                 let services = state.unit_members(unit).services;
@@ -281,7 +282,8 @@ impl Protect {
             });
             let Some(name) = name.or_else(|| (!has_files).then(|| alias_of(image))) else { continue };
             let name = parse_name("image", &name)?;
-            if let Err(failure) = self.provide_image(caller, backup, image.digest, &name, progress).await {
+            let step = step_of(progress, index, definition.earlier_images.len());
+            if let Err(failure) = self.provide_image(caller, backup, image.digest, &name, &step).await {
                 let (name, cause) = (&image.name, &failure.refusal.message);
                 progress.add_note(format!("warning: failed to restore an earlier version of image {name}: {cause}"));
             }

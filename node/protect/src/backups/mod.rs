@@ -33,7 +33,14 @@ pub(crate) use catalog::OpenBackup;
 pub(crate) use definition::Definition;
 pub(crate) use schedule::run;
 use smartnode_api_types::backend::{Caller, Write};
+use smartnode_cluster::Progress;
 
 fn write_as(caller: &Caller) -> Write {
     Write { caller: caller.clone(), idempotency: None, if_revision: None, dry_run: false }
+}
+
+/// The progress of one of `count` steps of equal weight.
+pub(crate) fn step_of(progress: &Progress, index: usize, count: usize) -> Progress {
+    let permille = |done: usize| (1000 * done / count.max(1)) as u32;
+    progress.within(permille(index), permille(index + 1))
 }

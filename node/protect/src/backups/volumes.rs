@@ -15,7 +15,7 @@ use smartnode_cluster::Progress;
 use super::catalog::{OpenBackup, Part};
 use super::definition::VolumeDefinition;
 use super::disk::DiskNeeds;
-use super::write_as;
+use super::{step_of, write_as};
 use crate::handle::Protect;
 
 /// Bytes of a manifest in one ledger entry.
@@ -122,13 +122,14 @@ impl Protect {
             &DiskNeeds::of_volumes(backup, &backup.definition.volumes),
             true,
         )?;
-        for mut volume in backup.definition.volumes.clone() {
+        for (index, mut volume) in backup.definition.volumes.iter().cloned().enumerate() {
             let Some(name) = names.get(&volume.settings.name) else { continue };
             if self.find_volume(&backup.definition.unit.tenant, name.as_str()).is_some() {
                 return Err(Failure::new(codes::EXISTS, format!("volume {name} already exists")));
             }
             volume.settings.name = name.to_string();
-            self.create_volume(caller, backup, (&volume, nodes[&volume.group]), progress).await?;
+            let step = step_of(progress, index, backup.definition.volumes.len());
+            self.create_volume(caller, backup, (&volume, nodes[&volume.group]), &step).await?;
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1, PageV1};
 
 use super::plan::{Original, Plan, Workload};
-use crate::backups::{Definition, OpenBackup};
+use crate::backups::{Definition, OpenBackup, step_of};
 use crate::handle::Protect;
 
 /// Concurrent writes share one commit, which leaves the disk to the syncs of production.
@@ -210,10 +210,12 @@ impl Protect {
     ) -> Result<u64> {
         let data_ms = match source {
             Source::Backup(backup) => {
-                for (digest, name) in &plan.images {
-                    self.provide_image(caller, backup, *digest, name, progress).await?;
+                let images = progress.within(100, 200);
+                for (index, (digest, name)) in plan.images.iter().enumerate() {
+                    let step = step_of(&images, index, plan.images.len());
+                    self.provide_image(caller, backup, *digest, name, &step).await?;
                 }
-                self.clone_volumes(caller, backup, &plan.volumes, progress).await?;
+                self.clone_volumes(caller, backup, &plan.volumes, &progress.within(200, 400)).await?;
                 backup.data_ms
             }
             Source::Standby(definition, standby) => {
