@@ -45,6 +45,7 @@ mod idempotency;
 mod incoming;
 mod live;
 mod live_incoming;
+mod lost_evictions;
 mod migrator;
 mod outage;
 mod payload;

@@ -6,11 +6,15 @@ use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::{LAYER_STREAM, MEMORY_STREAM, MOVE_STREAM, Starting};
 
 use crate::migrator::Migrator;
-use crate::{balancing, budget_driver, destination, driver, incoming, live_incoming};
+use crate::{balancing, budget_driver, destination, driver, incoming, live_incoming, lost_evictions};
 
 impl Migrator {
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
-        vec![Box::pin(balancing::run(self.clone())), Box::pin(driver::reservation_cleanup_loop(self.clone()))]
+        vec![
+            Box::pin(balancing::run(self.clone())),
+            Box::pin(driver::reservation_cleanup_loop(self.clone())),
+            Box::pin(lost_evictions::run(self.clone())),
+        ]
     }
 }
 
