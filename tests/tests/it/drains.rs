@@ -97,3 +97,25 @@ fn drain_loses_no_request_and_names_what_it_waits_for() {
     assert!(cluster.inspect(0, "migrate-1").is_some() && cluster.inspect(0, "migrate-2").is_none());
     assert_eq!(cluster.run_ok("machine list").stdout.matches(" n2 ").count(), 1);
 }
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn drain_resumes_once_the_daemon_that_ran_it_has_restarted() {
+    let mut cluster = Cluster::new(2, "redrain");
+    pack_image(&cluster);
+    cluster.run_ok("node cordon n1");
+    // A replica with a UDP port waits for its whole drain time.
+    create_service(&cluster, "web --replicas 2 --network default --publish 8080:80/udp --update-drain 5m", 0);
+    cluster.run_ok("node uncordon n1");
+    let withdraw_replica = |cluster: &Cluster| {
+        let path = format!("/v1/operations/{}", cluster.run_ok("node drain n2").stdout.trim());
+        smartnode_tests::poll::until("the drain has withdrawn a replica", || {
+            cluster.get(0, &path)?["phase"].as_str()?.contains("finishing its requests").then_some(())
+        });
+    };
+    withdraw_replica(&cluster);
+    cluster.restart(0);
+    let is_ended = || cluster.log(1).contains("ended the eviction of an interrupted operation");
+    smartnode_tests::poll::until_true("the drained node has returned the budget", is_ended);
+    withdraw_replica(&cluster);
+}
