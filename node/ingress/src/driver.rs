@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::acme;
+use crate::cold_start::UnseenMachines;
 use crate::handle::Ingress;
 use crate::proxy_messages::{ProxySettings, RouteStatus, TableInputs};
 
@@ -155,6 +156,7 @@ struct State {
     status_inputs: Option<StatusInputs>,
     /// The ingress ports that machines publish, and the revision at which they were read.
     published: (Vec<u16>, Option<u64>),
+    unseen: UnseenMachines,
 }
 
 /// Everything besides the routes that their status depends on.
@@ -165,6 +167,7 @@ struct StatusInputs {
     tenants_revision: u64,
     running: Vec<(MachineId, Option<Digest>)>,
     unready: BTreeSet<MachineId>,
+    unseen: BTreeSet<MachineId>,
 }
 
 struct Controller {
@@ -183,6 +186,9 @@ impl Controller {
             if timeout(STARTUP_TIMEOUT, config.changed()).await.is_ok() || !is_inherited {
                 break;
             }
+        }
+        if !self.proxy.has_inherited_table(Section::Ingress) {
+            self.state.unseen = UnseenMachines::of(&config.borrow());
         }
         let mut machines = self.ingress.agent.machine_states().watch();
         loop {
@@ -204,6 +210,7 @@ impl Controller {
 
     /// Returns `None`, without visiting the routes, if nothing has changed.
     async fn route_status(&mut self, view: &Arc<IngressView>) -> Option<RouteStatus> {
+        self.state.unseen.refresh(view, &self.ingress.cluster, &self.ingress.agent).await;
         // Gossip lacks this node's own machines just after a restart.
         let local = self.ingress.agent.machine_states().list().await.unwrap_or_default();
         let me = self.ingress.cluster.me();
@@ -214,6 +221,7 @@ impl Controller {
             tenants_revision: self.ingress.cluster.ledger().revision(&[Topic::Tenants]),
             running: local.iter().filter(|machine| machine.is_up()).map(|it| (it.id, it.image)).collect(),
             unready: unready_machines(&local),
+            unseen: self.state.unseen.0.clone(),
         };
         let has_same_routes = self.state.view.as_ref().is_some_and(|previous| Arc::ptr_eq(previous, view));
         if has_same_routes && self.state.status_inputs.as_ref() == Some(&inputs) {
@@ -232,6 +240,7 @@ impl Controller {
             }
         }
         let ready = view.routes.iter().filter(|route| match route.node {
+            _ if inputs.unseen.contains(&route.machine) => false,
             Some(node) if node == me => !inputs.unready.contains(&route.machine),
             Some(node) => !inputs.health.is_unready(node, route.machine),
             None => false,

@@ -15,6 +15,7 @@ mod acme_dns;
 mod api;
 mod auth;
 mod certificate_status;
+mod cold_start;
 mod coverage;
 mod driver;
 mod handle;
