@@ -28,7 +28,8 @@ const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 fn is_due(outcome: &Outcome, every_ms: u64, now_ms: u64) -> bool {
     let delay_ms = if outcome.error.is_some() { every_ms.min(RETRY_DELAY_MS) } else { every_ms };
-    outcome.attempted_ms == 0 || now_ms.saturating_sub(outcome.attempted_ms) >= delay_ms
+    // An attempt lies in the future if a wrong clock has been corrected since.
+    outcome.attempted_ms == 0 || now_ms.abs_diff(outcome.attempted_ms) >= delay_ms
 }
 
 pub(crate) async fn run(protect: &Arc<Protect>) {

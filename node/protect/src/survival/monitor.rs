@@ -85,9 +85,16 @@ impl Problems {
 }
 
 impl Monitor {
-    pub(super) fn statuses(&mut self, state: &State, checks: Vec<Check>, now_ms: u64) -> Vec<PolicyStatus> {
-        let mut problems = self.due_problems(state, checks, now_ms);
-        self.written_ms.retain(|_, written_ms| now_ms < written_ms.saturating_add(REWRITE_INTERVAL_MS));
+    /// Durations use the monotonic `steady_ms`, since cluster time goes back when a wrong clock is corrected.
+    pub(super) fn statuses(
+        &mut self,
+        state: &State,
+        checks: Vec<Check>,
+        now_ms: u64,
+        steady_ms: u64,
+    ) -> Vec<PolicyStatus> {
+        let mut problems = self.due_problems(state, checks, steady_ms);
+        self.written_ms.retain(|_, written_ms| steady_ms < written_ms.saturating_add(REWRITE_INTERVAL_MS));
         let mut statuses = Vec::new();
         for record in state.stored_protections() {
             let old = record.problem.map(|(text, _)| text.as_str());
@@ -95,7 +102,7 @@ impl Monitor {
             let new = problem.as_deref();
             let is_due = alerts_of(new) != alerts_of(old) || !self.written_ms.contains_key(record.key);
             if new != old && is_due && statuses.len() < STATUSES_PER_WRITE_MAX {
-                self.written_ms.insert(record.key.clone(), now_ms);
+                self.written_ms.insert(record.key.clone(), steady_ms);
                 statuses.push(PolicyStatus {
                     key: record.key.clone(),
                     revision: record.revision,
@@ -161,6 +168,7 @@ async fn check_units(protect: &Protect, cluster: &ClusterFacts) -> Vec<Check> {
 
 pub(crate) async fn run(protect: &Arc<Protect>) {
     let (mut monitor, mut pause) = (Monitor::default(), CHECK_INTERVAL);
+    let (origin, origin_ms) = (Instant::now(), protect.cluster.now_ms());
     loop {
         poll_delay(&protect.cluster, pause).await;
         let has_work = protect
@@ -172,7 +180,8 @@ pub(crate) async fn run(protect: &Arc<Protect>) {
         let started = Instant::now();
         let Ok(cluster) = protect.observe_cluster().await else { continue };
         let checks = check_units(protect, &cluster).await;
-        let statuses = monitor.statuses(cluster.state(), checks, cluster.now_ms);
+        let steady_ms = origin_ms + origin.elapsed().as_millis() as u64;
+        let statuses = monitor.statuses(cluster.state(), checks, cluster.now_ms, steady_ms);
         pause = (started.elapsed() * PAUSE_FACTOR).clamp(CHECK_INTERVAL, CHECK_INTERVAL * 6);
         if !statuses.is_empty()
             && let Err(refusal) = protect.cluster.submit(update_status(statuses)).await

@@ -300,6 +300,20 @@ fn only_a_declaration_promises_copies_and_a_failover() {
 }
 
 #[test]
+fn grace_time_ends_although_cluster_time_goes_back() {
+    let (mut scene, mut monitor) = (Scene::new(), Monitor::default());
+    scene.declare(protection_key(&unit()), 1);
+    let mut is_reported = |now_ms: u64, steady_ms: u64| {
+        let violations = vec![Violation { rule: Rule::Copies, text: "0 of 1".into(), grace_ms: 60_000 }];
+        let check = Check { unit: unit(), violations, drill_failure: None };
+        !monitor.statuses(&scene.state, vec![check], now_ms, steady_ms).is_empty()
+    };
+    assert!(!is_reported(9_000_000, 100_000));
+    assert!(!is_reported(9_900_000, 110_000));
+    assert!(is_reported(160_000, 160_000));
+}
+
+#[test]
 fn status_waits_for_the_grace_time_and_is_rarely_rewritten() {
     let mut scene = Scene::new();
     scene.declare(protection_key(&unit()), 1);
@@ -307,7 +321,8 @@ fn status_waits_for_the_grace_time_and_is_rarely_rewritten() {
     let mut check = |monitor: &mut Monitor, text: Option<&str>, drill: Option<&str>, now_ms: u64| {
         let violation = |text: &str| Violation { rule: Rule::Copies, text: text.into(), grace_ms: 60_000 };
         let (violations, drill_failure) = (Vec::from_iter(text.map(violation)), drill.map(str::to_owned));
-        let statuses = monitor.statuses(&state, vec![Check { unit: unit(), violations, drill_failure }], now_ms);
+        let statuses =
+            monitor.statuses(&state, vec![Check { unit: unit(), violations, drill_failure }], now_ms, now_ms);
         let PolicyStatus { key, problem, .. } = statuses.into_iter().next()?;
         Arc::make_mut(state.policies.get_mut(&key).unwrap()).problem = problem.clone().map(|text| (text, now_ms));
         Some(problem.unwrap_or_default())
