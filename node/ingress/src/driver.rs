@@ -8,6 +8,7 @@ use std::time::Duration;
 use fabric::human::with_causes;
 use fabric::model::{Name, PortKind, Role, Subnet};
 use fabric::{Digest, MachineId, NewEvent};
+use futures_util::FutureExt;
 use raft_store::command::{Command, TenantPolicyCommand};
 use raft_store::feed::IngressView;
 use raft_store::ledger::Ledger;
@@ -16,13 +17,13 @@ use smartnode_cluster::{Cluster, Health, sleep_or_shutdown, unready_machines};
 use smartnode_proxy::{ListenerV1, ProtocolV1, ProxyHandle, Section, encode_table};
 use smartnode_settings::ingress::{Acme, IngressPorts};
 use smartnode_settings::traffic::TrafficOptions;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::acme;
-use crate::cold_start::UnseenMachines;
+use crate::cold_start::{UnseenMachines, current_view};
 use crate::handle::Ingress;
 use crate::proxy_messages::{ProxySettings, RouteStatus, TableInputs};
 
@@ -106,10 +107,16 @@ async fn record_ports(cluster: Cluster, ports: Vec<u16>) {
 async fn run(mut controller: Controller, acme: Option<Acme>, stop: CancellationToken) {
     let (ingress, proxy) = (controller.ingress.clone(), controller.proxy.clone());
     let (config_tx, config) = watch::channel(Arc::<IngressView>::default());
+    let (current_tx, current) = oneshot::channel();
+    let send_current = async {
+        let _ = current_tx.send(current_view(ingress.cluster.ledger()).await);
+        std::future::pending().await
+    };
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
-        () = controller.run(config.clone()) => {}
+        () = controller.run(config.clone(), current) => {}
+        () = send_current => {}
         () = watch_config(ingress.cluster.ledger(), &proxy, &config_tx) => {}
         () = crate::acme_dns::serve(&ingress, config.clone()) => {}
         () = order_certificates(&ingress, acme, config) => {}
@@ -179,7 +186,7 @@ struct Controller {
 }
 
 impl Controller {
-    async fn run(&mut self, mut config: watch::Receiver<Arc<IngressView>>) {
+    async fn run(&mut self, mut config: watch::Receiver<Arc<IngressView>>, current: oneshot::Receiver<IngressView>) {
         // Wait for the routes before opening the ports, since an empty table would return 404 for every host.
         loop {
             let is_inherited = self.proxy.has_inherited_table(Section::Ingress);
@@ -187,9 +194,12 @@ impl Controller {
                 break;
             }
         }
-        if !self.proxy.has_inherited_table(Section::Ingress) {
-            self.state.unseen = UnseenMachines::of(&config.borrow());
+        // A proxy with a table shows that only the daemon has restarted.
+        let is_cold = !self.proxy.has_inherited_table(Section::Ingress);
+        if !is_cold {
+            self.state.unseen.limit_to(&[]);
         }
+        let mut current = current.fuse();
         let mut machines = self.ingress.agent.machine_states().watch();
         loop {
             let view = config.borrow_and_update().clone();
@@ -201,6 +211,7 @@ impl Controller {
             self.send_table(&view, None);
             tokio::select! {
                 biased;
+                Ok(view) = &mut current, if is_cold => self.state.unseen.limit_to(&view.routes),
                 Ok(()) = config.changed() => {}
                 Ok(()) = machines.changed() => {}
                 () = sleep(POLL_INTERVAL) => {}
@@ -221,7 +232,7 @@ impl Controller {
             tenants_revision: self.ingress.cluster.ledger().revision(&[Topic::Tenants]),
             running: local.iter().filter(|machine| machine.is_up()).map(|it| (it.id, it.image)).collect(),
             unready: unready_machines(&local),
-            unseen: self.state.unseen.0.clone(),
+            unseen: self.state.unseen.routed.clone(),
         };
         let has_same_routes = self.state.view.as_ref().is_some_and(|previous| Arc::ptr_eq(previous, view));
         if has_same_routes && self.state.status_inputs.as_ref() == Some(&inputs) {
