@@ -115,7 +115,7 @@ impl Monitor {
     }
 
     /// The problems that have outlasted their grace time, by record.
-    fn due_problems(&mut self, state: &State, checks: Vec<Check>, now_ms: u64) -> BTreeMap<PolicyKey, Problems> {
+    fn due_problems(&mut self, state: &State, checks: Vec<Check>, steady_ms: u64) -> BTreeMap<PolicyKey, Problems> {
         let (earlier, mut since_ms) = (self.violated_since_ms.take(), BTreeMap::new());
         // A new leader continues the alerts of the previous one.
         let open = state.stored_protections().filter(|it| alerts_of(it.problem.map(|(text, _)| text.as_str())).0);
@@ -129,10 +129,10 @@ impl Monitor {
                 _ => format!("{unit} of tenant {}: ", unit.tenant),
             };
             for Violation { rule, text, grace_ms } in violations {
-                let (id, first_ms) = ((unit.clone(), rule), if inherited.contains(&key) { 0 } else { now_ms });
+                let (id, first_ms) = ((unit.clone(), rule), if inherited.contains(&key) { 0 } else { steady_ms });
                 let first_ms = earlier.as_ref().and_then(|it| it.get(&id)).copied().unwrap_or(first_ms);
                 since_ms.insert(id, first_ms);
-                if now_ms.saturating_sub(first_ms) >= grace_ms {
+                if steady_ms.saturating_sub(first_ms) >= grace_ms {
                     problems.entry(key.clone()).or_default().violations.push(format!("{prefix}{text}"));
                 }
             }
