@@ -16,6 +16,9 @@ use explain::explain;
 
 /// Longest key. YAML itself allows 1,024 characters unless the key starts with `?`.
 const KEY_BYTES_MAX: usize = 4_096;
+/// How far the parser looks for a key's colon. Beyond the longest key, so that quotes fit and a longer key is reported
+/// as such.
+const KEY_LOOKAHEAD_MAX: usize = 4 * KEY_BYTES_MAX;
 /// Maximum nesting depth. Compose files need about ten levels.
 const DEPTH_MAX: usize = 64;
 
@@ -188,6 +191,7 @@ pub(crate) fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>
         emit_comments: false,
         flow_nesting_limit: DEPTH_MAX,
         block_nesting_limit: DEPTH_MAX,
+        simple_key_max_lookahead: KEY_LOOKAHEAD_MAX,
     };
     let events = Parser::new_from_str_with_options(text, options);
     let mut reader = Reader { file: file.into(), text, events, anchors: BTreeMap::new(), budget };
@@ -431,6 +435,15 @@ mod tests {
         assert!(error_for("a: [1\nb: 2\n").starts_with("f:"));
         assert!(error_for("a: !secret x").contains("unknown YAML tag !secret"));
         assert!(error_for("? [a]\n: b\n").contains("expected a string as key"));
+    }
+
+    #[test]
+    fn key_is_accepted_up_to_its_limit() {
+        let key = "k".repeat(KEY_BYTES_MAX);
+        assert_eq!(root(&format!("a: 1\n{key}: 2\n")).text_of(&key), Some("2"));
+        assert_eq!(root(&format!("a: 1\n\"{key}\": 2\n")).text_of(&key), Some("2"));
+        let error = parse("f", &format!("a: 1\n{key}k: 2\n")).unwrap_err().to_string();
+        assert!(error.contains("exceeds the limit of 4096"), "{error}");
     }
 
     #[test]
