@@ -254,8 +254,16 @@ impl Redaction {
                 out.push_str(segment);
             }
         }
-        out
+        merge_hidden_nodes(out)
     }
+}
+
+/// Shortens a list of hidden nodes, which would otherwise read `a node, a node or a node`.
+fn merge_hidden_nodes(mut text: String) -> String {
+    while text.contains("a node, a node") {
+        text = text.replace("a node, a node", "a node");
+    }
+    text.replace("a node or a node", "a node").replace("a node and a node", "several nodes")
 }
 
 #[cfg(test)]
@@ -275,6 +283,8 @@ mod tests {
     fn messages_stay_readable_without_node_names() {
         for (input, expected) in [
             ("machine web is on n1, which does not answer", "machine web is on a node, which does not answer"),
+            ("bring n1, n2, n1 or n2 back online", "bring a node back online"),
+            ("n1, n2 and n1 did not respond", "several nodes did not respond"),
             ("its node n2 is down", "its node is down"),
             ("node n2: 128 MiB are left", "node: 128 MiB are left"),
             ("no way to 10.0.0.2:7420.", "no way to a node."),
