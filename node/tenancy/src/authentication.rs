@@ -2,7 +2,8 @@
 //!
 //! Each node checks tokens against its in-memory ledger replica, so a revocation takes effect wherever its entry has
 //! been applied. A node without recent leader contact accepts no tokens. A node outside Raft has only a cached copy,
-//! which it refreshes when a token is presented.
+//! which it refreshes when a token is presented. An unknown token may have just been created, so a node catches up
+//! with the leader before it rejects one.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -27,6 +28,8 @@ pub const REPLICA_AGE_MAX: Duration = Duration::from_secs(300);
 const RECHECK_CACHE_AGE: Duration = Duration::from_secs(10);
 
 const NEW_TOKEN_HINT: &str = "ask the token's creator for a new one";
+const WORKER_HINT: &str =
+    "use another node, or connect over TLS with the cluster's CA and the server name voter.role.smartnode";
 
 fn unauthenticated(message: impl Into<String>, hint: &str) -> Failure {
     Failure::new("unauthenticated", message).hint(hint)
@@ -134,17 +137,19 @@ impl Tenancy {
             return Err(unauthenticated("the token belongs to a different cluster", "check the server address"));
         }
         if self.cluster.role() == Role::Worker {
-            return Err(unauthenticated(
-                "this node is a worker and cannot verify tokens",
-                "send the request to a voter",
-            ));
+            // Not `unauthenticated`: the token may be valid, and must not count as a failed attempt.
+            return Err(Failure::new("not-ready", "this node is a worker and cannot verify tokens").hint(WORKER_HINT));
         }
         if self.may_miss_revocations(CACHE_AGE_MAX).await {
             let message = "failed to verify the token: this node is disconnected from the cluster";
             return Err(Failure::new("no-leader", message).hint("try another node"));
         }
-        let now_ms = self.cluster.ledger().now_ms();
-        self.cluster.ledger().read(|state| authenticate_token(state, &token, tenant, from, now_ms))
+        let ledger = self.cluster.ledger();
+        if !ledger.read(|state| state.api_tokens.contains_key(&token.id)) {
+            self.catch_up.run(|| ledger.linearizable()).await;
+        }
+        let now_ms = ledger.now_ms();
+        ledger.read(|state| authenticate_token(state, &token, tenant, from, now_ms))
     }
 
     /// Whether the caller's token still grants the same role, according to this node's replica.

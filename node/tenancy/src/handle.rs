@@ -10,6 +10,7 @@ use smartnode_api_types::limits::API_BURST_WINDOW;
 use smartnode_cluster::{Cluster, Host, Requests};
 use smartnode_images::ImageService;
 
+use crate::catch_up::CatchUp;
 use crate::local_token::CachedToken;
 use crate::oidc::Oidc;
 
@@ -20,6 +21,8 @@ pub struct Tenancy {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) images: Arc<ImageService>,
     pub(crate) admin_token: CachedToken,
+    /// Updates the ledger state before an unknown token is rejected.
+    pub(crate) catch_up: CatchUp,
     /// Rate limiter for requests with service tokens, by tenant.
     pub(crate) service_requests: RateLimiter<Name>,
     /// OIDC client for admin logins. The ingress has its own, so that logins to tenant domains cannot starve admin
@@ -35,6 +38,7 @@ impl Tenancy {
             host,
             images,
             admin_token: CachedToken::default(),
+            catch_up: CatchUp::default(),
             service_requests: RateLimiter::new(API_BURST_WINDOW, API_BURST_WINDOW),
             oidc: Oidc::default(),
         })

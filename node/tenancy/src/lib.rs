@@ -5,6 +5,7 @@
 
 mod access;
 mod authentication;
+mod catch_up;
 mod default_network;
 mod domains;
 mod effect_checks;
