@@ -34,7 +34,9 @@ use super::backend::Duplex;
 use super::failure::Failure;
 use super::frames::UPGRADE_PROTOCOL;
 use super::types::Problem;
-use crate::limits::{API_IMPORT_TIMEOUT, CLIENT_LINE_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, CLIENT_TIMEOUT};
+use crate::limits::{
+    API_IMPORT_TIMEOUT, API_WAIT_MAX, CLIENT_LINE_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, CLIENT_TIMEOUT,
+};
 
 pub use self::address::{ADMIN_PORT, Address, AddressError};
 pub use self::failover::merge_failures;
@@ -344,6 +346,7 @@ impl Client {
         timeout: Duration,
         request: ClientRequest,
     ) -> Result<Response<Incoming>, Failure> {
+        let timeout = timeout.max(long_poll_timeout(&request.path));
         let label = format!("a response to {} {}", request.method, request.path);
         let result = tokio::time::timeout(timeout, self.request(request, None)).await;
         let failed = match result {
@@ -400,6 +403,16 @@ impl Client {
         dial::connect_http(self.address(), self.tls.as_ref()).await
     }
 }
+
+/// The time that a long poll needs, since the node's own response gives the reason for a timeout. Zero for other
+/// requests.
+fn long_poll_timeout(path: &str) -> Duration {
+    let wait_ms = path.split(['?', '&']).find_map(|pair| pair.strip_prefix("timeout_ms=")?.parse::<u64>().ok());
+    wait_ms.map_or(Duration::ZERO, |ms| Duration::from_millis(ms).min(API_WAIT_MAX) + LONG_POLL_MARGIN)
+}
+
+/// The time that a node may need for its last check after a long poll has expired.
+const LONG_POLL_MARGIN: Duration = Duration::from_secs(10);
 
 /// The error code for a connection that broke before the response was complete.
 const CONNECTION_LOST: &str = "unreachable-connection-lost";
@@ -540,6 +553,13 @@ mod tests {
             assert!(refused.starts_with("invalid admin address (redacted)"), "{refused}");
         }
         assert_eq!(encode_segment("a/b é"), "a%2Fb%20%C3%A9");
+    }
+
+    #[test]
+    fn only_long_polls_extend_the_timeout() {
+        assert_eq!(long_poll_timeout("/v1/api-tokens/01"), Duration::ZERO);
+        assert_eq!(long_poll_timeout("/v1/status?wait_well=true&timeout_ms=0"), LONG_POLL_MARGIN);
+        assert_eq!(long_poll_timeout("/v1/status?timeout_ms=99999999"), API_WAIT_MAX + LONG_POLL_MARGIN);
     }
 
     #[tokio::test]

@@ -28,6 +28,10 @@ use crate::merge_store::{MergeStore, NodeEnv};
 
 /// Time after startup during which nodes that have not been seen yet do not count as dead.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
+/// Timeout for trying a request on all voters, so that a node that is cut off still responds to its clients.
+const VOTERS_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for a voter that membership reports as down. It is still tried, since membership may be out of date.
+const DOWN_VOTER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a committed write waits to be applied to the local replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to learn the outcome of a ledger write.
@@ -308,8 +312,11 @@ impl Cluster {
         let mut voters = self.ledger().status().voters;
         voters.retain(|voter| *voter != self.me());
         voters.sort_by_key(|voter| !alive.contains_key(voter));
+        let deadline = Instant::now() + VOTERS_TIMEOUT;
         for voter in voters {
-            match self.transport().call(voter, kind, request.clone(), CALL_TIMEOUT).await {
+            let Some(remaining) = deadline.checked_duration_since(Instant::now()) else { break };
+            let limit = if alive.contains_key(&voter) { CALL_TIMEOUT } else { DOWN_VOTER_TIMEOUT };
+            match self.transport().call(voter, kind, request.clone(), limit.min(remaining)).await {
                 Ok(response) => return rpc::decode_message(&response),
                 // Only `not-ready` is worth retrying on another voter: it means that this one is starting or lagging.
                 Err(CallError::Refused(refusal)) if refusal.code != "not-ready" => {

@@ -1,7 +1,10 @@
 //! Converts services to the API's app type.
 
+use std::time::Duration;
+
 use fabric::model::Domain;
 use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{self, APP_LABEL, APP_VARIABLE_PREFIX, App, AppInstance, ServiceMachine};
 
 use super::service::{Service, require_app, versions};
@@ -9,6 +12,10 @@ use super::worker::QUICKJS;
 use super::{database, previews, schedules, secrets, version};
 use crate::client::DeployJob;
 use crate::engines::WORKERD;
+
+/// How long a read waits for the image's manifest, which a node that is cut off cannot fetch. The response then omits
+/// the engine and the bindings.
+const IMAGE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The domains that have a certificate. Skips the request if none of the services has a domain.
 async fn https_hosts(job: &DeployJob<'_>, services: &[Service]) -> Result<Vec<String>> {
@@ -49,7 +56,9 @@ pub(crate) async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
     let service = require_app(job, name).await?;
     let (versions, schedules) = (versions(job, name).await?, schedules::list(job, &service).await?);
     let https_hosts = https_hosts(job, std::slice::from_ref(&service)).await?;
-    let read = version::read(job, name, service.version()).await.map(|read| read.map(|(_, info)| info));
+    let read = tokio::time::timeout(IMAGE_TIMEOUT, version::read(job, name, service.version())).await;
+    let read = read.unwrap_or_else(|_| Err(Failure::timeout("the app's image", IMAGE_TIMEOUT)));
+    let read = read.map(|read| read.map(|(_, info)| info));
     let uploaded = service.spec.machine.command.windows(2).find(|pair| pair[0] == "--engine").map(|pair| &pair[1]);
     let engine = read.as_ref().ok().map(|info| match info {
         Some(info) if info.is_static => "none".to_owned(),
