@@ -71,7 +71,7 @@ pub use transport::join::{
     JoinError, JoinRequest, JoinResponse, Joiner, RenewRequest, RenewResponse, identify_voter, request_join,
 };
 pub use transport::{
-    BROWSER_CERT_FILE, ConnectionClass, CustomCertificate, SiteConnection, Stream, StreamReader, StreamRequest,
-    StreamRouter, StreamWriter, Transport, TransportConfig, TransportError, TransportHandlers, UntilUpgrade,
-    admin_client_tls, admin_pinned_client_tls,
+    ADMIN_VOTER_ALPN, BROWSER_CERT_FILE, ConnectionClass, CustomCertificate, SiteConnection, Stream, StreamReader,
+    StreamRequest, StreamRouter, StreamWriter, Transport, TransportConfig, TransportError, TransportHandlers,
+    UntilUpgrade, admin_client_tls, admin_pinned_client_tls,
 };

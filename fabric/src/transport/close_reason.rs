@@ -46,6 +46,12 @@ pub(super) fn indicates_removal(error: &ConnectionError) -> bool {
     }
 }
 
+/// Whether this node ended the handshake with `cause`. Compared as text, because quinn does not expose the original
+/// error.
+pub(super) fn is_own_rejection(error: &ConnectionError, cause: &dyn std::error::Error) -> bool {
+    matches!(error, ConnectionError::TransportError(error) if error.reason.ends_with(&cause.to_string()))
+}
+
 /// Whether the peer is not a smartnode, or runs an incompatible protocol version.
 pub(super) fn is_foreign_protocol(error: &ConnectionError) -> bool {
     match error {

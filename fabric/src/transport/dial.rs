@@ -297,6 +297,19 @@ pub(super) fn install(shared: &Arc<Shared>, link: Link) {
     tokio::spawn(tries.boxed());
 }
 
+/// Records whether a dial failed on the peer's CA, and logs the first such failure in a row.
+fn record_trust(shared: &Shared, peer: NodeId, is_untrusted: bool) {
+    if !is_untrusted {
+        shared.untrusted.lock().remove(&peer);
+    } else if shared.untrusted.lock().insert(peer) {
+        tracing::warn!(
+            peer = %peer.short(),
+            "failed to connect to a peer: its certificate is from another CA; a node that was offline during \
+             `ca retire` must rejoin (see `smartnode doctor`)"
+        );
+    }
+}
+
 fn finish_dial(
     shared: &Arc<Shared>,
     (to, class): (NodeId, ConnectionClass),
@@ -304,6 +317,9 @@ fn finish_dial(
     address: SocketAddr,
     result: Result<Result<Connection, DialError>, Elapsed>,
 ) {
+    let is_untrusted = matches!(&result, Ok(Err(DialError::Handshake(error)))
+        if close_reason::is_own_rejection(error, &IdentityError::Untrusted));
+    record_trust(shared, to, is_untrusted);
     match result {
         Ok(Ok(connection)) => match verify_peer(shared, &connection) {
             Ok((peer, certificate)) if peer.id == to => {

@@ -87,6 +87,7 @@ pub use handlers::TransportHandlers;
 pub use protocols::ConnectionClass;
 pub use site::SiteConnection;
 pub use stream::{Stream, StreamReader, StreamRequest, StreamRouter, StreamWriter};
+pub use tls::ADMIN_VOTER_ALPN;
 pub use until_upgrade::UntilUpgrade;
 
 /// TLS configuration for a remote admin API client. The server must present a voter certificate issued by one of `cas`.
@@ -188,6 +189,7 @@ impl Transport {
             handshakes: Arc::default(),
             joins: Arc::new(Semaphore::new(JOINS_MAX)),
             self_removed: watch::Sender::new(false),
+            untrusted: Mutex::default(),
             relay,
             nat: Mutex::default(),
             transfer_limit: Arc::default(),
@@ -382,6 +384,12 @@ impl Transport {
         let mut receiver = self.shared.self_removed.subscribe();
         // The sender lives as long as `self`.
         let _ = receiver.wait_for(|is_removed| *is_removed).await;
+    }
+
+    /// The peers whose last dial failed because their certificate is from a CA that this node does not trust. Only for
+    /// diagnostics: such a peer is not authenticated.
+    pub fn untrusted_peers(&self) -> Vec<NodeId> {
+        self.shared.untrusted.lock().iter().copied().collect()
     }
 
     /// Closes all connections of a removed peer and refuses new ones at once.

@@ -1,5 +1,6 @@
 //! State that all tasks of a transport share.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -50,6 +51,8 @@ pub(super) struct Shared {
     pub(super) joins: Arc<Semaphore>,
     /// Set when a member reports that this node was removed.
     pub(super) self_removed: watch::Sender<bool>,
+    /// Peers whose last dial failed because their certificate is from a CA that this node does not trust.
+    pub(super) untrusted: Mutex<BTreeSet<NodeId>>,
     pub(super) relay: Arc<Relay>,
     pub(super) nat: Mutex<NatState>,
     pub(super) transfer_limit: Arc<RateLimit>,

@@ -256,6 +256,9 @@ pub(super) fn site_client_config(clock: Arc<dyn Clock>) -> QuicClientConfig {
 
 /// The ALPN protocol of the admin API port.
 const ADMIN_ALPN: &[u8] = b"http/1.1";
+/// Offered in addition by clients that accept only voters, so that a worker passes their connection to one. No server
+/// selects it.
+pub const ADMIN_VOTER_ALPN: &[u8] = b"smartnode-voter";
 
 /// Verifies an admin API server that was dialed by address, so its node id is unknown. Any voter is accepted, since a
 /// voter already has every permission that the client's API token could grant. Workers are rejected, because they could
@@ -279,7 +282,7 @@ impl ServerCertVerifier for AdminVerifier {
         let peer = self.trust.verify(certificate, Duration::from_secs(now.as_secs())).map_err(tls_error)?;
         if peer.role != Role::Voter {
             return Err(rustls::Error::General(
-                "the server is a worker and accepts only local clients; connect to a voter".into(),
+                "the server is a worker and cannot pass this connection to a voter; connect to a voter".into(),
             ));
         }
         Ok(ServerCertVerified::assertion())
@@ -335,7 +338,7 @@ pub(super) fn admin_pinned_client(clock: Arc<dyn Clock>, ca: Digest) -> rustls::
 
 fn admin_client_with(clock: Arc<dyn Clock>, verifier: Arc<dyn ServerCertVerifier>) -> rustls::ClientConfig {
     let mut config = builder(clock).with_custom_certificate_verifier(verifier).with_no_client_auth();
-    config.alpn_protocols = vec![ADMIN_ALPN.to_vec()];
+    config.alpn_protocols = vec![ADMIN_ALPN.to_vec(), ADMIN_VOTER_ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_sni = false;
     config

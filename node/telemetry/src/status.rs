@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use fabric::model::{MachineState, Name, RaftRole};
-use fabric::{ConnectionClass, NodeId};
+use fabric::{ConnectionClass, Digest, NodeId};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 use raft_store::ledger::LedgerStatus;
 use smartnode_api_types::backend::{Liveness, Read, StatusBackend, StatusView};
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{AlertKind, AlertSummary, Voter};
+use smartnode_api_types::types::{AlertKind, AlertSummary, REJOIN_STEPS, Voter};
 use smartnode_cluster::{Cluster, clock_ahead_ms, liveness, staleness_ms};
 
 use crate::alerts::{Alert, collector, identity};
@@ -27,7 +27,7 @@ impl StatusBackend for Telemetry {
     async fn status(&self, read: &Read) -> Result<StatusView, Failure> {
         self.requests.prepare_read(read).await?;
         let alerts = collector::visible_to(&self.cluster, collector::collect(self).await, &read.caller.rights);
-        Ok(StatusView { alerts, ..status_view(self) })
+        Ok(with_ca_mismatch(&self.cluster, StatusView { alerts, ..status_view(self) }))
     }
 
     async fn metrics(&self) -> Result<String, Failure> {
@@ -90,6 +90,32 @@ fn gossiped_leader(cluster: &Cluster, ledger: &LedgerStatus) -> Option<NodeId> {
     leaders.find(|node| ledger.voters.contains(node) && !ledger.unreachable.contains(node))
 }
 
+/// Names the nodes that are down because they use another CA. If that applies to most other voters and none is up, this
+/// node is the one that has missed a CA's retirement.
+fn with_ca_mismatch(cluster: &Cluster, view: StatusView) -> StatusView {
+    let alive = cluster.membership().active();
+    let mut untrusted = cluster.transport().untrusted_peers();
+    untrusted.retain(|node| !alive.contains_key(node) && !cluster.is_removed(*node));
+    let mut voters = cluster.ledger().status().voters;
+    voters.retain(|voter| *voter != cluster.me());
+    let is_left_behind = 2 * voters.iter().filter(|voter| untrusted.contains(voter)).count() > voters.len()
+        && !voters.iter().any(|voter| alive.contains_key(voter));
+    let own_ca = cluster.trust().read().cas().next().map(Digest::of);
+    match own_ca.filter(|_| is_left_behind) {
+        Some(ca) => {
+            let tolerance_message = format!(
+                "the voters no longer use this node's CA {}, which was retired while the node was offline; to rejoin, \
+                 {REJOIN_STEPS}",
+                ca.short()
+            );
+            StatusView { tolerance_message, retired_ca: Some(ca.to_string()), ..view }
+        }
+        None => {
+            StatusView { untrusted_nodes: untrusted.into_iter().map(|node| cluster.node_name(node)).collect(), ..view }
+        }
+    }
+}
+
 /// Builds the status of this node and its view of the cluster.
 fn status_view(telemetry: &Telemetry) -> StatusView {
     let Telemetry { cluster, runtime, migrator, .. } = telemetry;
@@ -140,6 +166,8 @@ fn status_view(telemetry: &Telemetry) -> StatusView {
         epoch,
         fault_tolerance: ledger.tolerance.unwrap_or(0),
         tolerance_message: ledger.tolerance_message,
+        untrusted_nodes: Vec::new(),
+        retired_ca: None,
         voters,
         standbys: ledger.standbys.iter().map(|node| name(*node)).collect(),
         node_counts: nodes,

@@ -258,6 +258,10 @@ pub struct StatusView {
     pub fault_tolerance: u32,
     /// Explains `fault_tolerance` and recommends an action.
     pub tolerance_message: String,
+    /// Nodes that are down and present a certificate from a CA that this node does not trust.
+    pub untrusted_nodes: Vec<String>,
+    /// Fingerprint of this node's CA, if the voters no longer use it.
+    pub retired_ca: Option<String>,
     pub voters: Vec<Voter>,
     pub standbys: Vec<Name>,
     /// Live nodes behind NAT.

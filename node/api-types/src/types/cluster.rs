@@ -289,6 +289,12 @@ pub struct Status {
     /// The reasons why draining nodes still have machines, at most 20.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_drains: Vec<BlockedDrain>,
+    /// Nodes that are down and present a certificate from a CA that this node does not trust.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub untrusted_nodes: Vec<String>,
+    /// Fingerprint of this node's CA, if the voters no longer use it. The node must rejoin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retired_ca: Option<String>,
     /// Feature level of the cluster.
     pub feature_level: u32,
     /// Whether an operator holds the feature level. Absent on workers and witnesses.
@@ -310,6 +316,10 @@ pub struct BlockedDrain {
     /// The cause.
     pub reason: String,
 }
+
+/// The steps by which a node that has missed the retirement of a CA rejoins, with its identity and data.
+pub const REJOIN_STEPS: &str = "stop its daemon, delete node.crt in its data directory, and run `smartnode join PEER \
+                                --token TOKEN` with a token from `smartnode token create` on a voter";
 
 impl Status {
     /// Returns `alerts` or, in a response from an older node, `legacy_alerts`.
@@ -371,6 +381,8 @@ impl From<StatusView> for Status {
             no_machines: view.no_machines_reason,
             balancing: view.balancing,
             blocked_drains: view.blocked_drains,
+            untrusted_nodes: view.untrusted_nodes,
+            retired_ca: view.retired_ca,
             feature_level: view.feature_level,
             feature_level_held: view.feature_level_held,
             started_ms: view.started_ms,

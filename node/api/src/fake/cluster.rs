@@ -107,6 +107,8 @@ impl StatusBackend for Fake {
     async fn status(&self, _: &Read) -> Result<StatusView> {
         Ok(StatusView {
             behind_nat: vec![],
+            untrusted_nodes: vec![],
+            retired_ca: None,
             cluster: ClusterId([1; 16]),
             node: NodeId([b'1'; 32]),
             name: name("n1"),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::human;
-use smartnode_api_types::types::{Alert, AlertKind, Event, Liveness, Network, Node, RaftRole, Status};
+use smartnode_api_types::types::{Alert, AlertKind, Event, Liveness, Network, Node, REJOIN_STEPS, RaftRole, Status};
 
 use super::Finding;
 
@@ -59,6 +59,10 @@ pub(crate) fn check_daemon(daemon: &DaemonState, version: &str, now_ms: u64) -> 
         let message = format!("{} cannot run machines: {why}", status.node);
         findings.push(Finding::problem("machines", message, format!("smartnode stop && {START_COMMAND}")));
     }
+    for node in &status.untrusted_nodes {
+        let message = format!("{node} is running, but its certificate is from a retired CA or another cluster");
+        findings.push(Finding::problem("ca", message, format!("on {node}: {REJOIN_STEPS}")));
+    }
     // Missing voters are reported by `check_quorum`.
     let alerts = status.all_alerts().iter().filter(|alert| !status.summary_covers(alert));
     findings.extend(alerts.map(alert_finding));
@@ -95,6 +99,10 @@ fn alert_finding(alert: &Alert) -> Finding {
 
 /// Checks that the cluster accepts writes and can tolerate the loss of another voter.
 pub(crate) fn check_quorum(status: &Status) -> Finding {
+    if let Some(ca) = &status.retired_ca {
+        let message = format!("the voters have retired this node's CA {ca}, so it cannot connect to them");
+        return Finding::problem("ca", message, format!("on {}: {REJOIN_STEPS}", status.node));
+    }
     let dead: Vec<&str> = status.voters.iter().filter(|voter| !voter.alive).map(|voter| voter.name.as_str()).collect();
     let next = match dead.as_slice() {
         [] if status.voters.len() < 3 => "smartnode token create".to_owned(),
@@ -292,6 +300,14 @@ mod tests {
         );
         assert_finding(&findings(&DaemonState::Denied("no access".into()))[0], Level::Warning, "sudo");
         assert_finding(&findings(&DaemonState::NotMember)[0], Level::Warning, "smartnode init");
+    }
+
+    #[test]
+    fn missed_ca_retirement_is_reported_on_both_sides() {
+        let left_behind = status(&[false; 3], json!({ "retired_ca": "0a1b" }));
+        assert_finding(&check_quorum(&left_behind), Level::Problem, "CA 0a1b");
+        let voter = DaemonState::Running(Box::new(status(&[true; 3], json!({ "untrusted_nodes": ["n4"] }))));
+        assert_finding(&check_daemon(&voter, "0.3.0", NOW)[1], Level::Problem, "on n4: stop its daemon");
     }
 
     #[test]
