@@ -104,7 +104,7 @@ pub trait StreamBackend: Send + Sync {
 pub trait OperationBackend: Send + Sync {
     /// Looks up an operation on any node.
     async fn operation(&self, id: OperationId) -> Result<OperationView>;
-    /// This node's running and recent operations.
+    /// The running and recent operations of all nodes.
     async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>>;
     /// Records and monitors a project version, if the changed service belongs to a project.
     async fn monitor_service_change(&self, write: &Write, before: &ServiceView, after: &ServiceView);

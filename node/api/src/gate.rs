@@ -36,6 +36,7 @@ use super::sessions::{self, CODE_PREFIX, Credential, SESSION_PATH, Sessions};
 use crate::backends::Backends;
 use crate::limits::*;
 use crate::operations;
+use crate::relay::{self, Forwarded, Relay, VOTER_DNS_NAME};
 use crate::respond::{ApiError, PROBLEM_JSON, render_for};
 use crate::time_budget;
 
@@ -120,6 +121,10 @@ pub(crate) enum Transport {
     },
     /// A link from another site, which has authenticated the caller.
     Site,
+    /// A TLS connection that a worker has passed unopened. The address is only the worker's claim.
+    Passed { client_ip: IpAddr },
+    /// A stream from a node outside Raft, which has checked the request and authenticated the caller.
+    Forwarded { client_ip: Option<IpAddr> },
 }
 
 impl Transport {
@@ -128,7 +133,15 @@ impl Transport {
         match self {
             Transport::Unix { .. } | Transport::Site => None,
             Transport::Tcp(from) | Transport::Tls { client_ip: from, .. } => Some(from),
+            Transport::Passed { client_ip } => Some(client_ip),
+            Transport::Forwarded { client_ip } => client_ip,
         }
+    }
+
+    /// Whether the client is on another host, possibly behind a reverse proxy on this one.
+    fn is_remote(self, headers: &HeaderMap) -> bool {
+        !matches!(self, Transport::Unix { .. } | Transport::Tcp(_))
+            || ["forwarded", "x-forwarded-for"].into_iter().any(|name| headers.contains_key(name))
     }
 }
 
@@ -144,6 +157,8 @@ pub(crate) struct Gate {
     pub custom_cert: Option<Arc<CustomCertificate>>,
     /// Serves the web console's files.
     pub page_handler: Option<PageHandler>,
+    /// Reaches a voter for the requests that this node cannot serve.
+    pub relay: Option<Arc<dyn Relay>>,
     pub sessions: Arc<Sessions>,
     pub metrics: Arc<HttpMetrics>,
     /// In-flight requests per token.
@@ -160,9 +175,6 @@ pub(crate) struct Gate {
     pub auth_failures: Mutex<FailedAttempts>,
 }
 
-/// A DNS name included in every voter's certificate, so that clients such as curl can pass host name verification.
-const VOTER_DNS_NAME: &str = "voter.role.smartnode";
-
 /// Strips the port and converts to lower case. `[::1]` keeps its brackets.
 fn without_port(authority: &str) -> Cow<'_, str> {
     let host = match authority.rsplit_once(':') {
@@ -178,6 +190,7 @@ impl Gate {
         let state = ApiState(state.into());
         Gate {
             page_handler: None,
+            relay: None,
             sessions: state.sessions.clone(),
             backends: state.backends.clone(),
             metrics: state.metrics.clone(),
@@ -238,12 +251,16 @@ impl Gate {
             }
         }
         ["localhost", "127.0.0.1", "[::1]"].contains(&&*host)
+            || (matches!(transport, Transport::Passed { .. }) && host == VOTER_DNS_NAME)
             || self.allowed_hosts.iter().any(|name| name.eq_ignore_ascii_case(&host))
     }
 
     /// Rejects requests from other web sites. The `Host` check stops DNS rebinding, and the `Origin` check stops
     /// cross-origin requests.
     fn check_host_and_origin(&self, transport: Transport, headers: &HeaderMap) -> Result<(), Failure> {
+        if matches!(transport, Transport::Forwarded { .. }) {
+            return Ok(());
+        }
         let text = |value: &HeaderValue| value.to_str().unwrap_or("").to_owned();
         if !matches!(transport, Transport::Unix { .. }) {
             let mut hosts = headers.get_all(HOST).iter();
@@ -314,14 +331,14 @@ impl Gate {
                 Err(Failure::new("unauthenticated", format!("a token is required for non-root users (uid {uid})"))
                     .hint(AUTH_HINT))
             }
-            Transport::Tcp(_) | Transport::Tls { .. } | Transport::Site => {
-                Err(Failure::new("unauthenticated", "a token is required for TCP connections").hint(AUTH_HINT))
-            }
+            _ => Err(Failure::new("unauthenticated", "a token is required for TCP connections").hint(AUTH_HINT)),
         }
     }
 
     async fn authenticate(&self, transport: Transport, request: &mut Request<Incoming>) -> Result<Caller, Failure> {
-        if let (Transport::Site, Some(caller)) = (transport, request.extensions().get::<Caller>()) {
+        if let (Transport::Site | Transport::Forwarded { .. }, Some(caller)) =
+            (transport, request.extensions().get::<Caller>())
+        {
             return Ok(caller.clone());
         }
         let (credential, session) = self.extract_credential(transport, request)?;
@@ -330,9 +347,15 @@ impl Gate {
             Credential::Token(token) => {
                 let tenant = crate::request_tenant::request_tenant(request.uri(), request.headers());
                 let result = self.backends.auth.authenticate_in(token, transport.client_ip(), tenant.as_ref()).await;
-                result.map_err(|failure| {
+                let caller = result.map_err(|failure| {
                     if session.is_some() { failure } else { self.record_auth_failure(transport, failure) }
-                })?
+                })?;
+                // A worker could claim any address, so the token must also be valid without one.
+                if matches!(transport, Transport::Passed { .. }) {
+                    let result = self.backends.auth.authenticate_in(token, None, tenant.as_ref()).await;
+                    result.map_err(restricted_token_through_worker)?;
+                }
+                caller
             }
         };
         // No other handler needs the secret itself.
@@ -390,6 +413,45 @@ impl Gate {
         slot.map_err(|_| Failure::new("busy", "too many concurrent uploads").hint("retry later"))
     }
 
+    /// Refuses a request that would stop the voter instead of the worker that the client has dialed, and a remote
+    /// readiness probe of a node on which requests would fail.
+    async fn check_target(&self, transport: Transport, uri: &Uri, headers: &HeaderMap) -> Result<(), Failure> {
+        if matches!(transport, Transport::Passed { .. }) && uri.path().starts_with("/v1/self/") {
+            return Err(Failure::denied("this address belongs to a worker, which only local clients can control")
+                .hint("run the command as root on that node"));
+        }
+        let is_local_probe = uri.query().unwrap_or_default().split('&').any(|pair| pair == "local=true");
+        let is_remote_probe = uri.path() == "/readyz" && !is_local_probe && transport.is_remote(headers);
+        match &self.relay {
+            Some(voters) if is_remote_probe => voters.check_serving().await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Serves a request here or, if it needs a key that this node lacks, on a voter.
+    async fn route_or_forward(
+        &self,
+        transport: Transport,
+        caller: Option<&Caller>,
+        request: Request<Body>,
+        timeout: Duration,
+    ) -> Result<Response<Body>, Failure> {
+        if let Some(voters) = &self.relay
+            && !matches!(transport, Transport::Passed { .. } | Transport::Forwarded { .. })
+            && relay::needs_keys(request.method(), request.uri().path())
+            && let Some(stream) = voters.open_forwarded(caller, transport.client_ip()).await
+        {
+            let is_write = !request.method().is_safe();
+            let response = tokio::time::timeout(timeout, Box::pin(relay::forward(stream, request))).await;
+            let response = response.map_err(|_| Failure::timeout("a response from a voter", timeout))??;
+            if is_write && response.status().is_success() {
+                voters.catch_up().await;
+            }
+            return Ok(response);
+        }
+        self.route(caller, request, timeout).await
+    }
+
     async fn handle(
         &self,
         transport: Transport,
@@ -408,6 +470,7 @@ impl Gate {
         if (is_public || page.is_some()) && !matches!(transport, Transport::Unix { uid: 0 }) {
             self.anonymous_rate.admit(transport.client_ip(), request.uri().path()).await?;
         }
+        self.check_target(transport, request.uri(), request.headers()).await?;
         if let Some(page) = page {
             return page;
         }
@@ -446,7 +509,8 @@ impl Gate {
         if kind == RequestKind::Standard && !parts.method.is_safe() {
             account.charge(time_budget::WRITE_COST);
         }
-        account.measure(pin!(self.route(caller, Request::from_parts(parts, body), kind.timeout()))).await
+        let request = Request::from_parts(parts, body);
+        account.measure(pin!(self.route_or_forward(transport, caller, request, kind.timeout()))).await
     }
 
     async fn route(
@@ -473,11 +537,14 @@ impl Gate {
             .handle(transport, request, &mut trace)
             .await
             .unwrap_or_else(|failure| ApiError(failure).into_response());
-        trace.record_if_denied(&self.backends, &response, &|| match transport {
-            Transport::Unix { uid } => format!("uid {uid}"),
-            Transport::Site => "site link".to_owned(),
-            Transport::Tcp(from) | Transport::Tls { client_ip: from, .. } => from.to_canonical().to_string(),
-        });
+        if response.extensions().get::<Forwarded>().is_none() {
+            trace.record_if_denied(&self.backends, &response, &|| match (transport, transport.client_ip()) {
+                (_, Some(from)) => from.to_canonical().to_string(),
+                (Transport::Unix { uid }, None) => format!("uid {uid}"),
+                (Transport::Site, None) => "site link".to_owned(),
+                (_, None) => "another node's socket".to_owned(),
+            });
+        }
         if response.body().size_hint().exact().is_none() {
             // Stops nginx from buffering event and log streams.
             response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
@@ -485,6 +552,14 @@ impl Gate {
         self.metrics.record_response(response.status().as_u16());
         response
     }
+}
+
+fn restricted_token_through_worker(failure: Failure) -> Failure {
+    if failure.class != Class::Unauthenticated {
+        return failure;
+    }
+    Failure::new("unauthenticated", "a token that is limited to certain addresses is not accepted through a worker")
+        .hint("connect to another node")
 }
 
 fn too_many_requests() -> Failure {

@@ -6,7 +6,8 @@
 //! gossip or machines directly, and makes no cluster decisions, so its tests need no cluster.
 //!
 //! The TLS certificate identifies the node, not its address. Clients reject workers and accept any voter. Sending a
-//! token to any voter is safe, because voters already have full access to the cluster.
+//! token to any voter is safe, because voters already have full access to the cluster. A node hands what it
+//! cannot serve to a voter (`relay`).
 
 mod anonymous_limits;
 mod auth_failures;
@@ -24,6 +25,7 @@ mod metrics;
 mod openapi_generator;
 mod operations;
 mod port;
+mod relay;
 mod request_tenant;
 mod respond;
 mod rights;
@@ -44,4 +46,5 @@ pub use backends::Backends;
 pub use gate::PageHandler;
 pub use local_api::LocalServer;
 pub use port::{AdminPort, PortConfig, PortError};
+pub use relay::{PeerApi, Relay};
 pub use router::server_routes;

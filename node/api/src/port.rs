@@ -11,9 +11,11 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::{CustomCertificate, Refusal, Shares};
+use async_trait::async_trait;
+use fabric::{CustomCertificate, NodeId, Refusal, Share, Shares};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use netvirt::proxy::{ProxyTimeouts, copy_bidirectional};
 use rustls::ServerConfig;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -31,8 +33,10 @@ use super::gate::{Gate, PageHandler, Transport};
 use super::handlers::{HandlerState, RemoteAddress};
 use super::metrics::HttpMetrics;
 use super::types::Problem;
+use crate::backend::{Caller, Duplex};
 use crate::backends::Backends;
 use crate::limits::*;
+use crate::relay::{self, PASSED_CONNECTIONS_MAX, PeerApi, Relay};
 
 /// The addresses to listen on, and their options.
 #[derive(Debug, Clone, Default)]
@@ -41,7 +45,8 @@ pub struct PortConfig {
     pub socket: Option<PathBuf>,
     /// `None` disables the TCP port.
     pub listen: Option<SocketAddr>,
-    /// TLS for remote clients. Required and used only if `listen` is not a loopback address.
+    /// TLS for remote clients. Required if `listen` is not a loopback address. Also used for the connections that
+    /// workers pass to this node.
     pub tls: Option<Arc<ServerConfig>>,
     /// The operator-provided certificate in `tls`. The host names that it covers need not be listed in `allowed_hosts`.
     pub custom_cert: Option<Arc<CustomCertificate>>,
@@ -49,6 +54,8 @@ pub struct PortConfig {
     pub allowed_hosts: Vec<String>,
     /// Serves the web console's files.
     pub page_handler: Option<PageHandler>,
+    /// `None` if the node serves every request itself.
+    pub relay: Option<Arc<dyn Relay>>,
 }
 
 /// Why the admin port cannot listen.
@@ -76,6 +83,7 @@ pub struct AdminPort {
 impl AdminPort {
     /// Binds the listeners and starts serving. If any bind fails, nothing is served.
     pub async fn start(config: PortConfig, backends: Arc<Backends>) -> Result<AdminPort, PortError> {
+        let peer_tls = config.tls.clone().map(TlsAcceptor::from);
         let tls = config.tls.filter(|_| config.listen.is_some_and(|address| !address.ip().is_loopback()));
         let tcp = match config.listen {
             Some(address) => Some(bind_tcp(address, tls.is_some()).await?),
@@ -95,10 +103,12 @@ impl AdminPort {
         shared.tcp_url = bound.map(|bound| format!("{}://{bound}", if tls.is_some() { "https" } else { "http" }));
         let (page_handler, allowed_hosts, custom_cert) =
             (config.page_handler, config.allowed_hosts, config.custom_cert);
-        let gate = Arc::new(Gate { page_handler, allowed_hosts, custom_cert, ..Gate::new(shared) });
+        let gate =
+            Arc::new(Gate { page_handler, allowed_hosts, custom_cert, relay: config.relay, ..Gate::new(shared) });
         let port =
             AdminPort { tcp: bound, socket: config.socket, stop: CancellationToken::new(), tasks: TaskTracker::new() };
         let server = Server { gate, stop: port.stop.clone(), tasks: port.tasks.clone() };
+        server.serve_peers(peer_tls);
         if let Some(listener) = tcp {
             port.tasks.spawn(server.clone().accept_tcp(listener, tls.map(LimitedAcceptor::new)));
         }
@@ -166,7 +176,83 @@ struct Server {
     tasks: TaskTracker,
 }
 
+/// Serves the clients of other nodes.
+struct PeerServer {
+    server: Server,
+    tls: Option<TlsAcceptor>,
+    /// Passed connections per worker.
+    slots: Arc<Shares<NodeId>>,
+}
+
+impl PeerServer {
+    async fn serve(&self, stream: Duplex, transport: Transport, caller: Option<Caller>) {
+        let Server { gate, stop, tasks } = &self.server;
+        tasks.track_future(serve_connection(gate.clone(), stop.clone(), stream, transport, caller)).await;
+    }
+}
+
+#[async_trait]
+impl PeerApi for PeerServer {
+    async fn serve_passed(&self, worker: NodeId, client_ip: IpAddr, stream: Duplex) {
+        let (Some(tls), Some(_slot)) = (&self.tls, self.slots.try_acquire(&worker)) else {
+            self.server.gate.metrics.refused_connections.inc();
+            return;
+        };
+        match timeout(API_HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+            Ok(Ok(stream)) => self.serve(Box::new(stream), Transport::Passed { client_ip }, None).await,
+            Ok(Err(error)) => tracing::debug!(%error, "admin port TLS handshake through a worker failed"),
+            Err(_) => tracing::debug!("admin port TLS handshake through a worker timed out"),
+        }
+    }
+
+    async fn serve_forwarded(&self, caller: Option<Caller>, client_ip: Option<IpAddr>, stream: Duplex) {
+        self.serve(stream, Transport::Forwarded { client_ip }, caller).await;
+    }
+}
+
+/// The result of a remote client's TLS hello.
+enum Greeting {
+    /// This node has completed the handshake.
+    Local(Box<TlsStream<TcpStream>>),
+    /// The client's unopened connection, a stream to a voter, and their slot.
+    Passed(TcpStream, Duplex, Share<IpAddr>),
+    /// The client was refused.
+    Closed,
+}
+
 impl Server {
+    /// Accepts the clients of other nodes until the port stops.
+    fn serve_peers(&self, tls: Option<TlsAcceptor>) {
+        let Some(relay) = &self.gate.relay else { return };
+        let slots = Shares::new(API_TCP_CONNECTIONS_MAX, PASSED_CONNECTIONS_MAX);
+        let peers: Arc<dyn PeerApi> = Arc::new(PeerServer { server: self.clone(), tls, slots });
+        relay.attach(Arc::downgrade(&peers));
+        let stop = self.stop.clone();
+        self.tasks.spawn(async move {
+            stop.cancelled().await;
+            drop(peers);
+        });
+    }
+
+    /// Performs the TLS handshake, unless this node is a worker and the client asks for a voter. If no voter is
+    /// available, the worker presents its own certificate, so that the client can report the cause.
+    async fn greet(&self, stream: TcpStream, client_ip: IpAddr, tls: &LimitedAcceptor) -> io::Result<Greeting> {
+        if let Some(voters) = &self.gate.relay
+            && voters.is_worker()
+            && relay::wants_voter(&stream).await
+        {
+            let Some(slot) = tls.passed.try_acquire(&client_key(client_ip)) else {
+                self.gate.metrics.refused_connections.inc();
+                return Ok(Greeting::Closed);
+            };
+            if let Some(voter) = voters.open_passed(client_ip).await {
+                return Ok(Greeting::Passed(stream, voter, slot));
+            }
+        }
+        let stream = tls_handshake(tls.acceptor.clone(), stream).await?;
+        Ok(stream.map_or(Greeting::Closed, |stream| Greeting::Local(Box::new(stream))))
+    }
+
     async fn accept_tcp(self, listener: TcpListener, tls: Option<LimitedAcceptor>) {
         let slots = Arc::new(Semaphore::new(API_TCP_CONNECTIONS_MAX));
         loop {
@@ -236,23 +322,29 @@ impl Server {
             self.gate.metrics.refused_connections.inc();
             return;
         };
-        let (server, acceptor, connections) = (self.clone(), tls.acceptor.clone(), tls.connections.clone());
+        let (server, tls) = (self.clone(), tls.clone());
         self.tasks.spawn(async move {
             let handshake = tokio::select! {
                 biased;
                 () = server.stop.cancelled() => return,
-                handshake = timeout(API_HANDSHAKE_TIMEOUT, tls_handshake(acceptor, stream)) => handshake,
+                handshake = timeout(API_HANDSHAKE_TIMEOUT, server.greet(stream, client_ip, &tls)) => handshake,
             };
-            let slot = connections.try_acquire(slot.owner());
+            drop(slot);
             match handshake {
-                Ok(Ok(Some(stream))) => {
+                Ok(Ok(Greeting::Local(stream))) => {
                     server.spawn_connection(
                         stream,
                         Transport::Tls { client_ip, local_ip: local.ip().to_canonical() },
-                        slot,
+                        tls.connections.try_acquire(&client_key(client_ip)),
                     );
                 }
-                Ok(Ok(None)) => {}
+                Ok(Ok(Greeting::Passed(client, voter, _slot))) => tokio::select! {
+                    biased;
+                    () = server.stop.cancelled() => {}
+                    // Errors are expected: either end may close the connection at any time.
+                    _ = copy_bidirectional(client, voter, ProxyTimeouts::DEFAULT) => {}
+                },
+                Ok(Ok(Greeting::Closed)) => {}
                 Ok(Err(error)) => tracing::debug!(%error, "admin port TLS handshake failed"),
                 Err(_) => tracing::debug!("admin port TLS handshake timed out"),
             }
@@ -280,10 +372,13 @@ impl Server {
 }
 
 /// The TLS acceptor, with limits on handshakes and connections per client address.
+#[derive(Clone)]
 struct LimitedAcceptor {
     acceptor: TlsAcceptor,
     handshakes: Arc<Shares<IpAddr>>,
     connections: Arc<Shares<IpAddr>>,
+    /// On a worker, the connections that it passes to voters.
+    passed: Arc<Shares<IpAddr>>,
 }
 
 impl LimitedAcceptor {
@@ -292,6 +387,7 @@ impl LimitedAcceptor {
             acceptor: config.into(),
             handshakes: Shares::new(API_HANDSHAKES_MAX, API_HANDSHAKES_MAX),
             connections: Shares::new(API_TCP_CONNECTIONS_MAX, API_TCP_CONNECTIONS_MAX),
+            passed: Shares::new(PASSED_CONNECTIONS_MAX, PASSED_CONNECTIONS_MAX),
         }
     }
 }
@@ -317,13 +413,13 @@ async fn tls_handshake(acceptor: TlsAcceptor, mut stream: TcpStream) -> io::Resu
     acceptor.accept(stream).await.map(Some)
 }
 
-/// `caller` is the identity of all requests from another site.
+/// `caller` is the identity of all requests from another site, or forwarded by another node.
 pub(crate) async fn serve_connection(
     gate: Arc<Gate>,
     stop: CancellationToken,
-    stream: crate::backend::Duplex,
+    stream: Duplex,
     transport: Transport,
-    caller: Option<crate::backend::Caller>,
+    caller: Option<Caller>,
 ) {
     let service = service_fn(|mut request: hyper::Request<_>| {
         caller.iter().for_each(|caller| _ = request.extensions_mut().insert(caller.clone()));

@@ -28,6 +28,9 @@ const CA_FILE_BYTES_MAX: u64 = 64 * 1024;
 /// The operator token's file in a node's data directory.
 pub(crate) const TOKEN_FILE: &str = "admin.token";
 
+/// `--timeout` also limits each request, but not below this, so that a short wait still submits its change.
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+
 pub struct Session {
     pub global: Global,
     /// The client of the admin port.
@@ -142,6 +145,9 @@ impl Session {
             },
             _ => Client::new(address, token),
         };
+        if global.default_timeout.is_none() {
+            client.timeout = client.timeout.min(global.timeout.max(REQUEST_TIMEOUT_MIN));
+        }
         client.tenant.clone_from(&global.tenant);
         client.site.clone_from(&global.site);
         client.idempotency_key.clone_from(&global.idempotency_key);

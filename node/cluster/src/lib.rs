@@ -74,7 +74,7 @@ pub use merge_store::{MemoryDisk, StoreNetwork};
 pub use merge_store::{MergeStore, STORE_FILE, STORE_VALUE_BYTES_MAX, StoreEntry, StoreKey, StoreReader, StoreRestore};
 pub use operations::bytes::{ByteProgressV1, PROGRESS_LEVEL, ProgressMeter};
 pub use operations::remote::{OperationRequestV1, find_operation, find_operation_on};
-pub use operations::{BeginOutcome, IdempotentRequest, Operations, Progress};
+pub use operations::{BeginOutcome, ClusterOperations, IdempotentRequest, Operations, Progress};
 pub use owner_state::{OwnerState, has_planned_absence, owner_states};
 pub use raft_store::state::STORE_LEVEL;
 pub use requests::Requests;
@@ -110,6 +110,7 @@ pub mod messages {
     pub use crate::merge_store::StoreMessageV1;
     pub use crate::operations::bytes::ByteProgressV1;
     pub use crate::operations::remote::{OperationRequestV1, OperationResponseV1};
+    pub use crate::requests::relay::{ForwardedCallerV1, ForwardedRequestV1, PassedConnectionV1};
     pub use crate::rpc::{
         ConnectRequestV1, ConnectRequestV2, ExecRequestV1, FindNodeRequestV1, FindNodeResponseV1, ImageRefsRequestV1,
         ImageRefsResponseV1, IssueRequestV1, IssueResponseV1, LogLineV1, LogsRequestV1, NetworkPathV1,

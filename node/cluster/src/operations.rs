@@ -3,6 +3,7 @@
 //! An operation's ID starts with bytes of its node's ID, so that any node can route requests for it ([`remote`]).
 
 pub(crate) mod bytes;
+pub(crate) mod listing;
 pub(crate) mod remote;
 mod tenants;
 
@@ -36,6 +37,16 @@ pub struct Operations {
     entries: Mutex<BTreeMap<OperationId, Entry>>,
     changed: watch::Sender<u64>,
     tenants: OnceLock<TenantLookup>,
+}
+
+/// The operations of the cluster.
+#[derive(Debug, Clone)]
+pub struct ClusterOperations {
+    pub by_id: BTreeMap<OperationId, OperationView>,
+    /// Nodes whose operations are missing.
+    pub unreachable: Vec<Name>,
+    /// When the other nodes were queried.
+    pub read_at: tokio::time::Instant,
 }
 
 #[derive(Debug)]

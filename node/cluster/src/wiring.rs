@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::host::Host;
 use crate::identity::Identity;
 use crate::merge_store::MERGE_STORE_RPC;
-use crate::requests::Requests;
+use crate::requests::{Requests, relay};
 use crate::rpc::{ISSUE_RPC, REVOKE_RPC, TOMBSTONES_RPC, require_voter};
 use crate::starting::{Starting, require_started};
 use crate::{
@@ -30,7 +30,9 @@ pub fn register(
     ca_rotation::register(router, identity);
     cold_start::register(router, cluster);
     handover::register(router, streams, cluster);
+    operations::listing::register(router, requests);
     operations::remote::register(router, requests);
+    relay::register(streams, requests);
     let handle = cluster.clone();
     router.on(TOMBSTONES_RPC, move |_, _| admission::serve_tombstones(handle.clone()));
     for (kind, issuer) in [(ISSUE_RPC, admission::Issuer::Oldest), (admission::ISSUE_NEWEST, admission::Issuer::Newest)]

@@ -150,7 +150,7 @@ async fn run_node(mut options: NodeOptions, start: StartMode) -> Result<(), CliE
     if let Err(error) = node.identity.export_cas() {
         tracing::warn!(%error, "failed to write {CA_FILE} for remote clients");
     }
-    let port = admin::port_config(&options, node.cluster().transport(), certificate);
+    let port = admin::port_config(&options, node.requests(), certificate);
     let outcome = serve(node, proxy, &dns, port, &options).await;
     drop(lock);
     outcome

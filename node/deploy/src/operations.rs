@@ -1,11 +1,11 @@
 //! Admin API for inspecting and cancelling operations. Deployments are in the ledger; other operations are only in the
-//! registry of the node that runs them.
+//! registry of the node that runs them, so a list queries all nodes.
 
 use async_trait::async_trait;
 use fabric::OperationId;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::types::ServiceView;
-use smartnode_cluster::find_operation;
+use smartnode_cluster::{ClusterOperations, find_operation};
 
 use crate::deployer::Deployer;
 use crate::stored_view::stored_view;
@@ -20,8 +20,9 @@ impl OperationBackend for Deployer {
     }
 
     async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>> {
-        let mut all = self.requests.operations().list();
-        // Prefer the ledger's view: a deployment that stopped on this node may have continued on another.
+        let ClusterOperations { by_id, unreachable, read_at } = self.requests.cluster_operations().await;
+        let mut all: Vec<OperationView> = by_id.into_values().collect();
+        // Prefer the ledger's view: a deployment that stopped on one node may have continued on another.
         self.cluster.ledger().read(|state| {
             for view in all.iter_mut().filter(|view| view.state != OperationState::Running) {
                 state
@@ -32,8 +33,7 @@ impl OperationBackend for Deployer {
         });
         let page =
             self.requests.paginate(query, all.into_iter().map(|operation| (operation.id.to_string(), operation)));
-        // The list covers only this node's operations, so it is complete even on a worker.
-        Ok(Page { partial: false, ..page })
+        Ok(Page { unreachable, staleness_ms: page.staleness_ms.max(read_at.elapsed().as_millis() as u64), ..page })
     }
 
     async fn monitor_service_change(&self, write: &Write, before: &ServiceView, after: &ServiceView) {

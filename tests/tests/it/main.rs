@@ -4,6 +4,7 @@ mod access_log;
 mod admin;
 mod alert_delivery;
 mod alerts;
+mod any_node;
 mod api_tokens;
 mod apps;
 mod backup_drills;

@@ -27,7 +27,7 @@ operations! {
         request: Empty, response: 200 Page<types::DeniedRequest>,
     }
 
-    /// List this node's operations.
+    /// List the running and recent operations of all nodes.
     ListOperations() = GET "/v1/operations" {
         id: "list_operations", tag: "operations", permission: allow("see", "operation", VIEW), options: [ListOptions],
         request: Empty, response: 200 Page<types::Operation>,

@@ -91,8 +91,11 @@ operations! {
     }
 
     /// Check that the node has joined and can serve requests. Needs no token.
+    ///
+    /// For a remote client, the node must also accept API tokens on this connection and be in contact with the leader.
     CheckReady() = GET "/readyz" {
-        id: "readyz", tag: "health", permission: PUBLIC, request: Empty, response: 200 Text = "Ready",
+        id: "readyz", tag: "health", permission: PUBLIC, query: CheckReadyQuery,
+        request: Empty, response: 200 Text = "Ready",
         also: [503 Json<types::Problem> = "Not ready; the body gives the reason"],
     }
 }
@@ -108,6 +111,14 @@ parameters! {
         Optional WAIT_WELL: bool = "wait_well";
         /// Maximum wait in milliseconds, up to 25000
         Optional TIMEOUT_MS: u64 = "timeout_ms";
+    }
+}
+
+parameters! {
+    /// Parameters of [`CheckReady`].
+    pub struct CheckReadyQuery {
+        /// Check only that the node has joined and is running, as for a local client
+        Optional LOCAL: bool = "local";
     }
 }
 

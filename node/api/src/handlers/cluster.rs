@@ -2,7 +2,7 @@
 
 use axum::http::HeaderName;
 use axum::http::header::CONTENT_TYPE;
-use fabric::limits::{ABSENCE_MAX, OPERATIONS_MAX};
+use fabric::limits::ABSENCE_MAX;
 use fabric::{OperationId, TokenId};
 
 use super::*;
@@ -126,7 +126,7 @@ fn check_visible(api: &ApiState, caller: &Caller, view: &OperationView) -> Resul
 
 async fn list_operations(api: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Operation>>> {
     // Fetch all operations, so that pagination applies after filtering by permission.
-    let all = Query { limit: OPERATIONS_MAX, ..query.clone() };
+    let all = Query { limit: usize::MAX / 2, ..query.clone() };
     let mut page = api.backends.operation.list_operations(&all).await?;
     page.items.retain(|view| check_visible(&api, &read.caller, view).is_ok());
     page.has_more = page.items.len() > query.limit;

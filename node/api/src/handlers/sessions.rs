@@ -15,7 +15,8 @@ pub(crate) fn routes() -> Vec<Route> {
 
 /// Workers do not serve the console: root on a worker could modify the page and impersonate anyone who logs in.
 pub(crate) fn no_console_on_worker() -> Failure {
-    Failure::denied("the console is not available on workers").hint("run `smartnode ui` on a voter")
+    Failure::denied("the console is not available on workers")
+        .hint("run `smartnode ui` on a voter, or on your own computer after `smartnode context login`")
 }
 
 /// Checks that the caller may start a session, and returns the key under which its sessions are counted.

@@ -7,19 +7,23 @@ mod machines;
 mod operations;
 mod policies;
 pub(crate) mod reads;
+pub(crate) mod relay;
 pub(crate) mod tenant_limits;
 mod upgrade_hint;
 pub(crate) mod writes;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use fabric::model::{Name, Role};
 use fabric::{NodeId, RateLimiter};
+use smartnode_api::PeerApi;
 use smartnode_api_types::backend::{Caller, Rights};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::operations::Operations;
+use crate::operations::{ClusterOperations, Operations};
 
 /// Burst window of the per-tenant write rate limit, and the longest that a throttled write waits.
 const WRITE_BURST: Duration = Duration::from_secs(20);
@@ -31,13 +35,23 @@ pub struct Requests {
     operations: Arc<Operations>,
     /// Limits the write rate of each tenant.
     write_limiter: Arc<RateLimiter<Name>>,
+    /// Serves the clients of other nodes. Unset until the admin port listens.
+    admin_port: Arc<OnceLock<Weak<dyn PeerApi>>>,
+    /// The other nodes' operations, and when they arrived.
+    pub(crate) peer_operations: Arc<Mutex<Option<(Instant, ClusterOperations)>>>,
 }
 
 impl Requests {
     pub fn new(cluster: Cluster) -> Self {
         let operations = Operations::new(cluster.me(), cluster.clock().clone(), cluster.seams().entropy.clone());
         operations.track_tenants(cluster.ledger().clone());
-        Requests { cluster, operations, write_limiter: Arc::new(RateLimiter::new(WRITE_BURST, WRITE_BURST)) }
+        Requests {
+            cluster,
+            operations,
+            write_limiter: Arc::new(RateLimiter::new(WRITE_BURST, WRITE_BURST)),
+            admin_port: Arc::default(),
+            peer_operations: Arc::default(),
+        }
     }
 
     pub fn cluster(&self) -> &Cluster {

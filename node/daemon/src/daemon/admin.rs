@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{CustomCertificate, Transport};
+use fabric::CustomCertificate;
 use smartnode_api::PortConfig;
+use smartnode_cluster::Requests;
 use smartnode_settings::admin_tls::AdminTls;
 use smartnode_settings::config::NodeOptions;
 use smartnode_settings::error::{CliError, Exit};
@@ -41,7 +42,7 @@ pub(crate) fn load_certificate(options: &NodeOptions) -> Result<Option<Arc<Custo
 /// Builds the admin port configuration and starts reloading its certificate files.
 pub(crate) fn port_config(
     options: &NodeOptions,
-    transport: &Transport,
+    requests: &Requests,
     custom: Option<Arc<CustomCertificate>>,
 ) -> PortConfig {
     if let Some(custom) = &custom {
@@ -50,10 +51,11 @@ pub(crate) fn port_config(
     PortConfig {
         socket: Some(options.admin_socket.clone()),
         listen: Some(options.admin_listen),
-        tls: Some(transport.admin_tls(custom.clone())),
+        tls: Some(requests.cluster().transport().admin_tls(custom.clone())),
         custom_cert: custom,
         allowed_hosts: options.admin_names.clone(),
         page_handler: Some(smartnode_console::serve),
+        relay: Some(Arc::new(requests.clone())),
     }
 }
 
