@@ -52,6 +52,12 @@ pub fn age(now_ms: u64, then_ms: u64) -> String {
     }
 }
 
+/// A Unix time in UTC, rounded up to a second: `2027-01-15T08:00:01Z`.
+pub fn deadline(at_ms: u64) -> String {
+    let seconds = i64::try_from(at_ms.div_ceil(1_000)).unwrap_or_default();
+    jiff::Timestamp::from_second(seconds).unwrap_or_default().to_string()
+}
+
 /// `1 machine`, `2 machines`. Only for nouns whose plural ends in s.
 pub fn count(number: usize, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }

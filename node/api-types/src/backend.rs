@@ -155,6 +155,8 @@ pub trait ClusterBackend: Send + Sync {
     async fn node(&self, read: &Read, node: &str) -> Result<One<NodeView>>;
     /// `None` for an unknown node.
     fn node_name(&self, node: NodeId) -> Option<Name>;
+    /// An upper bound on the age of this node's ledger replica.
+    fn ledger_age_ms(&self) -> u64;
     /// Cordons or uncordons a node. Uncordoning also stops a drain.
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>>;
     /// Removes a node and revokes its certificate. Unless forced, fails while the node owns machines (`in-use`) or has
@@ -313,4 +315,6 @@ pub trait RecoveryBackend: Send + Sync {
 pub trait KvBackend: Send + Sync {
     /// Reads or writes a key-value store of a tenant.
     async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1>;
+    /// The names of the nodes with a replica that this node cannot reach. They may have writes that a read lacks.
+    fn unreachable_replicas(&self) -> Vec<String>;
 }

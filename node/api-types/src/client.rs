@@ -33,6 +33,7 @@ use self::trust::Tls;
 use super::backend::Duplex;
 use super::failure::Failure;
 use super::frames::UPGRADE_PROTOCOL;
+use super::freshness::Freshness;
 use super::types::Problem;
 use crate::limits::{
     API_IMPORT_TIMEOUT, API_WAIT_MAX, CLIENT_LINE_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, CLIENT_TIMEOUT,
@@ -70,6 +71,8 @@ pub struct Client {
     pub tenant: Option<String>,
     /// The linked site to which the node forwards API requests.
     pub site: Option<String>,
+    /// Receives the freshness headers of every response. The first argument is true for a GET request.
+    pub on_response: Option<fn(bool, &Freshness)>,
 }
 
 /// A request that can be sent again.
@@ -101,6 +104,7 @@ impl Client {
             idempotency_key: None,
             tenant: None,
             site: None,
+            on_response: None,
         }
     }
 
@@ -153,6 +157,7 @@ impl Client {
             tls: self.tls.clone(),
             tenant: self.tenant.clone(),
             site: self.site.clone(),
+            on_response: self.on_response,
             ..client
         }
     }
@@ -348,9 +353,15 @@ impl Client {
     ) -> Result<Response<Incoming>, Failure> {
         let timeout = timeout.max(long_poll_timeout(&request.path));
         let label = format!("a response to {} {}", request.method, request.path);
+        let is_read = request.method == Method::GET;
         let result = tokio::time::timeout(timeout, self.request(request, None)).await;
         let failed = match result {
-            Ok(Ok(response)) => return Ok(response),
+            Ok(Ok(response)) => {
+                if let Some(on_response) = self.on_response {
+                    on_response(is_read, &Freshness::from_headers(response.headers()));
+                }
+                return Ok(response);
+            }
             Ok(Err(failure)) => failure,
             Err(_) => Failure::timeout(&label, timeout),
         };

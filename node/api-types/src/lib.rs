@@ -10,6 +10,7 @@ mod error_reference;
 pub mod event_names;
 pub mod failure;
 pub mod frames;
+pub mod freshness;
 pub mod hints;
 pub mod json;
 pub mod limits;

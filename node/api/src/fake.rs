@@ -501,6 +501,9 @@ impl KvBackend for Fake {
             KvRequestV1::Put { .. } | KvRequestV1::Delete { .. } => KvResponseV1::Done,
         })
     }
+    fn unreachable_replicas(&self) -> Vec<String> {
+        vec!["n3".to_owned()]
+    }
 }
 
 #[async_trait]

@@ -16,6 +16,7 @@ mod denials;
 mod extract;
 #[cfg(any(test, feature = "fake"))]
 pub mod fake;
+mod freshness;
 mod gate;
 pub mod handler;
 mod handlers;

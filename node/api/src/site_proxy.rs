@@ -12,6 +12,7 @@ use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use smartnode_api_types::client::{IDEMPOTENCY_KEY, TENANT_HEADER, encode_segment};
+use smartnode_api_types::freshness;
 
 use crate::backend::{Caller, Duplex, SiteBackend};
 use crate::failure::Failure;
@@ -38,7 +39,12 @@ const REQUEST_HEADERS: [HeaderName; 12] = [
     IDEMPOTENCY_KEY,
     TENANT_HEADER,
 ];
-const RESPONSE_HEADERS: [HeaderName; 8] = [
+const RESPONSE_HEADERS: [HeaderName; 13] = [
+    freshness::ACCEPTED_UNTIL_HEADER,
+    freshness::MISSING_MACHINES_HEADER,
+    freshness::PARTIAL_HEADER,
+    freshness::STALENESS_HEADER,
+    freshness::UNCONFIRMED_COUNT_HEADER,
     header::CONNECTION,
     header::CONTENT_LENGTH,
     header::ETAG,

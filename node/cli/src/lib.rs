@@ -105,6 +105,7 @@ mod volume;
 mod volume_flags;
 mod vpn;
 mod waiting;
+mod warnings;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -186,7 +187,11 @@ fn parse_and_run(run_node_command: NodeCommandRunner<'_>) -> ExitCode {
         }
     };
     let quiet = cli.global.quiet;
-    exit_code(dispatch(cli, run_node_command), quiet)
+    let result = dispatch(cli, run_node_command);
+    if !quiet {
+        warnings::print_pending(result.is_ok());
+    }
+    exit_code(result, quiet)
 }
 
 /// Formats clap's error for an invalid value. Both clap and the value parser may quote the value, so the second mention

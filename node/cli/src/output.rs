@@ -17,6 +17,7 @@ use super::{details, hints};
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 /// Whether the command has printed a list without entries.
 static HAS_EMPTY_LIST: AtomicBool = AtomicBool::new(false);
+static HAS_DIAGNOSTIC: AtomicBool = AtomicBool::new(false);
 
 /// A type that can be printed as a row of a table, or by its name.
 pub(crate) trait Row {
@@ -125,7 +126,13 @@ pub(crate) fn write_log(out: impl Write + IsTerminal, text: &str) -> Result<bool
 /// Writes a line to stderr. Escapes control characters, and adds this invocation's global options to suggested
 /// commands.
 pub(crate) fn print_diagnostic(text: &str) {
+    HAS_DIAGNOSTIC.store(true, Ordering::Relaxed);
     let _ = writeln!(anstream::stderr(), "{}", escape::plain(&hints::with_global_options(text)));
+}
+
+/// Whether a diagnostic was printed since the last call.
+pub(crate) fn take_has_diagnostic() -> bool {
+    HAS_DIAGNOSTIC.swap(false, Ordering::Relaxed)
 }
 
 /// Like [`try_print`], for any output stream, and without escaping.
@@ -214,7 +221,7 @@ pub(crate) fn print_list<T: Row + Serialize>(output: Output, list: &List<T>) -> 
     }
     if !list.unreachable.is_empty() {
         let names = list.unreachable.join(", ");
-        print_diagnostic(&format!("warning: machine status is incomplete: no response from {names}"));
+        print_diagnostic(&format!("warning: the list may be incomplete: no response from {names}"));
     }
     if list.partial {
         print_diagnostic(&format!("{WORKER_NOTE}; run the command on a voter for the full list"));

@@ -22,6 +22,7 @@ use super::flags::{Global, Output};
 use super::output;
 use super::progress::{Progress, phase_label, timeout_hint};
 use super::stdin::read_stdin_line;
+use super::warnings;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
 const CA_FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -151,6 +152,9 @@ impl Session {
         client.tenant.clone_from(&global.tenant);
         client.site.clone_from(&global.site);
         client.idempotency_key.clone_from(&global.idempotency_key);
+        if !global.quiet {
+            client.on_response = Some(warnings::observe);
+        }
         Ok(Session { client: client.with_fallbacks(global.fallbacks.clone()), global, has_api_token, local_data_dir })
     }
 
@@ -363,6 +367,7 @@ impl Session {
                 Err(failure) if failure.class == Class::Timeout => self.client.call(get).await?,
                 Err(failure) => return Err(failure.into()),
             };
+            warnings::observe_notes(&current.notes);
         }
         progress.show_operation(&current);
         drop(progress);

@@ -14,6 +14,7 @@ mod clock;
 mod clone_detection;
 mod cluster;
 mod cold_start;
+mod confirmation;
 mod disk_space;
 mod handover;
 mod health;
@@ -105,6 +106,7 @@ pub mod messages {
     pub use crate::clock::ClockResponseV1;
     pub use crate::clone_detection::{IncarnationV1, ProbeResponseV1, SignedIncarnationV1};
     pub use crate::cold_start::BootingNodesV1;
+    pub use crate::confirmation::ConfirmAppliedV1;
     pub use crate::handover::{HandoverRequestV1, HandoverResponseV1};
     pub use crate::host_checks::{HostCheckResponseV1, HostNeedV1};
     pub use crate::merge_store::StoreMessageV1;

@@ -16,8 +16,8 @@ use crate::requests::{Requests, relay};
 use crate::rpc::{ISSUE_RPC, REVOKE_RPC, TOMBSTONES_RPC, require_voter};
 use crate::starting::{Starting, require_started};
 use crate::{
-    admission, ca_rotation, cert_renewal, clock, clone_detection, cold_start, handover, nat_anchors, operations, peers,
-    tombstone_sync,
+    admission, ca_rotation, cert_renewal, clock, clone_detection, cold_start, confirmation, handover, nat_anchors,
+    operations, peers, tombstone_sync,
 };
 
 pub fn register(
@@ -29,6 +29,7 @@ pub fn register(
 ) {
     ca_rotation::register(router, identity);
     cold_start::register(router, cluster);
+    router.on_with(confirmation::CONFIRM_APPLIED, cluster, confirmation::serve);
     handover::register(router, streams, cluster);
     operations::listing::register(router, requests);
     operations::remote::register(router, requests);

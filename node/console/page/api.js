@@ -52,14 +52,24 @@ export async function open(method, path, { body, headers, signal: given, site = 
 
 export async function ask(method, path, options) {
   const parse = sitePath(options?.site ?? node.site, path).startsWith('v1/sites/') ? parseUntrusted : JSON.parse;
-  const text = await (await open(method, path, options)).text().catch(() => { throw SILENT; });
-  return text ? parse(text) : {};
+  const response = await open(method, path, options), text = await response.text().catch(() => { throw SILENT; });
+  const body = text ? parse(text) : {}, unconfirmed = pendingRevocation(response.headers);
+  return unconfirmed ? Object.assign(body ?? {}, { unconfirmed }) : body;
+}
+
+/**
+ * The nodes that have not confirmed a revocation. Tenants receive no names.
+ * @type {(headers: Headers) => {count: number, nodes: string | null, until: number} | null}
+ */
+function pendingRevocation(headers) {
+  const count = Number(headers.get('Smartnode-Unconfirmed-Count'));
+  return count ? { count, nodes: headers.get('Smartnode-Unconfirmed-Nodes'), until: Number(headers.get('Smartnode-Accepted-Until-Ms')) } : null;
 }
 
 // Gives `take` the lines of a stream as they come.
 export async function follow(path, options, take) {
-  const reader = (await open('GET', path, options)).body.pipeThrough(new TextDecoderStream()).getReader();
-  take([]);
+  const response = await open('GET', path, options), reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  take([], response.headers);
   for (let rest = ''; ;) {
     const { value, done } = await reader.read().catch(() => { throw SILENT; });
     if (done) return;

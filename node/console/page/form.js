@@ -9,9 +9,11 @@
 //   deletesFirst: [{ label, path }]: resources to delete before the request is sent
 import { S, change, get, io, refusal, seesCluster } from './state.js';
 import { h, action, acts, button, command, icon, mark, note, page, progress, told } from './parts.js';
-import { Mistake, capital, phaseText, shareDone, span } from './words.js';
+import { Mistake, capital, date, many, phaseText, shareDone, span } from './words.js';
 
 const line = (tone, ...text) => h('li.line', tone ? mark(tone) : icon('done'), h('span.lines', ...text));
+const unconfirmedLine = ({ count, nodes, until }) => line('unknown',
+  `Revocation not confirmed by ${many(count, 'node')}${nodes ? ` (${nodes})` : ''}, which may accept the revoked access until ${date(until)}.`);
 
 function control(field, value, put) {
   const props = { id: `field-${field.id}`, 'aria-describedby': field.help && `help-${field.id}`, disabled: !!S.form.sent, oninput: (e) => put(field.check ? e.target.checked : e.target.value) };
@@ -97,6 +99,7 @@ export function form(described) {
     described.confirm && field({ id: 'confirm', label: `Type ${described.confirm} to confirm` }), acts(action(label, 'main', send, why), button('Back', described.up))];
   const sent = (got) => [h('h2', { tabindex: -1, id: 'sent' }, 'Submitted'), h('div', { 'aria-live': 'polite' }, !got ? h('p.soft', 'Waiting for the node…')
     : described.result?.(got) || (got.phase != null ? operation(got) : h('ul.checks', line('', 'Request accepted.')))),
+  got?.unconfirmed && h('ul.checks', { role: 'alert' }, unconfirmedLine(got.unconfirmed)),
   h('ul.checks', state.sent.followUps?.map((it) => (it.problem ? line('bad', `${it.label} failed: `, told(it.problem)) : line('', `${it.label} requested.`)))),
   got && acts(button(described.after ? 'View' : 'Back', described.after?.(values) || described.up, 'main'))];
   return page(described.title, { up: described.up, sub: !state.sent && 'No changes are applied until you submit.' },

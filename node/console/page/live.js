@@ -126,7 +126,8 @@ async function listen() {
 
 async function readLog({ path, key, whole }) {
   const log = S.log = { key, lines: [], count: 0, stop: new AbortController() };
-  const take = (texts) => {
+  const take = (texts, headers) => {
+    if (headers) log.missing = headers.get('Smartnode-Missing-Machines');
     const lines = texts.filter(Boolean).map((text) => parseUntrusted(text));
     log.problem = lines.find((line) => line.code);
     const found = lines.filter((line) => line.text?.toLowerCase().includes(whole)).slice(-LOG_LINES_MAX);

@@ -11,10 +11,10 @@ const row = (line) => (line.view ||= h('li', { key: line.number, class: line.str
 export function log(path, line, of = '') {
   const text = S.find.toLowerCase(), whole = S.whole && text.includes(S.whole) ? S.whole : '';
   S.wantedLog = { path, whole, key: JSON.stringify([path, whole, of]) };
-  const { lines = [], problem, isOpen, isOver } = S.log?.key === S.wantedLog.key ? S.log : {};
+  const { lines = [], problem, missing, isOpen, isOver } = S.log?.key === S.wantedLog.key ? S.log : {};
   const found = lines.filter((l) => l.text.toLowerCase().includes(text));
   return [h('div.line.tools', find('Search logs'), text && !whole && action('Include older lines', '', () => change({ whole: text })),
     note(`${many(found.length, 'line')} from ${whole ? 'the full log' : 'recent output'}${isOver ? '' : ', following'}`)),
-  problem && answer('unknown', told(problem)),
+  problem ? answer('unknown', told(problem)) : missing && answer('unknown', `Logs are missing from unreachable nodes: ${missing}.`),
   h('ol.log', { key: 'log', tabindex: 0, 'aria-label': 'Log' }, found.map(row), !found.length && h('li.soft', isOpen || isOver ? 'No log lines.' : 'Loading…')), command(line)];
 }

@@ -23,6 +23,27 @@ fn every_operation_has_one_handler() {
     assert_eq!(bound, declared);
 }
 
+thread_local! {
+    static LAST_AGE_MS: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+}
+
+/// An auditor's request with an unknown parameter changes nothing. Its response has an age whatever its status.
+#[tokio::test]
+async fn every_authenticated_operation_states_its_age() {
+    let server = TestServer::with_routes(package_routes(None)).await;
+    for spec in ops::all().filter(|spec| spec.permission.is_some()) {
+        let mut client = server.tcp_client(Some("auditor-token"));
+        client.on_response = Some(|_, freshness| LAST_AGE_MS.set(freshness.staleness_ms));
+        let segments: Vec<&str> = spec.path.split('/').map(|it| if it.starts_with('{') { "a" } else { it }).collect();
+        let path = format!("{}?unknown=1", segments.join("/"));
+        let result = match spec.method {
+            "GET" => client.get_stream(&path, None).await.map(drop),
+            method => client.send_only(method.parse().unwrap(), &path, &json!({})).await,
+        };
+        assert_eq!(LAST_AGE_MS.take(), Some(4), "{}: {result:?}", operation_name(spec));
+    }
+}
+
 /// Covers every role and operation through the port. Only the role check is under test.
 #[tokio::test]
 async fn port_denies_operations_that_the_table_does_not_allow() {

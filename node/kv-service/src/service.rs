@@ -86,6 +86,12 @@ impl KvBackend for KvService {
     async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1, Failure> {
         Ok(execute(self, tenant, name, request).await?)
     }
+
+    fn unreachable_replicas(&self) -> Vec<String> {
+        let status = self.cluster.ledger().status();
+        let replicas = status.unreachable.iter().filter(|node| status.voters.contains(node));
+        replicas.map(|node| self.cluster.node_name(*node)).collect()
+    }
 }
 
 /// Registers the replication and store RPCs.

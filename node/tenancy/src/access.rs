@@ -14,6 +14,7 @@ use smartnode_cluster::token_already_issued;
 
 use crate::handle::Tenancy;
 use crate::login_tokens::records_of;
+use crate::revocation;
 
 fn member_view(member: &MemberRecord) -> TenantMember {
     TenantMember {
@@ -79,6 +80,10 @@ impl Tenancy {
     pub(crate) async fn write_access(&self, write: &Write, command: AccessCommand) -> Result<Outcome> {
         self.requests.write(write, Command::Access(Box::new(command))).await
     }
+
+    async fn write_revocation(&self, write: &Write, command: AccessCommand) -> Result<Outcome> {
+        revocation::write_and_confirm(&self.requests, write, Command::Access(Box::new(command))).await
+    }
 }
 
 #[async_trait]
@@ -94,10 +99,14 @@ impl AccessBackend for Tenancy {
     }
 
     async fn put_member(&self, write: &Write, tenant: &Name, name: &Name, role: AccessRole) -> Result<TenantMember> {
-        let outcome = self
-            .write_access(write, AccessCommand::PutMember { tenant: tenant.clone(), name: name.clone(), role })
-            .await?;
         let key = (tenant.clone(), name.clone());
+        let old_role = self.cluster.ledger().read(|state| state.members.get(&key).map(|member| member.role));
+        let command = AccessCommand::PutMember { tenant: tenant.clone(), name: name.clone(), role };
+        let outcome = if old_role.is_some_and(|old_role| old_role != role) {
+            self.write_revocation(write, command).await?
+        } else {
+            self.write_access(write, command).await?
+        };
         let found = self.cluster.ledger().read(|state| state.members.get(&key).cloned());
         let found = found.map(|record| member_view(&self.cluster.ledger().as_written(&outcome, record)));
         let created_ms = self.cluster.ledger().now_ms();
@@ -108,7 +117,7 @@ impl AccessBackend for Tenancy {
 
     async fn remove_member(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let command = AccessCommand::RemoveMember { tenant: tenant.clone(), name: name.clone() };
-        self.write_access(write, command).await.map(drop)
+        self.write_revocation(write, command).await.map(drop)
     }
 
     async fn list_api_tokens(
@@ -187,6 +196,6 @@ impl AccessBackend for Tenancy {
         for id in others {
             self.write_access(&unkeyed, AccessCommand::RevokeToken { id }).await?;
         }
-        self.write_access(write, AccessCommand::RevokeToken { id }).await.map(drop)
+        self.write_revocation(write, AccessCommand::RevokeToken { id }).await.map(drop)
     }
 }

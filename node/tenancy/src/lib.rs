@@ -17,6 +17,7 @@ mod logins;
 mod oidc;
 mod policy;
 mod purge;
+mod revocation;
 mod settings;
 mod tenants;
 

@@ -110,6 +110,13 @@ impl Tenancy {
             }
         }
         let command = Command::DeleteTenant { name: name.clone(), expected_revision: write.if_revision };
-        self.requests.write(&write, command).await.map(|_| StatusCode::NO_CONTENT)
+        let has_tokens =
+            self.cluster.ledger().read(|state| state.api_tokens.values().any(|it| it.tenant.as_ref() == Some(name)));
+        if has_tokens {
+            crate::revocation::write_and_confirm(&self.requests, &write, command).await?;
+        } else {
+            self.requests.write(&write, command).await?;
+        }
+        Ok(StatusCode::NO_CONTENT)
     }
 }

@@ -93,6 +93,7 @@ mod recovery;
 mod reference;
 mod rejoining;
 mod releases;
+mod response_ages;
 mod restarts;
 mod retained_volumes;
 mod roles;

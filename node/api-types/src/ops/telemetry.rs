@@ -38,6 +38,7 @@ pub struct RouteHistory {
     /// The estimated 99th percentile of that time.
     pub latency_p99_ms: Vec<Option<f64>>,
     /// No node that stores the history responded.
+    #[serde(serialize_with = "crate::freshness::serialize_partial")]
     pub partial: bool,
 }
 

@@ -22,6 +22,7 @@ pub struct History {
     /// Ingress requests.
     pub requests_per_second: Vec<Option<f64>>,
     /// Whether data is missing because some nodes did not respond.
+    #[serde(serialize_with = "crate::freshness::serialize_partial")]
     pub partial: bool,
     /// Names of the nodes that did not respond, if the caller may see them.
     #[schema(value_type = Vec<String>)]

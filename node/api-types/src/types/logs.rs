@@ -54,6 +54,7 @@ pub struct LogMatches {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
     /// Lines may be missing, because the nodes that store them did not respond or because of `gaps`.
+    #[serde(serialize_with = "crate::freshness::serialize_partial")]
     pub partial: bool,
     /// The ingress nodes that did not respond to an access log search. Empty for tenants.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -124,10 +124,12 @@ pub struct List<T> {
     /// Maximum age of this data.
     pub staleness_ms: u64,
     /// Names of nodes that did not report their status.
+    #[serde(serialize_with = "crate::freshness::serialize_unreachable")]
     #[schema(value_type = Vec<String>)]
     pub unreachable: NodeList,
     /// The responding node is a worker, which has only its own data, so items may be missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(serialize_with = "crate::freshness::serialize_partial")]
     pub partial: bool,
 }
 
@@ -155,6 +157,7 @@ pub struct ItemResponse<T> {
     /// Maximum age of this data.
     pub staleness_ms: u64,
     /// Names of nodes that did not report their status.
+    #[serde(serialize_with = "crate::freshness::serialize_unreachable")]
     #[schema(value_type = Vec<String>)]
     pub unreachable: NodeList,
 }

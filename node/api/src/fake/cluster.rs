@@ -31,6 +31,9 @@ impl ClusterBackend for Fake {
     fn node_name(&self, node: NodeId) -> Option<Name> {
         (node == NodeId([0x11; 32])).then(|| name("n1"))
     }
+    fn ledger_age_ms(&self) -> u64 {
+        4
+    }
     async fn create_token(&self, _: &Write, token: NewToken) -> Result<NewTokenResponse> {
         let (id, role) = (TokenId([7; 8]).to_string(), token.role.into());
         let view = Token { id, role, expires_ms: 1, uses_left: token.uses, created_ms: 0 };

@@ -3,6 +3,7 @@
 use axum::body::Bytes;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use smartnode_api_types::freshness::note_partial;
 use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1};
 
@@ -45,17 +46,24 @@ async fn list(
         after: params.get(ops::ListKeysQuery::CURSOR, "a cursor")?,
         limit: params.get(ops::ListKeysQuery::LIMIT, "1 to 1000")?.unwrap_or(LIST_MAX),
     };
+    // Replicas are on voters and receive writes at once, so a node that is cut off lacks them as it lacks the ledger's.
+    let staleness_ms = api.backends.cluster.ledger_age_ms();
     let KvResponseV1::Page(page) = store_request(&api, &read.caller, path, request).await? else {
         return Err(Failure::internal("unexpected response to a list request").into());
     };
     let items = page.keys.into_iter().map(Into::into).collect();
-    Ok(Json(List { items, next_cursor: page.next, staleness_ms: 0, unreachable: Default::default(), partial: false }))
+    let unreachable = api.backends.kv.unreachable_replicas().into();
+    Ok(Json(List { items, next_cursor: page.next, staleness_ms, unreachable, partial: false }))
 }
 
 async fn get(api: ApiState, read: Read, params: Params<ops::GetKey>, path: ResourcePath) -> ApiResult<Response> {
     let key: String = params.get(ops::GetKeyQuery::KEY, "a key")?.unwrap_or_default();
     let list_hint = format!("smartnode app kv list {}", path.1);
-    match store_request(&api, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await? {
+    let response = store_request(&api, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await?;
+    if !api.backends.kv.unreachable_replicas().is_empty() {
+        note_partial();
+    }
+    match response {
         KvResponseV1::Value(Some(value)) => {
             Ok(([(CONTENT_TYPE, "application/octet-stream")], value.bytes).into_response())
         }

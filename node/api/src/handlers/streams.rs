@@ -20,6 +20,7 @@ use hyper_util::rt::TokioIo;
 use netvirt::proxy::{self, ProxyTimeouts};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use smartnode_api_types::event_names::INCOMPLETE;
+use smartnode_api_types::freshness::note_missing_machines;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::io::InspectWriter;
@@ -167,7 +168,8 @@ async fn app_logs(
     Ok(logs_by_label(&api, &read, &params, &path, "app").await?)
 }
 
-/// Streams the interleaved logs of the machines whose label `key` equals the name in the path.
+/// Streams the interleaved logs of the machines whose label `key` equals the name in the path. If some of their nodes
+/// are unreachable, a header and the last line name the missing machines. If all are, the request fails.
 async fn logs_by_label(
     api: &ApiState,
     read: &Read,
@@ -183,17 +185,40 @@ async fn logs_by_label(
         let message = format!("the {key} has more than {MERGED_LOG_MACHINES_MAX} machines");
         return Err(Failure::new("limit", message).hint("read the log of each machine: smartnode machine logs NAME"));
     }
-    let mut logs = Vec::new();
-    for name in machines.items.into_iter().filter(|view| view.status.is_some()).map(|view| view.record.name) {
+    let (mut logs, mut missing) = (Vec::new(), Vec::new());
+    for view in machines.items {
+        let name = view.record.name;
         // Authorize each machine, since machines outside a service can also have its label.
         if rights::check_resource(&*api.backends.auth, &read.caller, &tenant, ("machine", &name)).is_err() {
+            continue;
+        }
+        if view.status.is_none() {
+            // Otherwise the machine has not started yet, and has no log.
+            if view.node.is_some_and(|node| machines.unreachable.contains(&node)) {
+                missing.push(name.to_string());
+            }
             continue;
         }
         let lines = api.backends.stream.logs(read, &tenant, &name, parse_log_query(api, params)?).await?;
         let with_machine = move |line: LogLine| LogLine { machine: Some(name.to_string()), ..line };
         logs.push(lines.map(move |line| line.map(&with_machine)));
     }
-    Ok(log_response(api, read, stream::select_all(logs).boxed(), slot))
+    note_missing_machines(&missing);
+    match missing_logs_error(&missing) {
+        Some(failure) if logs.is_empty() => Err(failure),
+        failure => {
+            let lines = stream::select_all(logs).chain(stream::iter(failure.map(Err)));
+            Ok(log_response(api, read, lines.boxed(), slot))
+        }
+    }
+}
+
+fn missing_logs_error(machines: &[String]) -> Option<Failure> {
+    let first = machines.first()?;
+    // Redaction keeps a name that follows its kind, even if a node has the same name.
+    let names: Vec<String> = machines.iter().map(|name| format!("machine {name}")).collect();
+    let message = format!("logs are missing from unreachable nodes: {}", names.join(", "));
+    Some(Failure::unreachable(message).hint(format!("smartnode machine inspect {first}")))
 }
 
 fn parse_log_query(api: &ApiState, params: &Params<impl ops::Accepts<ops::LogsQuery>>) -> Result<LogQuery> {

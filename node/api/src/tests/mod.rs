@@ -2,6 +2,7 @@
 
 mod calls;
 mod documents;
+mod freshness;
 mod hostile;
 mod images;
 mod machine_options;

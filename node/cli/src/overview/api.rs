@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::{self, Any, Call, JsonOperation, Paginated};
-use smartnode_api_types::types::{Alarms, Alert, Health, List, LogLine, Machine, MachineState, Status};
+use smartnode_api_types::types::{Alarms, Alert, Health, List, LogLine, Machine, MachineState, Problem, Status};
 use smartnode_settings::error::Result;
 
 use super::screen::{Change, Screen, TextView};
@@ -148,7 +148,8 @@ pub(crate) async fn refresh(session: &mut Session, screen: &mut Screen) -> Resul
             let mut lines: Vec<LogLine> = log.lines().flat_map(serde_json::from_str).collect();
             lines.sort_by_key(|line| line.at_ms);
             let text = |line: LogLine| line.machine.map_or(String::new(), |name| name + "  ") + &line.text;
-            screen.lines = lines.into_iter().map(text).collect();
+            let problem = log.lines().next_back().and_then(|line| serde_json::from_str::<Problem>(line).ok());
+            screen.lines = lines.into_iter().map(text).chain(problem.map(|it| format!("! {}", it.detail))).collect();
         }
         (None, "machine") => load_machine_rows(session, screen).await?,
         (None, "service") => load_rows(session, screen, ops::ListServices::at).await?,

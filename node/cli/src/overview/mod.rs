@@ -46,6 +46,7 @@ impl Terminal {
         let by_name = |_| open(&nix::unistd::ttyname(io::stdin())?.to_string_lossy());
         let keys = open("/proc/self/fd/0").or_else(by_name).or_else(|_| open("/dev/tty")).map_err(io::Error::from)?;
         let keys = Receiver::from_owned_fd_unchecked(keys)?;
+        super::warnings::disable_stale_warning();
         let terminal = Terminal { keys, _raw: RawMode::enable() };
         output::try_write(io::stdout(), ENTER_SCREEN)?;
         Ok(terminal)

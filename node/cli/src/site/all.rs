@@ -15,6 +15,9 @@ pub(crate) async fn print<T: Row + DeserializeOwned>(
     call: Call<impl JsonOperation<Output = List<T>>>,
 ) -> Result<()> {
     let list: AllSitesList = session.client.call_as(call).await?;
+    if !session.global.quiet {
+        crate::warnings::warn_if_stale(list.staleness_ms);
+    }
     let (mut rows, mut names, now_ms) = (Vec::new(), Vec::new(), output::now_ms());
     let mut missing = list.missing_sites.clone();
     for item in &list.items {

@@ -226,6 +226,10 @@ impl ClusterBackend for Requests {
     fn node_name(&self, node: NodeId) -> Option<Name> {
         Requests::node_name(self, node)
     }
+
+    fn ledger_age_ms(&self) -> u64 {
+        self.staleness_ms()
+    }
 }
 
 /// The error for a retried token creation. The original secret is not stored, so it cannot be returned again, and an

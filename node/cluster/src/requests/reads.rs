@@ -5,6 +5,7 @@ use std::time::Duration;
 use fabric::model::{Name, Role};
 use smartnode_api_types::backend::{One, Page, Query, Read, Result};
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::freshness::note_staleness;
 
 use super::Requests;
 use crate::cluster::Cluster;
@@ -24,6 +25,7 @@ impl Requests {
         } else if self.cluster.ledger().raft_role() == raft_store::ledger::LedgerRole::Spare {
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, self.cluster.ledger().refresh(CACHE_AGE_MAX)).await;
         }
+        note_staleness(self.staleness_ms());
         Ok(())
     }
 

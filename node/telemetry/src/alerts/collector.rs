@@ -92,7 +92,11 @@ fn observe_quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeView>) -> Opti
 
 /// Evaluates all alerts. Only nodes that gossip a problem are queried for details, with a timeout.
 pub(crate) async fn collect(telemetry: &Telemetry) -> AlertSnapshot {
-    collect_for(telemetry, Duty::Off).await
+    let snapshot = collect_for(telemetry, Duty::Off).await;
+    if !snapshot.unreachable.is_empty() {
+        smartnode_api_types::freshness::note_partial();
+    }
+    snapshot
 }
 
 /// Like [`collect`], but omits the alerts that a node with this duty must not publish.

@@ -10,13 +10,14 @@ use std::time::Duration;
 use fabric::model::{Name, TenantRecord};
 use raft_store::codes;
 use raft_store::command::Command;
-use smartnode_api_types::backend::{OperationView, Result, Write};
+use smartnode_api_types::backend::{OperationView, Result, Rights, Write};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_cluster::{IdempotentRequest, Progress, Requests};
 use tokio::time::{Instant, sleep};
 
 use self::plan::{Stage, Step};
 use crate::authentication::is_still_valid;
+use crate::revocation;
 
 const OPERATION_KIND: &str = "delete-tenant";
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,7 +46,8 @@ pub(crate) async fn start(requests: &Requests, write: &Write, name: &Name) -> Re
     let subject = (OPERATION_KIND, actor.tenant.as_ref(), name.as_str());
     let view = requests.spawn_operation((write, request), subject, |progress| {
         let write = Write { idempotency: None, if_revision: None, ..write.clone() };
-        Purge { requests: requests.clone(), write, root, progress, last_deletion: Instant::now() }.run()
+        Purge { requests: requests.clone(), write, root, progress, last_deletion: Instant::now(), revoked_at: None }
+            .run()
     })?;
     Ok(OperationView { notes, ..requests.operations().get(view.id).unwrap_or(view) })
 }
@@ -56,6 +58,8 @@ struct Purge {
     root: TenantRecord,
     progress: Progress,
     last_deletion: Instant,
+    /// The ledger index of the latest revocation, until nodes have been requested to confirm it.
+    revoked_at: Option<u64>,
 }
 
 impl Purge {
@@ -68,6 +72,7 @@ impl Purge {
                 Err(failure) => break failure,
             }
         };
+        self.confirm_revocations().await;
         let hint = format!("to resume, run: smartnode tenant delete {} --cascade", self.root.name);
         self.progress.fail(*failure.hint(hint).refusal);
     }
@@ -78,11 +83,26 @@ impl Purge {
             && self.last_deletion.elapsed() < STALL_TIMEOUT
     }
 
+    /// Adds a note if some nodes may still accept the revoked tokens.
+    async fn confirm_revocations(&mut self) {
+        let Some(index) = self.revoked_at.take() else { return };
+        let Some(mut pending) = revocation::confirm(self.requests.cluster(), index).await else { return };
+        if matches!(self.write.caller.rights, Rights::Tenant(_)) {
+            pending.nodes.clear();
+        }
+        self.progress.add_note(pending.to_string());
+    }
+
     /// Runs the next step. Returns true when the tenant is gone.
     async fn advance(&mut self) -> Result<bool> {
-        let ledger = self.requests.cluster().ledger();
+        let cluster = self.requests.cluster().clone();
+        let ledger = cluster.ledger();
         ledger.linearizable().await?;
-        let (stage, tenant, commands) = match ledger.read(|state| plan::next_step(state, &self.root)) {
+        let step = ledger.read(|state| plan::next_step(state, &self.root));
+        if !matches!(step, Step::Delete { stage: Stage::Access, .. }) {
+            self.confirm_revocations().await;
+        }
+        let (stage, tenant, commands) = match step {
             Step::Done => return Ok(true),
             Step::Delete { stage, tenant, commands } => (stage, tenant, commands),
             Step::Wait { tenant, machine } => {
@@ -104,8 +124,12 @@ impl Purge {
             if !ledger.read(|state| plan::still_exists(state, &tenant)) {
                 break;
             }
-            match self.requests.write(&self.write, command).await {
-                Ok(_) => self.last_deletion = Instant::now(),
+            let revokes_token = matches!(command, Command::Access(_));
+            match self.requests.write_with_index(&self.write, command).await {
+                Ok(applied) => {
+                    self.last_deletion = Instant::now();
+                    self.revoked_at = revokes_token.then_some(applied.index).or(self.revoked_at);
+                }
                 // A later command may remove the obstacle, such as an unfinished clone of a volume.
                 Err(failure) if failure.refusal.code == codes::IN_USE => result = Err(failure),
                 Err(failure) => return Err(failure),

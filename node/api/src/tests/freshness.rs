@@ -1,0 +1,49 @@
+//! The headers that state a response's age and what is missing.
+
+use axum::http::Method;
+use serde_json::json;
+
+use crate::fake::{OPERATOR_TOKEN, TENANT_TOKEN, TestServer};
+use crate::types::NewApiTokenResponse;
+
+/// The status line and the headers of a response.
+async fn head(server: &TestServer, line: &str, token: &str) -> String {
+    let headers = format!("Host: localhost\r\nConnection: close\r\nAuthorization: Bearer {token}\r\n");
+    let response = server.send_raw(&format!("{line} HTTP/1.1\r\n{headers}\r\n")).await;
+    format!("{}\r\n", response.split_once("\r\n\r\n").unwrap().0)
+}
+
+#[tokio::test]
+async fn lists_streams_and_errors_state_their_age() {
+    let server = TestServer::new().await;
+    server.fake.add_machine("web");
+    for (path, is_partial) in [
+        ("machines", true),
+        ("machines/web", false),
+        ("machines/web/logs", false),
+        ("machines/none", false),
+        ("kv/shop", true),
+        ("kv/shop/value?key=a", true),
+    ] {
+        for token in [OPERATOR_TOKEN, TENANT_TOKEN] {
+            let head = head(&server, &format!("GET /v1/tenants/acme/{path}"), token).await;
+            assert!(head.contains("smartnode-staleness-ms: 4\r\n"), "{path}: {head}");
+            assert_eq!(head.contains("smartnode-partial: true\r\n"), is_partial, "{path}: {head}");
+        }
+    }
+    assert!(!head(&server, "GET /healthz", OPERATOR_TOKEN).await.contains("smartnode-"));
+}
+
+#[tokio::test]
+async fn unconfirmed_nodes_are_named_to_operators_and_counted_for_tenants() {
+    let server = TestServer::new().await;
+    for (token, sees_nodes) in [(OPERATOR_TOKEN, true), ("admin-token", false)] {
+        let body = json!({ "tenant": "acme", "role": "viewer" });
+        let created: NewApiTokenResponse =
+            server.root_client().send(Method::POST, "/v1/api-tokens", &body).await.unwrap();
+        let head = head(&server, &format!("DELETE /v1/api-tokens/{}", created.id), token).await;
+        assert!(head.starts_with("HTTP/1.1 204") && head.contains("smartnode-unconfirmed-count: 1\r\n"), "{head}");
+        assert!(head.contains("smartnode-accepted-until-ms: 1800000000000\r\n"), "{head}");
+        assert_eq!(head.contains("n3"), sees_nodes, "{head}");
+    }
+}
