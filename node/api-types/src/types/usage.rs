@@ -58,10 +58,49 @@ pub struct Budget {
     pub tenant: String,
     /// The amount.
     pub budget_micros: u64,
-    /// Spent in the month of the report.
+    /// Spent in the month of the report, after credits.
     pub cost_micros: u64,
     /// Whether machines stop when the budget is exhausted.
     pub stop: bool,
+}
+
+/// A period in which some of a tenant's usage is not billed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct UsageGap {
+    /// The tenant, named as in the usage lines.
+    pub tenant: String,
+    /// Start of the period, Unix milliseconds.
+    pub start_ms: u64,
+    /// End of the period, Unix milliseconds.
+    pub end_ms: u64,
+    /// `node-lost`: a node failed before it stored this usage. `superseded`: a machine on a disconnected node was
+    /// replaced or deleted. `pending`: a node is unreachable or has no leader, and may still report this usage.
+    pub cause: String,
+}
+
+/// A request for a credit.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddCredit {
+    /// The amount, in the currency of the month's price list.
+    pub credit_micros: u64,
+    /// One line of at most 200 bytes. The tenant can read it.
+    pub reason: String,
+}
+
+/// An amount that an operator has deducted from a tenant's bill.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Credit {
+    /// Credit id.
+    pub id: String,
+    /// The tenant, named as in the usage lines.
+    pub tenant: String,
+    /// The month of the bill, such as `2026-12`.
+    pub month: String,
+    /// The amount.
+    pub credit_micros: u64,
+    /// The operator's reason.
+    pub description: String,
 }
 
 /// The usage of a month.
@@ -74,11 +113,20 @@ pub struct UsageReport {
     pub prices: Option<Prices>,
     /// Line items, sorted by tenant, kind, name and meter.
     pub lines: Vec<UsageLine>,
-    /// The sum of the lines.
+    /// The sum of the lines, before credits.
     pub cost_micros: u64,
+    /// Credits, sorted by tenant.
+    #[serde(default)]
+    pub credits: Vec<Credit>,
+    /// The sum of the credits. The amount due is `cost_micros` minus this.
+    #[serde(default)]
+    pub credit_micros: u64,
+    /// Periods with unbilled usage, sorted by tenant and start.
+    #[serde(default)]
+    pub gaps: Vec<UsageGap>,
     /// The current budgets of these tenants.
     pub budgets: Vec<Budget>,
-    /// A node did not respond, so its most recent hours may be missing.
+    /// A node did not respond, so its most recent usage may be missing.
     pub partial: bool,
     /// Hours of this month whose usage was lost when the cluster was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
