@@ -10,9 +10,9 @@ const CLAUSE_SEPARATORS: [&str; 5] = ["; or ", "; ", ", or ", ". ", "\n"];
 const FALLBACK: &str = "ask an operator or your tenant's admin for help";
 
 /// Commands that act within a tenant.
-const TENANT_COMMANDS: &str = "alert app budget certificate disk domain down events exec export image ingress \
-    log-retention logs machine member network projects protect ps run secret service sink snapshot standby up usage \
-    volume vpn";
+const TENANT_COMMANDS: &str = "alert app budget certificate credit disk domain down events exec export image \
+    ingress log-retention logs machine member network projects protect ps run secret service sink snapshot standby \
+    up usage volume vpn";
 const CLUSTER_COMMANDS: &str = "audit backup ca can-i doctor node price site sso status tenant token top ui whoami";
 /// Commands that act on this host's daemon.
 const HOST_COMMANDS: &str = "init leave recover start stop unit";

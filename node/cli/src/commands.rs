@@ -40,7 +40,7 @@ use super::terminal::ExecArgs;
 use super::token::TokenCommand;
 use super::top::TopArgs;
 use super::ui::UiArgs;
-use super::usage::{BudgetCommand, PriceCommand, UsageArgs};
+use super::usage::{BudgetCommand, CreditCommand, PriceCommand, UsageArgs};
 use super::volume::{SnapshotCommand, VolumeCommand};
 
 /// Run containers and VMs on a peer-to-peer cluster
@@ -224,6 +224,9 @@ pub enum Command {
     /// Manage monthly tenant budgets
     #[command(subcommand)]
     Budget(BudgetCommand),
+    /// Manage credits on tenants' bills
+    #[command(subcommand)]
+    Credit(CreditCommand),
     /// Export and verify the audit log
     #[command(subcommand)]
     Audit(AuditCommand),

@@ -190,6 +190,7 @@ pub(crate) fn supports_idempotency_key(command: &Command) -> bool {
         }
         Command::Image(command) => command.supports_idempotency_key(),
         Command::Certificate(command) => command.is_write(),
+        Command::Credit(_) => true,
         Command::Run(run) => run.is_one_request(),
         Command::Network(command) => {
             use NetworkCommand::{Inspect, List, Trace};
@@ -297,6 +298,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Usage(args) => super::usage::run(session, args).await,
         Command::Price(command) => super::usage::run_price(session, command).await,
         Command::Budget(command) => super::usage::run_budget(session, command).await,
+        Command::Credit(command) => super::usage::run_credit(session, command).await,
         Command::Sso(command) => super::sso::run(session, command).await,
         Command::App(app) => app::run(session, app).await,
         Command::Node(node) => node::run(session, node).await,

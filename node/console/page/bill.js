@@ -1,13 +1,21 @@
 // Usage summed by project, and its CSV export.
 import { S } from './state.js';
-import { h, note, table } from './parts.js';
+import { h, note, section, table } from './parts.js';
 
 /**
  * @typedef {{tenant: string, project?: string, kind: string, name: string, meter: string,
  *   quantity: number, unit: string, price_micros: number, cost_micros: number}} UsageLine
- * @typedef {{month: string, lines: UsageLine[], prices?: {currency: string}}} Report
+ * @typedef {{id: string, tenant: string, credit_micros: number, text: string}} Credit
+ * @typedef {{tenant: string, start_ms: number, end_ms: number, cause: string}} Gap
+ * @typedef {{month: string, lines: UsageLine[], credits?: Credit[], gaps?: Gap[],
+ *   prices?: {currency: string}}} Report
  */
 
+const GAP_CAUSES = {
+  'node-lost': 'A node failed',
+  superseded: 'A disconnected machine was replaced',
+  pending: 'Not reported yet',
+};
 const TABLE_ROWS = 100;
 const CSV_COLUMNS = 'month,tenant,project,kind,name,meter,quantity,unit,price,cost,currency';
 
@@ -47,6 +55,20 @@ export function projectTotals(report, money) {
   });
 }
 
+/** @type {(ms: number) => string} */
+const instant = (ms) => `${new Date(ms).toISOString().slice(0, 19)}Z`;
+
+/** @type {(report: Report, money: (micros: number) => string) => unknown} */
+export function creditsAndGaps({ credits = [], gaps = [] }, money) {
+  const credit = (it) => [it.tenant, money(-it.credit_micros), it.text, it.id];
+  const gap = (it) => [it.tenant, instant(it.start_ms), instant(it.end_ms + 999), GAP_CAUSES[it.cause] ?? it.cause];
+  const part = (title, heads, list, row) => list.length > 0 && section(title, null, table(title, heads, list, row));
+  return [
+    part('Credits', ['Tenant', '#Amount', '~Reason', 'ID'], credits, credit),
+    part('Unbilled periods', ['Tenant', 'From', 'To', '~Cause'], gaps, gap),
+  ];
+}
+
 /**
  * Quotes text, and keeps a spreadsheet from reading it as a formula.
  * @param {string | number} value
@@ -58,10 +80,17 @@ function csvCell(value) {
 }
 
 /** @param {Report} report */
-export function usageCsv({ month, lines, prices }) {
+export function usageCsv({ month, lines, prices, credits = [], gaps = [] }) {
   const row = (line) => [
     month, line.tenant, line.project ?? '', line.kind, line.name, line.meter, line.quantity, line.unit,
     line.price_micros / 1e6, line.cost_micros / 1e6, prices?.currency ?? '',
   ];
-  return [CSV_COLUMNS, ...lines.map((line) => row(line).map(csvCell).join()), ''].join('\r\n');
+  const other = (tenant, kind, name, meter, cost) => (
+    { tenant, kind, name, meter, quantity: 0, unit: '', price_micros: 0, cost_micros: cost });
+  const all = [
+    ...lines,
+    ...credits.map((it) => other(it.tenant, 'credit', it.text, it.id, -it.credit_micros)),
+    ...gaps.map((it) => other(it.tenant, 'gap', `${instant(it.start_ms)}/${instant(it.end_ms + 999)}`, it.cause, 0)),
+  ];
+  return [CSV_COLUMNS, ...all.map((line) => row(line).map(csvCell).join()), ''].join('\r\n');
 }

@@ -3,7 +3,7 @@ import { S, T, bare, cli, get, href, io, showsAllTenants } from './state.js';
 import { h, action, answer, command, meter, missing, opens, page, section, table } from './parts.js';
 import { simple } from './form.js';
 import { Mistake } from './words.js';
-import { projectTotals, usageCsv } from './bill.js';
+import { creditsAndGaps, projectTotals, usageCsv } from './bill.js';
 
 const monthAt = (back, d = new Date(S.now)) => new Date(Date.UTC(d.getUTCFullYear(), d.getUTCMonth() - back)).toISOString().slice(0, 7);
 
@@ -23,8 +23,9 @@ export function usage(asked) {
       action('Print', '', () => io.print()), budget && opens('Delete budget', 'admin', ['budget-delete']), opens('Set budget', 'admin', ['budget-set'])] },
   !report ? missing(path) : [report.partial && answer('unknown', 'A node is not responding, so its recent usage may be missing.'),
     report.missing_hours > 0 && answer('warn', `Usage is missing for about ${report.missing_hours} h: the cluster was restored from a backup.`),
-    section(priced ? `Total: ${money(report.cost_micros)}` : 'No prices configured', null, !report.lines.length && h('p.soft', 'No usage recorded.'),
+    section(priced ? `Total: ${money(report.cost_micros - (report.credit_micros ?? 0))}` : 'No prices configured', null, !report.lines.length && h('p.soft', 'No usage recorded.'),
       projectTotals(report, money), command(bare(!isAll && ['--tenant', S.tenant], 'usage', '--month', month, '-o', 'csv'))),
+    ...creditsAndGaps(report, money),
     report.budgets.length > 0 && section('Budgets', null, table('Budgets', ['Tenant', '#Budget', '#Spent', 'Used', 'When exceeded'], report.budgets,
       (b) => [b.tenant, money(b.budget_micros), money(b.cost_micros), b.budget_micros > 0 && meter('', b.cost_micros, b.budget_micros), b.stop ? 'stop machines' : 'alert only']))]);
 }

@@ -34,6 +34,8 @@ const lines = ['web', '=1+1,"x"'].map((name) => ({ ...line, name, quantity: 2, p
 const report = { month: '2026-12', lines, prices: { currency: 'EUR' } };
 same(projectTotals(report, (micros) => ` ${micros / 1e6} `).map((it) => text(it.kids[0])), ['shop 4 machine 4 hour']);
 check(usageCsv(report).endsWith(`"shop","service","'=1+1,""x""","machine",2,"hour",1,2,"EUR"\r\n`), usageCsv(report));
+const credited = usageCsv({ ...report, credits: [{ id: 'c1', tenant: 'default', credit_micros: 25e5, text: '=x' }] });
+check(credited.endsWith(`"credit","'=x","c1",0,"",0,-2.5,"EUR"\r\n`), credited);
 
 const versions = [{ number: 1 }];
 /** @type {(path: string, value: object) => void} */

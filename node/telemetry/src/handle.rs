@@ -24,6 +24,7 @@ use crate::state::logs::Logs;
 use crate::state::peer_events::PeerEvents;
 use crate::state::route_history::RouteHistories;
 use crate::state::usage::UsageMeter;
+use crate::state::usage::signals::CheckpointSignals;
 use crate::state::watchlist::Watchlist;
 use crate::transport::SinkTransport;
 
@@ -67,6 +68,7 @@ pub struct Telemetry {
     pub(crate) watchlist: Mutex<Watchlist>,
     pub(crate) peer_events: PeerEvents,
     pub(crate) usage: Mutex<UsageMeter>,
+    pub(crate) checkpoints: CheckpointSignals,
     /// Makes the metering task close all records.
     pub(crate) usage_closer: OnceLock<mpsc::Sender<oneshot::Sender<u64>>>,
     /// `None` on workers, witnesses and simulated hosts.

@@ -105,7 +105,7 @@ async fn unreported_usage(telemetry: &Telemetry, node: NodeId) -> Option<LastCop
     match telemetry.count_unsent(node).await {
         Some(0) => None,
         Some(count) => Some(LastCopy::certain(format!("{} of node {name}", human::count(count, "usage record")))),
-        None => Some(LastCopy::possible(format!("the usage that node {name} metered in its last hour"))),
+        None => Some(LastCopy::possible(format!("the latest usage that node {name} metered"))),
     }
 }
 

@@ -44,7 +44,7 @@ pub use self::state::usage::FILE as USAGE_FILE;
 pub use self::transport::formats::Message;
 pub use self::transport::target::{CommandHandler, Target};
 pub use self::transport::{Delivery, HostSinkTransport, SinkTransport};
-pub use self::usage::stored::billed_total;
+pub use self::usage::stored::{billed_total, shown_total};
 
 /// The messages between nodes, for tests of their decoders.
 #[doc(hidden)]
@@ -56,6 +56,7 @@ pub mod messages {
     pub use crate::logs::copies::LogCopyMessageV1;
     pub use crate::logs::retention::RetainLogsRequestV1;
     pub use crate::outbox_reads::{OutboxRequestV1, OutboxResponseV1};
+    pub use crate::state::usage::coverage::UsageCheckpointV1;
     pub use crate::traffic::rpc::{TrafficRequestV1, TrafficResponseV1};
     pub use crate::usage::UnsentUsageV1;
     pub use crate::usage::intake::UsageMessageV1;
@@ -118,6 +119,7 @@ impl Telemetry {
             route_histories: Mutex::default(),
             logs: Default::default(),
             usage: Mutex::default(),
+            checkpoints: Default::default(),
         });
         telemetry.data_stores.iter().for_each(|store| telemetry.cluster.data_stores().register(Arc::downgrade(store)));
         telemetry

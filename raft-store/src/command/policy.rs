@@ -13,6 +13,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::site::{SiteActionV1, SiteDeploymentV1, SiteGroupV1, SiteLinkV1};
 use super::site_unit::SiteUnitV1;
 
+/// The feature level from which the ledger accepts credits.
+pub(super) const CREDIT_LEVEL: u32 = 6;
+
 /// The kinds of [`PolicyV1`]. The kind determines the meaning of [`PolicyKeyV1::name`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PolicyKindV1 {
@@ -58,6 +61,8 @@ pub enum PolicyKindV1 {
     Drill,
     /// A unit that exists at two sites. The name is `KIND/NAME`.
     SiteUnit,
+    /// A credit on a bill. The name is its id. Cluster-wide, so that it outlasts its tenant as the usage does.
+    Credit,
 }
 pub type PolicyKind = PolicyKindV1;
 
@@ -205,6 +210,18 @@ pub struct NamedTargetV1 {
     pub is_paused: bool,
 }
 
+/// An amount that is deducted from a tenant's bill.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct CreditV1 {
+    /// The tenant, named as in stored bill lines.
+    pub account: String,
+    /// A number such as 202612.
+    pub month: u32,
+    /// In millionths of the currency.
+    pub micros: u64,
+    pub reason: String,
+}
+
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PolicyV1 {
     Sink(SinkV1),
@@ -259,6 +276,7 @@ pub enum PolicyV1 {
     /// JSON.
     Drill(String),
     SiteUnit(Box<SiteUnitV1>),
+    Credit(Box<CreditV1>),
 }
 pub type Policy = PolicyV1;
 
@@ -286,6 +304,7 @@ impl PolicyV1 {
             Policy::NamedTarget(_) => PolicyKind::NamedTarget,
             Policy::Drill(_) => PolicyKind::Drill,
             Policy::SiteUnit(_) => PolicyKind::SiteUnit,
+            Policy::Credit(_) => PolicyKind::Credit,
         }
     }
 }
@@ -387,6 +406,8 @@ impl PolicyCommandV1 {
             (PolicyCommand::Replace { policy: None, .. }, Some(PolicyKind::Protection)) => "unset-protection",
             (PolicyCommand::Delete(_), Some(PolicyKind::NamedTarget)) => "delete-backup-target",
             (PolicyCommand::Delete(_), Some(PolicyKind::Drill)) => "end-drill",
+            (PolicyCommand::Delete(_), Some(PolicyKind::Credit)) => "delete-credit",
+            (_, Some(PolicyKind::Credit)) => "add-credit",
             (_, Some(PolicyKind::Protection)) => "set-protection",
             (_, Some(PolicyKind::NamedTarget)) => "put-backup-target",
             (_, Some(PolicyKind::Drill)) => "start-drill",
@@ -423,6 +444,11 @@ impl PolicyCommandV1 {
 
     pub(super) fn is_registry_login(&self) -> bool {
         self.key().is_some_and(|key| key.kind == PolicyKind::RegistryLogin)
+    }
+
+    pub(super) fn is_credit(&self) -> bool {
+        matches!(self, PolicyCommand::Put { policy: Policy::Credit(_), .. })
+            || self.key().is_some_and(|key| key.kind == PolicyKind::Credit)
     }
 
     pub(super) fn is_protection(&self) -> bool {

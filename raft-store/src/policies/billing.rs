@@ -1,8 +1,9 @@
-//! Price lists, budgets and usage reports.
+//! Price lists, budgets, credits and usage reports.
 
 use fabric::model::{Amounts, Name, UsageRecord, format_month};
 
 use super::{Stored, put_or_delete, stored, wrap};
+pub use crate::command::CreditV1 as Credit;
 use crate::command::{Command, Policy, PolicyCommand, PolicyKey, PolicyKind};
 use crate::state::{PolicyRecord, State};
 
@@ -53,6 +54,14 @@ impl State {
     pub fn budgets(&self) -> impl Iterator<Item = Stored<'_, Budget>> {
         self.policies_of(PolicyKind::Budget).filter_map(|record| read_budget(record))
     }
+
+    /// The credits of all months, with their ids.
+    pub fn credits(&self) -> impl Iterator<Item = (&str, &Credit)> {
+        self.policies_of(PolicyKind::Credit).filter_map(|record| {
+            let Policy::Credit(credit) = &record.policy else { return None };
+            Some((record.key.name.as_str(), &**credit))
+        })
+    }
 }
 
 pub fn set_prices(first_month: u32, Prices { currency, micros }: Prices) -> Command {
@@ -64,6 +73,11 @@ pub fn set_prices(first_month: u32, Prices { currency, micros }: Prices) -> Comm
 pub fn set_budget(tenant: &Name, budget: Option<Budget>) -> Command {
     let policy = budget.map(|Budget { micros, stops_machines }| Policy::Budget { micros, stops_machines });
     put_or_delete(budget_key(tenant), policy)
+}
+
+/// Adds or deletes a credit.
+pub fn set_credit(id: &str, credit: Option<Credit>) -> Command {
+    put_or_delete(PolicyKey::new(PolicyKind::Credit, None, id), credit.map(Box::new).map(Policy::Credit))
 }
 
 /// See [`PolicyCommand::Usage`].

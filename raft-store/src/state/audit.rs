@@ -6,7 +6,7 @@ use fabric::limits::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL};
 use fabric::model::{Name, Role};
 use fabric::{IdempotencyKey, MachineId, NodeId, Refusal, reason};
 
-use super::{AuditEntry, IdempotencyRecord, State, alerts, settings, truncate};
+use super::{AuditEntry, IdempotencyRecord, State, alerts, policies, settings, truncate};
 use crate::audit_text::{AuditResult, ClientSubject, DedicationTarget};
 use crate::codes;
 use crate::command::{
@@ -310,6 +310,7 @@ impl State {
             .or_else(other_details)
             .or_else(|| settings::rebalance_details(command))
             .or_else(|| alerts::event_details(command))
+            .or_else(|| policies::credit_details(command))
     }
 
     pub(super) fn append_audit(

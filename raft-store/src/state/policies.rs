@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use fabric::limits::{AUDIT_ENTRIES_MAX, NETWORKS_PER_TENANT_MAX};
-use fabric::model::Name;
+use fabric::model::{Name, format_month};
 use fabric::{Reason, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -12,8 +12,8 @@ use super::violation::{Invariant, Violation};
 use super::{State, retain, truncate};
 use crate::codes;
 use crate::command::{
-    Actor, NamedTargetV1, Outcome, Policy, PolicyCommand, PolicyKey, PolicyKeyV1, PolicyKind, PolicyStatus, PolicyV1,
-    Sink, Topic,
+    Actor, Command, NamedTargetV1, Outcome, Policy, PolicyCommand, PolicyKey, PolicyKeyV1, PolicyKind, PolicyStatus,
+    PolicyV1, Sink, Topic,
 };
 use crate::limits::REASON_BYTES_MAX;
 
@@ -71,6 +71,7 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::Mute => ("mute".into(), 200),
         PolicyKind::Prices => ("price list".into(), 240),
         PolicyKind::Budget => ("budget".into(), 1),
+        PolicyKind::Credit => ("credit".into(), 10_000),
         PolicyKind::Logs => (reason!(RetentionNoun), 1),
         PolicyKind::Provider => (reason!(SsoProviderNoun), 1),
         PolicyKind::IngressLogin => (reason!(DomainLoginNoun), 1_000),
@@ -88,6 +89,15 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::Routes => (reason!(RouteListNoun), NETWORKS_PER_TENANT_MAX),
         PolicyKind::Lan => (reason!(LanNoun), NETWORKS_PER_TENANT_MAX),
     }
+}
+
+/// A new credit's amount, month and reason, for the audit log.
+pub(super) fn credit_details(command: &Command) -> Option<String> {
+    let Command::Policy(command) = command else { return None };
+    let PolicyCommand::Put { policy: Policy::Credit(credit), .. } = &**command else { return None };
+    let (whole, fraction) = (credit.micros / 1_000_000, credit.micros % 1_000_000);
+    let reason = truncate(&credit.reason, REASON_BYTES_MAX);
+    Some(format!("{whole}.{fraction:06} for {}: {reason}", format_month(credit.month)))
 }
 
 pub(super) fn policy_not_found(key: &PolicyKey) -> Refusal {
@@ -212,9 +222,11 @@ impl State {
         let (what, limit) = name_and_limit(key.kind);
         let is_valid_scope = match key.kind {
             PolicyKind::Sink | PolicyKind::Mute => true,
-            PolicyKind::Prices | PolicyKind::Provider | PolicyKind::SiteLink | PolicyKind::NamedTarget => {
-                key.tenant.is_none()
-            }
+            PolicyKind::Prices
+            | PolicyKind::Credit
+            | PolicyKind::Provider
+            | PolicyKind::SiteLink
+            | PolicyKind::NamedTarget => key.tenant.is_none(),
             PolicyKind::Protection => key.tenant.is_some() || key.name.is_empty(),
             _ => key.tenant.is_some(),
         };

@@ -1,5 +1,5 @@
-//! Invariant I24: billed usage is never lost, and reaches every voter after faults stop. `sink_delivery` checks that
-//! none is billed twice.
+//! Invariant I24: a bill never falls. Usage that reports show, including the open records of checkpoints, is never lost
+//! and reaches every voter after faults stop. `sink_delivery` checks that no closed record is billed twice.
 //!
 //! Source: docs/operations/tenants.md.
 

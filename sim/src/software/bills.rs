@@ -6,7 +6,7 @@ use std::time::Duration;
 use fabric::model::Meter;
 use parking_lot::Mutex;
 use smartnode_cluster::Cluster;
-use smartnode_telemetry::billed_total;
+use smartnode_telemetry::shown_total;
 
 use crate::actor::Boot;
 use crate::invariants::bills::{BillChecker, Billed};
@@ -22,7 +22,7 @@ pub struct BillObserver(Arc<Mutex<BillChecker>>);
 fn billed(cluster: &Cluster) -> Billed {
     cluster.ledger().read(|state| Billed {
         in_ledger_ms: state.metering.lines.values().map(|amounts| amounts[Meter::Machine as usize]).sum(),
-        total_ms: billed_total(state, cluster.merge_store())[Meter::Machine as usize],
+        total_ms: shown_total(state, cluster.merge_store())[Meter::Machine as usize],
     })
 }
 

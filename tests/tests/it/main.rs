@@ -11,6 +11,7 @@ mod backup_drills;
 mod backup_files;
 mod backups;
 mod balancing;
+mod bill_gaps;
 mod billing;
 mod ca_rotation;
 mod certificates;

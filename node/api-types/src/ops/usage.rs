@@ -1,4 +1,4 @@
-//! Operations on usage reports, prices and budgets.
+//! Operations on usage reports, prices, budgets and credits.
 
 use super::content::{Empty, Json};
 use super::options::{ReadOptions, TenantScope, WriteOptions};
@@ -32,10 +32,23 @@ operations! {
         id: "delete_budget", permission: allow("update", "budget", MANAGE), options: [WriteOptions],
         request: Empty, response: 204 Empty = "Deleted",
     }
+
+    /// Deduct an amount from a tenant's bill for a month. Operators only.
+    AddCredit(tenant: &str) = POST "/v1/tenants/{tenant}/credits" {
+        id: "add_credit", permission: allow("add", "credit", OPERATOR_ONLY), options: [WriteOptions],
+        query: MonthQuery,
+        request: Json<types::AddCredit>, response: 200 Json<types::Credit>,
+    }
+
+    /// Delete a credit. Operators only.
+    DeleteCredit(id: &str = "Credit id") = DELETE "/v1/credits/{id}" {
+        id: "delete_credit", permission: allow("delete", "credit", OPERATOR_ONLY), options: [WriteOptions],
+        request: Empty, response: 204 Empty = "Deleted",
+    }
 }
 
 parameters! {
-    /// The month of a usage report or of prices.
+    /// The month of a usage report, of prices or of a credit.
     pub struct MonthQuery {
         /// Month, such as `2026-12`. Default: the current month
         Optional MONTH: &str = "month";

@@ -100,7 +100,7 @@ pub struct Credit {
     /// The amount.
     pub credit_micros: u64,
     /// The operator's reason.
-    pub description: String,
+    pub text: String,
 }
 
 /// The usage of a month.

@@ -21,7 +21,7 @@ const GROUPS: [(&str, &str); 12] = [
     ("Several sites", "site standby"),
     ("Monitoring", "ui top alert events sink log-retention"),
     ("Tenants and access", "context whoami can-i tenant member token sso ca audit"),
-    ("Billing", "usage price budget"),
+    ("Billing", "usage price budget credit"),
     ("Troubleshooting", "doctor debug"),
     ("Disaster recovery", "protect backup restore recover"),
     ("Other", "demo completion version"),

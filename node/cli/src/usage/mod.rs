@@ -1,4 +1,4 @@
-//! `usage`, `price` and `budget`.
+//! `usage`, `price`, `budget` and `credit`.
 
 mod render;
 
@@ -9,7 +9,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use fabric::model::{Meter, format_month, month_of, parse_month};
 use serde_json::json;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Prices, SetBudget, UsageReport, format_money};
+use smartnode_api_types::types::{AddCredit, Credit, Prices, SetBudget, UsageReport, format_money};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -54,7 +54,7 @@ pub enum PriceCommand {
         /// Unit price of a meter, such as cpu-reserved=0.012EUR; price list shows all meters and units
         #[arg(value_name = "METER=PRICE", required_unless_present = "file", conflicts_with = "file")]
         prices: Vec<String>,
-        /// Replace the price list by a file with a meter, a price and a currency on each line
+        /// Replace the price list by a CSV file with the columns meter, price and currency
         #[arg(long, value_name = "FILE", value_parser = text::path_parser())]
         file: Option<PathBuf>,
         /// First month to which the prices apply [default: the current month]
@@ -91,6 +91,31 @@ pub enum BudgetCommand {
     Delete,
 }
 
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum CreditCommand {
+    /// Deduct an amount from a tenant's bill
+    ///
+    /// The usage report lists the credit with its ID and reason. A credit also lowers the spending of a budget.
+    Add {
+        /// Amount in the price list's currency, such as 12.50
+        #[arg(value_parser = fabric::parse_price_amount)]
+        amount: (u64, Option<String>),
+        /// Reason, which the tenant can read
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+        /// Month of the bill in UTC, such as 2026-12, or "last" [default: the current month]
+        #[arg(long, value_name = "MONTH", value_parser = parse_month_arg)]
+        month: Option<String>,
+    },
+    /// Delete a credit
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Credit ID, as shown by usage
+        id: String,
+    },
+}
+
 fn parse_month_arg(text: &str) -> Result<String, ArgError> {
     let now = month_of(output::now_ms());
     let month = match text {
@@ -109,7 +134,7 @@ async fn fetch_report(session: &mut Session, month: Option<String>) -> Result<Us
 pub(crate) async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
     let report = fetch_report(session, args.period.month).await?;
     let by_project = args.by.map_or_else(|| stdout().is_terminal(), |by| by == Grouping::Project);
-    output::record_list(report.lines.is_empty());
+    output::record_list(report.lines.is_empty() && report.credits.is_empty());
     if let Some(hours) = report.missing_hours {
         let hours = fabric::human::count(hours as usize, "hour");
         session.info(&format!("warning: usage is missing for about {hours}: the cluster was restored from a backup"));
@@ -171,20 +196,40 @@ pub(crate) async fn run_price(session: &mut Session, command: PriceCommand) -> R
     output::print_object(session.global.output, &prices, &prices.currency, || price_table(&prices))
 }
 
+fn check_currency(currency: &str, given: Option<String>) -> Result<()> {
+    match given.filter(|given| !currency.is_empty() && given != currency) {
+        Some(given) => Err(CliError::new(Exit::Usage, format!("the prices are in {currency}, not in {given}"))),
+        None => Ok(()),
+    }
+}
+
+pub(crate) async fn run_credit(session: &mut Session, command: CreditCommand) -> Result<()> {
+    match command {
+        CreditCommand::Add { amount: (credit_micros, given_currency), reason, month } => {
+            let report = fetch_report(session, month.clone()).await?;
+            let currency = render::currency(&report);
+            check_currency(currency, given_currency)?;
+            let call = ops::AddCredit::at(session.tenant()).with_each(ops::MonthQuery::MONTH, month.as_deref());
+            let credit: Credit = session.write(call.body(&AddCredit { credit_micros, reason })).await?;
+            output::print_object(session.global.output, &credit, &credit.id, || {
+                let (id, tenant, month) = (&credit.id, &credit.tenant, &credit.month);
+                format!("credit {id}: {} {currency} for tenant {tenant} in {month}\n", format_money(credit_micros))
+            })
+        }
+        CreditCommand::Delete { id } => {
+            session.write_no_response(ops::DeleteCredit::at(&id)).await?;
+            session.report_done(&format!("credit {id} deleted"))
+        }
+    }
+}
+
 pub(crate) async fn run_budget(session: &mut Session, command: BudgetCommand) -> Result<()> {
     let tenant = session.global.tenant().to_owned();
     match command {
         BudgetCommand::Set { amount: (budget_micros, given_currency), stop } => {
             let report = fetch_report(session, None).await?;
             let currency = render::currency(&report);
-            if let Some(given_currency) =
-                given_currency.filter(|given_currency| !currency.is_empty() && given_currency != currency)
-            {
-                return Err(CliError::new(
-                    Exit::Usage,
-                    format!("the prices are in {currency}, not in {given_currency}"),
-                ));
-            }
+            check_currency(currency, given_currency)?;
             let stop =
                 stop.unwrap_or_else(|| report.budgets.iter().any(|budget| budget.tenant == tenant && budget.stop));
             session.write(ops::SetBudget::at(session.tenant()).body(&SetBudget { budget_micros, stop })).await?;

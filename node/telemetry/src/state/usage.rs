@@ -5,11 +5,13 @@
 //! double usage. Closed records are kept in numbered batches until a majority of voters has them. A batch is saved
 //! to disk before it is sent, and each batch number is counted once.
 
+pub(crate) mod coverage;
+pub(crate) mod signals;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod totals;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fabric::model::{Amounts, BilledKind, HOUR_MS, Meter, Name, UsageRecord, UsageRecordV1, add_amounts};
 use fabric::wire::{self, Record};
@@ -18,6 +20,7 @@ use raft_store::state::{BillKey, USAGE_BATCH_MAX};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_runtime::Meters;
 
+use self::coverage::{Ownership, UsageCoverageV1};
 use self::totals::{MonthTotalsV1, UsageProgressV1};
 
 /// The meter's file in the data directory.
@@ -78,6 +81,7 @@ pub(crate) struct Sample {
     pub running: Vec<RunningMachine>,
     /// Other usage since the last sample.
     pub other_usage: Vec<(Billable, Amounts)>,
+    pub ownership: Ownership,
 }
 
 /// The first frame of the usage file.
@@ -106,6 +110,7 @@ pub(crate) struct UsageMeter {
     pub progress: UsageProgressV1,
     /// Least recently changed first.
     totals: Vec<MonthTotalsV1>,
+    pub coverage: UsageCoverageV1,
 }
 
 /// Converts bytes held for `ms` to MiB-milliseconds, the unit of meters.
@@ -149,7 +154,10 @@ impl UsageMeter {
     /// Adds a sample. When the hour is over, closes all records. Otherwise closes only those whose resource has left
     /// this node, according to `has_left`. Returns whether any record was closed.
     pub(crate) fn add_sample(&mut self, sample: Sample, has_left: impl Fn(&UsageRecord) -> bool) -> bool {
-        let Sample { now_ms, stamp_ms, wall_ms, elapsed_ms, running, other_usage: others } = sample;
+        let Sample { now_ms, stamp_ms, wall_ms, elapsed_ms, running, other_usage: others, ownership } = sample;
+        if elapsed_ms.is_none() {
+            self.mark_restart(&running, now_ms);
+        }
         let hour = now_ms / HOUR_MS;
         let gap_ms = if self.header.wall_ms == 0 {
             START_SLACK_MS
@@ -165,6 +173,7 @@ impl UsageMeter {
             self.header.hour = hour;
         }
         let before = std::mem::take(&mut self.header.counters);
+        let sources: BTreeSet<String> = running.iter().map(|machine| machine.billable.source.clone()).collect();
         for machine in running {
             let last = before.get(&machine.id.0);
             let amounts = usage_since(&machine, last, wall_ms, elapsed_ms.unwrap_or(gap_ms));
@@ -173,10 +182,21 @@ impl UsageMeter {
             self.header
                 .counters
                 .insert(machine.id.0, [machine.started_ms, cpu_micros.max(floor[1]), network_bytes.max(floor[2])]);
-            self.add(machine.billable, &amounts, stamp_ms);
+            let is_uncertain = match ownership {
+                Ownership::Unchecked => false,
+                Ownership::Unknown => true,
+                // The machine may have been replaced while the daemon was down.
+                Ownership::Known(_) => elapsed_ms.is_none() || self.coverage.holds(&machine.billable.source),
+            };
+            if is_uncertain {
+                self.coverage.hold(machine.billable, amounts, self.header.hour, stamp_ms);
+            } else {
+                self.add(machine.billable, &amounts, stamp_ms);
+            }
         }
         others.into_iter().for_each(|(billable, amounts)| self.add(billable, &amounts, stamp_ms));
         self.header.wall_ms = wall_ms;
+        has_closed |= self.settle(&ownership, &sources, now_ms, &has_left);
         if can_close {
             let is_hour_over = is_hour_over && self.header.hour != hour;
             has_closed |= self.close_records(now_ms, |record| is_hour_over || has_left(record));
@@ -199,6 +219,11 @@ impl UsageMeter {
     fn close_records(&mut self, now_ms: u64, is_done: impl Fn(&UsageRecord) -> bool) -> bool {
         let done: Vec<UsageRecord> =
             self.open.extract_if(.., |_, record| is_done(record)).map(|(_, record)| record).collect();
+        self.push_batches(&done, now_ms)
+    }
+
+    /// Returns whether there were any records.
+    fn push_batches(&mut self, done: &[UsageRecord], now_ms: u64) -> bool {
         for records in done.chunks(USAGE_BATCH_MAX) {
             // Base batch numbers on the time, so that they keep increasing even if the meter's file is lost.
             self.header.last_batch = now_ms.max(self.header.last_batch + 1);
@@ -207,10 +232,16 @@ impl UsageMeter {
         !done.is_empty()
     }
 
+    /// Makes the ids of the next batch unique.
+    fn id_suffix(&self, now_ms: u64) -> String {
+        format!("-{:x}", now_ms.max(self.header.last_batch + 1))
+    }
+
     /// Closes all records before their hour ends. Their ids get a suffix, because the node may stay after all and meter
     /// the same sources again in this hour. Returns whether there were any.
     pub(crate) fn close_early(&mut self, now_ms: u64) -> bool {
-        let suffix = format!("-{:x}", now_ms.max(self.header.last_batch + 1));
+        let suffix = self.id_suffix(now_ms);
+        self.coverage.set_tenants(Vec::new(), now_ms);
         self.open.values_mut().for_each(|record| record.source.push_str(&suffix));
         self.close_records(now_ms, |_| true)
     }
@@ -251,9 +282,9 @@ impl UsageMeter {
         self.totals.drain(..self.totals.len().saturating_sub(RETAINED_TOTALS));
     }
 
-    /// Whether there are no open or closed records.
+    /// Whether there are no open, closed or held records, and no gaps to report.
     pub(crate) fn is_idle(&self) -> bool {
-        self.open.is_empty() && self.closed.is_empty()
+        self.open.is_empty() && self.closed.is_empty() && self.coverage.is_empty()
     }
 
     /// Returns all usage that may not be billed yet. Open records are returned as a batch with the lowest number
@@ -276,6 +307,10 @@ impl UsageMeter {
             bytes.extend(wire::encode(&self.progress));
             self.totals.iter().for_each(|totals| bytes.extend(wire::encode(totals)));
         }
+        // Release 0.5 cannot read this frame. It exists only from feature level 6 on.
+        if self.coverage != UsageCoverageV1::default() {
+            bytes.extend(wire::encode(&self.coverage));
+        }
         bytes
     }
 
@@ -291,6 +326,7 @@ impl UsageMeter {
         for frame in &frames[1..] {
             match wire::verify(frame).ok()?.0.kind {
                 UsageProgressV1::TYPE => meter.progress = wire::decode(frame).ok()?,
+                UsageCoverageV1::TYPE => meter.coverage = wire::decode(frame).ok()?,
                 MonthTotalsV1::TYPE => meter.totals.push(wire::decode(frame).ok()?),
                 _ => match wire::decode(frame).ok()? {
                     UsageBatchV1(0, open) => {

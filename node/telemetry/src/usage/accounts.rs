@@ -3,10 +3,10 @@
 //! An account is the path from the top-level tenant, with each tenant's creation time: `acme@17/shop@42`. Reports map
 //! it to the tenants that exist now, so deleting or recreating a tenant rewrites no stored line.
 
-use fabric::model::{Name, UsageRecord};
+use fabric::model::{BilledKind, Name, UsageRecord};
 use raft_store::state::{BillKey, State, billing_month};
 
-fn account_of(state: &State, tenant: &Name) -> String {
+pub(super) fn account_of(state: &State, tenant: &Name) -> String {
     let Some(record) = state.tenants.get(tenant) else { return tenant.to_string() };
     let parent = record.parent.as_ref().map(|parent| account_of(state, parent) + "/").unwrap_or_default();
     format!("{parent}{tenant}@{}", record.created_ms)
@@ -47,4 +47,9 @@ pub(super) fn billed_key(state: &State, mut key: BillKey) -> BillKey {
         }
     }
     key
+}
+
+/// The tenant under which a report lists an account.
+pub(super) fn billed_tenant(state: &State, account: String) -> String {
+    billed_key(state, BillKey { month: 0, tenant: account, kind: BilledKind::Machine, name: String::new() }).tenant
 }

@@ -1,20 +1,24 @@
-//! Builds a month's usage report and budget status from the stored totals and the records that nodes have not sent yet.
+//! Builds a month's usage report and budget status from stored totals, checkpoints, unsent records and credits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{Amounts, Meter, Name, add_amounts, format_month};
-use fabric::{NodeId, Refusal};
+use fabric::{NodeId, Refusal, wire};
 use raft_store::command::PolicyStatus;
 use raft_store::policies::billing;
 use raft_store::state::{BillKey, BillLineV1, OVERFLOW_NAME, STORE_LEVEL, State, TENANT_LINES_MAX};
-use smartnode_api_types::types::{Budget, Prices, UsageLine, UsageReport, format_money};
-use smartnode_cluster::MergeStore;
+use smartnode_api_types::types::{Budget, Credit, Prices, UsageGap, UsageLine, UsageReport, format_money};
+use smartnode_cluster::{MergeStore, StoreEntry};
 
+use super::stored::OpenUsageV1;
 use super::{accounts, stored};
 use crate::state::usage::UsageBatchV1;
+use crate::state::usage::coverage::{GapCauseV1, LOSS_MS_MAX, UsageGapV1};
 
 /// Budget percentages at which an alert fires.
 const THRESHOLDS: [u64; 2] = [100, 80];
+/// A responding node whose usage ends this long ago is holding some, since it samples every 10 seconds.
+const PENDING_AFTER_MS: u64 = 25_000;
 
 /// The usage of a month.
 pub(crate) struct Bill<'a> {
@@ -23,24 +27,77 @@ pub(crate) struct Bill<'a> {
     tenant: Option<&'a Name>,
     pub(super) lines: BTreeMap<BillKey, Amounts>,
     prices: Amounts,
+    gaps: BTreeSet<UsageGap>,
+    /// The stored checkpoints by writer, without their lines.
+    checkpoints: BTreeMap<String, OpenUsageV1>,
 }
 
 impl<'a> Bill<'a> {
     /// An empty bill for `tenant` and its descendants, or for all tenants if `None`.
     pub(crate) fn new(state: &'a State, month: u32, tenant: Option<&'a Name>) -> Self {
         let prices = state.prices_in(month).map(|it| it.micros).unwrap_or_default();
-        Bill { state, month, tenant, lines: BTreeMap::new(), prices }
+        Bill {
+            state,
+            month,
+            tenant,
+            lines: BTreeMap::new(),
+            prices,
+            gaps: BTreeSet::new(),
+            checkpoints: BTreeMap::new(),
+        }
+    }
+
+    fn includes(&self, tenant: &str) -> bool {
+        self.tenant.is_none_or(|root| tenant.parse::<Name>().is_ok_and(|owner| self.state.is_within(&owner, root)))
     }
 
     fn add(&mut self, key: BillKey, amounts: &Amounts) {
-        let is_within = |root: &Name| key.tenant.parse().is_ok_and(|owner| self.state.is_within(&owner, root));
-        if key.month == self.month && self.tenant.is_none_or(is_within) {
+        if key.month == self.month && self.includes(&key.tenant) {
             add_amounts(self.lines.entry(key).or_default(), amounts);
         }
     }
 
+    fn add_gap(&mut self, affected: Vec<String>, start_ms: u64, end_ms: u64, cause: &str) {
+        for account in affected {
+            let tenant = accounts::billed_tenant(self.state, account);
+            if self.includes(&tenant) {
+                self.gaps.insert(UsageGap { tenant, start_ms, end_ms: end_ms.max(start_ms), cause: cause.to_owned() });
+            }
+        }
+    }
+
+    /// Adds an entry that is not a node's totals. Lines count if their batch follows `billed`.
+    fn add_checkpoint_entry(&mut self, entry: &StoreEntry, billed: u64) {
+        if let Ok(mut open) = wire::decode::<OpenUsageV1>(&entry.value) {
+            for (batch, BillLineV1(key, amounts)) in std::mem::take(&mut open.lines) {
+                if batch > billed {
+                    self.add(accounts::billed_key(self.state, key), &amounts);
+                }
+            }
+            self.checkpoints.insert(stored::parse_key(&entry.key).1.to_owned(), open);
+        } else if let Ok(gap) = wire::decode::<UsageGapV1>(&entry.value) {
+            let cause = match gap.cause {
+                GapCauseV1::NodeLost => "node-lost",
+                GapCauseV1::Superseded => "superseded",
+            };
+            self.add_gap(gap.tenants, gap.start_ms, gap.end_ms, cause);
+        }
+    }
+
+    /// Adds a gap after the last checkpoint of each node that was removed, is `silent`, or holds usage.
+    pub(crate) fn mark_incomplete_nodes(&mut self, silent: &[NodeId], now_ms: u64) {
+        for (writer, OpenUsageV1 { confirmed_ms, accounts, .. }) in std::mem::take(&mut self.checkpoints) {
+            let Ok(node) = writer.parse::<NodeId>() else { continue };
+            if !self.state.nodes.contains_key(&node) {
+                self.add_gap(accounts, confirmed_ms, confirmed_ms.saturating_add(LOSS_MS_MAX).min(now_ms), "node-lost");
+            } else if silent.contains(&node) || now_ms.saturating_sub(confirmed_ms) > PENDING_AFTER_MS {
+                self.add_gap(accounts, confirmed_ms, now_ms, "pending");
+            }
+        }
+    }
+
     /// Adds all usage. Returns whether the store was current. The ledger must have been read after `unsent` was
-    /// collected, or a batch sent in between would be missed.
+    /// collected, or a batch sent in between would be missed. A node's unsent usage replaces its checkpoint.
     pub(crate) async fn load(
         &mut self,
         store: &MergeStore,
@@ -52,9 +109,18 @@ impl<'a> Bill<'a> {
         if state.settings.feature_level >= STORE_LEVEL {
             let mut reader = store.reader(&stored::month_prefix(self.month)).await?;
             is_current = reader.is_current;
+            let responded: BTreeSet<String> = unsent.iter().map(|(node, _)| node.to_string()).collect();
             while let Some(page) = reader.next_page().await? {
                 for entry in page {
-                    let last = last_batches.entry(stored::parse_key(&entry.key).1.to_owned()).or_default();
+                    let writer = stored::parse_key(&entry.key).1;
+                    let last = last_batches.entry(writer.to_owned()).or_default();
+                    // A node's totals sort before its other entries.
+                    if !stored::is_totals(&entry.key) {
+                        if !responded.contains(writer) {
+                            self.add_checkpoint_entry(&entry, stored::in_ledger(state, writer).max(*last));
+                        }
+                        continue;
+                    }
                     *last = entry.version.max(*last);
                     for BillLineV1(key, amounts) in stored::lines_of(state, &entry) {
                         self.add(accounts::billed_key(state, key), &amounts);
@@ -91,15 +157,34 @@ impl<'a> Bill<'a> {
         self.lines.len()
     }
 
-    /// Each tenant's cost, including its descendants.
+    fn credits(&self) -> Vec<Credit> {
+        let of_month = self.state.credits().filter(|(_, credit)| credit.month == self.month);
+        let all = of_month.map(|(id, credit)| Credit {
+            id: id.to_owned(),
+            tenant: accounts::billed_tenant(self.state, credit.account.clone()),
+            month: format_month(self.month),
+            credit_micros: credit.micros,
+            text: credit.reason.clone(),
+        });
+        let mut credits: Vec<Credit> = all.filter(|credit| self.includes(&credit.tenant)).collect();
+        credits.sort_by(|a, b| a.tenant.cmp(&b.tenant));
+        credits
+    }
+
+    /// Each tenant's cost after credits, including its descendants.
     fn cost_by_tenant(&self) -> BTreeMap<Name, u64> {
         let mut spent = BTreeMap::<Name, u64>::new();
+        let parent = |tenant: &Name| self.state.tenants.get(tenant)?.parent.clone();
         for (key, amounts) in &self.lines {
             let costs = Meter::ALL.map(|meter| meter.cost_micros(amounts[meter as usize], self.prices[meter as usize]));
-            let parent = |tenant: &Name| self.state.tenants.get(tenant)?.parent.clone();
             for tenant in std::iter::successors(key.tenant.parse().ok(), parent) {
                 let sum = spent.entry(tenant).or_default();
                 *sum = costs.into_iter().fold(*sum, u64::saturating_add);
+            }
+        }
+        for credit in self.credits() {
+            for tenant in std::iter::successors(credit.tenant.parse().ok(), parent) {
+                spent.entry(tenant).and_modify(|sum| *sum = sum.saturating_sub(credit.credit_micros));
             }
         }
         spent
@@ -174,11 +259,15 @@ impl<'a> Bill<'a> {
         };
         let priced = Meter::ALL.into_iter().zip(self.prices).filter(|(_, price)| *price > 0);
         let price_micros = priced.map(|(meter, price)| (meter.as_str().to_owned(), price)).collect();
+        let credits = self.credits();
         UsageReport {
             month: format_month(self.month),
             prices: self.state.prices_in(self.month).map(|it| Prices { currency: it.currency, price_micros }),
             cost_micros: lines.iter().map(|line| line.cost_micros).fold(0, u64::saturating_add),
             lines,
+            credit_micros: credits.iter().map(|credit| credit.credit_micros).fold(0, u64::saturating_add),
+            credits,
+            gaps: self.gaps.iter().cloned().collect(),
             budgets: self.budgets().filter(|(saved, _)| is_wanted(saved)).map(|(_, budget)| budget).collect(),
             partial: false,
             missing_hours: self.state.settings.extension.usage_gaps.get(&self.month).copied(),

@@ -1,13 +1,19 @@
 //! A replica's side of usage reporting. `reporting` describes the protocol.
 
-use fabric::model::month_of;
-use fabric::{NodeId, Refusal, RpcKind, codes, records, wire};
-use raft_store::state::{BillKeyV1, BillLineV1, STORE_LEVEL, State, check_usage_records};
-use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_cluster::{MergeStore, STORE_VALUE_BYTES_MAX, StoreKey};
+use std::collections::BTreeMap;
 
+use fabric::model::{HOUR_MS, Name, month_of};
+use fabric::{NodeId, Refusal, RpcKind, codes, records, wire};
+use raft_store::state::{
+    BillKeyV1, BillLineV1, STORE_LEVEL, State, USAGE_BATCH_MAX, billing_month, check_usage_records,
+};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_cluster::{MergeStore, STORE_VALUE_BYTES_MAX, StoreEntry, StoreKey};
+
+use super::stored::OpenUsageV1;
 use super::{accounts, stored};
 use crate::state::usage::UsageBatchV1;
+use crate::state::usage::coverage::{GAP_TENANTS_MAX, UNSENT_GAPS_MAX, UsageCheckpointV1, UsageGapV1};
 use crate::state::usage::totals::{MonthTotalsV1, RESOURCE_POOL_BYTES};
 
 /// Carries a [`UsageMessageV1`] from any node to a replica.
@@ -17,6 +23,8 @@ pub(super) const REPORT_USAGE: RpcKind = 741;
 const MONTH_BYTES: usize = 16 << 20;
 /// Maximum entries per node. It needs one per month, and another whenever it loses its file.
 const ENTRIES_PER_NODE_MAX: usize = 100;
+/// Maximum gaps per node and month. Further ones are not marked.
+const GAPS_PER_NODE_MAX: usize = 200;
 /// Maximum length of a line's account and name together.
 const LINE_TEXT_BYTES_MAX: usize = 1_200;
 
@@ -47,7 +55,7 @@ pub enum UsageMessageV1 {
 records!(UsageMessageV1 = (795, 1));
 
 /// Queues a batch for sinks, given the number of its predecessor.
-type Enqueue<'a> = &'a (dyn Fn(u64, &UsageBatchV1) -> Result<(), Refusal> + Sync);
+pub(super) type Enqueue<'a> = &'a (dyn Fn(u64, &UsageBatchV1) -> Result<(), Refusal> + Sync);
 
 /// The inputs for serving one request on a replica.
 pub(super) struct Intake<'a> {
@@ -67,14 +75,27 @@ fn not_ready(message: &str) -> Refusal {
     Refusal::new("not-ready", message)
 }
 
+/// Encodes a checkpoint or one of its entries.
+pub(super) fn encode_value<T: wire::Record>(value: &T) -> Result<Vec<u8>, Refusal> {
+    if wire::encoded_len(value) > STORE_VALUE_BYTES_MAX {
+        return Err(Refusal::new(codes::LIMIT, "too many unreported usage records for a checkpoint"));
+    }
+    Ok(wire::encode(value))
+}
+
 impl Intake<'_> {
-    pub(super) async fn serve(&self, request: UsageMessageV1) -> Result<UsageMessageV1, Refusal> {
+    fn check_ready(&self) -> Result<(), Refusal> {
         if self.state.settings.feature_level < STORE_LEVEL || !self.store.is_replica() {
             return Err(not_ready("this node does not store usage"));
         }
         if month_of(self.confirmed_ms) != month_of(self.estimated_ms) {
             return Err(not_ready("this node cannot confirm the current month without a leader"));
         }
+        Ok(())
+    }
+
+    pub(super) async fn serve(&self, request: UsageMessageV1) -> Result<UsageMessageV1, Refusal> {
+        self.check_ready()?;
         match request {
             UsageMessageV1::Offer { batch, previous, index } => self.assign(&batch, previous, index),
             UsageMessageV1::Store(totals) => {
@@ -87,7 +108,7 @@ impl Intake<'_> {
 
     fn keys_of_sender(&self, mut keys: Vec<StoreKey>) -> Vec<StoreKey> {
         let writer = self.sender.to_string();
-        keys.retain(|listed| stored::parse_key(&listed.key).1 == writer);
+        keys.retain(|listed| stored::parse_key(&listed.key).1 == writer && stored::is_totals(&listed.key));
         keys
     }
 
@@ -110,6 +131,45 @@ impl Intake<'_> {
             billed: self.keys_of_sender(listed).iter().map(|it| it.version).fold(in_ledger, u64::max),
             pool_bytes: pool_bytes as u32,
         })
+    }
+
+    fn accounts_of(&self, tenants: &[String]) -> Result<Vec<String>, Refusal> {
+        let to_account = |tenant: &String| Some(accounts::account_of(self.state, &tenant.parse::<Name>().ok()?));
+        let all: Option<Vec<String>> = tenants.iter().take(GAP_TENANTS_MAX).map(to_account).collect();
+        all.ok_or_else(|| Refusal::new(codes::INVALID, "invalid tenant in a usage checkpoint"))
+    }
+
+    /// Stores a checkpoint, with one entry for each month that it concerns. The entries replicate in the background.
+    pub(super) fn store_checkpoint(&self, checkpoint: &UsageCheckpointV1) -> Result<(), Refusal> {
+        self.check_ready()?;
+        if self.applied < checkpoint.index {
+            return Err(not_ready("this node's ledger replica is behind"));
+        }
+        let (sender, confirmed_ms) = (self.sender, checkpoint.confirmed_ms);
+        let month_at = |at_ms: u64| billing_month(at_ms / HOUR_MS, self.confirmed_ms);
+        let latest = OpenUsageV1 { confirmed_ms, accounts: self.accounts_of(&checkpoint.tenants)?, lines: Vec::new() };
+        let (mut months, mut entries) = (BTreeMap::from([(month_at(confirmed_ms), latest)]), Vec::new());
+        for UsageBatchV1(batch, records) in &checkpoint.batches {
+            records.chunks(USAGE_BATCH_MAX).try_for_each(check_usage_records)?;
+            for record in records {
+                let key = accounts::stored_key(self.state, record, self.confirmed_ms);
+                months.entry(key.month).or_default().lines.push((*batch, BillLineV1(key, record.amounts)));
+            }
+        }
+        for gap in checkpoint.gaps.iter().take(UNSENT_GAPS_MAX) {
+            // The entry of that month still lists the accounts from before the gap.
+            months.entry(month_at(gap.start_ms)).or_default();
+            let prefix = format!("{}{sender}{}", stored::month_prefix(month_at(gap.start_ms)), stored::GAP_INFIX);
+            if self.store.list(&prefix).len() < GAPS_PER_NODE_MAX {
+                let value = encode_value(&UsageGapV1 { tenants: self.accounts_of(&gap.tenants)?, ..gap.clone() })?;
+                entries.push(StoreEntry::new(format!("{prefix}{}-{}", gap.start_ms, gap.end_ms), 1, value));
+            }
+        }
+        for (month, open) in months {
+            let key = format!("{}{sender}{}", stored::month_prefix(month), stored::OPEN_SUFFIX);
+            entries.push(StoreEntry::new(key, checkpoint.version, encode_value(&open)?));
+        }
+        self.store.put(&entries)
     }
 
     fn store_totals(&self, totals: &MonthTotalsV1) -> Result<(), Refusal> {

@@ -5,24 +5,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
+use fabric::model::{
+    Amounts, BilledKind, Desired, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord,
+};
 use fabric::{MachineId, NodeId, Refusal, wire};
 use parking_lot::MutexGuard;
 use raft_store::policies::billing;
+use raft_store::state::State;
 use smartnode_cluster::{STORE_LEVEL, decode_message};
 use smartnode_runtime::{INCOMING_EPOCH, Meters, ObservedMachine};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::intake::{Intake, REPORT_USAGE, UsageMessageV1};
+use super::checkpoints;
+use super::intake::{Enqueue, Intake, REPORT_USAGE, UsageMessageV1};
 use super::reporting::{Reporter, ReportingEnv};
 use super::volumes::{Period, VolumeMeter};
 use crate::duty::{LEADER_TIMEOUT, leaderless_for};
 use crate::handle::Telemetry;
+use crate::state::usage::coverage::{Ownership, UsageCheckpointV1};
 use crate::state::usage::{Billable, FILE, RunningMachine, Sample, UsageBatchV1, UsageMeter};
 
 /// How often open records are saved. A power failure loses the usage since the last save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// A ledger replica that is older may lack a failover. Outside Raft, a healthy one is up to 5 s old.
+const CURRENT_AGE_MAX: Duration = Duration::from_secs(3);
+const CURRENT_AGE_OUTSIDE_RAFT_MAX: Duration = Duration::from_secs(7);
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Allows for large totals on a slow link, and for their replication.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -112,6 +120,21 @@ impl Telemetry {
         periods
     }
 
+    fn ownership(&self) -> Ownership {
+        let (cluster, ledger) = (&self.cluster, self.cluster.ledger());
+        if !self.uses_checkpoints() {
+            return Ownership::Unchecked;
+        }
+        let age_max = if cluster.merge_store().is_replica() { CURRENT_AGE_MAX } else { CURRENT_AGE_OUTSIDE_RAFT_MAX };
+        if ledger.state_age().is_none_or(|age| age > age_max) {
+            return Ownership::Unknown;
+        }
+        ledger.read(|state| {
+            let owned = state.machines_on(cluster.me()).filter(|it| it.desired != Desired::Deleted);
+            Ownership::Known(owned.map(|it| it.id.to_string()).collect())
+        })
+    }
+
     /// Counts one sample. Returns whether records were closed.
     fn count_usage(
         &self,
@@ -128,13 +151,17 @@ impl Telemetry {
             stamp_ms: cluster.ledger().stamp_ms(),
             wall_ms: cluster.now_ms(),
             elapsed_ms,
+            ownership: self.ownership(),
             ..Sample::default()
         };
         let mut local: BTreeSet<String> = listed.iter().map(|it| source_id(it.id, it.epoch)).collect();
         cluster.ledger().read(|state| {
-            let up = listed
-                .iter()
-                .filter_map(|it| to_running_machine(state.machines.get(&it.id)?, it, *meters.get(&it.id)?));
+            let up = listed.iter().filter_map(|it| {
+                // An instance that has been superseded runs until the agent stops it.
+                let record = state.machines.get(&it.id)?;
+                record.placement.filter(|at| at.node == cluster.me())?;
+                to_running_machine(record, it, *meters.get(&it.id)?)
+            });
             sample.running = up.collect();
             local.extend(state.machines_on(cluster.me()).filter_map(|it| Some(source_id(it.id, it.placement?.epoch))));
         });
@@ -174,6 +201,15 @@ impl Telemetry {
         // These two have seen every tenant that this node has seen.
         replicas.sort_by_key(|node| (*node != cluster.me(), Some(*node) != leader));
         for replica in replicas {
+            // The totals hide the open records of all earlier checkpoints, so the replica needs a newer one first.
+            if self.uses_checkpoints()
+                && let Err(error) = self.send_checkpoint(replica).await
+                && error.code != fabric::codes::LIMIT
+                && error.code != fabric::codes::INVALID
+            {
+                tracing::debug!(%error, "failed to store a usage checkpoint; retrying");
+                continue;
+            }
             match reporter.report(self, replica, saved).await {
                 Ok(()) => return,
                 Err(error) if error.code == fabric::codes::LIMIT => tracing::warn!(%error, "failed to report usage"),
@@ -188,19 +224,32 @@ impl Telemetry {
         sender: NodeId,
         request: UsageMessageV1,
     ) -> Result<UsageMessageV1, Refusal> {
-        let ledger = self.cluster.ledger();
-        let (applied, state) = ledger.read_at(|index, state| (index, state.clone()));
+        let (applied, state) = self.cluster.ledger().read_at(|index, state| (index, state.clone()));
         let enqueue = |previous: u64, batch: &UsageBatchV1| crate::sinks::enqueue_usage(self, sender, previous, batch);
-        let intake = Intake {
-            state: &state,
+        let intake = self.intake(&state, applied, sender, &enqueue);
+        intake.serve(request).await
+    }
+
+    pub(super) fn accept_checkpoint(&self, sender: NodeId, checkpoint: &UsageCheckpointV1) -> Result<(), Refusal> {
+        if !self.uses_checkpoints() {
+            return Err(Refusal::new("not-ready", "the feature level does not include usage checkpoints"));
+        }
+        let (applied, state) = self.cluster.ledger().read_at(|index, state| (index, state.clone()));
+        let enqueue = |_: u64, _: &UsageBatchV1| -> Result<(), Refusal> { Ok(()) };
+        self.intake(&state, applied, sender, &enqueue).store_checkpoint(checkpoint)
+    }
+
+    fn intake<'a>(&'a self, state: &'a State, applied: u64, sender: NodeId, enqueue: Enqueue<'a>) -> Intake<'a> {
+        let ledger = self.cluster.ledger();
+        Intake {
+            state,
             applied,
             store: self.cluster.merge_store(),
             sender,
             confirmed_ms: ledger.confirmed_time().as_millis() as u64,
             estimated_ms: ledger.now_ms(),
-            enqueue: &enqueue,
-        };
-        intake.serve(request).await
+            enqueue,
+        }
     }
 }
 
@@ -248,11 +297,12 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>, readings: Readings, requests:
             telemetry.send_usage(&mut reporter, last).await;
         }
     };
-    // One task runs both, so that their writes to the meter's file cannot overlap.
+    // One task runs all three, so that their writes to the meter's file cannot overlap.
     tokio::select! {
         biased;
         () = sample(&telemetry, readings, requests, sender) => {}
         () = report => {}
+        () = checkpoints::run(&telemetry) => {}
     }
 }
 
@@ -293,6 +343,7 @@ async fn sample(telemetry: &Telemetry, mut readings: Readings, mut requests: Clo
         if !is_running {
             return;
         }
+        telemetry.checkpoints.wake.notify_one();
         if let Some(batch) = telemetry.meter().closed.back().filter(|_| !is_unsaved) {
             saved.send_replace(batch.0);
         }

@@ -1,12 +1,14 @@
-//! Admin API for usage, prices and budgets, and the leader's budget checks.
+//! Admin API for usage, prices, budgets and credits, and the leader's budget checks.
 //!
 //! The merge store holds only each node's monthly totals, because 1,000 machines would produce 720,000 hourly records a
-//! month. `metering` counts, `reporting` and `intake` store, and `bill` sums.
+//! month. `metering` counts, `reporting`, `checkpoints` and `intake` store, and `bill` sums.
 //!
 //! An exhausted budget stops machines without changing their desired state, so nothing has to be restored later.
 
 mod accounts;
 mod bill;
+mod checkpoints;
+mod credits;
 pub(crate) mod intake;
 pub(crate) mod metering;
 pub(crate) mod migration;
@@ -61,6 +63,9 @@ records!(UnsentUsageV1 = (589, 1));
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
     router.on_with(UNSENT, starting, |handle, peer, _| serve(handle, peer));
     router.on_with(intake::REPORT_USAGE, starting, serve_report);
+    router.on_with(checkpoints::STORE_CHECKPOINT, starting, checkpoints::serve_store);
+    router
+        .on_with(checkpoints::REQUEST_CHECKPOINT, starting, |handle, peer, _| checkpoints::serve_request(handle, peer));
 }
 
 async fn serve_report(
@@ -138,12 +143,14 @@ pub(crate) async fn watch_budgets(telemetry: Arc<Telemetry>) {
 }
 
 pub(crate) fn routes(handle: &Weak<Telemetry>) -> Vec<Route> {
-    vec![
+    let mut routes = vec![
         bind_method(ops::GetUsage, handle, Telemetry::get_usage),
         bind_method(ops::SetPrices, handle, Telemetry::set_prices),
         bind_method(ops::SetBudget, handle, Telemetry::set_budget),
         bind_method(ops::DeleteBudget, handle, Telemetry::delete_budget),
-    ]
+    ];
+    routes.extend(credits::routes(handle));
+    routes
 }
 
 /// A month is a number such as 202612.
@@ -162,13 +169,25 @@ impl Telemetry {
     ) -> Result<Json<UsageReport>> {
         let scope = api.tenant_scope(&read.caller, &params)?;
         let (tenant, month) = (scope.as_ref(), month_param(&params)?);
-        let (unsent, is_complete) = self.unsent_usage().await;
+        let (unsent, is_complete, silent) = if self.uses_checkpoints() {
+            let silent = self.request_checkpoints().await;
+            (Vec::new(), silent.is_empty(), silent)
+        } else {
+            let (unsent, is_complete) = self.unsent_usage().await;
+            (unsent, is_complete, Vec::new())
+        };
         self.requests.prepare_read(&read).await?;
         tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
         let state = self.cluster.ledger().read(State::clone);
         let now_ms = self.cluster.ledger().now_ms();
         let mut bill = Bill::new(&state, month.unwrap_or_else(|| month_of(now_ms)), tenant);
-        let is_current = bill.load(self.cluster.merge_store(), &unsent, now_ms).await?;
+        let store = self.cluster.merge_store();
+        let mut is_current = bill.load(store, &unsent, now_ms).await?;
+        if is_current && store.is_replica() && self.uses_checkpoints() {
+            // A checkpoint that only this replica has would be lost with it.
+            is_current = store.flush().await;
+        }
+        bill.mark_incomplete_nodes(&silent, now_ms);
         bill.limit_lines();
         if bill.resource_count() > RESOURCES_MAX {
             return Err(Failure::new(

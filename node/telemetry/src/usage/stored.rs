@@ -3,11 +3,16 @@
 //! | key | version | value |
 //! |---|---|---|
 //! | `usage/MONTH/NODE/FIRST_BATCH` | the last batch | that node's totals |
+//! | `usage/MONTH/NODE/open` | the checkpoint's | that node's usage that its totals may lack |
+//! | `usage/MONTH/NODE/gap-START-END` | 1 | a period that the node could not bill |
 //! | `usage/MONTH/ledger-EXPORT/PART` | 1 | lines that the ledger held below feature level 5 |
 
+use std::collections::BTreeMap;
+
 use fabric::model::{Amounts, add_amounts};
-use fabric::wire;
+use fabric::{records, wire};
 use raft_store::state::{BillLineV1, State, USAGE_MONTHS_MAX};
+use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{MergeStore, StoreEntry, StoreKey};
 
 use super::accounts;
@@ -17,6 +22,26 @@ pub(super) const PREFIX: &str = "usage/";
 const EXPORT_PREFIX: &str = "ledger-";
 /// Lines per entry of an export. They fit even if each has the longest account and name.
 const EXPORT_LINES_MAX: usize = 1_000;
+
+pub(super) const OPEN_SUFFIX: &str = "/open";
+pub(super) const GAP_INFIX: &str = "/gap-";
+
+/// One month of a node's checkpoint.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OpenUsageV1 {
+    /// The cluster time up to which the node's usage is complete.
+    pub confirmed_ms: u64,
+    /// The accounts that may have later usage on the node. Empty unless `confirmed_ms` is in this month.
+    pub accounts: Vec<String>,
+    /// Each line with its batch. It counts until the node's totals include that batch.
+    pub lines: Vec<(u64, BillLineV1)>,
+}
+
+records!(OpenUsageV1 = (799, 1));
+
+pub(super) fn is_totals(key: &str) -> bool {
+    !key.ends_with(OPEN_SUFFIX) && !key.contains(GAP_INFIX)
+}
 
 pub(super) fn month_prefix(month: u32) -> String {
     format!("{PREFIX}{month:06}/")
@@ -77,7 +102,7 @@ pub(super) fn obsolete(state: &State, keys: &[StoreKey], current_month: u32) -> 
     prefixes.into_iter().map(|prefix| StoreEntry::floor(prefix, u64::MAX)).collect()
 }
 
-/// The sum of all bills on one replica, for the simulator's invariants.
+/// The sum of all closed records on one replica, for the simulator's invariants.
 pub fn billed_total(state: &State, store: &MergeStore) -> Amounts {
     let mut total = Amounts::default();
     state.metering.lines.values().for_each(|amounts| add_amounts(&mut total, amounts));
@@ -85,4 +110,27 @@ pub fn billed_total(state: &State, store: &MergeStore) -> Amounts {
         lines_of(state, &entry).iter().for_each(|line| add_amounts(&mut total, &line.1));
     }
     total
+}
+
+/// Like [`billed_total`], with the open records of checkpoints.
+pub fn shown_total(state: &State, store: &MergeStore) -> Amounts {
+    let (mut total, mut last_batches) = (billed_total(state, store), BTreeMap::<(u32, String), u64>::new());
+    // A node's totals sort before its checkpoint.
+    for entry in store.scan(PREFIX) {
+        let (month, writer) = parse_key(&entry.key);
+        let last = last_batches.entry((month, writer.to_owned())).or_default();
+        if is_totals(&entry.key) {
+            *last = entry.version.max(*last);
+        } else if let Ok(open) = wire::decode::<OpenUsageV1>(&entry.value) {
+            let billed = in_ledger(state, writer).max(*last);
+            open.lines.iter().filter(|line| line.0 > billed).for_each(|(_, line)| add_amounts(&mut total, &line.1));
+        }
+    }
+    total
+}
+
+/// The writer's last batch that the ledger has counted.
+pub(super) fn in_ledger(state: &State, writer: &str) -> u64 {
+    let node = writer.parse::<fabric::NodeId>().ok();
+    node.and_then(|node| state.metering.last_batches.get(&node).copied()).unwrap_or(0)
 }

@@ -12,12 +12,14 @@ use raft_store::policies::billing;
 use raft_store::state::{BillKey, BillLineV1, EntryContext, STORE_LEVEL, State, USAGE_MONTHS_MAX};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use smartnode_api_types::types::UsageReport;
 use smartnode_cluster::{MemoryDisk, STORE_VALUE_BYTES_MAX, StoreNetwork};
 
 use super::bill::Bill;
 use super::intake::{Intake, UsageMessageV1};
 use super::reporting::{Reporter, ReportingEnv};
-use super::stored::{self, billed_total};
+use super::stored::{self, billed_total, shown_total};
+use crate::state::usage::coverage::Ownership;
 use crate::state::usage::tests::{DECEMBER_MS, Machine, apply_batch, ledger, machine};
 use crate::state::usage::totals::{MonthTotalsV1, RESOURCE_POOL_BYTES};
 use crate::state::usage::{CLOSED_RECORDS_MAX, Sample, UsageBatchV1, UsageMeter};
@@ -154,6 +156,33 @@ impl World {
         bill.load(&self.network.store(replica), &unsent, self.now_ms).await.unwrap();
         bill.limit_lines();
         bill.lines.into_iter().map(|(key, sum)| (format!("{} {}", key.tenant, key.name), sum)).collect()
+    }
+
+    /// Samples `machine` on `node` after ten more seconds, and stores a checkpoint on the first voter.
+    async fn step(&mut self, node: &Node, machine: &Machine, ownership: Ownership) {
+        self.now_ms += 10_000;
+        node.meter.lock().add_sample(Sample { ownership, ..machine.sample(self.now_ms, Some(10_000)) }, |_| false);
+        self.store_checkpoint(node).await;
+    }
+
+    async fn store_checkpoint(&self, node: &Node) {
+        let (store, checkpoint) = (self.network.store(0), node.meter.lock().checkpoint(0));
+        let enqueue = |_: u64, _: &UsageBatchV1| -> Result<(), Refusal> { Ok(()) };
+        let (sender, confirmed_ms, estimated_ms) = (NodeId([node.number; 32]), self.now_ms, self.now_ms);
+        Intake { state: &self.state, applied: 0, store: &store, sender, confirmed_ms, estimated_ms, enqueue: &enqueue }
+            .store_checkpoint(&checkpoint)
+            .unwrap();
+        assert!(store.flush().await);
+    }
+
+    /// December's report from the second voter's store, and its machine time in seconds.
+    async fn stored_report(&self) -> (UsageReport, u64) {
+        let (mut bill, store) = (Bill::new(&self.state, 202_612, None), self.network.store(1));
+        bill.load(&store, &[], self.now_ms).await.unwrap();
+        bill.mark_incomplete_nodes(&[], self.now_ms);
+        let ms: u64 = bill.lines.values().map(|amounts| amounts[0]).sum();
+        assert_eq!(shown_total(&self.state, &store)[0], ms);
+        (bill.report(), ms / 1_000)
     }
 
     async fn summary(&self) -> Vec<String> {
@@ -330,6 +359,91 @@ async fn a_replica_rejects_invalid_totals_and_batches_that_it_cannot_assign() {
     ] {
         assert_eq!(world.serve(4, 0, request, DECEMBER_MS + skew_ms).await.unwrap_err().code, code);
     }
+}
+
+fn owning(machine: &Machine) -> Ownership {
+    Ownership::Known([machine.running.id.to_string()].into())
+}
+
+/// Each gap's cause, start and end, in seconds since the month began.
+fn gaps(report: &UsageReport) -> Vec<(&str, u64, u64)> {
+    let seconds = |at_ms: u64| (at_ms - DECEMBER_MS) / 1_000;
+    report.gaps.iter().map(|gap| (gap.cause.as_str(), seconds(gap.start_ms), seconds(gap.end_ms))).collect()
+}
+
+#[tokio::test]
+async fn stored_bill_equals_real_time_across_an_hour_and_survives_its_node() {
+    let (mut world, node, machine) = (World::new(6), Node { number: 3, ..Node::default() }, machine(1, 0));
+    for step in 1..=400 {
+        world.step(&node, &machine, owning(&machine)).await;
+        assert_eq!(world.stored_report().await.1, 10 * step);
+        world.report(&node, 0).await;
+        assert_eq!(world.stored_report().await.1, 10 * step);
+    }
+    assert!(world.stored_report().await.0.gaps.is_empty());
+    world.now_ms += HOUR_MS;
+    world.state.nodes.remove(&NodeId([3; 32]));
+    let (report, seconds) = world.stored_report().await;
+    assert_eq!((gaps(&report), seconds), (vec![("node-lost", 4_000, 4_060)], 4_000));
+}
+
+#[tokio::test]
+async fn usage_of_a_cut_off_node_is_billed_only_if_it_still_owns_the_machine() {
+    for is_superseded in [false, true] {
+        let (mut world, node, machine) = (World::new(6), Node::default(), machine(1, 0));
+        world.step(&node, &machine, owning(&machine)).await;
+        for _ in 0..400 {
+            world.step(&node, &machine, Ownership::Unknown).await;
+        }
+        node.save();
+        node.restart();
+        let (report, seconds) = world.stored_report().await;
+        assert_eq!((gaps(&report), seconds), (vec![("pending", 10, 4_010)], 10));
+        assert_eq!(world.bill(0, std::slice::from_ref(&node)).await["acme m1"][0], 10_000, "nor do budgets count it");
+        for _ in 0..2 {
+            let ownership = if is_superseded { Ownership::Known(Default::default()) } else { owning(&machine) };
+            world.step(&node, &machine, ownership).await;
+            world.report(&node, 0).await;
+        }
+        let (report, seconds) = world.stored_report().await;
+        let expected = if is_superseded { (vec![("superseded", 10, 4_020)], 10) } else { (Vec::new(), 4_030) };
+        assert_eq!((gaps(&report), seconds), expected);
+        assert_eq!(world.queued.lock().len(), if is_superseded { 1 } else { 2 }, "record ids are unique");
+    }
+}
+
+#[tokio::test]
+async fn power_failure_marks_a_gap_but_a_daemon_restart_does_not() {
+    let (mut world, node, machine) = (World::new(6), Node::default(), machine(1, 0));
+    world.step(&node, &machine, owning(&machine)).await;
+    for (running, expected) in [(vec![machine.running.clone()], vec![]), (vec![], vec![("node-lost", 110, 170)])] {
+        world.now_ms += 100_000;
+        let sample = Sample { running, ownership: owning(&machine), ..machine.sample(world.now_ms, None) };
+        node.meter.lock().add_sample(sample, |_| false);
+        world.store_checkpoint(&node).await;
+        let (report, seconds) = world.stored_report().await;
+        assert_eq!((gaps(&report), seconds), (expected, 110));
+    }
+}
+
+#[tokio::test]
+async fn credit_lowers_spending_and_outlasts_its_tenant() {
+    let (mut world, node) = (World::new(6), Node::default());
+    world.create_tenant("shop", Some("acme"));
+    let shop = "shop".parse().unwrap();
+    world.apply(billing::set_prices(202_612, billing::Prices { currency: "EUR".into(), micros: [HOUR_MS; 9] }));
+    let budget = billing::Budget { micros: 100, stops_machines: true };
+    world.apply(billing::set_budget(&"acme".parse().unwrap(), Some(budget)));
+    world.send(&node, batch(1, "shop", world.now_ms)).await;
+    let account = super::accounts::account_of(&world.state, &shop);
+    let credit = billing::Credit { account, month: 202_612, micros: 1, reason: "outage".into() };
+    world.apply(billing::set_credit("c1", Some(credit)));
+    assert_eq!(world.state.audit.back().unwrap().result, "ok: 0.000001 for 2026-12: outage");
+    assert_eq!(Bill::new(&world.state, 202_612, Some(&shop)).report().credit_micros, 1);
+    assert!(Bill::new(&world.state, 202_611, None).report().credits.is_empty());
+    world.delete_tenant("shop");
+    let report = world.stored_report().await.0;
+    assert_eq!((report.credits[0].tenant.as_str(), report.budgets[0].cost_micros), ("acme", report.cost_micros - 1));
 }
 
 fn line_key(account: &str, name: &str) -> BillKey {

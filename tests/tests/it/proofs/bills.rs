@@ -68,10 +68,15 @@ fn bills_of_release_0_4_survive_an_upgrade_new_voters_and_a_restore() {
 
     cluster.isolate(2);
     let isolated = lines(&cluster, 2, "after");
-    poll::until_true("the isolated node counts usage", || lines(&cluster, 2, "after") != isolated);
+    let is_held = || cluster.get_stale(2, "/v1/usage").filter(|report| report["gaps"][0]["cause"] == "pending");
+    poll::within("the isolated node holds usage", 2 * fabric::testing::deadline(), is_held);
     expect_lines(&cluster, 2, &bills[0]);
     cluster.heal();
     cluster.wait_members(3);
+    let hours =
+        |lines: &[Value]| lines.iter().find(|it| it["meter"] == "machine").unwrap()["quantity"].as_f64().unwrap();
+    let is_billed = || (hours(&lines(&cluster, 2, "after")) - hours(&isolated)) * 3_600.0 > 15.0;
+    poll::until_true("the held usage is billed", is_billed);
     bills.push(final_lines(&cluster, &sink, "after"));
 
     cluster.join(3, &token);

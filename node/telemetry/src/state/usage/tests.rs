@@ -46,6 +46,7 @@ impl Machine {
             elapsed_ms,
             running: vec![self.running.clone()],
             other_usage: Vec::new(),
+            ownership: Ownership::Unchecked,
         }
     }
 }
