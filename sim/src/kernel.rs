@@ -175,6 +175,7 @@ impl Machine {
     fn observed(&self) -> ObservedMachine {
         ObservedMachine {
             engine: None,
+            folders: Vec::new(),
             id: self.launch.id,
             image: Some(self.launch.image),
             epoch: self.launch.epoch,

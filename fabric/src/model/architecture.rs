@@ -93,8 +93,9 @@ impl MachineRecord {
         variant.copied().unwrap_or(self.image)
     }
 
-    /// The machine's image and its other variants.
+    /// The machine's image, its other variants, and the images of its folders.
     pub fn image_digests(&self) -> impl Iterator<Item = Digest> + '_ {
-        self.spec.options.history.image_variants.values().copied().chain([self.image])
+        let options = &self.spec.options;
+        options.history.image_variants.values().copied().chain([self.image]).chain(options.folder_images())
     }
 }

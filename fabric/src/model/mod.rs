@@ -7,6 +7,7 @@ mod access;
 mod architecture;
 mod check;
 mod firewall;
+mod folder;
 mod guest;
 mod image_usage;
 mod machine;
@@ -31,6 +32,7 @@ pub use firewall::{
     FirewallAction, FirewallDirection, FirewallPeer, FirewallProtocol, FirewallRule, FirewallRuleError, FirewallTag,
     NewFlow,
 };
+pub use folder::{FolderMount, folder_image_name, folder_of_image};
 pub use guest::{
     DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL, GUEST_FACING_IP, GuestNic, Hypervisor, IN_VM_FLAG, KvmMode,
     MONITOR_SOCKET, MachineKind, NicAddress, PROCESSOR_BYTES_MAX, SCREEN_COMMAND, TRIM_COMMAND,

@@ -188,6 +188,9 @@ pub struct MachineOptions {
     /// See [`VolumeMount`](super::VolumeMount).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// See [`FolderMount`](super::FolderMount).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<String>,
     /// In-memory files and their contents: see [`InlineFile`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, String>,
@@ -281,7 +284,7 @@ impl MachineOptions {
         match self {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == level_2_only => 2,
-            _ if self.is_lan_router() => 6,
+            _ if self.is_lan_router() || !self.folders.is_empty() => 6,
             _ if !self.no_dnat_tcp.is_empty() || !self.no_dnat_udp.is_empty() => 6,
             _ if self.domains.iter().any(|text| route::needs_level_6(text)) => 6,
             _ if self.constraints.iter().chain(&self.preferences).any(|it| Constraint::architecture(it).is_some()) => 6,
@@ -357,6 +360,7 @@ impl MachineOptions {
         let expected = "/dev/NAME[:/dev/NAME][:rwm]";
         check_list("devices", &self.devices, expected, |text| Device::parse(text).is_some())?;
         self.check_volumes()?;
+        self.check_folders()?;
         for (field, names) in [("cap_add", &self.cap_add), ("cap_drop", &self.cap_drop)] {
             check_list(field, names, reason!(CapabilitySyntax), |text| capability_bits(text).is_some())?;
         }

@@ -117,6 +117,7 @@ pub(crate) fn check_kind(spec: &MachineSpec) -> Result<(), Invalid> {
         ("hosts", !options.hosts.is_empty()),
         ("read_only", options.read_only),
         ("tmpfs", !options.tmpfs.is_empty()),
+        ("folders", !options.folders.is_empty()),
         ("cap_add", !options.cap_add.is_empty() && !options.is_lan_router()),
         ("cap_drop", !options.cap_drop.is_empty()),
         ("devices", !options.devices.is_empty()),

@@ -324,6 +324,7 @@ fn option_bounds() -> Vec<(&'static str, Value)> {
         ("MachineSpec.ssh_keys", json!({ "maxItems": 32 })),
         ("MachineSpec.stop_timeout_ms", json!({ "maximum": 600_000 })),
         ("MachineSpec.sysctls", json!({ "maxProperties": 64 })),
+        ("MachineSpec.folders", list()),
         ("MachineSpec.tmpfs", list()),
         ("MachineSpec.ulimits", list()),
         ("MachineSpec.unset_env", json!({ "maxItems": ENV_MAX })),

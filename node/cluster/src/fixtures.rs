@@ -54,6 +54,7 @@ pub fn status(id: MachineId, state: MachineState) -> MachineStatus {
 pub fn observed(status: MachineStatus) -> ObservedMachine {
     ObservedMachine {
         engine: None,
+        folders: Vec::new(),
         id: status.id,
         image: None,
         epoch: 1,

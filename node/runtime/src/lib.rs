@@ -114,6 +114,8 @@ pub struct ObservedMachine {
     pub image: Option<Digest>,
     /// Digest of the engine image (which contains the node binary), if the machine uses one.
     pub engine: Option<Digest>,
+    /// Digests of the images that the machine mounts.
+    pub folders: Vec<Digest>,
     /// The placement epoch for which the machine was last prepared.
     pub epoch: u64,
     /// Number of requested restarts at launch.

@@ -34,6 +34,9 @@ impl State {
         self.tenant_of(tenant)?;
         let (created_ms, revision) = (self.now_ms(), self.revision());
         let key = (tenant.clone(), name.clone());
+        if let Some(replaced) = self.images.get(&key).filter(|image| image.digest != digest) {
+            self.check_not_mounted(replaced)?;
+        }
         let full = self.images.len() >= IMAGES_MAX;
         match self.images.get_mut(&key) {
             Some(image) => {
@@ -119,8 +122,8 @@ impl State {
 
     /// The images of a tenant's machines, whether or not they run, and of all versions of its services.
     pub fn images_in_use(&self, tenant: &Name) -> BTreeSet<Name> {
-        let mut names = BTreeSet::new();
-        for image in self.images_of(tenant).filter(|image| self.is_image_of_machine(image)) {
+        let (mut names, folders) = (BTreeSet::new(), self.folder_images_of(tenant));
+        for image in self.images_of(tenant).filter(|it| self.is_image_of_machine(it) || folders.contains(&it.digest)) {
             names.insert(image.name.clone());
         }
         for service in self.services_of(tenant) {
@@ -154,6 +157,7 @@ impl State {
                 .field("image", name)
                 .hint(reason!(DeleteServiceFirst)));
         }
+        self.check_not_mounted(image)?;
         self.images.remove(&key);
         Ok(Outcome::Removed)
     }

@@ -32,6 +32,7 @@ mod domain_logins;
 mod domains;
 mod eligibility;
 pub mod encryption;
+mod folders;
 mod groups;
 mod image_uses;
 mod images;

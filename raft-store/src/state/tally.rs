@@ -359,7 +359,7 @@ impl State {
         self.check_limits(tenant, None, &|name| Growth { before: self.tally(name), after: self.tally(name).plus(more) })
     }
 
-    /// Checks the ports, domains and privileges that machines and services have gained since `before`.
+    /// Checks the ports, domains, folders and privileges that machines and services have gained since `before`.
     fn check_new_claims(&self, before: &State, by_token: bool) -> Result<(), Refusal> {
         let machines = changed_records(&before.machines.0, &self.machines.0).filter_map(|(old, new)| {
             new.map(|new| (&new.tenant, old.map(|old| (&old.spec, old.image == new.image)), &new.spec))
@@ -371,6 +371,7 @@ impl State {
             if by_token {
                 check_privileges(old, new)?;
             }
+            self.check_new_folders(tenant, old.map(|(old, _)| old), new)?;
             let address = |port: Publish| (port.ip, port.host_port);
             let had =
                 |port: Publish| old.is_some_and(|(old, _)| old.ports().any(|(_, had)| address(had) == address(port)));

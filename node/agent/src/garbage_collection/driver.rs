@@ -132,7 +132,8 @@ async fn collect_images(agent: &Agent) {
 async fn needed_images(agent: &Agent, in_ledger: fn(&[ImageUse]) -> BTreeSet<Digest>) -> Option<BTreeSet<Digest>> {
     let observed = agent.runtime.list().await.ok()?;
     let mut needed: BTreeSet<Digest> =
-        observed.into_iter().flat_map(|machine| [machine.image, machine.engine]).flatten().collect();
+        observed.iter().flat_map(|machine| [machine.image, machine.engine]).flatten().collect();
+    needed.extend(observed.into_iter().flat_map(|machine| machine.folders));
     needed.extend(agent.engine.digests());
     needed.extend(in_ledger(&agent.cluster.ledger().image_uses()));
     Some(needed)

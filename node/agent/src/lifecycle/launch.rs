@@ -90,6 +90,7 @@ pub(crate) async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) ->
         tokio::join!(hooks.attach(record, &mut launch.spec), announce_start(&agent.cluster, record, epoch));
     // Keep the volumes attached until the machine has mounted them.
     let (volumes, is_announced) = (volumes?, announced?);
+    launch.spec.options.volumes.extend(super::folders::resolve(agent, &record.spec.options).await?);
     guests::adapt_launch(agent, record, &mut launch).await?;
     // Recompute the deadline, since the image and volumes may have taken a long time.
     launch.lease_deadline = lease_deadline(agent, record, epoch)?;
@@ -214,6 +215,8 @@ impl Agent {
         Box::pin(async move {
             let variant = self.images.local_variant(record);
             let image = self.images.ensure_image(variant).await?;
+            // Fetched here, so that no download runs while the volumes are attached.
+            super::folders::resolve(self, &record.spec.options).await?;
             let resources = effective_limits(&record.spec, self.offered_capacity).resources;
             let mut spec = MachineSpec { resources, ..record.spec.clone() };
             let restricted = self.cluster.ledger().bounds_of(&record.tenant).filter(|bounds| bounds.is_restricted);

@@ -7,6 +7,7 @@
 //! uses the possibly stale replica, but only for machines that need no lease and have their disk here.
 
 pub(crate) mod actions;
+mod folders;
 mod image;
 mod launch;
 mod stop;

@@ -262,6 +262,10 @@ pub struct MachineSpec {
     /// volume as the root disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// Read-only mounts of the tenant's images, as `DIGEST:/PATH:ro[:subpath=DIR]`. Projects use them for read-only
+    /// directories.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<String>,
     /// Ingress routes to the machine: `HOST[/PATH][=PORT]`, such as `shop.example.org/api=8080`. Options follow,
     /// separated by spaces: `protocol=http|https|h2c|h2`, `timeout=5m`, `sticky`, `redirect=HOST`, `strip-prefix`,
     /// `header="NAME: VALUE"`, `compress`, `slash-redirect=off`, `allow=CIDR`, `rate=10/s`, `burst=N`,
@@ -369,6 +373,7 @@ options! {
     api cap_add cap_drop devices domains entrypoint files health hosts init kv no_new_privileges on_loss read_only secrets
     shm_bytes stdin stop_signal stop_timeout_ms sysctls tmpfs tty ulimits user volumes workdir
     hostname unset_env engine kind uefi host_cpu cpu_model windows no_virtio ssh_keys cloud_init constraints preferences
+    folders
 }
 
 impl MachineSpec {

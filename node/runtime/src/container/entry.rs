@@ -451,6 +451,7 @@ impl Shared {
             id,
             image: launch.map(|launch| launch.image),
             engine: launch.and_then(|launch| Some(launch.spec.options.engine_image.as_ref()?.digest)),
+            folders: launch.map(|launch| launch.spec.options.folder_images().collect()).unwrap_or_default(),
             epoch: launch.map_or(0, |launch| launch.epoch),
             requested_restarts: launch.map_or(0, |launch| launch.requested_restarts),
             // Only supervisors of exclusive machines have a deadline.

@@ -69,6 +69,30 @@ fn prune_keeps_images_of_stopped_machines_and_earlier_service_versions() {
 }
 
 #[test]
+fn a_mounted_folder_needs_an_image_of_the_tenant_and_keeps_its_last_name() {
+    let world = &mut World::at_level(crate::limits::RELEASE_LEVEL);
+    let mount = |digest: Option<Digest>| {
+        let mut spec = service_spec(0);
+        spec.machine.options.folders.extend(digest.map(|digest| format!("{digest}:/site:ro")));
+        change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false })))
+    };
+    world.ok(create_service("web", 0));
+    assert_eq!(world.err(mount(Some(Digest([2; 32])))), codes::NOT_FOUND);
+    world.ok(register_image("site", 2));
+    world.ok(mount(Some(Digest([2; 32]))));
+    assert_eq!(world.state.mounted_folders()[0].name, name("site"));
+    world.ok(register_image("alias", 2));
+    prune(world, "alias").unwrap();
+
+    // A rollback of the service needs the image too.
+    world.ok(mount(None));
+    assert!(world.state.mounted_folders().is_empty());
+    assert!(world.state.images_in_use(&name("default")).contains(&name("site")));
+    assert_eq!(prune(world, "site").unwrap_err().code, codes::IN_USE);
+    assert_eq!(world.err(register_image("site", 3)), codes::IN_USE);
+}
+
+#[test]
 fn prune_is_rejected_after_a_new_pull_or_deployment() {
     let world = &mut world();
     world.ok(register_image("a", 2));
