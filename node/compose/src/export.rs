@@ -218,7 +218,8 @@ fn export_service(key: &str, running: &RunningService, configs: OrderedValue) ->
     entries.add("security_opt", texts(machine.no_new_privileges.then_some("no-new-privileges:true")));
     entries.add("tmpfs", texts(&machine.tmpfs));
     entries.add("ulimits", export_ulimits(&machine.ulimits));
-    entries.add("volumes", OrderedValue::List(machine.volumes.iter().map(|mount| export_volume(mount)).collect()));
+    let mounts = machine.volumes.iter().map(|mount| export_volume(mount)).chain(machine.folders.iter().map(text));
+    entries.add("volumes", OrderedValue::List(mounts.collect()));
     if !machine.health.report_only && machine.health.test.first().is_some_and(|kind| kind != "NONE") {
         entries.add("x-autoheal", OrderedValue::Flag(true));
     }

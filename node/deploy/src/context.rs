@@ -116,6 +116,8 @@ pub(crate) trait DeployImages: Send + Sync {
     async fn pack_image(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>>;
     /// Creates an image whose engine counts once towards the tenant's limit. Requires [`WORKERS_LEVEL`].
     async fn pack_app_image(&self, image: &str, content: &AppImage) -> Result<()>;
+    /// Creates an image from the uploaded tar archive of a folder.
+    async fn pack_folder(&self, image: &str, archive: &[Digest]) -> Result<()>;
     /// Packs a variant of `image`. `engine` replaces the image from which workerd is borrowed.
     async fn add_app_variant(&self, image: Digest, content: &AppImage, engine: Option<Digest>) -> Result<()>;
     /// The digest and variables of a packed image. `None` if there is no such image, or if it is unavailable and has no

@@ -18,8 +18,9 @@ use crate::project::{ProjectSpec, view};
 fn images_of_versions(record: &DeploymentRecord) -> Option<BTreeSet<String>> {
     let mut images = BTreeSet::new();
     for version in &record.versions {
-        let ProjectSpec { source, images: overrides, .. } = unpack(&version.spec).ok()?;
+        let ProjectSpec { source, images: overrides, folders, .. } = unpack(&version.spec).ok()?;
         let mut named: Vec<String> = overrides.into_values().chain(view::image_names_and_digests(version)).collect();
+        images.extend(folders.into_values().map(|folder| folder.image));
         let services = source.compose.as_object()?.get("services").and_then(|services| services.as_object());
         for (key, service) in services.into_iter().flatten() {
             named.extend(service["image"].as_str().map(str::to_owned));

@@ -6,6 +6,7 @@
 mod api;
 mod backfill;
 mod distribution;
+mod folders;
 mod last_copy;
 mod logins;
 mod mirrors;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::model::ImageRecord;
+use fabric::model::{ImageRecord, folder_of_image};
 use smartnode_storage::images::service::Reference;
 
 /// Unused images that are retained per repository.
@@ -23,8 +23,11 @@ pub(crate) struct Candidate<'a> {
 }
 
 /// The repository of an image that would be pulled again when needed. An image with a custom name would not, since
-/// commands refer to it by that name.
+/// commands refer to it by that name. The versions of a project's folder form a repository too, since `up` uploads them.
 pub(crate) fn repository_of(image: &ImageRecord) -> Option<String> {
+    if let Some(folder) = folder_of_image(image.name.as_str()).filter(|_| image.source.reference.is_empty()) {
+        return Some(folder.to_owned());
+    }
     let reference: Reference = image.source.pulled.then_some(&image.source.reference)?.parse().ok()?;
     (reference.ledger_name() == image.name).then(|| format!("{}/{}", reference.registry(), reference.repository()))
 }
@@ -101,6 +104,14 @@ mod tests {
         let unused: Vec<_> = (1..=6).map(|n| image("app", n)).collect();
         assert!(removed(&[&image("db", 7)], &unused, 0, MINUTE).is_empty());
         assert_eq!(removed(&[&image("app", 7)], &unused, 0, MINUTE), [1]);
+    }
+
+    #[test]
+    fn unused_versions_of_a_folder_expire() {
+        let name = fabric::model::folder_image_name("shop-site", Digest::default()).parse().unwrap();
+        let unused = [ImageRecord { name, source: ImageSource::default(), ..image("app", 1) }];
+        assert!(removed(&[], &unused, GRACE_MS, MINUTE).is_empty());
+        assert_eq!(removed(&[], &unused, GRACE_MS, UNUSED_AGE_MAX), [1]);
     }
 
     #[test]

@@ -56,7 +56,7 @@ pub fn nest_folders(plan: &mut Plan) {
 
 impl Layout<'_> {
     /// Whether the cluster has a volume for this folder under its planned name.
-    fn volume_exists(&self, volume: &Volume) -> bool {
+    pub(crate) fn volume_exists(&self, volume: &Volume) -> bool {
         volume.formerly.values().chain([&volume.name]).filter(|name| self.volumes.contains_key(*name)).any(|name| {
             let claims = self.claims.get(name).filter(|claims| !claims.is_empty());
             claims.is_none_or(|claims| match claims.get(&self.full_plan.project) {
@@ -70,7 +70,7 @@ impl Layout<'_> {
 
     /// Chooses the volume that stores `folder`: the existing volume of the innermost folder that contains it, or else
     /// the planned volume of the outermost mounted one.
-    fn backing_volume(&self, folder: &str) -> Option<Volume> {
+    pub(crate) fn backing_volume(&self, folder: &str) -> Option<Volume> {
         let contains =
             |volume: &Volume| volume.folder.as_ref().is_some_and(|outer| relative_path(folder, outer).is_some());
         let depth = |volume: &Volume| volume.folder.as_ref().map(String::len);

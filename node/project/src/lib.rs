@@ -3,10 +3,12 @@
 //!
 //! They are separate from `smartnode-deploy` so that the CLI compiles in parallel with the daemon's packages.
 
+mod content;
 mod layout;
 pub mod manifest;
 mod source;
 
+pub use content::{ReadOnlyFolder, mount_as_content, mounts_folder};
 pub use layout::{Claims, Layout, ORIGIN_LEVEL, is_folder, mount_source, nest_folders, relative_path};
 pub use source::source_of;
 

@@ -31,6 +31,11 @@ pub fn fingerprint(mut content: impl Read, is_executable: bool) -> io::Result<St
     Ok(hash + if is_executable { EXECUTABLE_SUFFIX } else { "" })
 }
 
+/// A hash of all paths and fingerprints.
+pub fn checksum(manifest: &Manifest) -> Digest {
+    Digest::of(&serde_json::to_vec(manifest).unwrap_or_default())
+}
+
 /// The part of a manifest below a directory, with paths relative to that directory.
 pub fn subtree(manifest: Manifest, subpath: &str) -> Manifest {
     let prefix = path_prefix(subpath);

@@ -4,7 +4,7 @@ pub(crate) mod aliases;
 
 use std::collections::BTreeMap;
 
-use fabric::model::{Name, SecretRef};
+use fabric::model::{FolderMount, Name, SecretRef};
 use fabric::{Digest, codes};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -93,7 +93,7 @@ impl Remote<'_> {
         from_json(self.sites.call_api(&Caller::new("sites", Rights::Operator), get).await?)
     }
 
-    /// Sends the image, secrets and networks that a spec refers to, and adapts the spec to the site.
+    /// Sends the images, secrets and networks that a spec refers to, and adapts the spec to the site.
     ///
     /// `existing` is the machine or service at the site. It keeps the image and secret versions that are still right,
     /// since their names may have newer content there.
@@ -112,6 +112,7 @@ impl Remote<'_> {
             Some(name) => name.to_string(),
             None => self.store(Content::Image(image), &names, is_new).await?,
         };
+        self.send_folders(&spec.folders, current).await?;
         let mut versions = BTreeMap::new();
         for (path, reference) in &mut spec.secrets {
             if !versions.contains_key(reference) {
@@ -125,6 +126,19 @@ impl Remote<'_> {
             attachment.addresses.clear();
         }
         spec.node = None;
+        Ok(())
+    }
+
+    /// Sends the images of the folders that the site's `current` spec lacks. Mounts refer to digests, so any name serves.
+    async fn send_folders(&self, folders: &[String], current: &Value) -> Result<()> {
+        for text in folders {
+            let is_mounted = current["folders"].as_array().is_some_and(|all| all.contains(&json!(text)));
+            let Some(folder) = FolderMount::parse(text).filter(|_| !is_mounted) else { continue };
+            let name =
+                self.sites.read(|state| state.image_by_digest(self.tenant, folder.image).map(|it| it.name.clone()));
+            let name = name.ok_or_else(|| Failure::not_found("image", folder.image.short()))?;
+            self.store(Content::Image(folder.image), &self.names_for(&name, None)?, false).await?;
+        }
         Ok(())
     }
 

@@ -68,13 +68,17 @@ pub(crate) fn write_project(sites: &TwoSites, version: &str, has_files: bool) {
         "web": service(server("/run/secrets/word"), web),
     });
     if has_files {
-        services["files"] = service(server("/site/page"), json!({ "volumes": ["./site:/site:ro"] }));
+        // The volume makes this service a second group, and the web service's directory is an image.
+        let files = json!({ "volumes": ["./site:/site:ro"], "x-folder": "volume" });
+        services["files"] = service(server("/site/page"), files);
+        services["web"]["volumes"] = json!(["./static:/static:ro"]);
     }
     let (volumes, secrets) = (json!({ "data": {} }), json!({ "word": { "file": "word" } }));
     let file = json!({ "name": "shop", "services": services, "volumes": volumes, "secrets": secrets });
     write(sites, "compose.yaml", &file.to_string());
     write(sites, "word", &format!("secret-{version}"));
     write(sites, "site/page", &format!("page-{version}"));
+    write(sites, "static/page", &format!("static-{version}"));
 }
 
 /// Checks that only one site is healthy, that both reach it, and that its services have this version and data.
@@ -88,6 +92,7 @@ pub(crate) fn expect_primary(sites: &TwoSites, at: usize, others: &[usize], (ver
     wait_eq(word, || exec("shop-web", &["/usr/bin/perl", "-e", CLIENT, "db"]));
     assert_eq!(exec("shop-db", &["/bin/cat", "/run/secrets/word"]), format!("secret-{version}"));
     assert_eq!(exec("shop-files", &["/bin/cat", "/site/page"]), format!("page-{version}"));
+    wait_eq(&format!("static-{version}"), || exec("shop-web", &["/bin/cat", "/static/page"]));
 }
 
 #[test]

@@ -269,8 +269,10 @@ fn small_sites_count_overflow_and_accept_a_project_with_copies() {
     fs::write(sites.path("html/word"), "page").unwrap();
     let volumes =
         json!(["./html:/html:ro", { "type": "volume", "target": "/cache", "x-copies": 1, "x-size": "16MiB" }]);
-    let service =
-        json!({ "image": IMAGE, "command": ["/bin/sleep", "9999"], "stop_grace_period": "1s", "volumes": volumes });
+    let service = json!({
+        "image": IMAGE, "command": ["/bin/sleep", "9999"], "stop_grace_period": "1s", "volumes": volumes,
+        "x-folder": "volume",
+    });
     let file = sites.path("compose.yaml").display().to_string();
     fs::write(&file, json!({ "name": "shop", "services": { "web": service } }).to_string()).unwrap();
     sites.run(FRA, &format!("up --file {file} --wait")).expect(0, &["too few nodes"]);

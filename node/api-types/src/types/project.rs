@@ -21,7 +21,7 @@ pub struct ProjectFile {
     pub executable: bool,
 }
 
-/// A folder that services mount. It provides the initial content of a volume.
+/// A folder that services mount. It provides the initial content of a volume, or the files of a read-only mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFolder {
@@ -37,6 +37,9 @@ pub struct ProjectFolder {
     /// Fingerprints of the files in the archive, by path. Later plans return them as `copied`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fingerprints: Option<BTreeMap<String, String>>,
+    /// For a folder that is stored as content, up to 64 bytes that identify its files. Later plans return them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checksum: Option<String>,
 }
 
 /// A compose file and the files that it references.
@@ -271,6 +274,12 @@ pub struct PlannedFolder {
     pub size_bytes: u64,
     /// The users that the mounting services run as.
     pub users: Vec<String>,
+    /// Whether the folder is stored as read-only content. No volume is created, and each upload replaces all files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub content: bool,
+    /// The `checksum` of the stored content. A request that uploads nothing keeps that content.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksum: Option<String>,
 }
 
 /// The result of a dry run on a project or an app.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use fabric::model::FolderMount;
 use serde::Deserialize;
 use serde_json::Value;
 use smartnode_api_types::ops;
@@ -65,6 +66,7 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
         if let Some(reference) = image.and_then(|image| image.reference.as_ref()) {
             workload.machine.image = short_reference(reference);
         }
+        name_folders(session, &mut workload).await;
         running.push(workload);
     }
     let name = args.project_name.as_deref().unwrap_or(session.global.tenant());
@@ -86,6 +88,30 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
         }
     }
     output::print_compose_file(session.global.output, &exported, &name)
+}
+
+/// Replaces the digests in a workload's read-only folders with the directories in its project's compose file.
+async fn name_folders(session: &mut Session, workload: &mut RunningService) {
+    let mut compose = Value::Null;
+    if let Some(project) = workload.machine.labels.get("project").filter(|_| !workload.machine.folders.is_empty()) {
+        let call = ops::GetProject::at(session.tenant(), project);
+        compose = session.client.call(call).await.ok().and_then(|it| it.item.compose).unwrap_or_default();
+    }
+    let name = &workload.name;
+    for text in &mut workload.machine.folders {
+        let Some(FolderMount { image, mount }) = FolderMount::parse(text) else { continue };
+        let source = bind_source(&compose, name, &mount.path).unwrap_or_else(|| format!("./{}", image.short()));
+        session.info(&format!("warning: {name} mounts directory {source}, whose files are not part of the export"));
+        *text = format!("{source}:{}:ro", mount.path);
+    }
+}
+
+/// The directory that a service of a resolved compose file mounts at `path`.
+fn bind_source(compose: &Value, service: &str, path: &str) -> Option<String> {
+    let (_, service) =
+        compose["services"].as_object()?.iter().find(|(key, _)| plan::names::sanitize(key) == service)?;
+    let mount = service["volumes"].as_array()?.iter().find(|it| it["type"] == "bind" && it["target"] == path)?;
+    mount["source"].as_str().map(str::to_owned)
 }
 
 /// The `x-protect` entry for a project's declaration; `None` if there is none.

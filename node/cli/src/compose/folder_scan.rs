@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use smartnode_project::manifest::{Manifest, fingerprint};
+use smartnode_project::manifest::{Manifest, checksum, fingerprint};
 use smartnode_settings::config::text;
 
 /// File sizes are rounded up to whole blocks.
@@ -55,6 +55,8 @@ pub(crate) struct FolderScan {
     pub files: BTreeMap<String, FileState>,
     /// Fingerprints of `files`.
     pub hashes: BTreeMap<String, CachedHash>,
+    /// Directories, by their paths in the folder.
+    pub directories: BTreeMap<String, FileState>,
     /// Space needed in a volume.
     pub bytes: u64,
     /// Sockets and devices, which are not copied.
@@ -89,6 +91,7 @@ impl FolderScan {
                 let (path, kind) = (relative.join(entry.file_name()), meta.file_type());
                 scan.bytes += meta.len().div_ceil(BLOCK_BYTES) * BLOCK_BYTES;
                 if kind.is_dir() {
+                    scan.directories.insert(path.to_string_lossy().into_owned(), FileState::from_metadata(&meta));
                     pending.extend((meta.dev() == root.dev()).then_some(path));
                 } else if kind.is_socket() || kind.is_char_device() || kind.is_block_device() {
                     scan.special_files.push(path.to_string_lossy().into_owned());
@@ -111,6 +114,17 @@ impl FolderScan {
 
     pub(crate) fn manifest(&self) -> Manifest {
         self.hashes.iter().map(|(path, hashed)| (path.clone(), hashed.fingerprint.clone())).collect()
+    }
+
+    /// Identifies the content, modes and owners of all entries. Times are omitted, since every checkout has its own.
+    pub(crate) fn checksum(&self) -> String {
+        let describe = |&FileState(_, _, _, mode, uid, gid): &FileState| format!("{mode:o} {uid} {gid}");
+        let mut all = Manifest::from([(String::new(), describe(&self.root))]);
+        for (path, state) in self.directories.iter().chain(&self.files) {
+            let content = self.hashes.get(path).map_or("directory", |hashed| hashed.fingerprint.as_str());
+            all.insert(path.clone(), format!("{content} {}", describe(state)));
+        }
+        checksum(&all).to_string()
     }
 
     /// Whether an empty folder's owner and mode look deliberate and should be applied to the volume. A folder that the

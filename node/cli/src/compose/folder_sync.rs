@@ -1,4 +1,5 @@
-//! Uploads local folders to their volumes: the whole folder for a new volume, and later changes on request.
+//! Uploads local folders: the whole folder for a new volume, and later changes on request. A folder that is stored as
+//! content is uploaded whenever it has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter};
@@ -11,7 +12,7 @@ use smartnode_api_types::types::{ItemResponse, PlannedFolder, ProjectFolder};
 use smartnode_compose::files::{FileKind, Files};
 use smartnode_compose::plan::Plan;
 use smartnode_file_copy::{Tree, pack_filtered};
-use smartnode_project::manifest::{Changes, Manifest};
+use smartnode_project::manifest::{Changes, EXECUTABLE_SUFFIX, Manifest};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::folder_scan::{FolderScan, SyncState, is_copied_with, is_deleted};
@@ -24,6 +25,9 @@ const SKIPPED_LISTED_MAX: usize = 5;
 /// Maximum total size of the fingerprints in one request. Files whose fingerprints do not fit are treated as changed by
 /// the next `up`.
 const FINGERPRINTS_BYTES_MAX: usize = 12 << 20;
+const EXECUTABLES_SENT_MAX: usize = 128;
+/// Marks a deletion in an image layer.
+const WHITEOUT_PREFIX: &str = ".wh.";
 
 /// Which changes of folders are copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -61,6 +65,11 @@ impl FolderUploads {
         let mut uploads = FolderUploads::default();
         for volume in planned {
             let folder = &volume.path;
+            if volume.content {
+                let content = upload_content(session, volume, sync).await?;
+                uploads.folders.extend(content.map(|content| (folder.clone(), content)));
+                continue;
+            }
             if LocalFiles.kind_of(folder) != Some(FileKind::Folder) {
                 warn_missing(session, volume, directory);
                 continue;
@@ -172,6 +181,53 @@ impl FolderUploads {
             }
         }
     }
+}
+
+/// Uploads a folder that is stored as content, unless the cluster has the same files.
+async fn upload_content(
+    session: &Session,
+    planned: &PlannedFolder,
+    sync: Option<SyncMode>,
+) -> Result<Option<ProjectFolder>> {
+    let folder = &planned.path;
+    if LocalFiles.kind_of(folder) != Some(FileKind::Folder) {
+        session.info(&format!("warning: {folder} does not exist on this host, so its deployed files stay"));
+        return Ok(None);
+    }
+    let bytes = FolderScan::size(folder).map_err(|error| scan_error(folder, &error))?;
+    if bytes > planned.size_bytes {
+        let (size, limit) = (human::bytes(bytes), human::bytes(planned.size_bytes));
+        let message = format!("{folder} ({size}) exceeds the limit of {limit} for a read-only directory");
+        let gib = (bytes / 4 * 5).div_ceil(1 << 30);
+        let hint = format!("store it in a volume: add `x-folder: volume` and `x-size: {gib}GiB` to the service");
+        return Err(CliError::new(Exit::Usage, message).hint(hint));
+    }
+    let cache = fabric::Digest::of(folder.as_bytes()).to_string();
+    let cached = SyncState::read(&cache).unwrap_or_default().hashes;
+    let scan = FolderScan::new(folder, &cached).map_err(|error| scan_error(folder, &error))?;
+    if !session.global.dry_run {
+        // The cache is optional.
+        let _ = SyncState { folder: folder.clone(), files: BTreeMap::new(), hashes: scan.hashes.clone() }.write(&cache);
+    }
+    let mut paths = scan.files.keys().chain(scan.directories.keys());
+    if let Some(path) = paths.find(|path| path.split('/').any(|name| name.starts_with(WHITEOUT_PREFIX))) {
+        let message = format!("{folder} contains {path:?}, but images reserve names that start with {WHITEOUT_PREFIX}");
+        return Err(CliError::new(Exit::Usage, message).hint("add `x-folder: volume` to the service"));
+    }
+    let checksum = Some(scan.checksum());
+    if checksum == planned.checksum && sync != Some(SyncMode::All) {
+        return Ok(None);
+    }
+    if session.global.dry_run {
+        session.info(&format!("{folder} ({}) would be uploaded as read-only content", human::bytes(bytes)));
+        return Ok(None);
+    }
+    let chunks = upload_archive(session, folder, None).await?;
+    warn_skipped(session, folder, &scan.special_files);
+    // The cluster needs only the modes, for a later upload from a browser.
+    let executables = scan.manifest().into_iter().filter(|(_, hash)| hash.ends_with(EXECUTABLE_SUFFIX));
+    let fingerprints = Some(executables.take(EXECUTABLES_SENT_MAX).collect());
+    Ok(Some(ProjectFolder { chunks, fingerprints, checksum, ..ProjectFolder::default() }))
 }
 
 fn scan_error(folder: &str, error: &io::Error) -> CliError {

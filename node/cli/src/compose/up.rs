@@ -275,7 +275,7 @@ fn print_plan(session: &Session, plan: &Plan, cluster_plan: Option<&DeploymentPl
     }
     if let Some(cluster_plan) = cluster_plan {
         let local: Vec<_> = plan.volumes.extract_if(.., |it| it.folder.is_some() && !it.is_scratch()).collect();
-        for folder in &cluster_plan.folders {
+        for folder in cluster_plan.folders.iter().filter(|folder| !folder.content) {
             if plan.volumes.iter().all(|volume| volume.name != folder.volume) {
                 let same = local.iter().find(|volume| volume.folder.as_ref() == Some(&folder.path));
                 plan.volumes.push(plan::Volume {

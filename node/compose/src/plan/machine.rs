@@ -84,6 +84,9 @@ pub struct Machine {
     pub hosts: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub volumes: Vec<String>,
+    /// Read-only directories. Only the cluster can tell which ones need no volume, so planning leaves this empty.
+    #[serde(skip_serializing_if = "is_default")]
+    pub folders: Vec<String>,
     /// Inline files, as a map from `PATH[:OPTIONS]` in the machine to content.
     #[serde(skip_serializing_if = "is_default")]
     pub files: BTreeMap<String, String>,

@@ -23,7 +23,7 @@ pub use builds::{BUILDERS, Build};
 pub use machine::{Attachment, Health, Machine, Publish, RESERVED_LABELS};
 pub(crate) use machine::{DIRECT_FIELDS, MachineField};
 pub use protection::Protection;
-pub use volume_options::{SnapshotOptions, VolumeOptions};
+pub use volume_options::{FolderStorage, SnapshotOptions, VolumeOptions};
 
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::error::{ComposeError, Diagnostic, Level, Result};
@@ -114,6 +114,9 @@ pub struct Volume {
     /// The subdirectory of the volume in which `folder` is stored. Empty for the volume's root.
     #[serde(skip)]
     pub subpath: String,
+    /// The `x-folder` setting of a bind mount.
+    #[serde(skip)]
+    pub storage: Option<FolderStorage>,
 }
 
 impl Volume {
@@ -128,6 +131,7 @@ impl Volume {
             formerly: BTreeMap::new(),
             sources: BTreeSet::new(),
             subpath: String::new(),
+            storage: None,
         }
     }
 

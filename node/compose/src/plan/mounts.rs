@@ -6,7 +6,7 @@ use super::binds::{BindSource, FILES_BYTES_MAX};
 use super::machine::{Machine, ServiceContext};
 use super::mount_error::MountError;
 use super::names::{self, sanitize};
-use super::{Secret, Service, Volume, VolumeOptions};
+use super::{FolderStorage, Secret, Service, Volume, VolumeOptions};
 use crate::error::{Diagnostic, Level, Location};
 use crate::files::FileKind;
 use crate::schema::short::UNKNOWN_OPTION_KEY;
@@ -33,6 +33,7 @@ impl StoragePlan {
     fn add(&mut self, volume: Volume) -> Option<String> {
         let existing = self.volumes.entry(volume.name.clone()).or_insert_with(|| volume.clone());
         existing.wanted = existing.wanted.max_each(volume.wanted);
+        existing.storage = existing.storage.max(volume.storage);
         existing.sources.extend(volume.sources);
         for (key, name) in volume.formerly {
             existing.formerly.entry(key).or_insert(name);
@@ -65,6 +66,8 @@ impl ServiceContext<'_> {
         diagnostics: &mut Vec<Diagnostic>,
     ) {
         machine.tmpfs = self.service.texts_of("tmpfs");
+        // Reports an invalid value once, and not for each mount.
+        FolderStorage::parse(self.service, &format!("services.{}", self.key), diagnostics);
         for mount in self.service.items("volumes") {
             if let Some(option) = mount.text_of(UNKNOWN_OPTION_KEY) {
                 let effect = if mount.is_true("read_only") { "" } else { ", so the mount is writable" };
@@ -160,11 +163,16 @@ impl ServiceContext<'_> {
                 writers.push((self.key.clone(), mount.location.clone()));
             }
         }
-        let wanted = self.volume_options(mount, &volume, diagnostics);
-        if let Some(other) = storage.add(Volume { wanted, ..volume }) {
+        if let Some(other) = storage.add(self.with_options(mount, volume, diagnostics)) {
             let message = format!("{other:.255} and another mount map to the same volume name; rename the directory");
             diagnostics.push(Diagnostic::at(Level::Refused, &mount.location, self.key_path("volumes"), message));
         }
+    }
+
+    fn with_options(&self, mount: &Node, volume: Volume, diagnostics: &mut Vec<Diagnostic>) -> Volume {
+        let storage = FolderStorage::parse(mount, &self.key_path("volumes"), diagnostics)
+            .or_else(|| FolderStorage::parse(self.service, "", &mut vec![]));
+        Volume { wanted: self.volume_options(mount, &volume, diagnostics), storage, ..volume }
     }
 
     /// Resolves a volume's size and copy count. The volume's declaration takes precedence over the mount. Bind mounts

@@ -54,6 +54,26 @@ pub struct SnapshotOptions {
     pub group: bool,
 }
 
+/// How a read-only directory is stored. If the mounts of one directory differ, the later variant applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FolderStorage {
+    /// As an image, even if the directory already has a volume.
+    Content,
+    Volume,
+}
+
+impl FolderStorage {
+    /// Parses `x-folder` of a mount or service.
+    pub(super) fn parse(node: &Node, path: &str, diagnostics: &mut Vec<Diagnostic>) -> Option<Self> {
+        let mut keys = Keys { node, path, diagnostics };
+        keys.read("x-folder", "`content` or `volume`", |text| match text {
+            "content" => Some(FolderStorage::Content),
+            "volume" => Some(FolderStorage::Volume),
+            _ => None,
+        })
+    }
+}
+
 /// Reads the keys of a mapping, and reports invalid values.
 pub(super) struct Keys<'a> {
     pub node: &'a Node,

@@ -84,6 +84,14 @@ impl DeployImages for NodeDeployContext<'_> {
         Ok(())
     }
 
+    async fn pack_folder(&self, image: &str, archive: &[Digest]) -> Result<()> {
+        let (name, write) = (parse_name("image", image)?, self.write_options());
+        let parts = self.deployer.fetch_chunk_files(&self.tenant, archive.to_vec()).await?;
+        let digest = self.deployer.images.import_folder(&write, (&self.tenant, &name), parts).await?;
+        self.deployer.copy_image(&self.tenant, digest).await;
+        Ok(())
+    }
+
     async fn add_app_variant(&self, image: Digest, app: &AppImage, engine: Option<Digest>) -> Result<()> {
         let variant = self.pack_app(app, engine).await?.digest;
         self.deployer.copy_image(&self.tenant, variant).await;

@@ -34,6 +34,7 @@ pub(super) fn settings(project: &str, spec: &ProjectSpec, resolved: &Resolved) -
     for (path, file) in &spec.source.files {
         add(&["files", path], &format!("checksum {:016x}", fnv1a(&file.content)).into());
     }
+    spec.folders.iter().for_each(|(path, folder)| add(&["files", path], &format!("image {}", folder.image).into()));
     spec.secrets.iter().for_each(|(name, version)| add(&["secrets", name, "version"], &(*version).into()));
     for key in spec.source.compose["services"].as_object().into_iter().flat_map(|services| services.keys()) {
         let name = sanitize(&format!("{project}-{key}"));

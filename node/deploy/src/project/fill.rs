@@ -97,6 +97,8 @@ impl VolumeFiller<'_> {
                     _ => size,
                 },
                 users: self.services_mounting(name).iter().map(|service| service.machine.user.clone()).collect(),
+                content: false,
+                checksum: None,
             })
         };
         self.plan

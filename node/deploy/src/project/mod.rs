@@ -12,6 +12,7 @@ mod diff;
 mod down;
 mod edit;
 mod fill;
+mod folders;
 mod history;
 mod images;
 mod layout;
@@ -47,6 +48,7 @@ use smartnode_project::PROJECT_LABEL;
 
 use self::down::Deleted;
 pub(crate) use self::down::Down;
+use self::folders::Selector;
 use self::history::{History, Resolved};
 pub(crate) use self::lifecycle::Lifecycle;
 pub(crate) use self::manual::{apply_file_rules, prepare_manual_version};
@@ -120,30 +122,37 @@ async fn prepare_up(
         edit::inherit_secrets(&mut planned);
     }
     let mut up = Up::new(job, options)?;
-    let services = job.list(Some(&label_selector(name))).await?;
+    let services: Vec<ExistingService> = job.list(Some(&label_selector(name))).await?;
     up.record_start(job, &services, record);
     match record.and_then(DeploymentRecord::running).and_then(DeploymentRequest::decode) {
         Some(DeploymentRequest::Up(earlier) | DeploymentRequest::Revert(earlier)) => up.inherit(*earlier, &services),
         _ => up.superseded = record.and_then(running_monitor),
     }
+    let (source, loaded, planned, base, sync) = (&source, &loaded, &planned, base.as_ref(), up.options.sync);
+    let selector = Selector { job: *job, source, loaded, planned, services: &services, versions, base, sync, dry_run };
+    let mut selection = selector.select().await?;
+    spec.folders = selection.stored;
     up.edited = view::edited_services(record, &spec);
     let previous = versions.last().and_then(|last| unpack::<ProjectSpec>(&last.spec).ok());
     let secret_options = SecretOptions { previous: previous.as_ref(), overwrite: up.options.overwrite, dry_run: true };
-    let secrets = set_secrets(job, &planned, &mut spec, secret_options, &mut up.notes).await?;
+    let secrets = set_secrets(job, planned, &mut spec, secret_options, &mut up.notes).await?;
     let new = secrets.iter().filter(|secret| secret.action != PlannedAction::Keep).map(|secret| secret.name.clone());
     let mut plan = up.plan(job, name, &spec, &new.collect::<Vec<_>>()).await?;
-    spec::check_routes(&planned)?;
+    spec::check_routes(planned)?;
     plan.changes.splice(..0, secrets);
     plan.notes.append(&mut up.notes);
     plan.remarks = planned.remarks.iter().map(ToString::to_string).collect();
-    let inline = uploads::diff_inline_folders(&source, &loaded.bundle, &up.options, &mut plan);
+    selector.check_refilled(&plan)?;
+    selection.inline.extend(uploads::diff_inline_folders(source, &loaded.bundle, &up.options, &mut plan));
+    plan.folders.extend(selection.planned);
+    plan.notes.extend(selection.notes);
     // Clear this option, since version 0.4 nodes reject a stored request that has it. The deletions are already listed
     // in `inline`.
     up.options.sync_delete = false;
     if !dry_run {
         check_losses(&plan.losses, &up.options)?;
-        up.folders = uploads::store(job, &source, &loaded.bundle, inline).await?;
-        set_secrets(job, &planned, &mut spec, SecretOptions { dry_run: false, ..secret_options }, &mut vec![]).await?;
+        up.folders = uploads::store(job, source, &loaded.bundle, selection.inline).await?;
+        set_secrets(job, planned, &mut spec, SecretOptions { dry_run: false, ..secret_options }, &mut vec![]).await?;
     }
     up.notes.clone_from(&plan.notes);
     let replaced = plan.changes.iter().filter(|it| it.kind == "secret" && it.action == PlannedAction::Update);

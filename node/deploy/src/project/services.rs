@@ -62,8 +62,8 @@ pub(crate) struct PendingResources {
 }
 
 impl PendingResources {
-    /// Removes references to the pending resources from a dry-run request, since the cluster would reject them as
-    /// missing. Returns the names of the affected fields.
+    /// Removes references to the pending resources and folders from a dry-run request, since the cluster would reject
+    /// them as missing. Returns the names of the affected fields.
     fn strip_from(&self, request: &mut ServiceWrite) -> Vec<String> {
         let (ServiceWrite::Create { spec, .. } | ServiceWrite::Update { spec, .. }) = request else { return vec![] };
         let has = |names: &BTreeSet<String>, name: &Value| name.as_str().is_some_and(|name| names.contains(name));
@@ -77,6 +77,11 @@ impl PendingResources {
             let total = secrets.len();
             secrets.retain(|_, used| !has(&self.secrets, used));
             fields.extend((secrets.len() < total).then(|| "secrets".to_owned()));
+        }
+        if let Some(Value::Array(folders)) = spec.pointer_mut("/machine/folders") {
+            let (total, pending) = (folders.len(), super::folders::pending_digest());
+            folders.retain(|mount| mount.as_str().is_none_or(|text| !text.starts_with(&pending)));
+            fields.extend((folders.len() < total).then(|| "folders".to_owned()));
         }
         fields
     }
@@ -545,6 +550,7 @@ fn with_service_location(service: &Service, failure: Failure) -> Failure {
     let key = match field.as_deref().unwrap_or_default() {
         "image_digest" => return image_gone(service),
         "publish" => "ports",
+        "folders" => "volumes",
         "env" => "environment",
         "network" => "networks",
         "replicas" | "node" | "cpu_millis" | "memory_bytes" | "burst_cpu_millis" | "burst_memory_bytes" => "deploy",

@@ -1,7 +1,7 @@
 //! A project's spec, of which the ledger stores one per project version. Does no I/O.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 
 use base64::Engine;
@@ -45,6 +45,20 @@ pub(crate) struct ProjectSpec {
     /// The secret versions that the compose file last supplied, where they differ from `secrets`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub file_secrets: BTreeMap<String, u64>,
+    /// The folders that are stored as content, by their paths relative to the project. All others use volumes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub folders: BTreeMap<String, StoredFolder>,
+}
+
+/// The files of a read-only folder in one version of a project.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredFolder {
+    /// The name of the image. It is derived from the files, and never refers to other content.
+    pub image: String,
+    /// The client's checksum of the files.
+    pub checksum: String,
+    /// Files that stay executable in an upload from a browser.
+    pub executables: BTreeSet<String>,
 }
 
 impl ProjectSpec {

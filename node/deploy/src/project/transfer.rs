@@ -106,12 +106,17 @@ impl RollbackNeeds {
         {
             let images =
                 facts(version).images.into_values().filter_map(|it| Some((it.name, it.digest.parse::<Digest>().ok()?)));
-            for image in images.filter(|(_, digest)| stored.contains(digest)) {
+            let spec = unpack::<ProjectSpec>(&version.spec).unwrap_or_default();
+            let folders = spec.folders.into_values().filter_map(|folder| {
+                let digest = state.images.get(&(tenant.clone(), folder.image.parse::<Name>().ok()?))?.digest;
+                Some((folder.image, digest))
+            });
+            for image in images.chain(folders).filter(|(_, digest)| stored.contains(digest)) {
                 if !needs.images.contains(&image) {
                     needs.images.push(image);
                 }
             }
-            for (name, number) in unpack::<ProjectSpec>(&version.spec).unwrap_or_default().secrets {
+            for (name, number) in spec.secrets {
                 let Some(secret) = name.parse::<Name>().ok().and_then(|name| state.secret(tenant, &name)) else {
                     continue;
                 };

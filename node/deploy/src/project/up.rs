@@ -23,12 +23,13 @@ use smartnode_compose::plan::{self, Plan, names};
 use smartnode_project::{Layout, PROJECT_LABEL, mount_source};
 
 use super::fill::VolumeFiller;
+use super::folders::Mounter;
 use super::history::{History, Resolved};
 use super::images::{ImageResolver, Images};
 use super::layout::split_folder_notes;
 use super::merge::FieldHashes;
 use super::services::{PendingResources, ServiceReconciler, report_problems};
-use super::spec::{ProjectSpec, compose_error, load, with_location};
+use super::spec::{LoadedProject, ProjectSpec, compose_error, load, with_location};
 use super::steps::hand_over_ports;
 use super::storage::{self, StorageReport, Volumes};
 use super::update_rules::detect_one_shots;
@@ -193,6 +194,28 @@ impl Up {
         }
     }
 
+    /// The plans for the requested services and for all. With `is_running`, also stores the read-only folders.
+    async fn plan_files(
+        &self,
+        job: &DeployJob<'_>,
+        spec: &ProjectSpec,
+        LoadedProject { project, bundle }: &LoadedProject,
+        is_running: bool,
+    ) -> Result<(Plan, Plan)> {
+        let mut plan = plan::plan_services(bundle, project, &self.options.services).map_err(compose_error)?;
+        let mut full_plan = plan::plan(bundle, project).map_err(compose_error)?;
+        for (key, replicas) in &self.options.scale {
+            let service = plan.services.iter_mut().find(|service| service.key == *key && !service.every_node);
+            service
+                .ok_or_else(|| Failure::invalid("scale", key, "a replicated service of this deployment"))?
+                .replicas = *replicas;
+        }
+        let (uploads, is_rollback) = (is_running.then_some(&self.folders), self.restored.is_some());
+        let mounter = Mounter { job: *job, spec, directory: &project.folder, uploads, is_rollback };
+        mounter.apply(&mut plan, &mut full_plan).await?;
+        Ok((plan, full_plan))
+    }
+
     /// Reads the project's state from the cluster. Also pulls images if `logins` is set.
     async fn load_state(
         &self,
@@ -202,15 +225,7 @@ impl Up {
         logins: Option<&BTreeMap<String, RegistryLogin>>,
     ) -> Result<ProjectState> {
         let (options, loaded, level) = (&self.options, load(&spec.source, name)?, job.context.feature_level());
-        let mut plan =
-            plan::plan_services(&loaded.bundle, &loaded.project, &options.services).map_err(compose_error)?;
-        let full_plan = plan::plan(&loaded.bundle, &loaded.project).map_err(compose_error)?;
-        for (key, replicas) in &options.scale {
-            let service = plan.services.iter_mut().find(|service| service.key == *key && !service.every_node);
-            service
-                .ok_or_else(|| Failure::invalid("scale", key, "a replicated service of this deployment"))?
-                .replicas = *replicas;
-        }
+        let (mut plan, full_plan) = self.plan_files(job, spec, &loaded, logins.is_some()).await?;
         let resolver =
             ImageResolver { overrides: &spec.images, pull: options.pull, logins, assume_built: options.assume_built };
         let (images, pulled) = resolver.resolve_all(job, &plan).await?;

@@ -45,6 +45,12 @@ pub(crate) struct InlineFolder {
     partial: bool,
 }
 
+impl InlineFolder {
+    pub(super) fn whole(folder: String, files: Manifest) -> Self {
+        InlineFolder { folder, changes: Changes { changed: files, ..Changes::default() }, partial: false }
+    }
+}
+
 /// Compares each inline folder with the manifest of its last upload, and adds the differences to the plan.
 pub(crate) fn diff_inline_folders(
     source: &ProjectSource,

@@ -121,13 +121,17 @@ fn define_secret(state: &State, tenant: &Name, name: Name, version: u64) -> Resu
     Ok(SecretDefinition { name: name.to_string(), version, value: SetSecret::from_bytes(value) })
 }
 
-/// The images of the workloads, of a project's deployed version, and of all versions of an app.
+/// The images of the workloads and their folders, of a project's deployed version, and of all versions of an app.
 fn images(state: &State, definition: &Definition, needs: &ProjectNeeds) -> Vec<ImageDefinition> {
     let Unit { tenant, kind, name: unit } = &definition.unit;
     let named = |digest: Digest| state.images_of(tenant).filter(move |image| image.digest == digest);
     let mut used: BTreeSet<(String, Digest)> = BTreeSet::new();
     used.extend(definition.services.iter().map(|it| (it.spec.machine.image.clone(), it.image)));
     used.extend(definition.machines.iter().map(|it| (it.spec.image.clone(), it.image)));
+    for text in definition.workloads().flat_map(|(_, spec)| &spec.folders) {
+        let image = model::FolderMount::parse(text).and_then(|folder| state.image_by_digest(tenant, folder.image));
+        used.extend(image.map(|image| (image.name.to_string(), image.digest)));
+    }
     used.extend(needs.images.iter().filter(|(_, digest)| named(*digest).next().is_some()).cloned());
     let versions = state.images_of(tenant).filter(|image| app_version(unit, image.name.as_str()).is_some());
     used.extend(versions.filter(|_| *kind == UnitKind::App).map(|image| (image.name.to_string(), image.digest)));

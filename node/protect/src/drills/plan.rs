@@ -214,6 +214,10 @@ impl Plan {
         let name = self.name_for(&image.short())?;
         spec.image = name.to_string();
         self.images.insert(image, name);
+        for folder in spec.folders.iter().filter_map(|text| fabric::model::FolderMount::parse(text)) {
+            let name = self.name_for(&folder.image.short())?;
+            self.images.insert(folder.image, name);
+        }
         for reference in spec.secrets.values_mut() {
             let name = self.name_for(&format!("secret-{}", self.secrets.len() + 1))?;
             *reference = self.secrets.entry(reference.clone()).or_insert(name).to_string();

@@ -37,7 +37,8 @@ fn needs(state: &State, unit: &Unit) -> RollbackNeeds {
 fn earlier_images(state: &State, unit: &Unit) -> Vec<(Name, Digest)> {
     let services = state.unit_members(unit).services;
     let is_current = |(name, digest): &(Name, Digest)| {
-        services.iter().any(|it| it.spec.machine.image == *name && it.image == *digest)
+        let is_mounted = services.iter().any(|it| it.spec.machine.options.folder_images().any(|it| it == *digest));
+        is_mounted || services.iter().any(|it| it.spec.machine.image == *name && it.image == *digest)
     };
     let images = needs(state, unit).images.into_iter().filter_map(|(name, digest)| Some((name.parse().ok()?, digest)));
     images.filter(|image| !is_current(image)).take(IMAGES_MAX).collect()

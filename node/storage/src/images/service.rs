@@ -29,6 +29,7 @@ use super::unneeded::UnneededImages;
 use super::{ImageManifest, PackError, PackOptions, PackedImage, Server, Store, StoreError, UploadedFile, from_host};
 use crate::oci::archive::import;
 use crate::oci::export::export;
+use crate::oci::folder::import_folder;
 use crate::oci::layer::LayerReadError;
 use crate::registry::{ImportError, RegistryError, Timeouts, pull, resolve_digest};
 use crate::stream::blocking;
@@ -147,6 +148,10 @@ pub trait Images: Send + Sync + Debug {
         _: ImportOptions,
         _: ProgressFn,
     ) -> Result<ImageDetails, Refusal> {
+        Err(self.unsupported_error())
+    }
+    /// Creates an image from the tar archive of a directory, given as files to concatenate.
+    async fn import_folder(&self, _: &Name, _parts: Vec<PathBuf>) -> Result<ImageDetails, Refusal> {
         Err(self.unsupported_error())
     }
     /// Writes an image as an archive that Docker and others can load, under the given name or its original one.
@@ -642,6 +647,15 @@ impl Images for ImageStore {
         // Clean up unused chunks: the archive may have contained other images, and files that later layers replace.
         self.request_gc();
         result
+    }
+
+    async fn import_folder(&self, tenant: &Name, parts: Vec<PathBuf>) -> Result<ImageDetails, Refusal> {
+        let store = self.store.clone();
+        let work = async move {
+            let done = blocking(move || import_folder(&store, parts)).await;
+            done.unwrap_or_else(|error| Err(ImportError::Io(error)))
+        };
+        self.run_import(tenant, work).await
     }
 
     async fn export(&self, digest: Digest, name: Option<Reference>, mut to: ArchiveWriter) -> Result<(), Refusal> {

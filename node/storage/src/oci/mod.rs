@@ -12,6 +12,7 @@ pub(crate) mod document;
 pub(crate) mod export;
 pub(crate) mod feed;
 pub(crate) mod flatten;
+pub(crate) mod folder;
 pub(crate) mod layer;
 pub(crate) mod limits;
 pub(crate) mod manifest;

@@ -53,6 +53,10 @@ fn blocked_reason(machine: &Machine, missing: &Missing) -> Option<String> {
     if missing.image_digests.contains(&machine.image_digest) {
         return Some(format!("needs image {}", machine.spec.image));
     }
+    let mut folders = machine.spec.folders.iter().filter_map(|text| fabric::model::FolderMount::parse(text));
+    if let Some(folder) = folders.find(|folder| missing.image_digests.contains(&folder.image.to_string())) {
+        return Some(format!("needs the files of {}; `smartnode up` uploads them", folder.mount.path));
+    }
     let mut names = machine.spec.volumes.iter().filter_map(|mount| mount.split(':').next());
     let is_missing =
         |name: &&str| missing.volumes.contains(&Resource { tenant: machine.tenant.clone(), name: (*name).to_owned() });
