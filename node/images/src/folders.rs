@@ -21,7 +21,9 @@ impl ImageService {
         parts: Vec<PathBuf>,
     ) -> Result<Digest, Failure> {
         let details = self.store.import_folder(tenant, parts).await?;
-        let content = ImageContent { digest: details.digest, ..ImageContent::default() };
+        // Only an image with layers loses its unpacked files while no machine uses it.
+        let layers = vec![(Digest::of(&details.digest.0), details.size_bytes)];
+        let content = ImageContent { digest: details.digest, is_pulled: false, layers };
         let (size_bytes, reference, resolved_digest) = (details.size_bytes, String::new(), String::new());
         let command =
             image_command(tenant, name, ImageAction::Register { content, size_bytes, reference, resolved_digest });

@@ -23,7 +23,7 @@ pub(crate) struct Candidate<'a> {
 }
 
 /// The repository of an image that would be pulled again when needed. An image with a custom name would not, since
-/// commands refer to it by that name. The versions of a project's folder form a repository too, since `up` uploads them.
+/// commands refer to it by that name. The versions of a project's folder form a repository too.
 pub(crate) fn repository_of(image: &ImageRecord) -> Option<String> {
     if let Some(folder) = folder_of_image(image.name.as_str()).filter(|_| image.source.reference.is_empty()) {
         return Some(folder.to_owned());

@@ -129,7 +129,7 @@ impl Remote<'_> {
         Ok(())
     }
 
-    /// Sends the images of the folders that the site's `current` spec lacks. Mounts refer to digests, so any name serves.
+    /// Sends the images of the folders that the site's `current` spec lacks. Any name for them serves.
     async fn send_folders(&self, folders: &[String], current: &Value) -> Result<()> {
         for text in folders {
             let is_mounted = current["folders"].as_array().is_some_and(|all| all.contains(&json!(text)));

@@ -90,6 +90,7 @@ mod protect_sites;
 mod protect_status;
 mod proxies;
 mod published_ports;
+mod read_only_folders;
 mod recovery;
 mod reference;
 mod rejoining;

@@ -1,5 +1,5 @@
 //! Meters volumes. The leader does this from the ledger, since a volume takes up space while its node is down too.
-//! It meters each tenant's key-value stores as one more volume.
+//! It meters each tenant's key-value stores as one more volume, and so each read-only folder that a service mounts.
 //!
 //! Before it bills a period, the leader changes a marker on a majority of voters. A leader that is cut off therefore
 //! bills nothing. Every replica measures the time since it saw the marker change, so the next leader can bill a period
@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::model::{Amounts, BilledKind, Meter, Name, VolumeRecord};
+use fabric::model::{Amounts, BilledKind, Meter, Name, VolumeRecord, folder_of_image};
 use raft_store::state::{STORE_LEVEL, State};
 use smartnode_cluster::{MergeStore, StoreEntry};
 use tokio::time::Instant;
@@ -52,7 +52,16 @@ impl Period {
             amounts[Meter::Disk as usize] = mib_ms(*bytes, self.length.as_millis() as u64);
             (Billable { source, tenant: tenant.clone(), kind: BilledKind::Volume, name: KV_NAME.to_owned() }, amounts)
         });
-        counted.chain(stores).collect()
+        let folders = self.state.mounted_folders().into_iter().map(|image| {
+            let (tenant, name) = (image.tenant.clone(), image.name.as_str());
+            let hash = blake3::hash(format!("{tenant}/{}", image.digest).as_bytes());
+            let source = format!("{}-{node_tag}", &hash.to_hex()[..32]);
+            let name = format!("{} (folder)", folder_of_image(name).unwrap_or(name));
+            let mut amounts = Amounts::default();
+            amounts[Meter::Disk as usize] = mib_ms(image.size_bytes, self.length.as_millis() as u64);
+            (Billable { source, tenant, kind: BilledKind::Volume, name }, amounts)
+        });
+        counted.chain(stores).chain(folders).collect()
     }
 }
 
@@ -67,7 +76,8 @@ pub(super) struct VolumeMeter {
 impl VolumeMeter {
     /// The input of [`VolumeMeter::sample`], if there may be anything to bill.
     pub(super) fn input(state: &State, has_kv: bool) -> Option<Box<State>> {
-        (has_kv || stored_volumes(state).next().is_some()).then(|| Box::new(state.clone()))
+        let has_folders = || state.services.values().any(|it| !it.spec.machine.options.folders.is_empty());
+        (has_kv || stored_volumes(state).next().is_some() || has_folders()).then(|| Box::new(state.clone()))
     }
 
     /// Returns the periods that this node must bill now. `stamp_ms` only makes the markers of two leaders differ.
