@@ -137,7 +137,7 @@ impl Telemetry {
             Box::pin(usage::metering::run(self.clone(), readings, close_requests)),
             Box::pin(usage::watch_budgets(self.clone())),
             Box::pin(sinks::sending::run(self.clone())),
-            Box::pin(sinks::sending::watch_leader(self.clone())),
+            Box::pin(sinks::no_leader::run(self.clone())),
         ];
         // Simulated hosts have no data directory.
         if let Some(data) = self.cluster.seams().disk.path() {

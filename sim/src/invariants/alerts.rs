@@ -1,5 +1,6 @@
 //! Invariant: a sink receives each alert as alternating firing and resolved messages, with the same code, severity and
 //! labels, even across leader changes. While a node is reported down, none of its other alerts resolves.
+//! An open alert fires again only to report that its problem has returned, and then has a later start time.
 //! This holds until two nodes report alerts without reaching each other.
 //!
 //! Source: docs/operations/monitoring.md, "Alerts".
@@ -32,7 +33,10 @@ pub fn check(received: &SinkMessages, first_fork: Option<u64>) -> Option<String>
         let alert = &message.data["alert"];
         let Some(key) = alert["key"].as_str() else { continue };
         if let Some(previous) = latest.insert(key.to_owned(), message) {
-            if is_firing(previous) == is_firing(message) {
+            let has_returned = is_firing(message)
+                && message.text.contains("the problem has returned")
+                && alert["since_ms"].as_u64() > previous.data["alert"]["since_ms"].as_u64();
+            if is_firing(previous) == is_firing(message) && !has_returned {
                 return Some(format!("a sink received {} twice in a row for {key}", message.data["name"]));
             }
             if ["code", "severity", "labels"].iter().any(|field| previous.data["alert"][field] != alert[field]) {

@@ -19,6 +19,7 @@ use crate::duty::{Duty, LEADER_TIMEOUT, leaderless_for};
 use crate::handle::Telemetry;
 use crate::outbox::alerts::AlertEvent;
 use crate::outbox::queue::QueueCursor;
+use crate::outbox::timers::AlertTimer;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum events per pass. The rest follow in the next pass.
@@ -27,12 +28,13 @@ const EVENTS_MAX: usize = 128;
 /// Returns when the node stops.
 pub(crate) async fn run(telemetry: Arc<Telemetry>) {
     let (cluster, mut transitions, mut duty) = (&telemetry.cluster, Transitions::default(), Duty::Off);
-    let mut audited = QueueCursor::default();
+    let (mut audited, mut saved_timers) = (QueueCursor::default(), Vec::new());
     while sleep_or_shutdown(cluster, POLL_INTERVAL).await {
         let previous = duty;
         duty = duty.next(cluster).await;
         if duty != previous {
-            transitions = Transitions::default();
+            saved_timers = if duty == Duty::Off { Vec::new() } else { telemetry.outbox.alert_timers() };
+            transitions = Transitions::resume(saved_timers.clone());
         }
         let is_supported = cluster.ledger().read(|state| state.settings.feature_level >= ALERTS_LEVEL);
         // A node that has just started would report nodes that it has not contacted yet.
@@ -41,8 +43,20 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
         } else if let Err(refusal) = publish(&telemetry, &mut transitions, duty).await {
             tracing::debug!(reason = %refusal, "failed to record an alert; retrying");
         } else if duty == Duty::Leader && leaderless_for(cluster) <= LEADER_TIMEOUT {
+            save_timers(&telemetry, &transitions, &mut saved_timers);
             // The next pass retries after a failure.
             let _ = cluster.shutdown().run_until_cancelled(audit_trail::record(&telemetry, &mut audited)).await;
+        }
+    }
+}
+
+/// Only the leader saves timers, because a minority observes too little to replace them.
+fn save_timers(telemetry: &Telemetry, transitions: &Transitions, saved: &mut Vec<AlertTimer>) {
+    let (ledger, timers) = (telemetry.cluster.ledger(), transitions.timers());
+    if timers != *saved && ledger.read(State::uses_sink_store) {
+        match telemetry.outbox.save_alert_timers(&timers, ledger.stamp_ms()) {
+            Ok(()) => *saved = timers,
+            Err(refusal) => tracing::debug!(reason = %refusal, "failed to save alert timers; retrying"),
         }
     }
 }

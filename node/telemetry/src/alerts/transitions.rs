@@ -14,6 +14,7 @@ use super::machines::should_run;
 use super::policies::{muted_until, muting_tenant};
 use super::{Alert, Observed};
 use crate::outbox::alerts::{AlertEvent, ReportedAlerts};
+use crate::outbox::timers::AlertTimer;
 
 /// An alert fires once its problem has lasted this long.
 const FIRE_DELAY: Duration = Duration::from_secs(4);
@@ -36,6 +37,9 @@ const INTERMITTENT_DELAY: Duration = Duration::from_secs(60);
 /// An alert that returns this soon after resolving is flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(600);
 const FLAPPING_DELAY: Duration = Duration::from_secs(300);
+/// An open alert fires again when its problem returns after this long. After a shorter absence, and for intermittent
+/// problems, it does so only once the problem has lasted for `FLAPPING_DELAY`.
+const LONG_ABSENCE: Duration = Duration::from_secs(60);
 
 /// The state of a resource that has an open alert whose problem is no longer observed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -111,8 +115,11 @@ fn resolution(open: &AlertEvent, reason: String) -> AlertEvent {
     }
 }
 
-/// Alert timers. They are kept only in memory, so a new leader waits the full delay before firing or resolving an
-/// alert.
+fn elapsed(since_ms: u64, now_ms: u64) -> Duration {
+    Duration::from_millis(now_ms.saturating_sub(since_ms))
+}
+
+/// Alert timers. A successor continues `timers`. The others are monotonic, and only in memory.
 #[derive(Debug, Default)]
 pub(crate) struct Transitions {
     /// When each new alert was first observed.
@@ -121,9 +128,21 @@ pub(crate) struct Transitions {
     disappeared: BTreeMap<AlertKey, Duration>,
     /// When alerts resolved, within [`FLAP_WINDOW`].
     resolved: BTreeMap<AlertKey, Duration>,
+    /// The open alerts whose problem has been absent.
+    timers: BTreeMap<AlertKey, AlertTimer>,
 }
 
 impl Transitions {
+    /// Continues the timers of the previous leader.
+    pub(crate) fn resume(timers: Vec<AlertTimer>) -> Self {
+        Transitions { timers: timers.into_iter().map(|it| (it.key.clone(), it)).collect(), ..Transitions::default() }
+    }
+
+    /// The timers that a successor needs. They do not change while nothing happens.
+    pub(crate) fn timers(&self) -> Vec<AlertTimer> {
+        self.timers.values().cloned().collect()
+    }
+
     /// The events that are due, with firing alerts first. `now` is the monotonic time and the cluster time.
     pub(crate) fn due(
         &mut self,
@@ -136,6 +155,11 @@ impl Transitions {
         self.appeared.retain(|key, _| present.contains_key(key));
         self.disappeared.retain(|key, _| observed.reported.get(key).is_some() && !present.contains_key(key));
         self.resolved.retain(|_, at| now.0.saturating_sub(*at) < FLAP_WINDOW);
+        self.timers
+            .retain(|key, it| observed.reported.get(key).is_some_and(|open| open.update.since_ms == it.since_ms));
+        for timer in self.timers.values_mut().filter(|timer| present.contains_key(&timer.key)) {
+            timer.observe(Some(true), now.1);
+        }
         let mut events = self.due_to_fire(state, &observed.reported, alerts, now);
         // An alert from a later ledger index may concern a record that this replica lacks.
         let is_gone =
@@ -193,6 +217,8 @@ impl Transitions {
                 if is_disputed || only_for.is_some() {
                     let event = resolution(open, alert.reason.clone());
                     events.push(AlertEvent { is_firing: true, muted_for, only_for, ..event });
+                } else if state.uses_sink_store() && muted_for == open.muted_for {
+                    events.extend(self.due_to_repeat(open, alert, now_ms));
                 }
                 continue;
             }
@@ -204,12 +230,34 @@ impl Transitions {
                 continue;
             }
             free_slots -= 1;
-            let is_flapping = self.resolved.contains_key(&key);
+            let is_flapping = self.resolved.contains_key(&key)
+                || reported.resolved_stamp_ms(&key).is_some_and(|ms| elapsed(state.time_of(ms), now_ms) < FLAP_WINDOW);
             let since_ms = alert.since_ms.unwrap_or_else(|| now_ms.saturating_sub(age.as_millis() as u64));
             let update = AlertUpdate { key, reason: alert.reason.clone(), since_ms: since_ms.min(now_ms) };
             events.push(AlertEvent { is_flapping, muted_for, ..AlertEvent::firing(update) });
         }
         events
+    }
+
+    /// Fires an open alert again if its problem has returned: the sinks' readers may have seen it recover.
+    fn due_to_repeat(&self, open: &AlertEvent, alert: &Alert, now_ms: u64) -> Option<AlertEvent> {
+        let timer = self.timers.get(&open.update.key)?;
+        let (returned_ms, absence) = (timer.returned_ms?, Duration::from_millis(timer.longest_absence_ms));
+        let is_urgent = absence >= LONG_ABSENCE && !INTERMITTENT_CODES.contains(&alert.code);
+        let delay = if is_urgent { FIRE_DELAY } else { FLAPPING_DELAY };
+        if absence < RESOLVE_DELAY || elapsed(returned_ms, now_ms) < delay {
+            return None;
+        }
+        // The later start time also ends the timer.
+        let earliest_ms = open.update.since_ms.saturating_add(1);
+        let since_ms = alert.since_ms.filter(|ms| (earliest_ms..=now_ms).contains(ms)).unwrap_or(returned_ms);
+        let reason = format!("the problem has returned: {}", alert.reason);
+        let update = AlertUpdate { key: alert.key(), reason, since_ms: since_ms.max(earliest_ms) };
+        Some(AlertEvent {
+            is_flapping: open.is_flapping,
+            muted_for: open.muted_for.clone(),
+            ..AlertEvent::firing(update)
+        })
     }
 
     fn due_to_resolve(
@@ -223,6 +271,9 @@ impl Transitions {
         let delay = match resource {
             ResourceState::Unobservable => {
                 self.disappeared.remove(key);
+                if let Some(timer) = self.timers.get_mut(key) {
+                    timer.observe(None, now_ms);
+                }
                 return None;
             }
             ResourceState::Removed => return Some(resolution(open, "removed".to_owned())),
@@ -231,8 +282,12 @@ impl Transitions {
             _ if INTERMITTENT_CODES.contains(&key.code.as_str()) => INTERMITTENT_DELAY,
             _ => RESOLVE_DELAY,
         };
-        let absent_for = now.saturating_sub(*self.disappeared.entry(key.clone()).or_insert(now));
-        if absent_for < delay {
+        let timer = self.timers.entry(key.clone()).or_insert_with(|| AlertTimer::new(&open.update));
+        timer.observe(Some(false), now_ms);
+        let observed_for = now.saturating_sub(*self.disappeared.entry(key.clone()).or_insert(now));
+        let absent_for = observed_for.max(elapsed(timer.absent_since_ms.unwrap_or(now_ms), now_ms));
+        // A new leader may not have received every report yet, and the stored timer may be outdated.
+        if absent_for < delay || observed_for < RESOLVE_DELAY {
             return None;
         }
         let lasted =

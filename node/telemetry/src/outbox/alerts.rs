@@ -114,6 +114,11 @@ impl ReportedAlerts {
         self.0[self.range(key)].iter().any(|event| !event.is_firing)
     }
 
+    /// The ledger timestamp at which an alert last resolved, if it has not fired since.
+    pub(crate) fn resolved_stamp_ms(&self, key: &AlertKey) -> Option<u64> {
+        self.0[self.range(key)].iter().filter(|event| !event.is_firing).map(|event| event.stamp_ms).max()
+    }
+
     pub(crate) fn open(&self) -> impl Iterator<Item = &AlertEvent> {
         self.0.chunk_by(|a, b| a.update.key == b.update.key).filter_map(opening_event)
     }

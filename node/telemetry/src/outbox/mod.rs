@@ -3,9 +3,11 @@
 
 pub(crate) mod alerts;
 pub(crate) mod backlog;
+pub(crate) mod outages;
 pub(crate) mod queue;
 mod retention;
 pub(crate) mod status;
 mod store;
+pub(crate) mod timers;
 
 pub(crate) use self::store::{Outbox, View};

@@ -49,6 +49,8 @@ pub(crate) struct Outbox {
     last_alert: Mutex<u64>,
     last_usage: Mutex<u64>,
     cache: Mutex<(watch::Receiver<u64>, Arc<View>)>,
+    /// Locked from reading to writing this node's status rows, which several tasks change.
+    pub(crate) status_writer: tokio::sync::Mutex<()>,
 }
 
 impl Outbox {
@@ -57,7 +59,8 @@ impl Outbox {
         let mut changed = store.changed();
         changed.mark_changed();
         let cache = Mutex::new((changed, Arc::default()));
-        Outbox { store, writer, last_alert: Mutex::new(0), last_usage: Mutex::new(0), cache }
+        let status_writer = tokio::sync::Mutex::new(());
+        Outbox { store, writer, last_alert: Mutex::new(0), last_usage: Mutex::new(0), cache, status_writer }
     }
 
     /// Returns the same allocation until the store changes.

@@ -14,6 +14,7 @@ use crate::alerts::Alert;
 use crate::alerts::identity::{event_view, identity};
 use crate::events::from_audit;
 use crate::outbox::alerts::AlertEvent;
+use crate::outbox::outages::OutageV1;
 use crate::transport::formats::{Message, Severity};
 
 fn accepts_kind(sink: &Sink, kind: &str) -> bool {
@@ -67,15 +68,18 @@ fn from_usage(record: &UsageRecord) -> Message {
     }
 }
 
-/// Builds the message sent when a voter loses or regains its leader. It is sent directly, so it needs no disk.
-pub(crate) fn leader_alert(node: &str, alert: &Alert, is_firing: bool, (since_ms, at_ms): (u64, u64)) -> Message {
-    let (kind, message) = match is_firing {
-        true => ("unwell", format!("CRITICAL {}", alert.reason)),
-        false => ("well-again", format!("RESOLVED node {} has a leader again", alert.name)),
+/// Builds the message about the start or the end of a voter's outage.
+pub(super) fn leader_alert(node: &str, alert: &Alert, outage: &OutageV1, has_ended: bool) -> Message {
+    let (since_ms, name) = (outage.since_ms, &alert.name);
+    let (kind, suffix, message) = match (has_ended, outage.has_left) {
+        (false, _) => ("unwell", "", format!("CRITICAL {}", alert.reason)),
+        (true, false) => ("well-again", "", format!("RESOLVED node {name} has a leader again")),
+        (true, true) => ("well-again", "-left", format!("RESOLVED node {name} is no longer a voter")),
     };
-    let (subject, alert) = (alert.name.clone(), Some(identity(&alert.key(), since_ms)));
+    let at_ms = outage.until_ms.filter(|_| has_ended).unwrap_or(since_ms);
+    let (subject, alert) = (name.clone(), Some(identity(&alert.key(), since_ms)));
     let event = Event { at_ms, kind: kind.to_owned(), subject, message, alert, ..Event::default() };
-    from_event(format!("{node}-{since_ms:x}-{kind}"), "alarm", event)
+    from_event(format!("{node}-{since_ms:x}-{kind}{suffix}"), "alarm", event)
 }
 
 /// One message per line of a log chunk.
@@ -93,7 +97,7 @@ pub(crate) fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iter
     })
 }
 
-/// Announces log lines that a sink will never receive.
+/// Announces log lines or `no-leader` alerts that a sink will never receive.
 pub(super) fn log_gap(sink: &SinkRecord, id: String, at_ms: u64, message: String) -> Message {
     let (kind, subject) = ("gap".to_owned(), sink.key.name.clone());
     from_event(id + "-gap", "alarm", Event { at_ms, kind, subject, message, ..Event::default() })

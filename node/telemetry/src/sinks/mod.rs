@@ -4,6 +4,7 @@ mod batch;
 mod commands;
 mod log_forwarding;
 mod messages;
+pub(crate) mod no_leader;
 mod progress;
 pub(crate) mod sending;
 mod target;

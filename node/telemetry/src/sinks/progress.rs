@@ -25,6 +25,8 @@ pub(crate) enum Source {
     /// The ledger and the outbox.
     Cluster,
     Logs,
+    /// `no-leader` alerts. Only their drops are saved.
+    Outages,
 }
 
 /// The state of one sink task.
@@ -84,7 +86,7 @@ impl RowWriter<'_> {
         let mut own = saved.status.clone();
         if source == Source::Logs {
             own.log_error.clone_from(&progress.error);
-        } else {
+        } else if source == Source::Cluster {
             let (all, mut position) = (self.view.statuses.status(self.state, record), progress.position.clone());
             position.merge(&all.position);
             position.alerts.trim(&self.view.alerts);
@@ -135,6 +137,7 @@ pub(crate) async fn save(
     }
     let state = cluster.ledger().read(State::clone);
     if state.uses_sink_store() {
+        let _guard = telemetry.outbox.status_writer.lock().await;
         let view = outbox_reads::summary(telemetry).await?;
         let writer = RowWriter { state: &state, view: &view, node: cluster.me(), now_ms: cluster.ledger().now_ms() };
         let entries: Vec<_> = current.iter().filter_map(|(record, _, it)| writer.entry(record, source, it)).collect();

@@ -1,18 +1,16 @@
 //! Delivers messages to sinks. The node on [`Duty`] runs one task per sink and saves its position, so that the next one
-//! continues from there. Voters send the logs that they store, and report the loss of the leader directly.
+//! continues from there. Voters send the logs that they store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{BoxFuture, Refusal, human};
-use futures_util::future::join_all;
+use fabric::{BoxFuture, Refusal};
 use raft_store::command::{PolicyKey, Topic};
 use raft_store::policies::sinks::{SinkRecord, hand_over};
 use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Rights};
 use smartnode_api_types::redact::Redaction;
-use smartnode_api_types::types::AlertKind;
 use smartnode_cluster::{Cluster, sleep_or_shutdown};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -20,12 +18,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::batch::{Batch, next_batch};
 use super::log_forwarding::send_logs;
-use super::messages::{Recipient, leader_alert};
+use super::messages::Recipient;
 use super::progress::{self, Progress, Source};
 use super::target::deliver;
-use crate::alerts::Alert;
-use crate::alerts::policies::muted_until;
-use crate::duty::{Duty, PARTITION_TIMEOUT, leaderless_for};
+use crate::duty::Duty;
 use crate::handle::Telemetry;
 use crate::logs::inventory::cursor_name;
 use crate::outbox::backlog::CHUNK_ENTRIES;
@@ -205,7 +201,7 @@ async fn maintain_outbox(telemetry: &Telemetry, duty: Duty, tasks: &SinkTasks) -
 }
 
 /// If the cluster has no sink, waits for one, up to [`IDLE_INTERVAL`].
-async fn wait_for_sinks(cluster: &Cluster) {
+pub(super) async fn wait_for_sinks(cluster: &Cluster) {
     let mut policies = cluster.ledger().watch(&[raft_store::state::Topic::Policies]);
     if cluster.ledger().read(|state| state.sinks().next().is_none()) {
         tokio::select! {
@@ -258,68 +254,6 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
         }
         if sinks.is_empty() {
             wait_for_sinks(cluster).await;
-        }
-    }
-}
-
-/// Notifies the cluster's sinks when this voter loses and regains a leader, which the ledger cannot report. Runs until
-/// the node stops.
-pub(crate) async fn watch_leader(telemetry: Arc<Telemetry>) {
-    let cluster = &telemetry.cluster;
-    let (mut notified, mut since_ms) = (BTreeMap::<PolicyKey, u64>::new(), None);
-    let mut retry_at_ms = BTreeMap::<PolicyKey, u64>::new();
-    let uptime_ms = || cluster.started_at().elapsed().as_millis() as u64;
-    while sleep_or_shutdown(cluster, 2 * POLL_INTERVAL).await {
-        let staleness = leaderless_for(cluster);
-        let is_leaderless = staleness > PARTITION_TIMEOUT && cluster.ledger().status().voters.contains(&cluster.me());
-        since_ms = is_leaderless.then(|| since_ms.unwrap_or_else(|| cluster.now_ms()));
-        if !is_leaderless && notified.is_empty() {
-            wait_for_sinks(cluster).await;
-            continue;
-        }
-        let (name, now_ms) = (cluster.name().to_string(), cluster.now_ms());
-        let reason = format!(
-            "node {name} has had no contact with a leader for {} and cannot accept writes",
-            human::duration(PARTITION_TIMEOUT)
-        );
-        let alert = Alert {
-            kind: AlertKind::Cluster,
-            tenant: None,
-            name,
-            code: "no-leader",
-            reason,
-            since_ms,
-            hint: String::new(),
-        };
-        let (sinks, is_muted): (Vec<_>, _) = cluster.ledger().read(|state| {
-            let sinks =
-                state.sinks().take_while(|it| it.key.tenant.is_none()).filter(|it| it.subscribes(&[Topic::Alarms]));
-            (sinks.collect(), muted_until(state, &alert, None, now_ms).is_some())
-        });
-        notified.retain(|key, _| sinks.iter().any(|sink| sink.key == *key));
-        retry_at_ms.retain(|_, at_ms| *at_ms > uptime_ms());
-        let updates = sinks.iter().filter_map(|sink| match (since_ms, notified.get(&sink.key)) {
-            _ if retry_at_ms.contains_key(&sink.key) => None,
-            (Some(since_ms), None) if !is_muted => Some((sink, since_ms, true)),
-            (None, Some(since_ms)) => Some((sink, *since_ms, false)),
-            _ => None,
-        });
-        let (telemetry, alert) = (&telemetry, &alert);
-        let notify = |(sink, since_ms, is_firing): (&SinkRecord, u64, bool)| {
-            let (sink, message) =
-                (sink.clone(), leader_alert(&cluster.me().short(), alert, is_firing, (since_ms, now_ms)));
-            async move { (sink.key.clone(), since_ms, telemetry.send_to_sink(&sink, &[message]).await) }
-        };
-        let attempts: Vec<_> = updates.map(notify).collect();
-        for (key, since_ms, delivery) in join_all(attempts).await {
-            if delivery.dropped > 0 {
-                progress::log_drop(&key, delivery.dropped as u64, &delivery.drop_reason);
-            }
-            if delivery.done == 0 {
-                retry_at_ms.insert(key, uptime_ms() + delivery.retry_after.as_millis() as u64);
-            } else if notified.remove(&key).is_none() {
-                notified.insert(key, since_ms);
-            }
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::transport::formats::Message;
 use crate::transport::target::{HostFilter, Target};
 
 /// Initial and maximum retry delay. It doubles after each failure.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// Maximum messages per attempt.
 const BATCH_MAX: usize = 256;
 

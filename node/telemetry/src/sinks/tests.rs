@@ -10,10 +10,13 @@ use smartnode_cluster::{MergeStore, StoreEntry, StoreNetwork};
 
 use super::batch::next_batch;
 use super::messages::Recipient;
+use super::no_leader::{confirm, pending};
 use super::progress::{Progress, RowWriter, Source};
 use crate::outbox::Outbox;
 use crate::outbox::alerts::AlertEvent;
+use crate::outbox::outages::{OUTAGES_MAX, OutageList, OutageLog};
 use crate::outbox::status::SinkStatus;
+use crate::outbox::timers::AlertTimer;
 use crate::state::usage::UsageBatchV1;
 use crate::transport::formats::Message;
 
@@ -260,4 +263,62 @@ fn new_sink_skips_earlier_and_unreadable_items() {
     voter.store.put(&keys.map(|key| StoreEntry::new(key.into(), 1, vec![1, 2, 3]))).unwrap();
     voter.report(&[alert("later", true)]);
     assert_eq!(voter.subjects(9), "later");
+}
+
+/// Outages that have ended, each with the name of its only sink.
+fn outages(sinks: &[&str]) -> OutageList {
+    let mut list = OutageList { node_name: "n1".to_owned(), ..OutageList::default() };
+    for sink in sinks {
+        // The clock stands still, as after a correction.
+        list.begin(1_000, vec![(*sink).to_owned()]);
+        list.end(1_000, false);
+    }
+    list
+}
+
+/// Delivers up to `limit` of the `no-leader` messages of node `n1`. Returns their kinds.
+fn deliver_outages(log: &OutageLog, sink: &SinkRecord, limit: usize) -> Vec<String> {
+    let steps = pending(log, "n1", sink);
+    confirm(log, sink, &steps, limit, 0);
+    steps.into_iter().filter_map(|step| Some(step.message?.kind)).take(limit).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_leader_messages_wait_for_the_sink_and_another_node_continues_them() {
+    let (_network, [first, second]) = voters();
+    let (log, sink, mut list) = (OutageLog::new(first.store.clone()), first.sink(), outages(&["all", "other", "all"]));
+    list.begin(2_000, vec!["all".to_owned()]);
+    log.set_list("n1", &list, 0);
+    assert!(deliver_outages(&log, &sink, 0).is_empty());
+    assert_eq!(deliver_outages(&log, &sink, 3), ["unwell", "well-again", "unwell"], "delivery needs no disk");
+    log.save().unwrap();
+
+    assert!(second.store.sync().await);
+    let log = OutageLog::new(second.store.clone());
+    assert_eq!(log.nodes(), ["n1"]);
+    assert_eq!(deliver_outages(&log, &sink, 9), ["well-again", "unwell"]);
+    let mut list = log.list("n1").unwrap();
+    list.end(3_000, true);
+    log.set_list("n1", &list, 0);
+    assert_eq!(pending(&log, "n1", &sink)[0].message.as_ref().unwrap().text, "RESOLVED node n1 is no longer a voter");
+    assert_eq!(deliver_outages(&log, &sink, 9), ["well-again"]);
+    assert!(pending(&log, "n1", &sink).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn excess_no_leader_messages_are_replaced_by_a_gap() {
+    let (_network, [voter, _]) = voters();
+    let log = OutageLog::new(voter.store.clone());
+    log.set_list("n1", &outages(&["all"; OUTAGES_MAX + 3]), 0);
+    let kinds = deliver_outages(&log, &voter.sink(), usize::MAX);
+    assert_eq!((kinds[0].as_str(), kinds.len()), ("gap", 1 + 2 * OUTAGES_MAX));
+}
+
+#[tokio::test(start_paused = true)]
+async fn successor_reads_the_alert_timers() {
+    let (_network, [first, second]) = voters();
+    let timers = [AlertTimer { absent_since_ms: Some(5), ..AlertTimer::new(&alert("a", true).update) }];
+    first.outbox.save_alert_timers(&timers, 0).unwrap();
+    assert!(second.store.sync().await);
+    assert_eq!(second.outbox.alert_timers(), timers);
 }

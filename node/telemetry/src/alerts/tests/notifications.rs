@@ -22,6 +22,27 @@ impl Leader {
         self.observed.nodes.get_mut(&node(1)).unwrap()
     }
 
+    /// Keeps only what a successor reads from the store.
+    fn replace(&mut self) {
+        self.transitions = Transitions::resume(self.transitions.timers());
+    }
+
+    fn run_with(&mut self, liveness: Liveness, seconds: u64) -> String {
+        self.view().liveness = liveness;
+        self.run(seconds).join(" ")
+    }
+
+    /// Node `n1` has failed twice, with a change of leader in between, and is still down.
+    fn with_flapping_node() -> Self {
+        let mut leader = Leader::new();
+        leader.ledger.settings.feature_level = raft_store::state::SINK_STORE_LEVEL;
+        assert_eq!(leader.run_with(Liveness::Down, 30), "+node-down");
+        assert_eq!(leader.run_with(Liveness::Alive, 30), "-healthy again");
+        leader.replace();
+        assert_eq!(leader.run_with(Liveness::Down, 30), "+node-down");
+        leader
+    }
+
     /// Advances time. Returns `+CODE` for each alert that fires, and `-REASON` for each that resolves.
     fn run(&mut self, seconds: u64) -> Vec<String> {
         let mut sent = Vec::new();
@@ -36,7 +57,7 @@ impl Leader {
                     false => format!("-{}", event.update.reason.split(" after ").next().unwrap()),
                 });
                 let replaces = self.observed.reported.latest_ids(&event.update.key);
-                self.observed.reported.add(AlertEvent { replaces, ..event });
+                self.observed.reported.add(AlertEvent { replaces, stamp_ms: now.1, ..event });
             }
         }
         sent
@@ -55,6 +76,47 @@ fn dead_node_alert_stays_open_after_leader_change() {
     assert!(leader.run(400).is_empty());
     leader.view().liveness = Liveness::Alive;
     assert_eq!(leader.run(30), ["-healthy again"; 2]);
+}
+
+#[test]
+fn flapping_alert_resolves_on_time_despite_leader_changes() {
+    let mut leader = Leader::with_flapping_node();
+    for _ in 0..5 {
+        leader.replace();
+        assert_eq!(leader.run_with(Liveness::Alive, 60), "");
+    }
+    assert_eq!(leader.run(1), ["-healthy again"]);
+}
+
+#[test]
+fn new_leader_observes_before_it_trusts_an_expired_timer() {
+    let mut leader = Leader::with_flapping_node();
+    assert_eq!(leader.run_with(Liveness::Alive, 30), "");
+    leader.seconds += 600;
+    leader.replace();
+    assert!(leader.run(10).is_empty());
+    assert_eq!(leader.run(1), ["-healthy again"]);
+}
+
+#[test]
+fn problem_that_returns_while_its_alert_is_open_fires_once_more() {
+    let mut leader = Leader::with_flapping_node();
+    assert_eq!(leader.run_with(Liveness::Alive, 240), "");
+    assert_eq!(leader.run_with(Liveness::Suspect, 5), "");
+    leader.replace();
+    assert_eq!(leader.run_with(Liveness::Down, 5), "+node-down");
+    leader.replace();
+    assert!(leader.run(900).is_empty());
+    assert_eq!(leader.run_with(Liveness::Alive, 301), "-healthy again");
+}
+
+#[test]
+fn rapid_flapping_fires_again_only_once_the_problem_stays() {
+    let mut leader = Leader::with_flapping_node();
+    for liveness in [Liveness::Alive, Liveness::Down].repeat(20) {
+        assert_eq!(leader.run_with(liveness, 30), "");
+    }
+    assert_eq!(leader.run(900), ["+node-down"]);
 }
 
 #[test]
