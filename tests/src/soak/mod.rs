@@ -3,7 +3,9 @@
 #![expect(clippy::disallowed_methods, reason = "has a budget of real time")]
 
 mod actions;
+mod billing;
 mod catalogue;
+mod census;
 mod draw;
 mod fixtures;
 mod inventory;

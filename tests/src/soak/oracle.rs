@@ -69,4 +69,9 @@ pub(super) trait Oracle {
     fn check(&mut self, _world: &mut World) -> Vec<Failure> {
         Vec::new()
     }
+
+    /// The figures of the last check, for the transcript.
+    fn measurements(&self) -> Vec<String> {
+        Vec::new()
+    }
 }

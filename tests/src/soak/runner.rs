@@ -136,6 +136,7 @@ impl Runner {
         for index in 0..self.oracles.len() {
             self.log(&format!("    checking {}", self.oracles[index].name()));
             self.oracles[index].check(&mut self.world).into_iter().for_each(|failure| self.fail(failure));
+            self.oracles[index].measurements().iter().for_each(|line| self.log(&format!("      {line}")));
         }
         self.refresh();
     }

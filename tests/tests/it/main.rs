@@ -3,6 +3,7 @@
 mod access_log;
 mod admin;
 mod alert_delivery;
+mod alert_outages;
 mod alerts;
 mod any_node;
 mod api_tokens;

@@ -1,5 +1,6 @@
 //! One file per oracle.
 
+mod bills;
 mod convergence;
 pub(super) mod drills;
 mod effects;
@@ -20,5 +21,6 @@ pub(super) fn all() -> Vec<Box<dyn Oracle>> {
         Box::<settings::Settings>::default(),
         Box::<stores::Stores>::default(),
         Box::<volumes::Volumes>::default(),
+        Box::new(bills::Bills::start()),
     ]
 }
