@@ -127,6 +127,7 @@ pub struct UsageReport {
     /// The current budgets of these tenants.
     pub budgets: Vec<Budget>,
     /// A node did not respond, so its most recent usage may be missing.
+    #[serde(serialize_with = "crate::freshness::serialize_partial")]
     pub partial: bool,
     /// Hours of this month whose usage was lost when the cluster was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
