@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 
 use fabric::human::count;
-use fabric::model::{ImageRecord, MachineSpec, Name, ServiceRecord};
+use fabric::model::{ImageRecord, MachineSpec, Name, ServiceChange, ServiceRecord};
 use fabric::{Digest, Refusal, reason};
 
 use super::State;
 use crate::codes;
+use crate::command::{Command, ServiceCommand};
 
 fn templates(service: &ServiceRecord) -> impl Iterator<Item = &MachineSpec> {
     service.history.iter().map(|earlier| &earlier.machine).chain([&service.spec.machine])
@@ -39,6 +40,25 @@ impl State {
             digests.extend(templates(service).flat_map(|spec| spec.options.folder_images()));
         }
         digests
+    }
+
+    /// Checks the folders in a command's spec, whoever sent it. Tenant policy checks skip operators and nodes.
+    pub(super) fn check_requested_folders(&self, command: &Command) -> Result<(), Refusal> {
+        match command {
+            Command::CreateMachine { tenant, spec, .. } => self.check_new_folders(tenant, None, spec),
+            Command::UpdateMachine { machine, update, .. } => match self.machines.get(machine) {
+                Some(old) => self.check_new_folders(&old.tenant, Some(&old.spec), &update.spec),
+                None => Ok(()),
+            },
+            Command::Service { tenant, name, command: request } => match &**request {
+                ServiceCommand::Create(new) | ServiceCommand::Change { change: ServiceChange::Spec(new), .. } => {
+                    let old = self.service(tenant, name).map(|service| &service.spec.machine);
+                    self.check_new_folders(tenant, old, &new.spec.machine)
+                }
+                _ => Ok(()),
+            },
+            _ => Ok(()),
+        }
     }
 
     /// Rejects a new mount of content that the tenant does not have.

@@ -68,7 +68,10 @@ impl State {
         if self.settings.feature_level < RETRY_LEVEL {
             return;
         }
-        let delayed = self.machines_of(tenant).filter(|it| it.image == digest && it.not_before_ms > self.now_ms());
+        let users = self
+            .machines_of(tenant)
+            .filter(|it| it.image == digest || it.spec.options.folder_images().any(|folder| folder == digest));
+        let delayed = users.filter(|it| it.not_before_ms > self.now_ms());
         for id in delayed.map(|machine| machine.id).collect::<Vec<_>>() {
             self.change_machine(id, |machine| machine.not_before_ms = 0);
         }

@@ -189,6 +189,7 @@ impl State {
         envelope: &Envelope,
     ) -> Result<Outcome, Refusal> {
         let Envelope { actor, command, .. } = envelope;
+        self.check_requested_folders(command)?;
         let is_limited = self.settings.feature_level >= TENANT_POLICY_LEVEL && self.is_limited(command);
         // Do not apply token limits to a service that scales itself. This keeps the behaviour from before tenant
         // policies existed.
