@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{ImageRecord, Name};
+use fabric::model::{ImageRecord, Name, folder_of_image};
 use fabric::{Refusal, codes};
 use raft_store::command::{Actor, Command, Envelope, IMAGE_RETENTION_LEVEL, ImageAction, ImageCommand, SettingCommand};
 use raft_store::ledger::LedgerError;
@@ -197,7 +197,9 @@ pub(crate) async fn run(service: Arc<ImageService>) {
         }
         let (before, now_ms) = (std::mem::take(&mut unused_since), started.elapsed().as_millis() as u64);
         for tenant in state.tenants.keys() {
-            if !state.images_of(tenant).any(|image| image.source.pulled && !state.is_image_of_machine(image)) {
+            let may_expire =
+                |image: &ImageRecord| image.source.pulled || folder_of_image(image.name.as_str()).is_some();
+            if !state.images_of(tenant).any(|image| may_expire(image) && !state.is_image_of_machine(image)) {
                 continue;
             }
             if has_changed {

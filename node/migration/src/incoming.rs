@@ -65,7 +65,7 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
             let moving = placement.active_move?;
             let ours = moving.id == id && moving.to == migrator.cluster.me() && placement.node == source;
             ours.then_some((
-                migrator.images.local_variant(record),
+                Vec::from_iter(record.spec.options.folder_images().chain([migrator.images.local_variant(record)])),
                 placement.epoch,
                 record.interfaces.first().map(|_| record.revision),
             ))
@@ -81,7 +81,7 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
         }
     };
     let found = tokio::time::timeout(ANNOUNCE_TIMEOUT, wait).await.ok().flatten();
-    let (image, epoch, network_revision) = found.ok_or_else(|| {
+    let (images, epoch, network_revision) = found.ok_or_else(|| {
         Refusal::new("no-move", "cannot receive the machine: the ledger has no record of this move to this node")
     })?;
     let marker = MarkerV1 { machine, id, epoch };
@@ -91,7 +91,10 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
         migrator.agent.network()?.wait_synced(revision).await;
         migrator.agent.network()?.check_lans(machine).await?;
     }
-    migrator.images.ensure_image(image).await.map(drop)
+    for image in images {
+        migrator.images.ensure_image(image).await?;
+    }
+    Ok(())
 }
 
 /// Installs the staged layer as the machine's disk, if the machine was moved to this node.

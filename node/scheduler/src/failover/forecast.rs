@@ -133,7 +133,8 @@ impl FailoverForecast {
     #[cfg(any(test, feature = "fixtures"))]
     pub fn for_tests(state: State, image_holders: Vec<NodeId>, stale_copies: BTreeSet<(VolumeId, NodeId)>) -> Self {
         let holders = BTreeSet::from_iter(image_holders);
-        let image_holders = state.machines.values().map(|machine| (machine.image, holders.clone())).collect();
+        let images = state.machines.values().flat_map(|machine| machine.image_digests());
+        let image_holders = images.map(|image| (image, holders.clone())).collect();
         let batch = BatchInventory::new(state, 0, &Default::default(), &Default::default(), &|_| true);
         Self::new(batch, stale_copies, image_holders)
     }
@@ -294,10 +295,14 @@ impl FailoverForecast {
 
     /// An image of the group that `target` could no longer fetch.
     fn lost_image(&self, outage: &Outage, group: &PlacementGroup<'_>, target: NodeId) -> Option<Name> {
-        let lacking = group.machines().iter().find(|member| {
-            let holders = self.image_holders.get(&member.image_for(self.state.architecture_of(target)));
-            holders.into_iter().flatten().all(|node| outage.has_lost(*node))
-        });
-        lacking.map(|member| member.spec.image.clone())
+        let is_lost =
+            |image: &Digest| self.image_holders.get(image).into_iter().flatten().all(|node| outage.has_lost(*node));
+        group.machines().iter().find_map(|member| {
+            if is_lost(&member.image_for(self.state.architecture_of(target))) {
+                return Some(member.spec.image.clone());
+            }
+            let folder = member.spec.options.folder_images().find(is_lost)?;
+            Some(self.state.image_by_digest(&member.tenant, folder)?.name.clone())
+        })
     }
 }
