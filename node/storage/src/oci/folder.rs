@@ -40,6 +40,11 @@ pub(crate) fn import_folder(store: &Store, parts: Vec<PathBuf>) -> Result<(Diges
     let archive = BufReader::new(Concatenated { remaining: parts.into_iter(), current: None });
     let mut session = store.session();
     let parsed = layer::read(archive, Digester::sha256(), false, &mut session, &Budget::default())?;
+    if let Some(path) = parsed.first_whiteout {
+        // An export of the image would turn such a file into a deletion.
+        let problem = format!("the directory contains {path:?}, but images reserve names that start with .wh.");
+        return Err(ImportError::Unsupported { problem, hint: "add `x-folder: volume` to the service" });
+    }
     let mut merged = MergedTree::default();
     merged.apply(parsed.changes)?;
     let tree = merged.finish().map_err(FlattenError::from)?;
@@ -53,19 +58,34 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn an_archive_in_parts_unpacks_and_has_a_stable_digest() {
-        let (directory, mut archive) = (tempfile::tempdir().unwrap(), tar::Builder::new(Vec::new()));
-        let mut header = tar::Header::new_gnu();
+    /// An archive with one file of 4 bytes.
+    fn archive_of(path: &str) -> Vec<u8> {
+        let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
         header.set_entry_type(tar::EntryType::Regular);
         header.set_size(4);
         header.set_mode(0o644);
         header.set_uid(0);
         header.set_gid(0);
         header.set_mtime(1);
-        archive.append_data(&mut header, "a/page", &b"text"[..]).unwrap();
-        let mut parts = Vec::new();
-        for (number, part) in archive.into_inner().unwrap().chunks(514).enumerate() {
+        archive.append_data(&mut header, path, &b"text"[..]).unwrap();
+        archive.into_inner().unwrap()
+    }
+
+    #[test]
+    fn whiteout_names_are_rejected() {
+        let (directory, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (store, part) = (Store::open(root.path()).unwrap(), directory.path().join("part"));
+        for path in [".wh.page", "a/.wh.", "a/.wh..wh..opq", ".wh..wh.plnk", ".wh.a/page"] {
+            fs::write(&part, archive_of(path)).unwrap();
+            let error = import_folder(&store, vec![part.clone()]).map(drop).unwrap_err().to_string();
+            assert!(error.contains(path) && error.contains("reserve names"), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_archive_in_parts_unpacks_and_has_a_stable_digest() {
+        let (directory, mut parts) = (tempfile::tempdir().unwrap(), Vec::new());
+        for (number, part) in archive_of("a/page").chunks(514).enumerate() {
             parts.push(directory.path().join(format!("part-{number}")));
             fs::write(&parts[number], part).unwrap();
         }

@@ -36,6 +36,8 @@ pub(crate) struct ParsedLayer {
     pub diff_id: Option<String>,
     /// Number of device nodes and similar entries, which images do not include.
     pub skipped: u32,
+    /// The first path that contains a whiteout name. Not restored from the cache.
+    pub first_whiteout: Option<String>,
     /// The stored changes; see [`ParsedLayer::save_to_cache`].
     pub cached: Option<CachedLayerV1>,
 }
@@ -86,7 +88,8 @@ pub(crate) fn load_cached(
         charge_entry(entry, budget).ok()?;
     }
     let changes = entries.into_iter().map(Change::from_entry).collect();
-    Some((ParsedLayer { changes, digest, diff_id: None, skipped: stored.skipped, cached: Some(stored) }, session))
+    let (skipped, cached) = (stored.skipped, Some(stored));
+    Some((ParsedLayer { changes, digest, diff_id: None, skipped, first_whiteout: None, cached }, session))
 }
 
 fn charge_entry(entry: &LayerEntryV1, budget: &Budget) -> io::Result<()> {
@@ -157,6 +160,11 @@ impl LayerReader<'_> {
             budget.charge_member(member.path.len() + member.target.len() + xattr_bytes(&member.xattrs), blocks)?;
             let path =
                 normalize_path(&member.path).ok_or_else(|| LayerReadError::Escape(display_path(&member.path)))?;
+            if layer.first_whiteout.is_none()
+                && path.split(|byte| *byte == b'/').any(|name| name.starts_with(WHITEOUT_PREFIX))
+            {
+                layer.first_whiteout = Some(display_path(&path));
+            }
             match self.read_change(path, member, &mut members)? {
                 Some(change) => layer.changes.push(change),
                 None => layer.skipped += 1,
