@@ -167,10 +167,14 @@ impl QuotaRow {
 }
 
 impl Row for Tenant {
-    const COLUMNS: &'static [&'static str] = &["name", "parent", "machines", "cpu", "memory", "volumes", "created"];
+    const COLUMNS: &'static [&'static str] =
+        &["name", "parent", "machines", "cpu", "memory", "volumes", "images", "created"];
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let mut cells = vec![self.name.clone(), self.parent.clone().unwrap_or_else(|| "-".into())];
         cells.extend(quota_usage(self).iter().map(QuotaRow::text));
+        // Includes the read-only directories of projects, which count towards this limit and not as volumes.
+        let image_bytes = self.policy.limits.get("image_bytes").and_then(|limit| limit.used);
+        cells.push(image_bytes.map_or_else(|| "-".into(), human::bytes));
         cells.push(human::age(now_ms, self.created_ms));
         cells
     }
@@ -245,7 +249,7 @@ pub(crate) async fn run(session: &mut Session, command: TenantCommand) -> Result
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use smartnode_api_types::types::{Quota, QuotaUsage};
+    use smartnode_api_types::types::{Quota, QuotaUsage, TenantLimit};
 
     use super::*;
 
@@ -272,7 +276,7 @@ mod tests {
 
     #[test]
     fn row_shows_usage_against_quota() {
-        let tenant = Tenant {
+        let mut tenant = Tenant {
             name: "acme".into(),
             parent: None,
             quota: Quota { machines: Some(20), memory_bytes: Some(2 << 30), ..Quota::default() },
@@ -281,7 +285,8 @@ mod tests {
             created_ms: 0,
             revision: 1,
         };
-        assert_eq!(tenant.cells(0)[2..6], ["3 of 20", "1.5 CPU", "3 GiB of 2 GiB", "0 B"]);
+        tenant.policy.limits.insert("image_bytes".into(), TenantLimit { most: None, used: Some(3 << 20) });
+        assert_eq!(tenant.cells(0)[2..7], ["3 of 20", "1.5 CPU", "3 GiB of 2 GiB", "0 B", "3 MiB"]);
         let expected = "warning: tenant acme exceeds its new quota (memory 3 GiB of 2 GiB); existing resources are kept, but no \
              more can be added";
         assert_eq!(over_quota_warning(&tenant).unwrap(), expected);

@@ -66,7 +66,8 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
         if let Some(reference) = image.and_then(|image| image.reference.as_ref()) {
             workload.machine.image = short_reference(reference);
         }
-        name_folders(session, &mut workload).await;
+        let machine = resource.machines.first().map_or(&resource.name, |machine| &machine.name);
+        name_folders(session, &mut workload, machine).await;
         running.push(workload);
     }
     let name = args.project_name.as_deref().unwrap_or(session.global.tenant());
@@ -91,7 +92,8 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
 }
 
 /// Replaces the digests in a workload's read-only folders with the directories in its project's compose file.
-async fn name_folders(session: &mut Session, workload: &mut RunningService) {
+/// The warning offers to download the files from `machine`.
+async fn name_folders(session: &mut Session, workload: &mut RunningService, machine: &str) {
     let mut compose = Value::Null;
     if let Some(project) = workload.machine.labels.get("project").filter(|_| !workload.machine.folders.is_empty()) {
         let call = ops::GetProject::at(session.tenant(), project);
@@ -101,7 +103,11 @@ async fn name_folders(session: &mut Session, workload: &mut RunningService) {
     for text in &mut workload.machine.folders {
         let Some(FolderMount { image, mount }) = FolderMount::parse(text) else { continue };
         let source = bind_source(&compose, name, &mount.path).unwrap_or_else(|| format!("./{}", image.short()));
-        session.info(&format!("warning: {name} mounts directory {source}, whose files are not part of the export"));
+        session.info(&format!(
+            "warning: {name} mounts directory {source}, whose files are not part of the export; download them with \
+             `smartnode machine cp {machine}:{} .`",
+            mount.path
+        ));
         *text = format!("{source}:{}:ro", mount.path);
     }
 }
