@@ -315,6 +315,8 @@ pub trait RecoveryBackend: Send + Sync {
 pub trait KvBackend: Send + Sync {
     /// Reads or writes a key-value store of a tenant.
     async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1>;
+    /// Reads a store. Also returns the age of the data in milliseconds, and notes if it may be partial.
+    async fn kv_read(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<(KvResponseV1, u64)>;
     /// The names of the nodes with a replica that this node cannot reach. They may have writes that a read lacks.
     fn unreachable_replicas(&self) -> Vec<String>;
 }

@@ -29,13 +29,14 @@ pub struct PendingRevocation {
     pub node_count: usize,
     /// The first few names. Empty for tenants.
     pub nodes: Vec<String>,
-    /// After this time, every node rejects the revoked access.
-    pub accepted_until_ms: u64,
+    /// After this time, every node rejects the revoked access. `None` if a VPN gateway is among the nodes, since
+    /// gateways keep serving their clients while they are cut off.
+    pub accepted_until_ms: Option<u64>,
 }
 
 impl PendingRevocation {
     /// Returns `None` if all nodes have confirmed.
-    pub fn new(mut nodes: Vec<String>, accepted_until_ms: u64) -> Option<Self> {
+    pub fn new(mut nodes: Vec<String>, accepted_until_ms: Option<u64>) -> Option<Self> {
         let node_count = nodes.len();
         nodes.sort();
         nodes.truncate(NAMES_MAX);
@@ -50,7 +51,8 @@ impl fmt::Display for PendingRevocation {
             let more = if self.node_count > self.nodes.len() { ", ..." } else { "" };
             write!(f, " ({}{more})", self.nodes.join(", "))?;
         }
-        write!(f, ", which may accept the revoked access until {}", fabric::human::deadline(self.accepted_until_ms))
+        let until = self.accepted_until_ms.map_or_else(|| "reconnected".to_owned(), fabric::human::deadline);
+        write!(f, ", which may accept the revoked access until {until}")
     }
 }
 
@@ -77,7 +79,9 @@ impl Freshness {
         insert_names(headers, MISSING_MACHINES_HEADER, &self.missing_machines);
         if let Some(revocation) = &self.revocation {
             headers.insert(UNCONFIRMED_COUNT_HEADER, HeaderValue::from(revocation.node_count));
-            headers.insert(ACCEPTED_UNTIL_HEADER, HeaderValue::from(revocation.accepted_until_ms));
+            if let Some(until_ms) = revocation.accepted_until_ms {
+                headers.insert(ACCEPTED_UNTIL_HEADER, HeaderValue::from(until_ms));
+            }
             insert_names(headers, UNCONFIRMED_NODES_HEADER, &revocation.nodes);
         }
     }
@@ -89,12 +93,12 @@ impl Freshness {
             text(name).split(", ").filter(|name| !name.is_empty()).take(NAMES_MAX).map(str::to_owned).collect()
         };
         let node_count = text(UNCONFIRMED_COUNT_HEADER).parse::<usize>().ok();
-        let until_ms = text(ACCEPTED_UNTIL_HEADER).parse::<u64>().ok();
+        let accepted_until_ms = text(ACCEPTED_UNTIL_HEADER).parse::<u64>().ok();
         Freshness {
             staleness_ms: text(STALENESS_HEADER).parse().ok(),
             is_partial: text(PARTIAL_HEADER) == "true",
             missing_machines: names(MISSING_MACHINES_HEADER),
-            revocation: node_count.zip(until_ms).map(|(node_count, accepted_until_ms)| PendingRevocation {
+            revocation: node_count.map(|node_count| PendingRevocation {
                 node_count,
                 nodes: names(UNCONFIRMED_NODES_HEADER),
                 accepted_until_ms,
@@ -132,6 +136,11 @@ fn note(change: impl FnOnce(&mut Freshness)) {
 /// Notes the ledger's age before a read. The first call counts, since the response may contain what was read then.
 pub fn note_staleness(staleness_ms: u64) {
     note(|noted| noted.staleness_ms = noted.staleness_ms.or(Some(staleness_ms)));
+}
+
+/// Notes the age of data that does not come from this node's ledger. The highest age counts.
+pub fn note_data_age(age_ms: u64) {
+    note(|noted| noted.staleness_ms = noted.staleness_ms.max(Some(age_ms)));
 }
 
 pub fn note_partial() {
@@ -175,7 +184,7 @@ mod tests {
     use super::*;
 
     fn revocation(nodes: &[&str]) -> Option<PendingRevocation> {
-        PendingRevocation::new(nodes.iter().map(|&node| node.to_owned()).collect(), 1_800_000_000_001)
+        PendingRevocation::new(nodes.iter().map(|&node| node.to_owned()).collect(), Some(1_800_000_000_001))
     }
 
     #[test]
@@ -186,7 +195,8 @@ mod tests {
             missing_machines: vec!["web-1".into(), "web-2".into()],
             revocation: revocation(&["n3", "n2"]),
         };
-        for freshness in [Freshness::default(), full] {
+        let unbounded = Freshness { revocation: PendingRevocation::new(vec!["n2".into()], None), ..full.clone() };
+        for freshness in [Freshness::default(), full, unbounded] {
             let mut headers = HeaderMap::new();
             freshness.write_to(&mut headers);
             assert_eq!(Freshness::from_headers(&headers), freshness);
@@ -201,6 +211,8 @@ mod tests {
         assert_eq!(pending.to_string(), format!("revocation not confirmed by 2 nodes (n2, n3){end}"));
         pending.nodes.clear();
         assert_eq!(pending.to_string(), format!("revocation not confirmed by 2 nodes{end}"));
+        pending.accepted_until_ms = None;
+        assert!(pending.to_string().ends_with("until reconnected"), "{pending}");
         let many = revocation(&["n"; 500]).unwrap();
         assert_eq!((many.node_count, many.nodes.len()), (500, NAMES_MAX));
         assert!(many.to_string().contains("n, ...)"), "{many}");

@@ -501,6 +501,9 @@ impl KvBackend for Fake {
             KvRequestV1::Put { .. } | KvRequestV1::Delete { .. } => KvResponseV1::Done,
         })
     }
+    async fn kv_read(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<(KvResponseV1, u64)> {
+        Ok((self.kv_request(tenant, name, request).await?, 4))
+    }
     fn unreachable_replicas(&self) -> Vec<String> {
         vec!["n3".to_owned()]
     }

@@ -139,6 +139,10 @@ async fn read_page(site: &str, source: &Source<'_>, path: &str) -> Result<List<V
         }
     };
     let (head, body) = response.into_parts();
+    // Tenants receive no names of unreachable nodes, so only the header shows the gap.
+    if freshness::Freshness::from_headers(&head.headers).is_partial {
+        freshness::note_partial();
+    }
     let body = axum::body::to_bytes(body, CLIENT_RESPONSE_BYTES_MAX).await.map_err(|error| lost(site, &error))?;
     let not_a_list = |_| Failure::invalid("site", "all", "the name of one site, since this request is not a list");
     match head.status.is_success() {
@@ -167,7 +171,8 @@ async fn read_list(site: &str, source: Source<'_>, uri: &Uri) -> (Vec<List<Value
     (pages, result.unwrap_or_else(|_| Err(Failure::timeout("a response", LIST_TIMEOUT))).err())
 }
 
-/// Sends a list request to this site and all others. Only an invalid or forbidden request fails as a whole.
+/// Sends a list request to this site and all others. Only an invalid or forbidden request fails as a whole. Notes the
+/// highest age and any gap for [`freshness::collect`].
 pub(crate) async fn list_all(
     sites: &dyn SiteBackend,
     (caller, tenant): (&Caller, Option<&Name>),
@@ -181,7 +186,7 @@ pub(crate) async fn list_all(
     let (own, others) = sites.site_names(caller, tenant);
     let mut reads = vec![read_list(&own, Source::Local(local), uri)];
     reads.extend(others.iter().map(|site| read_list(site, Source::Remote(sites, caller, tenant), uri)));
-    let mut all = AllSitesList::default();
+    let (mut all, mut is_partial) = (AllSitesList::default(), false);
     for (site, (pages, failure)) in [&own].into_iter().chain(&others).zip(join_all(reads).await) {
         match failure {
             Some(failure) if *site == own && matches!(failure.class, Class::Invalid | Class::Denied) => {
@@ -191,6 +196,7 @@ pub(crate) async fn list_all(
         }
         for page in pages {
             all.staleness_ms = all.staleness_ms.max(page.staleness_ms);
+            is_partial |= page.partial;
             all.unreachable.extend(page.unreachable.iter().map(|node| format!("{site}/{node}")));
             for mut item in page.items {
                 item.as_object_mut()
@@ -199,6 +205,10 @@ pub(crate) async fn list_all(
                 all.items.push(item);
             }
         }
+    }
+    freshness::note_data_age(all.staleness_ms);
+    if is_partial || !all.missing_sites.is_empty() || !all.unreachable.is_empty() {
+        freshness::note_partial();
     }
     Ok(all)
 }

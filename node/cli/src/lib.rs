@@ -188,9 +188,10 @@ fn parse_and_run(run_node_command: NodeCommandRunner<'_>) -> ExitCode {
     };
     let quiet = cli.global.quiet;
     let result = dispatch(cli, run_node_command);
-    if !quiet {
-        warnings::print_pending(result.is_ok());
+    if result.is_ok() && !quiet {
+        warnings::warn_if_partial();
     }
+    warnings::print_revocations();
     exit_code(result, quiet)
 }
 

@@ -152,7 +152,9 @@ impl Session {
         client.tenant.clone_from(&global.tenant);
         client.site.clone_from(&global.site);
         client.idempotency_key.clone_from(&global.idempotency_key);
-        if !global.quiet {
+        if global.quiet {
+            client.on_response = Some(|_, freshness| warnings::observe_revocation(freshness));
+        } else {
             client.on_response = Some(warnings::observe);
         }
         Ok(Session { client: client.with_fallbacks(global.fallbacks.clone()), global, has_api_token, local_data_dir })

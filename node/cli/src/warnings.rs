@@ -1,6 +1,7 @@
 //! Warns about stale and incomplete responses, and about revocations that some nodes have not confirmed.
 //!
-//! A session's client passes the headers of every response to [`observe`], so commands need no code for this.
+//! A session's client passes the headers of every response to [`observe`], so commands need no code for this. With
+//! `--quiet`, it uses [`observe_revocation`].
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -17,8 +18,8 @@ const STALE_AFTER: Duration = Duration::from_secs(10);
 static SKIPS_STALE_WARNING: AtomicBool = AtomicBool::new(false);
 /// Whether the latest response was an incomplete read.
 static IS_PARTIAL: AtomicBool = AtomicBool::new(false);
-/// The latest unconfirmed revocation. Its deadline also covers the earlier ones.
-static REVOCATION: Mutex<Option<String>> = Mutex::new(None);
+/// The texts of the unconfirmed revocations.
+static REVOCATIONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 fn stale_warning(staleness_ms: u64) -> Option<String> {
     let age = Duration::from_millis(staleness_ms);
@@ -42,8 +43,15 @@ pub(crate) fn disable_stale_warning() {
     SKIPS_STALE_WARNING.store(true, Ordering::Relaxed);
 }
 
+/// Replaces an earlier text that differs only in its time, since the later deadline covers both.
+fn add_revocation(texts: &mut Vec<String>, text: String) {
+    let is_time = |c: char| !c.is_ascii_lowercase();
+    texts.retain(|earlier| earlier.trim_end_matches(is_time) != text.trim_end_matches(is_time));
+    texts.push(text);
+}
+
 fn record_revocation(text: String) {
-    *REVOCATION.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
+    add_revocation(&mut REVOCATIONS.lock().unwrap_or_else(PoisonError::into_inner), text);
 }
 
 pub(crate) fn observe(is_read: bool, freshness: &Freshness) {
@@ -52,6 +60,10 @@ pub(crate) fn observe(is_read: bool, freshness: &Freshness) {
     }
     IS_PARTIAL.store(is_read && freshness.is_partial, Ordering::Relaxed);
     output::take_has_diagnostic();
+    observe_revocation(freshness);
+}
+
+pub(crate) fn observe_revocation(freshness: &Freshness) {
     if let Some(revocation) = &freshness.revocation {
         record_revocation(revocation.to_string());
     }
@@ -64,21 +76,40 @@ pub(crate) fn observe_notes(notes: &[String]) {
     }
 }
 
-/// Prints the warnings that follow a command's output. A command that has printed a message since its last response
-/// has described any gap itself.
-pub(crate) fn print_pending(has_succeeded: bool) {
-    if has_succeeded && IS_PARTIAL.load(Ordering::Relaxed) && !output::take_has_diagnostic() {
+/// Runs after a command's output. A command that has printed a message since its last response has described any gap
+/// itself.
+pub(crate) fn warn_if_partial() {
+    if IS_PARTIAL.load(Ordering::Relaxed) && !output::take_has_diagnostic() {
         output::print_diagnostic("warning: the result may be incomplete: data from some nodes is unavailable");
     }
-    let revocation = REVOCATION.lock().unwrap_or_else(PoisonError::into_inner).take();
-    if let Some(revocation) = revocation {
-        output::print_diagnostic(&format!("warning: {revocation}"));
+}
+
+/// Runs after every command, even with `--quiet`, because the user would otherwise assume that the access has ended.
+pub(crate) fn print_revocations() {
+    let texts = std::mem::take(&mut *REVOCATIONS.lock().unwrap_or_else(PoisonError::into_inner));
+    for text in texts {
+        output::print_diagnostic(&format!("warning: {text}"));
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use smartnode_api_types::freshness::PendingRevocation;
+
     use super::*;
+
+    #[test]
+    fn later_deadline_replaces_only_a_deadline_for_the_same_nodes() {
+        let text = |(node, until_ms): (&str, Option<u64>)| {
+            PendingRevocation::new(vec![node.to_owned()], until_ms).unwrap().to_string()
+        };
+        let all = [("n2", Some(1_000)), ("n2", None), ("n3", Some(2_000)), ("n2", Some(3_000))].map(text);
+        let mut texts = Vec::new();
+        for one in &all {
+            add_revocation(&mut texts, one.clone());
+        }
+        assert_eq!(texts, all[1..]);
+    }
 
     #[test]
     fn only_old_data_causes_a_warning() {

@@ -1,5 +1,6 @@
 //! Finds the nodes that have not applied a ledger entry, such as the revocation of a token.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::Role;
@@ -37,11 +38,12 @@ pub(crate) async fn serve(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>
 }
 
 impl Cluster {
-    /// The names of the nodes with a full ledger that do not confirm within two seconds that they have applied `index`.
-    /// Nodes before 0.6 cannot confirm.
-    pub async fn unconfirmed_nodes(&self, index: u64) -> Vec<String> {
+    /// The nodes with a full ledger that do not confirm within two seconds that they have applied `index`, with their
+    /// names. `among` limits the request to some nodes. Nodes before 0.6 cannot confirm.
+    pub async fn unconfirmed_nodes(&self, index: u64, among: Option<&[NodeId]>) -> BTreeMap<NodeId, String> {
         let (epoch, nodes) = self.ledger().read(|state| {
             let nodes = state.nodes.values().filter(|node| node.role == Role::Voter);
+            let nodes = nodes.filter(|node| among.is_none_or(|among| among.contains(&node.id)));
             (state.settings.epoch, nodes.map(|node| (node.id, node.name.to_string())).collect::<Vec<_>>())
         });
         let (entry, mut requests) = (ConfirmAppliedV1 { epoch, index }, Vec::new());
@@ -49,7 +51,7 @@ impl Cluster {
             requests.push(self.confirms(*node, &entry));
         }
         let results = join_all(requests).await;
-        nodes.into_iter().zip(results).filter(|(_, confirmed)| !*confirmed).map(|((_, name), _)| name).collect()
+        nodes.into_iter().zip(results).filter(|(_, confirmed)| !*confirmed).map(|(node, _)| node).collect()
     }
 
     async fn confirms(&self, node: NodeId, entry: &ConfirmAppliedV1) -> bool {

@@ -58,7 +58,7 @@ export async function ask(method, path, options) {
 }
 
 /**
- * The nodes that have not confirmed a revocation. Tenants receive no names.
+ * The nodes that have not confirmed a revocation. Tenants receive no names. `until` is 0 if there is no deadline.
  * @type {(headers: Headers) => {count: number, nodes: string | null, until: number} | null}
  */
 function pendingRevocation(headers) {

@@ -13,7 +13,7 @@ import { Mistake, capital, date, many, phaseText, shareDone, span } from './word
 
 const line = (tone, ...text) => h('li.line', tone ? mark(tone) : icon('done'), h('span.lines', ...text));
 const unconfirmedLine = ({ count, nodes, until }) => line('unknown',
-  `Revocation not confirmed by ${many(count, 'node')}${nodes ? ` (${nodes})` : ''}, which may accept the revoked access until ${date(until)}.`);
+  `Revocation not confirmed by ${many(count, 'node')}${nodes ? ` (${nodes})` : ''}, which may accept the revoked access until ${until ? date(until) : 'reconnected'}.`);
 
 function control(field, value, put) {
   const props = { id: `field-${field.id}`, 'aria-describedby': field.help && `help-${field.id}`, disabled: !!S.form.sent, oninput: (e) => put(field.check ? e.target.checked : e.target.value) };

@@ -18,5 +18,5 @@ pub use service::{KvService, register};
 
 #[doc(hidden)]
 pub mod messages {
-    pub use crate::service::StoreRequestV1;
+    pub use crate::service::{ReadResponseV1, StoreRequestV1};
 }

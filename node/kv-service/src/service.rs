@@ -11,7 +11,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::Agent;
 use smartnode_api_types::backend::KvBackend;
 use smartnode_api_types::failure::Failure;
-use smartnode_cluster::{Cluster, Starting, decode_message, require_started};
+use smartnode_api_types::freshness::note_partial;
+use smartnode_cluster::{Cluster, Starting, decode_message, require_started, staleness_ms};
 use smartnode_kv::namespace::is_namespace_of;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use smartnode_kv::{NOT_READY, Replica};
@@ -32,6 +33,20 @@ pub struct StoreRequestV1 {
 }
 
 records!(StoreRequestV1 = (508, 1));
+
+/// Like `STORE_REQUEST`, but for reads that report their age. Nodes before 0.6 reject it.
+const STORE_READ: RpcKind = 1410;
+
+/// Response to `STORE_READ`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ReadResponseV1 {
+    pub response: KvResponseV1,
+    pub age_ms: u64,
+    /// The replica's last sync missed a voter.
+    pub is_partial: bool,
+}
+
+records!(ReadResponseV1 = (1410, 1));
 
 /// Serves the key-value stores to machines, API clients and other nodes.
 pub struct KvService {
@@ -87,6 +102,14 @@ impl KvBackend for KvService {
         Ok(execute(self, tenant, name, request).await?)
     }
 
+    async fn kv_read(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<(KvResponseV1, u64), Failure> {
+        let result = read(self, StoreRequestV1 { tenant: tenant.clone(), name: name.clone(), request }).await?;
+        if result.is_partial {
+            note_partial();
+        }
+        Ok((result.response, result.age_ms))
+    }
+
     fn unreachable_replicas(&self) -> Vec<String> {
         let status = self.cluster.ledger().status();
         let replicas = status.unreachable.iter().filter(|node| status.voters.contains(node));
@@ -99,6 +122,7 @@ pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &
     let service = starting.clone();
     smartnode_kv::register(router, move || Ok(require_started(&service)?.replica.clone()));
     router.on_with(STORE_REQUEST, starting, serve);
+    router.on_with(STORE_READ, starting, serve_read);
 }
 
 fn has_replica(cluster: &Cluster) -> bool {
@@ -108,10 +132,23 @@ fn has_replica(cluster: &Cluster) -> bool {
 async fn serve(starting: Starting<KvService>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let service = require_started(&starting)?;
     let StoreRequestV1 { tenant, name, request } = decode_message(&body)?;
+    check_request(&service, peer, &tenant, &name)?;
+    Ok(wire::encode(&execute_local(&service, &tenant, &name, request).await?))
+}
+
+async fn serve_read(starting: Starting<KvService>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let service = require_started(&starting)?;
+    let message: StoreRequestV1 = decode_message(&body)?;
+    check_request(&service, peer, &message.tenant, &message.name)?;
+    Ok(wire::encode(&read_local(&service, message).await?))
+}
+
+/// Fails unless the peer may use the store and this node has a replica.
+fn check_request(service: &KvService, peer: Peer, tenant: &Name, name: &Name) -> Result<(), Refusal> {
     let uses_store = |state: &State| {
         let mut machines = state.machines_on(peer.id);
         let owns = |app: &str| app == name.as_str() || (!app.is_empty() && is_namespace_of(name.as_str(), app));
-        machines.any(|machine| machine.tenant == tenant && owns(&machine.spec.options.kv))
+        machines.any(|machine| machine.tenant == *tenant && owns(&machine.spec.options.kv))
     };
     if peer.role == Role::Worker && !service.cluster.ledger().read(uses_store) {
         let message = format!("no machine on this worker uses key-value store {name} of tenant {tenant}");
@@ -120,7 +157,36 @@ async fn serve(starting: Starting<KvService>, peer: Peer, body: Vec<u8>) -> Resu
     if !has_replica(&service.cluster) {
         return Err(Refusal::new(NOT_READY, "this node is not a voter and holds no key-value stores"));
     }
-    Ok(wire::encode(&execute_local(&service, &tenant, &name, request).await?))
+    Ok(())
+}
+
+async fn read_local(service: &KvService, message: StoreRequestV1) -> Result<ReadResponseV1, Refusal> {
+    let replica = service.replica.refresh().await?;
+    // A node that is cut off finishes its syncs without peers, and has an outdated list of voters.
+    let age_ms = staleness_ms(&service.cluster).max(replica.age.as_millis() as u64);
+    let response = execute_local(service, &message.tenant, &message.name, message.request).await?;
+    Ok(ReadResponseV1 { response, age_ms, is_partial: replica.is_partial })
+}
+
+/// Like [`execute`], and adds the age of the replica that responded.
+async fn read(service: &KvService, message: StoreRequestV1) -> Result<ReadResponseV1, Refusal> {
+    let (cluster, body, mut local_error) = (&service.cluster, wire::encode(&message), None);
+    if has_replica(cluster) {
+        match read_local(service, message).await {
+            Err(refusal) if refusal.code == NOT_READY => local_error = Some(refusal),
+            result => return result,
+        }
+    }
+    let result: Result<ReadResponseV1, Refusal> = cluster.call_voters(STORE_READ, body.clone()).await;
+    match result {
+        Err(refusal) if refusal.code == "unreachable" => Err(local_error.unwrap_or(refusal)),
+        // An older voter cannot state an age.
+        Err(refusal) if refusal.code == "unknown-request" => {
+            let response: KvResponseV1 = cluster.call_voters(STORE_REQUEST, body).await?;
+            Ok(ReadResponseV1 { response, age_ms: staleness_ms(cluster), is_partial: true })
+        }
+        result => result,
+    }
 }
 
 /// Executes a request on the local replica.

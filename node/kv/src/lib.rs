@@ -5,6 +5,7 @@
 //!
 //! This package does not depend on the ledger or on machines: the caller supplies the nodes that hold replicas.
 
+mod age;
 mod backup;
 mod clock;
 mod digest;
@@ -25,6 +26,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
+pub use age::ReplicaAge;
 pub use backup::{KvExport, KvRestore};
 pub use messages::{PushV1, parse_store_id};
 pub use mirror::OwnWrites;

@@ -30,6 +30,10 @@ pub const TOMBSTONE_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Interval between replica syncs.
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// A read that reports its age first requests a sync if the last one started longer ago than this.
+pub const REFRESH_AFTER: Duration = Duration::from_secs(5);
+/// How long the read waits for that sync.
+pub const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum pause after a sync, even if another was requested meanwhile.
 pub const SYNC_COOLDOWN: Duration = Duration::from_millis(100);
 /// How often a replica records on disk that it is fully synced.

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use crate::age::SyncPass;
 use crate::clock::HybridClock;
 use crate::entry::EntryV1;
 use crate::limits::{INITIAL_SYNC_TIMEOUT, PUSH_TIMEOUT, PUSHES_MAX, TOMBSTONE_RETENTION};
@@ -69,6 +70,7 @@ struct Shared {
     clock: tokio::sync::Mutex<HybridClock>,
     push_permits: Arc<Semaphore>,
     sync_state: watch::Sender<SyncState>,
+    last_pass: watch::Sender<Option<SyncPass>>,
     sync_signal: Notify,
 }
 
@@ -114,6 +116,7 @@ impl Replica {
             clock: tokio::sync::Mutex::default(),
             push_permits: Arc::new(Semaphore::new(PUSHES_MAX)),
             sync_state: watch::Sender::default(),
+            last_pass: watch::Sender::default(),
             sync_signal: Notify::new(),
         };
         Replica { shared: Arc::new(shared) }
@@ -187,6 +190,10 @@ impl Replica {
 
     pub(crate) fn sync_state(&self) -> SyncState {
         *self.shared.sync_state.borrow()
+    }
+
+    pub(crate) fn last_pass(&self) -> &watch::Sender<Option<SyncPass>> {
+        &self.shared.last_pass
     }
 
     pub(crate) fn set_sync_state(&self, state: SyncState) {

@@ -8,8 +8,9 @@ use fabric::limits::CALL_TIMEOUT;
 use fabric::model::Role;
 use fabric::wire::{self, Readable, Record};
 use fabric::{BoxFuture, NodeId, Peer, Refusal, RpcKind, RpcRouter};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use crate::age::SyncPass;
 use crate::limits::{
     CHECKPOINT_INTERVAL, EXCHANGE_KEYS_MAX, SUCCESSORS_MAX, SYNC_COOLDOWN, SYNC_INTERVAL, TRANSFER_TIMEOUT,
 };
@@ -91,7 +92,7 @@ impl Replica {
     /// complete, as in a new cluster, syncing with a majority of replicas is enough. If no peer is reachable, a replica
     /// that was synced before keeps serving the entries that it has.
     pub(crate) async fn sync_once(&self) -> Result<(), Refusal> {
-        let (me, now_ms) = (self.env().node(), self.env().now_ms());
+        let (me, now_ms, started_at) = (self.env().node(), self.env().now_ms(), Instant::now());
         self.with_storage(|storage| storage.purge_expired(self.env().confirmed_ms()))?;
         let holders = self.env().replica_nodes();
         let (mut sources, mut is_complete) = (Vec::new(), false);
@@ -106,6 +107,8 @@ impl Replica {
                 }
             }
         }
+        let is_partial = holders.iter().any(|node| *node != me && !sources.contains(node));
+        self.last_pass().send_replace(Some(SyncPass { started_at, is_partial }));
         let last_ms = self.sync_state().last_synced_ms;
         let synced = 1 + sources.iter().filter(|source| holders.contains(source)).count();
         if is_complete || (holders.contains(&me) && synced > holders.len() / 2) {

@@ -374,3 +374,26 @@ async fn sites_merge_the_namespaces_of_one_app_in_both_directions() {
     assert_eq!(stores(&here), merged("acme.1"));
     assert_eq!(stores(&there), merged("acme.2").into_iter().chain([id("acme.2", "blog", "THERE")]).collect());
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_age_of_a_replica_covers_a_lost_push() {
+    let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
+    let replicas = [1, 2].map(|node| net.add(node, data.path()));
+    net.advance(1_000);
+    sync_all(&replicas).await;
+    net.cut_off(2);
+    put(&replicas[0], "a", "new", None).await;
+    net.heal();
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert!(replicas[1].refresh().await.unwrap().age >= Duration::from_secs(20));
+    assert_eq!(get(&replicas[1], "a").await, None);
+
+    let (age, synced) = tokio::join!(replicas[1].refresh(), replicas[1].sync_once());
+    let age = synced.and(age).unwrap();
+    assert!(age.age < Duration::from_secs(5) && !age.is_partial, "{age:?}");
+    assert_eq!(get(&replicas[1], "a").await.as_deref(), Some("new"));
+
+    net.cut_off(1);
+    sync_all(&replicas[1..]).await;
+    assert!(replicas[1].refresh().await.unwrap().is_partial);
+}

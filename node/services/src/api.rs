@@ -17,6 +17,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{MachineState, ServiceMachine, ServiceMetric, ServiceView, from_thousandths};
 use smartnode_images::image_reference;
 use smartnode_settings::cron;
+use smartnode_tenancy::report_token_revocation;
 
 use crate::decide::{Condition, condition_of, every_node_count};
 use crate::driver::blocked_replacements;
@@ -219,8 +220,10 @@ impl ServiceBackend for ServiceController {
         }
         let action = ServiceCommand::Change { change: change.clone(), expected_revision: write.if_revision };
         let command = Command::Service { tenant: tenant.clone(), name: name.clone(), command: Box::new(action) };
-        let outcome = self.requests.write(write, command).await?;
+        let applied = self.requests.write_with_index(write, command).await?;
+        let (index, outcome) = (applied.index, applied.outcome);
         let is_new_spec = matches!(change, ServiceChange::Spec(_));
+        let (had_token, is_rotation) = (record.spec.machine.options.api, matches!(change, ServiceChange::RotateToken));
         match change {
             // After a dry run the ledger still has the old spec.
             ServiceChange::Spec(request) if write.dry_run => {
@@ -231,6 +234,9 @@ impl ServiceBackend for ServiceController {
                 record = self.cluster.ledger().as_written(&outcome, self.service_record(tenant, name).unwrap_or(record))
             }
         }
+        if !write.dry_run && (is_rotation || (had_token && !record.spec.machine.options.api)) {
+            report_token_revocation(&self.cluster, index).await;
+        }
         if is_new_spec {
             record.wait_reason = self.exceeded_limit(write, &record);
         }
@@ -239,10 +245,13 @@ impl ServiceBackend for ServiceController {
 
     async fn delete_service(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let action = Box::new(ServiceCommand::Delete { expected_revision: write.if_revision });
-        self.requests
-            .write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), command: action })
-            .await
-            .map(drop)
+        let had_token = self.service_record(tenant, name).is_ok_and(|record| record.spec.machine.options.api);
+        let command = Command::Service { tenant: tenant.clone(), name: name.clone(), command: action };
+        let index = self.requests.write_with_index(write, command).await?.index;
+        if had_token && !write.dry_run {
+            report_token_revocation(&self.cluster, index).await;
+        }
+        Ok(())
     }
 }
 

@@ -30,6 +30,7 @@ pub use grants::{LOGIN_LEVEL, matching_grants, registration, report_no_grant};
 pub use handle::Tenancy;
 pub use local_token::{ADMIN_TOKEN_FILE, ensure_admin_token};
 pub use oidc::{LoginError, Oidc, OidcUser, Registration, pkce_verifier, state_param};
+pub use revocation::report_token_revocation;
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<Tenancy>) -> Vec<Route> {

@@ -41,7 +41,7 @@ fn partition_is_reported_by_reads_and_revocations() {
     assert!(listed.stdout.contains(&id) && !listed.stderr.contains("out of date"), "{}", listed.stderr);
 
     cluster.isolate(follower);
-    let revoked = cluster.cli(leader, &["token", "revoke", &id]);
+    let revoked = cluster.cli(leader, &["--quiet", "token", "revoke", &id]);
     revoked.expect(0, &["revocation not confirmed by", &format!("n{}", follower + 1), "revoked access until 2"]);
     poll::until_true("the CLI warns about the token list", || {
         cluster.cli_stale(follower, &words("token list --api")).ok().stderr.contains("out of date")

@@ -81,7 +81,7 @@ impl AccessBackend for Fake {
 
     async fn revoke_api_token(&self, _: &Write, id: TokenId) -> Result<()> {
         self.update_state(|state| drop(state.access.tokens.remove(&id.to_string())));
-        note_revocation(PendingRevocation::new(vec!["n3".to_owned()], 1_800_000_000_000));
+        note_revocation(PendingRevocation::new(vec!["n3".to_owned()], Some(1_800_000_000_000)));
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use axum::body::Bytes;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use smartnode_api_types::freshness::note_partial;
+use smartnode_api_types::freshness::{note_data_age, note_partial};
 use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1};
 
@@ -14,23 +14,26 @@ pub(crate) fn routes() -> Vec<Route> {
     vec![bind(ops::ListKeys, list), bind(ops::GetKey, get), bind(ops::PutKey, put), bind(ops::DeleteKey, delete)]
 }
 
-async fn store_request(
+/// Returns the store's response and its age in milliseconds.
+async fn read_from_store(
     api: &ApiState,
     caller: &Caller,
     path: ResourcePath,
     request: KvRequestV1,
-) -> Result<KvResponseV1> {
+) -> Result<(KvResponseV1, u64)> {
     let (tenant, name) = api.authorize_resource(caller, "store", &path)?;
-    api.backends.kv.kv_request(&tenant, &name, request).await
+    let (response, age_ms) = api.backends.kv.kv_read(&tenant, &name, request).await?;
+    note_data_age(age_ms);
+    Ok((response, age_ms))
 }
 
 /// Sends a write to the store. A dry run only validates it.
 async fn write_to_store(api: &ApiState, write: &Write, path: ResourcePath, change: KvRequestV1) -> Result<StatusCode> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "store", &path)?;
     if write.dry_run {
-        api.authorize_resource(&write.caller, "store", &path)?;
         change.check(0)?;
     } else {
-        store_request(api, &write.caller, path, change).await?;
+        api.backends.kv.kv_request(&tenant, &name, change).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -46,9 +49,7 @@ async fn list(
         after: params.get(ops::ListKeysQuery::CURSOR, "a cursor")?,
         limit: params.get(ops::ListKeysQuery::LIMIT, "1 to 1000")?.unwrap_or(LIST_MAX),
     };
-    // Replicas are on voters and receive writes at once, so a node that is cut off lacks them as it lacks the ledger's.
-    let staleness_ms = api.backends.cluster.ledger_age_ms();
-    let KvResponseV1::Page(page) = store_request(&api, &read.caller, path, request).await? else {
+    let (KvResponseV1::Page(page), staleness_ms) = read_from_store(&api, &read.caller, path, request).await? else {
         return Err(Failure::internal("unexpected response to a list request").into());
     };
     let items = page.keys.into_iter().map(Into::into).collect();
@@ -59,7 +60,7 @@ async fn list(
 async fn get(api: ApiState, read: Read, params: Params<ops::GetKey>, path: ResourcePath) -> ApiResult<Response> {
     let key: String = params.get(ops::GetKeyQuery::KEY, "a key")?.unwrap_or_default();
     let list_hint = format!("smartnode app kv list {}", path.1);
-    let response = store_request(&api, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await?;
+    let (response, _) = read_from_store(&api, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await?;
     if !api.backends.kv.unreachable_replicas().is_empty() {
         note_partial();
     }

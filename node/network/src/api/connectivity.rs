@@ -15,6 +15,7 @@ use raft_store::state::{GATEWAYS_MAX, State};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::freshness::{PendingRevocation, note_revocation};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     CreateVpnClient, FloatingAddress, List, NetworkReach, NetworkRoute, PutFloating, SetRoutes, VpnClient, VpnGateway,
@@ -210,7 +211,15 @@ impl Network {
                     .hint("ask a tenant admin to delete it"));
             }
         }
-        self.requests.set_policy(&write, connectivity::set_vpn_client(tenant, name.as_str(), None)).await?;
+        // If this replica lacks the client, any node may be its gateway.
+        let gateways =
+            self.cluster.ledger().read(|state| Some(state.vpn_client(tenant, name.as_str())?.value.gateways.clone()));
+        let command = connectivity::set_vpn_client(tenant, name.as_str(), None);
+        let index = self.requests.write_with_index(&write, command).await?.index;
+        if !write.dry_run {
+            let nodes = self.cluster.unconfirmed_nodes(index, gateways.as_deref()).await;
+            note_revocation(PendingRevocation::new(nodes.into_values().collect(), None));
+        }
         Ok(StatusCode::NO_CONTENT)
     }
 

@@ -46,8 +46,8 @@ pub(crate) async fn start(requests: &Requests, write: &Write, name: &Name) -> Re
     let subject = (OPERATION_KIND, actor.tenant.as_ref(), name.as_str());
     let view = requests.spawn_operation((write, request), subject, |progress| {
         let write = Write { idempotency: None, if_revision: None, ..write.clone() };
-        Purge { requests: requests.clone(), write, root, progress, last_deletion: Instant::now(), revoked_at: None }
-            .run()
+        let (last_deletion, vpn_gateways) = (Instant::now(), revocation::vpn_gateways(requests.cluster()));
+        Purge { requests: requests.clone(), write, root, progress, last_deletion, revoked_at: None, vpn_gateways }.run()
     })?;
     Ok(OperationView { notes, ..requests.operations().get(view.id).unwrap_or(view) })
 }
@@ -60,6 +60,8 @@ struct Purge {
     last_deletion: Instant,
     /// The ledger index of the latest revocation, until nodes have been requested to confirm it.
     revoked_at: Option<u64>,
+    /// As at the start of the deletion.
+    vpn_gateways: revocation::VpnGateways,
 }
 
 impl Purge {
@@ -83,10 +85,11 @@ impl Purge {
             && self.last_deletion.elapsed() < STALL_TIMEOUT
     }
 
-    /// Adds a note if some nodes may still accept the revoked tokens.
+    /// Adds a note if some nodes may still accept the revoked tokens or VPN clients.
     async fn confirm_revocations(&mut self) {
         let Some(index) = self.revoked_at.take() else { return };
-        let Some(mut pending) = revocation::confirm(self.requests.cluster(), index).await else { return };
+        let pending = revocation::confirm(self.requests.cluster(), index, &self.vpn_gateways).await;
+        let Some(mut pending) = pending else { return };
         if matches!(self.write.caller.rights, Rights::Tenant(_)) {
             pending.nodes.clear();
         }
@@ -124,11 +127,11 @@ impl Purge {
             if !ledger.read(|state| plan::still_exists(state, &tenant)) {
                 break;
             }
-            let revokes_token = matches!(command, Command::Access(_));
+            let revokes_access = matches!(stage, Stage::Access) && !matches!(command, Command::Deploy(_));
             match self.requests.write_with_index(&self.write, command).await {
                 Ok(applied) => {
                     self.last_deletion = Instant::now();
-                    self.revoked_at = revokes_token.then_some(applied.index).or(self.revoked_at);
+                    self.revoked_at = revokes_access.then_some(applied.index).or(self.revoked_at);
                 }
                 // A later command may remove the obstacle, such as an unfinished clone of a volume.
                 Err(failure) if failure.refusal.code == codes::IN_USE => result = Err(failure),
