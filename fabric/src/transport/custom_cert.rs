@@ -58,8 +58,8 @@ impl CustomCertificate {
     }
 }
 
-/// Selects the admin port's certificate. Clients that trust the cluster CA send no SNI and get the node certificate;
-/// all others get the custom one.
+/// Selects the admin port's certificate. Clients that trust the cluster CA send no SNI, or the name that all voters
+/// share, and get the node certificate. All others get the custom one.
 #[derive(Debug)]
 pub(super) struct AdminCertificates {
     pub(super) node: Arc<NodeCertificate>,
@@ -71,7 +71,7 @@ pub(super) struct AdminCertificates {
 impl ResolvesServerCert for AdminCertificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         match (&self.custom, hello.server_name()) {
-            (Some(custom), Some(_)) => Some(custom.current()),
+            (Some(custom), Some(name)) if name != "voter.role.smartnode" => Some(custom.current()),
             _ if hello.signature_schemes().contains(&rustls::SignatureScheme::ED25519) => Some(self.node.current()),
             _ => self.browser.as_ref().map(|browser| browser.current()),
         }

@@ -32,6 +32,8 @@ pub enum Class {
     Stale,
     /// A cursor that is too old to resume from.
     Gone,
+    /// Only another node can serve the request.
+    Misdirected,
     /// Too many concurrent requests.
     Busy,
     /// No response in time. A write may still have been applied.
@@ -55,6 +57,7 @@ impl Class {
             Class::Conflict => 409,
             Class::Stale => 412,
             Class::Gone => 410,
+            Class::Misdirected => 421,
             Class::Busy => 429,
             Class::Timeout => 504,
             Class::Unreachable => 503,
@@ -67,7 +70,7 @@ impl Class {
         match self {
             Class::Invalid | Class::TooLarge | Class::Method | Class::Gone | Class::Internal => 1,
             Class::NotFound => 3,
-            Class::Unauthenticated | Class::Denied => 4,
+            Class::Unauthenticated | Class::Denied | Class::Misdirected => 4,
             Class::Conflict | Class::Stale => 5,
             Class::Timeout | Class::Slow => 6,
             Class::Busy | Class::Unreachable => 7,
@@ -87,6 +90,7 @@ impl Class {
             Class::Conflict => "conflict with the current state",
             Class::Stale => "revision mismatch",
             Class::Gone => "no longer available",
+            Class::Misdirected => "misdirected request",
             Class::Busy => "too many requests",
             Class::Timeout => "timed out",
             Class::Unreachable => "temporarily unavailable",
@@ -107,6 +111,7 @@ impl Class {
             410 => Class::Gone,
             412 => Class::Stale,
             413 => Class::TooLarge,
+            421 => Class::Misdirected,
             429 => Class::Busy,
             502 | 503 => Class::Unreachable,
             400..=499 => Class::Invalid,
@@ -127,6 +132,7 @@ impl Class {
             codes::TOKEN_WRONG | codes::TOKEN_EXPIRED | codes::TOKEN_USED_UP => Class::Denied,
             codes::REVISION => Class::Stale,
             "expired-cursor" => Class::Gone,
+            "misdirected" => Class::Misdirected,
             "busy" => Class::Busy,
             "timeout" => Class::Timeout,
             "unreachable"
@@ -282,6 +288,7 @@ mod tests {
             ("no-leader", 503, 7),
             ("no-quorum", 503, 7),
             ("expired-cursor", 410, 1),
+            ("misdirected", 421, 4),
             ("internal", 500, 1),
         ];
         for (code, status, exit) in table {

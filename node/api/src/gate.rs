@@ -2,7 +2,7 @@
 //! time limits of the body.
 
 use std::borrow::Cow;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,11 +14,12 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use axum::response::IntoResponse;
 use fabric::model::Name;
-use fabric::{BoxFuture, CustomCertificate, RateLimiter, Share, Shares, TokenId};
+use fabric::{BoxFuture, CustomCertificate, NodeId, RateLimiter, Share, Shares, TokenId};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use netvirt::budget::Account;
 use serde_json::Value;
+use smartnode_api_types::freshness::STALENESS_HEADER;
 use smartnode_kv::limits::VALUE_BYTES_MAX;
 use tokio::time::Instant;
 use tower::ServiceExt;
@@ -36,6 +37,7 @@ use super::sessions::{self, CODE_PREFIX, Credential, SESSION_PATH, Sessions};
 use crate::backends::Backends;
 use crate::limits::*;
 use crate::operations;
+use crate::referral;
 use crate::relay::{self, Forwarded, Relay, VOTER_DNS_NAME};
 use crate::respond::{ApiError, PROBLEM_JSON, render_for};
 use crate::time_budget;
@@ -122,7 +124,7 @@ pub(crate) enum Transport {
     /// A link from another site, which has authenticated the caller.
     Site,
     /// A TLS connection that a worker has passed unopened. The address is only the worker's claim.
-    Passed { client_ip: IpAddr },
+    Passed { worker: NodeId, client_ip: IpAddr },
     /// A stream from a node outside Raft, which has checked the request and authenticated the caller.
     Forwarded { client_ip: Option<IpAddr> },
 }
@@ -133,8 +135,28 @@ impl Transport {
         match self {
             Transport::Unix { .. } | Transport::Site => None,
             Transport::Tcp(from) | Transport::Tls { client_ip: from, .. } => Some(from),
-            Transport::Passed { client_ip } => Some(client_ip),
+            Transport::Passed { client_ip, .. } => Some(client_ip),
             Transport::Forwarded { client_ip } => client_ip,
+        }
+    }
+
+    /// The address that rate limits count. A worker could evade them with false addresses, or use up another client's
+    /// share, so its clients count together. Their key is a multicast address, which no real client has.
+    fn rate_limit_key(self) -> Option<IpAddr> {
+        let Transport::Passed { worker, .. } = self else { return self.client_ip() };
+        let mut octets = [0xff; 16];
+        octets[1..].copy_from_slice(&worker.0[..15]);
+        Some(Ipv6Addr::from(octets).into())
+    }
+
+    /// The client, for the log of denied requests.
+    fn describe_client(self) -> String {
+        match (self, self.client_ip()) {
+            (Transport::Passed { .. }, Some(from)) => format!("unverified {}", from.to_canonical()),
+            (_, Some(from)) => from.to_canonical().to_string(),
+            (Transport::Unix { uid }, None) => format!("uid {uid}"),
+            (Transport::Site, None) => "site link".to_owned(),
+            (_, None) => "another node's socket".to_owned(),
         }
     }
 
@@ -293,6 +315,14 @@ impl Gate {
         Ok(())
     }
 
+    /// Fails on a worker or witness, which has no sessions and no access to the identity provider.
+    fn check_accepts_logins(&self) -> Result<(), Failure> {
+        if self.relay.as_ref().is_some_and(|relay| relay.is_worker()) {
+            return Err(Failure::new("misdirected", "this node is a worker or witness and accepts no logins"));
+        }
+        Ok(())
+    }
+
     /// Returns the request's credential and, if it came from a browser session, the session's id.
     fn extract_credential(
         &self,
@@ -322,6 +352,7 @@ impl Gate {
             ));
         }
         if let Some(key) = sessions::extract_key(headers) {
+            self.check_accepts_logins()?;
             let expired = || Failure::new("unauthenticated", "the session has expired").hint("log in again");
             return self.sessions.find(key, headers).map(|(id, credential)| (credential, Some(id))).ok_or_else(expired);
         }
@@ -362,7 +393,7 @@ impl Gate {
         if request.uri().path().starts_with(SESSION_PATH) {
             request.extensions_mut().insert(credential);
         }
-        Ok(Caller { session, ..caller })
+        Ok(Caller { session, is_ip_unverified: matches!(transport, Transport::Passed { .. }), ..caller })
     }
 
     /// Serves a web console file. No token is required.
@@ -376,9 +407,24 @@ impl Gate {
         })
     }
 
+    /// Sends a browser that a worker has refused to a voter's console, if one has a published name.
+    async fn redirect_if_refused(
+        &self,
+        page: Result<Response<Body>, Failure>,
+        headers: &HeaderMap,
+    ) -> Result<Response<Body>, Failure> {
+        let refusal = match page {
+            Ok(page) => return Ok(page),
+            Err(refusal) => refusal,
+        };
+        let url = referral::voter_url(self.relay.as_deref(), headers.get(HOST)).await;
+        referral::redirect_to_console(refusal, url.as_deref())
+    }
+
     /// Counts a failed authentication, and throttles a host that has too many.
     fn record_auth_failure(&self, transport: Transport, failure: Failure) -> Failure {
-        let from = transport.client_ip().filter(|from| failure.class == Class::Unauthenticated && !from.is_loopback());
+        let from =
+            transport.rate_limit_key().filter(|from| failure.class == Class::Unauthenticated && !from.is_loopback());
         let Some(from) = from else { return failure };
         let count =
             self.auth_failures.lock().unwrap_or_else(PoisonError::into_inner).record_failure(from, Instant::now());
@@ -386,6 +432,7 @@ impl Gate {
             return failure;
         }
         if count == API_AUTH_FAILURES_MAX + 1 {
+            let from = transport.describe_client();
             tracing::warn!(%from, "throttled a client after repeated authentication failures");
         }
         Failure::new("busy", "too many failed authentication attempts from your address").hint("retry in a minute")
@@ -413,12 +460,15 @@ impl Gate {
         slot.map_err(|_| Failure::new("busy", "too many concurrent uploads").hint("retry later"))
     }
 
-    /// Refuses a request that would stop the voter instead of the worker that the client has dialed, and a remote
-    /// readiness probe of a node on which requests would fail.
+    /// Refuses a request that would stop the voter instead of the worker that the client has dialed, a login on a
+    /// worker, and a remote readiness probe of a node on which requests would fail.
     async fn check_target(&self, transport: Transport, uri: &Uri, headers: &HeaderMap) -> Result<(), Failure> {
         if matches!(transport, Transport::Passed { .. }) && uri.path().starts_with("/v1/self/") {
             return Err(Failure::denied("this address belongs to a worker, which only local clients can control")
                 .hint("run the command as root on that node"));
+        }
+        if uri.path().starts_with("/v1/login") {
+            self.check_accepts_logins()?;
         }
         let is_local_probe = uri.query().unwrap_or_default().split('&').any(|pair| pair == "local=true");
         let is_remote_probe = uri.path() == "/readyz" && !is_local_probe && transport.is_remote(headers);
@@ -468,11 +518,11 @@ impl Gate {
             return Err(Failure::denied("logins and sessions are not available through a site link"));
         }
         if (is_public || page.is_some()) && !matches!(transport, Transport::Unix { uid: 0 }) {
-            self.anonymous_rate.admit(transport.client_ip(), request.uri().path()).await?;
+            self.anonymous_rate.admit(transport.rate_limit_key(), request.uri().path()).await?;
         }
         self.check_target(transport, request.uri(), request.headers()).await?;
         if let Some(page) = page {
-            return page;
+            return self.redirect_if_refused(page, request.headers()).await;
         }
         trace.caller = if is_public { None } else { Some(self.authenticate(transport, &mut request).await?) };
         let caller = trace.caller.as_ref();
@@ -533,17 +583,26 @@ impl Gate {
 
     pub(crate) async fn serve(&self, transport: Transport, request: Request<Incoming>) -> Response<Body> {
         let mut trace = RequestTrace::from_request(&request);
-        let mut response = self
-            .handle(transport, request, &mut trace)
-            .await
-            .unwrap_or_else(|failure| ApiError(failure).into_response());
+        let (uri, host) = (request.uri().clone(), request.headers().get(HOST).cloned());
+        let result = self.handle(transport, request, &mut trace).await;
+        let mut response = match result {
+            Ok(response) => response,
+            Err(failure) if failure.class == Class::Misdirected => {
+                let url = referral::voter_url(self.relay.as_deref(), host.as_ref()).await;
+                referral::misdirected(failure, url.as_deref(), &uri)
+            }
+            Err(failure) => {
+                let mut response = ApiError(failure).into_response();
+                // The router adds the age to all other responses. Anonymous clients learn nothing about the cluster.
+                if trace.caller.is_some() {
+                    let age_ms = self.backends.cluster.ledger_age_ms();
+                    response.headers_mut().insert(STALENESS_HEADER, HeaderValue::from(age_ms));
+                }
+                response
+            }
+        };
         if response.extensions().get::<Forwarded>().is_none() {
-            trace.record_if_denied(&self.backends, &response, &|| match (transport, transport.client_ip()) {
-                (_, Some(from)) => from.to_canonical().to_string(),
-                (Transport::Unix { uid }, None) => format!("uid {uid}"),
-                (Transport::Site, None) => "site link".to_owned(),
-                (_, None) => "another node's socket".to_owned(),
-            });
+            trace.record_if_denied(&self.backends, &response, &|| transport.describe_client());
         }
         if response.body().size_hint().exact().is_none() {
             // Stops nginx from buffering event and log streams.
@@ -631,7 +690,23 @@ pub(crate) async fn read_body(mut body: Incoming, bytes_max: usize, timeout: Dur
 
 #[cfg(test)]
 mod tests {
-    use super::without_port;
+    use fabric::NodeId;
+
+    use super::{Transport, without_port};
+    use crate::auth_failures::client_key;
+
+    #[test]
+    fn address_from_a_worker_affects_no_rate_limit_and_is_marked() {
+        let passed = |worker: u8, address: &str| Transport::Passed {
+            worker: NodeId([worker; 32]),
+            client_ip: address.parse().unwrap(),
+        };
+        let key = |transport: Transport| client_key(transport.rate_limit_key().unwrap());
+        assert_eq!(key(passed(1, "192.0.2.7")), key(passed(1, "127.0.0.1")));
+        assert_ne!(key(passed(1, "192.0.2.7")), key(passed(2, "192.0.2.7")));
+        assert!(key(passed(1, "127.0.0.1")).is_multicast());
+        assert_eq!(passed(1, "192.0.2.7").describe_client(), "unverified 192.0.2.7");
+    }
 
     #[test]
     fn a_host_is_compared_without_its_port() {

@@ -26,6 +26,7 @@ mod metrics;
 mod openapi_generator;
 mod operations;
 mod port;
+mod referral;
 mod relay;
 mod request_tenant;
 mod respond;

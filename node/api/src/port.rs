@@ -45,8 +45,8 @@ pub struct PortConfig {
     pub socket: Option<PathBuf>,
     /// `None` disables the TCP port.
     pub listen: Option<SocketAddr>,
-    /// TLS for remote clients. Required if `listen` is not a loopback address. Also used for the connections that
-    /// workers pass to this node.
+    /// TLS for remote clients. Required if `listen` is not a loopback address. Such a node also accepts the
+    /// connections that workers pass.
     pub tls: Option<Arc<ServerConfig>>,
     /// The operator-provided certificate in `tls`. The host names that it covers need not be listed in `allowed_hosts`.
     pub custom_cert: Option<Arc<CustomCertificate>>,
@@ -83,7 +83,6 @@ pub struct AdminPort {
 impl AdminPort {
     /// Binds the listeners and starts serving. If any bind fails, nothing is served.
     pub async fn start(config: PortConfig, backends: Arc<Backends>) -> Result<AdminPort, PortError> {
-        let peer_tls = config.tls.clone().map(TlsAcceptor::from);
         let tls = config.tls.filter(|_| config.listen.is_some_and(|address| !address.ip().is_loopback()));
         let tcp = match config.listen {
             Some(address) => Some(bind_tcp(address, tls.is_some()).await?),
@@ -108,7 +107,7 @@ impl AdminPort {
         let port =
             AdminPort { tcp: bound, socket: config.socket, stop: CancellationToken::new(), tasks: TaskTracker::new() };
         let server = Server { gate, stop: port.stop.clone(), tasks: port.tasks.clone() };
-        server.serve_peers(peer_tls);
+        server.serve_peers(tls.clone().map(TlsAcceptor::from));
         if let Some(listener) = tcp {
             port.tasks.spawn(server.clone().accept_tcp(listener, tls.map(LimitedAcceptor::new)));
         }
@@ -179,6 +178,7 @@ struct Server {
 /// Serves the clients of other nodes.
 struct PeerServer {
     server: Server,
+    /// `None` unless this node listens for remote clients.
     tls: Option<TlsAcceptor>,
     /// Passed connections per worker.
     slots: Arc<Shares<NodeId>>,
@@ -193,13 +193,22 @@ impl PeerServer {
 
 #[async_trait]
 impl PeerApi for PeerServer {
+    fn accepts_remote_clients(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    fn published_url(&self) -> Option<String> {
+        let RemoteAddress { host_name, port } = self.server.gate.state.remote_address.as_ref()?;
+        Some(format!("https://{}:{port}", host_name.as_ref()?))
+    }
+
     async fn serve_passed(&self, worker: NodeId, client_ip: IpAddr, stream: Duplex) {
         let (Some(tls), Some(_slot)) = (&self.tls, self.slots.try_acquire(&worker)) else {
             self.server.gate.metrics.refused_connections.inc();
             return;
         };
         match timeout(API_HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
-            Ok(Ok(stream)) => self.serve(Box::new(stream), Transport::Passed { client_ip }, None).await,
+            Ok(Ok(stream)) => self.serve(Box::new(stream), Transport::Passed { worker, client_ip }, None).await,
             Ok(Err(error)) => tracing::debug!(%error, "admin port TLS handshake through a worker failed"),
             Err(_) => tracing::debug!("admin port TLS handshake through a worker timed out"),
         }

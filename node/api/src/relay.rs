@@ -2,7 +2,7 @@
 //!
 //! - A node outside Raft has no private keys. It authenticates the caller, then *forwards* the requests that need a key.
 //! - A worker must never see a token. It *passes* a TLS connection unopened if the client's hello asks for a voter.
-//!   Other clients, such as a scraper of its metrics, still reach the worker itself.
+//!   Other clients, such as a scraper of its metrics, still reach the worker itself (see `referral`).
 
 use std::net::IpAddr;
 use std::sync::Weak;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use axum::body::Body;
 use fabric::{ADMIN_VOTER_ALPN, NodeId};
-use hyper::{Method, Request, Response, header};
+use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use rustls::server::Acceptor;
 use tokio::net::TcpStream;
@@ -36,6 +36,8 @@ pub trait Relay: Send + Sync {
     fn is_worker(&self) -> bool;
     /// Fails unless requests with an API token work on this node.
     async fn check_serving(&self) -> Result<(), Failure>;
+    /// The [`PeerApi::published_url`] of a voter, cached briefly.
+    async fn published_url(&self) -> Option<String>;
     /// Opens a stream to [`PeerApi::serve_passed`] on a voter. `None` if no voter accepts it.
     async fn open_passed(&self, client_ip: IpAddr) -> Option<Duplex>;
     /// Opens a stream to [`PeerApi::serve_forwarded`] on a voter. `None` if this node has the keys itself, or if no
@@ -51,9 +53,13 @@ impl std::fmt::Debug for dyn Relay {
     }
 }
 
-/// The admin port as other nodes reach it. Each method returns when its stream closes.
+/// The admin port as other nodes reach it. Each `serve` method returns when its stream closes.
 #[async_trait]
 pub trait PeerApi: Send + Sync {
+    /// Whether the port listens on an address other than loopback.
+    fn accepts_remote_clients(&self) -> bool;
+    /// `https://HOST:PORT`, if the port accepts remote clients and an operator has given it a host name.
+    fn published_url(&self) -> Option<String>;
     /// Serves a client's TLS connection. `client_ip` is only the worker's claim.
     async fn serve_passed(&self, worker: NodeId, client_ip: IpAddr, stream: Duplex);
     /// Serves HTTP as a caller whom a trusted node has authenticated. Logins have no caller.
@@ -70,12 +76,14 @@ pub(crate) fn needs_keys(method: &Method, path: &str) -> bool {
     let is_write = !method.is_safe();
     match segments[..] {
         ["backup" | "backup-targets" | "secrets" | "sinks" | "survival" | "unit-standbys", ..] | ["login", _] => true,
-        ["acme-dns" | "protection" | "sites" | "sso", ..] => is_write,
+        ["acme-dns" | "protection" | "sso", ..] | ["sites", _] | ["sites", _, "invite" | "link"] => is_write,
         ["tenants", _, kind, ref rest @ ..] => match (kind, rest) {
             ("drills" | "survival" | "unit-backups" | "units" | "vpn-clients", _) => true,
             ("protection" | "registries" | "site-deployments" | "standbys", _) => is_write,
             // A move to another site sends the machine's secrets.
             ("machines", [_, "move"]) | ("volumes", [_, "schedule"]) => is_write,
+            // Outside Raft, only a volume's primary may fetch the credentials of its schedule.
+            ("volumes", [_, "backups" | "copy", ..]) => true,
             // The retention rules of a schedule are encrypted with its credentials.
             ("volumes", [_]) => !is_write,
             _ => false,
@@ -90,16 +98,28 @@ pub(crate) async fn forward(stream: Duplex, mut request: Request<Body>) -> Resul
         Failure::new("unreachable-connection-lost", format!("lost the connection to a voter: {error}"))
             .hint("check whether the request succeeded before retrying")
     };
-    let framing = [header::CONNECTION, header::CONTENT_LENGTH, header::EXPECT, header::TRANSFER_ENCODING];
+    let client = request.headers().contains_key(header::UPGRADE).then(|| hyper::upgrade::on(&mut request));
+    if client.is_none() {
+        request.headers_mut().remove(header::CONNECTION);
+    }
+    let framing = [header::CONTENT_LENGTH, header::EXPECT, header::TRANSFER_ENCODING];
     for name in framing.into_iter().chain([header::AUTHORIZATION, header::COOKIE]) {
         request.headers_mut().remove(name);
     }
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
-    tokio::spawn(connection);
+    tokio::spawn(connection.with_upgrades());
     let mut response = sender.send_request(request).await.map_err(lost)?;
-    for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
-        response.headers_mut().remove(name);
+    if let Some(client) = client.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
+        let voter = hyper::upgrade::on(&mut response);
+        tokio::spawn(async move {
+            let Ok((client, voter)) = tokio::try_join!(client, voter) else { return };
+            // Either end may close the connection at any time.
+            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(voter)).await;
+        });
+    } else {
+        response.headers_mut().remove(header::CONNECTION);
     }
+    response.headers_mut().remove(header::TRANSFER_ENCODING);
     response.extensions_mut().insert(Forwarded);
     Ok(response.map(Body::new))
 }
@@ -171,6 +191,11 @@ mod tests {
             (Method::POST, "/v1/login/finish", true),
             (Method::PUT, "/v1/tenants/acme/registries/ghcr.io", true),
             (Method::PATCH, "/v1/tenants/acme/volumes/db/schedule", true),
+            (Method::GET, "/v1/tenants/acme/volumes/db/backups", true),
+            (Method::POST, "/v1/tenants/acme/volumes/db/backups/restore", true),
+            (Method::POST, "/v1/tenants/acme/volumes/db/copy", true),
+            (Method::POST, "/v1/sites/west/link", true),
+            (Method::POST, "/v1/sites/east/v1/self/stop", false),
             (Method::GET, "/v1/tenants/acme/registries", false),
             (Method::POST, "/v1/tenants/acme/volumes/db/content", false),
             (Method::POST, "/v1/tenants/sinks/machines/units/exec", false),

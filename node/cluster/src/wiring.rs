@@ -33,7 +33,7 @@ pub fn register(
     handover::register(router, streams, cluster);
     operations::listing::register(router, requests);
     operations::remote::register(router, requests);
-    relay::register(streams, requests);
+    relay::register(router, streams, requests);
     let handle = cluster.clone();
     router.on(TOMBSTONES_RPC, move |_, _| admission::serve_tombstones(handle.clone()));
     for (kind, issuer) in [(ISSUE_RPC, admission::Issuer::Oldest), (admission::ISSUE_NEWEST, admission::Issuer::Newest)]

@@ -102,7 +102,9 @@ impl Deployer {
         let removes = matches!(request, DeploymentRequest::Down(_));
         let (subject, role, token) = (caller.subject.clone(), caller.role.to_string(), caller.token);
         let (tenant, timeout_ms) = (self.requests.actor(caller)?.tenant, timeout.as_millis() as u64);
-        let task = pack(&Task { request, timeout_ms, subject, tenant, role, token, from: caller.client_ip });
+        // A task cannot mark an address as unverified.
+        let from = caller.client_ip.filter(|_| !caller.is_ip_unverified);
+        let task = pack(&Task { request, timeout_ms, subject, tenant, role, token, from });
         self.requests.check_operation_limit(caller)?;
         let id = self.deployment_operation_id(write, &key).unwrap_or_else(|| self.requests.operations().new_id());
         // Register the operation first: the supervisor polls for it as soon as the ledger has the deployment.

@@ -28,8 +28,6 @@ pub const REPLICA_AGE_MAX: Duration = Duration::from_secs(300);
 const RECHECK_CACHE_AGE: Duration = Duration::from_secs(10);
 
 const NEW_TOKEN_HINT: &str = "ask the token's creator for a new one";
-const WORKER_HINT: &str =
-    "use another node, or connect over TLS with the cluster's CA and the server name voter.role.smartnode";
 
 fn unauthenticated(message: impl Into<String>, hint: &str) -> Failure {
     Failure::new("unauthenticated", message).hint(hint)
@@ -136,9 +134,9 @@ impl Tenancy {
         if !token.matches_cluster(self.cluster.id()) {
             return Err(unauthenticated("the token belongs to a different cluster", "check the server address"));
         }
-        if self.cluster.role() == Role::Worker {
+        if self.cluster.role() != Role::Voter {
             // Not `unauthenticated`: the token may be valid, and must not count as a failed attempt.
-            return Err(Failure::new("not-ready", "this node is a worker and cannot verify tokens").hint(WORKER_HINT));
+            return Err(Failure::new("misdirected", "this node is a worker or witness and cannot verify tokens"));
         }
         if self.may_miss_revocations(CACHE_AGE_MAX).await {
             let message = "failed to verify the token: this node is disconnected from the cluster";

@@ -1,6 +1,7 @@
 //! Every node's admin port serves every operation, whatever the node's role.
 
-use serde_json::Value;
+use serde_json::{Value, json};
+use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, http, poll};
 
@@ -103,9 +104,9 @@ fn cli_through_worker(remote: &Remote<'_>, line: &str) -> CommandOutput {
     cluster.cli(0, &words(&format!("{options} {line}")))
 }
 
-/// A client that does not ask for a voter reaches the worker itself.
-fn check_worker_itself(cluster: &Cluster, token: &str) {
-    let host = cluster.lab.host(WORKER);
+/// A client that does not ask for a voter reaches a worker or witness itself.
+fn check_worker_itself(cluster: &Cluster, at: usize, token: &str) {
+    let host = cluster.lab.host(at);
     let status = |path: &str, token: &str| {
         let line = format!("-sk --noproxy * -o /dev/null -w %{{http_code}} https://{}:7421{path}", host.address);
         let authorization = format!("Authorization: Bearer {token}");
@@ -122,7 +123,22 @@ fn check_worker_itself(cluster: &Cluster, token: &str) {
     }
     assert!(http::get(&host.admin_socket(), "/readyz").is_some());
     // More than the limit of failed attempts.
-    (0..12).for_each(|_| assert_eq!(status("/v1/whoami", token), "503"));
+    (0..12).for_each(|_| assert_eq!(status("/v1/whoami", token), "421"));
+}
+
+/// A deployment calls the API in-process, so its steps must work without the cluster's keys.
+fn check_deployment_with_secret(cluster: &Cluster, at: usize) {
+    cluster.pack_image(at);
+    let command = format!("cat /run/secrets/word; {IDLE}");
+    let web = json!({ "image": IMAGE, "command": ["/bin/sh", "-c", command], "secrets": ["word"] });
+    let file = json!({ "name": "shop", "services": { "web": web }, "secrets": { "word": { "file": "word" } } });
+    let path = cluster.path("compose.yaml");
+    std::fs::write(&path, file.to_string()).unwrap();
+    std::fs::write(cluster.path("word"), "hunter2\n").unwrap();
+    let path = path.to_str().unwrap();
+    cluster.cli(at, &["up", "--file", path, "--wait", "--stable-for=0s"]).ok();
+    let logs = || cluster.cli(at, &["logs", "--file", path, "web"]).stdout;
+    poll::until_true("the service has read its secret", || logs().contains("hunter2"));
 }
 
 #[test]
@@ -159,11 +175,47 @@ fn every_operation_works_on_a_node_of_each_role() {
 
     cli_through_worker(&remote, "tenant create acme").ok();
     assert_eq!(remote.send(WORKER, "POST", "/v1/self/leave?dry_run=true", "{}"), 403);
-    check_worker_itself(&cluster, &remote.token);
+    check_worker_itself(&cluster, WORKER, &remote.token);
+    check_deployment_with_secret(&cluster, outside);
 
     let drain = http::request(&cluster.lab.host(voter).admin_socket(), "POST", "/v1/nodes/n9/drain", &[], "{}").json();
     poll::until("another node lists the operation", || {
         let list = cluster.get(outside, "/v1/operations")?;
         list["items"].as_array()?.iter().any(|operation| operation["id"] == drain["id"]).then_some(())
     });
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn witness_passes_connections_and_refers_other_clients() {
+    const WITNESS: usize = 2;
+    let mut cluster = Cluster::with_hosts(3, "anywitn");
+    // Only the first voter accepts remote clients.
+    cluster.lab.start_daemon(0, &words(&format!("init {LISTEN} --admin-name api.example.org"))).unwrap();
+    cluster.wait_ready(0);
+    let token = cluster.create_token(1);
+    cluster.join(1, &token);
+    cluster.wait_members(2);
+    let created = cluster.run_ok("token create --role witness -o json").json();
+    let (peer, token) = (cluster.lab.host(0).address, created["token"].as_str().unwrap());
+    cluster.lab.start_daemon(WITNESS, &words(&format!("join {peer}:7420 --token {token} {LISTEN}"))).unwrap();
+    cluster.wait_tolerance(0);
+
+    let remote = Remote::new(&cluster);
+    poll::until_true("the witness passes a connection", || remote.send(WITNESS, "GET", "/v1/whoami", "") == 200);
+    assert_eq!(remote.send(WITNESS, "POST", "/v1/tenants", r#"{"name": "acme"}"#), 201);
+    poll::until_true("the audit log marks the address", || {
+        cluster.get(0, "/v1/audit").is_some_and(|audit| audit.to_string().contains(" from unverified "))
+    });
+    check_worker_itself(&cluster, WITNESS, &remote.token);
+
+    let address = cluster.lab.host(WITNESS).address;
+    for (path, status) in [("/", "307"), ("/v1/login", "421")] {
+        let line = format!("-sk --noproxy * -o /dev/null -D - https://{address}:7421{path}");
+        poll::until_true("the witness refers the client to the published name", || {
+            let head = cluster.run_on(0, "curl", &words(&line)).stdout;
+            head.starts_with(&format!("HTTP/1.1 {status}"))
+                && head.contains(&format!("location: https://api.example.org:7421{path}\r\n"))
+        });
+    }
 }

@@ -37,6 +37,8 @@ pub struct Caller {
     pub token: Option<TokenId>,
     /// The address from which the token was presented.
     pub client_ip: Option<std::net::IpAddr>,
+    /// Whether only a worker, which has passed the connection, vouches for `client_ip`.
+    pub is_ip_unverified: bool,
     /// The browser session, if any.
     pub session: Option<SessionId>,
     /// Set when the caller is the node that executes a deployment. The ledger uses it to reject writes after another
@@ -71,6 +73,7 @@ impl Caller {
             services: Vec::new(),
             token: None,
             client_ip: None,
+            is_ip_unverified: false,
             session: None,
             fence: None,
         }

@@ -66,6 +66,7 @@ mod tests {
                 services: vec![],
                 token: None,
                 client_ip: None,
+                is_ip_unverified: false,
                 session: None,
                 fence: None,
             };

@@ -35,6 +35,18 @@ async fn lists_streams_and_errors_state_their_age() {
 }
 
 #[tokio::test]
+async fn errors_before_the_router_state_their_age_only_to_authenticated_clients() {
+    let server = TestServer::new().await;
+    for (token, status, has_age) in [(TENANT_TOKEN, "413", true), ("unknown", "401", false)] {
+        let headers = format!("Host: localhost\r\nConnection: close\r\nAuthorization: Bearer {token}\r\n");
+        let request = format!("POST /v1/tenants/acme/machines HTTP/1.1\r\n{headers}Content-Length: 99999999\r\n\r\n");
+        let response = server.send_raw(&request).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+        assert_eq!(response.contains("smartnode-staleness-ms: 4\r\n"), has_age, "{response}");
+    }
+}
+
+#[tokio::test]
 async fn unconfirmed_nodes_are_named_to_operators_and_counted_for_tenants() {
     let server = TestServer::new().await;
     for (token, sees_nodes) in [(OPERATOR_TOKEN, true), ("admin-token", false)] {

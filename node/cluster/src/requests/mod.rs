@@ -37,6 +37,8 @@ pub struct Requests {
     write_limiter: Arc<RateLimiter<Name>>,
     /// Serves the clients of other nodes. Unset until the admin port listens.
     admin_port: Arc<OnceLock<Weak<dyn PeerApi>>>,
+    /// On a worker, the URL to which it refers clients.
+    published_url: Arc<Mutex<Option<relay::CachedUrl>>>,
     /// The other nodes' operations, and when they arrived.
     pub(crate) peer_operations: Arc<Mutex<Option<(Instant, ClusterOperations)>>>,
 }
@@ -50,6 +52,7 @@ impl Requests {
             operations,
             write_limiter: Arc::new(RateLimiter::new(WRITE_BURST, WRITE_BURST)),
             admin_port: Arc::default(),
+            published_url: Arc::default(),
             peer_operations: Arc::default(),
         }
     }

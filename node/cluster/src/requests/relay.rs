@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{AccessRoleV1, Name, Role};
-use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, StreamRouter, TokenId, records, wire};
+use fabric::{
+    ConnectionClass, NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, TokenId, records, wire,
+};
 use raft_store::ledger::LedgerRole;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api::{PeerApi, Relay};
 use smartnode_api_types::backend::{Caller, Duplex, Rights};
 use smartnode_api_types::failure::Failure;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Requests;
 use super::reads::{CACHE_AGE_MAX, REFRESH_TIMEOUT};
@@ -26,6 +28,11 @@ use crate::streams::accept_or_refuse;
 const PASSED_ADMIN_STREAM: RpcKind = 1183;
 /// An admin API request in plain HTTP. The header is a [`ForwardedRequestV1`].
 const FORWARDED_ADMIN_STREAM: RpcKind = 1184;
+/// Asks for a voter's published admin URL. The request is empty, and the response is the URL as text, or empty.
+const PUBLISHED_ADMIN_URL: RpcKind = 1190;
+
+/// Also applies if no voter has a URL, so that anonymous clients of a worker cannot multiply its requests.
+const URL_CACHE_TTL: Duration = Duration::from_secs(5);
 
 /// Timeout for opening a stream to one voter.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,6 +42,12 @@ const OPEN_ANY_TIMEOUT: Duration = Duration::from_secs(4);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node whose ledger state is older reports to remote probes that it is not ready. Longer than an election.
 const SERVING_AGE_MAX: Duration = Duration::from_secs(15);
+
+#[derive(Debug)]
+pub(super) struct CachedUrl {
+    url: Option<String>,
+    fetched_at: Instant,
+}
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PassedConnectionV1 {
@@ -64,15 +77,23 @@ pub struct ForwardedRequestV1 {
 records!(PassedConnectionV1 = (1183, 1), ForwardedRequestV1 = (1184, 1));
 
 impl ForwardedCallerV1 {
-    /// `None` for a caller whose rights are tied to this node.
+    /// `None` for a caller whose rights are tied to this node, or whose connection a worker has passed.
     fn from_caller(caller: &Caller) -> Option<Self> {
-        let Caller { subject, rights, role, services, token, client_ip, session: _, fence } = caller.clone();
+        let Caller { subject, rights, role, services, token, client_ip, is_ip_unverified, session: _, fence } =
+            caller.clone();
         let tenant = match rights {
             Rights::Operator => None,
             Rights::Tenant(tenant) => Some(tenant),
             Rights::Node(_) => return None,
         };
-        fence.is_none().then_some(ForwardedCallerV1 { subject, tenant, role, services, token, client_ip })
+        (fence.is_none() && !is_ip_unverified).then_some(ForwardedCallerV1 {
+            subject,
+            tenant,
+            role,
+            services,
+            token,
+            client_ip,
+        })
     }
 
     fn into_caller(self) -> Caller {
@@ -99,11 +120,26 @@ impl Requests {
             && ledger.read(|state| state.cas.values().any(|ca| ca.key_pkcs8.is_some()))
     }
 
-    async fn open_to_voter(&self, kind: RpcKind, header: Vec<u8>) -> Option<Duplex> {
-        let cluster = &self.cluster;
-        let mut voters = voter_order(cluster.me(), cluster.ledger().status().voters);
-        let alive = cluster.membership().active();
+    fn live_voters(&self) -> Vec<NodeId> {
+        let mut voters = voter_order(self.cluster.me(), self.cluster.ledger().status().voters);
+        let alive = self.cluster.membership().active();
         voters.retain(|voter| alive.contains_key(voter));
+        voters
+    }
+
+    async fn fetch_published_url(&self) -> Option<String> {
+        for voter in self.live_voters() {
+            let response = self.cluster.call(voter, PUBLISHED_ADMIN_URL, Vec::new(), OPEN_TIMEOUT).await;
+            let url = response.ok().and_then(|bytes| String::from_utf8(bytes).ok());
+            if let Some(url) = url.filter(|url| url.starts_with("https://")) {
+                return Some(url);
+            }
+        }
+        None
+    }
+
+    async fn open_to_voter(&self, kind: RpcKind, header: Vec<u8>) -> Option<Duplex> {
+        let (cluster, voters) = (&self.cluster, self.live_voters());
         let open = async {
             for voter in voters {
                 match cluster.open_stream(voter, ConnectionClass::Session, kind, header.clone(), OPEN_TIMEOUT).await {
@@ -148,6 +184,19 @@ impl Relay for Requests {
         }
     }
 
+    async fn published_url(&self) -> Option<String> {
+        let mut cache = self.published_url.lock().await;
+        if let Some(cached) = cache.as_ref().filter(|cached| cached.fetched_at.elapsed() < URL_CACHE_TTL) {
+            return cached.url.clone();
+        }
+        // Stored first, so that a client that disconnects during the request does not cause another one.
+        let url = cache.take().and_then(|cached| cached.url);
+        *cache = Some(CachedUrl { url, fetched_at: Instant::now() });
+        let url = timeout(OPEN_ANY_TIMEOUT, self.fetch_published_url()).await.ok().flatten();
+        *cache = Some(CachedUrl { url: url.clone(), fetched_at: Instant::now() });
+        url
+    }
+
     async fn open_passed(&self, client_ip: IpAddr) -> Option<Duplex> {
         self.open_to_voter(PASSED_ADMIN_STREAM, wire::encode(&PassedConnectionV1 { client_ip })).await
     }
@@ -169,16 +218,27 @@ impl Relay for Requests {
     }
 }
 
-pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Requests>) {
+pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<Requests>) {
+    router.on_with(PUBLISHED_ADMIN_URL, starting, serve_published_url);
     streams.on_with(PASSED_ADMIN_STREAM, starting, serve_passed);
     streams.on_with(FORWARDED_ADMIN_STREAM, starting, serve_forwarded);
 }
 
-/// Serves any member, since the client authenticates itself inside the connection.
+async fn serve_published_url(starting: Starting<Requests>, _: Peer, _: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    Ok(require_started(&starting)?.peer_api()?.published_url().unwrap_or_default().into_bytes())
+}
+
+/// Serves any member, since the client authenticates itself inside the connection. A voter that listens only on
+/// loopback refuses, so that a worker cannot expose its API.
 async fn serve_passed(starting: Starting<Requests>, request: StreamRequest) {
     let worker = request.peer.id;
-    let prepared = require_started(&starting)
-        .and_then(|requests| Ok((requests.peer_api()?, decode_message::<PassedConnectionV1>(&request.header)?)));
+    let prepared = require_started(&starting).and_then(|requests| {
+        let api = requests.peer_api()?;
+        if !api.accepts_remote_clients() {
+            return Err(Refusal::new("denied", "this node's admin port accepts only local clients"));
+        }
+        Ok((api, decode_message::<PassedConnectionV1>(&request.header)?))
+    });
     if let Some((stream, (api, header))) = accept_or_refuse(request, prepared).await {
         api.serve_passed(worker, header.client_ip, Box::new(stream)).await;
     }

@@ -27,9 +27,14 @@ impl Requests {
             Rights::Node(node) if *node == self.cluster.me() => None,
             Rights::Node(_) => return Err(Failure::denied("the caller is authorized for a different node")),
         };
-        let subject = caller
-            .client_ip
-            .map_or_else(|| caller.subject.clone(), |from| ClientSubject::format(&caller.subject, from));
+        let subject = match caller.client_ip {
+            // The mark is part of the address, which idempotency keys and ownership ignore.
+            Some(from) if caller.is_ip_unverified => {
+                ClientSubject::format(&caller.subject, format!("unverified {from}"))
+            }
+            Some(from) => ClientSubject::format(&caller.subject, from),
+            None => caller.subject.clone(),
+        };
         Ok(Actor { node: self.cluster.me(), subject, tenant })
     }
 
