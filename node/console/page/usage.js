@@ -21,7 +21,8 @@ export function usage(asked) {
     acts: [h('select', { 'aria-label': 'Month', onchange: (e) => io.go(href(['usage', e.target.value])) }, months.map((it) => h('option', { value: it, selected: it === month }, it))),
       report && action('Download CSV', '', () => io.saveCsv(usageCsv(report), `usage-${month}.csv`)),
       action('Print', '', () => io.print()), budget && opens('Delete budget', 'admin', ['budget-delete']), opens('Set budget', 'admin', ['budget-set'])] },
-  !report ? missing(path) : [report.partial && answer('unknown', 'A node is not responding, so its recent usage may be missing.'),
+  !report ? missing(path) : [report.partial && answer('unknown', 'A node is not responding, so its recent usage may be missing.'
+    + (report.provisional_since_ms ? ` Usage since ${new Date(report.provisional_since_ms).toLocaleString()} is provisional.` : '')),
     report.missing_hours > 0 && answer('warn', `Usage is missing for about ${report.missing_hours} h: the cluster was restored from a backup.`),
     section(priced ? `Total: ${money(report.cost_micros - (report.credit_micros ?? 0))}` : 'No prices configured', null, !report.lines.length && h('p.soft', 'No usage recorded.'),
       projectTotals(report, money), command(bare(!isAll && ['--tenant', S.tenant], 'usage', '--month', month, '-o', 'csv'))),

@@ -57,6 +57,24 @@ fn lost_leader_withdraws_no_usage_and_its_gap_can_be_credited() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
+fn run_shorter_than_the_sampling_interval_is_billed_in_full() {
+    let cluster = Cluster::with_image(1, "brief");
+    let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    let start = now();
+    cluster.create_machine(0, "job", &[], IDLE);
+    poll::until("the machine runs", || cluster.get(0, "/v1/tenants/default/machines/job").filter(is_running));
+    let running = now();
+    poll::until_true("the machine is metered", || seconds(&report(&cluster, 0), "job", "machine") > 1.0);
+    let at_least = now() - running;
+    cluster.run_ok("machine delete job --yes --wait");
+    let at_most = now() - start;
+    let billed = || seconds(&report(&cluster, 0), "job", "machine");
+    let (total, _) = poll::until("the end of the run is billed", || Some(billed()).filter(|it| *it >= at_least));
+    assert!(total <= at_most, "billed {total} s in {at_most} s");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
 fn machine_that_fails_over_from_a_cut_off_node_is_billed_once() {
     let cluster = Cluster::with_image(3, "twice");
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();

@@ -129,6 +129,10 @@ pub struct UsageReport {
     /// A node did not respond, so its most recent usage may be missing.
     #[serde(serialize_with = "crate::freshness::serialize_partial")]
     pub partial: bool,
+    /// Usage from this time on (Unix milliseconds) is provisional: a majority of voters may lack it, so the loss of a
+    /// node could remove it from the bill. Absent if all usage in the report is final.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provisional_since_ms: Option<u64>,
     /// Hours of this month whose usage was lost when the cluster was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_hours: Option<u32>,

@@ -142,6 +142,10 @@ pub(crate) async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
     if report.partial {
         session.info("warning: recent usage may be missing, since a node did not respond");
     }
+    if let Some(since_ms) = report.provisional_since_ms.filter(|_| report.partial) {
+        let since = fabric::human::deadline(since_ms);
+        session.info(&format!("warning: usage since {since} is provisional: a majority of voters may lack it"));
+    }
     match session.global.output {
         Output::Table if by_project => {
             let lines = render::sum_by_project(&report.lines);

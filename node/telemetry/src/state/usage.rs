@@ -6,6 +6,7 @@
 //! to disk before it is sent, and each batch number is counted once.
 
 pub(crate) mod coverage;
+pub(crate) mod runs;
 pub(crate) mod signals;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -21,6 +22,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_runtime::Meters;
 
 use self::coverage::{Ownership, UsageCoverageV1};
+use self::runs::STALL_MS;
 use self::totals::{MonthTotalsV1, UsageProgressV1};
 
 /// The meter's file in the data directory.
@@ -51,18 +53,26 @@ pub(crate) struct Billable {
     pub name: String,
 }
 
-/// A machine that is up.
+/// A machine that is up, or has run since the last sample.
 #[derive(Debug, Clone)]
 pub(crate) struct RunningMachine {
     pub id: MachineId,
     pub billable: Billable,
     /// Guaranteed millicores and memory bytes.
     pub reserved: (u32, u64),
-    /// A frozen machine is not charged for its time.
-    pub is_frozen: bool,
-    /// Start time of the current run, by the host's clock.
-    pub started_ms: u64,
+    /// Running time since the last sample, without the time that it was frozen.
+    pub ran_ms: u64,
+    /// Start time of the current run, by the host's clock. `None` if the counters in `meters` could not be read.
+    pub started_ms: Option<u64>,
     pub meters: Meters,
+}
+
+/// A reading of the host's clocks.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct HostTime {
+    pub wall_ms: u64,
+    /// Time since the host booted.
+    pub boot_ms: u64,
 }
 
 /// A node's usage at one point in time.
@@ -73,11 +83,9 @@ pub(crate) struct Sample {
     /// The ledger's timestamp before clock corrections. Used to distinguish a tenant from a deleted one with the same
     /// name.
     pub stamp_ms: u64,
-    /// The host's wall clock.
-    pub wall_ms: u64,
+    pub host: HostTime,
     /// Monotonic time since the last sample. `None` for a daemon's first sample.
     pub elapsed_ms: Option<u64>,
-    /// The machines that are up.
     pub running: Vec<RunningMachine>,
     /// Other usage since the last sample.
     pub other_usage: Vec<(Billable, Amounts)>,
@@ -120,9 +128,9 @@ pub(crate) fn mib_ms(bytes: u64, ms: u64) -> u64 {
 
 /// A machine's usage since the counters `before`.
 fn usage_since(machine: &RunningMachine, before: Option<&[u64; 3]>, wall_ms: u64, elapsed_ms: u64) -> Amounts {
-    let (Meters { cpu_micros, memory_bytes, network_bytes, .. }, age_ms) =
-        (machine.meters, wall_ms.saturating_sub(machine.started_ms));
-    let is_same_run = before.is_some_and(|before| before[0] == machine.started_ms);
+    let (Meters { cpu_micros, memory_bytes, network_bytes, .. }, ms) = (machine.meters, machine.ran_ms);
+    let age_ms = wall_ms.saturating_sub(machine.started_ms.unwrap_or(wall_ms));
+    let is_same_run = before.is_some_and(|before| Some(before[0]) == machine.started_ms);
     let delta = |now: u64, at: usize| match before {
         Some(before) if now >= before[at] => now - before[at],
         // The counter went backwards within one run: PID 1 had already exited, so it could not be read.
@@ -130,11 +138,6 @@ fn usage_since(machine: &RunningMachine, before: Option<&[u64; 3]>, wall_ms: u64
         // The machine ran before metering started, e.g. before an upgrade.
         None if age_ms > elapsed_ms + START_SLACK_MS => 0,
         _ => now,
-    };
-    let ms = match (machine.is_frozen, is_same_run) {
-        (true, _) => 0,
-        (_, true) => elapsed_ms,
-        _ => elapsed_ms.min(age_ms),
     };
     let mut amounts = Amounts::default();
     for (meter, amount) in [
@@ -151,19 +154,27 @@ fn usage_since(machine: &RunningMachine, before: Option<&[u64; 3]>, wall_ms: u64
 }
 
 impl UsageMeter {
+    /// The time since the last saved sample, for a daemon that has just started.
+    pub(crate) fn downtime_ms(&self, now: HostTime) -> u64 {
+        if self.header.wall_ms == 0 {
+            return START_SLACK_MS;
+        }
+        // The wall clock may have jumped. No machine survives a reboot, so the boot clock is a valid limit.
+        let uptime_ms = now.boot_ms.checked_sub(self.coverage.boot_ms).unwrap_or(now.boot_ms);
+        now.wall_ms.saturating_sub(self.header.wall_ms).min(uptime_ms).min(GAP_MS_MAX)
+    }
+
     /// Adds a sample. When the hour is over, closes all records. Otherwise closes only those whose resource has left
     /// this node, according to `has_left`. Returns whether any record was closed.
     pub(crate) fn add_sample(&mut self, sample: Sample, has_left: impl Fn(&UsageRecord) -> bool) -> bool {
-        let Sample { now_ms, stamp_ms, wall_ms, elapsed_ms, running, other_usage: others, ownership } = sample;
+        let Sample { now_ms, stamp_ms, host, elapsed_ms, running, other_usage: others, ownership } = sample;
         if elapsed_ms.is_none() {
             self.mark_restart(&running, now_ms);
         }
         let hour = now_ms / HOUR_MS;
-        let gap_ms = if self.header.wall_ms == 0 {
-            START_SLACK_MS
-        } else {
-            wall_ms.saturating_sub(self.header.wall_ms).min(GAP_MS_MAX)
-        };
+        let since_last_ms = elapsed_ms.unwrap_or_else(|| self.downtime_ms(host));
+        // A machine may have been replaced while the daemon was down or paused.
+        let was_absent = elapsed_ms.is_none_or(|ms| ms > STALL_MS);
         let is_hour_over = hour > self.header.hour || hour + BACKWARD_JUMP_HOURS_MAX < self.header.hour;
         let can_close = self.closed.iter().map(|batch| batch.1.len()).sum::<usize>() < CLOSED_RECORDS_MAX;
         // After a restart, close the old hour first, so that this sample is not billed to it.
@@ -176,17 +187,17 @@ impl UsageMeter {
         let sources: BTreeSet<String> = running.iter().map(|machine| machine.billable.source.clone()).collect();
         for machine in running {
             let last = before.get(&machine.id.0);
-            let amounts = usage_since(&machine, last, wall_ms, elapsed_ms.unwrap_or(gap_ms));
-            let floor = last.filter(|last| last[0] == machine.started_ms).copied().unwrap_or_default();
-            let Meters { cpu_micros, network_bytes, .. } = machine.meters;
-            self.header
-                .counters
-                .insert(machine.id.0, [machine.started_ms, cpu_micros.max(floor[1]), network_bytes.max(floor[2])]);
+            let amounts = usage_since(&machine, last, host.wall_ms, since_last_ms);
+            if let Some(started_ms) = machine.started_ms {
+                let floor = last.filter(|last| last[0] == started_ms).copied().unwrap_or_default();
+                let Meters { cpu_micros, network_bytes, .. } = machine.meters;
+                let counters = [started_ms, cpu_micros.max(floor[1]), network_bytes.max(floor[2])];
+                self.header.counters.insert(machine.id.0, counters);
+            }
             let is_uncertain = match ownership {
                 Ownership::Unchecked => false,
                 Ownership::Unknown => true,
-                // The machine may have been replaced while the daemon was down.
-                Ownership::Known(_) => elapsed_ms.is_none() || self.coverage.holds(&machine.billable.source),
+                Ownership::Known(_) => was_absent || self.coverage.holds(&machine.billable.source),
             };
             if is_uncertain {
                 self.coverage.hold(machine.billable, amounts, self.header.hour, stamp_ms);
@@ -195,8 +206,11 @@ impl UsageMeter {
             }
         }
         others.into_iter().for_each(|(billable, amounts)| self.add(billable, &amounts, stamp_ms));
-        self.header.wall_ms = wall_ms;
-        has_closed |= self.settle(&ownership, &sources, now_ms, &has_left);
+        self.header.wall_ms = host.wall_ms;
+        if !matches!(ownership, Ownership::Unchecked) {
+            self.coverage.boot_ms = host.boot_ms;
+        }
+        has_closed |= self.settle(&ownership, &sources, now_ms, was_absent, &has_left);
         if can_close {
             let is_hour_over = is_hour_over && self.header.hour != hour;
             has_closed |= self.close_records(now_ms, |record| is_hour_over || has_left(record));

@@ -24,9 +24,11 @@ pub(super) const REQUEST_CHECKPOINT: RpcKind = 743;
 
 /// The feature level from which nodes send checkpoints and hold usage while their ledger is stale.
 const CHECKPOINT_LEVEL: u32 = 6;
-/// Checked after each sample, so every third one is stored.
+/// Checked after each sample, so every third periodic one is stored.
 const INTERVAL: Duration = Duration::from_secs(25);
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node waits for its sampler before it responds with the previous sample.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a report waits for nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -87,8 +89,17 @@ impl Telemetry {
         false
     }
 
-    /// Returns whether a replica has all that this node had metered at the call.
+    /// Takes a sample and stores it. Returns whether a replica has all usage of this node up to the call.
     async fn wait_for_checkpoint(&self) -> bool {
+        let mut sampled = self.checkpoints.sampled.subscribe();
+        self.checkpoints.wake_sampler.notify_one();
+        let is_sampled = timeout(SAMPLE_TIMEOUT, sampled.changed()).await.is_ok();
+        let is_stored = self.wait_until_stored().await;
+        is_sampled && is_stored && !self.meter().coverage.is_pending()
+    }
+
+    /// Returns whether a replica has all that this node had metered at the call.
+    async fn wait_until_stored(&self) -> bool {
         let version = self.meter().checkpoint_version();
         let mut stored = self.checkpoints.stored.subscribe();
         if *stored.borrow() >= version {

@@ -11,7 +11,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{MergeStore, STORE_VALUE_BYTES_MAX, StoreEntry, StoreKey};
 
 use super::stored::OpenUsageV1;
-use super::{accounts, stored};
+use super::{accounts, lost_nodes, stored};
 use crate::state::usage::UsageBatchV1;
 use crate::state::usage::coverage::{GAP_TENANTS_MAX, UNSENT_GAPS_MAX, UsageCheckpointV1, UsageGapV1};
 use crate::state::usage::totals::{MonthTotalsV1, RESOURCE_POOL_BYTES};
@@ -168,6 +168,9 @@ impl Intake<'_> {
         for (month, open) in months {
             let key = format!("{}{sender}{}", stored::month_prefix(month), stored::OPEN_SUFFIX);
             entries.push(StoreEntry::new(key, checkpoint.version, encode_value(&open)?));
+        }
+        if lost_nodes::has_usage_sink(self.state) {
+            entries.push(lost_nodes::to_entry(sender, checkpoint));
         }
         self.store.put(&entries)
     }

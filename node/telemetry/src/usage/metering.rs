@@ -5,20 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::model::{
-    Amounts, BilledKind, Desired, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord,
-};
+use fabric::model::{Amounts, BilledKind, Desired, MachineState, Meter, RaftRole, UsageRecord};
 use fabric::{MachineId, NodeId, Refusal, wire};
 use parking_lot::MutexGuard;
 use raft_store::policies::billing;
 use raft_store::state::State;
 use smartnode_cluster::{STORE_LEVEL, decode_message};
-use smartnode_runtime::{INCOMING_EPOCH, Meters, ObservedMachine};
-use tokio::sync::{mpsc, oneshot, watch};
+use smartnode_runtime::Meters;
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::checkpoints;
 use super::intake::{Enqueue, Intake, REPORT_USAGE, UsageMessageV1};
+use super::observer::{self, Listing, Observer, source_id};
 use super::reporting::{Reporter, ReportingEnv};
 use super::volumes::{Period, VolumeMeter};
 use crate::duty::{LEADER_TIMEOUT, leaderless_for};
@@ -28,6 +27,8 @@ use crate::state::usage::{Billable, FILE, RunningMachine, Sample, UsageBatchV1, 
 
 /// How often open records are saved. A power failure loses the usage since the last save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// A report reuses a sample up to this age, so that frequent reports cause little work.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
 /// A ledger replica that is older may lack a failover. Outside Raft, a healthy one is up to 5 s old.
 const CURRENT_AGE_MAX: Duration = Duration::from_secs(3);
 const CURRENT_AGE_OUTSIDE_RAFT_MAX: Duration = Duration::from_secs(7);
@@ -45,30 +46,6 @@ pub(crate) type Readings = watch::Receiver<BTreeMap<MachineId, Meters>>;
 
 /// Requests to close all records. The response is the last unreported batch, or 0.
 pub(crate) type CloseRequests = mpsc::Receiver<oneshot::Sender<u64>>;
-
-fn source_id(machine: MachineId, epoch: u64) -> String {
-    format!("{machine}-{epoch}")
-}
-
-fn to_running_machine(record: &MachineRecord, observed: &ObservedMachine, meters: Meters) -> Option<RunningMachine> {
-    // Skip an incoming VM: the migration's source node still meters it.
-    if record.spec.options.is_vm() && observed.epoch == INCOMING_EPOCH {
-        return None;
-    }
-    let (kind, name) =
-        match record.spec.labels.get(SERVICE_LABEL).filter(|name| name.parse::<fabric::model::Name>().is_ok()) {
-            Some(service) => (BilledKind::Service, service.clone()),
-            None => (BilledKind::Machine, record.name.to_string()),
-        };
-    Some(RunningMachine {
-        id: record.id,
-        billable: Billable { source: source_id(record.id, observed.epoch), tenant: record.tenant.clone(), kind, name },
-        reserved: (record.spec.resources.cpu_millis, record.spec.resources.memory_bytes),
-        is_frozen: observed.status.state == MachineState::Frozen,
-        started_ms: observed.status.started_ms?,
-        meters,
-    })
-}
 
 fn amounts_of(counted: &[(Meter, u64)]) -> Amounts {
     Meter::ALL.map(|meter| counted.iter().find(|(key, _)| *key == meter).map_or(0, |(_, amount)| *amount))
@@ -138,8 +115,8 @@ impl Telemetry {
     /// Counts one sample. Returns whether records were closed.
     fn count_usage(
         &self,
-        listed: &[ObservedMachine],
-        meters: &BTreeMap<MachineId, Meters>,
+        listing: &Listing,
+        running: Vec<RunningMachine>,
         volumes: &[Period],
         elapsed_ms: Option<u64>,
     ) -> bool {
@@ -149,20 +126,14 @@ impl Telemetry {
         let mut sample = Sample {
             now_ms: cluster.ledger().now_ms(),
             stamp_ms: cluster.ledger().stamp_ms(),
-            wall_ms: cluster.now_ms(),
+            host: listing.time,
             elapsed_ms,
+            running,
             ownership: self.ownership(),
             ..Sample::default()
         };
-        let mut local: BTreeSet<String> = listed.iter().map(|it| source_id(it.id, it.epoch)).collect();
+        let mut local: BTreeSet<String> = listing.machines.iter().map(|it| source_id(it.id, it.epoch)).collect();
         cluster.ledger().read(|state| {
-            let up = listed.iter().filter_map(|it| {
-                // An instance that has been superseded runs until the agent stops it.
-                let record = state.machines.get(&it.id)?;
-                record.placement.filter(|at| at.node == cluster.me())?;
-                to_running_machine(record, it, *meters.get(&it.id)?)
-            });
-            sample.running = up.collect();
             local.extend(state.machines_on(cluster.me()).filter_map(|it| Some(source_id(it.id, it.placement?.epoch))));
         });
         volumes.iter().for_each(|period| sample.other_usage.extend(period.usage(&node_tag)));
@@ -290,6 +261,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>, readings: Readings, requests:
         }
     }
     let (sender, mut saved) = watch::channel(0);
+    let observer = Mutex::new(Observer::default());
     let report = async {
         let mut reporter = Reporter::default();
         while saved.changed().await.is_ok() {
@@ -297,39 +269,79 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>, readings: Readings, requests:
             telemetry.send_usage(&mut reporter, last).await;
         }
     };
-    // One task runs all three, so that their writes to the meter's file cannot overlap.
+    // One task runs them all, so that their writes to the meter's file cannot overlap.
     tokio::select! {
         biased;
-        () = sample(&telemetry, readings, requests, sender) => {}
+        () = observer::run(&telemetry, &observer) => {}
+        () = sample(&telemetry, &observer, readings, requests, sender) => {}
         () = report => {}
         () = checkpoints::run(&telemetry) => {}
     }
 }
 
+/// The reason for a pass of the sampler.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    Reading,
+    Report,
+    Close,
+    Shutdown,
+}
+
+/// The machines' usage since the last sample. Reads their meters unless `reading` has them.
+async fn take_runs(
+    telemetry: &Telemetry,
+    observer: &Mutex<Observer>,
+    reading: Option<BTreeMap<MachineId, Meters>>,
+) -> Option<(Listing, Vec<RunningMachine>)> {
+    let meters = match reading {
+        Some(meters) => meters,
+        None => telemetry.runtime.meters().await.into_iter().collect(),
+    };
+    let mut observer = observer.lock().await;
+    let listing = observer.observe(telemetry).await?;
+    Some((listing, observer.log.take(&meters)))
+}
+
 /// Counts each reading, and then announces the last closed batch that is on disk.
-async fn sample(telemetry: &Telemetry, mut readings: Readings, mut requests: CloseRequests, saved: watch::Sender<u64>) {
+async fn sample(
+    telemetry: &Telemetry,
+    observer: &Mutex<Observer>,
+    mut readings: Readings,
+    mut requests: CloseRequests,
+    saved: watch::Sender<u64>,
+) {
     let (mut last, mut saved_at, mut is_unsaved) = (None::<Instant>, Instant::now(), false);
-    let (mut volume_meter, mut has_closed) = (VolumeMeter::default(), false);
+    let (mut volume_meter, mut has_closed, signals) = (VolumeMeter::default(), false, &telemetry.checkpoints);
     loop {
-        let (is_running, request) = tokio::select! {
+        let (trigger, request) = tokio::select! {
             biased;
-            () = telemetry.cluster.shutdown().cancelled() => (false, None),
-            Some(request) = requests.recv() => (true, Some(request)),
-            changed = readings.changed() => (changed.is_ok(), None),
+            () = telemetry.cluster.shutdown().cancelled() => (Trigger::Shutdown, None),
+            Some(request) = requests.recv() => (Trigger::Close, Some(request)),
+            changed = readings.changed() => (if changed.is_ok() { Trigger::Reading } else { Trigger::Shutdown }, None),
+            () = signals.wake_sampler.notified() => (Trigger::Report, None),
         };
         // Later records would be lost with the node. If it stays, its next sample covers the pause. Otherwise the next
         // leader bills the volumes.
         has_closed &= telemetry.cluster.data_stores().is_sealed();
-        let may_sample = is_running && (request.is_some() || !has_closed);
-        if may_sample && let Ok(listed) = telemetry.runtime.list().await {
+        let may_sample = match trigger {
+            Trigger::Close => true,
+            Trigger::Reading => !has_closed,
+            Trigger::Report => !has_closed && last.is_none_or(|at| at.elapsed() >= SAMPLE_AGE_MAX),
+            Trigger::Shutdown => !has_closed && last.is_some(),
+        };
+        let reading = (trigger == Trigger::Reading).then(|| readings.borrow_and_update().clone());
+        if may_sample && let Some((listing, running)) = take_runs(telemetry, observer, reading).await {
             let elapsed_ms = last.replace(Instant::now()).map(|last| last.elapsed().as_millis() as u64);
-            let volumes = telemetry.sample_volumes(&mut volume_meter).await;
-            let mut meters = readings.borrow_and_update().clone();
-            if request.is_some() {
-                meters = telemetry.runtime.meters().await.into_iter().collect();
-            }
-            is_unsaved |= telemetry.count_usage(&listed, &meters, &volumes, elapsed_ms);
+            let volumes = match trigger {
+                Trigger::Close | Trigger::Reading => telemetry.sample_volumes(&mut volume_meter).await,
+                Trigger::Report | Trigger::Shutdown => Vec::new(),
+            };
+            is_unsaved |= telemetry.count_usage(&listing, running, &volumes, elapsed_ms);
+            // After a crash, the time since the last save counts as running time.
+            is_unsaved |= listing.machines.iter().any(|it| it.status.state == MachineState::Frozen);
         }
+        let is_running = trigger != Trigger::Shutdown;
         if let Some(respond) = request {
             let now_ms = telemetry.cluster.ledger().now_ms();
             is_unsaved |= telemetry.meter().close_early(now_ms);
@@ -343,7 +355,8 @@ async fn sample(telemetry: &Telemetry, mut readings: Readings, mut requests: Clo
         if !is_running {
             return;
         }
-        telemetry.checkpoints.wake.notify_one();
+        signals.sampled.send_modify(|count| *count += 1);
+        signals.wake.notify_one();
         if let Some(batch) = telemetry.meter().closed.back().filter(|_| !is_unsaved) {
             saved.send_replace(batch.0);
         }

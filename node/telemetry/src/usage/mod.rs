@@ -10,8 +10,10 @@ mod bill;
 mod checkpoints;
 mod credits;
 pub(crate) mod intake;
+mod lost_nodes;
 pub(crate) mod metering;
 pub(crate) mod migration;
+mod observer;
 mod projects;
 mod reporting;
 pub(crate) mod stored;
@@ -22,7 +24,7 @@ mod volumes;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fabric::model::{Amounts, Meter, RaftRole, month_of, parse_month};
+use fabric::model::{Amounts, HOUR_MS, Meter, RaftRole, month_of, parse_month};
 use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use raft_store::policies::{billing, update_status};
@@ -38,6 +40,7 @@ use smartnode_cluster::{Starting, decode_message, liveness, require_started, req
 use self::bill::Bill;
 use crate::handle::Telemetry;
 use crate::state::usage::UsageBatchV1;
+use crate::state::usage::coverage::LOSS_MS_MAX;
 
 /// Requests the usage that a node has not yet reported to a majority of voters.
 const UNSENT: RpcKind = 381;
@@ -120,14 +123,28 @@ impl Telemetry {
     }
 }
 
-/// Records crossed budget thresholds while this node is the leader. Returns when the node stops.
+async fn deliver_lost_usage(telemetry: &Telemetry) {
+    let state = telemetry.cluster.ledger().read(State::clone);
+    let enqueue = |node: NodeId, previous: u64, batch: &UsageBatchV1| {
+        crate::sinks::enqueue_usage(telemetry, node, previous, batch)
+    };
+    if let Err(error) = lost_nodes::deliver(&state, telemetry.cluster.merge_store(), &enqueue).await {
+        tracing::debug!(%error, "failed to queue the usage of a removed node; retrying");
+    }
+}
+
+/// While this node is the leader, records crossed budget thresholds and queues the usage of lost nodes for sinks.
+/// Returns when the node stops.
 pub(crate) async fn watch_budgets(telemetry: Arc<Telemetry>) {
     let cluster = &telemetry.cluster;
     let mut passes = 0_u64;
     while sleep_or_shutdown(cluster, BUDGET_INTERVAL).await {
         passes += 1;
-        let has_budgets = cluster.ledger().read(|state| state.budgets().next().is_some());
-        if !has_budgets || cluster.ledger().status().role != RaftRole::Leader {
+        if cluster.ledger().status().role != RaftRole::Leader {
+            continue;
+        }
+        deliver_lost_usage(&telemetry).await;
+        if cluster.ledger().read(|state| state.budgets().next().is_none()) {
             continue;
         }
         let (unsent, is_complete) = telemetry.unsent_usage().await;
@@ -196,7 +213,18 @@ impl Telemetry {
             )
             .hint("request one tenant at a time with --tenant"));
         }
-        Ok(Json(UsageReport { partial: !(is_complete && is_current), ..bill.report() }))
+        let is_durable = is_current && store.is_replica() && self.uses_checkpoints();
+        let provisional_since_ms = (!is_durable).then(|| self.provisional_since_ms(&state, now_ms));
+        Ok(Json(UsageReport { partial: !(is_complete && is_current), provisional_since_ms, ..bill.report() }))
+    }
+
+    /// The time from which a majority of voters may lack the usage that this node can read.
+    fn provisional_since_ms(&self, state: &State, now_ms: u64) -> u64 {
+        let age_ms = self.cluster.ledger().state_age().map(|age| age.as_millis() as u64);
+        let current_ms = age_ms.map_or(state.now_ms(), |age_ms| now_ms.saturating_sub(age_ms));
+        let stored_ms = current_ms.saturating_sub(LOSS_MS_MAX);
+        // Without checkpoints, only its node has a record until the hour ends.
+        if self.uses_checkpoints() { stored_ms } else { stored_ms - stored_ms % HOUR_MS }
     }
 
     async fn set_prices(

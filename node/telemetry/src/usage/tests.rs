@@ -17,6 +17,7 @@ use smartnode_cluster::{MemoryDisk, STORE_VALUE_BYTES_MAX, StoreNetwork};
 
 use super::bill::Bill;
 use super::intake::{Intake, UsageMessageV1};
+use super::lost_nodes;
 use super::reporting::{Reporter, ReportingEnv};
 use super::stored::{self, billed_total, shown_total};
 use crate::state::usage::coverage::Ownership;
@@ -77,7 +78,7 @@ impl Node {
 
     fn sample(&self, machines: &[Machine], now_ms: u64, elapsed_ms: Option<u64>) {
         let local = machines.iter().filter(|it| it.node == usize::from(self.number));
-        let running = local.map(|it| it.running.clone()).collect();
+        let running = local.map(|it| it.running_for(elapsed_ms.unwrap_or(0))).collect();
         self.meter.lock().add_sample(Sample { running, ..machines[0].sample(now_ms, elapsed_ms) }, |_| false);
     }
 }
@@ -230,7 +231,7 @@ async fn month_of_billing_matches_actual_usage_despite_faults() {
             }
         }
         for moved in machines.iter_mut().filter(|_| rng.random_bool(0.02)) {
-            (moved.node, moved.running.started_ms) = ((moved.node + 1) % 5, world.now_ms);
+            (moved.node, moved.running.started_ms) = ((moved.node + 1) % 5, Some(world.now_ms));
             moved.running.billable.source = format!("{}-{}", moved.running.id, step + 1);
             (moved.running.meters.cpu_micros, moved.running.meters.network_bytes) = (0, 0);
         }
@@ -416,13 +417,37 @@ async fn usage_of_a_cut_off_node_is_billed_only_if_it_still_owns_the_machine() {
 async fn power_failure_marks_a_gap_but_a_daemon_restart_does_not() {
     let (mut world, node, machine) = (World::new(6), Node::default(), machine(1, 0));
     world.step(&node, &machine, owning(&machine)).await;
-    for (running, expected) in [(vec![machine.running.clone()], vec![]), (vec![], vec![("node-lost", 110, 170)])] {
+    for (running, expected) in [(vec![machine.running_for(100_000)], vec![]), (vec![], vec![("node-lost", 110, 170)])] {
         world.now_ms += 100_000;
         let sample = Sample { running, ownership: owning(&machine), ..machine.sample(world.now_ms, None) };
         node.meter.lock().add_sample(sample, |_| false);
         world.store_checkpoint(&node).await;
         let (report, seconds) = world.stored_report().await;
         assert_eq!((gaps(&report), seconds), (expected, 110));
+    }
+}
+
+#[tokio::test]
+async fn sinks_receive_the_checkpoint_of_a_removed_node_once() {
+    let (mut world, node, machine) = (World::new(6), Node { number: 3, ..Node::default() }, machine(1, 0));
+    for _ in 0..400 {
+        world.step(&node, &machine, owning(&machine)).await;
+    }
+    let (id, store, delivered) = (NodeId([3; 32]), world.network.store(1), Mutex::new(Vec::<u64>::new()));
+    let entry = lost_nodes::to_entry(id, &node.meter.lock().checkpoint(0));
+    store.put(&[entry]).unwrap();
+    world.report(&node, 0).await;
+    let enqueue = |_: NodeId, _: u64, batch: &UsageBatchV1| -> Result<(), Refusal> {
+        delivered.lock().extend(batch.1.iter().map(|record| record.amounts[0]));
+        Ok(())
+    };
+    lost_nodes::deliver(&world.state, &store, &enqueue).await.unwrap();
+    assert!(delivered.lock().is_empty(), "the node may still close its records");
+    let name = world.state.nodes.remove(&id).unwrap().name;
+    world.state.former_nodes.insert(id, raft_store::state::FormerNodeRecord { node: id, name, removed_ms: 1 });
+    for _ in 0..2 {
+        lost_nodes::deliver(&world.state, &store, &enqueue).await.unwrap();
+        assert_eq!(*delivered.lock(), [400_000], "the first hour was queued when it closed");
     }
 }
 

@@ -68,8 +68,12 @@ fn bills_of_release_0_4_survive_an_upgrade_new_voters_and_a_restore() {
 
     cluster.isolate(2);
     let isolated = lines(&cluster, 2, "after");
-    let is_held = || cluster.get_stale(2, "/v1/usage").filter(|report| report["gaps"][0]["cause"] == "pending");
-    poll::within("the isolated node holds usage", 2 * fabric::testing::deadline(), is_held);
+    let is_long = |gap: &Value| {
+        gap["cause"] == "pending" && gap["end_ms"].as_u64() > gap["start_ms"].as_u64().map(|ms| ms + 25_000)
+    };
+    let is_held = || cluster.get_stale(2, "/v1/usage").filter(|report| is_long(&report["gaps"][0]));
+    let (held, _) = poll::within("the isolated node holds usage", 2 * fabric::testing::deadline(), is_held);
+    assert!(held["partial"] == true && held["provisional_since_ms"].is_u64(), "{held}");
     expect_lines(&cluster, 2, &bills[0]);
     cluster.heal();
     cluster.wait_members(3);

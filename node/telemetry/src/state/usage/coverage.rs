@@ -59,6 +59,8 @@ pub(crate) struct UsageCoverageV1 {
     sampled_ms: u64,
     /// Cluster time of the last sample with a current ledger.
     confirmed_ms: u64,
+    /// Time from the host's boot to the last sample.
+    pub(super) boot_ms: u64,
     /// The tenants that would lose usage with this node.
     pub tenants: Vec<String>,
     pub gaps: Vec<UsageGapV1>,
@@ -96,6 +98,11 @@ impl UsageCoverageV1 {
         self.held.is_empty() && self.gaps.is_empty()
     }
 
+    /// Whether the last sample could not bill some usage because the ledger was stale.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.confirmed_ms != self.sampled_ms && !self.held.is_empty()
+    }
+
     pub(super) fn holds(&self, source: &str) -> bool {
         self.held.iter().rev().any(|record| record.source == source)
     }
@@ -128,7 +135,7 @@ impl UsageCoverageV1 {
 impl UsageMeter {
     /// Marks a gap at a daemon's first sample, unless all that it metered before has kept running.
     pub(super) fn mark_restart(&mut self, running: &[RunningMachine], now_ms: u64) {
-        let runs: BTreeSet<([u8; 16], u64)> = running.iter().map(|it| (it.id.0, it.started_ms)).collect();
+        let runs: BTreeSet<([u8; 16], u64)> = running.iter().filter_map(|it| Some((it.id.0, it.started_ms?))).collect();
         let has_loss = self.header.counters.iter().any(|(id, counters)| !runs.contains(&(*id, counters[0])))
             || self.open.values().any(|record| record.kind == BilledKind::Volume);
         if has_loss {
@@ -145,6 +152,7 @@ impl UsageMeter {
         ownership: &Ownership,
         running: &BTreeSet<String>,
         now_ms: u64,
+        was_absent: bool,
         has_left: &dyn Fn(&UsageRecord) -> bool,
     ) -> bool {
         let owned = match ownership {
@@ -162,7 +170,7 @@ impl UsageMeter {
         let confirmed_ms = std::mem::replace(&mut self.coverage.confirmed_ms, now_ms);
         let (billable, mut superseded): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.coverage.held).into_iter().partition(|record| owned.contains(machine_id(record)));
-        if confirmed_ms != sampled_ms {
+        if was_absent || confirmed_ms != sampled_ms {
             let tenants = tenants_of(superseded.iter());
             self.coverage.add_gap(GapCauseV1::Superseded, confirmed_ms, now_ms, tenants);
         }

@@ -6,6 +6,10 @@ use tokio::sync::{Notify, watch};
 
 #[derive(Default)]
 pub(crate) struct CheckpointSignals {
+    /// Requests a sample for a report.
+    pub wake_sampler: Notify,
+    /// Changes after each pass of the sampler.
+    pub sampled: watch::Sender<u64>,
     pub wake: Notify,
     /// Whether a report is waiting, so that the next checkpoint is due at once.
     pub is_requested: AtomicBool,

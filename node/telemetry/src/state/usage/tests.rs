@@ -27,7 +27,8 @@ pub(crate) fn machine(number: u32, started_ms: u64) -> Machine {
         name: format!("m{number}"),
     };
     let meters = Meters { memory_bytes: 3 << 20, ..Meters::default() };
-    let running = RunningMachine { id, billable, reserved: (250, 64 << 20), is_frozen: false, started_ms, meters };
+    let running =
+        RunningMachine { id, billable, reserved: (250, 64 << 20), ran_ms: 0, started_ms: Some(started_ms), meters };
     Machine { node: number as usize % 5, running, actual: Amounts::default() }
 }
 
@@ -38,13 +39,17 @@ impl Machine {
         add_amounts(&mut self.actual, &[ms, 250 * ms, cpu_micros, 64 * ms, 3 * ms, 0, 0, 1_500, 0]);
     }
 
+    pub(crate) fn running_for(&self, ran_ms: u64) -> RunningMachine {
+        RunningMachine { ran_ms, ..self.running.clone() }
+    }
+
     pub(crate) fn sample(&self, now_ms: u64, elapsed_ms: Option<u64>) -> Sample {
         Sample {
             now_ms,
             stamp_ms: now_ms,
-            wall_ms: now_ms,
+            host: HostTime { wall_ms: now_ms, boot_ms: now_ms },
             elapsed_ms,
-            running: vec![self.running.clone()],
+            running: vec![self.running_for(elapsed_ms.unwrap_or(0))],
             other_usage: Vec::new(),
             ownership: Ownership::Unchecked,
         }
@@ -99,11 +104,20 @@ fn clock_jumps_neither_lose_nor_double_usage() {
 fn time_before_metering_or_frozen_is_not_billed() {
     let (mut meter, mut machine) = (UsageMeter::default(), machine(1, DECEMBER_MS - 90 * 24 * HOUR_MS));
     machine.run(90 * 24 * HOUR_MS, 1 << 40);
-    meter.add_sample(machine.sample(DECEMBER_MS, None), |_| false);
-    machine.running.is_frozen = true;
-    assert!(meter.add_sample(machine.sample(DECEMBER_MS + 10_000, Some(10_000)), |_| true), "it has left the node");
+    let running = vec![machine.running_for(meter.downtime_ms(HostTime::default()))];
+    meter.add_sample(Sample { running, ..machine.sample(DECEMBER_MS, None) }, |_| false);
+    let frozen = Sample { running: vec![machine.running_for(0)], ..machine.sample(DECEMBER_MS + 10_000, Some(10_000)) };
+    assert!(meter.add_sample(frozen, |_| true), "it has left the node");
     assert_eq!(meter.closed[0].1[0].amounts[..3], [10_000, 2_500_000, 0]);
     assert_eq!(UsageMeter::decode(&meter.encode()[..100]), None);
+}
+
+#[test]
+fn clock_jump_does_not_extend_the_downtime() {
+    let (mut meter, machine) = (UsageMeter::default(), machine(1, 0));
+    meter.add_sample(Sample { ownership: Ownership::Unknown, ..machine.sample(DECEMBER_MS, None) }, |_| false);
+    let downtime_ms = |boot_ms: u64| meter.downtime_ms(HostTime { wall_ms: DECEMBER_MS + HOUR_MS, boot_ms });
+    assert_eq!([DECEMBER_MS + 5_000, 7_000].map(downtime_ms), [5_000, 7_000]);
 }
 
 #[test]
