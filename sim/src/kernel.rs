@@ -34,6 +34,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use self::guests::Stage;
+use self::run_times::{Instance, RunTimes};
 use crate::invariants::takeovers::HeldLease;
 use crate::power::PowerSupply;
 use crate::trace::Recorder;
@@ -42,6 +43,7 @@ mod disks;
 mod guests;
 mod leases;
 mod lifecycle;
+mod run_times;
 
 /// Timeout for a supervisor's response, as in the real runtime.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -232,10 +234,13 @@ pub struct Kernel {
     /// Number of upcoming starts that will fail.
     failing_starts: Arc<AtomicU32>,
     is_hung: Arc<AtomicBool>,
+    run_times: Arc<Mutex<RunTimes>>,
 }
 
 impl Kernel {
     fn advance(&self, machines: &mut BTreeMap<MachineId, Machine>, now: Duration) {
+        let running = machines.values().filter(|machine| machine.is_running());
+        self.run_times.lock().advance(running.map(|machine| (machine.launch.id, machine.launch.epoch)).collect(), now);
         let is_hung = self.is_hung();
         let newly_frozen = machines.values_mut().filter_map(|machine| machine.advance(now, is_hung).then_some(()));
         let frozen = newly_frozen.count() as u64;
@@ -483,6 +488,11 @@ impl FakeRuntime {
     /// Machines that run now, without frozen ones.
     pub fn running(&self) -> Vec<RunningMachine> {
         self.kernel.running(self.clock.boottime())
+    }
+
+    /// The most time that each machine and epoch may be billed for its runs on this host.
+    pub fn run_times(&self) -> BTreeMap<Instance, Duration> {
+        self.kernel.run_times.lock().totals.clone()
     }
 
     pub fn writable_devices(&self, id: MachineId) -> Vec<String> {

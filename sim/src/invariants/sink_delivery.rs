@@ -1,9 +1,10 @@
 //! Invariant: a sink has received every audit entry and alert up to its position, and every usage record that was
-//! billed. Duplicate deliveries are identical.
+//! billed. Duplicate deliveries are identical. No instance of a machine is billed for more time than it ran.
 //!
 //! Source: docs/operations/monitoring.md and docs/operations/tenants.md.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use fabric::model::{Amounts, Meter};
 use raft_store::policies::sinks::SinkRecord;
@@ -40,11 +41,32 @@ pub fn check_usage(billed: &Amounts, received: &SinkMessages) -> Option<String> 
         .then(|| format!("{billed} machine-hours were billed, but the delivered usage records total {delivered}"))
 }
 
+/// After a crash, a daemon cannot tell whether a machine was frozen since it last saved its meter.
+const UNSAVED_TIME_MAX: Duration = Duration::from_secs(70);
+
+/// Checks the usage records of `source`, which is a machine and its epoch. `restarts` counts daemon restarts.
+pub fn check_run_time(source: &str, ran: Duration, restarts: u64, received: &SinkMessages) -> Option<String> {
+    let prefix = format!("{source}-");
+    let own = received.range(prefix.clone()..).take_while(|(id, _)| id.starts_with(&prefix));
+    let hours: f64 = own.filter_map(|(_, message)| message.data[Meter::Machine.as_str()].as_f64()).sum();
+    let (billed, ran) = (hours * 3_600.0, ran.as_secs_f64());
+    (billed > 1.01 * ran + UNSAVED_TIME_MAX.as_secs_f64() * restarts as f64)
+        .then(|| format!("machine {source} was billed for {billed:.1} s, but ran for at most {ran:.1} s"))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn billed_time_must_not_exceed_the_real_time() {
+        let record = |id: &str| (id.to_owned(), Message { data: json!({ "machine": 0.01 }), ..Message::default() });
+        let received = SinkMessages::from(["a-1-7", "a-1-8", "a-10-7"].map(record));
+        let is_violated = |seconds: u64| check_run_time("a-1", Duration::from_secs(seconds), 0, &received).is_some();
+        assert_eq!([72, 70].map(is_violated), [false, true]);
+    }
 
     #[test]
     fn different_messages_must_not_share_an_id() {

@@ -520,6 +520,7 @@ impl Nodes {
             self.fuzzer.run(boot, node),
             self.confirm_disk_and_upgrade(boot, node.cluster()),
             self.bills.watch(boot, node.cluster()),
+            self.sink.watch_run_times(boot),
             self.kv.run(boot, node, &self.roster),
             self.clocks.watch(boot, ledger, &self.roster),
         );

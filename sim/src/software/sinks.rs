@@ -85,6 +85,20 @@ impl FakeSink {
         }
     }
 
+    /// Compares the delivered usage with the real running times on this host. Returns at the first violation.
+    pub async fn watch_run_times(&self, boot: &Boot) {
+        loop {
+            tokio::time::sleep(RETRY_DELAY).await;
+            let violation = boot.machines.run_times().into_iter().find_map(|((id, epoch), ran)| {
+                let restarts = boot.number.saturating_sub(1);
+                sink_delivery::check_run_time(&format!("{id}-{epoch}"), ran, restarts, &self.0.lock().received)
+            });
+            if let Some(violation) = violation {
+                return boot.recorder.violation(&violation);
+            }
+        }
+    }
+
     /// `cluster` must be a node with a full replica.
     pub fn final_violations(&self, cluster: &Cluster) -> Vec<String> {
         let (state, store, inner) = (cluster.ledger().read(State::clone), cluster.merge_store(), self.0.lock());

@@ -5,16 +5,14 @@ use std::ops::Range;
 
 use super::census::{INTERVAL_MS, Run};
 
-/// Nodes meter at multiples of this wall-clock interval.
-pub(super) const METER_INTERVAL_MS: u64 = 10_000;
+/// A report has all usage up to this long before its request, apart from its gaps.
+pub(super) const REPORT_AGE_MAX_MS: u64 = 1_000;
 /// The census can be late for a run's start, and early for its end.
 const RUN_ERROR_MS: u64 = 3 * INTERVAL_MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Agrees,
-    /// The bill is more than 1% off, but by at most one metering interval for each stop or thaw.
-    Coarse,
     TooLow,
     TooHigh,
 }
@@ -35,9 +33,6 @@ pub(super) struct Comparison {
     in_gaps_ms: u64,
     recent_ms: u64,
     runs: u64,
-    /// The most that metering at intervals can miss at the ends of runs, and add at their thaws.
-    missable_ms: u64,
-    addable_ms: u64,
 }
 
 fn seconds(ms: u64) -> f64 {
@@ -68,10 +63,6 @@ impl Comparison {
         let (gaps, mut by_machine) = (merged(gaps), BTreeMap::<&str, Vec<Range<u64>>>::new());
         for run in runs {
             by_machine.entry(run.group.machine.as_str()).or_default().push(run.from_ms..run.until_ms);
-            if run.until_ms < metered_ms {
-                result.missable_ms += run.until_ms.saturating_sub(run.from_ms).min(METER_INTERVAL_MS);
-            }
-            result.addable_ms += if run.follows_freeze { METER_INTERVAL_MS } else { 0 };
         }
         for period in by_machine.into_values().flat_map(merged) {
             let due = period.start..period.end.min(metered_ms);
@@ -85,14 +76,10 @@ impl Comparison {
     pub(super) fn verdict(&self) -> Verdict {
         let tolerance_ms = self.counted_ms / 100 + self.runs * RUN_ERROR_MS;
         let due_ms = self.counted_ms - self.recent_ms - self.in_gaps_ms;
-        let missing_ms = due_ms.saturating_sub(self.billed_ms + tolerance_ms);
-        let excess_ms = self.billed_ms.saturating_sub(self.counted_ms + tolerance_ms);
-        if missing_ms > self.missable_ms {
+        if self.billed_ms + tolerance_ms < due_ms {
             Verdict::TooLow
-        } else if excess_ms > self.addable_ms {
+        } else if self.billed_ms > self.counted_ms + tolerance_ms {
             Verdict::TooHigh
-        } else if missing_ms > 0 || excess_ms > 0 {
-            Verdict::Coarse
         } else {
             Verdict::Agrees
         }
@@ -119,7 +106,7 @@ mod tests {
 
     fn run(machine: &str, from: u64, until: u64) -> Run {
         let group = Group { machine: machine.to_owned(), ..Group::default() };
-        Run { group, from_ms: from * 1_000, until_ms: until * 1_000, follows_freeze: false }
+        Run { group, from_ms: from * 1_000, until_ms: until * 1_000 }
     }
 
     /// Times are in seconds. The nodes have metered up to 1,000 s.
@@ -155,7 +142,7 @@ mod tests {
     #[test]
     fn missed_end_of_a_run_is_not_agreement() {
         let verdicts = [109, 100, 90].map(|billed| compare(billed, &[run("a", 0, 109)], &[]).verdict());
-        assert_eq!(verdicts, [Verdict::Agrees, Verdict::Coarse, Verdict::TooLow]);
+        assert_eq!(verdicts, [Verdict::Agrees, Verdict::TooLow, Verdict::TooLow]);
     }
 
     #[test]

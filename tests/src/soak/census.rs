@@ -12,8 +12,6 @@ use parking_lot::Mutex;
 use super::monitor::now_ms;
 
 pub(super) const INTERVAL_MS: u64 = 100;
-/// A shorter freeze, as for a snapshot, counts as running time.
-const FREEZE_MS_MIN: u64 = 1_000;
 
 /// A machine's cgroup: `smartnode-NODE/[tenant-TENANT/]MACHINE`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +28,6 @@ pub(super) struct Run {
     pub group: Group,
     pub from_ms: u64,
     pub until_ms: u64,
-    pub follows_freeze: bool,
 }
 
 struct Reading {
@@ -53,15 +50,12 @@ impl History {
             let index = match previous {
                 None if reading.is_frozen => continue,
                 Some((_, index)) if reading.is_frozen => index,
-                Some((last, index))
-                    if !last.is_frozen || at_ms.saturating_sub(self.runs[index].until_ms) < FREEZE_MS_MIN =>
-                {
+                Some((last, index)) if !last.is_frozen => {
                     self.runs[index].until_ms = at_ms;
                     index
                 }
-                other => {
-                    let (group, follows_freeze) = (reading.group.clone(), other.is_some());
-                    self.runs.push(Run { group, from_ms: at_ms, until_ms: at_ms, follows_freeze });
+                _ => {
+                    self.runs.push(Run { group: reading.group.clone(), from_ms: at_ms, until_ms: at_ms });
                     self.runs.len() - 1
                 }
             };
@@ -128,14 +122,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restarts_and_long_freezes_end_a_run() {
+    fn restarts_and_freezes_end_a_run() {
         let mut history = History::default();
         let short_freeze = [(0, 1, false), (100, 1, true), (200, 1, false), (5_000, 1, false)];
         let long_freeze = [(5_100, 1, true), (9_000, 1, false), (9_500, 1, false)];
         for (at_ms, pid, is_frozen) in short_freeze.into_iter().chain(long_freeze).chain([(9_600, 2, false)]) {
             history.add(vec![Reading { group: Group::default(), pids: [pid].into(), is_frozen }], at_ms);
         }
-        let runs: Vec<_> = history.runs.iter().map(|it| (it.from_ms, it.until_ms, it.follows_freeze)).collect();
-        assert_eq!(runs, [(0, 5_000, false), (9_000, 9_500, true), (9_600, 9_600, false)]);
+        let runs: Vec<_> = history.runs.iter().map(|it| (it.from_ms, it.until_ms)).collect();
+        assert_eq!(runs, [(0, 0), (200, 5_000), (9_000, 9_500), (9_600, 9_600)]);
     }
 }

@@ -7,16 +7,15 @@ use serde_json::Value;
 
 use crate::poll;
 use crate::sites::{AMS, FRA, SITE_NAMES};
-use crate::soak::billing::{Comparison, METER_INTERVAL_MS, Totals, Verdict, falls};
+use crate::soak::billing::{Comparison, REPORT_AGE_MAX_MS, Totals, Verdict, falls};
 use crate::soak::census::{Census, Run};
 use crate::soak::inventory::{array, text};
 use crate::soak::monitor::now_ms;
 use crate::soak::oracle::{Failure, Oracle, Outcome, is_refusal};
 use crate::soak::world::World;
 
-/// Bills are read this long after the nodes have metered, when little usage is more recent.
-const READ_WINDOW_MS: std::ops::Range<u64> = 1_500..3_500;
-/// A busy node can meter late, and replicas need time to merge after a fault.
+/// Replicas need time to merge after a fault, and a gap that is still pending excuses too much.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 4;
 
 fn totals(report: &Value) -> Totals {
@@ -69,7 +68,7 @@ impl Bills {
         self.owners.get(&run.group.machine).or(run.group.tenant.as_ref()).map_or("default", String::as_str)
     }
 
-    /// A report that is marked as partial may lack usage, but what it shows must stay.
+    /// A report that is marked as partial may lack usage, but what it shows must stay unless it is provisional.
     fn check_falls(&mut self, world: &World, site: usize, report: &Value) -> Option<Failure> {
         let (shown, now) = (&mut self.sites[site].shown, totals(report));
         // The lines of a deleted tenant get another name.
@@ -78,7 +77,8 @@ impl Bills {
         if !fallen.is_empty() {
             shown.clear();
         }
-        for (key, quantity) in now {
+        let is_final = report["provisional_since_ms"].is_null();
+        for (key, quantity) in now.into_iter().filter(|_| is_final) {
             shown.entry(key).and_modify(|old| *old = quantity.max(*old)).or_insert(quantity);
         }
         (!fallen.is_empty())
@@ -104,24 +104,23 @@ impl Bills {
         results
     }
 
-    /// Waits for the nodes' next metering if necessary, and compares both sites' bills.
-    fn attempt(&self, world: &World) -> Vec<(Verdict, String)> {
-        let read_time = || Some(now_ms()).filter(|ms| READ_WINDOW_MS.contains(&(ms % METER_INTERVAL_MS)));
-        let (at_ms, _) = poll::until_every(Duration::from_millis(100), Duration::MAX, read_time, String::new);
-        let mut results = Vec::new();
+    /// Compares both sites' bills. Also returns whether both were complete.
+    fn attempt(&self, world: &World) -> (Vec<(Verdict, String)>, bool) {
+        let (mut results, mut is_complete) = (Vec::new(), true);
         for site in [FRA, AMS] {
+            let metered_ms = now_ms().saturating_sub(REPORT_AGE_MAX_MS);
             // An unreadable bill counts as empty.
             let report = world.get(site, "/v1/usage").unwrap_or_default();
-            results.extend(self.compare(world, site, &report, at_ms - at_ms % METER_INTERVAL_MS));
+            is_complete &= report["partial"] == false;
+            results.extend(self.compare(world, site, &report, metered_ms));
         }
-        results
+        (results, is_complete)
     }
 }
 
 fn failure_kind(verdict: Verdict) -> Option<&'static str> {
     match verdict {
         Verdict::Agrees => None,
-        Verdict::Coarse => Some("bill off by the metering interval"),
         Verdict::TooLow => Some("bill too low"),
         Verdict::TooHigh => Some("bill too high"),
     }
@@ -144,11 +143,11 @@ impl Oracle for Bills {
 
     fn check(&mut self, world: &mut World) -> Vec<Failure> {
         self.note_ids(world);
-        let mut results = self.attempt(world);
+        let (mut results, mut is_complete) = self.attempt(world);
         for _ in 1..ATTEMPTS {
-            if results.iter().any(|(verdict, _)| matches!(verdict, Verdict::TooLow | Verdict::TooHigh)) {
-                poll::holds_for("the read window ends", Duration::from_millis(READ_WINDOW_MS.end), || true);
-                results = self.attempt(world);
+            if !is_complete || results.iter().any(|(verdict, _)| *verdict != Verdict::Agrees) {
+                poll::holds_for("replicas have time to merge", RETRY_DELAY, || true);
+                (results, is_complete) = self.attempt(world);
             }
         }
         let mut failures: Vec<Failure> =
