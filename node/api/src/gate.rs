@@ -249,7 +249,10 @@ impl Gate {
                 })
             };
             let list = site_proxy::list_all(sites, (caller, tenant.as_ref()), (&parts.method, &parts.uri), &local);
-            return Ok(crate::respond::Json(list.await?).into_response());
+            let (list, freshness) = smartnode_api_types::freshness::collect(list).await;
+            let mut response = crate::respond::Json(list?).into_response();
+            freshness.write_to(response.headers_mut());
+            return Ok(response);
         }
         let timeout = RequestKind::classify(&parts).timeout();
         let remote = sites.connect_site(caller, site, tenant.as_ref()).await?;

@@ -46,6 +46,8 @@ export async function open(method, path, { body, headers, signal: given, site = 
   node.ahead = Math.abs(ahead) > 2e3 ? ahead : 0;
   node.onAnswer();
   if (response.status === 401 && !isRemote && !headers?.Authorization && shown === key()) node.onLoggedOut(problem);
+  const voter = response.status === 421 && !isRemote && response.headers.get('Location'); // a load balancer has selected a worker
+  if (voter && voter.startsWith('https://')) location.assign(new URL(voter).origin + '/' + location.hash);
   if (problem) throw problem;
   return response;
 }

@@ -74,7 +74,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(PassedConnectionV1, ForwardedRequestV1);
     feed!(EvictionRequestV1, EvictionStatusV1);
     feed!(EstimateRequestV1, EstimateResponseV1, OperationRequestV1, OperationResponseV1);
-    feed!(StoreRequestV1, smartnode_kv::request::KvResponseV1);
+    feed!(StoreRequestV1, ReadResponseV1, smartnode_kv::request::KvResponseV1);
     feed!(HandoverRequestV1, HandoverResponseV1, ChunkListV1, HostNeedV1, HostCheckResponseV1);
     feed!(
         VolumeMoveRequestV1,
