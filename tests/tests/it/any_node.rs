@@ -1,4 +1,5 @@
 //! Every node's admin port serves every operation, whatever the node's role.
+#![expect(clippy::disallowed_methods, reason = "writes a compose project")]
 
 use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, IMAGE};

@@ -270,6 +270,7 @@ impl<'a> Bill<'a> {
             gaps: self.gaps.iter().cloned().collect(),
             budgets: self.budgets().filter(|(saved, _)| is_wanted(saved)).map(|(_, budget)| budget).collect(),
             partial: false,
+            provisional_since_ms: None,
             missing_hours: self.state.settings.extension.usage_gaps.get(&self.month).copied(),
         }
     }
