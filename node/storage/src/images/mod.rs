@@ -24,6 +24,7 @@ pub mod pack;
 mod serve;
 pub mod service;
 mod session;
+mod staged;
 pub mod store;
 mod unneeded;
 mod unpack;

@@ -1,20 +1,19 @@
 //! Adds one image to the store: chunks first, its record last.
 #![expect(clippy::disallowed_methods, reason = "image files are not simulated")]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use fabric::limits::CHUNK_BYTES;
 use fabric::{Digest, wire};
 
 use super::image::{ContentV1, Image, ImageV2, OriginV1};
-use super::limits::COMMIT_BYTES;
-use super::store::{Store, StoreError, io_error, make_dir, sync_file_system, sync_path};
+use super::staged::Staged;
+use super::store::{Store, StoreError, io_error, sync_path};
 use crate::tree::entry::{Layer, LayerKindV1};
-use crate::tree::limits::FLUSH_EACH_MAX;
 
 /// Adds one image to the store. While the session exists, the chunks that it has written or reused are pinned against
 /// garbage collection.
@@ -22,8 +21,7 @@ use crate::tree::limits::FLUSH_EACH_MAX;
 pub struct Session {
     store: Store,
     pinned: BTreeSet<Digest>,
-    staged: BTreeMap<Digest, PathBuf>,
-    staged_bytes: usize,
+    staged: Staged,
     /// False in a dry run.
     should_write: bool,
 }
@@ -37,7 +35,7 @@ fn write_new(path: &Path, content: &[u8]) -> std::io::Result<fs::File> {
 
 impl Session {
     pub(super) fn new(store: Store, should_write: bool) -> Self {
-        Session { store, pinned: BTreeSet::new(), staged: BTreeMap::new(), staged_bytes: 0, should_write }
+        Session { store, pinned: BTreeSet::new(), staged: Staged::default(), should_write }
     }
 
     pub fn store(&self) -> &Store {
@@ -54,7 +52,7 @@ impl Session {
     pub fn pin_and_check(&mut self, digest: &Digest, length: usize) -> bool {
         self.pin(*digest);
         let exists = fs::metadata(self.store.chunk_path(digest)).is_ok_and(|meta| meta.len() == length as u64);
-        exists || self.staged.contains_key(digest)
+        exists || self.staged.contains(digest)
     }
 
     /// Adds a chunk.
@@ -79,9 +77,7 @@ impl Session {
             let _ = fs::remove_file(&path);
             return Err(io_error(&path)(error));
         }
-        self.staged.insert(digest, path);
-        self.staged_bytes += content.len();
-        if self.staged_bytes >= COMMIT_BYTES { self.commit() } else { Ok(()) }
+        self.staged.add(&self.store, digest, path, content.len())
     }
 
     /// Concatenates `parts` and stores the result as chunks.
@@ -102,32 +98,9 @@ impl Session {
         Ok(content)
     }
 
-    /// Flushes the staged chunks to disk and moves them to their final paths. A large batch uses one file system sync
-    /// instead of one `fsync` per chunk.
+    /// Flushes the staged chunks to disk and moves them to their final paths.
     pub fn commit(&mut self) -> Result<(), StoreError> {
-        if self.staged.is_empty() {
-            return Ok(());
-        }
-        let sync_each = self.staged.len() <= FLUSH_EACH_MAX;
-        let root = self.store.root().to_owned();
-        match sync_each {
-            true => self.staged.values().try_for_each(|path| sync_path(path))?,
-            false => sync_file_system(&root)?,
-        }
-        let mut shards = BTreeSet::from([root.join("chunks")]);
-        for (digest, path) in &self.staged {
-            let final_path = self.store.chunk_path(digest);
-            let shard = final_path.parent().unwrap_or(&root);
-            make_dir(shard)?;
-            fs::rename(path, &final_path).map_err(io_error(&final_path))?;
-            shards.insert(shard.to_owned());
-        }
-        self.staged.clear();
-        self.staged_bytes = 0;
-        match sync_each {
-            true => shards.iter().try_for_each(|path| sync_path(path)),
-            false => sync_file_system(&root),
-        }
+        self.staged.commit(&self.store)
     }
 
     /// Stores the image's record, which completes the image on this node. Returns its digest.
@@ -182,10 +155,6 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        for path in self.staged.values() {
-            // If this removal fails, the file is removed when the store is next opened.
-            let _ = fs::remove_file(path);
-        }
         let mut pins = self.store.pins();
         for digest in &self.pinned {
             pins.release(digest);

@@ -345,7 +345,8 @@ fn read_bounded(path: &Path, max: usize, digest: &Digest) -> Result<Vec<u8>, Sto
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(StoreError::Missing(*digest)),
         other => other.map_err(io_error(path))?,
     };
-    let mut content = Vec::new();
+    // `Take` hides the size, so the buffer would grow by repeated copying.
+    let mut content = Vec::with_capacity(file.metadata().map_or(0, |meta| meta.len().min(max as u64)) as usize + 1);
     match file.take(max as u64 + 1).read_to_end(&mut content) {
         // On an I/O error from the disk, return empty content. It fails the digest check, so the data is treated as
         // corrupt and fetched again.

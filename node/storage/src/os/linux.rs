@@ -1,7 +1,8 @@
 //! The system calls of a node.
 
 use std::fs::File;
-use std::os::fd::{AsFd, OwnedFd};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use rustix::fs::{FallocateFlags, Mode, OFlags, ResolveFlags};
 pub(crate) use rustix::fs::{mknodat, syncfs};
@@ -18,4 +19,16 @@ pub(crate) fn open_beneath(root: impl AsFd, path: &[u8], flags: OFlags, mode: Mo
 
 pub(crate) fn punch_hole(file: &File, at: u64, length: u64) -> Result<()> {
     rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, length)
+}
+
+/// Waits for the file's previous writeback, and starts the next. The data is not durable until the file is flushed.
+///
+/// # Errors
+/// Returns write errors, which a later `fsync` does not report again.
+#[expect(unsafe_code, reason = "no dependency wraps sync_file_range")]
+pub(crate) fn start_writeback(file: &File) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+    // SAFETY: the descriptor is open, and no pointers are passed.
+    let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

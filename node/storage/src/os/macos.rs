@@ -23,3 +23,7 @@ pub(crate) fn mknodat(_parent: impl AsFd, _name: &[u8], _: FileType, _: Mode, _:
 pub(crate) fn syncfs(_: impl AsFd) -> Result<()> {
     Err(Errno::OPNOTSUPP)
 }
+
+pub(crate) fn start_writeback(_: &File) -> std::io::Result<()> {
+    Ok(())
+}

@@ -13,7 +13,6 @@ use std::time::SystemTime;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use super::writeback;
 use crate::tree::{flush, write};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +56,7 @@ pub trait BlockFile: Debug + Send + Sync {
 
     /// Waits for the previous writeback, and starts the next. Makes nothing durable.
     fn start_writeback(&self) -> io::Result<()> {
-        self.host_file().map_or(Ok(()), writeback::start)
+        self.host_file().map_or(Ok(()), crate::os::start_writeback)
     }
 }
 

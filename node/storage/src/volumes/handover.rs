@@ -176,7 +176,7 @@ fn write_chunk(file: &File, offset: u64, bytes: &[u8], mut writeback: Writeback)
         file.write_all_at(part, offset + (index * HOLE_BYTES) as u64)?;
     }
     if writeback.is_due(Some(bytes)) {
-        super::writeback::start(file)?;
+        crate::os::start_writeback(file)?;
     }
     Ok(writeback)
 }
