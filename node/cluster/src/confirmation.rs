@@ -15,7 +15,7 @@ use crate::rpc::{decode_message, require_voter};
 use crate::starting::{Starting, require_started};
 
 /// Succeeds, with an empty response, once the node's reads include an entry.
-pub(crate) const CONFIRM_APPLIED: RpcKind = 1150;
+pub(crate) const CONFIRM_APPLIED: RpcKind = 1121;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct ConfirmAppliedV1 {
     pub index: u64,
 }
 
-records!(ConfirmAppliedV1 = (1150, 1));
+records!(ConfirmAppliedV1 = (1106, 1));
 
 /// Serves [`CONFIRM_APPLIED`].
 pub(crate) async fn serve(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -71,8 +71,7 @@ fn decode_as_all_types(body: &[u8]) {
     );
     feed!(IncarnationV1, SignedIncarnationV1, ProbeResponseV1);
     feed!(ProbeRequestV1, UpstreamRequestV1, SessionRequestV1, LogRequestV1, smartnode_runtime::log::LogChunkV1);
-    feed!(PassedConnectionV1, ForwardedRequestV1);
-    feed!(EvictionRequestV1, EvictionStatusV1);
+    feed!(PassedConnectionV1, ForwardedRequestV1, EvictionRequestV1, EvictionStatusV1);
     feed!(EstimateRequestV1, EstimateResponseV1, OperationRequestV1, OperationResponseV1);
     feed!(StoreRequestV1, ReadResponseV1, smartnode_kv::request::KvResponseV1);
     feed!(HandoverRequestV1, HandoverResponseV1, ChunkListV1, HostNeedV1, HostCheckResponseV1);

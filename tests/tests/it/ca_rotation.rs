@@ -31,6 +31,15 @@ fn wait_pending_nodes(cluster: &Cluster, at: usize, nodes: &[&str]) {
     poll::until(&format!("only {nodes:?} are pending"), pending);
 }
 
+fn assert_worker_names_retired_ca(cluster: &mut Cluster) {
+    cluster.start_and_wait(WORKER);
+    let (status, _) = poll::until("the worker names the retired CA", || {
+        cluster.get_stale(WORKER, "/v1/status").filter(|status| status["retired_ca"].is_string())
+    });
+    assert!(status["summary"].as_str().unwrap().contains("delete node.crt"), "{status}");
+    cluster.kill_daemon(WORKER);
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn ca_rotates_twice_with_witness_worker_and_crashes() {
@@ -84,12 +93,7 @@ fn ca_rotates_twice_with_witness_worker_and_crashes() {
     cluster.cli(0, &words("ca retire --yes")).expect(5, &["not installed on 1 node: n4", "--force"]);
     cluster.run_ok("ca retire --yes --force");
     wait_pending_nodes(&cluster, 0, &["n4"]);
-    cluster.start_and_wait(WORKER);
-    let (status, _) = poll::until("the worker names the retired CA", || {
-        cluster.get_stale(WORKER, "/v1/status").filter(|status| status["retired_ca"].is_string())
-    });
-    assert!(status["summary"].as_str().unwrap().contains("delete node.crt"), "{status}");
-    cluster.kill_daemon(WORKER);
+    assert_worker_names_retired_ca(&mut cluster);
     let token = create_join_token(&cluster, "worker");
     let peer = format!("{}:7420", cluster.lab.host(0).address);
     cluster.run_failing_daemon(WORKER, &["join", &peer, "--token", &token]).expect_failure("delete node.crt");

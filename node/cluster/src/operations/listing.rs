@@ -20,7 +20,7 @@ use crate::rpc;
 use crate::starting::{Starting, require_started};
 
 /// Lists a node's operations. The request is empty, and the response is an [`OperationResponseV1`] with a JSON array.
-const LIST_OPERATIONS: RpcKind = 1185;
+const LIST_OPERATIONS: RpcKind = 1124;
 
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Timeout for the lists of all nodes together.

@@ -25,11 +25,11 @@ use crate::starting::{Starting, require_started};
 use crate::streams::accept_or_refuse;
 
 /// A client's unopened TLS connection to a worker's admin port. The header is a [`PassedConnectionV1`].
-const PASSED_ADMIN_STREAM: RpcKind = 1183;
+const PASSED_ADMIN_STREAM: RpcKind = 1122;
 /// An admin API request in plain HTTP. The header is a [`ForwardedRequestV1`].
-const FORWARDED_ADMIN_STREAM: RpcKind = 1184;
+const FORWARDED_ADMIN_STREAM: RpcKind = 1123;
 /// Asks for a voter's published admin URL. The request is empty, and the response is the URL as text, or empty.
-const PUBLISHED_ADMIN_URL: RpcKind = 1190;
+const PUBLISHED_ADMIN_URL: RpcKind = 1125;
 
 /// Also applies if no voter has a URL, so that anonymous clients of a worker cannot multiply its requests.
 const URL_CACHE_TTL: Duration = Duration::from_secs(5);
@@ -74,7 +74,7 @@ pub struct ForwardedRequestV1 {
     pub index: u64,
 }
 
-records!(PassedConnectionV1 = (1183, 1), ForwardedRequestV1 = (1184, 1));
+records!(PassedConnectionV1 = (1107, 1), ForwardedRequestV1 = (1108, 1));
 
 impl ForwardedCallerV1 {
     /// `None` for a caller whose rights are tied to this node, or whose connection a worker has passed.

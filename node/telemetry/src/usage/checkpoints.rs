@@ -18,9 +18,9 @@ use crate::handle::Telemetry;
 use crate::state::usage::coverage::UsageCheckpointV1;
 
 /// Carries a [`UsageCheckpointV1`] from any node to a replica.
-pub(super) const STORE_CHECKPOINT: RpcKind = 742;
+pub(super) const STORE_CHECKPOINT: RpcKind = 1126;
 /// Makes the receiver store a checkpoint, unless its last one is current.
-pub(super) const REQUEST_CHECKPOINT: RpcKind = 743;
+pub(super) const REQUEST_CHECKPOINT: RpcKind = 1127;
 
 /// The feature level from which nodes send checkpoints and hold usage while their ledger is stale.
 const CHECKPOINT_LEVEL: u32 = 6;

@@ -37,7 +37,7 @@ pub(crate) struct OpenUsageV1 {
     pub lines: Vec<(u64, BillLineV1)>,
 }
 
-records!(OpenUsageV1 = (799, 1));
+records!(OpenUsageV1 = (1112, 1));
 
 pub(super) fn is_totals(key: &str) -> bool {
     !key.ends_with(OPEN_SUFFIX) && !key.contains(GAP_INFIX)

@@ -82,7 +82,7 @@ pub struct UsageCheckpointV1 {
     pub batches: Vec<UsageBatchV1>,
 }
 
-records!(UsageCoverageV1 = (796, 1), UsageCheckpointV1 = (797, 1), UsageGapV1 = (798, 1));
+records!(UsageCoverageV1 = (1109, 1), UsageCheckpointV1 = (1110, 1), UsageGapV1 = (1111, 1));
 
 fn machine_id(record: &UsageRecord) -> &str {
     record.source.rsplit_once('-').map_or(record.source.as_str(), |(id, _)| id)
