@@ -17,7 +17,7 @@ use smartnode_runtime::{Pool, TenantCpuUsage};
 use tokio::time::Instant;
 
 /// Excess CPU usage and idle CPU below this many millicores are ignored. Also used as the minimum CPU weight.
-const THRESHOLD_MILLICORES: u64 = 100;
+pub(crate) const THRESHOLD_MILLICORES: u64 = 100;
 /// How long the weight stays low after a tenant last exceeded its guarantee, so that borrowing in bursts gains nothing.
 const HOLD_TIME: Duration = Duration::from_secs(60);
 /// A restored weight is not lowered again for this long.

@@ -15,6 +15,7 @@ mod fencing;
 mod garbage_collection;
 mod guests;
 mod hooks;
+mod host_load;
 mod lease;
 mod lending;
 mod lifecycle;

@@ -17,6 +17,7 @@ use smartnode_runtime::{BurstLimits, ObservedMachine, Pool};
 use tokio::time::Instant;
 
 use crate::agent::Agent;
+use crate::host_load::HostLoad;
 use crate::lending::{BorrowingTracker, MachineMemory, memory_caps};
 use crate::tenant_bounds::set_blocked;
 
@@ -39,6 +40,7 @@ pub(crate) async fn run(agent: Arc<Agent>) {
     let (mut applied, mut blocked, mut memory_was_low) = (BTreeMap::new(), BTreeMap::<MachineId, Instant>::new(), true);
     let (mut borrowers, mut burst_limits, mut updated_at) =
         (BorrowingTracker::default(), BurstLimits::default(), Instant::now());
+    let (mut host_load, mut guaranteed_millis) = (HostLoad::default(), 0);
     loop {
         let pool = agent.runtime.limit_pool(offered).unwrap_or_default();
         let host_available = Some(agent.host.usage().memory_available_bytes).filter(|bytes| *bytes > 0);
@@ -46,13 +48,16 @@ pub(crate) async fn run(agent: Arc<Agent>) {
         let memory_low = available < offered / LOW_MEMORY_DIVISOR;
         let pids_low = pool.processes > pid_threshold(pool.processes_max)
             || pool.tenant_processes > pid_threshold(pool.tenant_processes_max());
-        let cpu_millis = borrowers.observe(Instant::now(), &pool);
+        let now = Instant::now();
+        let weight_limits = [borrowers.observe(now, &pool), host_load.observe(now, &pool, guaranteed_millis)];
+        let cpu_millis = weight_limits.into_iter().flatten().min();
         let is_due = cpu_millis != burst_limits.cpu_millis
             || (!pool.tenants.is_empty() && updated_at.elapsed() >= CAP_UPDATE_INTERVAL);
         if memory_low || memory_was_low || pids_low || is_due || changes.has_changed().unwrap_or(false) {
             changes.mark_unchanged();
             let mut up = agent.runtime.list().await.unwrap_or_default();
             up.retain(ObservedMachine::is_up);
+            guaranteed_millis = up.iter().filter_map(|it| it.limits).map(|it| u64::from(it.resources.cpu_millis)).sum();
             burst_limits =
                 BurstLimits { cpu_millis, memory_bytes: memory_caps(&memory_usage(&agent.cluster, &up), offered) };
             for tenant in pool.tenants.keys() {

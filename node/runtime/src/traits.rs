@@ -190,7 +190,7 @@ pub trait MachineResources: MachineStates {
         None
     }
 
-    /// Limits the resources that restricted tenants use beyond their guarantees. The CPU limit is reset whenever an
+    /// Limits the resources that machines use beyond their guarantees. The CPU limit is reset whenever an
     /// unrestricted machine starts or exits.
     fn set_burst_limits(&self, _limits: &BurstLimits) {}
 

@@ -2,7 +2,7 @@
 //!
 //! A parent's weight is the sum of its machines' guarantees, so that the guarantees also hold against the rest of the
 //! host. But a machine that runs while the others are idle gets that whole weight, and would outweigh the daemon. The
-//! daemon therefore lowers the pool's weight while restricted tenants burst: see [`BurstLimits`].
+//! daemon therefore lowers the pool's weight while the guarantees do not need it: see [`BurstLimits`].
 #![expect(clippy::disallowed_methods, reason = "accesses cgroupfs, not the data directory")]
 
 use std::collections::BTreeMap;
@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use fabric::model::Name;
+use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::{Pid, SysconfVar, sysconf};
 
 use super::{Host, groups_in, parents, read_field, read_number, tenant_group, tenant_of, write, write_sum};
@@ -26,8 +27,12 @@ pub struct Pool {
     pub tenant_processes: u64,
     /// The restricted tenants that have machines here.
     pub tenants: BTreeMap<Name, TenantCpuUsage>,
-    /// Idle time of the node's cores. Read only while there are restricted tenants.
+    /// The number of the node's cores.
+    pub cores: u64,
+    /// Idle time of the node's cores so far.
     pub idle_micros: u64,
+    /// CPU time of all machines so far.
+    pub used_micros: u64,
 }
 
 impl Pool {
@@ -46,7 +51,7 @@ pub struct TenantCpuUsage {
     pub used_micros: u64,
 }
 
-/// Limits on what restricted tenants use beyond their guarantees.
+/// Limits on what machines use beyond their guarantees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BurstLimits {
     /// Upper limit for the CPU weight with which all machines together compete against host processes, in thousandths
@@ -146,10 +151,8 @@ impl Host {
             pool.tenant_processes = pool.tenant_processes.max(count(&group).unwrap_or(0));
             pool.tenants.extend(self.cpu_use(&cpu.join(name), &times.join(name)).map(|cpu| (tenant, cpu)));
         }
-        if !pool.tenants.is_empty() {
-            pool.idle_micros = idle_micros().unwrap_or(0);
-        }
-        Some(pool)
+        let (idle_micros, used_micros) = (idle_micros().unwrap_or(0), self.cpu_micros(&times).unwrap_or(0));
+        Some(Pool { cores: own_cores().len() as u64, idle_micros, used_micros, ..pool })
     }
 
     fn cpu_use(&self, cpu: &Path, times: &Path) -> Option<TenantCpuUsage> {
@@ -235,10 +238,16 @@ fn is_idle(group: &Path) -> bool {
     read_number(&group.join("cpu.idle")) == Some(1)
 }
 
+/// The cores that this process may run on.
+fn own_cores() -> Vec<usize> {
+    let Ok(own) = sched_getaffinity(Pid::from_raw(0)) else { return Vec::new() };
+    (0..CpuSet::count()).filter(|core| own.is_set(*core) == Ok(true)).collect()
+}
+
 /// Idle time of the node's cores so far.
 pub(crate) fn idle_micros() -> Option<u64> {
-    let own = nix::sched::sched_getaffinity(Pid::from_raw(0)).ok()?;
-    let ticks = idle_ticks(&std::fs::read_to_string("/proc/stat").ok()?, |core| own.is_set(core).unwrap_or(false));
+    let own = own_cores();
+    let ticks = idle_ticks(&std::fs::read_to_string("/proc/stat").ok()?, |core| own.contains(&core));
     Some(ticks * (1_000_000 / u64::try_from(sysconf(SysconfVar::CLK_TCK).ok()??).ok()?))
 }
 
@@ -266,7 +275,7 @@ fn processes_max() -> u64 {
     sysctls.into_iter().chain([rlimit]).flatten().min().unwrap_or(32_768) / 4 * 3
 }
 
-/// Cores that this process may use.
+/// Cores that this process may use, considering its CPU quota.
 fn cores() -> u64 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
