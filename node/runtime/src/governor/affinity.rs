@@ -1,5 +1,5 @@
-//! Keeps a tenant's threads off one core. With `cpu.idle` alone, a few percent of other tenants' wakeups still wait for
-//! a timer tick.
+//! Lengthens the time slices of a tenant's threads, and keeps them off one core. With `cpu.idle` alone, a few percent of
+//! other tenants' wakeups still wait for a timer tick.
 //!
 //! Affinity works alike on both cgroup versions, unlike cpusets, and leaves alone the threads that chose their cores.
 
@@ -28,50 +28,59 @@ pub(super) struct Cores {
     all: CpuSet,
     all_but_last: CpuSet,
     /// The capacity of `all_but_last`, in thousandths of a core.
-    pub confined_millis: u64,
+    confined_millis: u64,
 }
 
 impl Cores {
-    /// `None` on a node with a single core.
     pub(super) fn detect() -> Option<Self> {
         let all = sched_getaffinity(Pid::from_raw(0)).ok()?;
         let (mut cores, mut all_but_last) = ((0..CpuSet::count()).filter(|core| all.is_set(*core) == Ok(true)), all);
         // The last core tends to handle the interrupts of a disk with a single queue.
         all_but_last.unset(cores.next_back()?).ok()?;
-        let confined_millis = cores.count() as u64 * 1_000;
-        (confined_millis > 0).then_some(Cores { all, all_but_last, confined_millis })
+        Some(Cores { all, all_but_last, confined_millis: cores.count() as u64 * 1_000 })
     }
 
-    pub(super) fn set_confined(&self, threads: &dyn Fn() -> Vec<u32>, is_confined: bool) {
+    /// Lengthens the slices of a tenant's threads. They also leave a core free if the other cores cover
+    /// `guaranteed_millis`.
+    pub(super) fn restrict(&self, threads: &dyn Fn() -> Vec<u32>, guaranteed_millis: u64) {
+        let is_confined = guaranteed_millis < self.confined_millis;
         let (from, to) = if is_confined { (self.all, self.all_but_last) } else { (self.all_but_last, self.all) };
-        for _ in 0..PASSES_MAX {
-            let mut has_changed = false;
-            for thread in threads().into_iter().map(|id| Pid::from_raw(id.cast_signed())) {
-                if sched_getaffinity(thread) == Ok(from) && sched_setaffinity(thread, &to).is_ok() {
-                    // The thread may have exited.
-                    let _ = sys::set_time_slice(thread, if is_confined { LONG_SLICE } else { Duration::ZERO });
-                    has_changed = true;
-                }
-            }
-            if !has_changed {
-                break;
-            }
-        }
-        if is_confined {
-            self.lengthen_busy_slices(threads());
+        let threads = move_threads(threads, from, to);
+        // The tenant's other threads get a shorter slice, so they also preempt the busy ones.
+        let mut busy = if threads.len() <= INSPECTED_THREADS_MAX { threads.clone() } else { Vec::new() };
+        busy.retain(|thread| is_runnable(*thread));
+        for thread in threads {
+            // The thread may have exited.
+            let _ =
+                sys::set_time_slice(thread, if busy.contains(&thread) { busy_slice(busy.len()) } else { LONG_SLICE });
         }
     }
 
-    /// The tenant's other threads keep [`LONG_SLICE`], so they also preempt the busy ones.
-    fn lengthen_busy_slices(&self, mut threads: Vec<u32>) {
-        let pid = |id: u32| Pid::from_raw(id.cast_signed());
-        threads.retain(|id| sched_getaffinity(pid(*id)) == Ok(self.all_but_last));
-        let mut busy = if threads.len() <= INSPECTED_THREADS_MAX { threads.clone() } else { Vec::new() };
-        busy.retain(|id| is_runnable(*id));
-        for id in threads {
-            let _ = sys::set_time_slice(pid(id), if busy.contains(&id) { busy_slice(busy.len()) } else { LONG_SLICE });
+    /// Undoes [`Cores::restrict`].
+    pub(super) fn release(&self, threads: &dyn Fn() -> Vec<u32>) {
+        for thread in move_threads(threads, self.all_but_last, self.all) {
+            let _ = sys::set_time_slice(thread, Duration::ZERO);
         }
     }
+}
+
+/// Changes the affinity `from` to `to`, and returns all threads that then have `to`.
+fn move_threads(threads: &dyn Fn() -> Vec<u32>, from: CpuSet, to: CpuSet) -> Vec<Pid> {
+    let mut found = Vec::new();
+    for _ in 0..PASSES_MAX {
+        let mut has_changed = false;
+        found = threads().into_iter().map(|id| Pid::from_raw(id.cast_signed())).collect();
+        found.retain(|thread| {
+            let affinity = sched_getaffinity(*thread);
+            let is_moved = affinity == Ok(from) && sched_setaffinity(*thread, &to).is_ok();
+            has_changed |= is_moved;
+            is_moved || affinity == Ok(to)
+        });
+        if !has_changed {
+            break;
+        }
+    }
+    found
 }
 
 fn busy_slice(busy_threads: usize) -> Duration {
@@ -79,7 +88,7 @@ fn busy_slice(busy_threads: usize) -> Duration {
 }
 
 #[expect(clippy::disallowed_methods, reason = "accesses /proc, not the data directory")]
-fn is_runnable(thread: u32) -> bool {
+fn is_runnable(thread: Pid) -> bool {
     std::fs::read_to_string(format!("/proc/{thread}/status")).is_ok_and(|status| status.contains("\nState:\tR"))
 }
 
@@ -90,6 +99,14 @@ mod tests {
     #[test]
     fn busy_threads_share_one_rotation() {
         assert_eq!([1, 4, 10, 128].map(|count| busy_slice(count).as_millis()), [100, 100, 40, 8]);
-        assert!(is_runnable(nix::unistd::gettid().as_raw().cast_unsigned()) && !is_runnable(0));
+        assert!(is_runnable(nix::unistd::gettid()) && !is_runnable(Pid::from_raw(0)));
+    }
+
+    #[test]
+    fn threads_of_an_unconfined_tenant_are_found() {
+        let (cores, own) = (Cores::detect().unwrap(), nix::unistd::gettid());
+        let threads = || vec![own.as_raw().cast_unsigned()];
+        assert_eq!(move_threads(&threads, cores.all_but_last, cores.all), [own]);
+        assert_eq!(move_threads(&threads, cores.all_but_last, cores.all_but_last), []);
     }
 }

@@ -40,9 +40,11 @@ impl Controls {
         if !self.host.yields_cpu(&self.prefix, tenant) {
             return;
         }
-        if let Some(cores) = &self.cores {
-            let is_confined = yields && guaranteed_millis < cores.confined_millis;
-            cores.set_confined(&|| self.host.threads(&self.prefix, tenant), is_confined);
+        let threads = || self.host.threads(&self.prefix, tenant);
+        match &self.cores {
+            Some(cores) if yields => cores.restrict(&threads, guaranteed_millis),
+            Some(cores) => cores.release(&threads),
+            None => {}
         }
         self.host.set_yields_cpu(&self.prefix, tenant, yields);
     }
