@@ -5,7 +5,8 @@ use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::tenants::words;
 
 use crate::ProgressLog;
-use crate::noisy_neighbour::{PORT, measure_p99, small_cluster};
+use crate::noisy_neighbour::{PORT, measure_p99, run_pgbench, small_cluster};
+use crate::peers::runc::{self, Runc};
 
 /// Number of one-minute rounds: first with the database alone, then in the full cluster.
 const ROUNDS: [usize; 2] = [2, 4];
@@ -24,7 +25,30 @@ fn cpu_ticks() -> Result<(f64, f64)> {
     Ok((all.iter().sum::<f64>() - all[3] - all[4], all.iter().sum()))
 }
 
+/// Runs the database and the other machines' scripts under runc. Each of `loads` has the arguments of [`DAY_SCRIPT`].
+fn measure_runc(loads: &[[String; 3]], log: &ProgressLog) -> Result<Vec<f64>> {
+    let mut runc = Runc::with_postgres(500, 5)?;
+    let alone =
+        (0..ROUNDS[0]).try_fold(f64::MAX, |best, _| run_pgbench(runc.client("pgbench")).map(|it| it.min(best)))?;
+    for [cores, bytes, hour] in loads {
+        runc.start((cores.parse::<f64>()? * 1e3) as u64, &["/usr/bin/perl", "-e", DAY_SCRIPT, cores, bytes, hour])?;
+    }
+    let round = |_| {
+        run_pgbench(runc.client("pgbench")).inspect(|p99| log.info(&format!("runc: {p99:.1} ms, alone {alone:.1} ms")))
+    };
+    (0..ROUNDS[1]).map(round).map(|p99| Ok(p99? / alone)).collect()
+}
+
 pub(crate) fn bench_simulated_day(log: &ProgressLog) -> Result<Vec<Row>> {
+    let mut loads = Vec::new();
+    let [cpu, memory, mut p99] = measure_cluster(&mut loads, log)?;
+    p99.add_peer(runc::NAME, measure_runc(&loads, log));
+    p99.add_note("Under runc, the database has no proxy and no volume, and all containers are in one level of cgroups");
+    Ok(vec![cpu, memory, p99])
+}
+
+/// Adds each machine's arguments for [`DAY_SCRIPT`] to `loads`.
+fn measure_cluster(loads: &mut Vec<[String; 3]>, log: &ProgressLog) -> Result<[Row; 3]> {
     let goals = [Goal::at_least(Statistic::Median, 80.0)];
     let mut cpu = Row::new("full-cpu", "CPU utilization of a fully reserved cluster", "%", &goals);
     let mut memory =
@@ -54,6 +78,7 @@ pub(crate) fn bench_simulated_day(log: &ProgressLog) -> Result<Vec<Row>> {
             .cli(0, &[&words(&line)[..], &["--", "/usr/bin/perl", "-e", DAY_SCRIPT, &cores, &share, &hour]].concat())
             .ok();
         cluster.run_ok(&format!("machine update m{number} --node none"));
+        loads.push([cores.clone(), share, hour]);
     }
     cluster.run_ok("node balance --auto 1m");
     for _ in 0..ROUNDS[1] {
@@ -72,5 +97,5 @@ pub(crate) fn bench_simulated_day(log: &ProgressLog) -> Result<Vec<Row>> {
          and the client share one host. Nine machines reserve the remaining capacity and take turns bursting to four \
          times their CPU guarantee. `balance --auto` is enabled but has no free capacity to move machines to"
     ));
-    Ok(vec![cpu, memory, p99])
+    Ok([cpu, memory, p99])
 }

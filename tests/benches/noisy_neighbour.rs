@@ -2,7 +2,7 @@
 //! ordinary tools.
 
 use std::net::{SocketAddr, TcpStream};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -15,11 +15,15 @@ use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, http, poll};
 
 use crate::ProgressLog;
+use crate::peers::run;
+use crate::peers::runc::{self, Runc};
 
 pub(crate) const PORT: u16 = 5_432;
 /// Number of one-minute rounds in each phase: database alone, with the noisy tenant, and alone again. The baseline is
 /// measured twice because the host's speed drifts.
 const ROUNDS: [usize; 3] = [2, 10, 1];
+/// Number of one-minute rounds under runc.
+const RUNC_ROUNDS: usize = 2;
 /// Memory available to each node and its machines. Limited because all three nodes share this host.
 const NODE_MEMORY_KIB: u64 = 2 << 20;
 
@@ -43,12 +47,16 @@ const HOGS: [(&str, &str, &str); 6] = [
 
 /// Runs pgbench for a minute and returns the p99 latency in milliseconds.
 pub(crate) fn measure_p99(cluster: &Cluster) -> Result<f64> {
+    run_pgbench(cluster.pgbench(0, PORT))
+}
+
+/// Like [`measure_p99`], for any database.
+pub(crate) fn run_pgbench(mut client: Command) -> Result<f64> {
     let logs = tempfile::tempdir()?;
-    let mut client = cluster.pgbench(0, PORT);
     client.args(words("--client 4 --rate 100 --time 60 --log")).current_dir(logs.path());
     let client = client.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     // Raise the client's priority: a real client would run on another host and not compete for these cores.
-    cluster.run_on(0, "renice", &["-n", "-20", "-p", &client.id().to_string()]).ok();
+    run(Command::new("renice").args(["-n", "-20", "-p", &client.id().to_string()]))?;
     let output = client.wait_with_output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let log =
@@ -137,7 +145,34 @@ pub(crate) fn small_cluster(cores: Option<&CpuAffinity>) -> Result<Cluster> {
     Ok(cluster)
 }
 
+/// Runs the database and the tenant's busy loops under runc, on the same cores as in the cluster.
+fn measure_runc(log: &ProgressLog) -> Result<Vec<f64>> {
+    let cores = CpuAffinity::current()?;
+    cores.pin_to_half(0)?;
+    let mut runc = Runc::with_postgres(800, 5)?;
+    cores.pin_to_half(1)?;
+    let alone =
+        (0..ROUNDS[0]).try_fold(f64::MAX, |best, _| run_pgbench(runc.client("pgbench")).map(|it| it.min(best)))?;
+    for half in [0, 1, 1] {
+        cores.pin_to_half(half)?;
+        for (_, _, script) in HOGS.iter().filter(|(name, ..)| ["cpu", "log"].contains(name)) {
+            runc.start(10, &["/bin/sh", "-c", script])?;
+        }
+    }
+    let round = |_| {
+        run_pgbench(runc.client("pgbench")).inspect(|p99| log.info(&format!("runc: {p99:.1} ms, alone {alone:.1} ms")))
+    };
+    (0..RUNC_ROUNDS).map(round).map(|p99| Ok(p99? / alone)).collect()
+}
+
 pub(crate) fn bench_noisy_neighbour(log: &ProgressLog) -> Result<Vec<Row>> {
+    let mut row = measure_cluster(log)?;
+    row.add_peer(runc::NAME, measure_runc(log));
+    row.add_note("Under runc, the tenant only runs its busy loops, and the database has no proxy and no volume");
+    Ok(vec![row])
+}
+
+fn measure_cluster(log: &ProgressLog) -> Result<Row> {
     let title = "Database p99 latency next to a tenant that saturates all resources, relative to running alone";
     let mut row = Row::new("neighbour", title, "x", &[Goal::at_most(Statistic::Median, 1.5)]);
     let cores = CpuAffinity::current()?;
@@ -205,5 +240,5 @@ pub(crate) fn bench_noisy_neighbour(log: &ProgressLog) -> Result<Vec<Row>> {
          other half, and all share one disk. One node is drained during the run. The database keeps its process, \
          domain and secret"
     ));
-    Ok(vec![row])
+    Ok(row)
 }

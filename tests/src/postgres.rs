@@ -14,7 +14,7 @@ const IMAGE: &str = "postgres";
 /// Serves the database in `/data`, initializing it first if needed and discarding any partial initialization. The
 /// argument is the installation directory. Crash recovery uses one `syncfs` instead of syncing 2,000 files separately.
 /// If `/wal` is mounted, the write-ahead log goes there.
-const SERVE_SCRIPT: &str = r#"
+pub const SERVE_SCRIPT: &str = r#"
     cd /tmp
     as="setpriv --reuid=postgres --regid=postgres --init-groups"
     if [ ! -d /data/db ]; then

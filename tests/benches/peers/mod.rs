@@ -6,6 +6,7 @@ pub(crate) mod lxd;
 pub(crate) mod podman;
 pub(crate) mod proxies;
 pub(crate) mod restic;
+pub(crate) mod runc;
 pub(crate) mod serf;
 
 use std::io::Write;
