@@ -10,7 +10,8 @@ use crate::output;
 
 /// Escapes a CSV cell, and keeps spreadsheets from interpreting it as a formula.
 fn escape_cell(text: &str) -> String {
-    let guard = if text.starts_with(['=', '+', '-', '@', '\t', '\r']) { "'" } else { "" };
+    // A spreadsheet may trim leading whitespace.
+    let guard = if text.starts_with(|first: char| first.is_whitespace() || "=+-@".contains(first)) { "'" } else { "" };
     match text.contains([',', ';', '"', '\r', '\n']) {
         true => format!("\"{guard}{}\"", text.replace('"', "\"\"")),
         false => format!("{guard}{text}"),
@@ -312,6 +313,11 @@ mod tests {
         assert!(csv.contains(",gap,1970-01-01T00:00:01Z/1970-01-01T00:01:01Z,node-lost,"), "{csv}");
         assert!(focus.contains("\r\n-2.50,acme,") && focus.contains(",Credit,,'=outage,One-Time,"), "{focus}");
         assert!(focus.contains(",One-Time,1970-01-01T00:01:01Z,1970-01-01T00:00:01Z,"), "{focus}");
+    }
+
+    #[test]
+    fn csv_escapes_a_formula_after_whitespace() {
+        assert_eq!([" =1+1", "\t=1+1", "a =1"].map(escape_cell), ["' =1+1", "'\t=1+1", "a =1"]);
     }
 
     #[test]
