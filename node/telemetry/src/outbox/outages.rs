@@ -35,6 +35,11 @@ impl OutageV1 {
     pub(crate) fn mark(&self, has_ended: bool) -> u64 {
         self.since_ms.saturating_mul(2) | u64::from(has_ended)
     }
+
+    /// Whether only the end is known. See [`OutageListV1::end_unreported`].
+    pub(crate) fn is_unreported(&self) -> bool {
+        self.has_left && self.until_ms == Some(self.since_ms)
+    }
 }
 
 /// One voter's outages, oldest first.
@@ -65,6 +70,16 @@ impl OutageListV1 {
     pub(crate) fn end(&mut self, now_ms: u64, has_left: bool) {
         if let Some(last) = self.outages.last_mut().filter(|last| last.until_ms.is_none()) {
             (last.until_ms, last.has_left) = (Some(now_ms.max(last.since_ms)), has_left);
+        }
+    }
+
+    /// Ends the outage that a removed voter may have sent to the sinks without reaching another replica.
+    pub(crate) fn end_unreported(&mut self, now_ms: u64, sinks: Vec<String>) {
+        if is_open(self.last_mark()) {
+            self.end(now_ms, true);
+        } else if !self.outages.last().is_some_and(|last| last.has_left) {
+            self.begin(now_ms, sinks);
+            self.end(now_ms, true);
         }
     }
 

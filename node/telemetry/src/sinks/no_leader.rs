@@ -34,6 +34,8 @@ use crate::transport::formats::Message;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum messages per attempt.
 const BATCH_MAX: usize = 256;
+/// How long a node remembers that a voter was down, so that a new leader can still resolve its alert.
+const DOWN_VOTER_TTL: Duration = Duration::from_secs(60);
 
 fn alert(node_name: &str) -> Alert {
     let timeout = human::duration(PARTITION_TIMEOUT);
@@ -74,7 +76,8 @@ pub(super) fn pending(log: &OutageLog, node: &str, sink: &SinkRecord) -> Vec<Pen
     for outage in &list.outages {
         for has_ended in [false].into_iter().chain(outage.until_ms.map(|_| true)) {
             let message = || leader_alert(&short_id, &alert, outage, has_ended);
-            steps.push((outage.mark(has_ended), outage.sinks.contains(&sink.key.name).then(message)));
+            let is_sent = outage.sinks.contains(&sink.key.name) && (has_ended || !outage.is_unreported());
+            steps.push((outage.mark(has_ended), is_sent.then(message)));
         }
     }
     steps.retain(|(mark, _)| *mark > receipt);
@@ -120,11 +123,13 @@ fn save(cluster: &Cluster, log: &OutageLog) -> bool {
     cluster.ledger().read(State::uses_sink_store) && log.save().inspect_err(report).is_ok()
 }
 
-/// Records this node's outages until it stops.
+/// Records this node's outages, and the end of those of removed voters, until it stops.
 async fn record_outages(cluster: &Cluster, log: &OutageLog) {
     let (me, mut forwarded) = (cluster.me().to_string(), 0);
+    let mut down_voters = DownVoters::default();
     while sleep_or_shutdown(cluster, POLL_INTERVAL).await {
         observe(cluster, log);
+        down_voters.resolve_removed(cluster, log);
         let (is_saved, mark) = (save(cluster, log), log.last_mark(&me));
         // A voter can be replaced while it is cut off.
         let is_spare = cluster.role() == Role::Voter && !cluster.merge_store().is_replica();
@@ -164,6 +169,46 @@ fn assigned_nodes(cluster: &Cluster, log: &OutageLog) -> Vec<String> {
         !store.replicas().contains(&id) || matches!(liveness(cluster, id).0, Liveness::Down | Liveness::Unknown)
     });
     nodes
+}
+
+/// The voters that were recently down, with the time at which they were last seen so. The ledger retains neither the
+/// role nor the liveness of a removed node.
+#[derive(Default)]
+struct DownVoters(BTreeMap<NodeId, Instant>);
+
+impl DownVoters {
+    /// On the leader, resolves the alerts of those that were removed. Their lists may have reached no other replica.
+    fn resolve_removed(&mut self, cluster: &Cluster, log: &OutageLog) {
+        self.0.retain(|_, seen_at| seen_at.elapsed() < DOWN_VOTER_TTL);
+        let (ledger, store) = (cluster.ledger(), cluster.merge_store());
+        if !store.is_replica() || !cluster.has_settled() || leaderless_for(cluster) > LEADER_TIMEOUT {
+            return;
+        }
+        let voters: Vec<NodeId> =
+            ledger.read(|state| state.nodes.values().filter(|it| it.role == Role::Voter).map(|it| it.id).collect());
+        for id in voters {
+            if matches!(liveness(cluster, id).0, Liveness::Down | Liveness::Unknown) {
+                self.0.insert(id, Instant::now());
+            } else {
+                self.0.remove(&id);
+            }
+        }
+        if ledger.raft_role() != RaftRole::Leader || !store.is_ready() {
+            return;
+        }
+        self.0.retain(|id, _| {
+            let removed = ledger.read(|state| state.former_nodes.get(id).map(|it| it.name.to_string()));
+            let Some(node_name) = removed else { return true };
+            let sinks: Vec<String> = ledger.read(cluster_sinks).iter().map(|sink| sink.key.name.clone()).collect();
+            if !sinks.is_empty() {
+                let node = id.to_string();
+                let mut list = OutageList { node_name, ..log.list(&node).unwrap_or_default() };
+                list.end_unreported(ledger.now_ms(), sinks);
+                log.set_list(&node, &list, ledger.stamp_ms());
+            }
+            false
+        });
+    }
 }
 
 /// The attempts to deliver to one revision of a sink.

@@ -306,6 +306,18 @@ async fn no_leader_messages_wait_for_the_sink_and_another_node_continues_them() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn unreported_outage_of_a_removed_voter_is_resolved_once() {
+    let (_network, [voter, _]) = voters();
+    let (log, mut list) = (OutageLog::new(voter.store.clone()), outages(&["all"]));
+    for now_ms in [1_000, 3_000] {
+        list.end_unreported(now_ms, vec!["all".to_owned()]);
+        log.set_list("n1", &list, 0);
+    }
+    assert_eq!(deliver_outages(&log, &voter.sink(), 9), ["unwell", "well-again", "well-again"]);
+    assert!(pending(&log, "n1", &voter.sink()).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn excess_no_leader_messages_are_replaced_by_a_gap() {
     let (_network, [voter, _]) = voters();
     let log = OutageLog::new(voter.store.clone());
