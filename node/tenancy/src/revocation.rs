@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fabric::NodeId;
 use raft_store::command::{Command, Outcome, PolicyKey};
+use raft_store::state::{FormerNodeRecord, State};
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_api_types::freshness::{PendingRevocation, note_revocation};
 use smartnode_cluster::{Cluster, Requests};
@@ -17,6 +18,8 @@ use crate::authentication::REPLICA_AGE_MAX;
 
 /// A node closes open streams only after its next check of their tokens, which first tries to reach the leader.
 const STREAM_CLOSE_DELAY: Duration = Duration::from_secs(10);
+/// How long a node that is cut off may still accept a token.
+const ACCEPTED_MS_MAX: u64 = (REPLICA_AGE_MAX.as_millis() + STREAM_CLOSE_DELAY.as_millis()) as u64;
 
 /// The gateways of each VPN client.
 pub(crate) type VpnGateways = BTreeMap<PolicyKey, Vec<NodeId>>;
@@ -31,13 +34,25 @@ fn may_serve_deleted_client(before: &VpnGateways, after: &VpnGateways, unconfirm
     deleted.flat_map(|(_, gateways)| gateways).any(|node| unconfirmed.contains_key(node))
 }
 
+/// The removed nodes whose replicas may still be recent enough to accept tokens. They cannot confirm, and the ledger
+/// retains neither their roles nor whether they were cut off. A node that removed itself was connected.
+fn recently_removed(state: &State, now_ms: u64) -> BTreeMap<NodeId, String> {
+    let removed_itself = |former: &FormerNodeRecord| {
+        let mut removals = state.audit.iter().filter(|entry| entry.verb == "remove-node");
+        removals.any(|entry| entry.node == former.node && state.time_of(entry.at_ms) == former.removed_ms)
+    };
+    let recent = state.former_nodes.values().filter(|it| now_ms.saturating_sub(it.removed_ms) < ACCEPTED_MS_MAX);
+    recent.filter(|it| !removed_itself(it)).map(|it| (it.node, it.name.to_string())).collect()
+}
+
 /// Requests confirmation of the committed entry `index` from every node that checks tokens. `before` has the VPN
 /// clients from before the revocation.
 pub(crate) async fn confirm(cluster: &Cluster, index: u64, before: &VpnGateways) -> Option<PendingRevocation> {
-    let until_ms = cluster.ledger().now_ms() + (REPLICA_AGE_MAX + STREAM_CLOSE_DELAY).as_millis() as u64;
-    let nodes = cluster.unconfirmed_nodes(index, None).await;
+    let now_ms = cluster.ledger().now_ms();
+    let mut nodes = cluster.unconfirmed_nodes(index, None).await;
+    nodes.extend(cluster.ledger().read(|state| recently_removed(state, now_ms)));
     let has_deadline = !may_serve_deleted_client(before, &vpn_gateways(cluster), &nodes);
-    PendingRevocation::new(nodes.into_values().collect(), has_deadline.then_some(until_ms))
+    PendingRevocation::new(nodes.into_values().collect(), has_deadline.then_some(now_ms + ACCEPTED_MS_MAX))
 }
 
 /// Reports in the response which nodes lack the committed entry `index`, which revokes a service token.
@@ -57,9 +72,32 @@ pub(crate) async fn write_and_confirm(requests: &Requests, write: &Write, comman
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use raft_store::command::PolicyKind;
+    use raft_store::state::AuditEntry;
 
     use super::*;
+
+    #[test]
+    fn removed_node_is_listed_until_its_replica_expires_unless_it_left() {
+        let (mut state, node) = (State::default(), NodeId([1; 32]));
+        state.former_nodes.insert(node, FormerNodeRecord { node, name: "n1".parse().unwrap(), removed_ms: 5 });
+        assert_eq!(recently_removed(&state, ACCEPTED_MS_MAX + 4), BTreeMap::from([(node, "n1".to_owned())]));
+        assert!(recently_removed(&state, ACCEPTED_MS_MAX + 5).is_empty());
+        state.audit.push_back(Arc::new(AuditEntry {
+            index: 1,
+            at_ms: 5,
+            node,
+            subject: "root".into(),
+            verb: "remove-node".into(),
+            tenant: None,
+            target: "n1".into(),
+            result: "ok".into(),
+            prev: fabric::Digest::default(),
+        }));
+        assert!(recently_removed(&state, 5).is_empty());
+    }
 
     #[test]
     fn only_a_gateway_of_a_deleted_client_removes_the_deadline() {
