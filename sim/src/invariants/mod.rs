@@ -12,6 +12,7 @@ pub mod capacity;
 pub mod cluster_time;
 pub mod constraints;
 pub mod converged;
+pub mod credits;
 pub mod declared_copies;
 pub mod deployments;
 pub mod disruption_budget;
@@ -20,6 +21,7 @@ pub mod drains;
 pub mod feed_views;
 #[cfg(test)]
 pub(crate) mod fixtures;
+pub mod folders;
 pub mod garbage;
 pub mod good_copies;
 pub mod held_level;

@@ -42,6 +42,7 @@ use crate::software::bills::BillObserver;
 use crate::software::budget::Budget;
 use crate::software::clocks::ClockObserver;
 use crate::software::cluster::PORT;
+use crate::software::credits::Credits;
 use crate::software::database::{self, Database, ScriptedOperator};
 use crate::software::exits::{exit_kind, expire_failures};
 use crate::software::fake_host::{FakeImages, IdleHost};
@@ -99,6 +100,7 @@ pub struct Nodes {
     logged: LoggedSituations,
     clocks: ClockObserver,
     bills: BillObserver,
+    credits: Credits,
     kv: KvWorkload,
     calm_us: u64,
     /// Selects the restart at which each host is upgraded. See [`Roster::version`].
@@ -144,6 +146,7 @@ impl Nodes {
             logged: LoggedSituations::default(),
             clocks: ClockObserver::default(),
             bills: BillObserver::default(),
+            credits: Credits::default(),
             kv: KvWorkload::default(),
             calm_us,
             upgrade_seed,
@@ -485,6 +488,8 @@ impl Nodes {
                     role_changes::run(boot, node, budget, roster),
                     super::routes::run(boot, ledger, budget, roster),
                     super::domains::run(boot, ledger, budget, roster),
+                    super::folders::run(boot, ledger, budget),
+                    self.credits.run(boot, ledger, budget),
                     super::constraints::run(boot, ledger, budget, roster)
                 );
             }
@@ -681,6 +686,7 @@ impl Software for Nodes {
             violations.extend(ledger.read(deployments::check));
             violations.extend(ledger.read(crate::invariants::needed_images::check));
             violations.extend(ledger.read(greedy_tenant::check));
+            violations.extend(ledger.read(|state| self.credits.final_violation(state)));
             let replica = self.running.lock().values().find(|cluster| cluster.me() == ledger.node()).cloned();
             violations.extend(replica.iter().flat_map(|cluster| self.sink.final_violations(cluster)));
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();
