@@ -206,7 +206,7 @@ fn witness_passes_connections_and_refers_other_clients() {
     poll::until_true("the witness passes a connection", || remote.send(WITNESS, "GET", "/v1/whoami", "") == 200);
     assert_eq!(remote.send(WITNESS, "POST", "/v1/tenants", r#"{"name": "acme"}"#), 201);
     poll::until_true("the audit log marks the address", || {
-        cluster.get(0, "/v1/audit").is_some_and(|audit| audit.to_string().contains(" from unverified "))
+        cluster.run_ok("audit export").stdout.contains(" from unverified ")
     });
     check_worker_itself(&cluster, WITNESS, &remote.token);
 
