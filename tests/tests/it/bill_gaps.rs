@@ -28,7 +28,10 @@ fn lost_leader_withdraws_no_usage_and_its_gap_can_be_credited() {
     let mut cluster = Cluster::new(3, "lostbill");
     let acme = Tenant::create(&cluster, "acme", "");
     cluster.run_ok("price set disk=1EUR");
-    acme.cli("volume create data --size 64m").ok();
+    acme.cli("volume create data --size 64m --copies 0").ok();
+    // A volume takes up space only after its first mount.
+    acme.create_machine("filler", "--volume data:/data --wait", IDLE).ok();
+    acme.cli("machine delete filler --yes --wait").ok();
     let add = "credit add 1,234.50 --reason outage --tenant acme --idempotency-key refund -o name";
     let id = cluster.run_ok(add).stdout;
     assert_eq!(cluster.run_ok(add).stdout, id);
