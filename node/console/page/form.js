@@ -99,7 +99,7 @@ export function form(described) {
     described.confirm && field({ id: 'confirm', label: `Type ${described.confirm} to confirm` }), acts(action(label, 'main', send, why), button('Back', described.up))];
   const sent = (got) => [h('h2', { tabindex: -1, id: 'sent' }, 'Submitted'), h('div', { 'aria-live': 'polite' }, !got ? h('p.soft', 'Waiting for the node…')
     : described.result?.(got) || (got.phase != null ? operation(got) : h('ul.checks', line('', 'Request accepted.')))),
-  got?.unconfirmed && h('ul.checks', { role: 'alert' }, unconfirmedLine(got.unconfirmed)),
+  Object.hasOwn(got ?? {}, 'unconfirmed') && h('ul.checks', { role: 'alert' }, unconfirmedLine(got.unconfirmed)),
   h('ul.checks', state.sent.followUps?.map((it) => (it.problem ? line('bad', `${it.label} failed: `, told(it.problem)) : line('', `${it.label} requested.`)))),
   got && acts(button(described.after ? 'View' : 'Back', described.after?.(values) || described.up, 'main'))];
   return page(described.title, { up: described.up, sub: !state.sent && 'No changes are applied until you submit.' },
