@@ -32,7 +32,7 @@ const UNDELIVERED_MAX: usize = 50_000;
 /// Maximum entries in [`Metering::payers`].
 const PAYERS_MAX: usize = 10_000;
 /// Maximum length of a record's source and name.
-const TEXT_BYTES_MAX: usize = 300;
+pub const USAGE_TEXT_BYTES_MAX: usize = 300;
 /// Name of the overflow line, which collects the resources beyond the limits.
 pub const OVERFLOW_NAME: &str = "(others)";
 
@@ -168,7 +168,8 @@ pub fn billing_month(hour: u64, now_ms: u64) -> u32 {
 
 /// Validates the records of one batch.
 pub fn check_usage_records(records: &[UsageRecord]) -> Result<(), Refusal> {
-    let is_text = |text: &String| text.len() <= TEXT_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_text =
+        |text: &String| text.len() <= USAGE_TEXT_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
     let is_valid = |it: &UsageRecord| it.tenant.is_valid() && is_text(&it.source) && is_text(&it.name);
     if records.len() > USAGE_BATCH_MAX || !records.iter().all(is_valid) {
         return Err(Refusal::new(codes::INVALID, reason!(InvalidUsageRecords)));

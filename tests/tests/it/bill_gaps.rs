@@ -60,6 +60,27 @@ fn lost_leader_withdraws_no_usage_and_its_gap_can_be_credited() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
+fn volume_that_was_lost_with_its_node_is_not_billed() {
+    let mut cluster = Cluster::with_image(3, "lostvol");
+    for (name, node) in [("kept", "n1"), ("lost", "n3")] {
+        cluster.run_ok(&format!("volume create {name} --size 1GiB --copies 0"));
+        cluster.create_machine(0, name, &["--node", node, "--volume", &format!("{name}:/data")], IDLE);
+    }
+    let disk = |cluster: &Cluster, name: &str| seconds(&report(cluster, 0), name, "disk");
+    poll::until_true("the volume is metered", || disk(&cluster, "lost") > 0.0);
+    cluster.kill_host(2);
+    cluster.wait_alive(0, 2);
+    poll::until_true("the node is removed", || cluster.cli(0, &words("node remove n3 --force --yes")).code == 0);
+    let totals = [(); 2].map(|()| {
+        let before = disk(&cluster, "kept");
+        poll::until_true("the other volume is metered", || disk(&cluster, "kept") > before + 1.0);
+        disk(&cluster, "lost")
+    });
+    assert!(totals[1] - totals[0] < 0.001, "{totals:?}");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
 fn run_shorter_than_the_sampling_interval_is_billed_in_full() {
     let cluster = Cluster::with_image(1, "brief");
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();

@@ -59,6 +59,9 @@ fn a_read_only_folder_follows_versions_and_survives_its_node() {
     let machine = wait_file(&cluster, 0, "/css/main", "style");
     cluster.exec(0, &machine, &["/bin/sh", "-c", "echo x > /site/new"]).expect_failure("Read-only");
     assert_eq!(volumes(&cluster), "");
+    poll::until_true("the folder is billed", || {
+        run(&cluster, 0, "usage -o csv").ok().stdout.contains(",shop-site(folder),disk,")
+    });
 
     write(&cluster, "site/page", "one");
     run(&cluster, 0, UP).expect(0, &["shop-web unchanged"]);

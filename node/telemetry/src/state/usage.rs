@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use fabric::model::{Amounts, BilledKind, HOUR_MS, Meter, Name, UsageRecord, UsageRecordV1, add_amounts};
 use fabric::wire::{self, Record};
 use fabric::{MachineId, records};
-use raft_store::state::{BillKey, USAGE_BATCH_MAX};
+use raft_store::state::{BillKey, USAGE_BATCH_MAX, USAGE_TEXT_BYTES_MAX};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_runtime::Meters;
 
@@ -126,6 +126,11 @@ pub(crate) fn mib_ms(bytes: u64, ms: u64) -> u64 {
     u64::try_from((u128::from(bytes) * u128::from(ms)) >> 20).unwrap_or(u64::MAX)
 }
 
+/// Replaces what replicas reject in a record's name, since they would reject the other records of its batch too.
+fn valid_name(name: &str) -> String {
+    name.chars().take(USAGE_TEXT_BYTES_MAX).map(|it| if it.is_ascii_graphic() { it } else { '_' }).collect()
+}
+
 /// A machine's usage since the counters `before`.
 fn usage_since(machine: &RunningMachine, before: Option<&[u64; 3]>, wall_ms: u64, elapsed_ms: u64) -> Amounts {
     let (Meters { cpu_micros, memory_bytes, network_bytes, .. }, ms) = (machine.meters, machine.ran_ms);
@@ -223,6 +228,7 @@ impl UsageMeter {
         if let Some(record) = self.open.get_mut(&source) {
             add_amounts(&mut record.amounts, amounts);
         } else if self.open.len() < OPEN_RECORDS_MAX && *amounts != Amounts::default() {
+            let name = valid_name(&name);
             self.open.insert(
                 source.clone(),
                 UsageRecord { source, hour: self.header.hour, since_ms, tenant, kind, name, amounts: *amounts },

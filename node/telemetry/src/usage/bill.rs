@@ -32,6 +32,22 @@ pub(crate) struct Bill<'a> {
     checkpoints: BTreeMap<String, OpenUsageV1>,
 }
 
+/// Joins a tenant's overlapping gaps of one cause, as when several nodes were cut off together.
+fn merge_gaps(gaps: &BTreeSet<UsageGap>) -> Vec<UsageGap> {
+    let (mut merged, mut latest) = (Vec::<UsageGap>::new(), BTreeMap::<(&str, &str), usize>::new());
+    for gap in gaps {
+        let key = (gap.tenant.as_str(), gap.cause.as_str());
+        match latest.get(&key).map(|at| &mut merged[*at]).filter(|last| gap.start_ms <= last.end_ms) {
+            Some(last) => last.end_ms = last.end_ms.max(gap.end_ms),
+            None => {
+                latest.insert(key, merged.len());
+                merged.push(gap.clone());
+            }
+        }
+    }
+    merged
+}
+
 impl<'a> Bill<'a> {
     /// An empty bill for `tenant` and its descendants, or for all tenants if `None`.
     pub(crate) fn new(state: &'a State, month: u32, tenant: Option<&'a Name>) -> Self {
@@ -267,11 +283,30 @@ impl<'a> Bill<'a> {
             lines,
             credit_micros: credits.iter().map(|credit| credit.credit_micros).fold(0, u64::saturating_add),
             credits,
-            gaps: self.gaps.iter().cloned().collect(),
+            gaps: merge_gaps(&self.gaps),
             budgets: self.budgets().filter(|(saved, _)| is_wanted(saved)).map(|(_, budget)| budget).collect(),
             partial: false,
             provisional_since_ms: None,
             missing_hours: self.state.settings.extension.usage_gaps.get(&self.month).copied(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_gaps_of_one_tenant_and_cause_are_joined() {
+        let gap = |(tenant, start_ms, end_ms, cause): (&str, u64, u64, &str)| UsageGap {
+            tenant: tenant.to_owned(),
+            start_ms,
+            end_ms,
+            cause: cause.to_owned(),
+        };
+        let separate = [("a", 2, 4, "pending"), ("a", 10, 11, "superseded"), ("b", 1, 5, "superseded")].map(gap);
+        let joined = [("a", 1, 5, "superseded"), ("a", 3, 9, "superseded"), ("a", 4, 6, "superseded")].map(gap);
+        let merged = merge_gaps(&joined.into_iter().chain(separate.clone()).collect());
+        assert_eq!((&merged[0], &merged[1..]), (&gap(("a", 1, 9, "superseded")), &separate[..]));
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fabric::{NodeId, Peer, Refusal, RpcKind};
+use fabric::{NodeId, Peer, Refusal, RpcKind, codes};
 use futures_util::future::join_all;
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{Starting, decode_message, liveness, require_started, require_voter};
@@ -83,6 +83,11 @@ impl Telemetry {
         for replica in replicas {
             match self.send_checkpoint(replica).await {
                 Ok(()) => return true,
+                // Another replica would reject it too. Reports mark the usage as pending.
+                Err(error) if error.code == codes::INVALID => {
+                    tracing::warn!(%error, "a usage checkpoint was rejected");
+                    return false;
+                }
                 Err(error) => tracing::debug!(%error, "failed to store a usage checkpoint; retrying"),
             }
         }

@@ -108,7 +108,7 @@ impl Telemetry {
         }
         ledger.read(|state| {
             let owned = state.machines_on(cluster.me()).filter(|it| it.desired != Desired::Deleted);
-            Ownership::Known(owned.map(|it| it.id.to_string()).collect())
+            Ownership::Known(owned.filter_map(|it| Some(source_id(it.id, it.placement?.epoch))).collect())
         })
     }
 

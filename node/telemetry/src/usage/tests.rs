@@ -363,7 +363,7 @@ async fn a_replica_rejects_invalid_totals_and_batches_that_it_cannot_assign() {
 }
 
 fn owning(machine: &Machine) -> Ownership {
-    Ownership::Known([machine.running.id.to_string()].into())
+    Ownership::Known([machine.running.billable.source.clone()].into())
 }
 
 /// Each gap's cause, start and end, in seconds since the month began.
@@ -402,7 +402,9 @@ async fn usage_of_a_cut_off_node_is_billed_only_if_it_still_owns_the_machine() {
         assert_eq!((gaps(&report), seconds), (vec![("pending", 10, 4_010)], 10));
         assert_eq!(world.bill(0, std::slice::from_ref(&node)).await["acme m1"][0], 10_000, "nor do budgets count it");
         for _ in 0..2 {
-            let ownership = if is_superseded { Ownership::Known(Default::default()) } else { owning(&machine) };
+            // The machine has run elsewhere, and is back in a later placement.
+            let returned = Ownership::Known([format!("{}-2", machine.running.id)].into());
+            let ownership = if is_superseded { returned } else { owning(&machine) };
             world.step(&node, &machine, ownership).await;
             world.report(&node, 0).await;
         }
@@ -411,6 +413,15 @@ async fn usage_of_a_cut_off_node_is_billed_only_if_it_still_owns_the_machine() {
         assert_eq!((gaps(&report), seconds), expected);
         assert_eq!(world.queued.lock().len(), if is_superseded { 1 } else { 2 }, "record ids are unique");
     }
+}
+
+#[tokio::test]
+async fn unusual_name_does_not_block_the_nodes_other_usage() {
+    let (mut world, node, mut machine) = (World::new(6), Node::default(), machine(1, 0));
+    machine.running.billable.name = format!("a b\u{e9}{}", "c".repeat(400));
+    world.step(&node, &machine, owning(&machine)).await;
+    let (report, _) = world.stored_report().await;
+    assert!(report.lines[0].name.starts_with("a_b_c"), "{report:?}");
 }
 
 #[tokio::test]

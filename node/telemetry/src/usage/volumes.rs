@@ -22,8 +22,14 @@ const KV_NAME: &str = "(key-value)";
 /// Without the marker, a longer gap between samples is not billed, since another node may have been the leader.
 const SAMPLE_GAP_MAX: Duration = Duration::from_secs(15);
 
+/// The volumes whose data a member of the cluster has.
 fn stored_volumes(state: &State) -> impl Iterator<Item = &VolumeRecord> {
-    state.volumes.values().filter(|volume| !volume.deleted && volume.primary.is_some())
+    let has_data = |volume: &VolumeRecord| {
+        let Some(primary) = volume.primary else { return false };
+        let holders = volume.copies.iter().map(|copy| copy.node).chain(primary.previous_node);
+        holders.chain((!primary.lost).then_some(primary.node)).any(|node| state.nodes.contains_key(&node))
+    };
+    state.volumes.values().filter(move |volume| !volume.deleted && has_data(volume))
 }
 
 /// A ledger state, and the time for which its volumes are billed.
@@ -56,7 +62,7 @@ impl Period {
             let (tenant, name) = (image.tenant.clone(), image.name.as_str());
             let hash = blake3::hash(format!("{tenant}/{}", image.digest).as_bytes());
             let source = format!("{}-{node_tag}", &hash.to_hex()[..32]);
-            let name = format!("{} (folder)", folder_of_image(name).unwrap_or(name));
+            let name = format!("{}(folder)", folder_of_image(name).unwrap_or(name));
             let mut amounts = Amounts::default();
             amounts[Meter::Disk as usize] = mib_ms(image.size_bytes, self.length.as_millis() as u64);
             (Billable { source, tenant, kind: BilledKind::Volume, name }, amounts)

@@ -9,7 +9,7 @@ use fabric::model::{Amounts, BilledKind, UsageRecord, UsageRecordV1, add_amounts
 use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Billable, RunningMachine, UsageBatchV1, UsageMeter};
+use super::{Billable, RunningMachine, UsageBatchV1, UsageMeter, valid_name};
 
 /// The most usage that a node's failure can lose.
 pub(crate) const LOSS_MS_MAX: u64 = 60_000;
@@ -30,7 +30,8 @@ pub(crate) enum Ownership {
     Unchecked,
     /// The node's ledger is stale.
     Unknown,
-    /// The ids of the machines that are placed on this node and are not deleted.
+    /// The sources of the machines that are placed on this node and are not deleted. A source includes the placement's
+    /// epoch, since a machine may have run elsewhere and returned.
     Known(BTreeSet<String>),
 }
 
@@ -84,10 +85,6 @@ pub struct UsageCheckpointV1 {
 
 records!(UsageCoverageV1 = (1109, 1), UsageCheckpointV1 = (1110, 1), UsageGapV1 = (1111, 1));
 
-fn machine_id(record: &UsageRecord) -> &str {
-    record.source.rsplit_once('-').map_or(record.source.as_str(), |(id, _)| id)
-}
-
 fn tenants_of<'a>(records: impl Iterator<Item = &'a UsageRecord>) -> Vec<String> {
     let tenants: BTreeSet<&str> = records.map(|record| record.tenant.as_str()).collect();
     tenants.into_iter().take(GAP_TENANTS_MAX).map(str::to_owned).collect()
@@ -113,7 +110,7 @@ impl UsageCoverageV1 {
         if let Some(record) = latest.filter(|record| record.hour == hour || count >= HELD_HOURS_MAX) {
             add_amounts(&mut record.amounts, &amounts);
         } else if count < HELD_RECORDS_MAX && amounts != Amounts::default() {
-            self.held.push(UsageRecord { source, hour, since_ms, tenant, kind, name, amounts });
+            self.held.push(UsageRecord { source, hour, since_ms, tenant, kind, name: valid_name(&name), amounts });
         }
     }
 
@@ -169,7 +166,7 @@ impl UsageMeter {
         let Some(owned) = owned else { return false };
         let confirmed_ms = std::mem::replace(&mut self.coverage.confirmed_ms, now_ms);
         let (billable, mut superseded): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.coverage.held).into_iter().partition(|record| owned.contains(machine_id(record)));
+            std::mem::take(&mut self.coverage.held).into_iter().partition(|record| owned.contains(&record.source));
         if was_absent || confirmed_ms != sampled_ms {
             let tenants = tenants_of(superseded.iter());
             self.coverage.add_gap(GapCauseV1::Superseded, confirmed_ms, now_ms, tenants);
