@@ -2,10 +2,12 @@
 //! quantity such as `cpu-used`.
 
 mod sheet;
+mod units;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::sheet::Row;
+use crate::model::Meter;
 
 const DECIMAL_MARKS: [char; 2] = ['.', ','];
 
@@ -29,14 +31,24 @@ pub enum PriceError {
     AmbiguousAmount { text: String },
     #[error("line {line}: several columns could hold the price; name one \"price\" in a header row with \"meter\"")]
     UnclearColumn { line: usize },
+    #[error(
+        "line {line}: unclear title {title:?}: expected prices in whole units of one currency, such as \"Price (EUR)\""
+    )]
+    UnclearTitle { line: usize, title: String },
+    #[error("line {line}: invalid meter {text:?}: expected one of {names}", names = Meter::ALL.map(Meter::as_str).join(", "))]
+    InvalidMeter { line: usize, text: String },
+    #[error("invalid unit {text:?}: the meter is billed in {expected}; convert the price to that unit")]
+    WrongUnit { text: String, expected: &'static str },
+    #[error("line {line}: \"$\" needs the code of a dollar or peso currency, such as USD, on any price")]
+    UnclearDollar { line: usize },
     #[error("invalid currency {text:?}: expected a three-letter code, such as EUR")]
     InvalidCurrency { text: String },
     #[error("line {line} ({meter}): {error}")]
     InvalidPrice { line: usize, meter: String, error: Box<PriceError> },
-    #[error("all prices must use the same currency: {meter} is in {found}, the others in {expected}")]
-    MixedCurrencies { meter: String, found: String, expected: String },
-    #[error("duplicate price for {meter}")]
-    Duplicate { meter: String },
+    #[error("line {line}: all prices must use the same currency: {meter} is in {found}, the others in {expected}")]
+    MixedCurrencies { line: usize, meter: String, found: String, expected: String },
+    #[error("line {line}: duplicate price for {meter}")]
+    Duplicate { line: usize, meter: String },
     #[error("missing currency: add one to any price, such as cpu-reserved=0.012EUR")]
     NoCurrency,
 }
@@ -85,13 +97,32 @@ fn decimal_mark(number: &str) -> Option<char> {
     (ambiguous_mark(number).is_none() && number.matches(last).count() == 1).then_some(last)
 }
 
+/// Whether a cell has a number such as `1.500E-04`, whose point cannot separate thousands.
+fn is_scientific(cell: &str) -> bool {
+    let number = number_in(cell);
+    let exponent = cell.split_once(number).and_then(|(_, rest)| rest.strip_prefix(['e', 'E']));
+    number.contains('.') && exponent.is_some_and(|it| it.starts_with(|c: char| c.is_ascii_digit() || "+-".contains(c)))
+}
+
+/// The decimal mark that a row's amount shows.
+fn row_mark(row: &Row) -> Option<char> {
+    match row {
+        Row::Cells { amount, .. } if is_scientific(amount) => Some('.'),
+        Row::Cells { amount, .. } => decimal_mark(number_in(&remove_group_spaces(amount))),
+        // Here a comma may be a separator.
+        Row::Text(text) => decimal_mark(number_in(text).trim_matches(',')).filter(|mark| *mark == '.'),
+    }
+}
+
 /// Rewrites an ambiguous amount according to `marks`, the decimal marks in the list's other cells.
-fn resolve_amount(cell: &str, marks: &BTreeSet<char>) -> Result<String, PriceError> {
+fn resolve_amount(cell: &str, separator: char, marks: &BTreeSet<char>) -> Result<String, PriceError> {
     let number = number_in(cell);
     match (ambiguous_mark(number), marks.contains(&'.'), marks.contains(&',')) {
         (Some(','), true, false) => Ok(cell.replacen(',', "", 1)),
         (Some(','), false, true) => Ok(cell.replacen(',', ".", 1)),
-        // On its own, a point is always a decimal mark. Reading it otherwise would multiply the price by 1,000.
+        // Spreadsheets use semicolons in locales where a point separates thousands.
+        (Some('.'), false, _) if separator == ';' => Err(PriceError::AmbiguousAmount { text: number.to_owned() }),
+        // A single point is never read as a thousands separator, which would multiply the price by 1,000.
         (Some(','), ..) | (Some(_), _, true) => Err(PriceError::AmbiguousAmount { text: number.to_owned() }),
         _ => Ok(cell.to_owned()),
     }
@@ -161,12 +192,24 @@ fn parse_price(text: &str) -> Result<(u64, Option<String>), PriceError> {
 }
 
 /// Parses an amount's cell, which may have its own currency, and the cells in `rest`.
-fn parse_cells(amount: &str, rest: &str, marks: &BTreeSet<char>) -> Result<(u64, Option<String>), PriceError> {
+fn parse_cells(
+    amount: &str,
+    rest: &str,
+    separator: char,
+    marks: &BTreeSet<char>,
+) -> Result<(u64, Option<String>), PriceError> {
     if amount.is_empty() {
         return Err(PriceError::InvalidAmount { text: String::new() });
     }
-    let amount = resolve_amount(&remove_group_spaces(amount), marks)?;
+    let amount = resolve_amount(&remove_group_spaces(amount), separator, marks)?;
     parse_price(&format!("{amount};{rest}"))
+}
+
+/// Removes a `$` before or after an amount, and returns whether there was one.
+fn strip_dollar(amount: &str) -> (&str, bool) {
+    let stripped =
+        amount.strip_prefix('$').or_else(|| amount.strip_suffix('$').filter(|it| !it.contains(char::is_alphabetic)));
+    (stripped.map_or(amount, str::trim), stripped.is_some())
 }
 
 /// Parses entries such as `cpu-used=0.012EUR`, lines with a meter, amount and currency separated by spaces, or the
@@ -174,14 +217,14 @@ fn parse_cells(amount: &str, rest: &str, marks: &BTreeSet<char>) -> Result<(u64,
 pub fn parse_price_list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceList, PriceError> {
     let mut prices = PriceList::default();
     let rows = sheet::rows(entries)?;
-    let marks = rows.iter().filter_map(|(_, row)| match row {
-        Row::Cells { amount, .. } => decimal_mark(number_in(&remove_group_spaces(amount))),
-        Row::Text(_) => None,
-    });
-    let marks: BTreeSet<char> = marks.collect();
+    let marks: BTreeSet<char> = rows.iter().filter_map(|(_, row)| row_mark(row)).collect();
+    let mut dollar_line = None;
     for (line, row) in rows {
-        let (meter, price) = match row {
-            Row::Cells { meter, amount, rest } => (sheet::meter_name(&meter), parse_cells(&amount, &rest, &marks)),
+        let (meter, price, has_dollar) = match row {
+            Row::Cells { meter, amount, rest, separator } => {
+                let (amount, has_dollar) = strip_dollar(&amount);
+                (sheet::meter_name(&meter), parse_cells(amount, &rest, separator, &marks), has_dollar)
+            }
             Row::Text(entry) => {
                 let entry = entry.replace('"', "");
                 let entry = entry.trim_matches(is_separator);
@@ -191,21 +234,29 @@ pub fn parse_price_list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<Pr
                 if meter.is_empty() || (matches!(&*meter, "meter" | "sep") && prices.price_micros.is_empty()) {
                     continue;
                 }
-                (meter, parse_price(price))
+                let (price, has_dollar) = strip_dollar(price.trim_start_matches(is_separator));
+                (meter, parse_price(price), has_dollar)
             }
         };
+        if !sheet::is_meter(&meter) {
+            return Err(PriceError::InvalidMeter { line, text: meter });
+        }
+        dollar_line = dollar_line.or(has_dollar.then_some(line));
         let (micros, currency) =
             price.map_err(|error| PriceError::InvalidPrice { line, meter: meter.clone(), error: Box::new(error) })?;
         match currency {
             Some(other) if !prices.currency.is_empty() && other != prices.currency => {
-                return Err(PriceError::MixedCurrencies { meter, found: other, expected: prices.currency });
+                return Err(PriceError::MixedCurrencies { line, meter, found: other, expected: prices.currency });
             }
             Some(currency) => prices.currency = currency,
             None => {}
         }
         if prices.price_micros.insert(meter.clone(), micros).is_some() {
-            return Err(PriceError::Duplicate { meter });
+            return Err(PriceError::Duplicate { line, meter });
         }
+    }
+    if let Some(line) = dollar_line.filter(|_| !units::is_dollar(&prices.currency)) {
+        return Err(PriceError::UnclearDollar { line });
     }
     match prices.currency.is_empty() {
         true => Err(PriceError::NoCurrency),
@@ -254,8 +305,80 @@ mod tests {
     #[test]
     fn a_misspelled_first_meter_is_not_skipped_as_a_title() {
         for text in ["dsk;1;EUR\ntraffic;2;EUR", "dsk=1\ntraffic=2EUR", "dsk 1\ntraffic 2 EUR"] {
-            assert!(parse_price_list(text.lines()).unwrap().price_micros.contains_key("dsk"), "{text}");
+            assert_eq!(parse_price_list(text.lines()), Err(PriceError::InvalidMeter { line: 1, text: "dsk".into() }));
         }
+    }
+
+    fn assert_disk_price(text: &str, micros: u64, currency: &str) {
+        let list = parse_price_list(text.lines()).unwrap_or_else(|error| panic!("{text}: {error}"));
+        assert_eq!((list.price_micros["disk"], list.currency.as_str()), (micros, currency), "{text}");
+    }
+
+    fn assert_rejected(text: &str, expected: &str) {
+        let error = parse_price_list(text.lines()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+
+    #[test]
+    fn a_title_sets_only_an_iso_currency() {
+        for title in ["Price excl. VAT (EUR)", "Price per CPU hour (EUR)", "NET price in EUR", "PRICE FOR ALL (€)"] {
+            assert_disk_price(&format!("Meter,{title}\ndisk,2"), 2_000_000, "EUR");
+        }
+        assert_disk_price("SSD;disk;2;EUR", 2_000_000, "EUR");
+        assert_rejected("meter,price excl. VAT\ndisk,2", "missing currency");
+        assert_rejected("meter,price (EUR cents)\ndisk,5", "line 1: unclear title");
+        assert_rejected("meter,price (EUR or USD)\ndisk,5", "line 1: unclear title");
+    }
+
+    #[test]
+    fn a_unit_must_match_the_meter() {
+        for meter in Meter::ALL {
+            assert_eq!(units::check_unit(1, meter, meter.unit()), Ok(()));
+        }
+        assert_disk_price("meter,unit,price\ndisk,per GiB-hour,2 EUR\nrequests,million,1", 2_000_000, "EUR");
+        assert_disk_price("meter,price,unit\ndisk,2,EUR", 2_000_000, "EUR");
+        for row in ["disk,GiB-month", "requests,1000 requests", "requests,request", "traffic,TB"] {
+            assert_rejected(&format!("meter,unit,price,currency\n{row},0.10,EUR"), "invalid unit");
+            assert_rejected(&format!("{row},0.10,EUR"), "invalid unit");
+        }
+        assert_rejected("meter,price per month (EUR)\ndisk,2", "line 2 (disk): invalid unit");
+    }
+
+    #[test]
+    fn a_point_between_semicolons_needs_evidence() {
+        assert_rejected("meter;price;currency\nmachine;1.500;EUR\nrequests;2.000;EUR", "decimals or thousands");
+        assert_rejected("disk;1.500;EUR", "decimals or thousands");
+        for text in ["disk;1.500;EUR\ntraffic;0.012", "disk;1.500E+00;EUR", "disk,1.500,EUR", "disk=1.500EUR"] {
+            assert_disk_price(text, 1_500_000, "EUR");
+        }
+    }
+
+    #[test]
+    fn a_dollar_sign_needs_a_stated_currency() {
+        assert_disk_price("meter,price,currency\ndisk,\"$1,234.50\",USD", 1_234_500_000, "USD");
+        assert_disk_price("disk=$0.05\ntraffic=1CAD", 50_000, "CAD");
+        assert_rejected("traffic=1EUR\ndisk=$1", "line 2: \"$\" needs");
+    }
+
+    #[test]
+    fn notes_may_contain_hashes_and_line_breaks() {
+        for text in [
+            "note,meter,price,currency\nplan #1,disk,2,EUR",
+            "plan #1,disk,2,EUR",
+            "#,meter,price,currency\n1,disk,2,EUR",
+            "#,meter,price,currency\ndisk,2,EUR",
+            "meter,note,price,currency\ndisk,\"two\n\"\"lines\"\" #1\",2,EUR",
+            "meter,price,currency # ours\n#disk,1,EUR\ndisk,2,EUR # new, \"lower",
+            "traffic,1,EUR,\"unclosed\ndisk,2,EUR",
+        ] {
+            assert_disk_price(text, 2_000_000, "EUR");
+        }
+    }
+
+    #[test]
+    fn an_invalid_meter_is_reported_with_its_line() {
+        assert_rejected("meter,note,price\ndisk,\"a\nb\",2 EUR\nTotal,,2", "line 4: invalid meter \"total\"");
+        assert_rejected("meter,price\n,1 EUR\n,2 EUR", "line 2: invalid meter \"\"");
     }
 
     #[test]
@@ -268,7 +391,7 @@ mod tests {
             ("disk=-1EUR", "invalid amount"),
             ("disk=0.0000001EUR", "six decimals"),
             ("disk=99999999999999999999EUR", "invalid amount"),
-            ("disk=$1", "invalid amount"),
+            ("disk=$1", "such as USD"),
             ("meter,price\ndisk,1E-07,EUR", "line 2 (disk): invalid amount \"1E-07\""),
             ("disk,1E99,EUR", "invalid amount"),
             ("disk;1;euros;checked", "line 1 (disk): invalid currency \"euros\""),

@@ -1,19 +1,20 @@
 //! Reads the layout of a price list that a spreadsheet has saved: separators, quotes, title rows and column order.
 
-use super::PriceError;
+use super::{PriceError, units};
 use crate::model::Meter;
 
 /// The order of precedence, since a comma may also be a decimal mark.
 const SEPARATORS: [char; 3] = ['\t', ';', ','];
 const METER_TITLES: [&str; 5] = ["meter", "resource", "item", "sku", "name"];
 const PRICE_TITLES: [&str; 4] = ["price", "rate", "cost", "amount"];
+const UNIT_TITLES: [&str; 7] = ["unit", "units", "per", "uom", "unit of measure", "billing unit", "pricing unit"];
 
 /// A line that should hold a price.
 pub(super) enum Row {
     /// The meter comes first, and the line needs no splitting into cells.
     Text(String),
     /// `rest` has the cells that follow the amount, or only the currency, separated by semicolons.
-    Cells { meter: String, amount: String, rest: String },
+    Cells { meter: String, amount: String, rest: String, separator: char },
 }
 
 /// The columns that a header row names.
@@ -23,6 +24,8 @@ struct Columns {
     meter: usize,
     price: usize,
     currency: Option<usize>,
+    unit: Option<usize>,
+    price_title: String,
     /// The currency in a title such as `Price (EUR)`, or empty.
     title_currency: String,
 }
@@ -31,9 +34,13 @@ pub(super) fn meter_name(text: &str) -> String {
     text.to_ascii_lowercase().replace(['_', ' '], "-")
 }
 
-fn is_meter(text: &str) -> bool {
+fn find_meter(text: &str) -> Option<Meter> {
     let name = meter_name(text);
-    Meter::ALL.iter().any(|meter| meter.as_str() == name)
+    Meter::ALL.into_iter().find(|meter| meter.as_str() == name)
+}
+
+pub(super) fn is_meter(text: &str) -> bool {
+    find_meter(text).is_some()
 }
 
 fn split(line: &str, separator: char) -> Vec<String> {
@@ -54,23 +61,72 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn is_amount(cell: &str) -> bool {
-    cell.trim_start_matches(['€', '£', ' ']).starts_with(|c: char| c.is_ascii_digit())
+    cell.trim_start_matches(['€', '£', '$', ' ']).starts_with(|c: char| c.is_ascii_digit())
 }
 
-fn currency_in(title: &str) -> String {
-    let symbol = title.matches(['€', '£']).next();
-    let is_code = |word: &&str| word.len() == 3 && word.bytes().all(|byte| byte.is_ascii_uppercase());
-    // In a title in capitals, a word such as PER is no currency.
-    let has_lowercase = title.contains(char::is_lowercase);
-    let candidates = if has_lowercase { title } else { title.split_once('(').map_or("", |(_, rest)| rest) };
-    symbol.or_else(|| words(candidates).find(is_code)).unwrap_or_default().to_owned()
+fn before_comment(text: &str) -> &str {
+    text.split('#').next().unwrap_or_default()
+}
+
+fn has_meter_cell(line: &str) -> bool {
+    SEPARATORS.iter().any(|it| split(line, *it).iter().any(|cell| is_meter(cell)))
+}
+
+fn has_meter(line: &str) -> bool {
+    has_meter_cell(line) || words(line).next().is_some_and(is_meter)
+}
+
+/// Removes the comment from a line without column titles. A `#` in a note before the price starts no comment.
+fn uncomment(line: &str) -> &str {
+    let start = before_comment(line);
+    let has_price = has_meter(start) && start.contains(|c: char| c.is_ascii_digit());
+    if words(start).next().is_some() && !has_price && has_meter_cell(line) { line } else { start }
+}
+
+/// The length in bytes of the quoted cell at the start of `text`. `None` if its quote is not closed at a cell's end.
+fn quoted_length(text: &str) -> Option<usize> {
+    let mut end = 1;
+    loop {
+        end += text[end..].find('"')? + 1;
+        match text[end..].chars().next() {
+            Some('"') => end += 1,
+            Some(next) if !next.is_whitespace() && !SEPARATORS.contains(&next) => return None,
+            _ => return Some(end),
+        }
+    }
+}
+
+/// The length in bytes of the first row of `text`. A line break in a quoted cell does not end the row.
+fn row_length(text: &str) -> usize {
+    let (mut at, mut is_cell_start, mut is_comment) = (0, true, false);
+    while let Some(character) = text[at..].chars().next().filter(|it| *it != '\n') {
+        let rest = &text[at..];
+        let quoted = if character == '"' && is_cell_start && !is_comment { quoted_length(rest) } else { None };
+        // `#1` and a column titled `#` start no comment, but `# text` does.
+        is_comment |= rest.starts_with("# ") || (at == 0 && character == '#');
+        is_cell_start = SEPARATORS.contains(&character) || (is_cell_start && character == ' ');
+        at += quoted.unwrap_or(character.len_utf8());
+    }
+    at
+}
+
+/// Splits text into rows, each with the number of its first line.
+fn split_rows(mut text: &str) -> Vec<(usize, String)> {
+    let (mut rows, mut number) = (Vec::new(), 1);
+    while !text.is_empty() {
+        let (row, rest) = text.split_at(row_length(text));
+        rows.push((number, row.replace('\n', " ")));
+        number += 1 + row.matches('\n').count();
+        text = rest.strip_prefix('\n').unwrap_or(rest);
+    }
+    rows
 }
 
 impl Columns {
     fn parse(number: usize, line: &str) -> Result<Option<Self>, PriceError> {
         for separator in SEPARATORS {
             let cells = split(line, separator);
-            let titles: Vec<String> = cells.iter().map(|cell| cell.to_lowercase()).collect();
+            let titles: Vec<String> = cells.iter().map(|cell| before_comment(cell).trim().to_lowercase()).collect();
             let meter = METER_TITLES.iter().find_map(|wanted| titles.iter().position(|title| title == wanted));
             let Some(meter) = meter else { continue };
             let is_price = |at: &usize| words(&titles[*at].replace('_', " ")).any(|word| PRICE_TITLES.contains(&word));
@@ -80,15 +136,39 @@ impl Columns {
             if exact.is_none() && prices.len() > 1 {
                 return Err(PriceError::UnclearColumn { line: number });
             }
-            let (currency, title_currency) =
-                (titles.iter().position(|it| it == "currency"), currency_in(&cells[price]));
-            return Ok(Some(Columns { separator, count: cells.len(), meter, price, currency, title_currency }));
+            let price_title = before_comment(&cells[price]).trim().to_owned();
+            let title_currency = units::title_currency(&price_title)
+                .ok_or_else(|| PriceError::UnclearTitle { line: number, title: price_title.clone() })?;
+            let currency = titles.iter().position(|it| it == "currency");
+            let unit = titles.iter().position(|it| UNIT_TITLES.contains(&it.as_str()));
+            let count = cells.len();
+            return Ok(Some(Columns { separator, count, meter, price, currency, unit, price_title, title_currency }));
         }
         Ok(None)
     }
 
-    fn read(&self, line: &str) -> Option<Row> {
+    fn has_meter(&self, line: &str) -> bool {
+        split(line, self.separator).get(self.meter).is_some_and(|cell| is_meter(cell))
+    }
+
+    /// A row's cells without its comment. In a column that is not read, `#` is text.
+    fn cells(&self, line: &str) -> Vec<String> {
         let mut cells = split(line, self.separator);
+        let is_numbered = cells[0].strip_prefix('#').is_some_and(is_amount) && self.has_meter(line);
+        if cells[0].starts_with('#') && !is_numbered {
+            return Vec::new();
+        }
+        let read = [Some(self.meter), Some(self.price), self.currency, self.unit];
+        let is_read = |at: usize| at >= self.count || read.contains(&Some(at));
+        if let Some(at) = (0..cells.len()).find(|&at| is_read(at) && cells[at].contains('#')) {
+            cells[at] = before_comment(&cells[at]).trim().to_owned();
+            cells.truncate(at + 1);
+        }
+        cells
+    }
+
+    fn read(&self, number: usize, line: &str) -> Result<Option<Row>, PriceError> {
+        let mut cells = self.cells(line);
         // An unquoted comma in the amount has split its cell.
         while self.separator == ','
             && cells.len() > self.count
@@ -98,14 +178,20 @@ impl Columns {
             cells[self.price] = format!("{},{next}", cells[self.price]);
         }
         if cells.len() == 1 {
-            return Some(Row::Text(line.to_owned()));
+            return Ok(Some(Row::Text(before_comment(line).to_owned())));
         }
         let cell = |at: usize| cells.get(at).cloned().unwrap_or_default();
         let (meter, amount) = (cell(self.meter), cell(self.price));
         let unnamed = (self.price + 1 == self.count).then_some(self.count);
         let currency = self.currency.or(unnamed).map(cell).filter(|currency| !currency.is_empty());
-        let rest = currency.unwrap_or_else(|| self.title_currency.clone());
-        (!meter.is_empty() || !amount.is_empty()).then_some(Row::Cells { meter, amount, rest })
+        let adjacent = Some(cell(self.price + 1)).filter(|it| self.title_currency.is_empty() && units::is_currency(it));
+        let rest = currency.or(adjacent).unwrap_or_else(|| self.title_currency.clone());
+        if let Some(meter) = find_meter(&meter) {
+            units::check_period(number, meter, &self.price_title)?;
+            units::check_unit(number, meter, &self.unit.map(cell).unwrap_or_default())?;
+        }
+        let is_blank = meter.is_empty() && amount.is_empty();
+        Ok((!is_blank).then_some(Row::Cells { meter, amount, rest, separator: self.separator }))
     }
 }
 
@@ -115,20 +201,28 @@ fn read_untitled(number: usize, line: &str) -> Result<Row, PriceError> {
         let mut cells = split(line, separator);
         let Some(at) = cells.iter().position(|cell| is_meter(cell)).filter(|_| cells.len() > 1) else { continue };
         let meter = cells.remove(at);
+        if let Some(meter) = find_meter(&meter) {
+            let mut stated = cells.iter().filter(|cell| units::is_unit(cell));
+            stated.try_for_each(|unit| units::check_unit(number, meter, unit))?;
+        }
         let first = cells.iter().position(|cell| !cell.is_empty()).unwrap_or(0);
         if first >= at && is_amount(&cells[first]) {
             // Here an unquoted comma may be a separator or a decimal mark.
             if separator == ',' && !line.contains('"') {
                 break;
             }
-            return Ok(Row::Cells { meter, amount: cells[first].clone(), rest: cells[first + 1..].join(";") });
+            return Ok(Row::Cells {
+                meter,
+                amount: cells[first].clone(),
+                rest: cells[first + 1..].join(";"),
+                separator,
+            });
         }
         let amounts: Vec<&String> = cells.iter().filter(|cell| is_amount(cell)).collect();
-        let is_code = |cell: &&String| cell.len() == 3 && cell.bytes().all(|byte| byte.is_ascii_uppercase());
-        let rest = cells.iter().find(is_code).cloned().unwrap_or_default();
+        let rest = cells.iter().find(|cell| units::is_currency(cell)).cloned().unwrap_or_default();
         return match amounts[..] {
             [] => Ok(Row::Text(line.to_owned())),
-            [amount] => Ok(Row::Cells { meter, amount: amount.clone(), rest }),
+            [amount] => Ok(Row::Cells { meter, amount: amount.clone(), rest, separator }),
             _ => Err(PriceError::UnclearColumn { line: number }),
         };
     }
@@ -145,17 +239,30 @@ fn is_title(line: &str, first_price: &str) -> bool {
 
 /// The rows with prices, and their line numbers.
 pub(super) fn rows<'a>(entries: impl Iterator<Item = &'a str>) -> Result<Vec<(usize, Row)>, PriceError> {
-    let uncommented = entries.map(|entry| entry.trim_start_matches('\u{feff}').split('#').next().unwrap_or_default());
-    let lines: Vec<(usize, &str)> = (1..).zip(uncommented).collect();
-    let has_meter_cell = |line: &str| SEPARATORS.iter().any(|it| split(line, *it).iter().any(|cell| is_meter(cell)));
-    let has_meter = |line: &str| has_meter_cell(line) || words(line).next().is_some_and(is_meter);
+    let entries: Vec<&str> = entries.map(|entry| entry.trim_start_matches('\u{feff}')).collect();
+    let whole = split_rows(&entries.join("\n"));
+    let lines: Vec<(usize, &str)> = whole.iter().map(|(number, line)| (*number, uncomment(line))).collect();
     // A title may start with a meter's name, as in "Machine prices 2027".
-    for (at, &(number, line)) in lines.iter().enumerate().take_while(|&(_, &(_, line))| !has_meter_cell(line)) {
-        if let Some(columns) = Columns::parse(number, line)? {
-            return Ok(lines[at + 1..]
-                .iter()
-                .filter_map(|&(number, line)| Some((number, columns.read(line)?)))
-                .collect());
+    let first_price = lines.iter().position(|&(_, line)| has_meter_cell(line)).unwrap_or(lines.len());
+    for (at, (number, line)) in whole[..first_price].iter().enumerate() {
+        let below = &whole[at + 1..];
+        let columns = match words(before_comment(line)).next() {
+            Some(_) => Columns::parse(*number, line)?,
+            // A header whose first column is titled `#` differs from a comment in that the rows match it.
+            None => {
+                let sample = whole.get(first_price).or(below.first());
+                let is_numbered = sample.is_some_and(|(_, row)| is_amount(row.trim_start_matches(['"', '#'])));
+                let parsed = Columns::parse(*number, line);
+                let columns = if is_numbered { parsed? } else { parsed.ok().flatten() };
+                columns.filter(|columns| sample.is_some_and(|(_, row)| columns.has_meter(row)))
+            }
+        };
+        if let Some(columns) = columns {
+            let mut rows = Vec::new();
+            for (number, line) in below {
+                rows.extend(columns.read(*number, line)?.map(|row| (*number, row)));
+            }
+            return Ok(rows);
         }
     }
     let first = lines.iter().position(|&(_, line)| has_meter(line)).unwrap_or(lines.len());
