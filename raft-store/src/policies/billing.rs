@@ -62,6 +62,22 @@ impl State {
             Some((record.key.name.as_str(), &**credit))
         })
     }
+
+    /// The id of a credit whose currency would change with a price list in `currency` that starts in `first_month`.
+    pub fn credit_blocking_currency(&self, first_month: u32, currency: &str) -> Option<&str> {
+        let starts: Vec<&str> = self.policies_of(PolicyKind::Prices).map(|list| list.key.name.as_str()).collect();
+        let changes = |month: u32| {
+            list_covers(first_month, month, &starts)
+                && self.prices_in(month).is_some_and(|list| list.currency != currency)
+        };
+        self.credits().find(|(_, credit)| changes(credit.month)).map(|(id, _)| id)
+    }
+}
+
+/// Whether a price list that starts in `first_month` applies to `month`, given the first months of all lists.
+fn list_covers(first_month: u32, month: u32, starts: &[&str]) -> bool {
+    let (first, month) = (format_month(first_month), format_month(month));
+    first <= month && !starts.iter().any(|start| first.as_str() < *start && *start <= month.as_str())
 }
 
 pub fn set_prices(first_month: u32, Prices { currency, micros }: Prices) -> Command {
@@ -88,4 +104,16 @@ pub fn report_usage(batch: u64, records: Vec<UsageRecord>) -> Command {
 /// See [`PolicyCommand::ReleaseUsage`].
 pub fn release_usage(export: u64) -> Command {
     wrap(PolicyCommand::ReleaseUsage { export })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_price_list_covers_credits_until_the_next_list() {
+        let starts = ["2026-11", "2027-01", "2027-03"];
+        let covered = [202612, 202701, 202702, 202703].map(|month| list_covers(202701, month, &starts));
+        assert_eq!(covered, [false, true, true, false]);
+    }
 }

@@ -257,6 +257,13 @@ impl Telemetry {
             return Err(Failure::new("in-use", "cannot change the currency while budgets exist")
                 .hint("delete the budgets first; to list them: smartnode usage"));
         }
+        let credit =
+            self.cluster.ledger().read(|state| state.credit_blocking_currency(month, currency).map(str::to_owned));
+        if let Some(id) = credit {
+            let message = format!("cannot change the currency of a month that has credits, such as {id}");
+            return Err(Failure::new("in-use", message)
+                .hint(format!("start the prices in a later month with --from, or run: smartnode credit delete {id}")));
+        }
         let prices = billing::Prices { currency: currency.clone(), micros };
         self.requests.set_policy(&write, billing::set_prices(month, prices)).await?;
         Ok(Json(request))
