@@ -81,6 +81,12 @@ impl ResolvesClientCert for NodeCertificate {
     }
 }
 
+/// Rejects a valid node that is no voter. The error keeps its type, so that a client can report an outage instead of an
+/// untrusted server.
+fn worker_error() -> rustls::Error {
+    rustls::Error::Other(rustls::OtherError(Arc::new(IdentityError::Worker)))
+}
+
 /// Converts to a rustls error, whose message is also sent to the peer in the close frame. A removed node gets the
 /// `certificate_revoked` alert instead, so that it can detect its removal.
 fn tls_error(error: IdentityError) -> rustls::Error {
@@ -217,9 +223,12 @@ impl ServerCertVerifier for JoinVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         if let Err(error) = self.verify(chain, certificate, Duration::from_secs(now.as_secs())) {
-            let text = rustls::Error::General(
-                "the token's CA does not match this cluster, or the certificate is invalid".into(),
-            );
+            let text = match error {
+                IdentityError::Worker => worker_error(),
+                _ => rustls::Error::General(
+                    "the token's CA does not match this cluster, or the certificate is invalid".into(),
+                ),
+            };
             *self.rejection.lock() = Some(error);
             return Err(text);
         }
@@ -281,9 +290,7 @@ impl ServerCertVerifier for AdminVerifier {
         let certificate = self.trust.select_certificate(certificate, chain);
         let peer = self.trust.verify(certificate, Duration::from_secs(now.as_secs())).map_err(tls_error)?;
         if peer.role != Role::Voter {
-            return Err(rustls::Error::General(
-                "the server is a worker and cannot pass this connection to a voter; connect to a voter".into(),
-            ));
+            return Err(worker_error());
         }
         Ok(ServerCertVerified::assertion())
     }

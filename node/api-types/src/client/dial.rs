@@ -3,6 +3,7 @@
 use std::io;
 
 use super::body::Body;
+use fabric::IdentityError;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpStream, UnixStream};
@@ -29,22 +30,34 @@ pub(super) async fn connect_http(address: &Address, tls: Option<&Tls>) -> Result
     handshake(stream).await.map_err(|error| connect_failure(address, &error))
 }
 
-/// Opens a TLS connection. Fails with `denied` if the server is not trusted.
+/// Opens a TLS connection. Fails with `denied` if the server is not trusted, and with `unreachable` if it is a worker
+/// that has not passed the connection to a voter.
 pub(super) async fn connect_tls(address: &Address, tls: &Tls) -> Result<TlsStream<Duplex>, Failure> {
     let stream = open_transport(address).await?;
-    with_timeout(tls.connect(address.host(), stream)).await.map_err(|error| {
-        let reason = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            None => return connect_failure(address, &error),
-            Some(rustls::Error::General(message)) => message.clone(),
-            Some(rustls::Error::InvalidMessage(_)) => "the server does not use TLS (try http://)".into(),
-            Some(other) => other.to_string(),
-        };
-        let hint = match tls.verifies_host_name() {
-            true => "for a node, log in with --fingerprint or pass --ca FILE; for a company CA, set SSL_CERT_FILE",
-            false => "pass the cluster's current <data-dir>/ca.pem with --ca; for a reverse proxy, use --ca system",
-        };
-        Failure::denied(format!("failed to verify the server at {address}: {reason}")).hint(hint)
-    })
+    let connected = with_timeout(tls.connect(address.host(), stream)).await;
+    connected.map_err(|error| tls_failure(address, tls.verifies_host_name(), &error))
+}
+
+fn tls_failure(address: &Address, verifies_host_name: bool, error: &io::Error) -> Failure {
+    let reason = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        None => return connect_failure(address, error),
+        Some(rustls::Error::Other(other))
+            if matches!(other.0.downcast_ref::<IdentityError>(), Some(IdentityError::Worker)) =>
+        {
+            return Failure::unreachable(format!(
+                "the node at {address} is a worker and cannot reach a voter's admin port"
+            ))
+            .hint("use another node with --admin, or check that a voter runs with a non-loopback --admin-listen");
+        }
+        Some(rustls::Error::General(message)) => message.clone(),
+        Some(rustls::Error::InvalidMessage(_)) => "the server does not use TLS (try http://)".into(),
+        Some(other) => other.to_string(),
+    };
+    let hint = match verifies_host_name {
+        true => "for a node, log in with --fingerprint or pass --ca FILE; for a company CA, set SSL_CERT_FILE",
+        false => "pass the cluster's current <data-dir>/ca.pem with --ca; for a reverse proxy, use --ca system",
+    };
+    Failure::denied(format!("failed to verify the server at {address}: {reason}")).hint(hint)
 }
 
 /// The value of the `Host` header.
@@ -121,5 +134,22 @@ pub(super) fn connect_failure(address: &Address, error: &io::Error) -> Failure {
             "start this node with `smartnode start`, log in to a remote cluster with `smartnode context login URL`, \
              or select another node with --admin",
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::failure::Class;
+
+    #[test]
+    fn a_worker_without_a_voter_is_an_outage() {
+        let address = Address::Tls("n4:7421".into());
+        let class = |error: rustls::Error| tls_failure(&address, false, &io::Error::other(error)).class;
+        let worker = rustls::Error::Other(rustls::OtherError(Arc::new(IdentityError::Worker)));
+        assert!(class(worker) == Failure::unreachable("down").class);
+        assert!(matches!(class(rustls::Error::General("another CA".into())), Class::Denied));
     }
 }
