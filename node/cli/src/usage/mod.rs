@@ -207,14 +207,32 @@ fn check_currency(currency: &str, given: Option<String>) -> Result<()> {
     }
 }
 
+/// Describes a credit that is probably a typing error. `report` is the tenant's bill for the credit's month.
+fn credit_warning(credit: &Credit, report: &UsageReport, current_month: u32) -> Option<String> {
+    if credit.month > format_month(current_month) {
+        return Some(format!("the credit is for {}, which has not started", credit.month));
+    }
+    // After a retry, the report already lists the credit.
+    let others = report.credits.iter().filter(|it| it.id != credit.id);
+    let due_micros = others.fold(report.cost_micros, |due, it| due.saturating_sub(it.credit_micros));
+    (credit.credit_micros > due_micros)
+        .then(|| format!("the credit exceeds the {} {} due so far", format_money(due_micros), render::currency(report)))
+}
+
 pub(crate) async fn run_credit(session: &mut Session, command: CreditCommand) -> Result<()> {
     match command {
         CreditCommand::Add { amount: (credit_micros, given_currency), reason, month } => {
+            if session.global.tenant.is_none() && session.tenant() == "default" {
+                return Err(CliError::new(Exit::Usage, "a credit needs a tenant").hint("pass --tenant TENANT"));
+            }
             let report = fetch_report(session, month.clone()).await?;
             let currency = render::currency(&report);
             check_currency(currency, given_currency)?;
             let call = ops::AddCredit::at(session.tenant()).with_each(ops::MonthQuery::MONTH, month.as_deref());
             let credit: Credit = session.write(call.body(&AddCredit { credit_micros, reason })).await?;
+            if let Some(warning) = credit_warning(&credit, &report, month_of(output::now_ms())) {
+                session.info(&format!("warning: {warning}; to undo: smartnode credit delete {}", credit.id));
+            }
             output::print_object(session.global.output, &credit, &credit.id, || {
                 let (id, tenant, month) = (&credit.id, &credit.tenant, &credit.month);
                 format!("credit {id}: {} {currency} for tenant {tenant} in {month}\n", format_money(credit_micros))
@@ -254,5 +272,21 @@ pub(crate) async fn run_budget(session: &mut Session, command: BudgetCommand) ->
             session.write_no_response(ops::DeleteBudget::at(session.tenant())).await?;
             session.report_done(&format!("budget of tenant {tenant} deleted"))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credits_above_the_bill_or_in_the_future_get_a_warning() {
+        let report = UsageReport { cost_micros: 5_000_000, ..UsageReport::default() };
+        let warning = |month: &str, credit_micros: u64| {
+            credit_warning(&Credit { month: month.into(), credit_micros, ..Credit::default() }, &report, 202701)
+        };
+        assert_eq!(warning("2027-01", 5_000_000), None);
+        assert!(warning("2027-01", 5_000_001).unwrap().contains("exceeds the 5.00"));
+        assert!(warning("2031-01", 1).unwrap().contains("has not started"));
     }
 }
