@@ -65,7 +65,9 @@ pub(crate) fn check_daemon(daemon: &DaemonState, version: &str, now_ms: u64) -> 
     }
     // Missing voters are reported by `check_quorum`.
     let alerts = status.all_alerts().iter().filter(|alert| !status.summary_covers(alert));
-    findings.extend(alerts.map(alert_finding));
+    // A node with another CA counts as down, but starting it does not help.
+    let is_untrusted = |alert: &Alert| alert.kind == AlertKind::Node && status.untrusted_nodes.contains(&alert.name);
+    findings.extend(alerts.filter(|alert| !is_untrusted(alert)).map(alert_finding));
     if let more @ 1.. = (status.alert_count as usize).saturating_sub(status.all_alerts().len()) {
         let message = format!("{} not shown", human::count(more, "more alert"));
         findings.push(Finding::warning("cluster", message, "smartnode alert list --tenant TENANT"));
@@ -104,7 +106,10 @@ pub(crate) fn check_quorum(status: &Status) -> Finding {
         return Finding::problem("ca", message, format!("on {}: {REJOIN_STEPS}", status.node));
     }
     let dead: Vec<&str> = status.voters.iter().filter(|voter| !voter.alive).map(|voter| voter.name.as_str()).collect();
-    let next = match dead.as_slice() {
+    let stopped: Vec<&str> =
+        dead.iter().copied().filter(|name| !status.untrusted_nodes.iter().any(|it| it == name)).collect();
+    let next = match stopped.as_slice() {
+        [] if !dead.is_empty() => format!("on {}: {REJOIN_STEPS}", dead.join(" and ")),
         [] if status.voters.len() < 3 => "smartnode token create".to_owned(),
         [] => "smartnode status --wait-tolerance 1".to_owned(),
         names => format!("on {}: {START_COMMAND}", names.join(" and ")),
@@ -121,9 +126,11 @@ pub(crate) fn check_quorum(status: &Status) -> Finding {
 }
 
 /// Reports nodes that are down outside a planned downtime, and nodes that their peers cannot reach. Skips nodes already
-/// covered by `alerts`.
-pub(crate) fn check_nodes(nodes: &[Node], alerts: &[Alert], now_ms: u64) -> Vec<Finding> {
-    let has_alert = |node: &Node| alerts.iter().any(|it| it.kind == AlertKind::Node && it.name == node.name);
+/// covered by `alerts`, and `untrusted` nodes, which `check_daemon` reports.
+pub(crate) fn check_nodes(nodes: &[Node], alerts: &[Alert], untrusted: &[String], now_ms: u64) -> Vec<Finding> {
+    let has_alert = |node: &Node| {
+        untrusted.contains(&node.name) || alerts.iter().any(|it| it.kind == AlertKind::Node && it.name == node.name)
+    };
     let is_missing = |node: &&Node| {
         let is_announced = node.absent_until_ms.is_some_and(|until| until > now_ms);
         matches!(node.liveness, Liveness::Down | Liveness::Unknown) && !is_announced && !has_alert(node)
@@ -311,6 +318,13 @@ mod tests {
     }
 
     #[test]
+    fn a_node_with_another_ca_gets_no_advice_to_start() {
+        assert!(check_nodes(&[node(4, "down", "0.3.0")], &[], &["n4".to_owned()], NOW).is_empty());
+        let voter = status(&[true, true, false], json!({ "tolerance": 0, "untrusted_nodes": ["n3"] }));
+        assert_finding(&check_quorum(&voter), Level::Warning, "on n3: stop its daemon");
+    }
+
+    #[test]
     fn lost_quorum_names_the_voters_to_restart() {
         assert_finding(&check_quorum(&status(&[true; 3], json!({}))), Level::Ok, "in one sentence");
         let lost = status(&[true, false, false], json!({ "writable": false, "tolerance": 0 }));
@@ -339,23 +353,23 @@ mod tests {
     fn down_nodes_are_reported_unless_absence_was_announced() {
         let mut all = [node(1, "alive", "0.3.0"), node(2, "down", "0.3.0"), node(3, "down", "0.3.0")];
         all[2].absent_until_ms = Some(NOW + 1);
-        let found = check_nodes(&all, &[], NOW);
+        let found = check_nodes(&all, &[], &[], NOW);
         assert_eq!(found.len(), 1);
         assert_finding(&found[0], Level::Warning, "n2 at 10.0.0.2:7420 has not responded for 2m 0s");
         let down = json!({ "kind": "node", "name": "n2", "reason": "it has not answered for 2m 0s" });
         assert!(
-            check_nodes(&all, &[serde_json::from_value(down).unwrap()], NOW).is_empty(),
+            check_nodes(&all, &[serde_json::from_value(down).unwrap()], &[], NOW).is_empty(),
             "the daemon already reports it"
         );
-        assert_finding(&check_nodes(&all[..1], &[], NOW)[0], Level::Ok, "1 node");
-        assert_finding(&check_nodes(&all[2..], &[], NOW)[0], Level::Info, "planned downtime");
+        assert_finding(&check_nodes(&all[..1], &[], &[], NOW)[0], Level::Ok, "1 node");
+        assert_finding(&check_nodes(&all[2..], &[], &[], NOW)[0], Level::Info, "planned downtime");
         all[0].problem = Some("no other node can open a connection to it".into());
         assert_finding(
-            &check_nodes(&all[..1], &[], NOW)[0],
+            &check_nodes(&all[..1], &[], &[], NOW)[0],
             Level::Warning,
             "connection to it on n1: smartnode doctor",
         );
-        assert!(check_nodes(&[], &[], NOW).is_empty());
+        assert!(check_nodes(&[], &[], &[], NOW).is_empty());
     }
 
     #[test]

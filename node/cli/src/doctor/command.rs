@@ -140,11 +140,11 @@ async fn inspect(global: &Global, session: Result<Session, CliError>) -> Vec<Fin
     if let DaemonState::Running(status) = &daemon {
         findings.push(cluster::check_quorum(status));
     }
-    let alerts = match &daemon {
-        DaemonState::Running(status) => status.all_alerts(),
-        _ => &[],
+    let (alerts, untrusted): (&[_], &[String]) = match &daemon {
+        DaemonState::Running(status) => (status.all_alerts(), status.untrusted_nodes.as_slice()),
+        _ => (&[], &[]),
     };
-    findings.extend(cluster::check_nodes(&info.nodes, alerts, now_ms));
+    findings.extend(cluster::check_nodes(&info.nodes, alerts, untrusted, now_ms));
     findings.extend(super::links::check_links(&info.metrics));
     findings.extend(info.gaps.iter().map(|gap| Finding::skipped("cluster", gap)));
     let abandoned = info.tenants.iter().filter(|tenant| probe::is_abandoned(tenant, now_ms));

@@ -261,6 +261,11 @@ fn failover_lines<'a>(gaps: impl Iterator<Item = &'a ProtectionGap>) -> Vec<Stri
     groups.iter().map(line).collect()
 }
 
+/// A gap's subject is a volume only if no service uses it. `up` may have just advised deleting such a volume.
+fn is_noted_after_up(gap: &ProtectionGap) -> bool {
+    !TRANSIENT_GAPS.contains(&gap.code.as_str()) && !gap.subject.starts_with("volume ")
+}
+
 /// Names the services of a project that cannot fail over. Prints nothing if the node is old or slow.
 pub(crate) async fn note_after_up(session: &mut Session, project: &str) {
     if session.global.quiet {
@@ -278,7 +283,7 @@ pub(crate) async fn note_after_up(session: &mut Session, project: &str) {
         session.client.call(get()).await.ok()
     };
     let Ok(Some(unit)) = tokio::time::timeout(NOTE_TIMEOUT, fetch).await else { return };
-    for line in failover_lines(failover_gaps(&unit).filter(|gap| !TRANSIENT_GAPS.contains(&gap.code.as_str()))) {
+    for line in failover_lines(failover_gaps(&unit).filter(|gap| is_noted_after_up(gap))) {
         session.info(&localize(&format!("note: {line}"), &tenant));
     }
 }
@@ -330,6 +335,12 @@ mod tests {
     fn shop() -> Survival {
         let (tenant, kind, name) = ("acme".to_owned(), "project".to_owned(), "shop".to_owned());
         Survival { tenant, kind, name, ..Survival::default() }
+    }
+
+    #[test]
+    fn up_advises_no_copies_of_an_unused_volume() {
+        assert!(is_noted_after_up(&gap("service db", "copy")));
+        assert!(!is_noted_after_up(&gap("volume shop-site", "copy")));
     }
 
     #[test]

@@ -119,6 +119,15 @@ fn elapsed(since_ms: u64, now_ms: u64) -> Duration {
     Duration::from_millis(now_ms.saturating_sub(since_ms))
 }
 
+/// How long an alert's problem lasted. A late resolution also says how long ago the problem ended.
+fn describe_duration(open_for: Duration, absent_for: Duration) -> String {
+    let lasted = human::duration(open_for.saturating_sub(absent_for));
+    match absent_for >= INTERMITTENT_DELAY {
+        true => format!("{lasted} (no recurrence for {})", human::duration(absent_for)),
+        false => lasted,
+    }
+}
+
 /// Alert timers. A successor continues `timers`. The others are monotonic, and only in memory.
 #[derive(Debug, Default)]
 pub(crate) struct Transitions {
@@ -290,8 +299,7 @@ impl Transitions {
         if absent_for < delay || observed_for < RESOLVE_DELAY {
             return None;
         }
-        let lasted =
-            human::duration(Duration::from_millis(now_ms.saturating_sub(*since_ms)).saturating_sub(absent_for));
+        let lasted = describe_duration(elapsed(*since_ms, now_ms), absent_for);
         let reason = match resource {
             _ if has_other_alerts => {
                 format!("alert {:?} ended after {lasted}; other alerts are still active", key.code)
@@ -300,5 +308,17 @@ impl Transitions {
             _ => format!("alert {:?} ended after {lasted}", key.code),
         };
         Some(resolution(open, reason))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_resolution_states_its_delay() {
+        let describe = |absent_for: Duration| describe_duration(absent_for + Duration::from_secs(11), absent_for);
+        assert_eq!(describe(RESOLVE_DELAY), "11s");
+        assert!(describe(FLAPPING_DELAY).starts_with("11s (no recurrence for 5"));
     }
 }
