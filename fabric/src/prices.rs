@@ -35,7 +35,10 @@ pub enum PriceError {
         "line {line}: unclear title {title:?}: expected prices in whole units of one currency, such as \"Price (EUR)\""
     )]
     UnclearTitle { line: usize, title: String },
-    #[error("line {line}: invalid meter {text:?}: expected one of {names}", names = Meter::ALL.map(Meter::as_str).join(", "))]
+    #[error(
+        "line {line}: invalid meter {text:?}: expected one of {names}",
+        names = Meter::ALL.map(Meter::as_str).join(", ")
+    )]
     InvalidMeter { line: usize, text: String },
     #[error("invalid unit {text:?}: the meter is billed in {expected}; convert the price to that unit")]
     WrongUnit { text: String, expected: &'static str },
