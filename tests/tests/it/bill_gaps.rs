@@ -100,14 +100,30 @@ fn run_shorter_than_the_sampling_interval_is_billed_in_full() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn machine_that_fails_over_from_a_cut_off_node_is_billed_once() {
-    let cluster = Cluster::with_image(3, "twice");
+    check_failover_is_billed_once(&Cluster::with_image(3, "twice"), 3);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn machine_that_fails_over_from_a_cut_off_worker_is_billed_once() {
+    let mut cluster = Cluster::with_first_node(2, "twicew");
+    let created = cluster.run_ok("token create --role worker -o json").json();
+    cluster.join(1, created["token"].as_str().unwrap());
+    cluster.wait_members(2);
+    cluster.pack_image(0);
+    check_failover_is_billed_once(&cluster, 2);
+}
+
+/// Cuts off the last of `nodes` while it runs a machine.
+fn check_failover_is_billed_once(cluster: &Cluster, nodes: usize) {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
     let start = now();
-    cluster.create_machine(0, "web", &[], IDLE);
+    cluster.create_machine(0, "web", &["--node", &format!("n{nodes}")], IDLE);
+    cluster.run_ok("machine update web --node none");
     let machine = |at: usize| cluster.get(at, "/v1/tenants/default/machines/web").filter(is_running);
     let (first, _) = poll::until("the machine runs", || owner(&machine(0)?));
-    let other = (first + 1) % 3;
-    let billed = || seconds(&report(&cluster, other), "web", "machine");
+    let other = (first + 1) % nodes;
+    let billed = || seconds(&report(cluster, other), "web", "machine");
     poll::until_true("the machine is metered", || billed() > 0.0);
 
     cluster.isolate(first);
@@ -118,8 +134,8 @@ fn machine_that_fails_over_from_a_cut_off_node_is_billed_once() {
     }
     let before = billed();
     cluster.heal();
-    cluster.wait_members(3);
-    poll::until("the old node marks the gap", || gap(&report(&cluster, other), "superseded"));
+    cluster.wait_members(nodes);
+    poll::until("the old node marks the gap", || gap(&report(cluster, other), "superseded"));
     let after = billed();
     assert!(before <= after && after <= now() - start, "billed {before} s, then {after} s, in {} s", now() - start);
 }

@@ -29,9 +29,10 @@ use crate::state::usage::{Billable, FILE, RunningMachine, Sample, UsageBatchV1, 
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// A report reuses a sample up to this age, so that frequent reports cause little work.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
-/// A ledger replica that is older may lack a failover. Outside Raft, a healthy one is up to 5 s old.
-const CURRENT_AGE_MAX: Duration = Duration::from_secs(3);
-const CURRENT_AGE_OUTSIDE_RAFT_MAX: Duration = Duration::from_secs(7);
+/// A ledger replica that is older may lack a failover.
+const CURRENT_AGE_MAX: Duration = Duration::from_secs(2);
+/// How long a node outside Raft waits for the leader to confirm its ledger.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Allows for large totals on a slow link, and for their replication.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -97,13 +98,26 @@ impl Telemetry {
         periods
     }
 
-    fn ownership(&self) -> Ownership {
+    async fn is_ledger_current(&self, has_usage: bool) -> bool {
+        let (cluster, ledger) = (&self.cluster, self.cluster.ledger());
+        if ledger.state_age().is_some_and(|age| age <= CURRENT_AGE_MAX) {
+            return true;
+        }
+        // Outside Raft, even a healthy ledger is up to 5 s old.
+        if !has_usage || cluster.merge_store().is_replica() {
+            return false;
+        }
+        let catch_up = timeout(CATCH_UP_TIMEOUT, ledger.linearizable());
+        matches!(cluster.shutdown().run_until_cancelled(catch_up).await, Some(Ok(Ok(_))))
+    }
+
+    async fn ownership(&self, has_machines: bool) -> Ownership {
         let (cluster, ledger) = (&self.cluster, self.cluster.ledger());
         if !self.uses_checkpoints() {
             return Ownership::Unchecked;
         }
-        let age_max = if cluster.merge_store().is_replica() { CURRENT_AGE_MAX } else { CURRENT_AGE_OUTSIDE_RAFT_MAX };
-        if ledger.state_age().is_none_or(|age| age > age_max) {
+        let has_usage = has_machines || !self.meter().is_idle();
+        if !self.is_ledger_current(has_usage).await {
             return Ownership::Unknown;
         }
         ledger.read(|state| {
@@ -113,14 +127,14 @@ impl Telemetry {
     }
 
     /// Counts one sample. Returns whether records were closed.
-    fn count_usage(
+    async fn count_usage(
         &self,
         listing: &Listing,
         running: Vec<RunningMachine>,
         volumes: &[Period],
         elapsed_ms: Option<u64>,
     ) -> bool {
-        let cluster = &self.cluster;
+        let (cluster, ownership) = (&self.cluster, self.ownership(!running.is_empty()).await);
         // Hashed because tenants receive these records and must not learn node ids.
         let node_tag = blake3::hash(&cluster.me().0).to_hex()[..10].to_owned();
         let mut sample = Sample {
@@ -129,7 +143,7 @@ impl Telemetry {
             host: listing.time,
             elapsed_ms,
             running,
-            ownership: self.ownership(),
+            ownership,
             ..Sample::default()
         };
         let mut local: BTreeSet<String> = listing.machines.iter().map(|it| source_id(it.id, it.epoch)).collect();
@@ -337,7 +351,7 @@ async fn sample(
                 Trigger::Close | Trigger::Reading => telemetry.sample_volumes(&mut volume_meter).await,
                 Trigger::Report | Trigger::Shutdown => Vec::new(),
             };
-            is_unsaved |= telemetry.count_usage(&listing, running, &volumes, elapsed_ms);
+            is_unsaved |= telemetry.count_usage(&listing, running, &volumes, elapsed_ms).await;
             // After a crash, the time since the last save counts as running time.
             is_unsaved |= listing.machines.iter().any(|it| it.status.state == MachineState::Frozen);
         }
