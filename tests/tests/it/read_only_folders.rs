@@ -53,6 +53,8 @@ fn a_read_only_folder_follows_versions_and_survives_its_node() {
     write_project(&cluster, &["./site:/site:ro", "./site/css:/css:ro"], None);
     write(&cluster, "site/page", "one");
     write(&cluster, "site/old", "old");
+    // A few bytes would round to no usage.
+    write(&cluster, "site/css/large", &"x".repeat(1 << 20));
     write(&cluster, "site/css/main", "style");
     run(&cluster, 0, "up --dry-run").expect(0, &["would be uploaded as read-only content"]);
     run(&cluster, 0, UP).expect(0, &["directory ./site (", "is stored as image shop-site-folder-"]);
