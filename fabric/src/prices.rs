@@ -348,6 +348,20 @@ mod tests {
     }
 
     #[test]
+    fn titles_must_match_the_unit_of_the_meter() {
+        assert_rejected("meter,Price per TB (EUR)\ntraffic,5", "invalid unit");
+        for title in ["Price per 1000 requests", "Price per 1000", "Price/1k", "Price per request"] {
+            assert_rejected(&format!("meter,{title} (EUR)\nrequests,5"), "invalid unit");
+        }
+        for header in ["meter,price,currency\n", ""] {
+            assert_rejected(&format!("Prices in EUR cents\n{header}disk,10,EUR"), "line 1: unclear title");
+            assert_rejected(&format!("Monthly prices\n{header}disk,10,EUR"), "line 1 (disk): invalid unit");
+            assert_disk_price(&format!("Prices for year 2026/27\n{header}disk,2,EUR"), 2_000_000, "EUR");
+        }
+        assert_disk_price("meter,Price per hour or per million requests (EUR)\ndisk,2\nrequests,1", 2_000_000, "EUR");
+    }
+
+    #[test]
     fn a_point_between_semicolons_needs_evidence() {
         assert_rejected("meter;price;currency\nmachine;1.500;EUR\nrequests;2.000;EUR", "decimals or thousands");
         assert_rejected("disk;1.500;EUR", "decimals or thousands");

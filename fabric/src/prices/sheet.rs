@@ -187,7 +187,7 @@ impl Columns {
         let adjacent = Some(cell(self.price + 1)).filter(|it| self.title_currency.is_empty() && units::is_currency(it));
         let rest = currency.or(adjacent).unwrap_or_else(|| self.title_currency.clone());
         if let Some(meter) = find_meter(&meter) {
-            units::check_period(number, meter, &self.price_title)?;
+            units::check_title(number, meter, &self.price_title)?;
             units::check_unit(number, meter, &self.unit.map(cell).unwrap_or_default())?;
         }
         let is_blank = meter.is_empty() && amount.is_empty();
@@ -237,6 +237,27 @@ fn is_title(line: &str, first_price: &str) -> bool {
     is_table && !text.contains('=') && !SEPARATORS.iter().any(has_amount)
 }
 
+/// The meter of a row that states no unit of its own.
+fn meter_without_unit(line: &str) -> Option<Meter> {
+    let cells = SEPARATORS.iter().map(|it| split(line, *it)).find(|cells| cells.iter().any(|cell| is_meter(cell)))?;
+    let has_unit = cells.iter().any(|cell| !is_meter(cell) && units::is_unit(cell));
+    cells.iter().find_map(|cell| find_meter(cell)).filter(|_| !has_unit)
+}
+
+/// Rejects title rows that change the meaning of the prices `below`, such as `Monthly prices in cents`.
+fn check_title_rows(titles: &[(usize, &str)], below: &[(usize, &str)]) -> Result<(), PriceError> {
+    let stated: Vec<Meter> = below.iter().filter_map(|&(_, line)| meter_without_unit(line)).collect();
+    let meters: Vec<Meter> = Meter::ALL.into_iter().filter(|meter| stated.contains(meter)).collect();
+    for &(number, line) in titles {
+        let title = line.trim_matches(|c: char| c.is_whitespace() || c == '"' || SEPARATORS.contains(&c));
+        if units::is_scaled(title) {
+            return Err(PriceError::UnclearTitle { line: number, title: title.to_owned() });
+        }
+        meters.iter().try_for_each(|meter| units::check_title_row(number, *meter, title))?;
+    }
+    Ok(())
+}
+
 /// The rows with prices, and their line numbers.
 pub(super) fn rows<'a>(entries: impl Iterator<Item = &'a str>) -> Result<Vec<(usize, Row)>, PriceError> {
     let entries: Vec<&str> = entries.map(|entry| entry.trim_start_matches('\u{feff}')).collect();
@@ -258,6 +279,7 @@ pub(super) fn rows<'a>(entries: impl Iterator<Item = &'a str>) -> Result<Vec<(us
             }
         };
         if let Some(columns) = columns {
+            check_title_rows(&lines[..at], &lines[at + 1..])?;
             let mut rows = Vec::new();
             for (number, line) in below {
                 rows.extend(columns.read(*number, line)?.map(|row| (*number, row)));
@@ -268,6 +290,9 @@ pub(super) fn rows<'a>(entries: impl Iterator<Item = &'a str>) -> Result<Vec<(us
     let first = lines.iter().position(|&(_, line)| has_meter(line)).unwrap_or(lines.len());
     let first_price = lines.get(first).map_or("", |&(_, line)| line);
     let is_skipped = |at: usize, line: &str| at < first && is_title(line, first_price);
+    let titles: Vec<(usize, &str)> =
+        lines[..first].iter().copied().filter(|&(_, line)| is_title(line, first_price)).collect();
+    check_title_rows(&titles, &lines[first..])?;
     let kept = lines.iter().enumerate().filter(|&(at, &(_, line))| !is_skipped(at, line));
     kept.map(|(_, &(number, line))| read_untitled(number, line).map(|row| (number, row))).collect()
 }

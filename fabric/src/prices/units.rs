@@ -20,6 +20,7 @@ const WORD_CODES: &str = "ALL TOP TRY";
 /// Words for a fraction or multiple of a currency.
 const SCALES: &str = "cent cents ct cts eurocent eurocents pence rappen millicents micros thousands keur teur kusd";
 const OTHER_PERIODS: &str = "second sec minute min day week month mo year yr";
+const PERIOD_ADJECTIVES: &str = "daily weekly monthly quarterly yearly annual";
 const OTHER_SIZES: &str = "byte kb kib mb mib gb tb tib";
 
 fn is_in(list: &str, word: &str) -> bool {
@@ -38,6 +39,11 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty())
 }
 
+/// Whether a title names a fraction or multiple of a currency.
+pub(super) fn is_scaled(title: &str) -> bool {
+    title.contains('¢') || words(&title.to_lowercase()).any(|word| is_in(SCALES, word))
+}
+
 /// The currency that a column's title names, or an empty string. `None` if it names several, or a unit such as cents.
 pub(super) fn title_currency(title: &str) -> Option<String> {
     let is_code = |word: &&str| is_currency(word) && (!is_in(WORD_CODES, word) || title.contains(&format!("({word})")));
@@ -47,8 +53,7 @@ pub(super) fn title_currency(title: &str) -> Option<String> {
         codes.push(code);
     }
     codes.dedup();
-    let is_scaled = title.contains('¢') || words(&title.to_lowercase()).any(|word| is_in(SCALES, word));
-    (codes.len() <= 1 && !is_scaled).then(|| codes.concat())
+    (codes.len() <= 1 && !is_scaled(title)).then(|| codes.concat())
 }
 
 /// The factors of a unit in one spelling, such as `gib` and `hour`.
@@ -97,10 +102,53 @@ pub(super) fn check_unit(line: usize, meter: Meter, unit: &str) -> Result<(), Pr
     Ok(())
 }
 
-/// Rejects a title such as `Price per month` for a meter that is billed by the hour.
-pub(super) fn check_period(line: usize, meter: Meter, title: &str) -> Result<(), PriceError> {
-    let is_period = |it: &String| is_in(OTHER_PERIODS, it) || is_in("daily weekly monthly yearly annual", it);
-    if meter.unit().ends_with("Hours") && factors(title).iter().any(is_period) {
+/// The factors after each `per` or `/` of a title. A slash after a digit is part of a date.
+fn divisors(title: &str) -> Vec<Vec<String>> {
+    let mut text = String::from(" ");
+    for character in title.to_lowercase().chars() {
+        match character {
+            '/' if !text.trim_end().ends_with(|c: char| c.is_ascii_digit()) => text.push_str(" per "),
+            '_' | '(' | '[' | '-' => text.push(' '),
+            _ => text.push(character),
+        }
+    }
+    text.split(" per ").skip(1).map(factors).collect()
+}
+
+/// Whether a title states a size or a count that differs from the meter's unit.
+fn has_other_quantity(meter: Meter, title: &str) -> bool {
+    let (all, divisors, is_requests) = (factors(title), divisors(title), meter == Meter::Requests);
+    let is_count = |it: &str| it.starts_with(|c: char| c.is_ascii_digit()) || is_in("k hundred thousand billion", it);
+    // One title may list the units of several meters, so a count of requests concerns only that meter.
+    let is_wrong_count = |factors: &[String]| match factors {
+        [count, ..] if !is_count(count) => false,
+        [count, unit, ..] if unit == "request" => is_requests && count != "1000000",
+        [_, unit, ..] if is_in("gib hour core", unit) => !is_requests,
+        [count, ..] => !is_requests || count != "1000000",
+        [] => false,
+    };
+    let has = |factor: &str| all.iter().any(|it| it == factor);
+    let is_per_request = divisors.iter().any(|it| it.first().is_some_and(|first| first == "request"));
+    (meter.unit().starts_with("GiB") && all.iter().any(|it| is_in(OTHER_SIZES, it)))
+        || (is_requests && is_per_request && !has("1000000"))
+        || divisors.iter().any(|it| is_wrong_count(it.as_slice()))
+        || all.windows(2).any(|pair| is_in("request gib hour", &pair[1]) && is_wrong_count(pair))
+}
+
+/// Rejects a column title that contradicts the meter's unit, such as `Price per month` or `Price per TB`.
+pub(super) fn check_title(line: usize, meter: Meter, title: &str) -> Result<(), PriceError> {
+    let is_period = |it: &String| is_in(OTHER_PERIODS, it) || is_in(PERIOD_ADJECTIVES, it);
+    if (meter.unit().ends_with("Hours") && factors(title).iter().any(is_period)) || has_other_quantity(meter, title) {
+        return Err(wrong_unit(line, meter, title));
+    }
+    Ok(())
+}
+
+/// Like [`check_title`] for a title row, in which a period may also be part of a date, as in `Prices for year 2027`.
+pub(super) fn check_title_row(line: usize, meter: Meter, title: &str) -> Result<(), PriceError> {
+    let has_period = factors(title).iter().any(|it| is_in(PERIOD_ADJECTIVES, it))
+        || divisors(title).iter().any(|divisor| divisor.iter().take(2).any(|it| is_in(OTHER_PERIODS, it)));
+    if (meter.unit().ends_with("Hours") && has_period) || has_other_quantity(meter, title) {
         return Err(wrong_unit(line, meter, title));
     }
     Ok(())
