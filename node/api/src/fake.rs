@@ -196,6 +196,7 @@ impl Fake {
             moving_to: None,
             image_reference: None,
             status: state.statuses.get(&record.name).cloned(),
+            is_over_budget: false,
             lacks_requirement: record.wait_reason.as_deref().is_some_and(fabric::MissingRequirement::is_stored_in),
             awaits_verification: false,
         }

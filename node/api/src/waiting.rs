@@ -11,7 +11,7 @@ use super::backend::{MachineView, One, OperationState, OperationView, Read};
 use super::failure::{Class, Failure};
 use crate::backends::Backends;
 use crate::limits::API_POLL_INTERVAL;
-use crate::types::{INITIAL_PHASE, Service};
+use crate::types::{BUDGET_EXHAUSTED, INITIAL_PHASE, Service};
 use fabric::model::{MachineState, Name};
 
 /// Maximum number of a service's machines whose published ports are checked.
@@ -152,9 +152,14 @@ pub(crate) fn machine_wait_reason(
     }
 }
 
-/// Fails if the machine waits for an operator to change a host.
-fn check_requirements(MachineView { record, status, lacks_requirement, .. }: &MachineView) -> Result<(), Failure> {
+/// Fails if the machine waits for an operator to change a host or a budget.
+fn check_requirements(view: &MachineView) -> Result<(), Failure> {
     use MachineState::{Frozen, Preparing, Running};
+    let MachineView { record, status, lacks_requirement, .. } = view;
+    if view.is_over_budget {
+        return Err(Failure::new("conflict", format!("machine {} is unable to run: {BUDGET_EXHAUSTED}", record.name))
+            .hint("the machine starts once the budget is raised or the month ends; see: smartnode budget list"));
+    }
     // The ledger clears the reason only after a successful start.
     let has_started = status.as_ref().is_some_and(|it| matches!(it.state, Preparing | Running | Frozen));
     let Some(reason) = record.wait_reason.as_ref().filter(|_| *lacks_requirement && !has_started) else {

@@ -23,7 +23,7 @@ use super::streams::{self, LogsArgs};
 use super::terminal::{self, ExecArgs};
 use super::top::{self, TopArgs};
 use super::update::{self, UpdateArgs};
-use super::waiting::{allow_for_shutdown, wait_for_machine, wait_for_restart, wait_for_stop};
+use super::waiting::{allow_for_shutdown, wait_for_machine, wait_for_restart, wait_for_stop, warn_if_over_budget};
 use super::{disk, image};
 
 /// Maximum length of a state reason in `machine list`. `machine inspect` shows the full text.
@@ -393,13 +393,17 @@ async fn set_desired_state(
     match session.should_wait() {
         true if machine.desired == Desired::Stopped => wait_for_stop(session, machine).await,
         true => Ok(wait_for_machine(session, name, target_state).await?.unwrap_or(machine)),
-        false => Ok(machine),
+        false => {
+            warn_if_over_budget(session, &machine);
+            Ok(machine)
+        }
     }
 }
 
 async fn restart(session: &mut Session, name: &str) -> Result<Machine> {
     let before = session.client.call(ops::GetMachine::at(session.tenant(), name)).await?;
     let machine = session.write(ops::RestartMachine::at(session.tenant(), name)).await?;
+    warn_if_over_budget(session, &machine);
     if session.should_wait() { wait_for_restart(session, &before.item).await } else { Ok(machine) }
 }
 

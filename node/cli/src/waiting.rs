@@ -7,7 +7,7 @@ use smartnode_api_types::client::Client;
 use smartnode_api_types::limits::VM_STOP_TIMEOUT_MS;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    ItemResponse, LogLine, Machine, MachineSpec, MachineState, Rollout, ServiceMachine, Volume, VolumeTaskKind,
+    BUDGET_EXHAUSTED, ItemResponse, LogLine, Machine, MachineSpec, MachineState, Rollout, ServiceMachine, Volume, VolumeTaskKind,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
@@ -136,8 +136,23 @@ async fn wait_quietly(session: &mut Session, name: &str, wanted: &str) -> Result
     }
 }
 
+pub(crate) fn is_over_budget(machine: &Machine) -> bool {
+    machine.waiting.as_deref() == Some(BUDGET_EXHAUSTED)
+}
+
+/// Warns that a request to run a machine has no effect yet.
+pub(crate) fn warn_if_over_budget(session: &Session, machine: &Machine) {
+    if is_over_budget(machine) {
+        session.info(&format!(
+            "warning: {} stays stopped because the {BUDGET_EXHAUSTED}; see: smartnode budget list",
+            machine.name
+        ));
+    }
+}
+
 /// Reports the problem of a running machine, if it has one.
 pub(crate) fn warn_if_unhealthy(session: &Session, machine: &Machine) {
+    warn_if_over_budget(session, machine);
     if let Some(warning) = machine.status.ulimit_warning(&machine.name).filter(|_| machine.status.pid.is_some()) {
         session.info(&warning);
     }

@@ -6,6 +6,7 @@ use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, Name};
 use fabric::{NodeId, human};
 use raft_store::state::State;
 use smartnode_api_types::backend::MachineView;
+use smartnode_api_types::types::BUDGET_EXHAUSTED;
 use smartnode_cluster::Cluster;
 use smartnode_images::image_reference;
 use smartnode_runtime::restart_reason;
@@ -38,7 +39,11 @@ pub fn machine_view(cluster: &Cluster, mut record: MachineRecord, status: Option
             volume_wait_reason(state, &record),
         )
     });
+    let is_over_budget = record.desired == Desired::Running
+        && record.exit_code.is_none()
+        && cluster.ledger().bounds_of(&record.tenant).is_some_and(|it| it.is_over_budget);
     match record.desired {
+        Desired::Running if is_over_budget => record.wait_reason = Some(BUDGET_EXHAUSTED.to_owned()),
         Desired::Deleted => record.wait_reason = node.as_ref().map(|node| format!("deleting; waiting for {node}")),
         Desired::Running if filling.is_some() => record.wait_reason = filling,
         _ => {}
@@ -52,6 +57,7 @@ pub fn machine_view(cluster: &Cluster, mut record: MachineRecord, status: Option
         image_reference,
         status,
         lacks_requirement,
+        is_over_budget,
         awaits_verification: false,
     }
 }

@@ -234,6 +234,8 @@ pub struct MachineView {
     pub status: Option<MachineStatus>,
     /// The machine cannot start until an operator adds a package, module or device that `record.wait_reason` names.
     pub lacks_requirement: bool,
+    /// The machine should run, but an exhausted budget keeps it stopped.
+    pub is_over_budget: bool,
     /// The start waits for the verification of a volume, whose progress is in `record.wait_reason`.
     pub awaits_verification: bool,
 }

@@ -40,6 +40,9 @@ pub struct UsageLine {
     pub cost_micros: u64,
 }
 
+/// The value of a machine's `waiting` field while a budget keeps it stopped.
+pub const BUDGET_EXHAUSTED: &str = "monthly budget is exhausted";
+
 /// The monthly budget of a tenant and its subtenants.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -214,7 +214,8 @@ pub(crate) async fn create(
             created
         }
     };
-    if let Some(why) = created.waiting.as_ref().filter(|_| created.placement.is_none()) {
+    let lacks_node = created.placement.is_none() && !crate::waiting::is_over_budget(&created);
+    if let Some(why) = created.waiting.as_ref().filter(|_| lacks_node) {
         session.info(&match session.global.dry_run {
             true => format!("{} would be created", created.name),
             false => format!("{} is waiting for a node: {why}", created.name),
