@@ -37,6 +37,24 @@ pub(crate) fn is_collision(failure: &Failure) -> bool {
     failure.refusal.code == codes::EXISTS || failure.refusal.code == codes::IN_USE
 }
 
+pub(crate) fn folders_unsupported(site: &str) -> Failure {
+    Failure::new(codes::FEATURE_LEVEL, format!("site {site} needs version 0.6 to mount read-only folders"))
+        .hint("upgrade that site, or copy the files into the image")
+}
+
+/// Rewrites an older site's parser error, which names a field that this node sent and the user never wrote.
+fn explain_unknown_field(site: &str, failure: Failure) -> Failure {
+    if failure.refusal.code != "unknown-field" {
+        return failure;
+    }
+    let message = match failure.refusal.field.as_deref() {
+        Some("folders") => format!("site {site} needs version 0.6 to mount read-only folders"),
+        Some(field) => format!("site {site} needs a newer version to support the setting {field:?}"),
+        None => format!("site {site} needs a newer version: {}", failure.refusal.message),
+    };
+    Failure::new("unknown-field", message).hint("upgrade that site")
+}
+
 /// The content of an image or secret.
 #[derive(Clone, Copy)]
 enum Content<'a> {
@@ -76,7 +94,7 @@ impl Remote<'_> {
         let path = call.target_in_tenant().ok_or_else(|| Failure::internal("the request names no tenant"))?.to_owned();
         let body = call.given_body().and_then(|body| serde_json::from_slice(body).ok()).unwrap_or(Value::Null);
         let request = Request::Call { tenant: self.tenant.clone(), method: call.method().to_string(), path, body };
-        self.sites.call(self.site, &request).await
+        self.sites.call(self.site, &request).await.map_err(|failure| explain_unknown_field(self.site, failure))
     }
 
     pub(crate) async fn find(&self, get: Call<impl Accepts<ops::ReadOptions>>) -> Result<Option<Value>> {
@@ -320,5 +338,12 @@ mod tests {
         let new = json!({ "image": "a", "env": { "A": "1", "C": "3" }, "command": ["a"] });
         assert_eq!(merge_patch(&old, &new), json!({ "env": { "B": null, "C": "3" }, "user": null, "command": ["a"] }));
         assert_eq!(merge_patch(&old, &old), json!({}));
+    }
+
+    #[test]
+    fn an_unknown_field_is_reported_as_an_old_site() {
+        let mut failure = Failure::new("unknown-field", "invalid request body: unknown field `folders`");
+        failure.refusal.field = Some("folders".to_owned());
+        assert_eq!(explain_unknown_field("old", failure).refusal.message, folders_unsupported("old").refusal.message);
     }
 }

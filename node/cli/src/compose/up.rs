@@ -181,6 +181,9 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
             .await
             .map_err(|failure| locate_failure(&project, failure))?;
         check_nested(&plan, &planned.folders)?;
+        if let Some(service) = plan.services.first().filter(|_| planned.folders.iter().any(|it| it.content)) {
+            rollout.check_folders(session, &service.name).await?;
+        }
         uploads = FolderUploads::upload(session, &planned.folders, &project.folder, args.sync).await?;
         request.source.folders.append(&mut uploads.folders);
         restore_deleted_images(session, (&project, &plan), (args.pull, args.build), &mut request.images).await?;
