@@ -63,8 +63,8 @@ impl Backup {
             ));
         }
         warnings.push(
-            "restoring does not recover machine disks, changes made after the backup, or usage records for the hour \
-             in which it was taken"
+            "restoring does not recover machine disks, or changes made after the backup, including credits and \
+             metered usage"
                 .to_owned(),
         );
         warnings

@@ -23,7 +23,8 @@ export function usage(asked) {
       action('Print', '', () => io.print()), budget && opens('Delete budget', 'admin', ['budget-delete']), opens('Set budget', 'admin', ['budget-set'])] },
   !report ? missing(path) : [report.partial && answer('unknown', 'A node is not responding, so its recent usage may be missing.'
     + (report.provisional_since_ms ? ` Usage since ${new Date(report.provisional_since_ms).toLocaleString()} is provisional.` : '')),
-    report.missing_hours > 0 && answer('warn', `Usage is missing for about ${report.missing_hours} h: the cluster was restored from a backup.`),
+    report.missing_hours > 0 && answer('warn', 'The cluster was restored from a backup. ' + (report.gaps?.some((gap) => gap.cause === 'node-lost')
+      ? 'See the gaps for the usage that is not billed.' : `Up to ${report.missing_hours} h of usage may be missing.`)),
     section(priced ? `Total: ${money(report.cost_micros - (report.credit_micros ?? 0))}` : 'No prices configured', null, !report.lines.length && h('p.soft', 'No usage recorded.'),
       projectTotals(report, money), command(bare(!isAll && ['--tenant', S.tenant], 'usage', '--month', month, '-o', 'csv'))),
     ...creditsAndGaps(report, money),

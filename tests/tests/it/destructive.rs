@@ -168,5 +168,5 @@ fn a_cluster_restore_warns_about_credentials_and_missing_usage() {
         reply.expect(0, &["1 API token, even if revoked", "join token", "1 member"]);
     }
     cluster.start_and_wait(1);
-    cluster.cli(1, &["usage"]).expect(0, &["usage is missing for about"]);
+    cluster.cli(1, &["usage"]).expect(0, &["the cluster was restored from a backup"]);
 }

@@ -131,13 +131,21 @@ async fn fetch_report(session: &mut Session, month: Option<String>) -> Result<Us
     Ok(session.client.call(scoped(session, call)).await?)
 }
 
+/// `hours` counts every hour that the loss touches, so it is only an upper bound. A gap has the exact period.
+fn restore_warning(hours: u32, has_gap: bool) -> String {
+    let loss = match has_gap {
+        true => "see the gaps in the report for the usage that is not billed".to_owned(),
+        false => format!("up to {} of usage may be missing", fabric::human::count(hours as usize, "hour")),
+    };
+    format!("warning: the cluster was restored from a backup; {loss}")
+}
+
 pub(crate) async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
     let report = fetch_report(session, args.period.month).await?;
     let by_project = args.by.map_or_else(|| stdout().is_terminal(), |by| by == Grouping::Project);
     output::record_list(report.lines.is_empty() && report.credits.is_empty());
     if let Some(hours) = report.missing_hours {
-        let hours = fabric::human::count(hours as usize, "hour");
-        session.info(&format!("warning: usage is missing for about {hours}: the cluster was restored from a backup"));
+        session.info(&restore_warning(hours, report.gaps.iter().any(|gap| gap.cause == "node-lost")));
     }
     if report.partial {
         session.info("warning: recent usage may be missing, since a node did not respond");
@@ -288,5 +296,11 @@ mod tests {
         assert_eq!(warning("2027-01", 5_000_000), None);
         assert!(warning("2027-01", 5_000_001).unwrap().contains("exceeds the 5.00"));
         assert!(warning("2031-01", 1).unwrap().contains("has not started"));
+    }
+
+    #[test]
+    fn a_restore_warning_states_hours_only_without_a_gap() {
+        assert!(!restore_warning(1, true).contains("hour"));
+        assert!(restore_warning(1, false).contains("up to 1 hour"));
     }
 }
