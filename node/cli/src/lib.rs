@@ -47,6 +47,7 @@ mod edition;
 mod environment;
 mod files;
 mod flags;
+mod folder_names;
 mod help;
 mod hints;
 mod hosts;

@@ -246,7 +246,8 @@ pub(crate) async fn run(session: &mut Session, command: MachineCommand) -> Resul
         }
         MachineCommand::List(args) => list(session, args).await,
         MachineCommand::Inspect(args) => {
-            let machine = session.client.call(ops::GetMachine::at(session.tenant(), &args.name)).await?;
+            let mut machine = session.client.call(ops::GetMachine::at(session.tenant(), &args.name)).await?;
+            crate::folder_names::apply(session, &mut machine.item.spec.folders).await;
             output::print_details(session.global.output, &machine, &machine.item.name)
         }
         MachineCommand::Update(args) => update::run(session, *args).await,

@@ -104,7 +104,8 @@ pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Resul
         }
         ServiceCommand::Inspect { name } => {
             let name = name.unwrap_or_default();
-            let service = session.client.call(ops::GetService::at(session.tenant(), &name)).await?;
+            let mut service = session.client.call(ops::GetService::at(session.tenant(), &name)).await?;
+            crate::folder_names::apply(session, &mut service.item.spec.machine.folders).await;
             output::print_details(session.global.output, &service, &service.item.name)
         }
         ServiceCommand::Update(args) => update(session, *args).await,

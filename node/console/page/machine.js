@@ -1,5 +1,5 @@
 // One machine: figures, log, terminal, moves, and its forms.
-import { S, T, change, cli, get, may, nodes, one, seesCluster, unreached } from './state.js';
+import { S, T, change, cli, get, items, may, nodes, one, seesCluster, unreached } from './state.js';
 import { h, action, age, answer, command, empty, facts, joined, link, missing, note, onNode, opens, page, section, stateOf, table, tabs, to } from './parts.js';
 import { move, sentences, simple, warning } from './form.js';
 import { log } from './log.js';
@@ -11,12 +11,17 @@ import { placementFacts } from './placement.js';
 import { sitePath } from './site-paths.js';
 
 const volumesOf = (m) => (m.spec.volumes || []).map((mount) => mount.split(':')[0]);
+const folderText = (mount) => {
+  const [digest, path = '/'] = mount.split(':');
+  return `${items(T('images'))?.find((image) => image.digest === digest)?.name ?? digest.slice(0, 12)} at ${path}`;
+};
 
 // The facts that machines and services share.
 export const specFacts = (s) => [['CPU', `${cores(s.cpu_millis)} guaranteed`], ['Memory', `${bytes(s.memory_bytes)} guaranteed`],
   ['Memory limit', s.burst_memory_bytes && bytes(s.burst_memory_bytes)],
   ['Command', s.command?.map(quote).join(' ')], ['Ports', s.publish?.map(portText).join(', ')], ['Domains', joined((s.domains || []).map(domainLink))],
   ['Volumes', joined(volumesOf({ spec: s }).map((name) => to('volumes', name)))], ['Project', s.labels?.project && to('projects', s.labels.project)], ['App', s.labels?.app && to('apps', s.labels.app)],
+  ['Read-only folders', s.folders?.map(folderText).join(', ')],
   ['Labels', Object.entries(s.labels || {}).filter(([k]) => !['service', 'project', 'app'].includes(k)).map((pair) => pair.join('=')).join(', ')],
   ...placementFacts(s),
   ['Variables', envText(s.env) && h('details', h('summary', many(Object.keys(s.env).length, 'variable')), h('p.lines', envText(s.env)))]];
