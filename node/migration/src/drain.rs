@@ -58,7 +58,7 @@ pub(crate) async fn drain(
         let (moved, ()) =
             tokio::join!(move_machines, migrator.volumes.evacuate_on_demand(node, progress, &machines_done));
         if progress.cancelled.is_cancelled() {
-            return moved.and(Err(Refusal::new("cancelled", "the drain was cancelled")));
+            return moved.and_then(|()| interrupted_result(&migrator.cluster, node, progress));
         }
         for Eviction { record, .. } in plan_evictions(&migrator.cluster, node, stays) {
             pacer.run(&record, (node, None), None).await?;
@@ -82,10 +82,21 @@ pub(crate) async fn drain(
     cancel_on(progress, undrained, work).await
 }
 
+/// The result of a drain that ends early, after its machines have moved. A waiting `leave` removes the node as soon as
+/// it is empty, which is not a cancellation.
+fn interrupted_result(cluster: &Cluster, node: NodeId, progress: &Progress) -> Result<(), Refusal> {
+    let has_left = |state: &State| state.nodes.get(&node).is_none() && state.volumes_on(node).next().is_none();
+    if !cluster.ledger().read(has_left) {
+        return Err(Refusal::new("cancelled", "the drain was cancelled"));
+    }
+    progress.add_note("the node was removed from the cluster after its machines had moved".to_owned());
+    Ok(())
+}
+
 async fn copy_data(cluster: &Cluster, node: NodeId, force: bool, progress: &Progress) -> Result<(), Refusal> {
     progress.set_phase("copying data", 900);
     match progress.cancelled.run_until_cancelled(cluster.hand_over_drained(node, force)).await {
-        None => Err(Refusal::new("cancelled", "the drain was cancelled")),
+        None => interrupted_result(cluster, node, progress),
         Some(Err(refusal)) if force => {
             progress.add_note(refusal.message);
             Ok(())
