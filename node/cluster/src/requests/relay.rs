@@ -174,7 +174,7 @@ impl Relay for Requests {
             Err(Failure::new("not-ready", message).hint("to check only this node's daemon, use /readyz?local=true"))
         };
         if self.is_worker() {
-            return not_ready("this node is a worker and does not accept API tokens on this connection");
+            return not_ready("this node is a worker or witness and does not accept API tokens on this connection");
         }
         let ledger = self.cluster.ledger();
         let _ = timeout(REFRESH_TIMEOUT, ledger.refresh(CACHE_AGE_MAX)).await;

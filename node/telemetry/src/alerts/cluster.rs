@@ -148,7 +148,8 @@ fn node_alerts(state: &State, record: &NodeRecord, view: &NodeView, observed: &O
             return Vec::new();
         }
         let hint = format!(
-            "on {name}: smartnode start --detach; if the host is permanently lost: smartnode node remove {name}"
+            "on {name}: smartnode start --detach; if it is already running, on {name}: smartnode status; if the host \
+             is permanently lost: smartnode node remove {name}"
         );
         let message = down_reason(record, view, observed);
         return vec![alert("node-down", message, Some(view.since_ms), hint)];
