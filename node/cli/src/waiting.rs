@@ -7,7 +7,8 @@ use smartnode_api_types::client::Client;
 use smartnode_api_types::limits::VM_STOP_TIMEOUT_MS;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    BUDGET_EXHAUSTED, ItemResponse, LogLine, Machine, MachineSpec, MachineState, Rollout, ServiceMachine, Volume, VolumeTaskKind,
+    BUDGET_EXHAUSTED, ItemResponse, LogLine, Machine, MachineSpec, MachineState, Rollout, ServiceMachine, Volume,
+    VolumeTaskKind,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};

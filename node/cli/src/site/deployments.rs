@@ -133,9 +133,7 @@ impl Rollout {
         let request = PutSiteDeployment { check, ..self.request.clone() };
         let checked = session.client.duplicate().call(self.put.clone().dry_run(true).body(&request)).await;
         match checked {
-            Err(failure) if FINAL_CHECK_CODES.contains(&failure.refusal.code.as_str()) => {
-                Err(failure.into())
-            }
+            Err(failure) if FINAL_CHECK_CODES.contains(&failure.refusal.code.as_str()) => Err(failure.into()),
             // Older nodes lack the check, and a token may allow only the update. The rollout then reports a collision.
             _ => Ok(()),
         }
