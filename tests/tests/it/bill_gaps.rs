@@ -109,7 +109,7 @@ fn machine_that_fails_over_from_a_cut_off_worker_is_billed_once() {
     let mut cluster = Cluster::with_first_node(2, "twicew");
     let created = cluster.run_ok("token create --role worker -o json").json();
     cluster.join(1, created["token"].as_str().unwrap());
-    cluster.wait_members(2);
+    cluster.wait_alive(0, 2);
     cluster.pack_image(0);
     check_failover_is_billed_once(&cluster, 2);
 }
@@ -134,7 +134,7 @@ fn check_failover_is_billed_once(cluster: &Cluster, nodes: usize) {
     }
     let before = billed();
     cluster.heal();
-    cluster.wait_members(nodes);
+    cluster.wait_alive(other, nodes);
     poll::until("the old node marks the gap", || gap(&report(cluster, other), "superseded"));
     let after = billed();
     assert!(before <= after && after <= now() - start, "billed {before} s, then {after} s, in {} s", now() - start);

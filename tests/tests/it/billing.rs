@@ -79,7 +79,7 @@ fn moved_machine_is_billed_once_and_stopped_by_budget() {
         web.accepted().iter().any(|it| it.body.contains("budget of 2.00 EUR; machines are stopped"))
     });
     acme.cli("machine start web").expect(0, &["web stays stopped", "budget is exhausted"]);
-    acme.cli("machine start web --wait").expect(5, &["budget is exhausted"]);
+    acme.cli("machine start web --wait").expect(1, &["budget is exhausted"]);
     acme.cli("budget set 1000000").expect(4, &[]);
     cluster.cli(0, &words("--tenant acme budget set 1000000 --stop")).ok();
     poll::until("the machines restart", || cluster.get(0, "/v1/tenants/acme/machines/web").filter(is_running));
