@@ -34,12 +34,14 @@ fn no_leader_alert_outlasts_a_webhook_outage_and_its_node() {
     is_up.store(false, Ordering::Relaxed);
     cluster.isolate(alone);
     wait_received(&healthy, alone, 1);
+    // A new cluster reports a node as down only after it has settled.
+    let key = format!("node/n{}:node-down", alone + 1);
+    poll::until_true("the node is reported as down", || healthy.accepted().iter().any(|it| it.body.contains(&key)));
     cluster.heal();
     let expected = wait_received(&healthy, alone, 2);
     assert!(expected[0].contains("unwell") && expected[1].contains("well-again"), "{expected:?}");
 
-    // The leader resolves this alert 10 s after the node's return, when their stores have long been in sync.
-    let key = format!("node/n{}:node-down", alone + 1);
+    // The leader resolves `node-down` 10 s after the node's return, when their stores have long been in sync.
     let is_resolution = |it: &WebRequest| it.body.contains(&key) && it.json()["type"] == "smartnode.alarm.well-again";
     poll::until_true("the node is reported as healthy", || healthy.accepted().iter().any(is_resolution));
     cluster.kill_host(alone);
