@@ -81,7 +81,7 @@ impl ResolvesClientCert for NodeCertificate {
     }
 }
 
-/// Rejects a valid node that is no voter. The error keeps its type, so that a client can report an outage instead of an
+/// Rejects any valid node but a voter. The error keeps its type, so that a client can report an outage instead of an
 /// untrusted server.
 fn worker_error() -> rustls::Error {
     rustls::Error::Other(rustls::OtherError(Arc::new(IdentityError::Worker)))
