@@ -141,7 +141,7 @@ impl ObservedMachine {
     }
 }
 
-/// Resource usage of a machine. All fields but memory are counters that reset when the machine restarts.
+/// Resource usage of a machine. All fields but memory are counters that continue until its supervisor exits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Meters {
     /// CPU time, microseconds.

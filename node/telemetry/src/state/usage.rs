@@ -87,6 +87,8 @@ pub(crate) struct Sample {
     /// Monotonic time since the last sample. `None` for a daemon's first sample.
     pub elapsed_ms: Option<u64>,
     pub running: Vec<RunningMachine>,
+    /// Machines whose supervisor is alive. Their counters continue across restarts.
+    pub supervised: BTreeSet<MachineId>,
     /// Other usage since the last sample.
     pub other_usage: Vec<(Billable, Amounts)>,
     pub ownership: Ownership,
@@ -172,7 +174,7 @@ impl UsageMeter {
     /// Adds a sample. When the hour is over, closes all records. Otherwise closes only those whose resource has left
     /// this node, according to `has_left`. Returns whether any record was closed.
     pub(crate) fn add_sample(&mut self, sample: Sample, has_left: impl Fn(&UsageRecord) -> bool) -> bool {
-        let Sample { now_ms, stamp_ms, host, elapsed_ms, running, other_usage: others, ownership } = sample;
+        let Sample { now_ms, stamp_ms, host, elapsed_ms, running, supervised, other_usage: others, ownership } = sample;
         if elapsed_ms.is_none() {
             self.mark_restart(&running, now_ms);
         }
@@ -188,7 +190,8 @@ impl UsageMeter {
             has_closed = self.close_records(now_ms, |_| true);
             self.header.hour = hour;
         }
-        let before = std::mem::take(&mut self.header.counters);
+        let before = self.header.counters.clone();
+        self.header.counters.retain(|id, _| supervised.contains(&MachineId(*id)));
         let sources: BTreeSet<String> = running.iter().map(|machine| machine.billable.source.clone()).collect();
         for machine in running {
             let last = before.get(&machine.id.0);

@@ -143,6 +143,7 @@ impl Telemetry {
             host: listing.time,
             elapsed_ms,
             running,
+            supervised: listing.machines.iter().filter(|it| it.is_up()).map(|it| it.id).collect(),
             ownership,
             ..Sample::default()
         };

@@ -50,6 +50,7 @@ impl Machine {
             host: HostTime { wall_ms: now_ms, boot_ms: now_ms },
             elapsed_ms,
             running: vec![self.running_for(elapsed_ms.unwrap_or(0))],
+            supervised: BTreeSet::from([self.running.id]),
             other_usage: Vec::new(),
             ownership: Ownership::Unchecked,
         }
@@ -98,6 +99,21 @@ fn clock_jumps_neither_lose_nor_double_usage() {
         (sum, records.iter().map(|it| month_of(it.hour * HOUR_MS)).collect()),
         (machine.actual, vec![202_612, 202_701])
     );
+}
+
+#[test]
+fn sample_between_two_runs_does_not_bill_the_first_run_again() {
+    let (mut meter, mut machine) = (UsageMeter::default(), machine(1, DECEMBER_MS));
+    meter.add_sample(machine.sample(DECEMBER_MS, None), |_| false);
+    machine.run(10_000, 5_000_000);
+    meter.add_sample(machine.sample(DECEMBER_MS + 10_000, Some(10_000)), |_| false);
+    let backoff = Sample { running: Vec::new(), ..machine.sample(DECEMBER_MS + 20_000, Some(10_000)) };
+    meter.add_sample(backoff, |_| false);
+    machine.running.started_ms = Some(DECEMBER_MS + 20_000);
+    machine.run(10_000, 77);
+    meter.add_sample(machine.sample(DECEMBER_MS + 30_000, Some(10_000)), |_| false);
+    let billed: Vec<Amounts> = meter.unsent().flat_map(|batch| batch.1).map(|record| record.amounts).collect();
+    assert_eq!(billed, [machine.actual]);
 }
 
 #[test]
