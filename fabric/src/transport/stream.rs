@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use super::credit::{Credits, ReadCredit, WriteCredit};
 use super::link::{Link, LinkGuard};
@@ -79,6 +80,18 @@ impl StreamWriter {
                 std::future::pending::<()>().await;
             }
         }
+    }
+
+    /// Like `write`, but shares the buffer with the send queue instead of copying it.
+    pub async fn write_shared(&mut self, bytes: &Bytes) -> io::Result<usize> {
+        if self.credit.is_some() {
+            return self.write(bytes).await;
+        }
+        let write = |cx: &mut Context<'_>, send: &mut SendStream, len| {
+            let mut chunks = [bytes.slice(..len)];
+            Poll::Ready(Ok(ready!(pin!(send.write_chunks(&mut chunks)).poll(cx))?.bytes))
+        };
+        poll_fn(|cx| self.pacer.poll_paced(cx, &mut self.send, bytes.len(), write)).await
     }
 
     /// Finishes the stream and waits until the peer has received everything.

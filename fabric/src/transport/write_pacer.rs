@@ -80,6 +80,19 @@ impl WritePacer {
         send: &mut SendStream,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.poll_paced(cx, send, bytes.len(), |cx, send, len| {
+            AsyncWrite::poll_write(Pin::new(send), cx, &bytes[..len])
+        })
+    }
+
+    /// Calls `write` with the number of bytes, at most `len`, that the stream may write now.
+    pub(super) fn poll_paced(
+        &mut self,
+        cx: &mut Context<'_>,
+        send: &mut SendStream,
+        len: usize,
+        write: impl FnOnce(&mut Context<'_>, &mut SendStream, usize) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
         if std::mem::take(&mut self.was_blocked) && self.connection.rtt() > BACKOFF_MAX {
             self.back_off(send.id().into());
         }
@@ -87,10 +100,10 @@ impl WritePacer {
             ready!(pause.as_mut().poll(cx));
             self.pause = None;
         }
-        let is_fast = bytes.len() > SLOW_WRITE_BYTES && self.connection.rtt() <= BACKOFF_MAX;
+        let is_fast = len > SLOW_WRITE_BYTES && self.connection.rtt() <= BACKOFF_MAX;
         let turn = self.limit.as_ref().and_then(|limit| limit.turn_bytes()).unwrap_or(usize::MAX);
         let allowed = turn.min(if is_fast { FAST_WRITE_BYTES } else { SLOW_WRITE_BYTES });
-        let result = AsyncWrite::poll_write(Pin::new(send), cx, &bytes[..allowed.min(bytes.len())]);
+        let result = write(cx, send, allowed.min(len));
         self.was_blocked = result.is_pending();
         if let (Poll::Ready(Ok(written)), Some(limit)) = (&result, &self.limit) {
             self.pause_for(limit.charge(*written, Instant::now()));

@@ -6,9 +6,10 @@
 use std::io;
 use std::time::Duration;
 
+use bytes::{Buf, BufMut, Bytes};
 use fabric::limits::CHUNK_BYTES;
 use fabric::wire::{self, HEADER_BYTES, Record, WireError};
-use fabric::{Digest, Refusal};
+use fabric::{Digest, Refusal, StreamWriter};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -61,12 +62,10 @@ async fn write_all(to: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> Resu
 }
 
 /// Any progress restarts the timeout, as in [`write_all`].
-async fn read_exact(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> Result<(), StreamError> {
-    let mut filled = 0;
-    while filled < buffer.len() {
-        match with_timeout(IDLE_TIMEOUT, from.read(&mut buffer[filled..])).await? {
-            0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-            read => filled += read,
+async fn read_exact(from: &mut (impl AsyncRead + Unpin), mut buffer: impl BufMut) -> Result<(), StreamError> {
+    while buffer.has_remaining_mut() {
+        if with_timeout(IDLE_TIMEOUT, from.read_buf(&mut buffer)).await? == 0 {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
     }
     Ok(())
@@ -148,10 +147,39 @@ pub async fn write_block(to: &mut (impl AsyncWrite + Unpin), block: Option<&[u8]
     Ok(4 + block.map_or(0, |block| block.len() as u64))
 }
 
+/// A writer that may share a buffer instead of copying it.
+pub trait SharedWrite: AsyncWrite + Unpin + Send {
+    fn write_shared(&mut self, bytes: &Bytes) -> impl Future<Output = io::Result<usize>> + Send {
+        async { self.write(bytes).await }
+    }
+}
+
+impl SharedWrite for StreamWriter {
+    async fn write_shared(&mut self, bytes: &Bytes) -> io::Result<usize> {
+        StreamWriter::write_shared(self, bytes).await
+    }
+}
+
+#[cfg(test)]
+impl SharedWrite for tokio::io::WriteHalf<tokio::io::DuplexStream> {}
+
+/// Like [`write_block`], without copying the block.
+pub async fn write_shared_block(to: &mut impl SharedWrite, block: Option<Bytes>) -> Result<(), StreamError> {
+    let Some(mut block) = block else { return write_block(to, None).await.map(drop) };
+    write_all(to, &(block.len() as u32).to_le_bytes()).await?;
+    while !block.is_empty() {
+        match with_timeout(IDLE_TIMEOUT, to.write_shared(&block)).await? {
+            0 => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
+            written => block.advance(written),
+        }
+    }
+    Ok(())
+}
+
 /// Reads a block and verifies it against `digest`. Returns `None` if the peer does not have the block.
 pub async fn read_block(from: &mut (impl AsyncRead + Unpin), digest: &Digest) -> Result<Option<Vec<u8>>, StreamError> {
     let mut length = [0; 4];
-    read_exact(from, &mut length).await?;
+    read_exact(from, &mut length[..]).await?;
     let length = u32::from_le_bytes(length);
     if length == BLOCK_MISSING {
         return Ok(None);
@@ -159,8 +187,8 @@ pub async fn read_block(from: &mut (impl AsyncRead + Unpin), digest: &Digest) ->
     if length as usize > CHUNK_BYTES {
         return Err(StreamError::TooLarge(length));
     }
-    let mut block = vec![0; length as usize];
-    read_exact(from, &mut block).await?;
+    let mut block = Vec::with_capacity(length as usize);
+    read_exact(from, (&mut block).limit(length as usize)).await?;
     if Digest::of(&block) != *digest {
         return Err(StreamError::Corrupt { digest: *digest });
     }

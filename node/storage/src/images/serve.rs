@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use fabric::wire::WireError;
 use fabric::{Digest, Refusal};
 use futures_util::{StreamExt, stream as futures};
@@ -13,7 +14,9 @@ use tokio::sync::Semaphore;
 use super::limits::*;
 use super::manifest::{ChunkRequestV1, ImageRequestV1};
 use super::store::Store;
-use crate::stream::{self, IDLE_TIMEOUT, StreamError, blocking, read_frame, read_record, write_block, write_record};
+use crate::stream::{
+    self, IDLE_TIMEOUT, SharedWrite, StreamError, blocking, read_frame, read_record, write_record, write_shared_block,
+};
 
 #[derive(Debug, Clone)]
 pub struct Server {
@@ -34,7 +37,7 @@ impl Server {
     pub async fn serve(
         &self,
         reader: &mut (impl AsyncRead + Unpin),
-        writer: &mut (impl AsyncWrite + Unpin),
+        writer: &mut impl SharedWrite,
         withheld: &BTreeSet<Digest>,
     ) -> Result<(), StreamError> {
         let request: ImageRequestV1 = read_record(reader, IDLE_TIMEOUT).await?;
@@ -66,7 +69,7 @@ impl Server {
             });
             let mut chunks = pin!(chunks.buffered(READ_AHEAD));
             while let Some(chunk) = chunks.next().await {
-                write_block(writer, chunk?.ok().as_deref()).await?;
+                write_shared_block(writer, chunk?.ok().map(Bytes::from)).await?;
             }
             stream::flush(writer).await?;
         }
