@@ -107,6 +107,11 @@ fn is_scientific(cell: &str) -> bool {
     number.contains('.') && exponent.is_some_and(|it| it.starts_with(|c: char| c.is_ascii_digit() || "+-".contains(c)))
 }
 
+/// Whether a cell has a number such as `1.500`, which the list's other prices may contradict.
+fn has_ambiguous_point(cell: &str) -> bool {
+    ambiguous_mark(number_in(cell)) == Some('.') && !is_scientific(cell)
+}
+
 /// The decimal mark that a row's amount shows.
 fn row_mark(row: &Row) -> Option<char> {
     match row {
@@ -367,6 +372,17 @@ mod tests {
         assert_rejected("disk;1.500;EUR", "decimals or thousands");
         for text in ["disk;1.500;EUR\ntraffic;0.012", "disk;1.500E+00;EUR", "disk,1.500,EUR", "disk=1.500EUR"] {
             assert_disk_price(text, 1_500_000, "EUR");
+        }
+    }
+
+    #[test]
+    fn an_unquoted_point_conflicts_with_a_decimal_comma() {
+        for row in ["disk,1.500,EUR", "disk,1.500", "disk,€1.500"] {
+            assert_rejected(&format!("{row}\ntraffic,\"0,5\",EUR"), "line 1 (disk): invalid amount \"1.500\"");
+            assert_disk_price(&format!("{row}\ntraffic,0.5,EUR"), 1_500_000, "EUR");
+        }
+        for row in ["disk,1,5,EUR", "disk,1.5,EUR", "disk,1.500E+00,EUR"] {
+            assert_disk_price(&format!("{row}\ntraffic,\"0,5\",EUR"), 1_500_000, "EUR");
         }
     }
 

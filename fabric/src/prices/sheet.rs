@@ -1,6 +1,6 @@
 //! Reads the layout of a price list that a spreadsheet has saved: separators, quotes, title rows and column order.
 
-use super::{PriceError, units};
+use super::{PriceError, has_ambiguous_point, units};
 use crate::model::Meter;
 
 /// The order of precedence, since a comma may also be a decimal mark.
@@ -208,7 +208,9 @@ fn read_untitled(number: usize, line: &str) -> Result<Row, PriceError> {
         let first = cells.iter().position(|cell| !cell.is_empty()).unwrap_or(0);
         if first >= at && is_amount(&cells[first]) {
             // Here an unquoted comma may be a separator or a decimal mark.
-            if separator == ',' && !line.contains('"') {
+            let may_continue = cells.get(first + 1).is_some_and(|next| is_amount(next));
+            let needs_evidence = has_ambiguous_point(&cells[first]) && !may_continue;
+            if separator == ',' && !line.contains('"') && !needs_evidence {
                 break;
             }
             return Ok(Row::Cells {
