@@ -387,6 +387,24 @@ mod tests {
     }
 
     #[test]
+    fn title_cell_and_symbol_must_state_one_currency() {
+        for text in [
+            "meter,Price (USD),currency\ndisk,2,EUR",
+            "meter,Price (USD)\ndisk,€2",
+            "meter,Price (USD)\ndisk,2 eur",
+            "meter,price,currency\ndisk,€2,USD",
+            "disk,€2,USD",
+            "USD;2 €;disk",
+        ] {
+            let result = parse_price_list(text.lines());
+            assert!(matches!(result, Err(PriceError::MixedCurrencies { .. })), "{text}: {result:?}");
+        }
+        for text in ["meter,Price (EUR),currency\ndisk,€2,eur", "disk;€2;all"] {
+            assert_disk_price(text, 2_000_000, "EUR");
+        }
+    }
+
+    #[test]
     fn a_dollar_sign_needs_a_stated_currency() {
         assert_disk_price("meter,price,currency\ndisk,\"$1,234.50\",USD", 1_234_500_000, "USD");
         assert_disk_price("disk=$0.05\ntraffic=1CAD", 50_000, "CAD");

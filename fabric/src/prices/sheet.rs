@@ -187,6 +187,7 @@ impl Columns {
         let adjacent = Some(cell(self.price + 1)).filter(|it| self.title_currency.is_empty() && units::is_currency(it));
         let rest = currency.or(adjacent).unwrap_or_else(|| self.title_currency.clone());
         if let Some(meter) = find_meter(&meter) {
+            units::check_currencies(number, meter.as_str(), &amount, &[self.title_currency.as_str(), rest.as_str()])?;
             units::check_title(number, meter, &self.price_title)?;
             units::check_unit(number, meter, &self.unit.map(cell).unwrap_or_default())?;
         }
@@ -207,6 +208,8 @@ fn read_untitled(number: usize, line: &str) -> Result<Row, PriceError> {
         }
         let first = cells.iter().position(|cell| !cell.is_empty()).unwrap_or(0);
         if first >= at && is_amount(&cells[first]) {
+            let currency = cells[first + 1..].iter().find(|cell| !is_amount(cell)).map_or("", String::as_str);
+            units::check_currencies(number, &meter_name(&meter), &cells[first], &[currency])?;
             // Here an unquoted comma may be a separator or a decimal mark.
             let may_continue = cells.get(first + 1).is_some_and(|next| is_amount(next));
             let needs_evidence = has_ambiguous_point(&cells[first]) && !may_continue;
@@ -224,7 +227,10 @@ fn read_untitled(number: usize, line: &str) -> Result<Row, PriceError> {
         let rest = cells.iter().find(|cell| units::is_currency(cell)).cloned().unwrap_or_default();
         return match amounts[..] {
             [] => Ok(Row::Text(line.to_owned())),
-            [amount] => Ok(Row::Cells { meter, amount: amount.clone(), rest, separator }),
+            [amount] => {
+                units::check_currencies(number, &meter_name(&meter), amount, &[rest.as_str()])?;
+                Ok(Row::Cells { meter, amount: amount.clone(), rest, separator })
+            }
             _ => Err(PriceError::UnclearColumn { line: number }),
         };
     }

@@ -56,6 +56,26 @@ pub(super) fn title_currency(title: &str) -> Option<String> {
     (codes.len() <= 1 && !is_scaled(title)).then(|| codes.concat())
 }
 
+/// The currency of a cell that holds only a code or a symbol.
+fn cell_currency(cell: &str) -> Option<String> {
+    let code = cell.to_ascii_uppercase();
+    match super::CURRENCY_SYMBOLS.into_iter().find(|(symbol, _)| cell == *symbol) {
+        Some((_, code)) => Some(code.to_owned()),
+        None => (is_currency(&code) && (cell == code || !is_in(WORD_CODES, &code))).then_some(code),
+    }
+}
+
+/// Rejects a row that states several currencies, around its `amount` or in `cells`.
+pub(super) fn check_currencies(line: usize, meter: &str, amount: &str, cells: &[&str]) -> Result<(), PriceError> {
+    let affixes = amount.split(|c: char| c.is_ascii_digit()).map(str::trim);
+    let mut stated = cells.iter().copied().filter_map(cell_currency).chain(affixes.filter_map(cell_currency));
+    let Some(expected) = stated.next() else { return Ok(()) };
+    match stated.find(|code| *code != expected) {
+        Some(found) => Err(PriceError::MixedCurrencies { line, meter: meter.to_owned(), found, expected }),
+        None => Ok(()),
+    }
+}
+
 /// The factors of a unit in one spelling, such as `gib` and `hour`.
 fn factors(unit: &str) -> Vec<String> {
     let text = remove_group_spaces(unit).replace([',', '.'], "");
