@@ -405,6 +405,24 @@ mod tests {
     }
 
     #[test]
+    fn a_year_in_a_title_row_is_not_a_count() {
+        for header in ["meter,price,currency\n", ""] {
+            let list = |title: &str| format!("{title}\n{header}disk,2,EUR\nrequests,1,EUR");
+            for title in [
+                "Price list 2027 (hourly rates)",
+                "Prices 2027 per GiB-hour",
+                "Price list Jan/2027",
+                "Prices 2026 / 2027",
+            ] {
+                assert_disk_price(&list(title), 2_000_000, "EUR");
+            }
+            for title in ["Prices per 2000", "Prices for 2000 requests", "Price/2048 GiB", "Prices 2027 per month"] {
+                assert_rejected(&list(title), "invalid unit");
+            }
+        }
+    }
+
+    #[test]
     fn a_dollar_sign_needs_a_stated_currency() {
         assert_disk_price("meter,price,currency\ndisk,\"$1,234.50\",USD", 1_234_500_000, "USD");
         assert_disk_price("disk=$0.05\ntraffic=1CAD", 50_000, "CAD");

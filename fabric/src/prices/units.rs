@@ -21,6 +21,10 @@ const WORD_CODES: &str = "ALL TOP TRY";
 const SCALES: &str = "cent cents ct cts eurocent eurocents pence rappen millicents micros thousands keur teur kusd";
 const OTHER_PERIODS: &str = "second sec minute min day week month mo year yr";
 const PERIOD_ADJECTIVES: &str = "daily weekly monthly quarterly yearly annual";
+const YEAR_PARTS: &str = "jan january feb february mar march apr april may jun june jul july aug august sep sept \
+    september oct october nov november dec december q1 q2 q3 q4 h1 h2";
+/// Words that make the number before them a count.
+const COUNTED_UNITS: &str = "request requests req gib gibh hour hours hr hrs h";
 const OTHER_SIZES: &str = "byte kb kib mb mib gb tb tib";
 
 fn is_in(list: &str, word: &str) -> bool {
@@ -164,11 +168,37 @@ pub(super) fn check_title(line: usize, meter: Meter, title: &str) -> Result<(), 
     Ok(())
 }
 
+/// Whether lowercase text without spaces is a year or a date, such as `2027`, `2026/27` or `jan/2027`.
+fn is_date(text: &str) -> bool {
+    let is_number = |word: &str| word.bytes().all(|byte| byte.is_ascii_digit());
+    !text.starts_with('/')
+        && words(text).any(|word| word.len() == 4 && word.starts_with("20"))
+        && words(text).all(|word| is_number(word) || is_in(YEAR_PARTS, word))
+}
+
+/// Replaces the dates in a title row, so that they are not read as counts. `per 2000 requests` has no date.
+fn mask_dates(title: &str) -> String {
+    let title = title.to_lowercase();
+    let tokens: Vec<&str> = title.split_whitespace().collect();
+    let is_count = |at: usize| {
+        let is_divisor = match tokens[..at] {
+            [.., before, "/"] => !is_date(before) && !is_in(YEAR_PARTS, before),
+            [.., before] => before.ends_with('/') || words(before).last() == Some("per"),
+            [] => false,
+        };
+        let next = tokens.get(at + 1).and_then(|next| next.split(|c: char| !c.is_alphanumeric()).next());
+        is_divisor || next.is_some_and(|next| is_in(COUNTED_UNITS, next))
+    };
+    // The replacement ends with a digit, so that `divisors` still reads a slash after it as part of the date.
+    let mask = |at: usize| if is_date(tokens[at]) && !is_count(at) { "date0" } else { tokens[at] };
+    (0..tokens.len()).map(mask).collect::<Vec<_>>().join(" ")
+}
+
 /// Like [`check_title`] for a title row, in which a period may also be part of a date, as in `Prices for year 2027`.
 pub(super) fn check_title_row(line: usize, meter: Meter, title: &str) -> Result<(), PriceError> {
     let has_period = factors(title).iter().any(|it| is_in(PERIOD_ADJECTIVES, it))
         || divisors(title).iter().any(|divisor| divisor.iter().take(2).any(|it| is_in(OTHER_PERIODS, it)));
-    if (meter.unit().ends_with("Hours") && has_period) || has_other_quantity(meter, title) {
+    if (meter.unit().ends_with("Hours") && has_period) || has_other_quantity(meter, &mask_dates(title)) {
         return Err(wrong_unit(line, meter, title));
     }
     Ok(())
