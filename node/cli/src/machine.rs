@@ -404,8 +404,11 @@ async fn set_desired_state(
 async fn restart(session: &mut Session, name: &str) -> Result<Machine> {
     let before = session.client.call(ops::GetMachine::at(session.tenant(), name)).await?;
     let machine = session.write(ops::RestartMachine::at(session.tenant(), name)).await?;
+    if session.should_wait() {
+        return wait_for_restart(session, &before.item).await;
+    }
     warn_if_over_budget(session, &machine);
-    if session.should_wait() { wait_for_restart(session, &before.item).await } else { Ok(machine) }
+    Ok(machine)
 }
 
 async fn delete(session: &mut Session, args: &DeleteArgs) -> Result<()> {

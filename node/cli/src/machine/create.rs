@@ -6,7 +6,9 @@ use clap::Args;
 use fabric::model::{DEFAULT_NETWORK, Hypervisor, VOLUME_BYTES_DEFAULT};
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Attachment, CreateMachine, Desired, Machine, MachineSpec, OnLoss, Restart};
+use smartnode_api_types::types::{
+    Attachment, BUDGET_EXHAUSTED, CreateMachine, Desired, Machine, MachineSpec, OnLoss, Restart,
+};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units::{self, Ports};
@@ -209,6 +211,10 @@ pub(crate) async fn create(
     warn_missing_copies(session, &body.spec.volumes, copies).await;
     let created = match session.should_wait() {
         true => wait_for_machine(session, &created.name, "running").await?.unwrap_or(created),
+        false if session.global.dry_run && crate::waiting::is_over_budget(&created) => {
+            session.info(&format!("{} would be created, but not started: the {BUDGET_EXHAUSTED}", created.name));
+            created
+        }
         false => {
             warn_if_unhealthy(session, &created);
             created
