@@ -156,7 +156,8 @@ pub fn parse_price_amount(text: &str) -> Result<(u64, Option<String>), PriceErro
 
 /// Currency symbols that are unambiguous, unlike `$`.
 const CURRENCY_SYMBOLS: [(&str, &str); 2] = [("€", "EUR"), ("£", "GBP")];
-const CELL_SEPARATORS: [char; 3] = [';', ',', '\t'];
+/// Cell separators in order of precedence, since a comma may also be a decimal mark.
+const SEPARATORS: [char; 3] = ['\t', ';', ','];
 
 fn is_separator(character: char) -> bool {
     character.is_whitespace() || "=;,:".contains(character)
@@ -182,14 +183,14 @@ fn parse_price(text: &str) -> Result<(u64, Option<String>), PriceError> {
         return Err(PriceError::AmbiguousAmount { text: number.to_owned() });
     }
     let micros = parse_number(number).ok_or_else(|| {
-        let cell = if number.is_empty() { text.split(CELL_SEPARATORS).next().unwrap_or_default() } else { number };
+        let cell = if number.is_empty() { text.split(SEPARATORS).next().unwrap_or_default() } else { number };
         PriceError::InvalidAmount { text: cell.to_owned() }
     })?;
     let cells = rest.trim_start_matches(is_separator);
-    let skipped = rest[..rest.len() - cells.len()].matches(CELL_SEPARATORS).count();
+    let skipped = rest[..rest.len() - cells.len()].matches(SEPARATORS).count();
     // If the line holds a second `METER=PRICE`, treat the whole rest as the currency, so that it is rejected instead of
     // silently ignored.
-    let cell = if cells.contains('=') { cells } else { cells.split(CELL_SEPARATORS).next().unwrap_or_default().trim() };
+    let cell = if cells.contains('=') { cells } else { cells.split(SEPARATORS).next().unwrap_or_default().trim() };
     let currency = match prefix.or(CURRENCY_SYMBOLS.into_iter().find(|(symbol, _)| cell == *symbol)) {
         Some((_, code)) if prefix.is_none() || cell.is_empty() || skipped > 0 => Some(code.to_owned()),
         None if cell.len() == 3 && cell.bytes().all(|byte| byte.is_ascii_alphabetic()) => Some(cell.to_uppercase()),

@@ -1,10 +1,8 @@
 //! Reads the layout of a price list that a spreadsheet has saved: separators, quotes, title rows and column order.
 
-use super::{PriceError, has_ambiguous_point, units};
+use super::{PriceError, SEPARATORS, has_ambiguous_point, units};
 use crate::model::Meter;
 
-/// The order of precedence, since a comma may also be a decimal mark.
-const SEPARATORS: [char; 3] = ['\t', ';', ','];
 const METER_TITLES: [&str; 5] = ["meter", "resource", "item", "sku", "name"];
 const PRICE_TITLES: [&str; 4] = ["price", "rate", "cost", "amount"];
 const UNIT_TITLES: [&str; 7] = ["unit", "units", "per", "uom", "unit of measure", "billing unit", "pricing unit"];

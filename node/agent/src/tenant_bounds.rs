@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::{MachineId, NewEvent, human};
+use smartnode_api_types::types::BUDGET_EXHAUSTED;
 use smartnode_cluster::{Cluster, sleep_or_shutdown};
 use tokio::time::Instant;
 
@@ -72,7 +73,6 @@ fn disk_caps(cluster: &Cluster) -> BTreeMap<MachineId, u64> {
 /// Blocks this node's machines while their tenant's budget is exhausted.
 fn enforce_budgets(agent: &Agent) {
     let cluster = &agent.cluster;
-    const REASON: &str = "monthly budget is exhausted";
     let local: Vec<_> =
         cluster.ledger().read(|state| state.machines_on(cluster.me()).map(|it| (it.id, it.tenant.clone())).collect());
     let mut by_tenant = BTreeMap::new();
@@ -89,7 +89,7 @@ fn enforce_budgets(agent: &Agent) {
         set_blocked(agent, *machine, None);
     }
     for machine in over.into_iter().filter(|machine| !blocked.contains_key(machine)) {
-        set_blocked(agent, machine, Some(REASON.to_owned()));
+        set_blocked(agent, machine, Some(BUDGET_EXHAUSTED.to_owned()));
         agent.over_budget.lock().insert(machine);
     }
 }
