@@ -27,6 +27,7 @@ impl Credits {
     /// Runs on one node until the fault-free phase.
     pub async fn run(&self, boot: &Boot, ledger: &Ledger, budget: &Budget) {
         let mut rng = random::stream(boot.seed, "credits", &[]);
+        let mut unacknowledged: Option<(String, Credit)> = None;
         loop {
             tokio::time::sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
             if boot.recorder.world_us() >= boot.calm_us {
@@ -35,14 +36,20 @@ impl Credits {
             if !is_full_replica(ledger) || !budget.try_spend() {
                 continue;
             }
-            let (id, month) = (format!("{:016x}", rng.random::<u64>()), month_of(ledger.now_ms()));
-            let credit = Credit { account: "default".to_owned(), month, micros: 1, reason: format!("credit {id}") };
+            // A failed write may still have been applied, so the retry sends the same id and content.
+            let (id, credit) = unacknowledged.take().unwrap_or_else(|| {
+                let (id, month) = (format!("{:016x}", rng.random::<u64>()), month_of(ledger.now_ms()));
+                let credit = Credit { account: "default".to_owned(), month, micros: 1, reason: format!("credit {id}") };
+                (id, credit)
+            });
             let operator = Actor { subject: "root".to_owned(), ..Actor::system(ledger.node()) };
             let command = set_credit(&id, Some(credit.clone()));
             let result = ledger.write(operator, None, command).await.map(|applied| applied.index);
             boot.recorder.event(format_args!("credit {id}: {result:?}"));
             if result.is_ok() {
                 self.0.lock().push(credit);
+            } else {
+                unacknowledged = Some((id, credit));
             }
         }
     }
