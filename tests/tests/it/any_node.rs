@@ -160,7 +160,7 @@ fn every_operation_works_on_a_node_of_each_role() {
     let mut differences = Vec::new();
     for (method, target) in requests {
         let statuses = nodes.map(|at| remote.send(at, &method, &target, "{}"));
-        if statuses.iter().any(|status| *status != statuses[0] || matches!(*status, 0 | 401)) {
+        if statuses.iter().any(|status| *status != statuses[0] || matches!(*status, 0 | 401 | 500)) {
             differences.push(format!("{method} {target}: {statuses:?}"));
         }
     }

@@ -28,6 +28,11 @@ fn partition_is_reported_by_reads_and_revocations() {
     cluster.cli(0, &[words(&create), vec!["--", "/bin/sh", "-c", IDLE]].concat()).ok();
     let leader = cluster.leader(0);
     let follower = cluster.other_than(&[leader]);
+    let create = format!(
+        "service create remote --image {IMAGE} --network none --node n{} --update-monitor 0s --wait",
+        leader + 1
+    );
+    cluster.cli(0, &[words(&create), vec!["--", "/bin/sh", "-c", IDLE]].concat()).ok();
     poll::until_true("all nodes confirm a revocation", || {
         let id = create_token(&cluster, leader);
         !cluster.cli(leader, &["token", "revoke", &id]).ok().stderr.contains("not confirmed")
@@ -59,4 +64,9 @@ fn partition_is_reported_by_reads_and_revocations() {
     let logs = request(&cluster, follower, "GET", "/v1/tenants/default/services/web/logs", "");
     assert!(logs.head.contains("smartnode-missing-machines: web-"), "{logs:?}");
     assert!(logs.body.contains("logs are missing from unreachable nodes: machine web-"), "{logs:?}");
+    let logs = request(&cluster, follower, "GET", "/v1/tenants/default/services/remote/logs", "");
+    assert_eq!(logs.status, 503, "{logs:?}");
+    // The exit code is that of a timeout or of an unreachable quorum, whichever the CLI detects first.
+    let revoked = cluster.cli_stale(follower, &["token", "revoke", &id, "--timeout", "2s"]);
+    assert!(matches!(revoked.code, 6 | 7), "{revoked:?}");
 }
