@@ -37,6 +37,8 @@ const BACKWARD_JUMP_HOURS_MAX: u64 = 24;
 const GAP_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// A machine that started up to this long before a sample may be missing from that sample.
 const START_SLACK_MS: u64 = 10_000;
+/// The counter under this key is the host's uptime. Release 0.5 takes it for a machine that has left, and drops it.
+const HOST_KEY: [u8; 16] = [0xff; 16];
 /// How many replicated totals a node keeps. Late usage of another month starts new ones.
 const RETAINED_TOTALS: usize = 2;
 
@@ -167,7 +169,8 @@ impl UsageMeter {
             return START_SLACK_MS;
         }
         // The wall clock may have jumped. No machine survives a reboot, so the boot clock is a valid limit.
-        let uptime_ms = now.boot_ms.checked_sub(self.coverage.boot_ms).unwrap_or(now.boot_ms);
+        let sampled = self.header.counters.get(&HOST_KEY);
+        let uptime_ms = sampled.and_then(|it| now.boot_ms.checked_sub(it[0])).unwrap_or(now.boot_ms);
         now.wall_ms.saturating_sub(self.header.wall_ms).min(uptime_ms).min(GAP_MS_MAX)
     }
 
@@ -215,9 +218,7 @@ impl UsageMeter {
         }
         others.into_iter().for_each(|(billable, amounts)| self.add(billable, &amounts, stamp_ms));
         self.header.wall_ms = host.wall_ms;
-        if !matches!(ownership, Ownership::Unchecked) {
-            self.coverage.boot_ms = host.boot_ms;
-        }
+        self.header.counters.insert(HOST_KEY, [host.boot_ms, 0, 0]);
         has_closed |= self.settle(&ownership, &sources, now_ms, was_absent, &has_left);
         if can_close {
             let is_hour_over = is_hour_over && self.header.hour != hour;

@@ -9,7 +9,7 @@ use fabric::model::{Amounts, BilledKind, UsageRecord, UsageRecordV1, add_amounts
 use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Billable, RunningMachine, UsageBatchV1, UsageMeter, valid_name};
+use super::{Billable, HOST_KEY, RunningMachine, UsageBatchV1, UsageMeter, valid_name};
 
 /// The most usage that a node's failure can lose.
 pub(crate) const LOSS_MS_MAX: u64 = 60_000;
@@ -60,8 +60,6 @@ pub(crate) struct UsageCoverageV1 {
     sampled_ms: u64,
     /// Cluster time of the last sample with a current ledger.
     confirmed_ms: u64,
-    /// Time from the host's boot to the last sample.
-    pub(super) boot_ms: u64,
     /// The tenants that would lose usage with this node.
     pub tenants: Vec<String>,
     pub gaps: Vec<UsageGapV1>,
@@ -133,7 +131,7 @@ impl UsageMeter {
     /// Marks a gap at a daemon's first sample, unless all that it metered before has kept running.
     pub(super) fn mark_restart(&mut self, running: &[RunningMachine], now_ms: u64) {
         let runs: BTreeSet<([u8; 16], u64)> = running.iter().filter_map(|it| Some((it.id.0, it.started_ms?))).collect();
-        let has_loss = self.header.counters.iter().any(|(id, counters)| !runs.contains(&(*id, counters[0])))
+        let has_loss = self.header.counters.iter().any(|(id, it)| *id != HOST_KEY && !runs.contains(&(*id, it[0])))
             || self.open.values().any(|record| record.kind == BilledKind::Volume);
         if has_loss {
             let (start_ms, tenants) = (self.coverage.sampled_ms, self.coverage.tenants.clone());

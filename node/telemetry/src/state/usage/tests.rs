@@ -131,7 +131,7 @@ fn time_before_metering_or_frozen_is_not_billed() {
 #[test]
 fn clock_jump_does_not_extend_the_downtime() {
     let (mut meter, machine) = (UsageMeter::default(), machine(1, 0));
-    meter.add_sample(Sample { ownership: Ownership::Unknown, ..machine.sample(DECEMBER_MS, None) }, |_| false);
+    meter.add_sample(machine.sample(DECEMBER_MS, None), |_| false);
     let downtime_ms = |boot_ms: u64| meter.downtime_ms(HostTime { wall_ms: DECEMBER_MS + HOUR_MS, boot_ms });
     assert_eq!([DECEMBER_MS + 5_000, 7_000].map(downtime_ms), [5_000, 7_000]);
 }
