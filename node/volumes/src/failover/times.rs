@@ -210,7 +210,9 @@ pub(super) async fn last_write_ms(
         let is_waived = users.iter().any(|user| user.spec.options.history.lease_waiver.is_some());
         (!users.is_empty(), is_waived, state.nodes.get(&from).cloned())
     });
-    let absent_until_ms = node.as_ref().and_then(|node| node.absent_until_ms).filter(|_| has_writer).unwrap_or(0);
+    // Once an absence is over, the writer that it kept running may have been deleted.
+    let may_have_written = |until_ms: &u64| has_writer || *until_ms <= ledger.now_ms();
+    let absent_until_ms = node.as_ref().and_then(|node| node.absent_until_ms).filter(may_have_written).unwrap_or(0);
     let unleased_until_ms = ledger.time_of(volume.options.uses.unleased_until_stamp_ms);
     if let Some(pending) = &volume.options.failover {
         // A primary that returns cancels the failover, unless it fails again first.
