@@ -71,12 +71,13 @@ pub use usage::{
 };
 pub use volume::{
     BACKUP_INTERVAL_RANGE, BACKUP_TARGET_BYTES_MAX, BACKUPS_RETAINED_MAX, BackupPlan, CHECKPOINT_INTERVAL_RANGE_MS,
-    EpochOrigin, ExternalSource, GROUP_MACHINES_MAX, MAX_LOSS_LEVEL, MaxLoss, MountSource, PendingFailover,
-    SNAPSHOT_HOLD_MS, SNAPSHOT_INTERVAL_RANGE_MS, STANDBY_CHECKPOINTS_MAX, ScheduledSnapshot, SnapshotSchedule,
-    SnapshotSettings, StandbyOptions, StandbyOptionsV1, VOLUME_BYTES_DEFAULT, VOLUME_COPIES_MAX, VOLUME_DAMAGE_LEVEL,
-    VOLUME_MAINTENANCE_LEVEL, VOLUME_SYNC_INTERVAL_MS, VolumeCopy, VolumeDamage, VolumeLineage, VolumeLoss,
-    VolumeMount, VolumeOptions, VolumePrimary, VolumeRecord, VolumeRepair, VolumeSettings, VolumeSite, VolumeSiteRole,
-    VolumeUses, backup_warning, check_backup, check_external_source, check_volume, round_volume_size, split_nfs_export,
+    CopyChange, CopySet, CopySetError, CopyState, EpochOrigin, ExternalSource, Fallback, GROUP_MACHINES_MAX,
+    MAX_LOSS_LEVEL, MaxLoss, MountSource, PendingFailover, Promotion, SNAPSHOT_HOLD_MS, SNAPSHOT_INTERVAL_RANGE_MS,
+    STANDBY_CHECKPOINTS_MAX, ScheduledSnapshot, SnapshotSchedule, SnapshotSettings, StandbyOptions, StandbyOptionsV1,
+    StoreId, VOLUME_BYTES_DEFAULT, VOLUME_COPIES_MAX, VOLUME_DAMAGE_LEVEL, VOLUME_MAINTENANCE_LEVEL,
+    VOLUME_SYNC_INTERVAL_MS, VolumeCopy, VolumeDamage, VolumeLineage, VolumeLoss, VolumeMount, VolumeOptions,
+    VolumePrimary, VolumeRecord, VolumeRepair, VolumeSettings, VolumeSite, VolumeSiteRole, VolumeUses, backup_warning,
+    check_backup, check_external_source, check_volume, round_volume_size, split_nfs_export,
 };
 
 pub(crate) use check::Invalid;

@@ -3,6 +3,7 @@
 //! One node, the primary, holds a volume's authoritative content and syncs it to copies on other nodes. A new epoch
 //! starts whenever the primary changes or the whole content is replaced.
 
+mod copy_set;
 mod damage;
 mod external;
 mod failover;
@@ -26,6 +27,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::records;
 
+pub use copy_set::*;
 pub use damage::*;
 pub use external::*;
 pub use failover::*;
