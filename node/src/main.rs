@@ -1,6 +1,6 @@
 //! The binary's entry point: dispatches to internal helper roles first, then to the command line.
 
-use smartnode_cli::Daemon;
+use smartnode_cli::{Daemon, log_to_stderr};
 use smartnode_daemon::{daemon, dns_standby, proxy};
 
 fn main() -> std::process::ExitCode {
@@ -8,7 +8,8 @@ fn main() -> std::process::ExitCode {
     let helper = smartnode_runtime::supervisor::dispatch(&args).or_else(|| smartnode_vm::dispatch(&args));
     let helper =
         helper.or_else(|| dns_standby::dispatch(&args)).or_else(|| smartnode_daemon::uninstall::dispatch(&args));
-    if let Some(code) = helper.or_else(|| proxy::dispatch(&args, smartnode_cli::log_to_stderr)) {
+    let helper = helper.or_else(|| smartnode_blocks::server::dispatch(&args, || log_to_stderr(Default::default())));
+    if let Some(code) = helper.or_else(|| proxy::dispatch(&args, log_to_stderr)) {
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
     smartnode_cli::main(Daemon {

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
-use rustix::fs::{FallocateFlags, Mode, OFlags, ResolveFlags};
+use rustix::fs::{Mode, OFlags, ResolveFlags};
 pub(crate) use rustix::fs::{mknodat, syncfs};
 use rustix::io::Result;
 
@@ -15,10 +15,6 @@ pub(crate) const LOOKUP: OFlags = OFlags::PATH;
 pub(crate) fn open_beneath(root: impl AsFd, path: &[u8], flags: OFlags, mode: Mode) -> Result<OwnedFd> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
     rustix::fs::openat2(root, path, flags, mode, resolve)
-}
-
-pub(crate) fn punch_hole(file: &File, at: u64, length: u64) -> Result<()> {
-    rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, length)
 }
 
 /// Waits for the file's previous writeback, and starts the next. The data is not durable until the file is flushed.

@@ -12,10 +12,6 @@ pub(crate) fn open_beneath(_root: impl AsFd, _path: &[u8], _: OFlags, _: Mode) -
     Err(Errno::OPNOTSUPP)
 }
 
-pub(crate) fn punch_hole(_: &File, _at: u64, _length: u64) -> Result<()> {
-    Err(Errno::OPNOTSUPP)
-}
-
 pub(crate) fn mknodat(_parent: impl AsFd, _name: &[u8], _: FileType, _: Mode, _: Dev) -> Result<()> {
     Err(Errno::OPNOTSUPP)
 }

@@ -11,8 +11,7 @@ use std::sync::Arc;
 
 use super::patch::{ChunkBitmap, blocks_in};
 use crate::stream::blocking;
-use crate::tree::write::punch_hole;
-use crate::volumes::{BLOCK, BlockSet, CHUNK_BLOCKS};
+use crate::volumes::{BLOCK, BlockFile, BlockSet, CHUNK_BLOCKS};
 
 const CHUNK_BYTES: usize = (CHUNK_BLOCKS * BLOCK) as usize;
 /// Shared by the volumes of a backup. Changes up to this size are not read a second time.
@@ -185,7 +184,7 @@ impl Spool {
                 let read = blocking(move || -> io::Result<Vec<u8>> {
                     let bytes = read_blocks(&file, chunk, bits)?;
                     if frees_space {
-                        punch_hole(&file, first * BLOCK, CHUNK_BYTES)?;
+                        file.punch_hole(first * BLOCK, CHUNK_BYTES as u64)?;
                     }
                     Ok(bytes)
                 });

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use fabric::limits::CHUNK_BYTES;
 use fabric::{Digest, MoveId};
 use rustix::fs::FlockOperation;
+use smartnode_blocks::BlockFile;
 use thiserror::Error;
 
 use super::plan::{self, UNKNOWN_BLOCK};
@@ -21,7 +22,7 @@ use crate::tree::confined::ConfinedDir;
 use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, block_len, display_path};
 use crate::tree::flush;
 use crate::tree::scan::{ScanError, Scanner};
-use crate::tree::write::{self, punch_hole, write_sparsely};
+use crate::tree::write::{self, write_sparsely};
 
 /// Why staging a layer failed.
 #[derive(Debug, Error)]
@@ -158,7 +159,7 @@ impl Staging {
                 for (index, digest) in blocks.iter().enumerate() {
                     let at = index as u64 * CHUNK_BYTES as u64;
                     if *digest == Digest::default() && at < old {
-                        punch_hole(&file, at, block_len(*size, index as u32))?;
+                        file.punch_hole(at, block_len(*size, index as u32) as u64)?;
                     }
                 }
                 Ok(())

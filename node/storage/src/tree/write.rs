@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use smartnode_blocks::BlockFile;
+
 use super::confined::{ConfinedDir, Meta};
 use super::entry::{LayerEntryV1, LayerKindV1};
 use crate::zeros::is_zero;
@@ -57,7 +59,7 @@ pub fn write_sparsely(file: &File, mut at: u64, mut bytes: &[u8]) -> io::Result<
         let same_kind_pages = bytes.chunks(HOLE_BYTES).take_while(|hole| is_zero(hole) == zero);
         let (run, rest) = bytes.split_at(same_kind_pages.map(<[u8]>::len).sum());
         if zero {
-            punch_hole(file, at, run.len())?
+            file.punch_hole(at, run.len() as u64)?
         } else {
             file.write_all_at(run, at)?
         }
@@ -65,12 +67,4 @@ pub fn write_sparsely(file: &File, mut at: u64, mut bytes: &[u8]) -> io::Result<
         bytes = rest;
     }
     Ok(())
-}
-
-/// Makes a range read as zeros, as a hole if possible.
-pub fn punch_hole(file: &File, at: u64, length: usize) -> io::Result<()> {
-    match crate::os::punch_hole(file, at, length as u64) {
-        Err(rustix::io::Errno::OPNOTSUPP) => file.write_all_at(&vec![0; length], at),
-        other => Ok(other?),
-    }
 }

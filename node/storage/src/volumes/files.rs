@@ -5,15 +5,14 @@
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use rustix::fs::SeekFrom;
-use rustix::io::Errno;
+pub use smartnode_blocks::BlockFile;
 
-use crate::tree::{flush, write};
+use crate::tree::flush;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
@@ -24,40 +23,6 @@ pub enum OpenMode {
     Write,
     /// Like `Write`, but creates a missing file.
     Create,
-}
-
-/// An open file. A power cut may keep any part of the changes since its last sync.
-pub trait BlockFile: Debug + Send + Sync {
-    fn length(&self) -> io::Result<u64>;
-
-    fn resize(&self, length: u64) -> io::Result<()>;
-
-    /// Fills `bytes`, or fails with [`io::ErrorKind::UnexpectedEof`].
-    fn read_into(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
-
-    fn write_from(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-
-    /// Makes a range read as zeros, and frees its space if possible.
-    fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()>;
-
-    /// Makes the content and length durable, and the name of a new file.
-    fn sync_content(&self) -> io::Result<()>;
-
-    /// The first offset at or after `from` that may hold data.
-    fn next_data(&self, from: u64) -> Option<u64>;
-
-    /// The first offset at or after `from` that has no disk space. The end of the file counts.
-    fn next_hole(&self, from: u64) -> u64;
-
-    /// `None` in the simulator.
-    fn host_file(&self) -> Option<&File> {
-        None
-    }
-
-    /// Waits for the previous writeback, and starts the next. Makes nothing durable.
-    fn start_writeback(&self) -> io::Result<()> {
-        self.host_file().map_or(Ok(()), crate::os::start_writeback)
-    }
 }
 
 /// A file system. Renames, links and removals are durable once their directory is synced.
@@ -80,50 +45,6 @@ pub trait Files: Debug + Send + Sync {
 
     /// Makes the files durable with their modification times, in any order.
     fn sync_files(&self, files: &[&dyn BlockFile]) -> io::Result<()>;
-}
-
-impl BlockFile for File {
-    fn length(&self) -> io::Result<u64> {
-        Ok(self.metadata()?.len())
-    }
-
-    fn resize(&self, length: u64) -> io::Result<()> {
-        self.set_len(length)
-    }
-
-    fn read_into(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.read_exact_at(bytes, offset)
-    }
-
-    fn write_from(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.write_all_at(bytes, offset)
-    }
-
-    fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()> {
-        write::punch_hole(self, offset, length as usize)
-    }
-
-    fn sync_content(&self) -> io::Result<()> {
-        self.sync_data()
-    }
-
-    fn next_data(&self, from: u64) -> Option<u64> {
-        match rustix::fs::seek(self, SeekFrom::Data(from)) {
-            Err(Errno::NXIO) => None,
-            found => Some(found.unwrap_or(from)),
-        }
-    }
-
-    fn next_hole(&self, from: u64) -> u64 {
-        match rustix::fs::seek(self, SeekFrom::Hole(from)) {
-            Err(Errno::NXIO) => from,
-            found => found.unwrap_or(u64::MAX),
-        }
-    }
-
-    fn host_file(&self) -> Option<&File> {
-        Some(self)
-    }
 }
 
 #[derive(Debug)]

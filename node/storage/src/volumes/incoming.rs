@@ -24,7 +24,7 @@ use super::messages::{
     BlockRunV1, CommitV1, CompareRequestV1, DescribeRequestV1, DescribeResponseV1, Stamp, VolumeMeta,
 };
 use super::past::Past;
-use super::writeback::Writeback;
+use super::writeback::{Writeback, start_writeback};
 use super::{decision, recent};
 
 /// Maximum chunks in a description.
@@ -313,7 +313,7 @@ impl IncomingCopy {
                 self.image.resize(end_bytes)?;
             }
             write_blocks(&*self.image, run.first, run.count, bytes)?;
-            return if self.writeback.is_due(bytes) { self.image.start_writeback() } else { Ok(()) };
+            return if self.writeback.is_due(bytes) { start_writeback(&*self.image) } else { Ok(()) };
         };
         self.ensure_journal(since)?.add(run, bytes)?;
         let (first, end) = (run.first, run.first + u64::from(run.count));

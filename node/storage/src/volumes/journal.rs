@@ -23,7 +23,7 @@ use super::dir::VolumeDir;
 use super::files::{BlockFile, OpenMode};
 use super::image::{CHUNK_BLOCKS, write_blocks};
 use super::messages::{BlockRunV1, CommitAckV1, CommitV1, PrepareV1, Stamp, StampV1};
-use super::writeback::Writeback;
+use super::writeback::{Writeback, start_writeback};
 
 const JOURNAL_FILE: &str = "round";
 const PROGRESS_FILE: &str = "applying";
@@ -130,7 +130,7 @@ impl Journal {
         if self.buffer.len() >= BUFFER_BYTES {
             self.write_buffer()?;
         }
-        if self.writeback.is_due(bytes) { self.file.start_writeback() } else { Ok(()) }
+        if self.writeback.is_due(bytes) { start_writeback(&*self.file) } else { Ok(()) }
     }
 
     /// Durably seals the journal, which commits the checkpoint of `commit`.
@@ -302,7 +302,7 @@ pub(crate) fn apply(
         for Run { first, count, bytes } in runs {
             write_blocks(image, first, count, bytes.as_deref())?;
             if writeback.is_due(bytes.as_deref()) {
-                image.start_writeback()?;
+                start_writeback(&*image)?;
             }
         }
         if let Some(progress) = progress {

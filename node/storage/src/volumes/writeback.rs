@@ -2,6 +2,10 @@
 //!
 //! The kernel would otherwise write gigabytes in one burst, and every `fsync` on the same disk would queue behind it.
 
+use std::io;
+
+use super::files::BlockFile;
+
 /// One batch is written to the disk while the next one is collected.
 const BATCH_BYTES: usize = 4 << 20;
 
@@ -20,4 +24,9 @@ impl Writeback {
         }
         is_due
     }
+}
+
+/// Waits for a file's previous writeback, and starts the next. Makes nothing durable.
+pub(super) fn start_writeback(file: &dyn BlockFile) -> io::Result<()> {
+    file.host_file().map_or(Ok(()), crate::os::start_writeback)
 }

@@ -1,0 +1,104 @@
+//! Verified reads, and the checksums by which two stores are compared.
+
+use std::io;
+use std::ops::Range;
+
+use super::layer::Source;
+use super::{Store, StoreError};
+use crate::block::{
+    BLOCK_LEN, BlockBuffer, Checksum, Digest, REGION_BLOCKS, UNKNOWN, ZEROS, bytes_of, checksum, region_blocks,
+};
+
+impl Store {
+    fn sources(&self, blocks: Range<u64>) -> Result<Vec<Source>, StoreError> {
+        let state = self.state.lock();
+        if blocks.end > state.active.blocks {
+            return Err(StoreError::OutOfRange);
+        }
+        let source = |block| state.active.source(block).or_else(|| state.frozen.source(block));
+        Ok(blocks.map(|block| source(block).unwrap_or(Source::Image)).collect())
+    }
+
+    /// Reads blocks without verifying them, and returns the checksums that they should have.
+    pub(super) fn read_sources(&self, first: u64, sources: &[Source], buffer: &mut [u8]) -> io::Result<Vec<Checksum>> {
+        let mut checksums = Vec::with_capacity(sources.len());
+        for run in sources.chunk_by(Source::continues_with) {
+            let start = first + checksums.len() as u64;
+            let blocks = start..start + run.len() as u64;
+            let bytes = &mut buffer[bytes_of(&blocks, first)];
+            match run[0] {
+                Source::Image => checksums.extend(self.image.read(blocks, bytes)?),
+                Source::Zeros => bytes.fill(0),
+                Source::Log { position, .. } => self.log.read(position, bytes)?,
+            }
+            checksums.extend(run.iter().filter_map(Source::checksum));
+        }
+        Ok(checksums)
+    }
+
+    fn read_once(&self, first: u64, buffer: &mut [u8]) -> Result<Vec<Checksum>, StoreError> {
+        let sources = self.sources(first..first.saturating_add((buffer.len() / BLOCK_LEN) as u64))?;
+        let checksums = self.read_sources(first, &sources, buffer)?;
+        let mut blocks = (first..).zip(buffer.chunks(BLOCK_LEN).zip(&checksums));
+        match blocks.find(|(_, (data, expected))| checksum(data) != **expected) {
+            Some((block, _)) => Err(StoreError::Corrupt { block }),
+            None => Ok(checksums),
+        }
+    }
+
+    /// Fills a buffer of whole blocks, which must be aligned like a [`BlockBuffer`]. Returns their checksums.
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] for the first block that does not match its checksum, or that the disk cannot read.
+    pub fn read(&self, first: u64, buffer: &mut [u8]) -> Result<Vec<Checksum>, StoreError> {
+        if let Ok(checksums) = self.read_once(first, buffer) {
+            return Ok(checksums);
+        }
+        // A checkpoint may have moved the data during the first attempt.
+        let (_header, mut checksums) = (self.header.lock(), Vec::new());
+        for (block, bytes) in (first..).zip(buffer.chunks_mut(BLOCK_LEN)) {
+            match self.read_once(block, bytes) {
+                Err(StoreError::Io(error)) if error.raw_os_error() == Some(libc::EIO) => {
+                    return Err(StoreError::Corrupt { block });
+                }
+                read => checksums.extend(read?),
+            }
+        }
+        Ok(checksums)
+    }
+
+    /// Reads a region, and returns its corrupt blocks.
+    pub(crate) fn find_corrupt(&self, region: u64) -> Result<Vec<u64>, StoreError> {
+        let whole = region_blocks(region);
+        let (mut rest, mut corrupt) = (whole.start..whole.end.min(self.blocks()), Vec::new());
+        let mut buffer = BlockBuffer::new(REGION_BLOCKS);
+        while !rest.is_empty() {
+            match self.read(rest.start, &mut buffer[bytes_of(&rest, rest.start)]) {
+                Err(StoreError::Corrupt { block }) => {
+                    corrupt.push(block);
+                    rest.start = block + 1;
+                }
+                read => return read.map(|_| corrupt),
+            }
+        }
+        Ok(corrupt)
+    }
+
+    /// A region's digest, or [`UNKNOWN`] if it has logged changes.
+    pub(crate) fn digest(&self, region: u64) -> Digest {
+        let (state, blocks) = (self.state.lock(), region_blocks(region));
+        if state.active.touches(&blocks) || state.frozen.touches(&blocks) { UNKNOWN } else { self.image.digest(region) }
+    }
+
+    /// The current checksums of a region, with zeros beyond the end of the volume.
+    pub(crate) fn checksums(&self, region: u64) -> Result<Vec<Checksum>, StoreError> {
+        let _header = self.header.lock();
+        if region >= self.blocks().div_ceil(REGION_BLOCKS) {
+            return Err(StoreError::OutOfRange);
+        }
+        let (stored, whole) = (self.image.checksums(region)?, region_blocks(region));
+        let sources = self.sources(whole.start..whole.end.min(self.blocks()))?;
+        let current = |(at, stored)| sources.get(at).map_or(ZEROS, |it: &Source| it.checksum().unwrap_or(stored));
+        Ok(stored.into_iter().enumerate().map(current).collect())
+    }
+}
