@@ -30,6 +30,8 @@ pub mod scenario;
 pub mod site;
 pub mod software;
 pub mod switches;
+#[cfg(test)]
+mod sync_volumes;
 pub mod timeline;
 pub mod trace;
 mod trace_events;
