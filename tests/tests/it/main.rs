@@ -14,6 +14,7 @@ mod backups;
 mod balancing;
 mod bill_gaps;
 mod billing;
+mod block_server;
 mod ca_rotation;
 mod certificates;
 mod client_only;
