@@ -191,6 +191,12 @@ fn last_renewal_ms(manager: &VolumeManager, responses: &BTreeMap<NodeId, TimesRe
     responses.values().map(|response| response.renewals.latest_ms()).fold(uncovered_ms, u64::max)
 }
 
+/// The end of a planned absence during which the volume may have been written to, or 0. Once the absence is over, the
+/// writer may have been deleted.
+fn absence_end_ms(absent_until_ms: Option<u64>, has_writer: bool, now_ms: u64) -> u64 {
+    absent_until_ms.filter(|until_ms| has_writer || *until_ms <= now_ms).unwrap_or(0)
+}
+
 /// The last possible write to a volume on `from`, in cluster time. `None` while that node may still be writing.
 pub(super) async fn last_write_ms(
     manager: &VolumeManager,
@@ -210,9 +216,7 @@ pub(super) async fn last_write_ms(
         let is_waived = users.iter().any(|user| user.spec.options.history.lease_waiver.is_some());
         (!users.is_empty(), is_waived, state.nodes.get(&from).cloned())
     });
-    // Once an absence is over, the writer that it kept running may have been deleted.
-    let may_have_written = |until_ms: &u64| has_writer || *until_ms <= ledger.now_ms();
-    let absent_until_ms = node.as_ref().and_then(|node| node.absent_until_ms).filter(may_have_written).unwrap_or(0);
+    let absent_until_ms = absence_end_ms(node.as_ref().and_then(|it| it.absent_until_ms), has_writer, ledger.now_ms());
     let unleased_until_ms = ledger.time_of(volume.options.uses.unleased_until_stamp_ms);
     if let Some(pending) = &volume.options.failover {
         // A primary that returns cancels the failover, unless it fails again first.
@@ -272,6 +276,12 @@ mod tests {
         assert_eq!(activity_ms(Some(60), true), Some(60));
         assert_eq!(activity_ms(Some(40), false), Some(40));
         assert_eq!(activity_ms(None, false), None);
+    }
+
+    #[test]
+    fn finished_absence_counts_even_without_a_writer() {
+        assert_eq!([19_000, 23_000].map(|now_ms| absence_end_ms(Some(20_000), false, now_ms)), [0, 20_000]);
+        assert_eq!(absence_end_ms(Some(20_000), true, 19_000), 20_000);
     }
 
     #[test]
