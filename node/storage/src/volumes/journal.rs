@@ -302,7 +302,7 @@ pub(crate) fn apply(
         for Run { first, count, bytes } in runs {
             write_blocks(image, first, count, bytes.as_deref())?;
             if writeback.is_due(bytes.as_deref()) {
-                start_writeback(&*image)?;
+                start_writeback(image)?;
             }
         }
         if let Some(progress) = progress {
