@@ -116,7 +116,7 @@ impl World {
 }
 
 fn run(seed: u64) -> Coverage {
-    let (copies, is_strict, has_rot) = (1 + seed as usize % 2, seed % 5 == 0, seed % 5 == 1);
+    let (copies, is_strict, has_rot) = (1 + seed as usize % 2, seed.is_multiple_of(5), seed % 5 == 1);
     let mut world = World::new(seed, copies, is_strict, has_rot);
     let fault_probability = world.rng.random_range(0.002..0.02);
     for _ in 0..FAULTY_STEPS {
