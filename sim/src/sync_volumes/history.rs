@@ -1,4 +1,4 @@
-//! What a machine has written and flushed, and which contents a power cut could therefore have left.
+//! Records a machine's writes and flushes, and checks which contents a power cut could have left.
 
 use std::collections::BTreeMap;
 

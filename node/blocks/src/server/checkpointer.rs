@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::store::Store;
 
-/// Corruption of the last flushed records cannot be told from a torn write, so they should not stay in the log.
+/// Recovery cannot distinguish corruption of the last flushed records from a torn write, so they leave the log soon.
 const INTERVAL: Duration = Duration::from_secs(5);
 const LOG_USAGE_MAX: f64 = 0.25;
 
