@@ -32,6 +32,7 @@ mod volume;
 mod volume_failover;
 mod volume_group;
 mod volume_maintenance;
+mod volume_sync;
 
 use fabric::extension::Extensible;
 use fabric::human::count;
@@ -66,6 +67,7 @@ pub use volume::{
 pub use volume_failover::{FailoverCommand, FailoverCommandV1};
 pub use volume_group::{GroupAction, GroupActionV1, GroupCommand, GroupCommandV1};
 pub use volume_maintenance::{MaintenanceCommand, MaintenanceCommandV1};
+pub use volume_sync::{ModeSwitch, ModeSwitchV1, SetChange, SetChangeV1, SyncCommand, SyncCommandV1};
 
 /// A cluster CA: certificate and private key.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, derive_more::Debug)]

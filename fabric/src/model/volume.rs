@@ -8,6 +8,7 @@ mod damage;
 mod external;
 mod failover;
 mod per_replica;
+mod replication;
 mod settings;
 mod snapshots;
 mod standby;
@@ -31,6 +32,7 @@ pub use copy_set::*;
 pub use damage::*;
 pub use external::*;
 pub use failover::*;
+pub use replication::*;
 pub use settings::*;
 pub use snapshots::*;
 pub use standby::*;
@@ -161,7 +163,7 @@ pub struct VolumeRecordV1 {
     pub snapshot_of: Option<VolumeId>,
     /// `None` until a machine first uses the volume.
     pub primary: Option<VolumePrimary>,
-    /// Complete copies that are kept up to date.
+    /// Complete copies that are kept up to date. For a synchronous volume, those that may be promoted.
     pub copies: Vec<VolumeCopy>,
     pub backup: Option<Box<BackupPlanV1>>,
     /// Whether the volume is marked for deletion, which frees its name. The record is removed once no node holds any of

@@ -590,6 +590,13 @@ catalogue! {
     VolumeDamaged "volume {0} is damaged"
     CopiesNeeded "cannot remove copies of volume {0}: they are needed to repair volume {1}"
     RepairVolume "smartnode volume repair {0}"
+    SyncNeedsCopy "volume {0} needs at least one copy for synchronous replication"
+    ChooseCopiesOrAsync "keep at least one copy, or add --replication async"
+    MixedReplication "volume {0} is synchronous and volume {1} is not, so a failover would leave them inconsistent"
+    MakeSynchronous "smartnode volume copies {0} {1} --replication sync"
+    CopyNotInSync "the copy of volume {0} on {1:node} is not in sync"
+    SyncFailoverBlocked "waiting for {1:node}: no copy of volume {0} is in sync, and the best one may lack {2} s of \
+        writes; to fail over anyway: smartnode volume accept-loss {0}"
     CopyToSmallerVolume "create a smaller volume and copy the data"
     NotPrimary "this node is not the primary of volume {0} in epoch {1}"
     CopyLimit "a volume can have at most {0} copies"

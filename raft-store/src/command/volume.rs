@@ -168,6 +168,7 @@ pub enum VolumeCommandV1 {
     },
     Failover(Box<super::FailoverCommandV1>),
     Maintenance(Box<super::MaintenanceCommandV1>),
+    Sync(Box<super::SyncCommandV1>),
 }
 pub type VolumeCommand = VolumeCommandV1;
 
@@ -267,6 +268,7 @@ impl VolumeCommandV1 {
             Group(request) => request.action.verb(),
             Failover(request) => request.verb(),
             Maintenance(request) => request.verb(),
+            Sync(request) => request.verb(),
             Damaged { reason: Some(_), .. } => "report-volume-damage",
             Damaged { reason: None, .. } => "clear-volume-damage",
             Repair { accept_damage: true, .. } => "accept-volume-damage",
@@ -296,7 +298,7 @@ impl VolumeCommandV1 {
             CreateTenantWithVolumeQuota { name, .. } => Some((name, name)),
             RestoreRetained(ask) => Some((&ask.tenant, &ask.name)),
             Undelete(request) => Some((&request.content.tenant, &request.content.name)),
-            Damaged { .. } | PassRetention { .. } | Settle { .. } => None,
+            Damaged { .. } | PassRetention { .. } | Settle { .. } | Sync(_) => None,
             Failover(request) => request.qualified_name(),
             Maintenance(request) => request.qualified_name(),
             Mount(ask) => Some((&ask.tenant, &ask.name)),
@@ -320,6 +322,7 @@ impl VolumeCommandV1 {
             | VolumeCommandV1::SetPrimary { volume, .. } => Some(*volume),
             VolumeCommandV1::Failover(request) => request.volume(),
             VolumeCommandV1::Maintenance(request) => request.volume(),
+            VolumeCommandV1::Sync(request) => request.volume(),
             _ => None,
         }
     }
@@ -333,6 +336,7 @@ impl VolumeCommandV1 {
             VolumeCommandV1::SetOrigin(_) => 5,
             VolumeCommandV1::Failover(_) => fabric::model::MAX_LOSS_LEVEL,
             VolumeCommandV1::Maintenance(_) => fabric::model::VOLUME_MAINTENANCE_LEVEL,
+            VolumeCommandV1::Sync(_) => fabric::model::SYNC_VOLUMES_LEVEL,
             VolumeCommandV1::Group(_) | VolumeCommandV1::Configure(_) => 5,
             VolumeCommandV1::Damaged { .. } | VolumeCommandV1::Repair { .. } => fabric::model::VOLUME_DAMAGE_LEVEL,
             _ => 3,

@@ -304,6 +304,7 @@ impl State {
             self.reconcile_details(command)
                 .or_else(|| self.resume_details(command))
                 .or_else(|| self.growth_details(command))
+                .or_else(|| self.copy_details(command))
                 .or_else(|| self.lost_volume_details(command))
         };
         machine_details

@@ -346,6 +346,7 @@ impl State {
                 .field("machine", &machine.name)
                 .hint(reason!(UseSeparateVolumes)));
         }
+        self.check_one_mode(machine)?;
         let mut constraints = group.into_iter().flat_map(|other| self.node_constraints(other));
         let Some((first, node, first_kind)) = constraints.next() else { return Ok(()) };
         let Some((second, other, second_kind)) = constraints.find(|(_, other, _)| *other != node) else {

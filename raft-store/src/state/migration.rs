@@ -111,6 +111,7 @@ impl State {
             let message = reason!(PeerNotMoving, other.name, record.name);
             return Err(Refusal::new(codes::NO_MOVE, message).field("machine", &record.name).hint(reason!(TryAgain)));
         }
+        members.iter().filter_map(|id| self.machines.get(id)).try_for_each(|it| self.check_moving_in_sync(it))?;
         let moved = members.into_iter().filter_map(|other| Some((other, self.switch_owner(other)?)));
         let moved: Vec<(MachineId, NodeId)> = moved.collect();
         // Do this last: a volume's primary does not move while any of its writers is still elsewhere.

@@ -48,7 +48,7 @@ impl State {
 
 /// Sets a copy count that follows from a declaration or default, and remembers the count that a user has stated.
 pub(super) fn with_managed_copies(mut volume: VolumeRecord, copies: u32) -> VolumeRecord {
-    let stated = volume.stated_copies();
+    let (stated, copies) = (volume.stated_copies(), copies.max(u32::from(!volume.options.replication.is_async())));
     volume.desired_copies = copies;
     volume.options.has_managed_copies = copies != stated.unwrap_or(0);
     volume.options.stated_copies = stated.filter(|stated| *stated == 0 || *stated != copies);

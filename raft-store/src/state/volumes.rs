@@ -12,6 +12,7 @@
 
 pub(super) mod backups;
 mod constraints;
+mod copy_sets;
 mod damage;
 mod deletion;
 mod external;
@@ -23,6 +24,7 @@ mod maintenance;
 mod peers;
 mod primaries;
 pub(super) mod removal_impact;
+mod replication;
 mod restore;
 mod scheduled_snapshots;
 mod standbys;
@@ -54,7 +56,7 @@ const STRANDED_CLONES_LEVEL: u32 = 6;
 /// The nodes that store data of a volume: its primary, its previous primary and its copies.
 pub(super) fn holder_nodes(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
     let primary = volume.primary.iter().flat_map(|primary| std::iter::once(primary.node).chain(primary.previous_node));
-    primary.chain(volume.copies.iter().map(|copy| copy.node))
+    primary.chain(volume.copy_nodes())
 }
 
 /// The primary record for the next epoch. If `last` never settled, the new epoch starts from the same content as `last`
@@ -105,6 +107,7 @@ fn mark_settled(mut volume: VolumeRecord) -> VolumeRecord {
 /// as primary, to show where the content was.
 fn without_node(mut volume: VolumeRecord, node: NodeId) -> VolumeRecord {
     volume.copies.retain(|copy| copy.node != node);
+    volume.options.sync.iter_mut().for_each(|sync| copy_sets::remove_copy(sync, node));
     volume.primary = volume.primary.filter(|primary| primary.node != node || !volume.deleted);
     if let Some(primary) = &mut volume.primary {
         primary.previous_node = primary.previous_node.filter(|from| *from != node);
@@ -332,6 +335,9 @@ impl State {
             let disk = spec.options.root_disk().and_then(|mount| self.volume_by_name(tenant, &mount.volume()?));
             if let Some(disk) = disk {
                 inherit_replication(&mut volume, disk);
+                if volume.desired_copies > 0 {
+                    volume.options.replication = disk.options.replication;
+                }
             }
             self.put_volume(volume);
         }
@@ -440,6 +446,7 @@ impl State {
             }
             VolumeCommand::Failover(request) => self.apply_failover(actor, request),
             VolumeCommand::Maintenance(request) => self.apply_maintenance(sender, request),
+            VolumeCommand::Sync(request) => self.apply_sync(actor, request),
             VolumeCommand::SetPrimary { volume, epoch, to } => self.set_volume_primary(actor, (*volume, *epoch), *to),
             VolumeCommand::RestoreRetained(ask) => self.restore_retained(ask),
             VolumeCommand::Configure(request) => self.configure_volume(request),
@@ -548,7 +555,7 @@ impl State {
         }))
     }
 
-    pub(super) fn change_volume(&mut self, changed: VolumeRecord) -> Result<Outcome, Refusal> {
+    pub(super) fn change_volume(&mut self, mut changed: VolumeRecord) -> Result<Outcome, Refusal> {
         let Some(volume) = self.volumes.get(&changed.id).filter(|volume| **volume != changed) else {
             return Ok(Outcome::Done { revision: changed.revision });
         };
@@ -563,6 +570,10 @@ impl State {
             self.check_copy_count(changed.desired_copies)?;
         }
         self.check_copy_removal(volume, changed.desired_copies)?;
+        if volume.desired_copies == 0 {
+            changed.options.replication = self.inherited_mode(&changed);
+        }
+        replication::check_has_copy(&changed)?;
         let [before, after] = [volume, &changed].map(|volume| total_bytes(volume.size_bytes, volume.desired_copies));
         if after > before {
             self.check_volume_quota(&volume.tenant, before, after)?;
@@ -631,7 +642,8 @@ impl State {
     }
 
     /// Adds or replaces a record and updates the index. The record gets the entry's index as its revision.
-    pub(super) fn put_volume(&mut self, mut volume: VolumeRecord) {
+    pub(super) fn put_volume(&mut self, volume: VolumeRecord) {
+        let mut volume = self.with_current_set(volume);
         volume.options.lineage = self.backup_lineage();
         if self.index.pending_clones.contains_key(&volume.id)
             && self.volumes.get(&volume.id).is_some_and(|old| scheduled_snapshots::ends_snapshots(old, &volume))

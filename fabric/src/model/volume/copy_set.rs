@@ -12,7 +12,7 @@ use thiserror::Error;
 use crate::ids::NodeId;
 
 /// Identifies a volume's files on one node. It changes when they are lost or recreated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreId(pub u64);
 
 /// The content that a copy had when it was dropped. The copy keeps it until it is in sync again.
@@ -69,7 +69,7 @@ impl CopyState {
 }
 
 /// A change that the primary requests for one copy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyChange {
     /// Adds a copy, which starts behind.
@@ -141,6 +141,12 @@ impl CopySet {
         };
         next.copies.insert(node, state);
         Ok(next)
+    }
+
+    /// The set with all copies dropped in `version`, which must be higher than the current one.
+    pub fn renewed(&self, version: u64) -> CopySet {
+        let copies = self.copies.iter().map(|(node, state)| (*node, state.dropped_in(version))).collect();
+        CopySet { version, copies, ..self.clone() }
     }
 
     /// The set after `node` has become the primary.

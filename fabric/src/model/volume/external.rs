@@ -94,6 +94,11 @@ pub struct VolumeOptions {
     /// The number of copies that a user has stated, if it is 0 or a declaration has raised it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stated_copies: Option<u32>,
+    /// The configured mode.
+    #[serde(skip_serializing_if = "super::Replication::is_async")]
+    pub replication: super::Replication,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sync: Option<Box<super::SyncState>>,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,

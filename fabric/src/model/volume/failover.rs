@@ -148,6 +148,7 @@ impl VolumeRecord {
     pub fn max_loss_ms(&self) -> Option<u64> {
         match self.options.max_loss {
             _ if self.snapshot_of.is_some() => None,
+            _ if self.options.sync.is_some() => Some(0),
             MaxLoss::Any => None,
             MaxLoss::Default => Some(self.interval_ms.saturating_mul(DEFAULT_INTERVALS).max(DEFAULT_MS_MIN)),
             MaxLoss::Millis(ms) => Some(ms),
@@ -163,7 +164,8 @@ impl VolumeRecord {
     /// The failover that waits for the primary, or for a user to accept its loss.
     pub fn blocked_failover(&self) -> Option<PendingFailover> {
         let (pending, primary) = (*self.options.failover.as_deref()?, self.primary?);
-        let is_current = pending.assessed_epoch == primary.epoch && self.copies.iter().any(|it| it.node == pending.to);
+        let mut holders = self.copies.iter().map(|copy| copy.node).chain(self.dropped_copies());
+        let is_current = pending.assessed_epoch == primary.epoch && holders.any(|node| node == pending.to);
         (is_current && !self.allows_loss(pending.loss_ms())).then_some(pending)
     }
 

@@ -3,7 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::snapshots::{SNAPSHOT_INTERVAL_RANGE_MS, SnapshotSchedule};
-use super::{MaxLoss, VOLUME_BYTES_RANGE, VOLUME_SIZE_STEP_BYTES, VolumeRecord, round_volume_size};
+use super::{MaxLoss, Replication, VOLUME_BYTES_RANGE, VOLUME_SIZE_STEP_BYTES, VolumeRecord, round_volume_size};
 use crate::model::Retention;
 use crate::model::check::Invalid;
 use crate::model::check::rule::invalid;
@@ -24,6 +24,7 @@ pub struct VolumeSettingsV1 {
     /// 0 disables automatic growth.
     pub grow_to_bytes: Option<u64>,
     pub snapshots: Option<SnapshotSettingsV1>,
+    pub replication: Option<Replication>,
 }
 pub type VolumeSettings = VolumeSettingsV1;
 
@@ -86,6 +87,7 @@ impl VolumeSettingsV1 {
             no_throttle: options.no_throttle.then_some(true),
             grow_to_bytes: volume.growth_limit_bytes().filter(|limit| *limit >= volume.size_bytes),
             snapshots,
+            replication: Some(options.replication).filter(|it| !it.is_async() && volume.desired_copies > 0),
         }
     }
 
@@ -93,9 +95,11 @@ impl VolumeSettingsV1 {
         *self == Self::default()
     }
 
-    /// Whether this would make a volume grow or take snapshots, which a snapshot cannot.
+    /// Whether this would make a volume grow, take snapshots or replicate its writes, which a snapshot cannot.
     pub fn needs_writable_volume(&self) -> bool {
-        self.grow_to_bytes.is_some_and(|limit| limit > 0) || self.snapshots.is_some_and(|it| !it.is_off)
+        self.grow_to_bytes.is_some_and(|limit| limit > 0)
+            || self.snapshots.is_some_and(|it| !it.is_off)
+            || self.replication.is_some_and(|it| !it.is_async())
     }
 
     /// Returns the changed record.
@@ -104,6 +108,7 @@ impl VolumeSettingsV1 {
         options.max_loss = self.max_loss.unwrap_or(options.max_loss);
         options.verify_first = self.verify_first.unwrap_or(options.verify_first);
         options.no_throttle = self.no_throttle.unwrap_or(options.no_throttle);
+        options.replication = self.replication.unwrap_or(options.replication);
         match self.grow_to_bytes {
             None => {}
             Some(0) => options.grow_to_bytes = None,

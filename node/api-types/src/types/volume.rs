@@ -7,7 +7,8 @@ use fabric::model::{self, BackupPlan, ExternalSource, Name, VOLUME_BYTES_DEFAULT
 use serde::{Deserialize, Serialize};
 
 use super::{
-    NodeName, SnapshotSchedule, UpdateSnapshotSchedule, VolumeTask, VolumeVerification, WriteLimit, parse_name,
+    NodeName, SnapshotSchedule, UpdateSnapshotSchedule, VolumeReplication, VolumeTask, VolumeVerification, WriteLimit,
+    parse_name,
 };
 use crate::failure::Failure;
 
@@ -49,6 +50,9 @@ pub struct CreateVolume {
     /// Whether writers are slowed if a reachable copy would exceed the maximum loss. The default is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub throttle: Option<bool>,
+    /// The replication mode. The default is `async`; the others need a copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<VolumeReplication>,
     /// Grow the volume automatically up to this size when it is 80 % full. 0 disables that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grow_to_bytes: Option<u64>,
@@ -110,6 +114,10 @@ pub struct UpdateVolume {
     /// Whether writers are slowed if a reachable copy would exceed the maximum loss. The default is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub throttle: Option<bool>,
+    /// The replication mode, also for the other copied volumes of the placement group. A change from or to `async` takes
+    /// effect once no machine has them mounted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<VolumeReplication>,
     /// Grow the volume automatically up to this size when it is 80 % full. 0 disables that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grow_to_bytes: Option<u64>,
@@ -399,6 +407,7 @@ impl CreateVolume {
             max_loss: None,
             verify: None,
             throttle: None,
+            replication: None,
             grow_to_bytes: None,
             snapshot_schedule: None,
             constraints: Vec::new(),
@@ -497,6 +506,9 @@ pub struct VolumeCopy {
     pub pause_us: u64,
     /// Whether a machine can fail over to this copy.
     pub complete: bool,
+    /// Whether the copy has every flushed write. Present only while the volume is synchronous.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_sync: Option<bool>,
     /// When the copy was last compared in full with the primary; 0 if never. Absent if the primary does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrubbed_ms: Option<u64>,
@@ -580,6 +592,16 @@ pub struct Volume {
     /// Whether writers are slowed if a reachable copy would exceed the maximum loss.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub throttle: Option<bool>,
+    /// The configured replication mode. Absent for `async`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<VolumeReplication>,
+    /// The mode in effect, if the configured one waits for a restart of the machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub active_replication: Option<VolumeReplication>,
+    /// The network round trip that synchronous replication adds to each flush, in microseconds. It is an estimate until the
+    /// volume has copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flush_latency_us: Option<u64>,
     /// The limit of automatic growth.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grow_to_bytes: Option<u64>,

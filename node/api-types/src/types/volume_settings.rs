@@ -1,4 +1,4 @@
-//! Volume settings that need feature level 6: verification, throttling, automatic growth and scheduled snapshots.
+//! Volume settings that need feature level 6: replication, verification, throttling, growth and scheduled snapshots.
 
 use fabric::model::{self, SnapshotSettings, VolumeSettings};
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,45 @@ pub enum VolumeVerification {
 impl VolumeVerification {
     pub fn new(is_first: bool) -> Self {
         if is_first { Self::First } else { Self::Background }
+    }
+}
+
+/// When a volume's copies receive its writes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum VolumeReplication {
+    /// At an interval. A failover loses the writes since the last sync.
+    #[default]
+    Async,
+    /// Before a flush returns. A copy that stalls is dropped, and writes continue.
+    Sync,
+    /// Like `sync`, but writes block while no copy is in sync.
+    Strict,
+}
+
+impl From<model::Replication> for VolumeReplication {
+    fn from(mode: model::Replication) -> Self {
+        match mode {
+            model::Replication::Async => Self::Async,
+            model::Replication::Sync => Self::Sync,
+            model::Replication::Strict => Self::Strict,
+        }
+    }
+}
+
+impl From<VolumeReplication> for model::Replication {
+    fn from(mode: VolumeReplication) -> Self {
+        match mode {
+            VolumeReplication::Async => Self::Async,
+            VolumeReplication::Sync => Self::Sync,
+            VolumeReplication::Strict => Self::Strict,
+        }
+    }
+}
+
+impl std::fmt::Display for VolumeReplication {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        model::Replication::from(*self).fmt(out)
     }
 }
 
@@ -130,6 +169,7 @@ impl UpdateVolume {
             no_throttle: self.throttle.map(|throttle| !throttle),
             grow_to_bytes: self.grow_to_bytes,
             snapshots: self.snapshot_schedule.map(UpdateSnapshotSchedule::into_model).transpose()?,
+            replication: self.replication.map(Into::into),
         })
     }
 }
@@ -143,6 +183,7 @@ impl CreateVolume {
             throttle: self.throttle.filter(|throttle| !throttle),
             grow_to_bytes: self.grow_to_bytes.filter(|limit| *limit > 0),
             snapshot_schedule: self.snapshot_schedule.filter(|schedule| *schedule != UpdateSnapshotSchedule::off()),
+            replication: self.replication.filter(|mode| *mode != VolumeReplication::Async),
             ..UpdateVolume::default()
         };
         let settings = update.settings()?;
@@ -154,6 +195,7 @@ impl CreateVolume {
         let fields = [
             ("verify", self.verify.is_some()),
             ("throttle", self.throttle.is_some()),
+            ("replication", self.replication.is_some()),
             ("grow_to_bytes", self.grow_to_bytes.is_some()),
             ("snapshot_schedule", self.snapshot_schedule.is_some()),
         ];

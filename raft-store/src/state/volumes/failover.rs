@@ -127,7 +127,11 @@ impl State {
     /// Why the volume's machines wait, if its failover is blocked.
     pub fn blocked_failover_reason(&self, volume: &VolumeRecord) -> Option<Reason> {
         let pending = volume.blocked_failover()?;
-        Some(reason!(FailoverBlocked, volume.name, self.name_of(pending.from), pending.loss_ms().div_ceil(1000)))
+        let (from, seconds) = (self.name_of(pending.from), pending.loss_ms().div_ceil(1000));
+        Some(match volume.options.sync {
+            Some(_) => reason!(SyncFailoverBlocked, volume.name, from, seconds),
+            None => reason!(FailoverBlocked, volume.name, from, seconds),
+        })
     }
 
     fn with_accepted_loss(
@@ -173,6 +177,7 @@ impl State {
         self.settings.feature_level >= MAX_LOSS_LEVEL
             && volume.snapshot_of.is_none()
             && volume.options.failover.is_none()
+            && volume.options.sync.is_none()
             && volume.copies.iter().any(|copy| copy.node == node)
             && !std::iter::once(volume).chain(self.sibling_volumes(volume)).any(is_requested)
     }

@@ -61,6 +61,7 @@ impl State {
             .filter(|node| self.nodes.contains_key(node))
             .into_iter()
             .chain(good_copies(volume, primary).filter(|node| has_usable_copies && self.is_holder_admitted(*node)))
+            .chain(volume.options.sync.iter().flat_map(|sync| sync.set.in_sync()).chain(volume.dropped_copies()))
             .collect()
     }
 

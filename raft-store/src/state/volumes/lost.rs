@@ -28,6 +28,9 @@ impl State {
         primary: VolumePrimary,
         article: &str,
     ) -> Reason {
+        if let Some(reason) = self.blocked_failover_reason(volume).filter(|_| volume.options.sync.is_some()) {
+            return reason;
+        }
         let name = &volume.name;
         let holder = if primary.lost { good_copies(volume, primary).next() } else { Some(primary.node) };
         let Some(holder) = holder else {

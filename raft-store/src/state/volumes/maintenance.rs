@@ -1,10 +1,11 @@
 //! A volume's settings and its automatic growth.
 
-use fabric::model::{Name, VolumeRecord, VolumeSettings};
+use fabric::model::{Name, Replication, VolumeRecord, VolumeSettings};
 use fabric::{NodeId, Refusal, VolumeId, reason};
 
 use super::super::protection::with_managed_copies;
 use super::super::{State, units};
+use super::replication::check_has_copy;
 use super::{total_bytes, volume_error};
 use crate::codes;
 use crate::command::{Actor, Command, ConfigureVolume, MaintenanceCommand, Outcome, VolumeCommand};
@@ -53,6 +54,14 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         // The settings are checked against the new size, and a refusal must undo that change.
         let mut next = self.clone();
+        if let Some(volume) = next.volume_by_name(&request.tenant, &request.name)
+            && (settings.replication, request.copies) == (Some(Replication::Async), Some(0))
+        {
+            // Only an asynchronous volume may lose its last copy. The revision stays, since the request may expect it.
+            let mut volume = volume.clone();
+            volume.options.replication = Replication::Async;
+            next.volumes.insert(volume.id, volume);
+        }
         next.configure_volume(request)?;
         let volume = next.require_volume(&request.tenant, &request.name, None)?;
         if volume.snapshot_of.is_some() && settings.needs_writable_volume() {
@@ -62,7 +71,9 @@ impl State {
         if let Some(schedule) = volume.options.snapshot_schedule.as_mut().filter(|_| settings.snapshots.is_some()) {
             schedule.requested_by.clone_from(&actor.tenant);
         }
-        let outcome = next.put_changed_volumes(vec![volume]);
+        check_has_copy(&volume)?;
+        let changed = if settings.replication.is_some() { next.with_peers_in_mode(volume) } else { vec![volume] };
+        let outcome = next.put_changed_volumes(changed);
         *self = next;
         Ok(outcome)
     }

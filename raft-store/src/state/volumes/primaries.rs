@@ -60,7 +60,12 @@ impl State {
         let mut moved = Vec::new();
         for volume in [volume].into_iter().chain(siblings) {
             self.check_not_clone_source(volume)?;
-            moved.push(if is_handover { self.handed_over(volume, to) } else { self.failed_over(volume, to) });
+            if is_handover {
+                self.check_in_sync(volume, to)?;
+                moved.push(self.with_promoted_copy(self.handed_over(volume, to), true));
+            } else {
+                moved.push(self.failed_over(volume, to));
+            }
         }
         Ok(self.put_changed_volumes(moved))
     }
