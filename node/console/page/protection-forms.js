@@ -34,6 +34,7 @@ const scriptText = (argv) => (argv.length === 3 && argv[0] === '/bin/sh' && argv
 /** @type {Rule[]} */
 const RULES = [
   { id: 'copies', label: 'Copies', group: 'copies', parse: whole, help: 'Of each volume, on other nodes' },
+  { id: 'replication', label: 'Replication', group: 'replication', help: 'One of: async, sync, strict' },
   { id: 'backup', label: 'Backup target', group: 'backup' },
   { id: 'standby_site', label: 'Standby site', group: 'standby' },
   { id: 'standby_every_ms', label: 'Sync interval', blank: '10s', parse: duration, show: durationText },

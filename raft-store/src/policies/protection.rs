@@ -3,7 +3,9 @@
 //! Each rule is inherited separately: from the unit's declaration, else from the default of its tenant or the nearest
 //! ancestor, else from the cluster's default.
 
-use fabric::model::{Name, Retention, VolumeRecord};
+use std::collections::BTreeSet;
+
+use fabric::model::{Name, Replication, Retention, VolumeRecord};
 use serde::{Deserialize, Serialize};
 
 use super::units::Unit;
@@ -17,6 +19,9 @@ pub struct Protection {
     /// Copies of each volume on other nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<u32>,
+    /// The replication mode of each copied volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Replication>,
     /// A named target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<Name>,
@@ -58,10 +63,16 @@ impl Protection {
         self.copies.is_some_and(|copies| copies > 0) || self.backup.is_some() || self.standby.is_some()
     }
 
+    /// Whether the rules ask for `sync` or `strict`.
+    pub fn is_synchronous(&self) -> bool {
+        self.replication.is_some_and(|mode| !mode.is_async())
+    }
+
     /// Takes the rules that are neither set nor off from `default`.
     #[must_use]
     pub fn inheriting(mut self, default: &Protection) -> Self {
         self.copies = self.copies.or(default.copies);
+        self.replication = self.replication.or(default.replication.filter(|_| self.copies != Some(0)));
         if self.backup.is_none() && !self.no_backup {
             (self.backup, self.no_backup) = (default.backup.clone(), default.no_backup);
         }
@@ -79,6 +90,11 @@ impl Protection {
         let has_standby = self.standby.is_some();
         Protection { drill: self.drill.filter(|_| has_standby), ..self }
     }
+}
+
+/// The mode with the stronger guarantee.
+pub fn stronger_mode(one: Replication, other: Replication) -> Replication {
+    if one.is_async() || other == Replication::Strict { other } else { one }
 }
 
 /// The number of copies that a volume should have.
@@ -263,6 +279,24 @@ impl State {
             (None, Some(copies)) => inherited().map(|_| CopyGoal { copies, is_promised: true }),
             (None, None) => inherited(),
         }
+    }
+
+    /// The mode that one of a unit's volumes should have; `None` if the unit has no such rule or the volume has no
+    /// copies. A declaration sets the mode, and a default only raises it. Volumes that are written together have one
+    /// mode, so the strongest rule of their units applies.
+    pub fn replication_goal(&self, unit: &Unit, volume: &VolumeRecord) -> Option<Replication> {
+        if volume.desired_copies == 0 || volume.options.is_standby() || volume.snapshot_of.is_some() {
+            return None;
+        }
+        let goal_of = |unit: &Unit| {
+            let inherited =
+                || Some(stronger_mode(self.effective_protection(unit).replication?, volume.options.replication));
+            self.declared_protection(unit).and_then(|it| it.value.replication).or_else(inherited)
+        };
+        let own = goal_of(unit)?;
+        let volumes = self.replication_peers(volume).into_iter().chain([volume]);
+        let units: BTreeSet<Unit> = volumes.flat_map(|it| self.units_of_volume(it)).collect();
+        Some(units.iter().filter_map(goal_of).fold(own, stronger_mode))
     }
 
     pub fn named_target(&self, name: &Name) -> Option<NamedTarget> {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::BackupTarget;
+use super::{BackupTarget, VolumeReplication};
 
 /// In place of a backup target or site, turns the rule off.
 pub const RULE_OFF: &str = "none";
@@ -14,6 +14,9 @@ pub struct ProtectionRules {
     /// Copies of each volume on other nodes, from 0 to 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<u32>,
+    /// The replication mode of each copied volume. `sync` and `strict` need a copy. A default never weakens it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<VolumeReplication>,
     /// A named backup target, or `none`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
@@ -42,6 +45,7 @@ pub struct ProtectionRules {
 #[serde(rename_all = "lowercase")]
 pub enum ProtectionRuleKind {
     Copies,
+    Replication,
     Backup,
     Standby,
     Drill,
@@ -55,6 +59,9 @@ pub struct UpdateProtection {
     /// Copies of each volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<u32>,
+    /// The replication mode of each copied volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<VolumeReplication>,
     /// A named backup target, or `none`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,

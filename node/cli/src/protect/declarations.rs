@@ -8,7 +8,9 @@ use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::VOLUME_COPIES_MAX;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{DeclaredProtection, ProtectionRuleKind, ProtectionRules, RULE_OFF, UpdateProtection};
+use smartnode_api_types::types::{
+    DeclaredProtection, ProtectionRuleKind, ProtectionRules, RULE_OFF, UpdateProtection, VolumeReplication,
+};
 use smartnode_settings::error::Result;
 use smartnode_settings::units;
 
@@ -56,7 +58,7 @@ pub(crate) enum DeclarationCommand {
     Target(targets::TargetCommand),
 }
 
-/// A number, or `inherit`. `none` is 0.
+/// A value, or `inherit`. For a number, `none` is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Setting<T> {
     Value(T),
@@ -74,6 +76,9 @@ pub(crate) struct RuleFlags {
     /// Copies of each volume on other nodes, none or inherit
     #[arg(long, value_name = "N", value_parser = parse_copies)]
     copies: Option<Setting<u32>>,
+    /// Replication mode of the copied volumes: async, sync, strict or inherit
+    #[arg(long, value_name = "MODE", value_parser = parse_replication)]
+    replication: Option<Setting<VolumeReplication>>,
     /// Named backup target (see `protect target list`), none or inherit
     #[arg(long, value_name = "TARGET")]
     backup: Option<String>,
@@ -109,6 +114,16 @@ fn parse_copies(text: &str) -> std::result::Result<Setting<u32>, ArgError> {
     }
 }
 
+fn parse_replication(text: &str) -> std::result::Result<Setting<VolumeReplication>, ArgError> {
+    match text {
+        INHERIT => Ok(Setting::Inherit),
+        "async" => Ok(Setting::Value(VolumeReplication::Async)),
+        "sync" => Ok(Setting::Value(VolumeReplication::Sync)),
+        "strict" => Ok(Setting::Value(VolumeReplication::Strict)),
+        _ => Err(ArgError::Expected("async, sync, strict or inherit")),
+    }
+}
+
 fn parse_drill_interval(text: &str) -> std::result::Result<Setting<u64>, ArgError> {
     match text {
         INHERIT => Ok(Setting::Inherit),
@@ -121,6 +136,7 @@ impl RuleFlags {
     fn into_update(self) -> UpdateProtection {
         let inherited = [
             (ProtectionRuleKind::Copies, self.copies == Some(Setting::Inherit)),
+            (ProtectionRuleKind::Replication, self.replication == Some(Setting::Inherit)),
             (ProtectionRuleKind::Backup, self.backup.as_deref() == Some(INHERIT)),
             (ProtectionRuleKind::Standby, self.standby_site.as_deref() == Some(INHERIT)),
             (ProtectionRuleKind::Drill, self.drill_every == Some(Setting::Inherit)),
@@ -131,6 +147,7 @@ impl RuleFlags {
         };
         UpdateProtection {
             copies: self.copies.and_then(Setting::value),
+            replication: self.replication.and_then(Setting::value),
             backup: self.backup.filter(|target| target != INHERIT),
             standby_site: self.standby_site.filter(|site| site != INHERIT),
             standby_every_ms: self.standby_every.map(millis),
@@ -168,10 +185,16 @@ fn describe_rules(rules: &ProtectionRules) -> [Option<String>; 4] {
 
 fn describe(subject: &str, protection: &DeclaredProtection) -> String {
     let rules = describe_rules(&protection.effective).into_iter().zip(describe_rules(&protection.declared));
+    let mut mode = protection.effective.replication.map(|mode| {
+        let source = if protection.declared.replication.is_none() { " (default)" } else { "" };
+        format!(", {mode} replication{source}")
+    });
     let mut text = format!("{subject}\n");
     for (label, (effective, declared)) in ["copies:", "backup:", "standby:", "drill:"].into_iter().zip(rules) {
         let source = if effective.is_some() && declared.is_none() { " (default)" } else { "" };
-        text += &format!("  {label:<9}{}{source}\n", effective.as_deref().unwrap_or(RULE_OFF));
+        // The mode belongs to the first line, with the copies.
+        let suffix = mode.take().unwrap_or_default();
+        text += &format!("  {label:<9}{}{source}{suffix}\n", effective.as_deref().unwrap_or(RULE_OFF));
     }
     text
 }
@@ -233,5 +256,13 @@ mod tests {
         let expected =
             "project/shop\n  copies:  1 (default)\n  backup:  none\n  standby: ams, every 5.0s\n  drill:   none\n";
         assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn the_replication_mode_follows_the_copies() {
+        let declared = ProtectionRules { replication: Some(VolumeReplication::Sync), ..ProtectionRules::default() };
+        let effective = ProtectionRules { copies: Some(1), ..declared.clone() };
+        let text = describe("project/shop", &DeclaredProtection { declared, effective, ..Default::default() });
+        assert!(text.contains("  copies:  1 (default), sync replication\n  backup:  none\n"), "{text}");
     }
 }

@@ -9,8 +9,9 @@ use crate::load::Project;
 use crate::yaml::{Node, Value};
 
 const KEY: &str = "x-protect";
-const FIELDS: [&str; 8] = [
+const FIELDS: [&str; 9] = [
     "copies",
+    "replication",
     "backup",
     "standby_site",
     "standby_every",
@@ -26,6 +27,9 @@ const OFF: &str = "none";
 pub struct Protection {
     #[serde(skip_serializing_if = "is_default")]
     pub copies: Option<u32>,
+    /// `async`, `sync` or `strict`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub replication: Option<String>,
     /// A named target, or `none`.
     #[serde(skip_serializing_if = "is_default")]
     pub backup: Option<String>,
@@ -91,6 +95,7 @@ impl Protection {
             OFF => Some(0),
             _ => text.parse::<u32>().ok().filter(|copies| u64::from(*copies) <= COPIES_MAX),
         };
+        let mode = |text: &str| ["async", "sync", "strict"].contains(&text).then(|| text.to_owned());
         let name = |text: &str| (!text.is_empty() && names::sanitize(text) == text).then(|| text.to_owned());
         let sync_interval = |text: &str| parse_interval(text).filter(|ms| (1_000..=86_400_000).contains(ms));
         let drill_interval = |text: &str| match text {
@@ -110,6 +115,7 @@ impl Protection {
         });
         Protection {
             copies: keys.read("copies", "a number of copies from 0 to 4", copies),
+            replication: keys.read("replication", "`async`, `sync` or `strict`", mode),
             backup: keys.read("backup", "the name of a backup target, or `none`", name),
             standby_site: keys.read("standby_site", "the name of a linked site, or `none`", name),
             standby_every_ms: keys.read("standby_every", "a duration from 1s to 1d", sync_interval),

@@ -55,9 +55,12 @@ fn services(state: &State, members: &Members<'_>, needs: &ProjectNeeds) -> Vec<S
 
 fn volume_settings(volume: &VolumeRecord) -> CreateVolume {
     let options = &volume.options;
+    let replication = Some(options.replication).filter(|mode| !mode.is_async());
     CreateVolume {
         size_bytes: volume.size_bytes,
-        copies: volume.stated_copies().unwrap_or(0),
+        // A restore sets the mode before it restores the declaration, so the copies cannot come from that.
+        copies: if replication.is_some() { volume.desired_copies } else { volume.stated_copies().unwrap_or(0) },
+        replication: replication.map(Into::into),
         every_ms: volume.interval_ms,
         max_loss: (!options.max_loss.is_default()).then(|| options.max_loss.to_string()),
         verify: options.verify_first.then(|| VolumeVerification::new(true)),

@@ -60,6 +60,7 @@ impl Protect {
         let off = |is_off: bool| is_off.then(|| "none".to_owned());
         let rules = [
             UpdateProtection { copies: declared.copies, ..UpdateProtection::default() },
+            UpdateProtection { replication: declared.replication.map(Into::into), ..UpdateProtection::default() },
             UpdateProtection {
                 backup: declared.backup.as_ref().map(Name::to_string).or(off(declared.no_backup)),
                 ..UpdateProtection::default()

@@ -322,6 +322,7 @@ impl Protect {
                 self.configure_volume(caller, &unit.tenant, &volume.settings, progress).await?;
             }
         }
+        self.restore_modes(caller, &plan.definition, &journal.new_volumes, progress).await?;
         Ok(kept)
     }
 

@@ -1,6 +1,6 @@
 //! Restores a unit's volumes. A backup is first downloaded to its node, and one ledger entry then makes it the content.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{Name, VolumeRecord};
 use fabric::{NodeId, VolumeId, codes, random_bytes};
@@ -9,11 +9,11 @@ use raft_store::policies::units::Unit;
 use smartnode_api_types::backend::{Caller, Result};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{CreateVolume, UpdateVolume, parse_name};
+use smartnode_api_types::types::{CreateVolume, UpdateVolume, VolumeReplication, parse_name};
 use smartnode_cluster::Progress;
 
 use super::catalog::{OpenBackup, Part};
-use super::definition::VolumeDefinition;
+use super::definition::{Definition, VolumeDefinition};
 use super::disk::DiskNeeds;
 use super::{step_of, write_as};
 use crate::handle::Protect;
@@ -176,6 +176,57 @@ impl Protect {
             }
         }
         Ok(())
+    }
+
+    /// Gives the new volumes their replication mode. A group stays asynchronous if this cluster refuses the mode for
+    /// one of its volumes, since a machine cannot write to volumes of both kinds.
+    pub(super) async fn restore_modes(
+        &self,
+        caller: &Caller,
+        definition: &Definition,
+        new_volumes: &[String],
+        progress: &Progress,
+    ) -> Result<()> {
+        let tenant = &definition.unit.tenant;
+        let groups: BTreeSet<u32> = definition.volumes.iter().map(|volume| volume.group).collect();
+        for group in groups {
+            let (mut modes, mut changed) = (self.plan_modes(definition, group, new_volumes), Vec::new());
+            while let Some((name, mode)) = modes.pop() {
+                let Err(failure) = self.set_mode(caller, tenant, &name, mode).await else {
+                    changed.push(name);
+                    continue;
+                };
+                let cause = &failure.refusal.message;
+                progress.add_note(format!("warning: volume {name} is restored without {mode} replication: {cause}"));
+                for other in &changed {
+                    self.set_mode(caller, tenant, other, VolumeReplication::Async).await?;
+                }
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The new volumes of a group that become synchronous. An existing copied volume keeps its mode, which they follow.
+    fn plan_modes(&self, definition: &Definition, group: u32, new: &[String]) -> Vec<(String, VolumeReplication)> {
+        let (mut modes, mut existing) = (Vec::new(), None::<VolumeReplication>);
+        for VolumeDefinition { settings, .. } in definition.volumes.iter().filter(|volume| volume.group == group) {
+            let Some(record) = self.find_volume(&definition.unit.tenant, &settings.name) else { continue };
+            if record.desired_copies == 0 {
+                continue;
+            }
+            match new.contains(&settings.name) {
+                true => modes.push((settings.name.clone(), settings.replication.unwrap_or_default())),
+                false => existing = Some(record.options.replication.into()),
+            }
+        }
+        let modes = modes.into_iter().map(|(name, mode)| (name, existing.unwrap_or(mode)));
+        modes.filter(|(_, mode)| *mode != VolumeReplication::Async).collect()
+    }
+
+    async fn set_mode(&self, caller: &Caller, tenant: &Name, name: &str, mode: VolumeReplication) -> Result<()> {
+        let update = UpdateVolume { replication: Some(mode), ..UpdateVolume::default() };
+        self.send(caller, ops::UpdateVolume::at(tenant.as_str(), name).body(&update)).await.map(drop)
     }
 
     /// Records that a volume is the project's, and which files `up` has copied into it.

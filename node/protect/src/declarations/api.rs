@@ -65,6 +65,10 @@ impl Scope {
         }
     }
 
+    fn unit(&self) -> Option<&Unit> {
+        if let Scope::Unit(unit) = self { Some(unit) } else { None }
+    }
+
     fn rules(&self, state: &State) -> Rules {
         let cluster = || state.default_protection(None).map(|it| it.value).unwrap_or_default();
         let (own, inherited) = match self {
@@ -93,7 +97,7 @@ impl Scope {
     fn view(&self, current: &Rules, notes: Vec<String>) -> DeclaredProtection {
         DeclaredProtection {
             tenant: self.tenant().map(Name::to_string),
-            unit: if let Scope::Unit(unit) = self { Some(unit.to_string()) } else { None },
+            unit: self.unit().map(Unit::to_string),
             declared: rules::view(&current.own),
             effective: rules::view(&current.effective()),
             notes,
@@ -199,11 +203,15 @@ impl Protect {
                     .hint("change its protection at the primary site"));
             }
             self.check_references(&write.caller, &scope, &before.own, &after.own)?;
+            if after.own.is_synchronous() && !before.own.is_synchronous() {
+                self.check_unit_hosts(scope.unit()).await?;
+            }
             let command = protection::if_revision(scope.command(&after.own), before.revision);
             let revision = self.parts.requests.write_policy(write, command).await?;
             after.revision = if after.own == Protection::default() { 0 } else { revision };
         }
         let mut notes = rules::removal_notes(&before.effective(), &after.effective());
+        notes.extend(rules::mode_note(&before.own, &after.own, scope.unit().is_some()));
         if let (Scope::Unit(unit), Some(count)) = (&scope, after.own.copies) {
             notes.extend(self.read(|state| copies::shortage_note(state, unit, count)));
             notes.extend(copies::quota_note(self, unit, count));

@@ -17,6 +17,7 @@ use smartnode_api_types::failure::Class;
 use smartnode_cluster::liveness;
 use tokio::time::{Instant, sleep};
 
+use super::replication::{self, ModeChange};
 use crate::handle::Protect;
 
 /// Liveness is not in the ledger, so it is polled while a volume waits for a node. Failed writes are retried as often.
@@ -140,7 +141,9 @@ fn plan(state: &State, down: &BTreeSet<NodeId>) -> Plan {
         let has_primary = volume.primary.is_none_or(|it| is_up(it.node) && state.nodes.contains_key(&it.node));
         let may_lower = has_primary && volume.damage().is_none();
         let current = Count { copies: volume.desired_copies, is_managed, may_lower };
-        let copies = next_count(current, goal, count_holders(state, volume, &is_up, goal.copies));
+        // The ledger keeps the last copy of a synchronous volume.
+        let least = u32::from(!volume.options.replication.is_async());
+        let copies = next_count(current, goal, count_holders(state, volume, &is_up, goal.copies)).max(least);
         plan.is_waiting |= copies != goal.copies && !down.is_empty();
         if copies != volume.desired_copies {
             let command = |copies| {
@@ -163,16 +166,43 @@ async fn submit(protect: &Protect, tenant: &Name, commands: Vec<Command>) -> Res
     requests.write(&Write { caller, idempotency: None, if_revision: None, dry_run: false }, command).await.map(drop)
 }
 
+/// Returns whether a change must be retried.
+async fn submit_modes(protect: &Protect, changes: Vec<ModeChange>) -> bool {
+    let (mut has_hosts, mut is_waiting) = (BTreeMap::<Vec<String>, bool>::new(), false);
+    for ModeChange { tenant, constraints, command } in changes {
+        // A declaration may be older than the volume, or come from another site.
+        if let Some(constraints) = constraints {
+            if !has_hosts.contains_key(&constraints) {
+                let is_ok = protect.check_sync_hosts(&constraints).await.is_ok();
+                has_hosts.insert(constraints.clone(), is_ok);
+            }
+            if !has_hosts[&constraints] {
+                is_waiting = true;
+                continue;
+            }
+        }
+        if let Err(failure) = submit(protect, &tenant, vec![command]).await {
+            tracing::debug!(%tenant, reason = %failure.refusal, "failed to set a volume's replication mode");
+            is_waiting = true;
+            if matches!(failure.class, Class::Timeout | Class::Unreachable) {
+                break;
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+    is_waiting
+}
+
 pub(crate) async fn run(protect: &Arc<Protect>) {
     let topics = [Topic::Policies, Topic::Volumes, Topic::Machines, Topic::Nodes, Topic::Tenants];
     let mut ledger = protect.cluster.ledger().watch(&topics);
     loop {
         ledger.mark_unchanged();
         let started = Instant::now();
-        let Plan { changes, mut is_waiting } = {
+        let (Plan { changes, mut is_waiting }, modes) = {
             let state = protect.read(State::clone);
             let is_down = |node: &NodeId| liveness(&protect.cluster, *node).0 != Liveness::Alive;
-            plan(&state, &state.nodes.keys().copied().filter(is_down).collect())
+            (plan(&state, &state.nodes.keys().copied().filter(is_down).collect()), replication::plan(&state))
         };
         let pause = PAUSE_MIN.max(started.elapsed() * PAUSE_FACTOR);
         for (tenant, commands) in changes {
@@ -185,6 +215,7 @@ pub(crate) async fn run(protect: &Arc<Protect>) {
             }
             tokio::task::yield_now().await;
         }
+        is_waiting |= submit_modes(protect, modes).await;
         sleep(pause).await;
         tokio::select! {
             biased;

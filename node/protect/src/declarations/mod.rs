@@ -1,7 +1,8 @@
-//! Declarations and defaults, named backup targets, and the controller that gives volumes their copies.
+//! Declarations and defaults, named backup targets, and the controller that gives volumes their copies and mode.
 
 mod api;
 mod copies;
+mod replication;
 mod rules;
 mod shared;
 mod targets;

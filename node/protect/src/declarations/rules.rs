@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use fabric::codes;
 use fabric::model::VOLUME_COPIES_MAX;
-use raft_store::policies::protection::{DrillRule, Protection, StandbyRule};
+use raft_store::policies::protection::{DrillRule, Protection, StandbyRule, stronger_mode};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{ProtectionRuleKind, ProtectionRules, RULE_OFF, UpdateProtection, parse_name};
@@ -20,6 +20,7 @@ pub(super) fn apply(mut own: Protection, inherited: &Protection, update: &Update
     for kind in &update.inherit {
         match kind {
             ProtectionRuleKind::Copies => own.copies = None,
+            ProtectionRuleKind::Replication => own.replication = None,
             ProtectionRuleKind::Backup => (own.backup, own.no_backup) = (None, false),
             ProtectionRuleKind::Standby => (own.standby, own.no_standby) = (None, false),
             ProtectionRuleKind::Drill => (own.drill, own.no_drill) = (None, false),
@@ -29,6 +30,7 @@ pub(super) fn apply(mut own: Protection, inherited: &Protection, update: &Update
         return Err(Failure::invalid("copies", copies, format!("0 to {VOLUME_COPIES_MAX}")));
     }
     own.copies = update.copies.or(own.copies);
+    apply_replication(&mut own, inherited, update)?;
     match update.backup.as_deref() {
         None => {}
         Some(RULE_OFF) => (own.backup, own.no_backup) = (None, true),
@@ -45,6 +47,18 @@ pub(super) fn apply(mut own: Protection, inherited: &Protection, update: &Update
         own.drill = None;
     }
     Ok(own)
+}
+
+fn apply_replication(own: &mut Protection, inherited: &Protection, update: &UpdateProtection) -> Result<()> {
+    own.replication = update.replication.map(Into::into).or(own.replication);
+    // A default that has lost its copies must not block changes of other rules.
+    let is_changed =
+        update.replication.is_some() || update.copies.is_some() || update.inherit.contains(&ProtectionRuleKind::Copies);
+    if is_changed && own.is_synchronous() && own.copies.or(inherited.copies).unwrap_or(0) == 0 {
+        return Err(Failure::new(codes::INVALID, "synchronous replication needs at least one copy")
+            .hint("use --copies 1, or --replication async"));
+    }
+    Ok(())
 }
 
 fn apply_standby(own: &mut Protection, current: Option<StandbyRule>, update: &UpdateProtection) -> Result<()> {
@@ -111,10 +125,11 @@ fn apply_drill(own: &mut Protection, current: Option<DrillRule>, update: &Update
 }
 
 pub(super) fn view(protection: &Protection) -> ProtectionRules {
-    let Protection { copies, backup, standby, drill, no_backup, no_standby, no_drill } = protection;
+    let Protection { copies, replication, backup, standby, drill, no_backup, no_standby, no_drill } = protection;
     let off = |is_off: bool| is_off.then(|| RULE_OFF.to_owned());
     ProtectionRules {
         copies: *copies,
+        replication: replication.map(Into::into),
         backup: backup.as_ref().map(ToString::to_string).or(off(*no_backup)),
         standby_site: standby.as_ref().map(|it| it.site.to_string()).or(off(*no_standby)),
         standby_every_ms: standby.as_ref().map(|it| it.every_ms),
@@ -131,6 +146,11 @@ pub(super) fn removal_notes(before: &Protection, after: &Protection) -> Vec<Stri
     if before.copies.is_some_and(|copies| copies > 0) && after.copies.is_none() {
         notes.push("volumes keep their copies; to remove them, run: smartnode volume copies VOLUME 0".to_owned());
     }
+    if before.is_synchronous() && after.replication.is_none() {
+        let command = "smartnode volume copies VOLUME N --replication async";
+        notes
+            .push(format!("synchronous volumes keep their mode and at least one copy; to change that, run: {command}"));
+    }
     if let Some(target) = before.backup.as_ref().filter(|_| before.backup != after.backup) {
         notes.push(format!("backups to {target} stop; the existing ones stay"));
     }
@@ -139,6 +159,20 @@ pub(super) fn removal_notes(before: &Protection, after: &Protection) -> Vec<Stri
         notes.push(format!("the standby's data stays at {site}; see: smartnode standby list"));
     }
     notes
+}
+
+/// Tells the user when a new mode takes effect.
+pub(super) fn mode_note(before: &Protection, after: &Protection, is_declaration: bool) -> Option<String> {
+    let mode = after.replication.filter(|mode| before.replication != Some(*mode))?;
+    let is_weaker = before.replication.is_some_and(|old| stronger_mode(old, mode) == old);
+    if is_weaker && !is_declaration {
+        return Some("a default never weakens the replication mode of existing volumes".to_owned());
+    }
+    (before.is_synchronous() != after.is_synchronous()).then(|| {
+        format!(
+            "volumes in use switch to {mode} replication when their machines restart; see: smartnode protect status"
+        )
+    })
 }
 
 #[cfg(test)]
@@ -177,6 +211,17 @@ mod tests {
         assert_eq!(changed(&off, &inherited, json!({ "inherit": ["backup"] })).unwrap(), Protection::default());
         let faster = changed(&off, &inherited, json!({ "standby_every_ms": 1_000 })).unwrap();
         assert_eq!(faster.standby.unwrap().site.as_str(), "ams");
+    }
+
+    #[test]
+    fn a_synchronous_mode_needs_an_own_or_inherited_copy() {
+        let (none, default) = (Protection::default(), declared(json!({ "copies": 1, "replication": "strict" })));
+        assert!(changed(&none, &none, json!({ "replication": "sync" })).is_err());
+        assert!(changed(&none, &default, json!({ "replication": "sync" })).is_ok());
+        assert!(changed(&default, &none, json!({ "copies": 0 })).is_err());
+        assert!(changed(&default, &none, json!({ "copies": 0, "replication": "async" })).is_ok());
+        let uncopied = changed(&none, &default, json!({ "copies": 0 })).unwrap();
+        assert_eq!(uncopied.inheriting(&default).replication, None);
     }
 
     #[test]

@@ -147,7 +147,7 @@ impl Monitor {
 
 /// Whether a record promises anything. The copies of the cluster's default are best effort.
 fn is_promise(key: &PolicyKey, protection: &Protection) -> bool {
-    key.tenant.is_some() || protection.backup.is_some() || protection.standby.is_some()
+    key.tenant.is_some() || protection.backup.is_some() || protection.standby.is_some() || protection.is_synchronous()
 }
 
 async fn check_units(protect: &Protect, cluster: &ClusterFacts) -> Vec<Check> {

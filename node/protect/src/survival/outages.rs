@@ -192,7 +192,12 @@ impl<'a> Exposure<'a> {
             return Some(remedies.beyond_max_loss(Finding::new(FailureImpact::Manual, subject, ""), volume));
         }
         let bound_ms = volume.max_loss_ms().filter(|_| facts.state().settings.feature_level >= MAX_LOSS_LEVEL);
-        let reason = format!("volume {name} fails over to a copy");
+        let (copy, bound_ms) = match &volume.options.sync {
+            None => ("a copy", bound_ms),
+            Some(sync) if volume.copies.iter().all(|copy| sync.is_in_sync(copy.node)) => ("an in-sync copy", Some(0)),
+            Some(_) => ("a copy whose loss was accepted", None),
+        };
+        let reason = format!("volume {name} fails over to {copy}");
         Some(Finding::new(FailureImpact::Restart, subject, reason).losing(bound_ms))
     }
 

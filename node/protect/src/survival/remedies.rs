@@ -276,6 +276,10 @@ impl<'a> Remedies<'a> {
 
     pub(super) fn beyond_max_loss(&self, finding: Finding, volume: &VolumeRecord) -> Finding {
         let (name, limit) = (&volume.name, volume.options.max_loss);
+        if volume.options.sync.is_some() {
+            let reason = format!("no remaining copy of volume {name} is in sync, so a failover would wait");
+            return finding.because(reason).losing(None).closed_by("copy-pending", self.wait());
+        }
         let reason = format!("a failover of volume {name} could exceed its maximum loss ({limit}), and would wait");
         let finding = finding.because(reason).losing(None);
         if FailoverForecast::allows_one_interval(volume) {

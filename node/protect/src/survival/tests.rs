@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::model::{
-    BackupPlan, Capacity, ExternalSource, LeaseWaiver, MAX_LOSS_LEVEL, MachineRecord, MaxLoss, NodeRecord, OnLoss,
-    Role, SERVICE_LABEL, VolumeRecord,
+    BackupPlan, Capacity, CopySet, CopyState, ExternalSource, Fallback, LeaseWaiver, MAX_LOSS_LEVEL, MachineRecord,
+    MaxLoss, NodeRecord, OnLoss, Replication, Role, SERVICE_LABEL, StoreId, SyncState, VolumeRecord,
 };
 use fabric::{NodeId, VolumeId};
 use raft_store::command::{Policy, PolicyKey, PolicyStatus};
@@ -80,6 +80,22 @@ impl Scene {
         scene
     }
 
+    /// A synchronous volume with a copy on `n2` that is in sync, or else dropped.
+    fn with_sync_volume(is_in_sync: bool) -> Self {
+        let (mut scene, store) = (Scene::with_volume(&[N2]), StoreId(1));
+        let mut sync =
+            SyncState { set: CopySet::new(N1, store, false), epoch: 1, first_version: 1, dropped_ms: BTreeMap::new() };
+        sync.set.copies.insert(N2, CopyState::InSync { store });
+        if !is_in_sync {
+            sync.set.copies.insert(N2, CopyState::Behind { fallback: Some(Fallback { store, version: 1 }) });
+            sync.dropped_ms.insert(N2, 1);
+            scene.volume().copies.clear();
+        }
+        let options = &mut scene.volume().options;
+        (options.replication, options.sync) = (Replication::Sync, Some(Box::new(sync)));
+        scene
+    }
+
     fn volume(&mut self) -> &mut VolumeRecord {
         self.volume.as_mut().unwrap()
     }
@@ -93,8 +109,12 @@ impl Scene {
     }
 
     fn declare(&mut self, key: PolicyKey, copies: u32) {
-        let json = serde_json::to_string(&Protection { copies: Some(copies), ..Protection::default() }).unwrap();
-        let policy = Policy::Protection(json);
+        self.declare_mode(key, copies, None);
+    }
+
+    fn declare_mode(&mut self, key: PolicyKey, copies: u32, replication: Option<Replication>) {
+        let rules = Protection { copies: Some(copies), replication, ..Protection::default() };
+        let policy = Policy::Protection(serde_json::to_string(&rules).unwrap());
         let record = PolicyRecord { key: key.clone(), policy, set_by: None, watermark: 0, problem: None, revision: 1 };
         self.state.policies.insert(key, Arc::new(record));
     }
@@ -211,6 +231,37 @@ fn failover_to_a_copy_loses_at_most_the_maximum_loss() {
     assert_eq!(scene.expect(Restart, None).node.lost_writes_seconds, None);
     scene.volume().options.max_loss = MaxLoss::Millis(12_000);
     scene.expect(Manual, Some("max-loss"));
+}
+
+#[test]
+fn synchronous_volume_loses_nothing_while_a_copy_is_in_sync() {
+    assert_eq!(Scene::with_sync_volume(true).expect(Restart, None).node.lost_writes_seconds, Some(0));
+    let mut dropped = Scene::with_sync_volume(false);
+    dropped.declare(protection_key(&unit()), 1);
+    let survival = dropped.expect(Manual, Some("copy-pending"));
+    assert_eq!(survival.node.lost_writes_seconds, None);
+    assert_eq!(survival.violations, ["volume data has 0 of 1 copies in sync"]);
+}
+
+#[test]
+fn declared_mode_is_violated_until_it_is_in_effect() {
+    let mut scene = Scene::with_volume(&[N2]);
+    scene.declare_mode(protection_key(&unit()), 1, Some(Replication::Sync));
+    scene.volume().options.replication = Replication::Sync;
+    let expected =
+        "volume data uses async replication instead of sync; run: smartnode --tenant default machine restart m1";
+    assert_eq!(scene.predict().violations, [expected]);
+    scene.volume = Scene::with_sync_volume(true).volume;
+    assert_eq!(scene.predict().violations, Vec::<String>::new());
+}
+
+#[test]
+fn only_a_declaration_weakens_a_mode() {
+    let mut scene = Scene::with_sync_volume(true);
+    scene.declare_mode(default_key(None), 1, Some(Replication::Async));
+    assert_eq!(scene.predict().violations, Vec::<String>::new());
+    scene.declare_mode(protection_key(&unit()), 1, Some(Replication::Async));
+    assert!(scene.predict().violations[0].ends_with("volume copies data 1 --replication async"));
 }
 
 #[test]

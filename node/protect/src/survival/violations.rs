@@ -1,6 +1,6 @@
 //! Compares a unit's declared protection with its state. The texts contain no ages, since the ledger stores them.
 
-use fabric::model::{BackupPlan, Name, VolumeRecord, backup_warning};
+use fabric::model::{BackupPlan, Name, Replication, VolumeRecord, backup_warning};
 use smartnode_api_types::types::FailureCost;
 
 use super::facts::UnitFacts;
@@ -14,6 +14,7 @@ const FIRST_BACKUP_GRACE_MS: u64 = 900_000;
 pub(super) enum Rule {
     Copies,
     Failover,
+    Replication,
     Backup,
     Standby,
 }
@@ -42,6 +43,7 @@ pub(super) fn violations(facts: &UnitFacts<'_>, node: &FailureCost) -> Vec<Viola
     }
     if !facts.is_standby() && !facts.members.is_empty() {
         all.extend(copy_violation(facts, node));
+        all.extend(replication_violation(facts));
         all.extend(facts.protection.backup.as_ref().and_then(|target| backup_violation(facts, target)));
     }
     all
@@ -63,10 +65,14 @@ pub(super) struct Shortage<'a> {
 
 pub(super) fn copy_shortage<'a>(facts: &UnitFacts<'a>) -> Option<Shortage<'a>> {
     facts.data_volumes().into_iter().find_map(|volume| {
-        let holders = facts.state().nodes_with_good_copy(volume).into_iter();
-        let copies = holders.filter(|node| !facts.cluster.current_outage.has_lost(*node)).count().saturating_sub(1);
+        let mut holders = facts.state().nodes_with_good_copy(volume);
+        holders.retain(|node| volume.dropped_copies().all(|dropped| dropped != *node));
+        let copies =
+            holders.iter().filter(|node| !facts.cluster.current_outage.has_lost(**node)).count().saturating_sub(1);
         let promised = promised_copies(facts, volume).filter(|promised| copies < *promised)?;
-        Some(Shortage { volume, promised, text: format!("volume {} has {copies} of {promised} copies", volume.name) })
+        let state = if volume.options.sync.is_some() { " in sync" } else { "" };
+        let text = format!("volume {} has {copies} of {promised} copies{state}", volume.name);
+        Some(Shortage { volume, promised, text })
     })
 }
 
@@ -78,6 +84,35 @@ fn copy_violation(facts: &UnitFacts<'_>, node: &FailureCost) -> Option<Violation
     let expects_failover = is_declared || facts.data_volumes().iter().any(|it| promised_copies(facts, it) > Some(0));
     (expects_failover && !node.impact.is_automatic())
         .then(|| Violation::new(Rule::Failover, format!("cannot fail over: {}", node.reason)))
+}
+
+fn replication_violation(facts: &UnitFacts<'_>) -> Option<Violation> {
+    facts.protection.replication?;
+    facts.data_volumes().into_iter().find_map(|volume| {
+        let active = volume.active_replication();
+        let goal = facts.state().replication_goal(facts.unit, volume).filter(|goal| *goal != active)?;
+        let remedy = replication_remedy(facts, volume, goal);
+        let text = format!("volume {} uses {active} replication instead of {goal}; {remedy}", volume.name);
+        Some(Violation::new(Rule::Replication, text))
+    })
+}
+
+fn replication_remedy(facts: &UnitFacts<'_>, volume: &VolumeRecord, goal: Replication) -> String {
+    if volume.options.replication != goal {
+        if volume.copies.is_empty() {
+            return "the mode changes once a copy is up to date".to_owned();
+        }
+        let configure = format!("volume copies {} {} --replication {goal}", volume.name, volume.desired_copies);
+        return format!("run: {}", facts.command(&configure));
+    }
+    let (state, users) = (facts.state(), facts.state().users_of(volume));
+    match users.first() {
+        None => "the primary has not switched yet".to_owned(),
+        Some(user) if state.scheduling_group(user).machines().len() == 1 => {
+            format!("run: {}", facts.command(&format!("machine restart {}", user.name)))
+        }
+        Some(_) => "stop all machines that share its placement group, then start them".to_owned(),
+    }
 }
 
 fn backup_violation(facts: &UnitFacts<'_>, name: &Name) -> Option<Violation> {

@@ -29,7 +29,7 @@ pub enum Obstacle {
     WaitsForDisk(Name),
     HostDirectory(Name),
     NoCopy(Name),
-    /// The failover could exceed the volume's maximum loss.
+    /// The failover could exceed the volume's maximum loss, or no copy of a synchronous volume is in sync.
     MaxLoss(Name),
     /// The machine still runs without a lease.
     NoLease(Name),
@@ -155,10 +155,14 @@ impl FailoverForecast {
 
     /// Whether the copy on `node` is sure to be within the maximum loss, which also covers the primary's lease.
     pub fn is_copy_recent(&self, volume: &VolumeRecord, node: NodeId) -> bool {
+        if volume.options.sync.is_some() {
+            // The record lists exactly the copies that may be promoted.
+            return volume.copies.iter().any(|copy| copy.node == node);
+        }
         Self::allows_one_interval(volume) && !self.stale_copies.contains(&(volume.id, node))
     }
 
-    /// Whether a copy that is synced on time is within the maximum loss.
+    /// Whether an asynchronous copy that is synced on time is within the maximum loss.
     pub fn allows_one_interval(volume: &VolumeRecord) -> bool {
         let least_ms = volume.interval_ms.saturating_add(LEASE_TTL.as_millis() as u64);
         volume.max_loss_ms().is_none_or(|max_ms| max_ms >= least_ms)

@@ -49,15 +49,21 @@ impl Sites {
     }
 
     fn diverged_step(&self, group: &Group, node: NodeId) -> Step {
-        let (is_member, level, mut holders) = self.read(|state| {
+        let (is_member, level, holders) = self.read(|state| {
             let volumes = state.site_volumes(group.tenant(), &group.record).into_iter();
-            let holders: Vec<BTreeSet<NodeId>> = volumes.map(|volume| state.nodes_with_good_copy(volume)).collect();
+            let holders = volumes.map(|volume| (state.nodes_with_good_copy(volume), volume.dropped_copies().collect()));
+            let holders: Vec<(BTreeSet<NodeId>, BTreeSet<NodeId>)> = holders.collect();
             (state.nodes.contains_key(&node), state.settings.feature_level, holders)
         });
         if level < SITE_SAFETY_LEVEL {
             return if is_member { Step::Retain } else { Step::Skip };
         }
-        holders.iter_mut().for_each(|nodes| nodes.retain(|holder| self.is_alive(*holder)));
+        // A dropped synchronous copy lacks writes, so it counts only if no other copy is left.
+        let usable = |(mut nodes, dropped): (BTreeSet<NodeId>, BTreeSet<NodeId>)| {
+            nodes.retain(|holder| self.is_alive(*holder));
+            if nodes.is_subset(&dropped) { nodes } else { &nodes - &dropped }
+        };
+        let holders: Vec<BTreeSet<NodeId>> = holders.into_iter().map(usable).collect();
         let state = match (is_member, self.is_alive(node)) {
             (false, _) => NodeState::Removed,
             (true, false) => NodeState::Down,

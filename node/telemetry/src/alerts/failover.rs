@@ -39,16 +39,18 @@ pub(super) fn alerts(state: &State, volume: &VolumeRecord, observed: &Observed) 
             (describe_span(pending.synced_ms, pending.until_ms), MaxLoss::Millis(volume.max_loss_ms().unwrap_or(0)));
         // Sinks receive the reason without the hint.
         let accept = tenant_command(tenant, &format!("volume accept-loss {name}"));
-        let reason = format!(
-            "waiting for {from}: a failover to {to} would discard {span}, and the maximum loss is {max}; to fail over \
-             anyway, run `{accept}`"
-        );
+        let cause = match volume.options.sync {
+            Some(_) => format!("no copy is in sync, and a failover to {to} would discard {span}"),
+            None => format!("a failover to {to} would discard {span}, and the maximum loss is {max}"),
+        };
+        let reason = format!("waiting for {from}: {cause}; to fail over anyway, run `{accept}`");
         add("failover-blocked", reason, None, format!("volume accept-loss {name}"));
     } else if let Some((pending, primary)) = volume.promoted_failover().zip(volume.primary)
         && state.nodes.contains_key(&primary.node)
     {
         let (from, to) = (state.name_of(pending.from), state.name_of(primary.node));
-        let step = if pending.resumed_epoch == Some(primary.epoch) { "starting from" } else { "verifying" };
+        let is_starting = pending.resumed_epoch == Some(primary.epoch) || volume.options.sync.is_some();
+        let step = if is_starting { "starting from" } else { "verifying" };
         let reason = format!("failing over from {from}: {step} the copy on {to}");
         add("failing-over", reason, Some(primary.since_ms), format!("volume inspect {name}"));
     } else if let Some(reason) = observed.volumes_at_risk.get(&volume.id) {

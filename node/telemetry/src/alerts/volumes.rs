@@ -5,6 +5,11 @@ use raft_store::state::State;
 
 use super::{Alert, Observed};
 
+/// Describes a volume without a copy that may be promoted.
+fn describe_missing_copy(volume: &VolumeRecord) -> &'static str {
+    if volume.dropped_copies().next().is_some() { "no copy is in sync" } else { "no other node has a copy" }
+}
+
 /// Checks for a volume whose primary is lost and that has no copy.
 fn check_data_loss(state: &State, volume: &VolumeRecord, primary: VolumePrimary) -> Option<(&'static str, String)> {
     let node = state.name_of(primary.node);
@@ -23,7 +28,9 @@ fn check_data_loss(state: &State, volume: &VolumeRecord, primary: VolumePrimary)
         .map(|copy| copy.node)
         .chain(primary.previous_node)
         .any(|node| state.nodes.contains_key(&node));
-    (!has_copy).then(|| ("lost", format!("{cause}, and no other node has a copy")))
+    // A failover to a dropped copy has its own alert.
+    let is_blocked = volume.options.sync.is_some() && volume.blocked_failover().is_some();
+    (!has_copy && !is_blocked).then(|| ("lost", format!("{cause}, and {}", describe_missing_copy(volume))))
 }
 
 /// The alert for a damaged primary. It lasts until the content is replaced or accepted.
@@ -31,7 +38,7 @@ fn damage_alert(state: &State, volume: &VolumeRecord, primary: VolumePrimary) ->
     let damage = volume.damage()?;
     let (copy, verb) = match state.resume_plan(volume).nodes.first() {
         Some(node) => (format!("{} has a copy", state.name_of(*node)), "repair"),
-        None => ("no other node has a copy".to_owned(), "inspect"),
+        None => (describe_missing_copy(volume).to_owned(), "inspect"),
     };
     let reason = format!("damaged on {} ({}); {copy}", state.name_of(primary.node), damage.reason);
     Some(Alert::for_volume(volume, "damaged", reason, &format!("volume {verb} {}", volume.name)))

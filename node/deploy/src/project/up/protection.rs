@@ -2,7 +2,9 @@
 //! so neither an edit nor a rollback removes protection by accident.
 
 use smartnode_api_types::backend::Result;
-use smartnode_api_types::types::{PlannedAction, PlannedChange, ProtectionRules, RULE_OFF, UpdateProtection};
+use smartnode_api_types::types::{
+    PlannedAction, PlannedChange, ProtectionRules, RULE_OFF, UpdateProtection, VolumeReplication,
+};
 use smartnode_compose::plan::{Plan, Protection};
 
 use super::Up;
@@ -12,10 +14,16 @@ use crate::project::spec::{ProjectSpec, with_location};
 
 const KEY: &str = "x-protect";
 
+fn replication(wanted: &Protection) -> Option<VolumeReplication> {
+    let modes = [VolumeReplication::Async, VolumeReplication::Sync, VolumeReplication::Strict];
+    modes.into_iter().find(|mode| wanted.replication == Some(mode.to_string()))
+}
+
 fn to_update(wanted: &Protection) -> UpdateProtection {
     let wanted = wanted.clone();
     UpdateProtection {
         copies: wanted.copies,
+        replication: replication(&wanted),
         backup: wanted.backup,
         standby_site: wanted.standby_site,
         standby_every_ms: wanted.standby_every_ms,
@@ -33,7 +41,12 @@ fn to_update(wanted: &Protection) -> UpdateProtection {
 fn at_standby_site(wanted: &Protection, current: &ProtectionRules) -> Protection {
     match current.standby_site.as_deref().is_some_and(|site| site != RULE_OFF) {
         true => Protection { standby_site: None, ..wanted.clone() },
-        false => Protection { copies: wanted.copies, backup: wanted.backup.clone(), ..Protection::default() },
+        false => Protection {
+            copies: wanted.copies,
+            replication: wanted.replication.clone(),
+            backup: wanted.backup.clone(),
+            ..Protection::default()
+        },
     }
 }
 
@@ -44,6 +57,7 @@ fn changed_keys(wanted: &Protection, current: &ProtectionRules) -> Vec<String> {
     }
     let keys = [
         ("copies", differs(&wanted.copies, &current.copies)),
+        ("replication", differs(&replication(wanted), &current.replication)),
         ("backup", differs(&wanted.backup, &current.backup)),
         ("standby_site", differs(&wanted.standby_site, &current.standby_site)),
         ("standby_every", differs(&wanted.standby_every_ms, &current.standby_every_ms)),
@@ -155,6 +169,14 @@ mod tests {
         assert!(changed_keys(&at_standby_site(&wanted, &current), &current).is_empty());
         let promoted = ProtectionRules { standby_site: Some("fra".into()), ..current };
         assert_eq!(changed_keys(&at_standby_site(&wanted, &promoted), &promoted), ["drill_every", "drill_service"]);
+    }
+
+    #[test]
+    fn the_replication_mode_is_declared() {
+        let wanted = plan_with("{replication: strict}").protection;
+        assert_eq!(to_update(&wanted).replication, Some(VolumeReplication::Strict));
+        assert_eq!(changed_keys(&wanted, &ProtectionRules::default()), ["replication"]);
+        assert_eq!(plan_with("{replication: always}").errors().count(), 1);
     }
 
     #[test]
