@@ -11,6 +11,8 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 const TIMESTAMP_MS_MIN: u64 = 1_000_000_000_000;
 /// Fields whose keys and values come from users, and are shown unchanged.
 const USER_MAPS: [&str; 7] = ["compose", "env", "files", "labels", "secrets", "sysctls", "ulimits"];
+/// Settings that have no effect on a synchronous volume.
+const ASYNC_SETTINGS: [&str; 5] = ["every_ms", "max_loss", "max_loss_ms", "throttle", "verify"];
 /// Standard names for released fields.
 const LABELS: [(&str, &str); 8] = [
     ("walls", "policy"),
@@ -130,10 +132,12 @@ fn format_lines(tree: &OrderedJson, format: Format, now_ms: u64) -> Vec<String> 
             }
         }
         OrderedJson::Map(fields) => {
+            let is_synchronous = format != Format::Verbatim && is_synchronous_volume(fields);
             for (key, value) in fields {
                 let (label, inner_format) = label_and_format(key, format);
                 let (label, inner) = (quote(label), format_lines(value, inner_format, now_ms));
                 match (value, &inner[..]) {
+                    _ if is_synchronous && ASYNC_SETTINGS.contains(&key.as_str()) => {}
                     // The effective limit has the same label.
                     (OrderedJson::Text(_), _)
                         if key == "max_loss"
@@ -153,6 +157,12 @@ fn format_lines(tree: &OrderedJson, format: Format, now_ms: u64) -> Vec<String> 
         }
     }
     out
+}
+
+fn is_synchronous_volume(fields: &[(String, OrderedJson)]) -> bool {
+    let field = |name: &str| fields.iter().find(|(key, _)| key == name).map(|(_, value)| value);
+    let mode = field("active_replication").or_else(|| field("replication"));
+    field("copies_wanted").is_some() && matches!(mode, Some(OrderedJson::Text(mode)) if mode != "async")
 }
 
 /// Quotes text that would be invisible or could pass for another field.
@@ -212,6 +222,14 @@ mod tests {
     fn rates_and_missing_scrubs_are_readable() {
         let lines = describe(r#"{"bytes_per_sec": 11534336, "scrubbed_ms": 0}"#, 0).unwrap();
         assert_eq!(lines, ["rate: 11 MiB/s", "scrubbed: never"]);
+    }
+
+    #[test]
+    fn interval_is_hidden_once_a_volume_is_synchronous() {
+        let fields = r#""copies_wanted": 1, "every_ms": 10000, "max_loss_ms": 0, "replication": "sync""#;
+        assert_eq!(describe(&format!("{{{fields}}}"), 0).unwrap(), ["copies_desired: 1", "replication: sync"]);
+        let pending = describe(&format!(r#"{{{fields}, "active_replication": "async"}}"#), 0).unwrap();
+        assert_eq!(pending[1], "every: 10s");
     }
 
     #[test]

@@ -305,6 +305,8 @@ fn volume_and_snapshot_commands_parse() {
         "volume move trial --to n2 --wait",
         "volume accept-loss data --yes",
         "volume create data --verify first --throttle off --grow-to 40GiB",
+        "volume create data --copies 1 --replication sync",
+        "volume copies data 0 --replication async",
         "volume grow data --grow-to none",
         "volume trim data",
         "snapshot schedule data --every 1h --keep 3 --keep-daily 7 --group",

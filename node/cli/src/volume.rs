@@ -6,6 +6,7 @@ pub(crate) mod destructive;
 mod failover;
 mod group;
 mod repair;
+mod replication;
 pub(crate) mod resync;
 mod settings;
 
@@ -13,22 +14,24 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use fabric::human;
+use fabric::model::VOLUME_SYNC_INTERVAL_MS;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{CreateVolume, MachineSpec, UpdateVolume, Volume};
+use smartnode_api_types::types::{CreateVolume, MachineSpec, UpdateVolume, Volume, VolumeReplication};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
 use self::activity::{TaskProgress, print_notes};
 use self::destructive::delete;
+use self::replication::{format_mode, mode_and_copies_complete};
 use self::settings::{ReplicationFlags, SnapshotScheduleArgs};
 use super::constraint_flags::ConstraintFlags;
-use super::flags::millis;
+use super::flags::{Output, millis};
 use super::lists::list_all;
 use super::output::{self, Row};
 use super::repository::{self, BackupArgs, BackupsCommand, RestoreArgs};
 use super::retained_volumes::{self, RetainedCommand};
 use super::session::Session;
-use super::waiting::{VolumeGoal, copies_complete, wait_for_volume};
+use super::waiting::{VolumeGoal, wait_for_volume};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -90,7 +93,7 @@ pub enum VolumeCommand {
         /// Name of the volume.
         name: String,
     },
-    /// Set a volume's number of copies, sync interval and maximum loss
+    /// Set a volume's number of copies, replication mode, sync interval and maximum loss
     Copies {
         /// Name of the volume.
         name: String,
@@ -136,7 +139,7 @@ pub enum VolumeCommand {
         #[arg(long)]
         accept_damage: bool,
     },
-    /// Fail over to a copy that exceeds the maximum loss
+    /// Fail over to a copy that exceeds the maximum loss or is not in sync
     ///
     /// This applies once, to the volume and its placement group. If the old primary returns, it retains its data for seven days.
     AcceptLoss {
@@ -376,16 +379,21 @@ impl SnapshotCommand {
 }
 
 /// Formats `complete/desired` copies and the age of the oldest complete copy, such as `2/2, 3s ago`. Only complete
-/// copies can be used for failover.
+/// copies can be used for failover. The copies of a synchronous volume have no age: `2/2 in sync (strict)`.
 fn format_copies(volume: &Volume, now_ms: u64) -> String {
     let complete: Vec<_> = volume.copies.iter().filter(|copy| copy.complete).collect();
+    let mode = format_mode(volume).map(|mode| format!(" ({mode})")).unwrap_or_default();
+    if volume.is_synchronous() {
+        let in_sync = volume.copies.iter().filter(|copy| copy.in_sync == Some(true)).count();
+        return format!("{in_sync}/{} in sync{mode}", volume.copies_wanted);
+    }
     if volume.copies_wanted == 0 && complete.is_empty() {
         return "-".into();
     }
     let number = format!("{}/{}", complete.len(), volume.copies_wanted);
     match complete.iter().filter_map(|copy| copy.as_of_ms).min() {
-        Some(oldest) => format!("{number}, {}", human::age(now_ms, oldest)),
-        None => number,
+        Some(oldest) => format!("{number}, {}{mode}", human::age(now_ms, oldest)),
+        None => format!("{number}{mode}"),
     }
 }
 
@@ -436,6 +444,14 @@ async fn create(session: &mut Session, body: CreateVolume) -> Result<(), CliErro
         (created, _) => created?,
     };
     created.max_loss_warning().into_iter().for_each(|warning| session.info(&warning));
+    let request = UpdateVolume {
+        every_ms: Some(body.every_ms).filter(|every_ms| *every_ms != VOLUME_SYNC_INTERVAL_MS),
+        max_loss: body.max_loss.clone(),
+        verify: body.verify,
+        throttle: body.throttle,
+        ..UpdateVolume::default()
+    };
+    replication::notes(&created, &request).iter().for_each(|note| session.info(note));
     if !created.snapshot_group.is_empty() {
         session.info(&format!("creating a consistent group of snapshots: {}", created.snapshot_group.join(", ")));
     }
@@ -493,6 +509,9 @@ async fn patch_volume(
         let copies = volume.copies_wanted;
         session.info(&format!("volume {name} keeps the count {copies}, which `smartnode protect set` has declared"));
     }
+    if update.copies.is_some() {
+        replication::notes(&volume, &update).iter().for_each(|note| session.info(note));
+    }
     let volume = wait_for_volume(session, volume, goal).await?;
     pending_resize_note(&volume).into_iter().for_each(|message| session.info(&message));
     output::print_name(session.global.output, &volume, &volume.name)
@@ -528,7 +547,13 @@ async fn list(session: &mut Session, snapshots_only: bool) -> Result<(), CliErro
 }
 
 async fn inspect(session: &mut Session, name: &str) -> Result<(), CliError> {
-    let volume = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?;
+    let mut volume = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?;
+    if session.global.output == Output::Table && !volume.item.wants_synchronous() {
+        // The API omits the default mode.
+        let has_mode = volume.item.copies_wanted > 0 || volume.item.is_synchronous();
+        volume.item.replication = has_mode.then_some(VolumeReplication::Async);
+        volume.item.flush_latency_us = volume.item.flush_latency_us.filter(|_| volume.item.is_synchronous());
+    }
     output::print_details(session.global.output, &volume, &volume.item.name)?;
     print_notes(session, std::slice::from_ref(&volume.item));
     Ok(())
@@ -538,6 +563,7 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
     match command {
         VolumeCommand::Create { name, size, grow_to, outside, copies, every, max_loss, replication, placement } => {
             let new = CreateVolume {
+                replication: replication.mode(),
                 verify: replication.verify(),
                 throttle: replication.throttle(),
                 grow_to_bytes: grow_to,
@@ -566,12 +592,18 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
         }
         VolumeCommand::Trim { name } => settings::trim(session, &name).await,
         VolumeCommand::Copies { name, copies, every, max_loss, replication, placement } => {
-            let (copies, every_ms) = (Some(copies), every.map(millis));
-            let (constraints, preferences) = (placement.required(), placement.preferred());
-            let (verify, throttle, rest) = (replication.verify(), replication.throttle(), UpdateVolume::default());
-            let update =
-                UpdateVolume { copies, every_ms, max_loss, constraints, preferences, verify, throttle, ..rest };
-            patch_volume(session, &name, update, &copies_complete).await
+            let update = UpdateVolume {
+                copies: Some(copies),
+                every_ms: every.map(millis),
+                max_loss,
+                replication: replication.mode(),
+                verify: replication.verify(),
+                throttle: replication.throttle(),
+                constraints: placement.required(),
+                preferences: placement.preferred(),
+                ..UpdateVolume::default()
+            };
+            patch_volume(session, &name, update, &mode_and_copies_complete).await
         }
         VolumeCommand::Clone { from, name } => {
             create(session, CreateVolume { of: Some(from), ..CreateVolume::named(name) }).await
@@ -634,6 +666,18 @@ mod tests {
             "{message}"
         );
         assert!(message.ends_with("smartnode machine restart pg"), "{message}");
+    }
+
+    #[test]
+    fn list_shows_mode_and_copies_in_sync() {
+        let copy = |in_sync: bool| -> VolumeCopy {
+            serde_json::from_value(json!({"node": "n2", "as_of_ms": 1, "complete": true, "in_sync": in_sync})).unwrap()
+        };
+        let replication = Some(VolumeReplication::Strict);
+        let mut volume = Volume { replication, copies: vec![copy(true), copy(false)], ..volume() };
+        assert_eq!(format_copies(&volume, 1), "1/2 in sync (strict)");
+        volume.active_replication = Some(VolumeReplication::Async);
+        assert_eq!(format_copies(&volume, 1), "2/2, now (async, strict pending)");
     }
 
     #[test]

@@ -6,6 +6,7 @@ import { bytes, capital, duration, exact, size, span, transferred, whole } from 
 
 /** @typedef {{keep: number, keep_hourly?: number, keep_daily?: number, keep_weekly?: number}} Retention */
 /** @typedef {{done_bytes: number, total_bytes: number, bytes_per_sec?: number, left_ms?: number}} ByteProgress */
+/** @typedef {{replication?: string, active_replication?: string, flush_latency_us?: number}} Modes */
 
 const TASKS = {
   fill: 'receiving data',
@@ -29,6 +30,30 @@ export function writeLimitNotice({ name, copies_wanted: copies, write_limit: lim
     answer('warn', `Writes are limited to ${bytes(limit.bytes_per_sec)}/s so that ${copy} stays within the maximum loss. `,
       'To let it fall behind instead, turn the throttle off.'),
     command(cli('volume', 'copies', name, copies, '--throttle', 'off')),
+  ];
+}
+
+/** @type {(volume: Modes) => boolean} */
+export const isSynchronous = (volume) => (volume.active_replication ?? volume.replication ?? 'async') !== 'async';
+
+export const replicationField = {
+  id: 'replication',
+  label: 'Replication',
+  list: [['async', 'Asynchronous'], ['sync', 'Synchronous'], ['strict', 'Synchronous, strict']],
+  help: 'Synchronous replication (experimental) needs a copy, and updates it before each flush returns. '
+    + 'Strict also blocks writes while no copy is in sync. Applies to the whole placement group',
+};
+
+/** @param {Modes & {machines: string[]}} volume */
+export function pendingModeNotice({ replication = 'async', active_replication: active, machines }) {
+  if (!active || machines.length === 0) return null;
+  const isShared = machines.length > 1;
+  const condition = isShared ? 'all its machines have stopped' : 'its machine restarts';
+  return [
+    answer('warn', `This volume will switch from ${active} to ${replication} replication when ${condition}.`),
+    command(isShared
+      ? `${cli('machine', 'stop', machines, '--wait')} && ${cli('machine', 'start', machines)}`
+      : cli('machine', 'restart', machines)),
   ];
 }
 
@@ -71,10 +96,15 @@ export const changedPeriods = (values, current) => Object.fromEntries(PERIODS
 /** @type {(counts: Record<string, number>) => unknown[]} */
 export const periodFlags = (counts) => Object.entries(counts).map(([id, count]) => [`--${id.replace('_', '-')}`, count]);
 
-/** @param {{verify?: string, throttle?: boolean, grow_to_bytes?: number, snapshot_schedule?: Retention}} volume */
-export function settingsSection({ verify, throttle, grow_to_bytes: limit, snapshot_schedule: schedule }) {
+/** @param {Modes & {verify?: string, throttle?: boolean, grow_to_bytes?: number, snapshot_schedule?: Retention}} volume */
+export function settingsSection(volume) {
+  const { grow_to_bytes: limit, snapshot_schedule: schedule, replication = 'async', active_replication: active } = volume;
+  const { verify, throttle } = isSynchronous(volume) ? {} : volume;
+  const latency = replication !== 'async' && volume.flush_latency_us;
   const scope = schedule?.group ? ', with its placement group' : '';
   return section('Settings', null, facts([
+    ['Replication', active ? `${active}, ${replication} pending` : replication],
+    ['Added commit latency', latency ? `${(latency / 1000).toFixed(1)} ms` : null],
     ['Verification', verify && (verify === 'first' ? 'before machines start' : 'while machines run')],
     ['Throttle', throttle == null ? null : (throttle ? 'on' : 'off')],
     ['Automatic growth', limit ? `up to ${bytes(limit)}` : 'off'],
@@ -87,7 +117,7 @@ function settingsForm(name) {
   const volume = get(one('volumes', name), 2e3);
   if (!volume) return undefined;
   const copies = (...flags) => cli('volume', 'copies', name, volume.copies_wanted, flags);
-  const fields = [{
+  const asyncFields = [{
     id: 'verify',
     label: 'Verification',
     now: volume.verify ?? 'background',
@@ -103,7 +133,13 @@ function settingsForm(name) {
     help: 'Slows writes if a reachable copy would otherwise exceed the maximum loss',
     put: (value) => ({ throttle: value === 'on' }),
     line: (value) => copies('--throttle', value),
-  }, {
+  }];
+  const fields = [{
+    ...replicationField,
+    now: volume.replication ?? 'async',
+    put: (replication) => ({ replication }),
+    line: (value) => copies('--replication', value),
+  }, ...isSynchronous(volume) ? [] : asyncFields, {
     id: 'grow',
     label: 'Grow automatically up to',
     now: volume.grow_to_bytes ? exact(volume.grow_to_bytes) : '',

@@ -5,7 +5,7 @@ import { sentences, simple, warning } from './form.js';
 import { bytes, date, exact, many, named, size, span, transferred, whole } from './words.js';
 import { backupSection } from './backups.js';
 import { placementFields } from './placement.js';
-import { retentionText, scrubAge, settingsSection, taskName, taskSection, writeLimitNotice } from './volume-settings.js';
+import { isSynchronous, pendingModeNotice, replicationField, retentionText, scrubAge, settingsSection, taskName, taskSection, writeLimitNotice } from './volume-settings.js';
 import * as spec from './spec.js';
 
 // A logarithmic axis, from now to 30 days ago: seconds matter for copies, days for backups.
@@ -14,6 +14,7 @@ const TICKS = { now: 1, '10 s': 10, '1 min': 60, '10 min': 600, '1 h': 3600, '6 
 // A primary that is cut off can write until its lease ends.
 const LEASE_MS = 6000;
 const newest = (v) => v.copies.filter((c) => c.complete && c.as_of_ms).sort((a, b) => b.as_of_ms - a.as_of_ms)[0];
+const inSync = (v) => v.copies.filter((c) => c.in_sync);
 const nodeOr = (name, otherwise) => (seesCluster() && name) || otherwise;
 const keptPath = () => `v1/retained-volumes?tenant=${encodeURIComponent(S.tenant)}`;
 
@@ -34,6 +35,12 @@ function ifItFails(v) {
   if (v.nfs || !v.node || v.failover || v.lost) return null;
   if (v.unavailable_since_ms != null) return answer('bad', h('strong', `Unavailable since ${date(v.unavailable_since_ms)}`), `: ${home} is down.`);
   if (unreached().has(v.node)) return null;
+  if (isSynchronous(v)) {
+    const [copy] = inSync(v);
+    return answer(copy ? 'ok' : 'warn', h('strong', `If ${home} fails now`), copy
+      ? `, the volume fails over to ${nodeOr(copy.node, 'its copy')} and loses no flushed writes.`
+      : ', the volume waits for it, because no copy is in sync.');
+  }
   if (best && S.now - best.as_of_ms + LEASE_MS > v.max_loss_ms) {
     return answer('warn', h('strong', `If ${home} fails now`), `, the volume waits for it, because a failover would exceed the maximum loss of ${span(v.max_loss_ms)}.`);
   }
@@ -41,12 +48,18 @@ function ifItFails(v) {
     ? [`, the volume fails over to ${nodeOr(best.node, 'its copy')} and loses the last `, h('strong', age(best.as_of_ms)), ' of writes.'] : `, the volume is unavailable until ${home} returns, because it has no copy.`);
 }
 
+/** @param {{complete: boolean, in_sync?: boolean}} copy */
+function copyState({ complete, in_sync: isInSync }) {
+  if (isInSync == null) return complete ? 'copy' : 'copy, incomplete';
+  return isInSync ? 'copy, in sync' : 'copy, not in sync';
+}
+
 function lanes(v, snapshots) {
   const out = unreached(), lane = (title, text, tone, points) => h('li.lane', h('p', h('strong', title), note(text)),
     h('div.axis', { 'aria-hidden': 'true' }, points.map((at) => h('i', { style: place(S.now - at) }, mark(tone)))), h('div.num', !points.length ? 'none yet' : points[0] === S.now ? 'now' : age(points[0], ' old')));
   const isDown = v.unavailable_since_ms != null || out.has(v.node);
   return h('ul.rows', v.node && lane(nodeOr(v.node, 'Primary'), isDown ? 'unavailable' : v.machines.length ? 'in use' : 'unused', isDown ? 'unknown' : 'ok', [v.unavailable_since_ms ?? S.now]),
-    v.copies.map((c) => lane(nodeOr(c.node, 'Copy'), [c.problem || (c.complete ? 'copy' : 'copy, incomplete'), scrubAge(c)], out.has(c.node) ? 'unknown' : c.problem || !c.complete ? 'warn' : 'ok', c.as_of_ms ? [c.as_of_ms] : [])),
+    v.copies.map((c) => lane(nodeOr(c.node, 'Copy'), [c.problem || copyState(c), scrubAge(c)], out.has(c.node) ? 'unknown' : c.problem || !(c.in_sync ?? c.complete) ? 'warn' : 'ok', c.in_sync ? [S.now] : c.as_of_ms ? [c.as_of_ms] : [])),
     snapshots.length > 0 && lane('Snapshots', many(snapshots.length, 'snapshot'), 'off', snapshots.map((s) => s.created_ms)),
     v.backups && lane('Last backup', v.backups.problem || `every ${span(v.backups.every_ms)}, keeping ${retentionText(v.backups)}`, v.backups.problem ? 'warn' : 'off', v.backups.last_ms ? [v.backups.last_ms] : []),
     h('li.lane.ticks', { 'aria-hidden': 'true' }, h('p'), h('div.axis', Object.entries(TICKS).map(([label, t]) => h('span', { style: place(t * 1000) }, label)))));
@@ -94,7 +107,8 @@ function repairCost(name) {
   const v = get(one('volumes', name), 2e3);
   if (!v?.damage) return null;
   const { rolled_back: others, uncopied } = v.damage, copy = newest(v);
-  return [warning(`Resuming from the copy${copy ? ` (synced ${span(S.now - copy.as_of_ms)} ago)` : ''} rolls back all later writes to ${[name, ...others].join(', ')}`),
+  return [inSync(v).length > 0 ? sentences(`Resuming from the in-sync copy keeps all flushed writes to ${name}`)
+    : warning(`Resuming from the copy${copy ? ` (synced ${span(S.now - copy.as_of_ms)} ago)` : ''} rolls back all later writes to ${[name, ...others].join(', ')}`),
     ...sentences(uncopied.length > 0 && `Volumes without a copy keep newer, possibly inconsistent data: ${uncopied.join(', ')}`,
       v.machines.length > 0 && "The placement group moves to the copy's node, and its running machines restart")];
 }
@@ -109,7 +123,7 @@ function volume(name) {
     acts: [isOwn && opens('New snapshot', 'member', ['snapshot-create', name]), isOwn && opens('Placement', 'member', ['volume-placement', name]),
       isWritable && opens('Settings', 'member', ['volume-settings', name]), isWritable && opens('Trim', 'member', ['volume-trim', name]), opens('Delete', 'member', ['volume-delete', name]), isOwn && opens('Edit', 'member', ['volume-change', name], 'main')] },
   failoverNotices(name),
-  v.damage ? damageNotice(name, v.damage) : v.problem && answer('warn', v.problem), writeLimitNotice(v), ifItFails(v), taskSection(v), isOwn && [section('Recovery points', null, lanes(v, snapshots)),
+  v.damage ? damageNotice(name, v.damage) : v.problem && answer('warn', v.problem), pendingModeNotice(v), writeLimitNotice(v), ifItFails(v), taskSection(v), isOwn && [section('Recovery points', null, lanes(v, snapshots)),
     section('Snapshots', scheduling, snapshots.length ? table('Snapshots', ['Snapshot', 'Created', ''], snapshots, (s) => [[s.name, s.snapshot_group && note(` group: ${s.snapshot_group.join(', ')}`)], age(s.created_ms, ' ago'),
       acts(opens('Restore', 'member', [s.snapshot_group ? 'snapshot-restore-group' : 'snapshot-restore', name, s.name]), opens('Delete', 'member', ['snapshot-delete', name, s.name]))]) : h('p.soft', 'No snapshots yet.')),
     backupSection(v), isWritable && settingsSection(v)], kept(name));
@@ -122,7 +136,7 @@ export function volumes(name) {
     none: ['No volumes yet', 'A volume stores data that persists when machines are replaced.', cli('volume', 'create', 'data', '--copies', 1)],
     heads: ['Volume', 'State', 'Used', '#Size', seesCluster() && 'Node', 'Latest copy', 'Last backup', '~Used by'],
     row: (v) => [to('volumes', v.name), [state(...volumeState(v)), v.tasks?.length > 0 && h('p.note', transferred(v.tasks[0].progress))], v.size_bytes > 0 && meter('', v.used_bytes, v.size_bytes), v.size_bytes > 0 && bytes(v.size_bytes), onNode(v.node),
-      age(newest(v)?.as_of_ms, ' old') || note('none'), age(v.backups?.last_ms, ' ago') || note('none'), joined(v.machines.slice(0, 3).map((m) => to('machines', m)))] }, kept());
+      isSynchronous(v) ? `${inSync(v).length}/${v.copies_wanted} in sync` : age(newest(v)?.as_of_ms, ' old') || note('none'), age(v.backups?.last_ms, ' ago') || note('none'), joined(v.machines.slice(0, 3).map((m) => to('machines', m)))] }, kept());
 }
 
 /** @param {string} name The volume or snapshot to delete. */
@@ -147,14 +161,16 @@ function placementForm(name) {
 export const forms = {
   'volume-placement': placementForm,
   'volume-create': () => ({ title: 'New volume', up: ['volumes'], after: (v) => ['volumes', v.name], button: (v) => `Create ${v.name}`,
-    fields: [{ id: 'name', label: 'Name', needed: true }, { ...sizeField, start: '10GiB' }, { ...copiesField, start: '1' }, lossField],
-    request: (v) => ['POST', T('volumes'), { name: named(v.name), size_bytes: size(v.size), copies: whole(v.copies), ...(v.loss && { max_loss: v.loss }) }],
-    line: (v) => cli('volume', 'create', v.name, '--size', exact(size(v.size)), '--copies', v.copies, !!v.loss && ['--max-loss', v.loss]) }),
+    fields: [{ id: 'name', label: 'Name', needed: true }, { ...sizeField, start: '10GiB' }, { ...copiesField, start: '1' }, replicationField, lossField],
+    request: (v) => ['POST', T('volumes'), { name: named(v.name), size_bytes: size(v.size), copies: whole(v.copies), ...(v.loss && { max_loss: v.loss }),
+      ...(v.replication !== 'async' && { replication: v.replication }) }],
+    line: (v) => cli('volume', 'create', v.name, '--size', exact(size(v.size)), '--copies', v.copies, !!v.loss && ['--max-loss', v.loss],
+      v.replication !== 'async' && ['--replication', v.replication]) }),
   'volume-change'(name) {
     const had = get(one('volumes', name), 2e3), parts = { size: (v) => [{ size_bytes: size(v) }, cli('volume', 'grow', name, exact(size(v)))], copies: (v) => [{ copies: whole(v) }, cli('volume', 'copies', name, v)],
       loss: (v, all) => [{ max_loss: v || 'default' }, cli('volume', 'copies', name, all.copies, '--max-loss', v || 'default')] };
     return had && { title: `Edit ${name}`, up: ['volumes', name], revision: had.revision, button: (v) => (v.size === exact(had.size_bytes) ? 'Apply' : `Grow to ${v.size}`),
-      fields: [{ ...sizeField, now: exact(had.size_bytes) }, { ...copiesField, now: String(had.copies_wanted) }, { ...lossField, now: had.max_loss || 'default' }],
+      fields: [{ ...sizeField, now: exact(had.size_bytes) }, { ...copiesField, now: String(had.copies_wanted) }, ...isSynchronous(had) ? [] : [{ ...lossField, now: had.max_loss || 'default' }]],
       request: (v, changed) => ['PATCH', one('volumes', name), Object.assign({}, ...changed.map((f) => parts[f.id](v[f.id], v)[0]))],
       line: (v, changed) => changed.map((f) => parts[f.id](v[f.id], v)[1]).join(' && ') };
   },

@@ -79,6 +79,13 @@ responses = { 'volumes/data': { node: '-', machines: ['db-1'], unavailable_since
 open('volumes/data', 'Unavailable since');
 check(!/in use|fails now/.test(text(render())), 'an unavailable volume is not shown as working');
 
+const replicated = { node: '-', machines: ['db-1'], replication: 'strict', throttle: true, copies: [{ node: '-', complete: true, in_sync: true }] };
+responses = { 'volumes/data': replicated };
+open('volumes/data', 'loses no flushed writes', 'copy, in sync', 'Replicationstrict');
+check(!text(render()).includes('Throttle'), 'a synchronous volume has no throttle');
+responses = { 'volumes/data': { ...replicated, active_replication: 'async', copies: [] } };
+open('volumes/data', 'async, strict pending', 'machine restart db-1');
+
 // Token chains are followed, but not through other members or the session's token.
 const ANNA = 'member default/anna';
 const tokens = [

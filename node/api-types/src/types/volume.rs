@@ -156,7 +156,7 @@ pub struct VolumeFailover {
     pub synced_ms: u64,
     /// Time of the last possible write on the old primary.
     pub until_ms: u64,
-    /// Whether the loss exceeds the volume's maximum and has not been accepted.
+    /// Whether the loss exceeds the volume's maximum and has not been accepted. A synchronous volume allows no loss.
     pub blocked: bool,
     /// The other volumes of the placement group, which fail over too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -652,7 +652,8 @@ impl Volume {
         /// The time to detect a failed primary, plus its lease.
         const DETECTION_MS: u64 = 15_000;
         let needed_ms = self.every_ms.saturating_add(DETECTION_MS);
-        let max_ms = self.max_loss_ms.filter(|max_ms| self.copies_wanted > 0 && (1..needed_ms).contains(max_ms))?;
+        let has_interval = self.copies_wanted > 0 && !self.wants_synchronous();
+        let max_ms = self.max_loss_ms.filter(|max_ms| has_interval && (1..needed_ms).contains(max_ms))?;
         let [max, every, needed] = [max_ms, self.every_ms, needed_ms].map(model::MaxLoss::Millis);
         Some(format!(
             "warning: volume {} may not fail over automatically: its maximum loss is {max}, but a sync interval of \

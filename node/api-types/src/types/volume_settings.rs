@@ -3,7 +3,7 @@
 use fabric::model::{self, SnapshotSettings, VolumeSettings};
 use serde::{Deserialize, Serialize};
 
-use super::volume::{CreateVolume, UpdateVolume, parse_max_loss};
+use super::volume::{CreateVolume, UpdateVolume, Volume, parse_max_loss};
 use crate::failure::Failure;
 
 /// When a new primary verifies a volume's data.
@@ -58,6 +58,46 @@ impl From<VolumeReplication> for model::Replication {
 impl std::fmt::Display for VolumeReplication {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         model::Replication::from(*self).fmt(out)
+    }
+}
+
+impl Volume {
+    /// Whether the mode in effect is `sync` or `strict`.
+    pub fn is_synchronous(&self) -> bool {
+        self.active_replication.or(self.replication).is_some_and(|mode| mode != VolumeReplication::Async)
+    }
+
+    /// Whether the configured mode is `sync` or `strict`.
+    pub fn wants_synchronous(&self) -> bool {
+        self.replication.is_some_and(|mode| mode != VolumeReplication::Async)
+    }
+
+    /// Explains how to put the configured mode into effect. An unused volume switches by itself.
+    pub fn pending_replication_note(&self) -> Option<String> {
+        let (active, configured) = (self.active_replication?, self.replication.unwrap_or_default());
+        let names = self.machines.join(" ");
+        let condition = match self.machines.len() {
+            0 => return None,
+            1 => format!("its machine restarts: smartnode machine restart {names}"),
+            // Restarts in turn would leave the volume mounted throughout.
+            _ => format!(
+                "all its machines have stopped: smartnode machine stop {names} --wait && \
+                 smartnode machine start {names}"
+            ),
+        };
+        Some(format!("volume {} will switch from {active} to {configured} replication when {condition}", self.name))
+    }
+
+    /// The cost of synchronous replication, if the link to the copies is slow.
+    pub fn commit_latency_note(&self) -> Option<String> {
+        const SLOW_LINK_US: u64 = 1_000;
+        let latency_us = self.flush_latency_us.filter(|us| self.wants_synchronous() && *us >= SLOW_LINK_US)?;
+        let (latency_ms, rate) = (latency_us as f64 / 1000.0, (1_000_000 / latency_us).max(1));
+        Some(format!(
+            "warning: each commit to volume {} takes at least {latency_ms:.1} ms longer with synchronous replication; \
+             expect at most about {rate} commits/s per connection",
+            self.name
+        ))
     }
 }
 
@@ -220,11 +260,36 @@ mod tests {
         );
         for (text, field) in [
             (r#"{"name":"a","of":"b","verify":"first"}"#, "verify"),
+            (r#"{"name":"a","of":"b","replication":"sync"}"#, "replication"),
             (r#"{"name":"a","nfs":"nas:/a","grow_to_bytes":1}"#, "grow_to_bytes"),
             (r#"{"name":"a","snapshot_schedule":{"off":true,"keep":1}}"#, "snapshot_schedule.off"),
         ] {
             assert_eq!(parse(text).unwrap_err().refusal.field.as_deref(), Some(field), "{text}");
         }
+    }
+
+    #[test]
+    fn pending_mode_names_the_machines_to_restart() {
+        let note = |machines: &[&str]| {
+            let machines = machines.iter().map(|name| (*name).to_owned()).collect();
+            let active_replication = Some(VolumeReplication::Sync);
+            Volume { name: "data".into(), active_replication, machines, ..Volume::default() }.pending_replication_note()
+        };
+        assert_eq!(note(&[]), None);
+        let one = note(&["pg"]).unwrap();
+        assert!(one.contains("from sync to async") && one.ends_with("smartnode machine restart pg"), "{one}");
+        assert!(note(&["a", "b"]).unwrap().contains("smartnode machine stop a b --wait"));
+    }
+
+    #[test]
+    fn commit_latency_is_reported_for_slow_synchronous_links() {
+        let note = |replication, latency_us| {
+            Volume { replication, flush_latency_us: Some(latency_us), ..Volume::default() }.commit_latency_note()
+        };
+        assert_eq!(note(None, 2_500), None);
+        assert_eq!(note(Some(VolumeReplication::Sync), 999), None);
+        let slow = note(Some(VolumeReplication::Strict), 2_500).unwrap();
+        assert!(slow.contains("at least 2.5 ms longer") && slow.contains("about 400 commits/s"), "{slow}");
     }
 
     #[test]

@@ -20,10 +20,14 @@ fn notes(volume: &Volume) -> Vec<String> {
         let command = format!("smartnode volume copies {name} {copies} --throttle off");
         notes.push(format!("warning: {name}: {limit}; to let the copy fall behind instead: {command}"));
     }
+    let behind = volume.copies.iter().filter(|copy| copy.in_sync == Some(false));
+    notes.extend(behind.map(|copy| format!("{name}: the copy on {} is not in sync", copy.node)));
+    notes.extend(volume.pending_replication_note());
     notes
 }
 
-/// Prints one line per task and write limit. They go to stderr, since scripts rely on the columns of a list.
+/// Prints one line per task, write limit, copy that is not in sync and pending mode. They go to stderr, since scripts
+/// rely on the columns of a list.
 pub(super) fn print_notes(session: &Session, volumes: &[Volume]) {
     if session.global.output == Output::Table {
         volumes.iter().flat_map(notes).for_each(|note| session.info(&note));

@@ -41,6 +41,9 @@ pub(super) async fn accept_loss(session: &mut Session, name: &str) -> Result<(),
         let loss = human::duration(Duration::from_secs(loss_ms.div_ceil(1000)));
         let names = [std::slice::from_ref(&volume.name), &failover.group].concat().join(", ");
         let (from, to) = (&failover.from, &failover.to);
+        if volume.is_synchronous() {
+            session.info(&format!("No copy of {name} is in sync. The copy on {to} may lack writes that were flushed."));
+        }
         session.info(&format!("Failing over from {from} to {to} discards up to {loss} of writes to {names}."));
     }
     let from = volume.node;

@@ -14,7 +14,10 @@ fn describe_rollback(volume: &Volume, damage: &VolumeDamage, now_ms: u64) -> Str
     let newest = volume.copies.iter().filter(|copy| copy.complete).filter_map(|copy| copy.as_of_ms).max();
     let age = newest.map(|at_ms| format!(" (synced {})", human::age(now_ms, at_ms))).unwrap_or_default();
     let names = [std::slice::from_ref(&volume.name), &damage.rolled_back].concat().join(", ");
-    let mut impact = format!("Resuming from the copy{age} rolls back all later writes to {names}.");
+    let mut impact = match volume.copies.iter().any(|copy| copy.in_sync == Some(true)) {
+        true => format!("Resuming from the in-sync copy keeps all flushed writes to {}.", volume.name),
+        false => format!("Resuming from the copy{age} rolls back all later writes to {names}."),
+    };
     if !damage.uncopied.is_empty() {
         impact +=
             &format!(" Volumes without a copy keep newer, possibly inconsistent data: {}.", damage.uncopied.join(", "));
@@ -29,6 +32,10 @@ fn describe_rollback(volume: &Volume, damage: &VolumeDamage, now_ms: u64) -> Str
 pub(super) async fn run(session: &mut Session, name: &str, accept_damage: bool) -> Result<(), CliError> {
     let volume = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?.item;
     let impact = match &volume.damage {
+        Some(_) if accept_damage && volume.is_synchronous() => Some(format!(
+            "The damaged content of {name} will overwrite its good copies. If its log is damaged, the latest writes \
+             are lost."
+        )),
         Some(_) if accept_damage => Some(format!("The damaged content of {name} will overwrite its good copies.")),
         damage => damage.as_ref().map(|damage| describe_rollback(&volume, damage, output::now_ms())),
     };

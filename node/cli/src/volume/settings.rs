@@ -1,17 +1,24 @@
-//! `--verify`, `--throttle`, `--grow-to`, `volume trim` and `snapshot schedule`.
+//! `--replication`, `--verify`, `--throttle`, `--grow-to`, `volume trim` and `snapshot schedule`.
 
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use fabric::human;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{UpdateSnapshotSchedule, UpdateVolume, Volume, VolumeVerification};
+use smartnode_api_types::types::{UpdateSnapshotSchedule, UpdateVolume, Volume, VolumeReplication, VolumeVerification};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units::{self, ParseValueError};
 
 use crate::flags::millis;
 use crate::output;
 use crate::session::Session;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Mode {
+    Async,
+    Sync,
+    Strict,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Verify {
@@ -27,6 +34,10 @@ enum Throttle {
 
 #[derive(Debug, Args)]
 pub struct ReplicationFlags {
+    /// Update the copies at an interval (async, the default) or before each flush returns (sync); strict also blocks
+    /// writes while no copy is in sync. Applies to the whole placement group; sync and strict are experimental
+    #[arg(long = "replication", value_name = "MODE", value_enum)]
+    mode: Option<Mode>,
     /// Verify the data after a failover while machines run (background, the default), or before they start (first)
     #[arg(long, value_name = "WHEN", value_enum)]
     verify: Option<Verify>,
@@ -36,6 +47,14 @@ pub struct ReplicationFlags {
 }
 
 impl ReplicationFlags {
+    pub(super) fn mode(&self) -> Option<VolumeReplication> {
+        self.mode.map(|mode| match mode {
+            Mode::Async => VolumeReplication::Async,
+            Mode::Sync => VolumeReplication::Sync,
+            Mode::Strict => VolumeReplication::Strict,
+        })
+    }
+
     pub(super) fn verify(&self) -> Option<VolumeVerification> {
         self.verify.map(|verify| VolumeVerification::new(verify == Verify::First))
     }

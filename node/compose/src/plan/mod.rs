@@ -23,7 +23,7 @@ pub use builds::{BUILDERS, Build};
 pub use machine::{Attachment, Health, Machine, Publish, RESERVED_LABELS};
 pub(crate) use machine::{DIRECT_FIELDS, MachineField};
 pub use protection::Protection;
-pub use volume_options::{FolderStorage, SnapshotOptions, VolumeOptions};
+pub use volume_options::{FolderStorage, Replication, SnapshotOptions, VolumeOptions};
 
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::error::{ComposeError, Diagnostic, Level, Result};
@@ -326,7 +326,7 @@ pub fn plan_services(disk: &dyn Files, full_project: &Project, services: &[Strin
         let has_restart_policy = is_one_shot && planned.has_restart_policy;
         services.insert(key.clone(), Service { pull, is_one_shot, has_restart_policy, ..planned });
     }
-    storage.check_writers(&services, &mut findings);
+    storage.check(&services, &mut findings);
     check_ports(project, &services, &mut findings);
     let ordered = topological_order(&graph).unwrap_or_else(|_| services.keys().cloned().collect());
     let services: Vec<Service> = ordered.iter().filter_map(|key| services.remove(key)).collect();

@@ -1,12 +1,12 @@
 //! Plans the mounts of a service: volumes, folders and files of the user's host, configs and secrets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::binds::{BindSource, FILES_BYTES_MAX};
 use super::machine::{Machine, ServiceContext};
 use super::mount_error::MountError;
 use super::names::{self, sanitize};
-use super::{FolderStorage, Secret, Service, Volume, VolumeOptions};
+use super::{FolderStorage, Replication, Secret, Service, Volume, VolumeOptions};
 use crate::error::{Diagnostic, Level, Location};
 use crate::files::FileKind;
 use crate::schema::short::UNKNOWN_OPTION_KEY;
@@ -41,15 +41,69 @@ impl StoragePlan {
         (existing.folder != volume.folder).then(|| existing.folder.clone().or(volume.folder).unwrap_or_default())
     }
 
+    /// Checks the rules that involve several mounts.
+    pub(crate) fn check(&self, services: &BTreeMap<String, Service>, diagnostics: &mut Vec<Diagnostic>) {
+        self.check_writers(services, diagnostics);
+        self.check_replication(diagnostics);
+    }
+
     /// Rejects writable mounts of a shared volume by a global service, since all writers of a volume must run on one
     /// node.
-    pub(crate) fn check_writers(&self, services: &BTreeMap<String, Service>, diagnostics: &mut Vec<Diagnostic>) {
-        for (volume, writers) in &self.writers {
+    fn check_writers(&self, services: &BTreeMap<String, Service>, diagnostics: &mut Vec<Diagnostic>) {
+        for (volume, writers) in self.writers.iter().filter(|(volume, _)| !volume.contains('#')) {
             let is_global = |key: &String| services.get(key).is_some_and(|service| service.every_node);
             for (key, location) in writers.iter().filter(|(key, _)| is_global(key)) {
                 let message = format!(
                     "a global service cannot write to volume {volume} because all writers must run on one node; use \
                      `replicas` instead of `mode: global`"
+                );
+                diagnostics.push(Diagnostic::at(Level::Refused, location, format!("services.{key}.volumes"), message));
+            }
+        }
+    }
+
+    /// The volume's replication mode, if the files give it copies.
+    fn replication_of(&self, name: &str) -> Option<Replication> {
+        let volume = self.volumes.get(name).filter(|volume| !volume.external && volume.wanted.copies > Some(0))?;
+        Some(volume.wanted.replication.unwrap_or_default())
+    }
+
+    /// Partitions the writable volumes into those of each placement group: services that write to a common volume.
+    fn groups(&self) -> Vec<Vec<&str>> {
+        let mut written: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (volume, writers) in &self.writers {
+            for (key, _) in writers {
+                written.entry(key.as_str()).or_default().push(volume.as_str());
+            }
+        }
+        let (mut groups, mut seen) = (vec![], BTreeSet::new());
+        while let Some((_, mut pending)) = written.pop_first() {
+            let mut group = vec![];
+            while let Some(volume) = pending.pop() {
+                if seen.insert(volume) {
+                    group.push(volume);
+                    for (key, _) in &self.writers[volume] {
+                        pending.extend(written.remove(key.as_str()).unwrap_or_default());
+                    }
+                }
+            }
+            groups.push(group);
+        }
+        groups
+    }
+
+    /// Rejects different replication modes in a placement group, since the cluster keeps one mode for each group.
+    fn check_replication(&self, diagnostics: &mut Vec<Diagnostic>) {
+        for group in self.groups() {
+            let copied: Vec<(Replication, &str)> =
+                group.into_iter().filter_map(|name| Some((self.replication_of(name)?, name))).collect();
+            let Some(&(mode, first)) = copied.iter().max() else { continue };
+            for &(other_mode, other) in copied.iter().filter(|it| it.0 != mode) {
+                let Some((key, location)) = self.writers[other].first() else { continue };
+                let (mode, other_mode) = (mode.name(), other_mode.name());
+                let message = format!(
+                    "volume {other} is {other_mode} and volume {first} is {mode}, but volumes that fail over together \
+                     need the same replication mode; set `x-replication: {mode}` on both"
                 );
                 diagnostics.push(Diagnostic::at(Level::Refused, location, format!("services.{key}.volumes"), message));
             }
@@ -157,7 +211,7 @@ impl ServiceContext<'_> {
             Err(error) => return report(Level::Refused, error.to_string()),
         };
         machine.volumes.push(format!("{}:{target}{}{subpath}", volume.name, if read_only { ":ro" } else { "" }));
-        if !read_only && !volume.is_per_machine() {
+        if !read_only {
             let writers = storage.writers.entry(volume.name.clone()).or_default();
             if !writers.iter().any(|(key, _)| key == self.key) {
                 writers.push((self.key.clone(), mount.location.clone()));

@@ -29,6 +29,8 @@ pub struct VolumeOptions {
     /// Copies on other nodes.
     #[serde(skip_serializing_if = "is_default")]
     pub copies: Option<u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub replication: Option<Replication>,
     /// The maximum loss of a failover, or [`Self::ANY_LOSS`].
     #[serde(skip_serializing_if = "is_default")]
     pub max_loss_ms: Option<u64>,
@@ -41,6 +43,40 @@ pub struct VolumeOptions {
     pub grow_to_bytes: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]
     pub snapshots: Option<SnapshotOptions>,
+}
+
+/// When a volume's copies receive its writes. Later variants are more demanding.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Replication {
+    #[default]
+    Async,
+    Sync,
+    Strict,
+}
+
+impl Replication {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Async => "async",
+            Self::Sync => "sync",
+            Self::Strict => "strict",
+        }
+    }
+
+    /// Parses `x-replication`. `copies` is the value of `x-copies` in the same mapping.
+    fn parse(keys: &mut Keys<'_>, copies: Option<u64>) -> Option<Self> {
+        const KEY: &str = "x-replication";
+        let named = |text: &str| [Self::Async, Self::Sync, Self::Strict].into_iter().find(|mode| mode.name() == text);
+        let mode = keys.read(KEY, "`async`, `sync` or `strict`", named)?;
+        let (node, path) = (keys.node, keys.path);
+        if mode != Self::Async && (copies == Some(0) || node.get("x-copies").is_none()) {
+            let rule =
+                format!("`x-copies: 1` or more next to this key, since {} replication needs a copy", mode.name());
+            keys.refuse(node.get(KEY)?, format!("{path}.{KEY}"), &rule);
+        }
+        Some(mode)
+    }
 }
 
 /// A complete snapshot schedule. The default value stands for `x-snapshots: off`.
@@ -190,9 +226,11 @@ impl VolumeOptions {
         let size_rule = "a size from 16MiB to 15TiB, such as 40GiB";
         let option = node.get("driver_opts").and_then(|options| options.get("size"));
         let option = keys.read_node(option, "driver_opts.size", size_rule, parse_size);
+        let copies = keys.read("x-copies", "a number of copies from 0 to 4", copies);
         let options = VolumeOptions {
             size_bytes: keys.read("x-size", size_rule, parse_size).or(option),
-            copies: keys.read("x-copies", "a number of copies from 0 to 4", copies),
+            copies,
+            replication: Replication::parse(&mut keys, copies),
             max_loss_ms: keys.read("x-max-loss", "a duration up to a year, such as 5m, or `any`", max_loss),
             verify_first: keys.read("x-verify", "`background` or `first`", verify_first),
             throttle: keys.read("x-throttle", "`on` or `off`", parse_switch),
@@ -204,11 +242,12 @@ impl VolumeOptions {
         VolumeOptions { snapshots: SnapshotOptions::parse(Keys { node, path, diagnostics }), ..options }
     }
 
-    /// Fills unset fields from `other`.
+    /// Fills unset fields from `other`. A volume that declines copies inherits no replication mode.
     pub fn or(self, other: Self) -> Self {
         VolumeOptions {
             size_bytes: self.size_bytes.or(other.size_bytes),
             copies: self.copies.or(other.copies),
+            replication: self.replication.or(other.replication.filter(|_| self.copies != Some(0))),
             max_loss_ms: self.max_loss_ms.or(other.max_loss_ms),
             verify_first: self.verify_first.or(other.verify_first),
             throttle: self.throttle.or(other.throttle),
@@ -222,6 +261,7 @@ impl VolumeOptions {
         VolumeOptions {
             size_bytes: self.size_bytes.max(other.size_bytes),
             copies: self.copies.max(other.copies),
+            replication: self.replication.max(other.replication),
             max_loss_ms: self.max_loss_ms.into_iter().chain(other.max_loss_ms).min(),
             verify_first: self.verify_first.max(other.verify_first),
             throttle: self.throttle.max(other.throttle),

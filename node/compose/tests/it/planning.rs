@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use smartnode_compose::export::{RunningService, export};
 use smartnode_compose::plan::names::service_names;
-use smartnode_compose::plan::{Plan, Pull, plan, plan_services};
+use smartnode_compose::plan::{Plan, Pull, Replication, plan, plan_services};
 use smartnode_compose::{Level, LoadOptions, Project, Result, find_sources, load};
 
 fn plan_files(files: &[(&str, &str)]) -> Result<Plan> {
@@ -217,6 +217,9 @@ fn volume_maintenance_keys_are_parsed_and_checked() {
     assert!(plan_with("x-snapshots: off").volumes[0].wanted.snapshots.unwrap().is_off());
     for (keys, error) in [
         ("x-verify: never", "x-verify: expected `background`"),
+        ("x-replication: always", "x-replication: expected `async`"),
+        ("x-replication: sync", "volumes.d.x-replication: expected `x-copies: 1` or more"),
+        ("x-replication: strict, x-copies: 0", "strict replication needs a copy"),
         ("x-snapshots: {keep: 3}", "x-snapshots: expected `off`"),
         ("x-snapshots: {every: 1s}", "x-snapshots.every: expected a duration"),
         ("x-snapshots: {every: 1h, keep: 0}", "x-snapshots: expected at least one"),
@@ -224,6 +227,28 @@ fn volume_maintenance_keys_are_parsed_and_checked() {
     ] {
         let errors = messages(&plan_with(keys), Level::Refused).join("\n");
         assert!(errors.contains(error), "{keys}: {errors}");
+    }
+}
+
+#[test]
+fn volumes_with_copies_inherit_the_replication_mode_of_their_service() {
+    let mounts = "[/a, {type: volume, target: /b, x-copies: 0}]";
+    let plan = plan_for(&format!("services: {{a: {{image: a, volumes: {mounts}, x-copies: 1, x-replication: sync}}}}"));
+    assert_eq!(messages(&plan, Level::Refused), Vec::<String>::new());
+    let modes: Vec<_> = plan.volumes.iter().map(|volume| volume.wanted.replication).collect();
+    assert_eq!(modes, [Some(Replication::Sync), None]);
+}
+
+#[test]
+fn volumes_that_fail_over_together_need_one_replication_mode() {
+    let errors = |a: &str, b: &str| {
+        let services = format!("services: {{a: {{image: a, volumes: [{a}]}}, b: {{image: b, volumes: [{b}]}}}}");
+        let volumes = "volumes: {db: {x-copies: 1, x-replication: sync}, files: {x-copies: 1}, cache: }";
+        messages(&plan_for(&format!("{services}\n{volumes}")), Level::Refused).join("\n")
+    };
+    assert_eq!(errors("'db:/d', 'cache:/c', 'files:/f:ro'", "'files:/f'"), "");
+    for (a, b) in [("'db:/d', 'files:/f'", "'cache:/c'"), ("'db:/d', 'cache:/c'", "'cache:/c', 'files:/f'")] {
+        assert!(errors(a, b).contains("volume shop-files is async and volume shop-db is sync"), "{a}; {b}");
     }
 }
 

@@ -11,10 +11,10 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
     CreateVolume, PlannedAction, PlannedChange, SnapshotSchedule, UpdateSnapshotSchedule, UpdateVolume, Volume,
-    VolumeVerification,
+    VolumeReplication, VolumeVerification,
 };
 use smartnode_compose::plan::names::{fnv1a, per_machine_volume};
-use smartnode_compose::plan::{self, Plan, Service, SnapshotOptions, VolumeOptions};
+use smartnode_compose::plan::{self, Plan, Replication, Service, SnapshotOptions, VolumeOptions};
 use smartnode_project::mount_source;
 
 use super::images::Images;
@@ -185,19 +185,27 @@ enum VolumeAction {
     Update(UpdateVolume),
 }
 
-/// The changes that give `existing`, or a new volume, the configured verification, throttling, growth and snapshots.
+/// The changes that give `existing`, or a new volume, the configured mode, verification, throttling, growth and
+/// snapshots.
 fn changed_settings(wanted: VolumeOptions, existing: Option<&Volume>) -> UpdateVolume {
     let schedule = |options: SnapshotOptions| {
         let SnapshotOptions { every_ms, keep, keep_hourly, keep_daily, keep_weekly, group } = options;
         let schedule = SnapshotSchedule { every_ms, keep, keep_hourly, keep_daily, keep_weekly, group, last_ms: None };
         if options.is_off() { UpdateSnapshotSchedule::off() } else { schedule.as_update() }
     };
+    let mode = |mode: Replication| match mode {
+        Replication::Async => VolumeReplication::Async,
+        Replication::Sync => VolumeReplication::Sync,
+        Replication::Strict => VolumeReplication::Strict,
+    };
+    let replication = existing.and_then(|it| it.replication).unwrap_or_default();
     let verify = existing.and_then(|it| it.verify).unwrap_or(VolumeVerification::Background);
     let throttle = existing.and_then(|it| it.throttle).unwrap_or(true);
     let limit = existing.and_then(|it| it.grow_to_bytes).unwrap_or(0);
     let current =
         existing.and_then(|it| it.snapshot_schedule).map_or(UpdateSnapshotSchedule::off(), |it| it.as_update());
     UpdateVolume {
+        replication: wanted.replication.map(mode).filter(|it| *it != replication),
         verify: wanted.verify_first.map(VolumeVerification::new).filter(|it| *it != verify),
         throttle: wanted.throttle.filter(|it| *it != throttle),
         grow_to_bytes: wanted.grow_to_bytes.map(round_volume_size).filter(|it| *it != limit),
@@ -246,8 +254,9 @@ fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volu
             let action = match existing.get(&name) {
                 None if volume.wanted == VolumeOptions::default() && !is_folder => continue,
                 None => {
-                    let UpdateVolume { verify, throttle, grow_to_bytes, snapshot_schedule, .. } = settings;
+                    let UpdateVolume { replication, verify, throttle, grow_to_bytes, snapshot_schedule, .. } = settings;
                     let new = CreateVolume {
+                        replication,
                         verify,
                         throttle,
                         grow_to_bytes,
@@ -319,6 +328,15 @@ fn limit_copies(action: &mut VolumeAction, current: u32, copies_max: u32) -> Opt
     }
 }
 
+/// Removes and returns the synchronous mode of an action, for a volume that cannot have a copy.
+fn take_synchronous_mode(action: &mut VolumeAction) -> Option<VolumeReplication> {
+    let mode = match action {
+        VolumeAction::Create(new) => &mut new.replication,
+        VolumeAction::Update(update) => &mut update.replication,
+    };
+    mode.take_if(|mode| *mode != VolumeReplication::Async)
+}
+
 /// Creates folder volumes, and applies the configured sizes and copies.
 pub(crate) async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut Volumes) -> Result<()> {
     let copies_max = u32::try_from(job.context.node_count().saturating_sub(1)).unwrap_or(u32::MAX);
@@ -328,6 +346,14 @@ pub(crate) async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut V
             job.note(format!(
                 "warning: too few nodes for x-copies: {wanted} of volume {name}, so it gets fewer; run `up` again after \
                  adding nodes"
+            ));
+        }
+        if copies_max == 0
+            && current == 0
+            && let Some(mode) = take_synchronous_mode(&mut action)
+        {
+            job.note(format!(
+                "warning: volume {name} is not replicated, because x-replication: {mode} needs a second node"
             ));
         }
         if matches!(&action, VolumeAction::Update(update) if *update == UpdateVolume::default()) {
@@ -348,12 +374,29 @@ pub(crate) async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut V
         if let VolumeAction::Update(UpdateVolume { max_loss: Some(max_loss), .. }) = &action {
             job.note(format!("maximum loss of volume {name} set to {max_loss}"));
         }
-        if let Some(warning) = updated.max_loss_warning() {
+        if let VolumeAction::Update(UpdateVolume { replication: Some(mode), .. }) = &action {
+            job.note(format!("replication of volume {name} set to {mode}"));
+        }
+        for warning in [updated.max_loss_warning(), updated.commit_latency_note()].into_iter().flatten() {
             job.note(warning);
         }
         existing.insert(name, updated);
     }
     decline_default_copies(job, plan, existing).await
+}
+
+/// Reports the mode changes that still wait for a restart after the rollout. `before` has the volumes as [`reconcile`]
+/// left them.
+pub(crate) async fn report_pending_modes(job: &DeployJob<'_>, plan: &Plan, before: &Volumes) {
+    let names: BTreeSet<String> = plan.volumes.iter().flat_map(|volume| volume_names(volume, plan)).collect();
+    for name in names {
+        if before.get(&name).and_then(Volume::pending_replication_note).is_some()
+            && let Ok(volume) = job.current_volume(&name).await
+            && let Some(note) = volume.pending_replication_note()
+        {
+            job.note(note);
+        }
+    }
 }
 
 /// Creates the named volumes that are still missing, so that the project's ownership can be recorded before a service
@@ -456,6 +499,26 @@ pub(super) mod tests {
         assert_eq!((added.len(), added[0].wanted.size_bytes), (2, Some(1 << 30)));
         plan.services[0].replicas = 2;
         assert_eq!(volume_names(&added[1], &plan), ["shop-db-at-logs-1", "shop-db-at-logs-2"]);
+    }
+
+    #[test]
+    fn replication_mode_changes_only_if_the_file_sets_another() {
+        let requested = |keys: &str, existing: &Volumes| {
+            let volumes = format!("volumes: {{d: {{x-copies: 1, {keys}}}}}");
+            let plan = plan_of(&format!("services: {{a: {{image: x, volumes: ['d:/d']}}}}\n{volumes}"));
+            let action = volume_actions(&plan, existing).pop().map(|it| it.2);
+            action.and_then(|action| match action {
+                VolumeAction::Create(new) => new.replication,
+                VolumeAction::Update(update) => update.replication,
+            })
+        };
+        assert_eq!(requested("x-replication: strict", &Volumes::new()), Some(VolumeReplication::Strict));
+        let mut existing = volumes_named(&["shop-d"]);
+        assert_eq!(requested("x-replication: async", &existing), None);
+        existing.get_mut("shop-d").unwrap().replication = Some(VolumeReplication::Sync);
+        assert_eq!(requested("x-replication: async", &existing), Some(VolumeReplication::Async));
+        assert_eq!(requested("x-replication: sync", &existing), None);
+        assert_eq!(requested("x-size: 1GiB", &existing), None);
     }
 
     #[test]

@@ -428,8 +428,7 @@ impl Up {
         // Record claims again, since machines may have created volumes in the meantime.
         claims::record(job, plan).await?;
         self.apply_protection(job, plan).await?;
-        warn_missing_auth(job, plan.services.iter().flat_map(|it| it.machine.domains.clone()).collect()).await;
-        report_problems(job, job.list(Some(&label_selector(name))).await?).await;
+        report_warnings(job, name, plan, &volumes).await?;
         let Some(version) = version else { return self.remove_unused(job, plan, &retained).await.map(|()| None) };
         let (subject, urls) = (format!("version {version} of project {name}"), release::urls(job, &services).await);
         let mut monitor = Monitor { subject, urls, ..self.monitor(&reconciler, &services, &changed) };
@@ -450,6 +449,14 @@ impl Up {
         monitor.report_live(job);
         Ok(None)
     }
+}
+
+/// Reports what needs the user's attention after a rollout.
+async fn report_warnings(job: &DeployJob<'_>, project: &str, plan: &Plan, volumes: &Volumes) -> Result<()> {
+    warn_missing_auth(job, plan.services.iter().flat_map(|it| it.machine.domains.clone()).collect()).await;
+    report_problems(job, job.list(Some(&label_selector(project))).await?).await;
+    storage::report_pending_modes(job, plan, volumes).await;
+    Ok(())
 }
 
 /// Refuses a new service whose image cannot be read: it would lack the volumes that the image declares.

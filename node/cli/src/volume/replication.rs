@@ -1,0 +1,71 @@
+//! Reports a volume's replication mode.
+
+use smartnode_api_types::types::{UpdateVolume, Volume};
+use smartnode_settings::error::CliError;
+
+use crate::waiting::copies_complete;
+
+/// The mode for a list, such as `sync` or `async, sync pending`. `None` for an asynchronous volume that stays so.
+pub(super) fn format_mode(volume: &Volume) -> Option<String> {
+    let configured = volume.replication.unwrap_or_default();
+    match volume.active_replication {
+        Some(active) => Some(format!("{active}, {configured} pending")),
+        None => volume.is_synchronous().then(|| configured.to_string()),
+    }
+}
+
+/// The lines to print after `request` has set a volume's copies.
+pub(super) fn notes(volume: &Volume, request: &UpdateVolume) -> Vec<String> {
+    let flags = [
+        ("--every", request.every_ms.is_some()),
+        ("--max-loss", request.max_loss.is_some()),
+        ("--verify", request.verify.is_some()),
+        ("--throttle", request.throttle.is_some()),
+    ];
+    let ignored = flags.into_iter().filter(|(_, is_set)| *is_set && volume.wants_synchronous());
+    let warnings =
+        ignored.map(|(flag, _)| format!("warning: {flag} has no effect while volume {} is synchronous", volume.name));
+    warnings.chain(volume.commit_latency_note()).chain(volume.pending_replication_note()).collect()
+}
+
+/// Like [`copies_complete`], but first waits for a mode change that needs no restart.
+pub(super) fn mode_and_copies_complete(volume: &Volume) -> Result<Option<String>, CliError> {
+    if volume.active_replication.is_some() && volume.node.is_some() && volume.machines.is_empty() {
+        let mode = volume.replication.unwrap_or_default();
+        return Ok(Some(format!("waiting for volume {} to switch to {mode} replication", volume.name)));
+    }
+    copies_complete(volume)
+}
+
+#[cfg(test)]
+mod tests {
+    use smartnode_api_types::types::VolumeReplication;
+
+    use super::*;
+
+    fn switching() -> Volume {
+        Volume {
+            name: "data".into(),
+            node: Some(Default::default()),
+            replication: Some(VolumeReplication::Sync),
+            active_replication: Some(VolumeReplication::Async),
+            ..Volume::default()
+        }
+    }
+
+    #[test]
+    fn only_a_switch_that_needs_no_restart_is_awaited() {
+        assert!(mode_and_copies_complete(&switching()).unwrap().is_some());
+        let in_use = Volume { machines: vec!["pg".into()], ..switching() };
+        assert_eq!(mode_and_copies_complete(&in_use).unwrap(), None);
+        assert_eq!(format_mode(&in_use).unwrap(), "async, sync pending");
+    }
+
+    #[test]
+    fn flags_without_effect_are_reported() {
+        let request = UpdateVolume { throttle: Some(false), ..UpdateVolume::default() };
+        let expected = "warning: --throttle has no effect while volume data is synchronous";
+        assert_eq!(notes(&switching(), &request), [expected]);
+        assert!(notes(&Volume::default(), &request).is_empty());
+    }
+}
