@@ -65,6 +65,17 @@ stop_machines() {
   return 1
 }
 
+# Stops the processes that serve synchronous volumes. No flushed write is lost.
+stop_block_servers() {
+  for file in "$data"/volumes/*/server.pid; do
+    pid="$(grep -so '^[0-9][0-9]*' "$file" | head -n 1)" || continue
+    if [ "$(readlink "/proc/$pid/cwd")" = "$(readlink -f "${file%/*}")" ] &&
+      grep -qsa '^smartnode-block-parent' "/proc/$pid/cmdline"; then
+      kill -KILL "$pid" 2>/dev/null || true
+    fi
+  done
+}
+
 # Stops the machines, and removes their namespaces and cgroups. Runs when the binary is already gone.
 purge_node() {
   [ -e "$removal_record" ] || return 0
@@ -72,7 +83,8 @@ purge_node() {
   rm -f "$removal_record"
   # A manually installed binary may have taken over the node since the removal.
   if [ -z "$prefix" ] || has_daemon || [ -x /usr/local/bin/smartnode ]; then return 0; fi
-  stop_machines || return 0
+  stop_machines || { stop_block_servers; return 0; }
+  stop_block_servers
   for namespace in "/run/netns/$prefix"-*; do
     umount --lazy "$namespace" 2>/dev/null || true
     rm -f "$namespace" || true

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fabric::limits::HOST_ADDRESSES_MAX;
 use fabric::model::{Capacity, Hypervisor, KvmMode, Pressure, Subnet};
+use smartnode_runtime::block_servers;
 use smartnode_storage::space::{DiskSpace, space};
 
 /// The host reserves 1/N of its memory and disk for itself.
@@ -59,6 +60,10 @@ pub trait Host: Debug + Send + Sync {
     }
     /// A requirement for new volumes that this host does not meet, if any.
     fn missing_volume_feature(&self) -> Option<&'static str> {
+        None
+    }
+    /// A requirement for synchronous volumes that this host does not meet, if any.
+    fn missing_sync_volume_feature(&self) -> Option<&'static str> {
         None
     }
     /// Whether this host is known to have no network interface with this name.
@@ -129,6 +134,7 @@ pub struct ThisHost {
     core_millis: u32,
     /// Memory that is excluded from the host's total.
     excluded_bytes: u64,
+    unprotected_sync_volumes: bool,
     hypervisor: smartnode_vm::host::ProbeCache,
 }
 
@@ -140,6 +146,7 @@ impl ThisHost {
             cores: cores(),
             core_millis: 1000,
             excluded_bytes: 0,
+            unprotected_sync_volumes: false,
             hypervisor: Default::default(),
         }
     }
@@ -156,6 +163,11 @@ impl ThisHost {
     /// Sets how much memory is reserved for other processes.
     pub fn with_excluded_memory(self, excluded_bytes: u64) -> Self {
         ThisHost { excluded_bytes, ..self }
+    }
+
+    /// Sets whether synchronous volumes are allowed without `CAP_SYS_RESOURCE`.
+    pub fn with_unprotected_sync_volumes(self, unprotected_sync_volumes: bool) -> Self {
+        ThisHost { unprotected_sync_volumes, ..self }
     }
 }
 
@@ -239,6 +251,13 @@ impl Host for ThisHost {
     fn missing_volume_feature(&self) -> Option<&'static str> {
         let is_found = fabric::find_binary("mkfs.ext4").is_absolute();
         (!is_found).then_some("mkfs.ext4 not found on this host: install the e2fsprogs package")
+    }
+    fn missing_sync_volume_feature(&self) -> Option<&'static str> {
+        let is_allowed = self.unprotected_sync_volumes || block_servers::has_resource_capability();
+        block_servers::missing_fuse().or((!is_allowed).then_some(
+            "the daemon lacks CAP_SYS_RESOURCE, which synchronous volumes need: grant the capability, or set \
+             unprotected_sync_volumes on a test host",
+        ))
     }
     fn lacks_interface(&self, name: &str) -> bool {
         nix::net::if_::if_nametoindex(name) == Err(nix::errno::Errno::ENODEV)

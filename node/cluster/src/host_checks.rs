@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use fabric::model::Role;
 use fabric::{MissingRequirement, NodeId, Refusal, RpcKind, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -22,6 +23,8 @@ pub enum HostNeedV1 {
     Volume,
     /// A network interface with this name.
     Interface(String),
+    /// Holding the primary or a copy of a synchronous volume.
+    SyncVolume,
 }
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -40,6 +43,7 @@ impl HostNeedV1 {
             HostNeedV1::Interface(name) => host
                 .lacks_interface(name)
                 .then(|| format!("interface {name} not found on this host: list its interfaces with `ip link`")),
+            HostNeedV1::SyncVolume => host.missing_sync_volume_feature().map(str::to_owned),
         };
         HostCheckResponseV1 { missing }
     }
@@ -79,6 +83,47 @@ impl Cluster {
             .hint("no eligible node meets the requirement; fix at least one host, then try again"))
     }
 
+    /// Checks that two nodes that match `constraints` could hold a synchronous volume. `host` is this node's host.
+    ///
+    /// # Errors
+    /// `conflict` unless there is a node for the primary, and a voter for a copy. A node that does not respond counts.
+    pub async fn check_sync_volume_hosts(&self, host: &dyn Host, constraints: &[String]) -> Result<(), Refusal> {
+        if self.seams().disk.instance_id().is_none() {
+            return Ok(());
+        }
+        let mut candidates: Vec<Candidate> = self.ledger().read(|state| {
+            let eligible = state.nodes.values().filter(|node| {
+                node.capacity.memory_bytes > 0
+                    && !state.is_witness(node.id)
+                    && state.find_mismatch(node.id, constraints).is_none()
+            });
+            eligible.map(|node| Candidate { node: node.id, is_voter: node.role == Role::Voter }).collect()
+        });
+        candidates.sort_by_key(|it| (!it.is_voter, it.node != self.me()));
+        let need = &HostNeedV1::SyncVolume;
+        let Some(shortage) = find_shortage(candidates, move |node| self.query_host(host, need, node)).await else {
+            return Ok(());
+        };
+        Err(match shortage {
+            Shortage::Requirement { node, missing } => {
+                let missing = MissingRequirement(format!("node {}: {missing}", self.node_name(node)));
+                Refusal::new("conflict", missing.reason()).hint(
+                    "a synchronous volume needs two nodes that meet the requirement; fix the host, then try again",
+                )
+            }
+            Shortage::SecondNode => {
+                let scope = if constraints.is_empty() { "" } else { " and matches its constraints" };
+                let message = format!("a synchronous volume needs a second node that runs machines{scope}");
+                Refusal::new("conflict", message).hint("add a node, or use --replication async")
+            }
+            Shortage::Voter => Refusal::new(
+                "conflict",
+                "a synchronous volume needs a voter for its copy; all eligible nodes are workers",
+            )
+            .hint("add a voter that runs machines, or use --replication async"),
+        })
+    }
+
     async fn query_host(&self, host: &dyn Host, need: &HostNeedV1, node: NodeId) -> Option<String> {
         if node == self.me() {
             return need.check(host).missing;
@@ -97,6 +142,45 @@ async fn missing_on_all<F: Future<Output = Option<String>>>(
     for node in nodes {
         let missing = query(node).await?;
         first = first.or(Some((node, missing)));
+    }
+    first
+}
+
+/// A node that could hold a synchronous volume if its host meets the requirements.
+#[derive(Debug, Clone, Copy)]
+struct Candidate {
+    node: NodeId,
+    is_voter: bool,
+}
+
+/// Why a cluster cannot hold a synchronous volume.
+#[derive(Debug, PartialEq, Eq)]
+enum Shortage {
+    Requirement { node: NodeId, missing: String },
+    SecondNode,
+    Voter,
+}
+
+/// Queries the candidates in order, until two meet the requirements and one of those is a voter.
+async fn find_shortage<F: Future<Output = Option<String>>>(
+    candidates: Vec<Candidate>,
+    query: impl Fn(NodeId) -> F,
+) -> Option<Shortage> {
+    if candidates.len() < 2 {
+        return Some(Shortage::SecondNode);
+    }
+    if !candidates.iter().any(|it| it.is_voter) {
+        return Some(Shortage::Voter);
+    }
+    let (mut capable, mut has_voter, mut first) = (0, false, None);
+    for Candidate { node, is_voter } in candidates {
+        match query(node).await {
+            Some(missing) => first = first.or(Some(Shortage::Requirement { node, missing })),
+            None => (capable, has_voter) = (capable + 1, has_voter || is_voter),
+        }
+        if capable >= 2 && has_voter {
+            return None;
+        }
     }
     first
 }
@@ -124,6 +208,9 @@ mod tests {
         fn missing_volume_feature(&self) -> Option<&'static str> {
             Some("install e2fsprogs")
         }
+        fn missing_sync_volume_feature(&self) -> Option<&'static str> {
+            Some("modprobe fuse")
+        }
         fn lacks_interface(&self, name: &str) -> bool {
             name != "eth0"
         }
@@ -134,6 +221,7 @@ mod tests {
         let missing = |need: HostNeedV1| need.check(&BareHost).missing;
         assert_eq!(missing(HostNeedV1::OverlayNetwork).as_deref(), Some("install nftables"));
         assert_eq!(missing(HostNeedV1::Volume).as_deref(), Some("install e2fsprogs"));
+        assert_eq!(missing(HostNeedV1::SyncVolume).as_deref(), Some("modprobe fuse"));
         assert!(missing(HostNeedV1::Interface("eth1".into())).unwrap().starts_with("interface eth1 not found"));
         assert_eq!(missing(HostNeedV1::Interface("eth0".into())), None, "a LAN network needs no nftables");
     }
@@ -146,5 +234,24 @@ mod tests {
         assert_eq!(missing_on_all(vec![node(1), node(2)], query).await, Some((node(1), "lack 1".to_owned())));
         assert_eq!(missing_on_all(vec![node(1), node(3), node(2)], query).await, None);
         assert_eq!(missing_on_all(Vec::new(), query).await, None);
+    }
+
+    #[tokio::test]
+    async fn sync_volume_needs_two_capable_nodes_with_one_voter() {
+        let node = |number: u8| NodeId([number; 32]);
+        // Nodes 1 to 3 are voters. Only node 1 lacks FUSE.
+        let query = |it: NodeId| std::future::ready((it == node(1)).then(|| "no FUSE".to_owned()));
+        let lack = || Some(Shortage::Requirement { node: node(1), missing: "no FUSE".to_owned() });
+        for (numbers, expected) in [
+            (vec![1_u8, 2, 3], None),
+            (vec![2, 4], None),
+            (vec![1, 2], lack()),
+            (vec![1, 4, 5], lack()),
+            (vec![2], Some(Shortage::SecondNode)),
+            (vec![4, 5], Some(Shortage::Voter)),
+        ] {
+            let candidates = numbers.iter().map(|it| Candidate { node: node(*it), is_voter: *it <= 3 }).collect();
+            assert_eq!(find_shortage(candidates, query).await, expected, "{numbers:?}");
+        }
     }
 }

@@ -7,6 +7,7 @@ mod heap;
 mod listen;
 mod power;
 mod restart;
+mod zero_capacity;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::limits::ABSENCE_DEFAULT;
-use fabric::model::{Capacity, Pressure, Subnet};
 use fabric::{
     BoxFuture, CERTIFICATE_FILE, Clock, Disk, IdentityError, JoinError, JoinToken, KEY_FILE, Seams, human, retry,
 };
@@ -23,8 +23,8 @@ use smartnode_agent::Agent;
 use smartnode_api::{AdminPort, PortConfig, PortError};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_cluster::{
-    BootstrapError, Host, IMAGE_STREAM, NodeConfig, StartError, ThisHost, Usage, cloned_error, init_cluster,
-    initial_address, join_cluster, lock_data_dir, member_options, refresh_peers,
+    BootstrapError, Host, IMAGE_STREAM, NodeConfig, StartError, ThisHost, cloned_error, init_cluster, initial_address,
+    join_cluster, lock_data_dir, member_options, refresh_peers,
 };
 use smartnode_migration::{Migrator, SHUTDOWN_GRACE, UndrainTask};
 use smartnode_network::{HostSwitches, Overlay};
@@ -39,13 +39,13 @@ use smartnode_settings::cluster_file::{ClusterFile, DataDirError};
 use smartnode_settings::config::{CA_FILE, NodeOptions, StartMode};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::images::service::ImageStore;
-use smartnode_storage::space::DiskSpace;
 use smartnode_storage::transfer::HostLayers;
 use smartnode_storage::volumes::HostVolumes;
 use smartnode_tenancy::{ADMIN_TOKEN_FILE, ensure_admin_token};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::power::Shutdown;
+use self::zero_capacity::ZeroCapacityHost;
 use super::{HostServices, Node};
 
 /// How long a removed node waits for the stop request from `smartnode leave` before it treats the removal as
@@ -103,6 +103,7 @@ async fn prepare(seams: &Seams, options: &mut NodeOptions, start: StartMode) -> 
     let host = ThisHost::new(&options.data_dir)
         .with_core_millis(options.core_millis)
         .with_kvm(options.kvm)
+        .with_unprotected_sync_volumes(options.unprotected_sync_volumes)
         .with_excluded_memory(options.reserved_memory);
     smartnode_agent::release_reserve_if_full(&host);
     // Check the ports before joining: a node that cannot listen must not be admitted.
@@ -204,6 +205,7 @@ async fn serve(
         smartnode_proxy::stop_all(&options.data_dir);
         dns.remove();
         stop_all_machines(&**agent.runtime()).await;
+        smartnode_runtime::block_servers::kill_all(&options.data_dir);
     }
     clean_up(&agent, &migrator, &options.data_dir, outcome)
 }
@@ -485,37 +487,6 @@ fn build_host_services(
             }
         }),
     })
-}
-
-/// Wraps a host that cannot run machines and reports zero capacity, so that nothing is scheduled on it.
-#[derive(Debug)]
-struct ZeroCapacityHost(ThisHost);
-
-impl Host for ZeroCapacityHost {
-    fn architecture(&self) -> Option<String> {
-        self.0.architecture()
-    }
-    fn total(&self) -> Capacity {
-        Capacity::default()
-    }
-    fn usage(&self) -> Usage {
-        self.0.usage()
-    }
-    fn pressure(&self) -> Option<Pressure> {
-        self.0.pressure()
-    }
-    fn disk(&self) -> Option<DiskSpace> {
-        self.0.disk()
-    }
-    fn subnets(&self) -> Vec<Subnet> {
-        self.0.subnets()
-    }
-    fn has_reserve(&self) -> bool {
-        self.0.has_reserve()
-    }
-    fn set_reserve(&self, bytes: u64) -> std::io::Result<()> {
-        self.0.set_reserve(bytes)
-    }
 }
 
 /// Fails if another process uses a port of the node.

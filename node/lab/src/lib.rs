@@ -258,7 +258,7 @@ impl Lab {
         }
     }
 
-    /// Kills daemon, proxy, supervisors and machines of a host at once, like a power cut.
+    /// Kills daemon, proxy, block servers, supervisors and machines of a host at once, like a power cut.
     pub fn kill_host(&mut self, index: usize) {
         let supervisors = processes::supervisors_of(&self.hosts[index].data_dir);
         if let Some(daemon) = &mut self.hosts[index].daemon {
@@ -270,6 +270,8 @@ impl Lab {
         processes::proxies_of(&self.hosts[index].data_dir).into_iter().for_each(processes::kill);
         processes::dns_standbys_of(&self.hosts[index].data_dir).into_iter().for_each(processes::kill);
         processes::kill_machines(&self.hosts[index].data_dir);
+        // Last, so that no machine sees an I/O error.
+        processes::kill_together(&processes::block_servers_of(&self.hosts[index].data_dir));
         if let Some(mut daemon) = self.hosts[index].daemon.take() {
             let _ = daemon.wait();
         }
@@ -341,9 +343,10 @@ impl Host {
 
     fn command(&self, program: &Path) -> Command {
         let mut command = self.base_command(program);
-        // Do not pass the caller's `SMARTNODE_*` settings on to the lab's processes, except for the log level.
+        // Do not pass the caller's `SMARTNODE_*` settings on to the lab's processes, except for these.
+        let inherited = ["SMARTNODE_LOG", "SMARTNODE_UNPROTECTED_SYNC_VOLUMES"];
         for (key, _) in std::env::vars_os() {
-            if key.as_encoded_bytes().starts_with(b"SMARTNODE_") && key != "SMARTNODE_LOG" {
+            if key.as_encoded_bytes().starts_with(b"SMARTNODE_") && !inherited.iter().any(|name| key == *name) {
                 command.env_remove(key);
             }
         }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use fabric::{NodeId, NodeKey};
 use nix::sys::signal::{Signal, kill as send};
 use nix::unistd::Pid;
+use smartnode_runtime::block_servers;
 use smartnode_runtime::cgroup::{Group, Host};
 
 /// Time after which a killed process counts as stuck in the kernel.
@@ -28,6 +29,11 @@ pub fn proxies_of(data_dir: &Path) -> Vec<i32> {
 /// Process ids of a node's DNS standby and of its predecessor, if that is still exiting.
 pub fn dns_standbys_of(data_dir: &Path) -> Vec<i32> {
     find_processes("smartnode-dns", data_dir)
+}
+
+/// Process ids of a node's block servers and their parents.
+pub fn block_servers_of(data_dir: &Path) -> Vec<i32> {
+    block_servers::find(data_dir)
 }
 
 fn find_processes(name: &str, data_dir: &Path) -> Vec<i32> {
@@ -76,7 +82,7 @@ pub fn kill_machines(data_dir: &Path) {
     }
 }
 
-/// Kills the remaining supervisors and machines, waits for them to exit, removes their cgroups and networks, and
+/// Kills the node's remaining processes and machines, waits for them to exit, removes their cgroups and networks, and
 /// unmounts everything at or below the data directory.
 pub fn remove_leftovers(data_dir: &Path) {
     let deadline = Instant::now() + KILL_TIMEOUT;
@@ -85,6 +91,7 @@ pub fn remove_leftovers(data_dir: &Path) {
             supervisors_of(data_dir),
             proxies_of(data_dir),
             dns_standbys_of(data_dir),
+            block_servers_of(data_dir),
             find_processes("smartnode-nursery", data_dir),
         ]
         .concat()

@@ -10,6 +10,7 @@
 //! freezes an exclusive machine when its lease expires.
 
 pub mod absent;
+pub mod block_servers;
 pub mod cgroup;
 mod client_ip;
 mod confine;

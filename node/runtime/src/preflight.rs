@@ -53,7 +53,7 @@ impl Preflight {
 
 const CAP_SYS_ADMIN: u32 = 21;
 
-fn effective_capabilities() -> u64 {
+pub(crate) fn effective_capabilities() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let hex = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)

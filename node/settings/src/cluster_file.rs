@@ -65,6 +65,8 @@ pub struct SavedOptionsExtension {
     /// Limit for outgoing transfers in bytes per second; zero for none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transfer_rate: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unprotected_sync_volumes: Option<bool>,
     /// The HTTP and HTTPS ports of the ingress.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "front_door")]

@@ -142,6 +142,11 @@ pub struct NodeArgs {
     /// Limit the moves, volume copies and images that this node sends to a total rate, such as 20Mbit [default: off]
     #[arg(long, env = "SMARTNODE_TRANSFER_RATE", value_name = "RATE", value_parser = units::parse_bit_rate)]
     pub transfer_rate: Option<u64>,
+    /// Allow synchronous volumes without CAP_SYS_RESOURCE, for tests; low memory can then hang the host [default: off]
+    #[arg(long, env = "SMARTNODE_UNPROTECTED_SYNC_VOLUMES", value_name = "on|off", hide_possible_values = true,
+        num_args = 0..=1, require_equals = true, default_missing_value = "on",
+        value_parser = clap::builder::BoolishValueParser::new())]
+    pub unprotected_sync_volumes: Option<bool>,
     /// Route HTTP and HTTPS requests by domain to machines on any node; uses ports 80,443 unless others are given
     /// [default: off]
     #[arg(long, alias = "front-door", env = env_name("SMARTNODE_INGRESS", "SMARTNODE_FRONT_DOOR"),
@@ -205,6 +210,8 @@ pub struct ConfigFile {
     kvm: Option<KvmMode>,
     #[serde(default, alias = "transfer-rate", deserialize_with = "bit_rate")]
     transfer_rate: Option<u64>,
+    #[serde(alias = "unprotected-sync-volumes")]
+    unprotected_sync_volumes: Option<bool>,
     #[serde(alias = "front-door", alias = "front_door")]
     ingress: Option<IngressPorts>,
     #[serde(alias = "acme-directory")]
@@ -276,6 +283,8 @@ pub struct NodeOptions {
     pub kvm: KvmMode,
     /// Limit for outgoing transfers in bytes per second; zero for none.
     pub transfer_rate: u64,
+    /// Whether synchronous volumes are allowed without `CAP_SYS_RESOURCE`.
+    pub unprotected_sync_volumes: bool,
     /// The HTTP and HTTPS ports of the ingress.
     pub ingress: IngressPorts,
     /// The ACME server that issues domain certificates.
@@ -480,6 +489,7 @@ impl NodeOptions {
         let reboot_absence = flags.reboot_absence.or(file.reboot_absence).map(|absence| absence.as_millis() as u64);
         let core_millis = flags.overcommit_cpu.or(file.overcommit_cpu.map(|factor| (factor * 1000.0).round() as u32));
         let admin_tls = flags.admin_tls.or(file.admin_tls).map(with_absolute_paths);
+        let unprotected = flags.unprotected_sync_volumes.or(file.unprotected_sync_volumes);
         let extension = previous.extension;
         let saved = SavedOptions {
             listen: flags.listen.or(file.listen).or(previous.listen),
@@ -493,6 +503,7 @@ impl NodeOptions {
                 keep_memory: flags.keep_memory.or(file.reserved_memory).or(extension.keep_memory),
                 kvm: flags.kvm.or(file.kvm).or(extension.kvm),
                 transfer_rate: flags.transfer_rate.or(file.transfer_rate).or(extension.transfer_rate),
+                unprotected_sync_volumes: unprotected.or(extension.unprotected_sync_volumes),
                 admin_tls: admin_tls.or(extension.admin_tls),
                 ingress: flags.ingress.or(file.ingress).or(extension.ingress),
                 acme_directory: flags.acme_directory.or(file.acme_directory).or(extension.acme_directory),
@@ -503,35 +514,43 @@ impl NodeOptions {
                 ..extension
             },
         };
+        let (name, advertise) = (flags.name.or(file.name), flags.advertise.or(file.advertise));
+        let options = Self::from_saved(data_dir, saved)?;
+        let options = NodeOptions { name, advertise, zone: flags.zone.or(file.zone), labels, ..options };
+        options.check()?;
+        Ok(options)
+    }
+
+    /// Applies the defaults. Options that are never saved stay unset.
+    fn from_saved(data_dir: PathBuf, saved: SavedOptions) -> Result<Self, ConfigError> {
         let traffic = saved.extension.traffic.resolve();
         let traffic = traffic.map_err(|InvalidOption { option, message }| ConfigError::Invalid { option, message })?;
         let trusted_proxies = ingress::parse_proxies(saved.extension.trusted_proxies.as_deref().unwrap_or_default())
             .map_err(|error| ConfigError::Invalid { option: "trusted_proxies", message: error.to_string() })?;
-        let options = NodeOptions {
-            name: flags.name.or(file.name),
+        Ok(NodeOptions {
+            name: None,
             listen: saved.listen.unwrap_or((Ipv4Addr::UNSPECIFIED, FABRIC_PORT).into()),
-            advertise: flags.advertise.or(file.advertise),
+            advertise: None,
             admin_listen: saved.admin_listen.unwrap_or((Ipv4Addr::LOCALHOST, ADMIN_PORT).into()),
             admin_socket: saved.admin_socket.as_ref().map_or_else(|| default_socket(&data_dir), PathBuf::from),
             admin_names: saved.admin_names.clone().unwrap_or_default(),
             admin_tls: saved.extension.admin_tls.clone().unwrap_or_default(),
-            zone: flags.zone.or(file.zone),
-            labels,
+            zone: None,
+            labels: None,
             log_format: saved.log_format.unwrap_or_default(),
             reboot_absence: saved.extension.reboot_absence_ms.map_or(REBOOT_ABSENCE, Duration::from_millis),
             core_millis: saved.extension.core_millis.unwrap_or(1000),
             reserved_memory: saved.extension.keep_memory.unwrap_or(0),
             kvm: saved.extension.kvm.unwrap_or_default(),
             transfer_rate: saved.extension.transfer_rate.unwrap_or(0),
+            unprotected_sync_volumes: saved.extension.unprotected_sync_volumes.unwrap_or(false),
             ingress: saved.extension.ingress.unwrap_or_default(),
             acme: resolve_acme(&saved.extension)?,
             traffic,
             trusted_proxies,
             saved,
             data_dir,
-        };
-        options.check()?;
-        Ok(options)
+        })
     }
 
     fn check(&self) -> Result<(), ConfigError> {
@@ -564,214 +583,4 @@ impl NodeOptions {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    fn merge(flags: NodeArgs, text: &str) -> Result<NodeOptions, ConfigError> {
-        merge_saved(flags, text, SavedOptions::default())
-    }
-
-    fn merge_saved(flags: NodeArgs, text: &str, previous: SavedOptions) -> Result<NodeOptions, ConfigError> {
-        let file = ConfigFile::parse(text).unwrap();
-        let data_dir = PathArgs::default().data_dir(&file)?;
-        NodeOptions::merge(data_dir, flags, file, previous)
-    }
-
-    #[test]
-    fn flags_override_file_and_file_overrides_defaults() {
-        let flags = NodeArgs { zone: Some("b".into()), ..NodeArgs::default() };
-        let options = merge(flags, "zone = \"a\"\nlisten = \"127.0.0.1:7000\"\nlabels = { disk = \"ssd\" }").unwrap();
-        assert_eq!(options.zone.as_deref(), Some("b"));
-        assert_eq!(options.listen.to_string(), "127.0.0.1:7000");
-        assert_eq!(options.admin_listen.to_string(), "127.0.0.1:7421");
-        assert_eq!(options.admin_socket, Path::new(ADMIN_SOCKET));
-        assert_eq!(options.labels.unwrap()["disk"], "ssd");
-    }
-
-    #[test]
-    fn another_data_directory_has_its_own_socket() {
-        let options = merge(NodeArgs::default(), "data_dir = \"/srv/n1\"").unwrap();
-        assert_eq!(options.admin_socket, Path::new("/srv/n1/admin.sock"));
-    }
-
-    #[test]
-    fn options_persist_until_overridden() {
-        let flags = NodeArgs { listen: Some(([0, 0, 0, 0], 30_500).into()), ..NodeArgs::default() };
-        let text = "admin_listen = \"127.0.0.1:30501\"\nadmin_names = [\"n1\"]\nadmin_socket = \"/run/n1.sock\"";
-        let first = merge(flags, text).unwrap();
-
-        let again = merge_saved(NodeArgs::default(), "", first.saved.clone()).unwrap();
-        assert_eq!(again, first);
-        assert_eq!(again.listen.to_string(), "0.0.0.0:30500");
-        assert_eq!(again.admin_listen.to_string(), "127.0.0.1:30501");
-        assert_eq!((again.admin_socket.to_str(), &*again.admin_names), (Some("/run/n1.sock"), &["n1".to_owned()][..]));
-
-        let proxies = |named: &str| NodeArgs { trusted_proxies: vec![named.to_owned()], ..NodeArgs::default() };
-        let proxied = merge_saved(proxies("10.0.0.0/8"), "", again.saved.clone()).unwrap();
-        assert_eq!(merge_saved(NodeArgs::default(), "", proxied.saved.clone()).unwrap(), proxied);
-        assert!(merge_saved(proxies("off"), "", proxied.saved).unwrap().trusted_proxies.is_empty());
-
-        let flags = NodeArgs { log_format: Some(LogFormat::Json), ..NodeArgs::default() };
-        let text = "listen = \"0.0.0.0:30600\"\nreboot_absence = \"20m\"\novercommit_cpu = 2.5";
-        let other = merge_saved(flags, text, again.saved).unwrap();
-        assert_eq!(merge_saved(NodeArgs::default(), "", other.saved.clone()).unwrap().core_millis, 2_500);
-        assert_eq!(
-            merge_saved(NodeArgs::default(), "", other.saved.clone()).unwrap().reboot_absence,
-            Duration::from_secs(1200)
-        );
-        assert_eq!(
-            (other.listen.port(), other.admin_listen.port(), other.log_format),
-            (30_600, 30_501, LogFormat::Json)
-        );
-    }
-
-    #[test]
-    fn clients_use_the_saved_socket_path() {
-        let data = tempfile::tempdir().unwrap();
-        let paths = PathArgs { data_dir: Some(data.path().into()), config: None };
-        assert_eq!(paths.resolve().unwrap().1, data.path().join(SOCKET_FILE));
-        let saved = SavedOptions { admin_socket: Some("/run/n1.sock".into()), ..SavedOptions::default() };
-        let file = ClusterFile { saved, ..crate::cluster_file::tests::sample_file() };
-        std::fs::write(data.path().join(cluster_file::CLUSTER_FILE), extension::encode(&file)).unwrap();
-        assert_eq!(paths.resolve().unwrap().1, Path::new("/run/n1.sock"));
-        let options = NodeOptions::resolve(&paths, NodeArgs::default()).unwrap();
-        assert_eq!(options.admin_socket, Path::new("/run/n1.sock"));
-    }
-
-    #[test]
-    fn a_relative_data_directory_is_made_absolute() {
-        let cwd = std::env::current_dir().unwrap();
-        let paths = PathArgs { data_dir: Some("n1".into()), config: None };
-        let (data_dir, socket) = paths.resolve().unwrap();
-        assert_eq!((&data_dir, &socket), (&cwd.join("n1"), &cwd.join("n1/admin.sock")));
-        let flags = NodeArgs { admin_socket: Some("a.sock".into()), ..NodeArgs::default() };
-        let options = NodeOptions::merge(data_dir, flags, ConfigFile::default(), SavedOptions::default()).unwrap();
-        assert_eq!((options.data_dir, options.admin_socket), (cwd.join("n1"), cwd.join("a.sock")));
-        assert!(PathArgs { data_dir: Some("".into()), config: None }.resolve().is_err());
-    }
-
-    #[test]
-    fn unknown_key_error_has_line_and_suggestion() {
-        let message = ConfigFile::parse("name = \"n1\"\nlissten = \"x\"").unwrap_err().to_string();
-        assert!(message.contains("lissten") && message.contains("line 2"), "{message}");
-        assert!(message.ends_with("did you mean `listen`?"), "{message}");
-        for (typed, key) in [("admin-name", "admin_names"), ("label", "labels"), ("datadir", "data_dir")] {
-            let message = ConfigFile::parse(&format!("{typed} = 1")).unwrap_err().to_string();
-            assert!(message.ends_with(&format!("did you mean `{key}`?")), "{message}");
-        }
-    }
-
-    #[test]
-    fn file_may_have_bom_crlf_and_dashed_keys() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("smartnode.toml");
-        let lines =
-            ["\tdata-dir = \"n1\"", "admin-listen\t= \"127.0.0.1:7431\"", "admin-socket = \"/run/n1.sock\"", ""];
-        for (bom, newline) in [("", "\n"), ("\u{feff}", "\r\n")] {
-            std::fs::write(&path, format!("{bom}{}", lines.join(newline))).unwrap();
-            let file = ConfigFile::load(Some(&path)).unwrap();
-            assert_eq!(file.data_dir, Some(directory.path().join("n1")), "it begins at the file");
-            assert_eq!(file.admin_listen.unwrap().port(), 7431);
-            assert_eq!(file.admin_socket, Some("/run/n1.sock".into()));
-        }
-        std::fs::write(&path, b"\xff\xfen\0").unwrap();
-        let error = crate::error::CliError::from(ConfigFile::load(Some(&path)).unwrap_err());
-        assert!(error.cause.contains("smartnode.toml") && error.cause.contains("save the file as UTF-8"), "{error}");
-    }
-
-    #[test]
-    fn traffic_and_acme_options_persist_until_reset() {
-        let text = "ingress_default_domain = 'A.example'\ningress_idle_timeout = '2m'\ningress_threads = 3\n\
-            dnat = false\ntcp_tunnels = false\nacme_directory = 'https://acme.example'\nacme_config = 'acme.toml'";
-        let again = merge_saved(NodeArgs::default(), "", merge(NodeArgs::default(), text).unwrap().saved).unwrap();
-        let (default_host, client_idle_timeout) = (Some("a.example".into()), Some(Duration::from_secs(120)));
-        let expected = TrafficOptions {
-            default_host,
-            client_idle_timeout,
-            threads: Some(3),
-            uses_dnat: false,
-            uses_tcp_tunnels: false,
-            forward_interfaces: Vec::new(),
-        };
-        assert_eq!(again.traffic, expected);
-        assert!(again.acme.unwrap().config.unwrap().is_absolute());
-
-        let text = "ingress_default_domain = 'off'\ningress_idle_timeout = 'auto'\ningress_threads = 0\n\
-            dnat = true\ntcp_tunnels = true\nacme_config = 'off'";
-        let reset = merge_saved(NodeArgs::default(), text, again.saved).unwrap();
-        assert_eq!(reset.traffic, merge(NodeArgs::default(), "").unwrap().traffic);
-        assert_eq!(reset.acme.unwrap().config, None);
-    }
-
-    #[test]
-    fn invalid_options_are_rejected() {
-        for bad in [
-            "advertise = \"0.0.0.0:7420\"",
-            "labels = { \"a b\" = \"c\" }",
-            "zone = \"rack 1\"",
-            "reboot_absence = \"2h\"",
-            "reboot_absence = \"0s\"",
-            "overcommit_cpu = 0.5",
-            "overcommit_cpu = 17",
-            "ingress_threads = 257",
-            "ingress_idle_timeout = \"0s\"",
-            "ingress_default_domain = \"example.org/path\"",
-            "acme_directory = \"http://acme.example/directory\"",
-            "trusted_proxies = [\"10.0.0.1/8\"]",
-        ] {
-            assert!(merge(NodeArgs::default(), bad).is_err(), "{bad}");
-        }
-        let long = format!("data_dir = \"/{}\"", "x".repeat(120));
-        assert!(merge(NodeArgs::default(), &long).unwrap_err().to_string().contains("admin_socket"));
-    }
-
-    #[test]
-    fn former_keys_mean_the_same_as_the_standard_keys() {
-        let standard = ConfigFile::parse("ingress = true\nreserved_memory = '1GiB'").unwrap();
-        for former in ["front_door = true\nkeep_memory = '1GiB'", "front-door = true\nkeep-memory = '1GiB'"] {
-            assert_eq!(ConfigFile::parse(former).unwrap(), standard);
-        }
-        assert!(ConfigFile::parse("ingress = true\nfront_door = false").is_err());
-    }
-
-    const SAMPLE: &str = include_str!("../../../contrib/smartnode.toml");
-
-    /// The sample file's settings, without the leading `#`.
-    fn sample_settings() -> Vec<(&'static str, &'static str)> {
-        let settings = SAMPLE.lines().filter_map(|line| line.strip_prefix('#').filter(|line| !line.starts_with(' ')));
-        settings.filter_map(|setting| Some((setting.split_once(" = ")?.0, setting))).collect()
-    }
-
-    #[test]
-    fn the_sample_has_every_key_and_sets_none() {
-        assert_eq!(ConfigFile::parse(SAMPLE).unwrap(), ConfigFile::default());
-        let unknown = ConfigFile::parse("no_such_key = 1").unwrap_err().to_string();
-        let (_, expected) = unknown.split_once("expected one of ").expect("the keys");
-        let keys: Vec<_> = expected.split('`').skip(1).step_by(2).collect();
-        assert_eq!(
-            sample_settings().into_iter().map(|(key, _)| key).collect::<Vec<_>>(),
-            keys,
-            "in the order of ConfigFile"
-        );
-    }
-
-    #[test]
-    fn the_sample_shows_defaults_and_examples_that_work() {
-        // These have no fixed default: the sample shows an example.
-        const EXAMPLES: [&str; 5] = ["name", "advertise", "zone", "labels", "acme_directory"];
-        let default = merge(NodeArgs::default(), "").unwrap();
-        for (key, setting) in sample_settings() {
-            let options = merge(NodeArgs::default(), setting).unwrap();
-            let shown = NodeOptions { saved: default.saved.clone(), ..options };
-            assert_eq!(shown == default, !EXAMPLES.contains(&key), "{setting}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn any_file_is_read_without_a_panic(text in "(?s).{0,200}") {
-            let _ = ConfigFile::parse(&text);
-        }
-    }
-}
+mod tests;

@@ -199,7 +199,8 @@ fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
     findings.push(host::check_binaries(&facts::missing_binaries(), facts::package_manager()));
     findings.push(apps::check_ca_bundle(&smartnode_storage::images::host_ca_bundles()));
     findings.extend(apps::check_address_space(&facts::memory_map()));
-    let kvm = NodeOptions::resolve(&global.place, NodeArgs::default()).map(|options| options.kvm).unwrap_or_default();
+    let options = NodeOptions::resolve(&global.place, NodeArgs::default()).ok();
+    let kvm = options.as_ref().map(|options| options.kvm).unwrap_or_default();
     findings.push(host::check_hypervisor(&smartnode_vm::host::probe(kvm)));
     let syncs = facts::measure_syncs(data_dir);
     // The probe for reflinks also writes files.
@@ -215,6 +216,7 @@ fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
     findings.extend(facts::disk_space(data_dir).map(|space| host::check_disk_space(space, data_dir)));
     findings.extend(smartnode_storage::volumes::count_buffered_volumes(data_dir).map(host::check_btrfs));
     findings.extend(reflinks);
+    findings.extend(super::sync_volumes::inspect(data_dir, options.is_some_and(|it| it.unprotected_sync_volumes)));
     findings
 }
 

@@ -18,6 +18,7 @@ mod probe;
 pub(crate) mod redact;
 mod routes;
 mod sockets;
+mod sync_volumes;
 
 use serde::Serialize;
 

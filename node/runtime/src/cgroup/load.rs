@@ -7,6 +7,7 @@ use fabric::model::Name;
 use fabric::{LoadSource, TenantLoad};
 
 use super::throttle::Disk;
+use super::traffic::{LimitShare, Traffic};
 use super::{Host, groups_in, tenant_of};
 
 /// Machines that use fewer thousandths of a core are idle.
@@ -23,6 +24,7 @@ pub(crate) struct Load {
     pub used_millis: u64,
     pub disk_bytes: u64,
     pub disk_operations: u64,
+    pub limit_share: LimitShare,
     /// Unfinished writeback of a restricted tenant.
     pub backlog_bytes: u64,
     pub uses_cpu: bool,
@@ -34,8 +36,7 @@ struct Counters {
     tenant: Option<Name>,
     guaranteed_millis: u64,
     cpu_micros: u64,
-    disk_bytes: u64,
-    disk_operations: u64,
+    traffic: Traffic,
     backlog_bytes: u64,
     cpu_activity: Activity,
     disk_activity: Activity,
@@ -77,17 +78,19 @@ impl LoadMeter {
         for new in &mut current {
             let Some(old) = self.previous.iter().find(|old| old.tenant == new.tenant) else { continue };
             let used_millis = new.cpu_micros.saturating_sub(old.cpu_micros) / (elapsed.as_millis() as u64).max(1);
-            let disk_operations = new.disk_operations.saturating_sub(old.disk_operations);
+            let is_counted = |device: &str| self.disk.as_ref().is_some_and(|disk| disk.covers(device));
+            let usage = new.traffic.advance_from(&old.traffic, is_counted);
             (new.cpu_activity, new.disk_activity) = (old.cpu_activity, old.disk_activity);
             loads.push(Load {
                 tenant: new.tenant.clone(),
                 guaranteed_millis: new.guaranteed_millis,
                 used_millis,
-                disk_bytes: new.disk_bytes.saturating_sub(old.disk_bytes),
-                disk_operations,
+                disk_bytes: usage.bytes,
+                disk_operations: usage.operations,
+                limit_share: new.traffic.limit_share(),
                 backlog_bytes: new.backlog_bytes,
                 uses_cpu: new.cpu_activity.observe(now, used_millis >= ACTIVE_MILLICORES),
-                uses_disk: new.disk_activity.observe(now, disk_operations > 0),
+                uses_disk: new.disk_activity.observe(now, usage.operations > 0),
             });
         }
         self.previous = current;
@@ -108,10 +111,10 @@ impl LoadMeter {
                 let backlog_bytes = self.disk.as_ref().map_or(0, |disk| disk.backlog_bytes(name.as_ref()));
                 all.push(Counters { tenant, guaranteed_millis, backlog_bytes, ..Counters::default() });
             }
-            let usage = self.disk.as_ref().map(|disk| disk.usage(name.as_ref())).unwrap_or_default();
             all[at].cpu_micros += self.host.cpu_micros(&times.join(name)).unwrap_or(0);
-            all[at].disk_bytes += usage.bytes;
-            all[at].disk_operations += usage.operations;
+            if let Some(disk) = &self.disk {
+                disk.add_usage(name.as_ref(), &mut all[at].traffic);
+            }
         }
         all
     }

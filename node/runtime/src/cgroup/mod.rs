@@ -12,6 +12,7 @@ mod load;
 mod pool;
 mod threads;
 mod throttle;
+mod traffic;
 mod v1;
 mod v2;
 
@@ -31,6 +32,7 @@ pub(crate) use pool::idle_micros;
 pub use pool::{BurstLimits, Pool, TenantCpuUsage};
 use threads::ThreadState;
 pub(crate) use throttle::{BYTES_PER_OPERATION, Disk};
+pub(crate) use traffic::Traffic;
 
 /// CPU time and memory that a machine has used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

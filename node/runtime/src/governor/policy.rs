@@ -196,6 +196,7 @@ mod tests {
             used_millis,
             disk_bytes: disk_mib << 20,
             disk_operations: disk_mib,
+            limit_share: Default::default(),
             backlog_bytes: 0,
             uses_cpu: used_millis > 0,
             uses_disk: disk_mib > 0,

@@ -57,7 +57,10 @@ pub(crate) fn main(prefix: &str, data_dir: &Path) -> i32 {
             let limit =
                 if is_calibrating && tenant.is_heavy() { Some(FIRST_CONTENTION_LIMIT) } else { tenant.disk_limit };
             let limit = limit.zip(factor).map(|(limit, factor)| limit.saturating_mul(factor));
-            controls.set_disk_limit(&tenant.name, limit, tenant.request_bytes);
+            let load = loads.iter().find(|load| load.tenant.as_ref() == Some(&tenant.name));
+            if let Some((disk, load)) = controls.disk.as_ref().zip(load) {
+                disk.set_limit(&tenant.name, limit, &load.limit_share, tenant.request_bytes);
+            }
         }
         if policy.is_disk_contended || (now >= calibrate_at && loads.iter().any(|load| load.uses_disk)) {
             probe.start_round();

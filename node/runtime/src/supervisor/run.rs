@@ -135,6 +135,7 @@ impl Supervisor {
         let (output, writer) = LogWriter::start(&*group, &launch)?;
         rootfs::unshare_mounts()?;
         group.create(&launch.spec.resources)?;
+        cgroup::Disk::prepare_sync_volumes(&host, &launch.prefix, &launch.spec.options);
         let listener = Listener::bind()?;
         let _ = fs::remove_file(FINAL_STATUS);
         let me = Process::from_pid(std::process::id()).ok_or_else(|| io::Error::other("no /proc"))?;

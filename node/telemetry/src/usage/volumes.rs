@@ -5,7 +5,7 @@
 //! bills nothing. Every replica measures the time since it saw the marker change, so the next leader can bill a period
 //! without a quorum, and needs no wall clock for that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fabric::model::{Amounts, BilledKind, Meter, Name, VolumeRecord, folder_of_image};
@@ -26,10 +26,16 @@ const SAMPLE_GAP_MAX: Duration = Duration::from_secs(15);
 fn stored_volumes(state: &State) -> impl Iterator<Item = &VolumeRecord> {
     let has_data = |volume: &VolumeRecord| {
         let Some(primary) = volume.primary else { return false };
-        let holders = volume.copies.iter().map(|copy| copy.node).chain(primary.previous_node);
+        let holders = volume.copy_nodes().chain(primary.previous_node);
         holders.chain((!primary.lost).then_some(primary.node)).any(|node| state.nodes.contains_key(&node))
     };
     state.volumes.values().filter(move |volume| !volume.deleted && has_data(volume))
+}
+
+/// A dropped synchronous copy still has the data, like an asynchronous copy that is behind. A new copy counts once it
+/// is listed.
+fn stored_copies(volume: &VolumeRecord) -> u64 {
+    volume.copies.iter().map(|copy| copy.node).chain(volume.dropped_copies()).collect::<BTreeSet<_>>().len() as u64
 }
 
 /// A ledger state, and the time for which its volumes are billed.
@@ -48,7 +54,7 @@ impl Period {
             let (per_copy, mut amounts) =
                 (mib_ms(volume.size_bytes, self.length.as_millis() as u64), Amounts::default());
             amounts[Meter::Disk as usize] = per_copy;
-            amounts[Meter::Copies as usize] = per_copy.saturating_mul(volume.copies.len() as u64);
+            amounts[Meter::Copies as usize] = per_copy.saturating_mul(stored_copies(volume));
             (Billable { source, tenant, kind: BilledKind::Volume, name }, amounts)
         });
         let stores = self.kv_bytes.iter().map(|(tenant, bytes)| {
