@@ -91,10 +91,11 @@ chaos-vm: ## run the chaos test on three VMs with systemd and the package (root;
 	cargo build --release --locked -p smartnode
 	./scripts/chaos guests $(or $(FROM),1) $(or $(SEEDS),1) $(or $(SECONDS),120)
 
-soak: setup ## run random commands and faults on real nodes at two sites (root); MINUTES=n, FROM=n, BINARY=path, REPLAY=file
+soak: setup ## run random commands and faults on real nodes at two sites (root); MINUTES=n, FROM=n, BINARY=path, REPLAY=file; SYNC=n runs n faults on synchronous volumes instead
+	@$(if $(SYNC),./scripts/setup databases)
 	cargo build --profile quick --locked --workspace --all-targets
 	PATH="$$PATH:/usr/sbin:/sbin" target/quick/soak \
-	  $(foreach name,BINARY FROM SEEDS MINUTES ROUNDS NODES TOPICS SHRINK REPLAY,$(if $($(name)),'$(name)=$($(name))'))
+	  $(foreach name,BINARY FROM SEEDS MINUTES ROUNDS NODES TOPICS SHRINK REPLAY SYNC,$(if $($(name)),'$(name)=$($(name))'))
 
 test-api: ## check the API against its OpenAPI document with Schemathesis (root)
 	@./scripts/setup packages api

@@ -12,10 +12,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use smartnode_tests::project::root;
-use smartnode_tests::soak::{self, NODES_MAX, Report, Soak, Step};
-use smartnode_tests::{poll, smartnode};
+use smartnode_tests::soak::{self, NODES_MAX, Report, Soak, Step, SyncSoak};
+use smartnode_tests::{poll, postgres, smartnode};
 
-const SETTINGS: [&str; 9] = ["BINARY", "FROM", "SEEDS", "MINUTES", "ROUNDS", "NODES", "TOPICS", "SHRINK", "REPLAY"];
+const SETTINGS: [&str; 10] =
+    ["BINARY", "FROM", "SEEDS", "MINUTES", "ROUNDS", "NODES", "TOPICS", "SHRINK", "REPLAY", "SYNC"];
+/// The settings that apply to the test of synchronous volumes.
+const SYNC_SETTINGS: [&str; 3] = ["SYNC", "FROM", "BINARY"];
 
 struct Settings(BTreeMap<String, String>);
 
@@ -40,6 +43,10 @@ impl Settings {
 
     fn minutes(&self, name: &str) -> anyhow::Result<Option<Duration>> {
         Ok(self.get::<u32>(name)?.map(|count| Duration::from_secs(60) * count))
+    }
+
+    fn first_seed(&self) -> anyhow::Result<u64> {
+        Ok(self.get("FROM")?.unwrap_or_else(|| RandomState::new().hash_one(()) % 100_000_000))
     }
 
     fn soak(&self) -> anyhow::Result<Soak> {
@@ -78,11 +85,32 @@ fn conclude(soak: &Soak, report: &Report, shrink: Duration, directory: &Path) ->
     Ok(report.failures.is_empty() && !poll::is_interrupted())
 }
 
+/// Runs one seed of the test of synchronous volumes.
+fn run_sync(settings: &Settings, binary: &Path, faults: usize, output: &Path) -> anyhow::Result<ExitCode> {
+    let is_applicable = |name: &String| SYNC_SETTINGS.contains(&name.as_str());
+    ensure!(settings.0.keys().all(is_applicable), "SYNC can be combined only with FROM and BINARY");
+    ensure!(faults > 0, "invalid SYNC: expected a number of faults, at least 1");
+    ensure!(postgres::is_installed(), "PostgreSQL 15 is not installed: run scripts/setup databases");
+    let seed = settings.first_seed()?;
+    let directory = output.join(format!("sync-{seed}"));
+    println!("testing {} with SYNC={faults} FROM={seed}: {}", binary.display(), directory.display());
+    let print = |line: &str| println!("  {line}");
+    let has_passed = SyncSoak { binary, seed, faults, print: &print }.run(&directory);
+    if !has_passed {
+        println!("  FAILED; the logs and the faults so far are in {}", directory.display());
+        println!("  to repeat the faults: make soak SYNC={faults} FROM={seed} BINARY={}", binary.display());
+    }
+    Ok(ExitCode::from(u8::from(!has_passed)))
+}
+
 fn main() -> anyhow::Result<ExitCode> {
     let settings = Settings::from_arguments()?;
     let (soak, shrink, output) = (settings.soak()?, settings.minutes("SHRINK")?, root().join("target/soak"));
     ensure!(nix::unistd::geteuid().is_root(), "the hosts are network namespaces: run this as root");
     poll::handle_signals()?;
+    if let Some(faults) = settings.get::<usize>("SYNC")? {
+        return run_sync(&settings, &soak.binary, faults, &output);
+    }
     if let Some(path) = settings.get::<String>("REPLAY")? {
         let steps = soak::parse_list(&fs::read_to_string(&path).with_context(|| format!("failed to read {path}"))?)?;
         let directory = output.join("replay");
@@ -90,7 +118,7 @@ fn main() -> anyhow::Result<ExitCode> {
         let is_clean = conclude(&soak, &soak.replay(&steps, &directory), shrink.unwrap_or_default(), &directory)?;
         return Ok(ExitCode::from(u8::from(!is_clean)));
     }
-    let from: u64 = settings.get("FROM")?.unwrap_or_else(|| RandomState::new().hash_one(()) % 100_000_000);
+    let from = settings.first_seed()?;
     let (seeds, ten_minutes) = (settings.get::<usize>("SEEDS")?, Duration::from_secs(600));
     let budget = settings.minutes("MINUTES")?.unwrap_or(if seeds.is_some() { Duration::MAX } else { ten_minutes });
     let (start, mut results) = (Instant::now(), Vec::new());

@@ -15,6 +15,7 @@ mod oracles;
 mod runner;
 mod shrink;
 mod step;
+mod sync_volumes;
 mod world;
 
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ pub use self::oracle::Failure;
 pub use self::runner::Report;
 use self::step::NO_TENANT;
 pub use self::step::{Step, parse_list};
+pub use self::sync_volumes::{BlockProcess, SyncCluster, SyncSoak};
 use crate::poll;
 
 pub struct Soak {
