@@ -26,7 +26,7 @@ const BUSY_DURATION: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A field of `/proc/PID/status` in MiB.
-fn memory_mib(pid: u32, field: &str) -> Result<f64> {
+pub(crate) fn memory_mib(pid: u32, field: &str) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let value = status.lines().find_map(|line| line.strip_prefix(field)).context("incomplete /proc/PID/status")?;
     Ok(value.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)

@@ -37,6 +37,7 @@ mod simulator;
 mod sites;
 mod slow_hosts;
 mod slow_links;
+mod sync_volumes;
 mod tenant_loads;
 mod tenants;
 mod volumes;
@@ -88,6 +89,7 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("drain", moves::bench_drain),
     ("copy", volumes::bench_idle_sync),
     ("pgbench", volumes::bench_postgres),
+    ("sync-volumes", sync_volumes::bench),
     ("volume-sizes", large_volumes::bench_sizes),
     ("volume-writer", large_volumes::bench_fast_writer),
     ("ingress", ingress::bench_requests),

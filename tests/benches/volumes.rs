@@ -1,9 +1,10 @@
 //! Volume benchmarks: move duration, and the cost of replication for an idle volume and for a database.
 
 use std::net::SocketAddr;
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use smartnode_lab::external_client::ExternalClient;
 use smartnode_tests::report::{Goal, Row, Statistic};
@@ -162,7 +163,13 @@ const PORTS: [u16; 2] = [5432, 5433];
 /// Runs pgbench for one round and returns the transactions per second.
 fn measure_tps(cluster: &Cluster, port: u16) -> Result<f64> {
     let mut load = cluster.pgbench(0, port);
-    let output = load.args(["--no-vacuum", "--client=8", "--jobs=2", "--time", ROUND_SECONDS]).output()?;
+    run_pgbench(load.args(["--no-vacuum", "--client=8", "--jobs=2", "--time", ROUND_SECONDS]))
+}
+
+/// Runs a pgbench command and returns the transactions per second.
+pub(crate) fn run_pgbench(load: &mut Command) -> Result<f64> {
+    let output = load.output()?;
+    ensure!(output.status.success(), "pgbench failed: {}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let rate = text.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
     rate.with_context(|| format!("missing tps in pgbench output: {}", String::from_utf8_lossy(&output.stderr)))
