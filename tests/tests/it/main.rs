@@ -124,6 +124,7 @@ mod standby_recovery;
 mod strangers;
 mod streams;
 mod surface;
+mod sync_volumes;
 mod tcp_tunnels;
 mod telemetry_copies;
 mod tenant_backups;

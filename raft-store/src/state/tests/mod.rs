@@ -50,6 +50,7 @@ mod site_units;
 mod sites;
 mod starts;
 mod surge;
+mod sync_volumes;
 mod tenant_policy;
 mod tenants;
 mod volumes;
