@@ -58,7 +58,7 @@ pub(crate) fn ensure_web(host: &Host) {
     until_running(host, "web", "n1");
 }
 
-fn join_token(host: &Host, role: &str) -> String {
+pub(crate) fn join_token(host: &Host, role: &str) -> String {
     host.run(&format!("sn token create --role {role} 2>&1 | grep -o 'sn1-[^ ]*' | sed -n 1p"))
 }
 

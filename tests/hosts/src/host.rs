@@ -9,18 +9,21 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::network::{HOST_V6, ROUTER_V6, serve_once};
+use crate::network::{CLUSTER_HOSTS, CLUSTER_ROUTER, HOST_V6, ROUTER_V6, serve_once};
 use crate::shell::{Output, local, quote, try_local, until};
 
 const SSH: &str = "ssh -F none -i key -o IdentitiesOnly=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null \
     -o BatchMode=yes -o LogLevel=ERROR -o ConnectTimeout=60 -o ControlMaster=auto -o ControlPersist=yes \
-    -o ControlPath=run/ssh -o ServerAliveInterval=5 -o ServerAliveCountMax=100 -l root";
+    -o ServerAliveInterval=5 -o ServerAliveCountMax=100 -l root";
 const KERNEL_OPTIONS: &str = "root=/dev/vda rw quiet net.ifnames=0 mitigations=off tsc=reliable no_timer_check \
     cryptomgr.notests init_on_alloc=0 nosoftlockup nowatchdog systemd.mask=e2scrub_reap.service \
     systemd.mask=getty.target systemd.mask=systemd-binfmt.service modprobe.blacklist=cfg80211,lpc_ich,pcspkr";
 /// The disabled devices and CPU features are slow to emulate.
 const X86_QEMU: &str =
     "qemu-system-x86_64 -machine q35,sata=off,smbus=off,i8042=off -cpu max,la57=off,erms=off,fsrm=off,smap=off";
+/// Holds the state of a host that is not part of a cluster.
+pub(crate) const RUN_DIRECTORY: &str = "run";
+pub(crate) const CLUSTER_DIRECTORIES: [&str; 3] = ["run/n1", "run/n2", "run/n3"];
 /// Names the [`Clock`] that the host runs with.
 const CLOCK_FILE: &str = "run/clock";
 
@@ -41,36 +44,40 @@ pub(crate) struct Host {
     pub(crate) package: PathBuf,
     /// The x86-64 package, for nodes outside the host.
     pub(crate) native_package: PathBuf,
+    /// The host's index, if it is part of a cluster.
+    member: Option<usize>,
     clock: Cell<Clock>,
     deferred: RefCell<Vec<String>>,
 }
 
 /// Sends a QMP command and waits for its result. Returns false if QEMU is not running.
-pub(crate) fn monitor(command: &str) -> bool {
-    let Ok(mut socket) = UnixStream::connect("run/monitor") else { return false };
+pub(crate) fn monitor(directory: &str, command: &str) -> bool {
+    let Ok(mut socket) = UnixStream::connect(format!("{directory}/monitor")) else { return false };
     let request = format!(r#"{{"execute": "qmp_capabilities"}}{{"execute": "{command}", "id": "last"}}"#);
     socket.write_all(request.as_bytes()).is_ok()
         && BufReader::new(socket).lines().map_while(Result::ok).any(|line| line.contains(r#""last""#))
 }
 
-fn disconnect() {
-    try_local(&format!("{SSH} -O exit {HOST_V6}"));
+fn disconnect(directory: &str) {
+    // ssh requires a destination, but only the control socket selects the connection.
+    try_local(&format!("{SSH} -S {directory}/ssh -O exit {HOST_V6}"));
 }
 
 /// Stops QEMU without a shutdown, so that the host's page cache is lost.
-pub(crate) fn cut_power() {
-    if monitor("stop") {
-        monitor("quit");
-        until("the host is off", || Path::new("run/pid").exists(), |exists| !exists);
+pub(crate) fn cut_power(directory: &str) {
+    if monitor(directory, "stop") {
+        monitor(directory, "quit");
+        until("the host is off", || Path::new(directory).join("pid").exists(), |exists| !exists);
     }
-    disconnect();
+    disconnect(directory);
 }
 
 impl Host {
     /// Resumes the host that an earlier run kept, or boots a new one.
     pub(crate) fn start(name: &'static str, package: PathBuf, native_package: PathBuf, clock: Clock) -> Self {
-        let host = Self { name, package, native_package, clock: Cell::new(clock), deferred: RefCell::default() };
-        if monitor("cont") {
+        let clock = Cell::new(clock);
+        let host = Self { name, package, native_package, member: None, clock, deferred: RefCell::default() };
+        if monitor(RUN_DIRECTORY, "cont") {
             host.clock.set(match fs::read_to_string(CLOCK_FILE).unwrap().trim() {
                 "Instructions" => Clock::Instructions,
                 "Slow" => Clock::Slow,
@@ -84,13 +91,53 @@ impl Host {
         host
     }
 
-    /// Boots the host. `/dev/vdb` is a spare disk. It is slow, so that pages can change while their write is queued.
+    /// Creates a host of a cluster, which is still off. Its clock is slow, since the hosts share a few cores.
+    pub(crate) fn create_member(name: &'static str, package: &Path, index: usize) -> Self {
+        let directory = CLUSTER_DIRECTORIES[index];
+        local(&format!(
+            "mkdir -p {directory}; qemu-img create -q -f qcow2 -b ../../disk -F raw {directory}/disk
+            truncate --size=16G {directory}/spare"
+        ));
+        Self {
+            name,
+            package: package.to_owned(),
+            native_package: package.to_owned(),
+            member: Some(index),
+            clock: Cell::new(Clock::Slow),
+            deferred: RefCell::default(),
+        }
+    }
+
+    pub(crate) fn directory(&self) -> &'static str {
+        self.member.map_or(RUN_DIRECTORY, |index| CLUSTER_DIRECTORIES[index])
+    }
+
+    /// The file with the output of the serial console. In a cluster, it also has the earlier boots.
+    pub(crate) fn console_log(&self) -> String {
+        self.member.map_or("console.log".to_owned(), |index| format!("console-n{}.log", index + 1))
+    }
+
+    pub(crate) fn is_on(&self) -> bool {
+        Path::new(self.directory()).join("pid").exists()
+    }
+
     fn power_on(&self) {
-        let clock = self.clock.get();
+        self.start_qemu("");
+        self.until("the host has booted", "true");
+    }
+
+    /// Starts to boot. `/dev/vdb` is a spare disk. It is slow, so that pages can change while their write is queued.
+    pub(crate) fn start_qemu(&self, options: &str) {
+        let (clock, directory, console_log) = (self.clock.get(), self.directory(), self.console_log());
+        let (memory_mib, tap, mac, append) = match self.member {
+            None => (4096, 0, String::new(), "off"),
+            // The image selects the IP address by the MAC address.
+            Some(index) => (1024, index + 1, format!("mac=52:54:00:76:00:0{},", index + 1), "on"),
+        };
         let (qemu, console) = match self.name {
             "arm64" => ("qemu-system-aarch64 -machine virt -cpu cortex-a72".to_owned(), "ttyAMA0"),
             // AMD-V gives the host a working /dev/kvm. Only the KVM tests get it, since each daemon start then boots a kernel.
-            _ => (format!("{X86_QEMU},svm={}", clock == Clock::Slow), "ttyS0"),
+            _ => (format!("{X86_QEMU},svm={}", clock == Clock::Slow && self.member.is_none()), "ttyS0"),
         };
         let (clock_options, tsc) = match clock {
             Clock::Real => ("", ""),
@@ -100,15 +147,15 @@ impl Host {
         };
         local(&format!(
             "echo {clock:?} > {CLOCK_FILE}
-            {qemu} {clock_options} -daemonize -pidfile run/pid -nodefaults -display none \
-            -accel tcg,tb-size=1024 -m 4096 \
+            {qemu} {clock_options} {options} -daemonize -pidfile {directory}/pid -nodefaults -display none \
+            -accel tcg,tb-size=1024 -m {memory_mib} \
             -kernel kernel -initrd initrd -append '{KERNEL_OPTIONS} {tsc} console={console}' \
-            -drive file=run/disk,format=qcow2,if=virtio,cache=unsafe,discard=unmap \
-            -drive file=run/spare,format=raw,if=virtio,cache=unsafe,discard=unmap,throttling.bps-write=5000000 \
-            -netdev tap,id=net,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= \
-            -device virtio-rng-pci -serial file:console.log -qmp unix:run/monitor,server=on,wait=off"
+            -drive file={directory}/disk,format=qcow2,if=virtio,cache=unsafe,discard=unmap \
+            -drive file={directory}/spare,format=raw,if=virtio,cache=unsafe,discard=unmap,throttling.bps-write=5000000 \
+            -netdev tap,id=net,ifname=tap{tap},script=no,downscript=no -device virtio-net-pci,netdev=net,{mac}romfile= \
+            -chardev file,id=console,path={console_log},append={append} -serial chardev:console \
+            -device virtio-rng-pci -qmp unix:{directory}/monitor,server=on,wait=off"
         ));
-        self.until("the host has booted", "true");
     }
 
     /// The clock for tests with two nodes on the emulated CPU.
@@ -126,7 +173,7 @@ impl Host {
 
     /// Cuts the power, and boots with `clock`.
     pub(crate) fn power_cycle(&self, clock: Clock) {
-        cut_power();
+        cut_power(self.directory());
         self.clock.set(clock);
         self.power_on();
     }
@@ -135,7 +182,7 @@ impl Host {
         let boot_id = self.run("cat /proc/sys/kernel/random/boot_id");
         // The connection may close before the command returns.
         self.try_run("systemctl reboot");
-        disconnect();
+        disconnect(self.directory());
         self.until("the host has rebooted", &format!("grep -v {boot_id} /proc/sys/kernel/random/boot_id"));
     }
 
@@ -143,7 +190,9 @@ impl Host {
     pub(crate) fn try_run(&self, script: &str) -> Output {
         let script = format!("export SMARTNODE_DEFAULT_COPIES=0; {script}");
         let script = format!("set -e; sn() {{ smartnode --timeout 10m --yes \"$@\"; }}; {script}");
-        try_local(&format!("exec {SSH} {HOST_V6} {}", quote(&format!("timeout 850 bash -c {}", quote(&script)))))
+        let script = quote(&format!("timeout 850 bash -c {}", quote(&script)));
+        let address = self.member.map_or(HOST_V6, |index| CLUSTER_HOSTS[index]);
+        try_local(&format!("exec {SSH} -S {}/ssh {address} {script}", self.directory()))
     }
 
     /// Like [`Self::try_run`], but requires success and returns the standard output.
@@ -169,7 +218,8 @@ impl Host {
     /// Copies a file over plain TCP, since encryption is slow under emulation.
     pub(crate) fn upload(&self, from: &Path, to: &str) {
         let file = File::open(from).unwrap_or_else(|error| panic!("failed to open {}: {error}", from.display()));
-        self.run(&format!("cat < /dev/tcp/{ROUTER_V6}/{} > {to}", serve_once(ROUTER_V6, file).port()));
+        let router = if self.member.is_some() { CLUSTER_ROUTER } else { ROUTER_V6 };
+        self.run(&format!("cat < /dev/tcp/{router}/{} > {to}", serve_once(router, file).port()));
     }
 
     /// Runs a script after the current test, even if that fails. The last one added runs first.

@@ -17,6 +17,9 @@ pub(crate) const ROUTER_V6: &str = "fd77::1";
 /// Addresses of the router that stand in for the internet.
 pub(crate) const EXTERNAL_V4: &str = "198.51.100.1";
 pub(crate) const EXTERNAL_V6: &str = "2001:db8::1";
+/// The router's address on the bridge that connects the hosts of a cluster.
+pub(crate) const CLUSTER_ROUTER: &str = "10.76.0.1";
+pub(crate) const CLUSTER_HOSTS: [&str; 3] = ["10.76.0.11", "10.76.0.12", "10.76.0.13"];
 
 pub(crate) fn create() {
     if !Path::new("/run/netns").join(NAMESPACE).exists() {
@@ -46,6 +49,16 @@ pub(crate) fn create() {
             route add ::/0 via fd79::1'"
         ));
     }
+}
+
+/// Creates the bridge of a cluster, with the ports `tap1` to `tap3`. Call this inside the namespace.
+pub(crate) fn ensure_bridge() {
+    local(&format!(
+        "if ! ip link show cluster; then
+            ip link add cluster up type bridge; ip address add {CLUSTER_ROUTER}/24 dev cluster
+            for n in 1 2 3; do ip tuntap add tap$n mode tap; ip link set tap$n master cluster up; done
+        fi"
+    ));
 }
 
 pub(crate) fn delete() {

@@ -10,18 +10,22 @@ mod kvm;
 mod mixed;
 mod reloads;
 mod requirements;
+mod sync_volumes;
 mod throttle;
 mod upgrades;
 
+use crate::cluster::Cluster;
 use crate::host::Host;
 
 pub(crate) const ALL_HOSTS: &[&str] = &["debian12", "debian13", "arm64"];
 const X86_HOSTS: &[&str] = &["debian12", "debian13"];
+/// Clusters of three hosts with Linux 6.1 and 6.12. Their tests take hours, so they run only if `HOSTS` names them.
+pub(crate) const CLUSTERS: &[&str] = &["cluster12", "cluster13"];
 
-pub(crate) struct Check {
+pub(crate) struct Check<T> {
     pub(crate) name: &'static str,
     pub(crate) hosts: &'static [&'static str],
-    pub(crate) run: fn(&Host),
+    pub(crate) run: fn(&T),
 }
 
 macro_rules! check {
@@ -30,7 +34,7 @@ macro_rules! check {
     };
 }
 
-pub(crate) const CHECKS: &[Check] = &[
+pub(crate) const CHECKS: &[Check<Host>] = &[
     check!(ALL_HOSTS, basics::container),
     check!(ALL_HOSTS, basics::port_ingress_and_egress),
     check!(X86_HOSTS, requirements::missing_packages_are_named),
@@ -60,4 +64,11 @@ pub(crate) const CHECKS: &[Check] = &[
     check!(X86_HOSTS, kvm::linux_guest),
     check!(X86_HOSTS, throttle::copy_stays_within_the_maximum_loss),
     check!(ALL_HOSTS, basics::volume_copy),
+];
+
+pub(crate) const CLUSTER_CHECKS: &[Check<Cluster>] = &[
+    check!(&["cluster12"], sync_volumes::server_crash),
+    check!(CLUSTERS, sync_volumes::strict_power_off),
+    check!(CLUSTERS, sync_volumes::power_cuts),
+    check!(CLUSTERS, sync_volumes::fio_under_memory_pressure),
 ];
