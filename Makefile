@@ -75,13 +75,13 @@ test-guests: ## test host reboots, power loss and cloning in VMs (root; several 
 	./scripts/guests/run $(PROGRAM)
 
 tests_arm64 = $(findstring arm64,$(or $(HOSTS),arm64))
-test-hosts: ## test the package on emulated Debian 12, Debian 13 and ARM64 hosts (root; before a release); HOSTS=name, ONLY=filter
+test-hosts: ## test the package on emulated Debian 12, Debian 13 and ARM64 hosts (root; before a release); HOSTS=name, ONLY=filter; HOSTS=cluster12,cluster13 tests synchronous volumes
 	@./scripts/setup package baseline hosts $(if $(tests_arm64),arm64)
 	$(if $(PACKAGE),,./scripts/build)
 	$(if $(ARM64_PACKAGE),,$(if $(tests_arm64),./scripts/cargo-arm64 build --release --locked -p smartnode --bin smartnode))
 	PATH="$$PATH:/usr/sbin:/sbin" cargo run --profile quick --locked -p smartnode-host-tests -- \
 	  PACKAGE=target/release/smartnode ARM64_PACKAGE=target/arm64/aarch64-unknown-linux-gnu/release/smartnode \
-	  $(foreach name,PACKAGE ARM64_PACKAGE HOSTS ONLY KEEP ICOUNT,$(if $($(name)),'$(name)=$($(name))'))
+	  $(foreach name,PACKAGE ARM64_PACKAGE HOSTS ONLY KEEP ICOUNT CUTS FIO_SECONDS KILL_SECONDS SEED,$(if $($(name)),'$(name)=$($(name))'))
 
 chaos: setup ## run real nodes under seeded faults, with a report in target/chaos (root; two minutes per seed); FROM=n, SEEDS=n, SECONDS=n
 	./scripts/chaos $(or $(FROM),1) $(or $(SEEDS),2) $(or $(SECONDS),60)
