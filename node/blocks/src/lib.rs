@@ -9,8 +9,6 @@
 //! `store` and `replication` use no clock, thread or socket, so the simulator runs them. A
 //! [`fabric::model::CopySet`] names the copies that are in sync.
 //!
-//! The daemon does not use this package's stores yet, so no volume can be made synchronous.
-//!
 //! Nodes share no log positions or history. Every connection starts by comparing checksums and sending the blocks that
 //! differ, which covers restarts, failovers and new copies alike. An in-sync copy differs only in unflushed writes, so
 //! it holds a state that a power cut could have produced at every step. Any other copy first saves its old blocks.

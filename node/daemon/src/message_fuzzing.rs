@@ -88,7 +88,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(SizeRequestV1, SizeResponseV1, UnusedCopyRequestV1, UnusedCopyResponseV1);
     feed!(HistoryRequestV1, HistoryResponseV1, AuditMessageV1, LogCopyMessageV1, TrafficRequestV1, TrafficResponseV1);
     feed!(DenialsRequestV1, DenialsResponseV1, OutboxRequestV1, OutboxResponseV1, AccessQueryV1, AccessLinesV1);
-    feed!(FolderRequestV1, FolderResponseV1, ConfirmSyncV1, TimesRequestV1, TimesResponseV1);
+    feed!(FolderRequestV1, FolderResponseV1, ConfirmSyncV1, TimesRequestV1, TimesResponseV1, BlockStreamRequestV1);
     feed!(StoreMessageV1, UsageMessageV1, UnsentUsageV1, UsageCheckpointV1, RetainLogsRequestV1);
     feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::LogMatchesV1);
     feed!(AuthCheckRequestV1, AuthCheckResponseV1, PeerEventsRequestV1, PeerEventsResponseV1);

@@ -20,7 +20,7 @@ use crate::fs_errors::FsckRestarts;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::settle::settle;
-use crate::{damage, deletion, group_snapshot, retained, sets, unfinished_clones};
+use crate::{damage, deletion, group_snapshot, retained, sets, synchronous, unfinished_clones};
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
@@ -223,19 +223,30 @@ pub(crate) fn report_fill_space(manager: &VolumeManager, volume: &VolumeRecord, 
     manager.replication.set_problems(problems);
 }
 
+/// Growing a synchronous volume whose flushes block would delay all other steps.
+async fn check_can_grow(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
+    match synchronous::start::check_writable(manager, volume) {
+        Err(refusal) if manager.store.size(volume.id).await < Some(volume.size_bytes) => Err(refusal),
+        _ => Ok(()),
+    }
+}
+
 async fn apply_step(manager: &VolumeManager, step: &Step, sizes: &mut BTreeMap<VolumeId, u64>) -> Result<(), Refusal> {
     let volumes = &manager.store;
     match step {
         Step::Activate(volume, primary) => {
+            synchronous::start::prepare(manager, volume.id).await?;
             damage::verify_group(manager, volume).await?;
             // Without an assessment, only this node can tell the ledger how old its copy is.
             if volume.promoted_failover().is_some_and(|pending| pending.synced_ms == 0) {
                 crate::failover::commit(manager, volume, *primary).await?;
             }
+            check_can_grow(manager, volume).await?;
             volumes.begin_epoch(volume.id, primary.epoch, primary.origin, volume.size_bytes).await?;
             settle(manager, volume.id, primary.epoch).await
         }
         Step::Grow(volume) => {
+            check_can_grow(manager, volume).await?;
             volumes.grow(volume.id, volume.size_bytes).await?;
             volumes.save_identity(volume.id, retained::identity_of(volume)).await?;
             sizes.insert(volume.id, volume.size_bytes);

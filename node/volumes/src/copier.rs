@@ -52,10 +52,11 @@ pub struct CopyRequestV1 {
 
 records!(CopyRequestV1 = (487, 1));
 
-/// Whether a volume has settled and has or needs copies.
+/// Whether an asynchronous volume has settled and has or needs copies.
 fn is_replicated(volume: &VolumeRecord) -> bool {
     let is_settled = !volume.deleted && volume.primary.is_some_and(|primary| primary.settled);
-    is_settled && !volume.options.is_standby() && (volume.desired_copies > 0 || !volume.copies.is_empty())
+    let is_periodic = !volume.options.is_standby() && volume.options.sync.is_none();
+    is_settled && is_periodic && (volume.desired_copies > 0 || !volume.copies.is_empty())
 }
 
 /// The configuration of a set member. A change restarts the set's task, which syncs immediately.
@@ -156,7 +157,7 @@ async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<Me
     let limit = || {
         let up = manager.cluster.membership().active();
         let is_bounded = set.iter().all(|member| member.confirms_syncs);
-        let (members, moving_to) = (with_copies(&manager, ids.iter().copied()), move_destinations(&manager, &set));
+        let (members, moving_to) = (with_copies(&manager, ids.iter().copied()), set_destinations(&manager, &set));
         lag_limit::lag_limit(&members, &moving_to, |node| is_bounded && up.contains_key(&node))
     };
     let backlog = Notify::new();
@@ -210,11 +211,18 @@ fn is_stranded(state: &State, volume: &VolumeRecord) -> bool {
 }
 
 /// The nodes to which volumes of the set are moving. The move itself updates the copies on those nodes.
-fn move_destinations(manager: &VolumeManager, set: &[MemberConfig]) -> BTreeSet<NodeId> {
-    let targets = set.iter().filter_map(|member| manager.replication.outgoing_to(member.volume));
+fn set_destinations(manager: &VolumeManager, set: &[MemberConfig]) -> BTreeSet<NodeId> {
+    move_destinations(manager, set.iter().map(|member| member.volume))
+}
+
+pub(crate) fn move_destinations(
+    manager: &VolumeManager,
+    ids: impl Iterator<Item = VolumeId> + Clone,
+) -> BTreeSet<NodeId> {
+    let targets = ids.clone().filter_map(|id| manager.replication.outgoing_to(id));
     let mut nodes: BTreeSet<NodeId> = targets.collect();
     manager.cluster.ledger().read(|state| {
-        let volumes = set.iter().filter_map(|member| state.volumes.get(&member.volume));
+        let volumes = ids.filter_map(|id| state.volumes.get(&id));
         let users = volumes.flat_map(|volume| state.users_of(volume));
         nodes.extend(users.filter_map(|user| Some(user.placement?.active_move?.to)));
     });
@@ -234,7 +242,7 @@ pub(crate) async fn open_copy_stream(
 }
 
 /// The nodes to avoid because their copies of this volume, or of a volume used with it, lag or were corrupted.
-fn unfit_nodes(manager: &VolumeManager, volume: &VolumeRecord, now_ms: u64) -> BTreeSet<NodeId> {
+pub(crate) fn unfit_nodes(manager: &VolumeManager, volume: &VolumeRecord, now_ms: u64) -> BTreeSet<NodeId> {
     let group = manager.cluster.ledger().read(|state| copy_placement::volume_group(state, volume));
     let unfit_for =
         |volume: &VolumeRecord| manager.replication.copies_of(volume.id).unfit_nodes(now_ms, volume.interval_ms);
@@ -379,7 +387,7 @@ async fn update_copies(manager: &VolumeManager, set: &[MemberConfig]) -> Result<
             _ => volumes.push(volume.clone()),
         }
     }
-    let moving_to = move_destinations(manager, set);
+    let moving_to = set_destinations(manager, set);
     let mut plan = plan_sync(manager, volumes, &moving_to).await?;
     if plan.members.iter().all(|member| member.nodes.is_empty()) {
         publish_all(manager, &plan, &vec![SyncResult::default(); plan.members.len()]).await?;
@@ -391,7 +399,7 @@ async fn update_copies(manager: &VolumeManager, set: &[MemberConfig]) -> Result<
         member.nodes.iter().for_each(|node| connecting.push(connect_copy(manager, member, *node)));
     }
     join_all(connecting).await;
-    let done = catch_up(manager, &plan, &|| is_unchanged() && move_destinations(manager, set) == moving_to).await;
+    let done = catch_up(manager, &plan, &|| is_unchanged() && set_destinations(manager, set) == moving_to).await;
     // Close all streams together. A move to one of these nodes reconnects each time it loses a stream, so closing them
     // one by one would interrupt it repeatedly.
     let mut leaving = Vec::new();

@@ -136,12 +136,29 @@ impl CopyTracker {
         self.entry(node).set_lag(&refusal.code, &refusal.message, now_ms);
     }
 
-    /// Records the result of a sync that `nodes` were meant to join.
-    pub(crate) fn record_sync(&mut self, nodes: &[NodeId], at_ms: u64, sync: &SyncResult) {
+    /// Forgets the copies on other nodes, unless they are still being avoided.
+    fn retain(&mut self, nodes: &[NodeId], now_ms: u64) {
         self.all.retain(|copy| {
-            let is_avoided = copy.lag.as_ref().is_some_and(|lag| at_ms.saturating_sub(lag.last_ms) < AVOID_LONG_MS);
+            let is_avoided = copy.lag.as_ref().is_some_and(|lag| now_ms.saturating_sub(lag.last_ms) < AVOID_LONG_MS);
             nodes.contains(&copy.node) || is_avoided
         });
+    }
+
+    /// Records all copies of a synchronous volume, each with its problem.
+    pub(crate) fn record_synchronous(&mut self, copies: Vec<(CopyStatus, Option<Refusal>)>, now_ms: u64) {
+        let nodes = Vec::from_iter(copies.iter().map(|(copy, _)| copy.node));
+        self.all.retain(|copy| nodes.contains(&copy.node) || copy.lag.as_ref().is_some_and(Lag::is_node_fault));
+        self.retain(&nodes, now_ms);
+        for (status, problem) in copies {
+            let copy = self.entry(status.node);
+            *copy = CopyStatus { lag: copy.lag.take().filter(|_| problem.is_some()), ..status };
+            problem.iter().for_each(|problem| copy.set_lag(&problem.code, &problem.message, now_ms));
+        }
+    }
+
+    /// Records the result of a sync that `nodes` were meant to join.
+    pub(crate) fn record_sync(&mut self, nodes: &[NodeId], at_ms: u64, sync: &SyncResult) {
+        self.retain(nodes, at_ms);
         for node in nodes {
             let copy = self.entry(*node);
             if sync.copies.contains(node) {
@@ -215,7 +232,8 @@ pub(crate) fn find_shortfall(
     if volume.deleted || wanted == 0 || volume.primary.is_none_or(|primary| !primary.settled || primary.lost) {
         return None;
     }
-    let is_short = complete < wanted && short_since_ms.is_some_and(|since| now_ms.saturating_sub(since) > tolerance_ms);
+    let is_late = short_since_ms.is_some_and(|since| now_ms.saturating_sub(since) > tolerance_ms);
+    let is_short = complete < wanted && (is_late || volume.dropped_copies().next().is_some());
     let is_listed = |copy: &&CopyStatus| volume.copies.iter().any(|listed| listed.node == copy.node);
     // A throttle holds such a copy within the maximum loss, and has its own warning.
     let is_bounded = |copy: &CopyStatus| {

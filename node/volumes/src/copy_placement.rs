@@ -98,8 +98,9 @@ pub(crate) fn choose_nodes(volumes: &[VolumeRecord], mut candidates: Vec<CopyCan
     };
     let group = volumes.iter().map(|volume| volume.id).min().unwrap_or(volume.id);
     let copied_bytes = |candidate: &CopyCandidate| -> u64 {
-        let present = volumes.iter().filter(|volume| volume.copies.iter().any(|copy| copy.node == candidate.id));
-        present.map(|volume| volume.size_bytes).sum()
+        // A synchronous copy counts twice while it is in sync.
+        let count = |volume: &VolumeRecord| volume.copy_nodes().filter(|node| *node == candidate.id).count() as u64;
+        volumes.iter().map(|volume| volume.size_bytes * count(volume)).sum()
     };
     let is_poor = |candidate: &CopyCandidate| {
         candidate.unusable || candidate.unfit || candidate.suitability == Suitability::Forbidden
@@ -224,7 +225,7 @@ pub(crate) fn ensure_node_up(cluster: &Cluster, node: NodeId) -> Result<(), Refu
 /// Whether an unreachable node should keep its copies. It does during brief or planned downtime, since catching up is
 /// far cheaper than a full transfer.
 fn keeps_copies(volumes: &[VolumeRecord], node: NodeId, downtime_ms: u64, is_announced: bool) -> bool {
-    let has_copy = volumes.iter().flat_map(|volume| &volume.copies).any(|copy| copy.node == node);
+    let has_copy = volumes.iter().flat_map(VolumeRecord::copy_nodes).any(|holder| holder == node);
     has_copy && (is_announced || volumes.iter().all(|volume| downtime_ms < lag_tolerance_ms(volume.interval_ms)))
 }
 

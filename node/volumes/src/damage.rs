@@ -226,7 +226,8 @@ pub(crate) async fn reject_damaged(
     if let Err(refusal) = report_damage(manager, volume, primary, Some(damage)).await {
         return refusal;
     }
-    let has_copy = manager.cluster.ledger().read(|state| !state.secondary_nodes(volume).is_empty());
+    let has_copy = manager.cluster.ledger().read(|state| !state.secondary_nodes(volume).is_empty())
+        || volume.dropped_copies().next().is_some();
     let (name, reason) = (&volume.name, &damage.reason);
     let remedy = match (has_copy, damage.is_mountable) {
         // A repair, failover or move may have promoted a damaged copy.
@@ -238,7 +239,7 @@ pub(crate) async fn reject_damaged(
             )
         }
         (false, _) => "no other node has a copy, so restore a snapshot or a backup".to_owned(),
-        (true, true) if primary.settled && !primary.lost => {
+        (true, true) if primary.settled && !primary.lost && volume.options.sync.is_none() => {
             format!("to switch to another node's copy, run `smartnode volume repair {name}`")
         }
         (true, is_mountable) => {
@@ -265,7 +266,7 @@ pub(crate) async fn report_lost(
         let is_reported = state.settings.feature_level < VOLUME_DAMAGE_LEVEL
             || plan.rolled_back.iter().all(|other| other.primary.is_some_and(|primary| primary.lost));
         (
-            plan.nodes.first().map(|node| state.name_of(*node)),
+            plan.nodes.first().copied().or(volume.dropped_copies().next()).map(|node| state.name_of(node)),
             primary.lost && is_reported,
             state.needs_manual_repair(volume),
         )

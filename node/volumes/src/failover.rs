@@ -4,6 +4,7 @@
 //! after the voters last saw the primary, or a leader last renewed its lease unseen. The loss therefore does not grow
 //! while the primary, or the whole cluster, is down.
 
+pub(crate) mod dropped;
 mod monitor;
 mod split;
 mod times;
@@ -25,7 +26,9 @@ pub(crate) fn has_latest(volume: &VolumeRecord, node: NodeId) -> bool {
     volume.primary.is_none_or(|primary| {
         let is_new = !primary.settled && primary.origin == EpochOrigin::Empty;
         let is_holder = (primary.node == node && !primary.lost) || primary.previous_node == Some(node);
-        is_new || is_holder || volume.snapshot_of.is_some()
+        // A synchronous copy is listed only if it is in sync, or its loss has been recorded and accepted.
+        let is_listed = volume.options.sync.is_some() && volume.copies.iter().any(|copy| copy.node == node);
+        is_new || is_holder || is_listed || volume.snapshot_of.is_some()
     })
 }
 

@@ -8,6 +8,7 @@
 //! | it starts | start each volume's epoch and attach its device | `prepare` |
 //! | it uses a host directory or NFS export | mount that instead of a device | `external` |
 //! | it runs | sync all copies to one instant every few seconds | `copier`, `sets`, `copy_placement`, `copy_lag` |
+//! | its volumes are synchronous | serve them, and keep their copies in sync | `synchronous` |
 //! | it moves | move its volumes along | `machine_move` |
 //! | a volume is damaged | record that; send and start nothing until it is repaired | `damage` |
 //! | a node loses a machine's volume | move the machine to the newest copy | `stranded` |
@@ -69,6 +70,7 @@ mod status;
 mod store_grants;
 mod stranded;
 mod sync_times;
+mod synchronous;
 mod tasks;
 mod trim;
 mod unfinished_clones;
@@ -112,6 +114,7 @@ pub mod messages {
     pub use crate::sizes::{SizeRequestV1, SizeResponseV1};
     pub use crate::status::{VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2};
     pub use crate::sync_times::ConfirmSyncV1;
+    pub use crate::synchronous::receive::BlockStreamRequestV1;
     pub use crate::trim::TrimResultV1;
     pub use crate::trim::remote::{TrimProgressV1, TrimRequestV1};
     pub use crate::volume_move::{VolumeMoveRequestV1, VolumeMoveResponseV1};

@@ -40,9 +40,11 @@ impl VolumeLocality for VolumeManager {
             holders.for_each(|node| queries.entry(node).or_default().push(volume.id));
         }
         let status = status::query_all(self, queries).await;
+        // The ledger lists a synchronous copy only while it is in sync.
+        let is_synchronous = |id: &VolumeId| volumes.iter().any(|it| it.id == *id && it.options.sync.is_some());
         filter_nodes(cluster, record, inventory, |primary, node| {
             primaries.get(&primary).is_some_and(|volumes| {
-                volumes.iter().all(|volume| is_same_checkpoint(&status, *volume, (primary, node)))
+                volumes.iter().all(|id| is_synchronous(id) || is_same_checkpoint(&status, *id, (primary, node)))
             })
         })
     }

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::sets::{self, Member, new_stamp};
+use crate::synchronous::transfer::SyncTransfer;
 use crate::{copier, damage};
 
 /// How many times a broken stream is reopened.
@@ -49,7 +50,10 @@ pub(crate) fn volume_transfer(
     epoch: u64,
     to: NodeId,
 ) -> Box<dyn LayerSender> {
-    set_transfer(manager, vec![Member { volume, epoch, nodes: vec![to] }], to)
+    match manager.cluster.ledger().read(|state| state.volumes.get(&volume)?.current_sync().map(drop)) {
+        Some(()) => Box::new(SyncTransfer { manager: manager.clone(), volumes: vec![volume], to }),
+        None => set_transfer(manager, vec![Member { volume, epoch, nodes: vec![to] }], to),
+    }
 }
 
 fn set_transfer(manager: &Arc<VolumeManager>, members: Vec<Member>, to: NodeId) -> Box<dyn LayerSender> {
@@ -67,7 +71,7 @@ fn set_transfer(manager: &Arc<VolumeManager>, members: Vec<Member>, to: NodeId) 
     })
 }
 
-fn send_error(refusal: Refusal) -> SendError {
+pub(crate) fn send_error(refusal: Refusal) -> SendError {
     SendError::Stream(StreamError::Refused(refusal))
 }
 
@@ -96,7 +100,7 @@ impl SetTransfer {
             .read(|state| sets::members_on_node(state, first, cluster.me()).into_iter().cloned().collect());
         for volume in set {
             let Some(primary) = volume.primary.filter(|primary| primary.settled && !primary.lost) else { continue };
-            let stays = !self.members.iter().any(|member| member.volume == volume.id);
+            let stays = volume.options.sync.is_none() && !self.members.iter().any(|member| member.volume == volume.id);
             if !stays || !sets::listed_copies(&self.manager, volume.id).contains(&self.to) {
                 continue;
             }
@@ -266,14 +270,23 @@ impl VolumeManager {
         // A volume that is mounted twice is sent once.
         volumes.dedup_by_key(|volume| volume.id);
         let (cluster, mut by_set) = (&self.cluster, BTreeMap::<_, Vec<Member>>::new());
+        let mut synchronous = Vec::new();
         for volume in &volumes {
             let Some(primary) = local_primary(cluster, volume) else { continue };
+            if volume.current_sync().is_some() {
+                synchronous.push(volume.id);
+                continue;
+            }
             let set = cluster
                 .ledger()
                 .read(|state| sets::members_on_node(state, volume.id, cluster.me()).first().map(|first| first.id));
             by_set.entry(set).or_default().push(Member { volume: volume.id, epoch: primary.epoch, nodes: vec![to] });
         }
-        by_set.into_values().map(|members| set_transfer(self, members, to)).collect()
+        let mut transfers = Vec::from_iter(by_set.into_values().map(|members| set_transfer(self, members, to)));
+        if !synchronous.is_empty() {
+            transfers.push(Box::new(SyncTransfer { manager: self.clone(), volumes: synchronous, to }));
+        }
+        transfers
     }
 
     /// A machine's volumes whose primary is this node, with their epochs.

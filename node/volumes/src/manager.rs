@@ -14,6 +14,7 @@ use smartnode_storage::volumes::{Throttle, Volumes};
 use crate::copy_lag::CopyTracker;
 use crate::replication::ReplicationState;
 use crate::sync_times::SyncTimes;
+use crate::synchronous::status::Servers;
 
 /// How long after startup a copy may have an unknown age.
 const FIRST_SYNC_GRACE_MS: u64 = 30_000;
@@ -45,6 +46,7 @@ pub struct VolumeManager {
     pub(crate) store: Arc<dyn Volumes>,
     pub(crate) replication: ReplicationState,
     pub(crate) sync_times: SyncTimes,
+    pub(crate) servers: Servers,
     /// Only one backup runs at a time, since each reads a whole volume.
     pub(crate) backup_lock: tokio::sync::Mutex<()>,
     pub(crate) backup_relays: crate::store_grants::Grants,
@@ -82,6 +84,7 @@ impl VolumeManager {
             store,
             replication,
             sync_times,
+            servers: Servers::default(),
             backup_lock: tokio::sync::Mutex::default(),
             backup_relays: Default::default(),
             standby_move_lock: Arc::default(),
@@ -101,7 +104,11 @@ impl VolumeManager {
         tracked.all.retain(|copy| !self.cluster.is_removed(copy.node));
         let listed = self.cluster.ledger().read(|state| {
             let volume = state.volumes.get(&id)?;
-            volume.primary.filter(|it| it.node == self.cluster.me() && it.settled).map(|_| volume.copies.clone())
+            let is_periodic = volume.options.sync.is_none();
+            volume
+                .primary
+                .filter(|it| it.node == self.cluster.me() && it.settled && is_periodic)
+                .map(|_| volume.copies.clone())
         });
         for copy in listed.unwrap_or_default() {
             // Without a record, as after an upgrade, a copy is at least as old as this daemon.

@@ -11,7 +11,7 @@ use smartnode_storage::volumes::{AttachedVolume, Damage, VolumeError};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::sync_times::detached::check_in_use;
-use crate::{damage, external, failover};
+use crate::{damage, external, failover, synchronous};
 
 /// Returns all volumes of a machine. Fails if the local ledger replica lacks one.
 fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(VolumeMount, VolumeRecord)>, Refusal> {
@@ -45,6 +45,8 @@ pub(crate) async fn activate(manager: &VolumeManager, record: &MachineRecord) ->
         let mounts = state.group_members(record).into_iter().flat_map(|machine| state.mounts_of(machine));
         mounts.map(|(_, volume)| volume.clone()).collect()
     });
+    let prepared = join_all(group.iter().map(|volume| synchronous::start::prepare(manager, volume.id))).await;
+    prepared.into_iter().collect::<Result<(), _>>()?;
     damage::verify_all(manager, group, &|primary| !is_moved(record, primary)).await?;
     // Continue after a failure, so that every lost volume is reported: the choice of failover node depends on all of
     // them.
@@ -79,7 +81,8 @@ async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &
     // A settled volume must already have content here. Using its original origin could recreate it empty, which would
     // also wipe its copies.
     let origin = if primary.settled { EpochOrigin::Epoch(primary.epoch) } else { primary.origin };
-    let is_copy = volume.promoted_failover().is_some() || is_rolled_back(&manager.cluster, record, primary);
+    let is_copy = volume.promoted_failover().is_some()
+        || (volume.options.sync.is_none() && is_rolled_back(&manager.cluster, record, primary));
     if !primary.settled && is_copy && matches!(origin, EpochOrigin::Epoch(_)) {
         failover::commit(manager, volume, primary).await?;
     }
@@ -112,11 +115,10 @@ async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &
 
 /// Attaches a volume for a machine, and reports a repair of its file system.
 async fn attach_one(manager: &VolumeManager, volume: &VolumeRecord) -> Result<AttachedVolume, Refusal> {
-    let attached = match manager
-        .store
-        .attach(volume.id, volume.desired_copies > 0 || volume.options.site.is_some())
-        .await
-    {
+    let is_periodic =
+        manager.cluster.ledger().read(|state| state.volumes.get(&volume.id)?.current_sync().map(drop)).is_none();
+    let needs_tracing = (is_periodic && volume.desired_copies > 0) || volume.options.site.is_some();
+    let attached = match manager.store.attach(volume.id, needs_tracing).await {
         Err(VolumeError::Damaged(reason)) => {
             let primary = local_primary(&manager.cluster, volume);
             let primary = primary
@@ -144,6 +146,7 @@ pub(crate) async fn attach(
     let mut volumes = required_volumes(&manager.cluster, record)?;
     // Attach in a fixed order, so that machines that share several volumes cannot deadlock.
     volumes.sort_by_key(|(_, volume)| volume.id);
+    synchronous::start::prepare_mounts(manager, &Vec::from_iter(volumes.iter().map(|(_, volume)| volume))).await?;
     let (mut devices, mut guards) = (Vec::new(), Vec::<(VolumeId, AttachedVolume)>::new());
     for (mount, volume) in volumes {
         if let Some(source) = external::mount_source(manager, &volume).await? {

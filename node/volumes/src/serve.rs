@@ -17,6 +17,7 @@ use crate::manager::VolumeManager;
 use crate::status::{
     self, VOLUMES, VOLUMES_MAX, VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2,
 };
+use crate::synchronous::receive;
 use crate::volume_move::{self, MOVE_VOLUME};
 use crate::{activity, backup, external, handover, retained, sizes, trim};
 
@@ -32,6 +33,7 @@ pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &S
     router.on_with(HOLDERS, starting, serve_holders);
     router.on_with(VOLUME_SENDER, starting, serve_sender);
     streams.on_with(COPY, starting, serve_copy);
+    streams.on_with(receive::BLOCK_STREAM, starting, receive::serve);
     crate::failover::register(router, starting);
     sizes::register(router, starting);
     activity::register(router, starting);
@@ -138,7 +140,8 @@ async fn is_confirmed_sender(manager: &VolumeManager, peer: NodeId, params: Copy
 async fn check_primary(manager: &VolumeManager, peer: NodeId, params: CopyRequestV1) -> Result<(), Refusal> {
     let me = manager.cluster.me();
     let is_primary = move |state: &State| {
-        let volume = state.volumes.get(&params.volume).filter(|volume| !volume.deleted);
+        let volume =
+            state.volumes.get(&params.volume).filter(|volume| !volume.deleted && volume.options.sync.is_none());
         volume.and_then(|volume| volume.primary).is_some_and(|current| {
             (current.node, current.epoch) == (peer, params.epoch)
                 && (current.settled || current.previous_node != Some(me))

@@ -152,7 +152,9 @@ pub(crate) async fn local_statuses(manager: &VolumeManager, ids: &[VolumeId]) ->
         let waiting = || Some(LocalVolume { problem: Some(problems.get(volume)?.clone()), ..LocalVolume::default() });
         let LocalVolume { epoch, stamp, bytes, size_bytes, problem } = stored.get(volume).cloned().or_else(waiting)?;
         let (me, mut tracked) = (manager.cluster.me(), manager.tracked_copies(*volume));
-        let primary = manager.cluster.ledger().read(|state| state.volumes.get(volume)?.primary);
+        let record = manager.cluster.ledger().read(|state| state.volumes.get(volume).cloned());
+        let primary = record.as_ref().and_then(|record| record.primary);
+        let problem = problem.or_else(|| crate::synchronous::status::problem(manager, &record?));
         if primary.is_some_and(|primary| primary.node != me)
             && let Some(at_ms) = manager.sync_times.synced_ms(*volume, me, epoch)
         {

@@ -7,7 +7,8 @@ use fabric::{BoxFuture, VolumeId};
 use crate::activity::throttles;
 use crate::manager::VolumeManager;
 use crate::{
-    backup, colocate, controller, copier, damage, evacuation, failover, growth, snapshot_schedule, stranded, trim,
+    backup, colocate, controller, copier, damage, evacuation, failover, growth, snapshot_schedule, stranded,
+    synchronous, trim,
 };
 
 impl VolumeManager {
@@ -34,7 +35,13 @@ async fn run(manager: Arc<VolumeManager>) {
     let maintenance = async {
         let measuring = async {
             if manager.store.image_path(VolumeId::default()).is_some() {
-                tokio::join!(growth::run(&manager), trim::regular::run(&manager), throttles::run(&manager));
+                tokio::join!(
+                    growth::run(&manager),
+                    trim::regular::run(&manager),
+                    throttles::run(&manager),
+                    synchronous::run(&manager),
+                    failover::dropped::run(&manager)
+                );
             }
         };
         tokio::join!(snapshot_schedule::run(&manager), measuring);
@@ -46,4 +53,5 @@ async fn run(manager: Arc<VolumeManager>) {
         _ = work => {}
         () = maintenance => {}
     }
+    synchronous::stop_idle_servers(&manager).await;
 }

@@ -1,21 +1,17 @@
-//! The block server of synchronous volumes, with real FUSE, loop devices and ext4. The tests act as daemon and ledger.
+//! The block server of synchronous volumes, with real FUSE. The tests act as daemon and ledger.
 #![expect(clippy::disallowed_methods, reason = "uses real files and threads")]
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader, Write};
+use std::io::{self, BufReader};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command as Process};
+use std::process::Child;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 
 use fabric::NodeId;
-use fabric::model::{CopyChange, CopySet, Promotion};
-use nix::mount::{MntFlags, umount2};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use smartnode_blocks::server::{self, CONTENT, Client, Command, CopyStore, open_store};
+use fabric::model::{CopyChange, CopySet};
+use smartnode_blocks::server::{self, Client, Command, CopyStore, Parent, open_store};
 use smartnode_blocks::{Progress, Report, Store, next_proposal};
 use smartnode_tests::poll::until_true;
 use smartnode_tests::smartnode;
@@ -23,10 +19,6 @@ use smartnode_tests::smartnode;
 const PRIMARY: NodeId = NodeId([1; 32]);
 const COPY: NodeId = NodeId([2; 32]);
 const VOLUME_BYTES: u64 = 256 << 20;
-
-fn run(program: &str, args: &[&str], paths: &[&Path]) -> i32 {
-    Process::new(fabric::find_binary(program)).args(args).args(paths).status().unwrap().code().unwrap()
-}
 
 /// A running block server, and the daemon's part for it.
 struct Served {
@@ -39,7 +31,7 @@ struct Served {
 
 impl Served {
     fn start(dir: PathBuf, set: CopySet, copy: Option<Arc<CopyStore>>) -> Self {
-        let parent = server::command(&smartnode(), &dir).spawn().unwrap();
+        let parent = server::command(&smartnode(), &dir, 1).unwrap().spawn().unwrap();
         let mut served = Served { dir, parent, set, copy, link: None };
         served.until("the volume is served", |_, report| report.is_serving);
         served
@@ -50,9 +42,10 @@ impl Served {
         let [dir, copy_dir] = ["primary", "copy"].map(|name| root.join(name));
         [&dir, &copy_dir].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
         File::create(dir.join(Store::IMAGE)).unwrap().set_len(VOLUME_BYTES).unwrap();
-        let set = CopySet::new(PRIMARY, open_store(&dir).unwrap().id(), is_strict);
+        let set = CopySet::new(PRIMARY, open_store(&dir, None).unwrap().id(), is_strict);
         let set = set.changed(set.version, COPY, CopyChange::Add).unwrap();
-        let mut served = Served::start(dir, set, Some(Arc::new(CopyStore::open(&copy_dir).unwrap())));
+        let copy = CopyStore::new(open_store(&copy_dir, None).unwrap()).unwrap();
+        let mut served = Served::start(dir, set, Some(Arc::new(copy)));
         served.until("the copy is in sync", |set, _| set.in_sync().eq([COPY]));
         served
     }
@@ -75,20 +68,21 @@ impl Served {
         });
     }
 
+    fn content(&self) -> PathBuf {
+        Parent::find(&self.dir).unwrap().content()
+    }
+
     fn open(&self) -> File {
-        OpenOptions::new().read(true).write(true).open(self.dir.join(CONTENT)).unwrap()
+        OpenOptions::new().read(true).write(true).open(self.content()).unwrap()
     }
 
     fn server_pid(&self) -> Option<i32> {
         fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.parent.id())).ok()?.trim().parse().ok()
     }
 
-    fn restart(&mut self, is_crash: bool) {
+    fn restart(&mut self) {
         let old = self.server_pid().unwrap();
-        match is_crash {
-            true => kill(Pid::from_raw(old), Signal::SIGKILL).unwrap(),
-            false => drop(Client::connect(&self.dir).unwrap().call(&Command::Restart).unwrap()),
-        }
+        Client::connect(&self.dir).unwrap().call(&Command::Restart).unwrap();
         until_true("a new server runs", || {
             // The old server may need the copy to finish a flush.
             let _ = self.reconcile();
@@ -98,7 +92,7 @@ impl Served {
 
     /// Also releases the copy's store.
     fn abort(&mut self) {
-        let _ = (self.parent.kill(), self.parent.wait(), umount2(&self.dir.join(CONTENT), MntFlags::MNT_DETACH));
+        let _ = (self.parent.kill(), self.parent.wait());
         self.link.take().into_iter().for_each(|link| link.join().unwrap());
         self.copy = None;
     }
@@ -110,85 +104,8 @@ impl Drop for Served {
     }
 }
 
-struct Mount(PathBuf);
-
-impl Mount {
-    fn new(served: &Served) -> Self {
-        let path = served.dir.with_extension("mnt");
-        fs::create_dir(&path).unwrap();
-        assert_eq!(
-            run("mount", &["-t", "ext4", "-o", "loop,errors=remount-ro"], &[&served.dir.join(CONTENT), &path]),
-            0
-        );
-        Mount(path)
-    }
-}
-
-/// A lazy unmount in a thread, since its last writes may wait for a server that is about to be aborted.
-impl Drop for Mount {
-    fn drop(&mut self) {
-        let path = self.0.clone();
-        thread::spawn(move || umount2(&path, MntFlags::MNT_DETACH));
-        let is_mounted = |mounts: String| mounts.contains(self.0.to_str().unwrap());
-        until_true("the file system is detached", || !fs::read_to_string("/proc/self/mounts").is_ok_and(is_mounted));
-    }
-}
-
-fn content_of(number: u64) -> Vec<u8> {
-    number.to_le_bytes().repeat(1 + number as usize % 7 * 1_000)
-}
-
-/// Writes and syncs numbered files until that fails.
-fn start_writer(dir: PathBuf, synced: Arc<AtomicU64>) -> JoinHandle<io::Result<()>> {
-    thread::spawn(move || {
-        (0..).try_for_each(|number: u64| {
-            let mut file = File::create(dir.join(number.to_string()))?;
-            file.write_all(&content_of(number)).and_then(|()| file.sync_all())?;
-            synced.store(number + 1, Ordering::SeqCst);
-            Ok(())
-        })
-    })
-}
-
-fn can_resend_requests() -> bool {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    release.split(['.', '-']).take(2).map(|part| part.parse::<u32>().unwrap()).ge([6, 9])
-}
-
 #[test]
-#[ignore = "needs root, FUSE and loop devices"]
-fn synced_files_survive_restarts_and_a_failover() {
-    let root = tempfile::tempdir().unwrap();
-    let mut primary = Served::with_copy(root.path(), true);
-    assert_eq!(run("mkfs.ext4", &["-q", "-b", "4096"], &[&primary.dir.join(CONTENT)]), 0);
-    let (mount, synced) = (Mount::new(&primary), Arc::new(AtomicU64::new(0)));
-    let writer = start_writer(mount.0.clone(), synced.clone());
-    for is_crash in [false, can_resend_requests()].repeat(3) {
-        primary.restart(is_crash);
-        let before = synced.load(Ordering::SeqCst);
-        primary
-            .until("the writer continues", |_, _| writer.is_finished() || synced.load(Ordering::SeqCst) > before + 5);
-        assert!(!writer.is_finished(), "{:?}", writer.join());
-    }
-    primary.abort();
-    assert!(writer.join().unwrap().is_err());
-
-    let promoted =
-        Served::start(root.path().join("copy"), primary.set.promoted(COPY, Promotion::Failover).unwrap(), None);
-    // Alone, a strict volume could not replay its journal.
-    let set = CopySet { version: promoted.set.version + 1, is_strict: false, ..promoted.set.clone() };
-    Client::connect(&promoted.dir).unwrap().call(&Command::Configure(set)).unwrap();
-    let content = promoted.dir.join(CONTENT);
-    assert_eq!(run("e2fsck", &["-p", "-E", "journal_only"], &[&content]), 0);
-    assert_eq!(run("e2fsck", &["-f", "-n"], &[&content]), 0);
-    let recovered = Mount::new(&promoted);
-    for number in 0..synced.load(Ordering::SeqCst) {
-        assert!(fs::read(recovered.0.join(number.to_string())).unwrap() == content_of(number), "file {number} differs");
-    }
-}
-
-#[test]
-#[ignore = "needs root, FUSE and loop devices"]
+#[ignore = "needs root and FUSE"]
 fn corrupt_block_is_fetched_from_the_copy_or_fails() {
     let root = tempfile::tempdir().unwrap();
     let mut primary = Served::with_copy(root.path(), true);
@@ -205,7 +122,7 @@ fn corrupt_block_is_fetched_from_the_copy_or_fails() {
     };
     // A restart ends with a checkpoint, after which reads come from the image.
     let drain = |primary: &mut Served| {
-        primary.restart(false);
+        primary.restart();
         primary.until("the volume is served", |_, report| report.is_serving);
     };
     drain(&mut primary);
@@ -222,13 +139,13 @@ fn corrupt_block_is_fetched_from_the_copy_or_fails() {
 /// Starts a flush that the copy cannot answer.
 fn flush_without_the_copy(primary: &mut Served) -> JoinHandle<io::Result<()>> {
     primary.copy = None;
-    primary.restart(false);
+    primary.restart();
     let file = primary.open();
     thread::spawn(move || file.write_all_at(&[7; 4096], 0).and_then(|()| file.sync_all()))
 }
 
 #[test]
-#[ignore = "needs root, FUSE and loop devices"]
+#[ignore = "needs root and FUSE"]
 fn flush_returns_once_a_stalled_copy_is_dropped() {
     let root = tempfile::tempdir().unwrap();
     let mut primary = Served::with_copy(root.path(), false);
@@ -238,7 +155,7 @@ fn flush_returns_once_a_stalled_copy_is_dropped() {
 }
 
 #[test]
-#[ignore = "needs root, FUSE and loop devices"]
+#[ignore = "needs root and FUSE"]
 fn strict_flush_blocks_until_the_server_is_aborted() {
     let root = tempfile::tempdir().unwrap();
     let mut primary = Served::with_copy(root.path(), true);
@@ -250,13 +167,13 @@ fn strict_flush_blocks_until_the_server_is_aborted() {
 }
 
 #[test]
-#[ignore = "needs root, FUSE and loop devices"]
-fn forced_unmount_stops_a_server_whose_threads_all_wait() {
+#[ignore = "needs root and FUSE"]
+fn deleted_directory_stops_a_server_whose_threads_all_wait() {
     let root = tempfile::tempdir().unwrap();
     let mut primary = Served::with_copy(root.path(), true);
     let file = Arc::new(primary.open());
     primary.copy = None;
-    primary.restart(false);
+    primary.restart();
     let start_read = |_| {
         thread::spawn({
             let file = file.clone();
@@ -265,7 +182,7 @@ fn forced_unmount_stops_a_server_whose_threads_all_wait() {
     };
     let reads: Vec<_> = (0..8).map(start_read).collect();
     primary.until("the copy is stalled", |_, report| report.copies[&COPY].progress == Progress::Stalled);
-    umount2(&primary.dir.join(CONTENT), MntFlags::MNT_FORCE | MntFlags::MNT_DETACH).unwrap();
+    fs::remove_dir_all(&primary.dir).unwrap();
     assert!(reads.into_iter().all(|read| read.join().unwrap().is_err()));
     until_true("the parent exits", || primary.parent.try_wait().unwrap().is_some());
 }

@@ -12,7 +12,9 @@ use thiserror::Error;
 use crate::ids::NodeId;
 
 /// Identifies a volume's files on one node. It changes when they are lost or recreated.
-#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize,
+)]
 pub struct StoreId(pub u64);
 
 /// The content that a copy had when it was dropped. The copy keeps it until it is in sync again.
@@ -69,7 +71,9 @@ impl CopyState {
 }
 
 /// A change that the primary requests for one copy.
-#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyChange {
     /// Adds a copy, which starts behind.

@@ -360,6 +360,7 @@ impl Primary {
             copies: self.copies.iter().map(|(node, copy)| (*node, report(copy))).collect(),
             repaired_blocks: self.repaired_blocks,
             lost_blocks: self.lost_blocks.len() as u64,
+            blocked_ms: 0,
         }
     }
 }

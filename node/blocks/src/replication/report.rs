@@ -44,4 +44,6 @@ pub struct Report {
     pub repaired_blocks: u64,
     /// Corrupt blocks that no copy could supply.
     pub lost_blocks: u64,
+    /// For how long requests have waited for copies without any progress. The block server sets it.
+    pub blocked_ms: u64,
 }

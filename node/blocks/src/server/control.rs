@@ -8,15 +8,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread;
+use std::time::Duration;
 
 use fabric::NodeId;
 use fabric::human::with_causes;
 use fabric::model::CopySet;
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::links;
 use super::volume::Volume;
+use crate::block::BlockBuffer;
+use crate::change::Blocks;
 use crate::replication::Report;
 
 const SOCKET: &str = "server.sock";
@@ -29,13 +33,37 @@ pub enum Command {
     Report,
     /// All I/O waits for this after each start of the server.
     Configure(CopySet),
-    Scrub {
-        region: u64,
-    },
+    /// Moves all changes so far to the image.
+    Checkpoint,
     /// Finishes the requests in progress, and lets the parent start the current binary.
     Restart,
     /// Has no response: the connection then carries the replication protocol.
     Connect(NodeId),
+    /// The response is a number instead.
+    Query(Query),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Query {
+    Length,
+    /// The next offset with data or without; the length if there is none.
+    Seek {
+        from: u64,
+        finds_data: bool,
+    },
+    /// The response is the number of bytes that follow it.
+    Read {
+        offset: u64,
+        len: u64,
+    },
+}
+
+/// A command that concerns the server's main thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Event {
+    Configured { daemon_pid: i32 },
+    Restart,
 }
 
 /// Passes on a path to the socket that is short enough for any directory.
@@ -68,6 +96,24 @@ impl Client {
         response.map_err(io::Error::other)
     }
 
+    /// The outer error is that of the connection. A read fills the start of `data`.
+    pub(super) fn query(&mut self, query: Query, data: &mut [u8]) -> io::Result<Result<u64, String>> {
+        write_line(self.0.get_ref(), &Command::Query(query))?;
+        let response: Result<u64, String> = read_line(&mut self.0)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        if let (Query::Read { .. }, Ok(len)) = (query, &response) {
+            self.0.read_exact(data.get_mut(..*len as usize).ok_or(io::ErrorKind::InvalidData)?)?;
+        }
+        Ok(response)
+    }
+
+    pub fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.0.get_ref().set_read_timeout(Some(timeout))
+    }
+
+    pub fn server_pid(&self) -> io::Result<i32> {
+        Ok(getsockopt(self.0.get_ref(), PeerCredentials)?.pid())
+    }
+
     /// Returns the stream to relay to the copy on `node`.
     pub fn into_link(self, node: NodeId) -> io::Result<UnixStream> {
         write_line(self.0.get_ref(), &Command::Connect(node))?;
@@ -76,14 +122,14 @@ impl Client {
 }
 
 /// Serves the socket on new threads. The caller must have locked the store.
-pub(super) fn listen(dir: &Path, volume: Arc<Volume>, restart: Sender<()>) -> io::Result<()> {
+pub(super) fn listen(dir: &Path, volume: Arc<Volume>, events: Sender<Event>) -> io::Result<()> {
     fabric::ignore_not_found(fs::remove_file(dir.join(SOCKET)))?;
     let listener = with_socket_path(dir, UnixListener::bind)?;
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let (volume, restart) = (volume.clone(), restart.clone());
+            let (volume, events) = (volume.clone(), events.clone());
             thread::spawn(move || {
-                if let Err(error) = serve_connection(&volume, &stream, &restart) {
+                if let Err(error) = serve_connection(&volume, &stream, &events) {
                     tracing::debug!(%error, "a connection from the daemon failed");
                 }
             });
@@ -92,20 +138,42 @@ pub(super) fn listen(dir: &Path, volume: Arc<Volume>, restart: Sender<()>) -> io
     Ok(())
 }
 
-fn serve_connection(volume: &Volume, stream: &UnixStream, restart: &Sender<()>) -> io::Result<()> {
-    let mut from = BufReader::new(stream);
+fn serve_connection(volume: &Volume, stream: &UnixStream, events: &Sender<Event>) -> io::Result<()> {
+    let (mut from, mut buffer) = (BufReader::new(stream), None);
     while let Some(command) = read_line(&mut from)? {
         let result = match &command {
             Command::Report | Command::Restart => Ok(()),
-            Command::Configure(set) => volume.configure(set),
-            Command::Scrub { region } => volume.update(|primary| primary.scrub(*region)).unwrap_or(Ok(())),
+            Command::Configure(set) => {
+                let daemon_pid = getsockopt(stream, PeerCredentials)?.pid();
+                events.send(Event::Configured { daemon_pid }).map_err(io::Error::other)?;
+                volume.configure(set)
+            }
+            Command::Checkpoint => volume.store.checkpoint(),
+            Command::Query(query) => {
+                serve_query(volume, *query, &mut buffer, stream)?;
+                continue;
+            }
             Command::Connect(node) => return links::run(volume, *node, from, stream),
         };
-        let report = volume.primary.lock().as_ref().map(|primary| primary.report()).unwrap_or_default();
-        write_line(stream, &result.map(|()| report).map_err(|error| with_causes(&error)))?;
+        write_line(stream, &result.map(|()| volume.report()).map_err(|error| with_causes(&error)))?;
         if command == Command::Restart {
-            restart.send(()).map_err(io::Error::other)?;
+            events.send(Event::Restart).map_err(io::Error::other)?;
         }
     }
     Ok(())
+}
+
+fn serve_query(volume: &Volume, query: Query, buffer: &mut Option<BlockBuffer>, mut to: &UnixStream) -> io::Result<()> {
+    let (number, data) = match query {
+        Query::Length => (Ok(volume.size_bytes()), &[][..]),
+        Query::Seek { from, finds_data } => (Ok(volume.seek(from, finds_data).unwrap_or(volume.size_bytes())), &[][..]),
+        Query::Read { offset, len } => {
+            match volume.read(offset, len, buffer.get_or_insert_with(|| BlockBuffer::new(Blocks::COUNT_MAX + 1))) {
+                Ok(data) => (Ok(data.len() as u64), data),
+                Err(error) => (Err(with_causes(&error)), &[][..]),
+            }
+        }
+    };
+    write_line(to, &number)?;
+    to.write_all(data)
 }

@@ -1,11 +1,9 @@
 //! A copy on this host.
 
 use std::io::{self, BufRead, BufWriter, Write};
-use std::path::Path;
 use std::sync::Arc;
 
 use super::checkpointer::Checkpointer;
-use super::files::open_store;
 use crate::frame::Frame;
 use crate::replication::{Receiver, Reply, Request};
 use crate::store::{Store, StoreError};
@@ -18,8 +16,8 @@ pub struct CopyStore {
 }
 
 impl CopyStore {
-    pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        let store = Arc::new(open_store(dir)?);
+    pub fn new(store: Store) -> io::Result<Self> {
+        let store = Arc::new(store);
         Ok(CopyStore { checkpointer: Checkpointer::start(store.clone())?, store })
     }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use fabric::model::StoreId;
 use fabric::{KernelEntropy, random_bytes};
 use rustix::fs::{Advice, fadvise};
 
@@ -72,11 +73,21 @@ fn open_file(dir: &Path, name: &str) -> io::Result<Arc<dyn BlockFile>> {
     Ok(Arc::new(file))
 }
 
-/// Opens or creates the store in a volume's directory.
+/// Opens the store in a volume's directory, or creates it with `id`.
 ///
 /// # Errors
 /// [`io::ErrorKind::WouldBlock`] while it is open elsewhere.
-pub fn open_store(dir: &Path) -> Result<Store, StoreError> {
-    let nonce = u64::from_le_bytes(random_bytes(&KernelEntropy));
-    Store::open(&|name| open_file(dir, name), StoreOptions { log_bytes: LOG_BYTES, nonce })
+pub fn open_store(dir: &Path, id: Option<StoreId>) -> Result<Store, StoreError> {
+    let open = |nonce| Store::open(&|name| open_file(dir, name), StoreOptions { log_bytes: LOG_BYTES, nonce });
+    if let Some(StoreId(id)) = id.filter(|_| matches!(identify_store(dir), Ok(None))) {
+        // The next open replaces this predictable salt.
+        open(id)?;
+        File::open(dir)?.sync_all()?;
+    }
+    open(u64::from_le_bytes(random_bytes(&KernelEntropy)))
+}
+
+/// See [`Store::identify`]. Works while the store is open elsewhere.
+pub fn identify_store(dir: &Path) -> Result<Option<(StoreId, u64)>, StoreError> {
+    fabric::if_found(File::open(dir.join(Store::LOG)))?.map_or(Ok(None), |log| Store::identify(&log))
 }

@@ -41,8 +41,8 @@ const OUT_HEADER_BYTES: usize = 16;
 const WRITE_IN_BYTES: usize = 40;
 const IO_BYTES_MAX: usize = Blocks::COUNT_MAX as usize * BLOCK_LEN;
 const BACKGROUND_REQUESTS_MAX: u16 = 128;
-/// The size changes only through this connection.
-const ATTRIBUTES_VALID_SECONDS: u64 = 3_600;
+/// The size changes only through this connection. Listing the host's loop devices must never wait for a server.
+const ATTRIBUTES_VALID_SECONDS: u64 = u32::MAX as u64;
 
 /// The error number of a failed request.
 struct Failure(i32);

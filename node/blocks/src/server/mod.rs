@@ -7,15 +7,20 @@
 #![expect(clippy::disallowed_methods, reason = "the simulator has its own driver")]
 
 mod checkpointer;
+mod content;
 mod control;
 mod copy;
 mod files;
 mod fuse;
 mod links;
+mod parent;
 mod process;
 mod volume;
+mod watchdog;
 
+pub use self::content::ServedFile;
 pub use self::control::{Client, Command};
 pub use self::copy::CopyStore;
-pub use self::files::open_store;
-pub use self::process::{CONTENT, command, dispatch};
+pub use self::files::{identify_store, open_store};
+pub use self::parent::{Parent, command};
+pub use self::process::dispatch;

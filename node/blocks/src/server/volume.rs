@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use fabric::model::CopySet;
 use parking_lot::{Condvar, MappedMutexGuard, Mutex, MutexGuard, RwLock};
@@ -11,7 +12,7 @@ use parking_lot::{Condvar, MappedMutexGuard, Mutex, MutexGuard, RwLock};
 use super::checkpointer::Checkpointer;
 use crate::block::{BLOCK_BYTES, BLOCK_LEN, BlockBuffer};
 use crate::change::{Blocks, Change};
-use crate::replication::Primary;
+use crate::replication::{Primary, Report};
 use crate::store::{Store, StoreError};
 
 /// Smaller changes are sent with the next flush or tick, which saves a wakeup in each process on their way.
@@ -29,6 +30,9 @@ pub(super) struct Volume {
     /// Wakes the threads that close connections.
     pub has_disconnected: Condvar,
     unsent_bytes: AtomicU64,
+    /// The number of requests that wait for the primary.
+    waiting: AtomicU64,
+    blocked_ms: AtomicU64,
     /// Held exclusively while part of a block is merged with its old content.
     merging: RwLock<()>,
     checkpointer: Checkpointer,
@@ -38,8 +42,38 @@ impl Volume {
     pub(super) fn new(store: Store) -> io::Result<Self> {
         let store = Arc::new(store);
         let checkpointer = Checkpointer::start(store.clone())?;
-        let (primary, progressed, has_requests, has_disconnected, unsent_bytes, merging) = Default::default();
-        Ok(Volume { store, primary, progressed, has_requests, has_disconnected, unsent_bytes, merging, checkpointer })
+        Ok(Volume {
+            store,
+            primary: Mutex::default(),
+            progressed: Condvar::new(),
+            has_requests: Condvar::new(),
+            has_disconnected: Condvar::new(),
+            unsent_bytes: AtomicU64::new(0),
+            waiting: AtomicU64::new(0),
+            blocked_ms: AtomicU64::new(0),
+            merging: RwLock::default(),
+            checkpointer,
+        })
+    }
+
+    /// Counts time that has passed.
+    pub(super) fn tick(&self, elapsed: Duration) {
+        self.update(|primary| primary.tick(elapsed));
+        let _primary = self.primary.lock();
+        if self.waiting.load(Ordering::Relaxed) > 0 {
+            self.blocked_ms.fetch_add(elapsed.as_millis() as u64, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let report = self.primary.lock().as_ref().map(Primary::report).unwrap_or_default();
+        Report { blocked_ms: self.blocked_ms.load(Ordering::Relaxed), ..report }
+    }
+
+    /// See [`Store::seek`].
+    pub(super) fn seek(&self, from: u64, finds_data: bool) -> Option<u64> {
+        drop(self.wait_until(Primary::is_serving));
+        self.store.seek(from, finds_data)
     }
 
     /// Passes an event to the primary, and wakes all threads. Returns `None` before the first copy set.
@@ -62,7 +96,12 @@ impl Volume {
 
     fn wait_until(&self, is_done: impl Fn(&Primary) -> bool) -> MappedMutexGuard<'_, Primary> {
         let mut primary = self.primary.lock();
-        self.progressed.wait_while(&mut primary, |primary| !primary.as_ref().is_some_and(&is_done));
+        if !primary.as_ref().is_some_and(&is_done) {
+            self.waiting.fetch_add(1, Ordering::Relaxed);
+            self.progressed.wait_while(&mut primary, |primary| !primary.as_ref().is_some_and(&is_done));
+            self.waiting.fetch_sub(1, Ordering::Relaxed);
+            self.blocked_ms.store(0, Ordering::Relaxed);
+        }
         MutexGuard::map(primary, |primary| primary.as_mut().expect("the condition holds"))
     }
 

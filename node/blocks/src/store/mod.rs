@@ -32,6 +32,11 @@ use self::log::{Header, Log, Record};
 use crate::change::{Change, VOLUME_BLOCKS_MAX};
 use crate::file::BlockFile;
 
+const CHECKSUMS: &str = "block-checksums";
+const DIGESTS: &str = "region-digests";
+const FALLBACK: &str = "fallback";
+const FALLBACK_CHECKSUMS: &str = "fallback-checksums";
+
 #[derive(Debug, Error)]
 pub enum StoreError {
     #[error("volume I/O error")]
@@ -97,12 +102,29 @@ impl Store {
     pub const IMAGE: &str = "image";
     pub const LOG: &str = "log";
 
+    /// All files but the image. The log comes last, since the others mean nothing without it.
+    pub const FILES: [&str; 5] = [DIGESTS, CHECKSUMS, FALLBACK, FALLBACK_CHECKSUMS, Store::LOG];
+
+    /// Reads a store's id, and the highest version that has written to it. `None` if the log has not been formatted.
+    pub fn identify(log: &dyn BlockFile) -> Result<Option<(StoreId, u64)>, StoreError> {
+        Ok(Header::read(log)?.map(|header| (header.id, header.version)))
+    }
+
+    /// Leaves consistent content in the image, after which the other files may be removed.
+    pub fn drain(&self) -> Result<(), StoreError> {
+        let Header { version, fallback, .. } = *self.header.lock();
+        let claim = self.claim(version)?;
+        fallback.into_iter().try_for_each(|version| self.restore_fallback(claim, version))?;
+        self.keep_fallback(claim, None)?;
+        self.checkpoint()
+    }
+
     /// Opens a store and recovers it, or creates one around the existing image. `open` creates missing files.
     pub fn open(
         open: &dyn Fn(&str) -> io::Result<Arc<dyn BlockFile>>,
         options: StoreOptions,
     ) -> Result<Store, StoreError> {
-        let (file, digests) = (open(Store::LOG)?, open("region-digests")?);
+        let (file, digests) = (open(Store::LOG)?, open(DIGESTS)?);
         let found = Header::read(&*file)?;
         let StoreOptions { log_bytes: ring_bytes, nonce } = options;
         // Positions start above zero, so that an unused sector never matches one.
@@ -121,7 +143,7 @@ impl Store {
             digests.resize(0)?;
             log.allocate()?;
         }
-        let image = Image::open(open(Store::IMAGE)?, open("block-checksums")?, digests)?;
+        let image = Image::open(open(Store::IMAGE)?, open(CHECKSUMS)?, digests)?;
         let mut active = Layer::new(image.blocks()?);
         if active.blocks < header.blocks {
             return Err(StoreError::Replaced);
@@ -132,7 +154,7 @@ impl Store {
             id: header.id,
             log,
             image,
-            fallback: FallbackFiles { data: open("fallback")?, checksums: open("fallback-checksums")? },
+            fallback: FallbackFiles { data: open(FALLBACK)?, checksums: open(FALLBACK_CHECKSUMS)? },
             header: Mutex::new(Header { salt: nonce, ..header }),
             syncing: Mutex::new(()),
             state: Mutex::new(state),

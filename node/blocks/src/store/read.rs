@@ -6,7 +6,8 @@ use std::ops::Range;
 use super::layer::Source;
 use super::{Store, StoreError};
 use crate::block::{
-    BLOCK_LEN, BlockBuffer, Checksum, Digest, REGION_BLOCKS, UNKNOWN, ZEROS, bytes_of, checksum, region_blocks,
+    BLOCK_BYTES, BLOCK_LEN, BlockBuffer, Checksum, Digest, EMPTY, REGION_BLOCKS, UNKNOWN, ZEROS, bytes_of, checksum,
+    region_blocks,
 };
 
 impl Store {
@@ -88,6 +89,15 @@ impl Store {
     pub(crate) fn digest(&self, region: u64) -> Digest {
         let (state, blocks) = (self.state.lock(), region_blocks(region));
         if state.active.touches(&blocks) || state.frozen.touches(&blocks) { UNKNOWN } else { self.image.digest(region) }
+    }
+
+    /// The first offset at or after `from` in a region that may hold data, or else in one that holds none.
+    pub(crate) fn seek(&self, from: u64, finds_data: bool) -> Option<u64> {
+        const REGION_BYTES: u64 = REGION_BLOCKS * BLOCK_BYTES;
+        let size_bytes = self.blocks() * BLOCK_BYTES;
+        let mut regions = from / REGION_BYTES..size_bytes.div_ceil(REGION_BYTES);
+        let region = regions.find(|region| (self.digest(*region) != EMPTY) == finds_data)?;
+        Some(from.max(region * REGION_BYTES)).filter(|offset| *offset < size_bytes)
     }
 
     /// The current checksums of a region, with zeros beyond the end of the volume.

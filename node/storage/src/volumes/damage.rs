@@ -48,8 +48,12 @@ pub(crate) fn find(dir: &VolumeDir) -> io::Result<Option<Damage>> {
 /// Records that a primary differs from its good copies.
 pub(crate) fn mark_primary_corrupt(dir: &VolumeDir, bytes: u64) -> io::Result<()> {
     let reason = format!("corrupt blocks in {} of data", human::bytes(bytes));
-    dir.write(CORRUPT, &CorruptionV1 { epoch: dir.meta()?.epoch, reason })?;
+    mark_corrupt(dir, reason)?;
     forget_checkpoint(dir)
+}
+
+pub(crate) fn mark_corrupt(dir: &VolumeDir, reason: String) -> io::Result<()> {
+    dir.write(CORRUPT, &CorruptionV1 { epoch: dir.meta()?.epoch, reason })
 }
 
 /// Checks a copy against its checksums, and records a mismatch. Reports the bytes that it reads.
@@ -67,8 +71,7 @@ pub(crate) fn verify_recent(dir: &VolumeDir) -> io::Result<()> {
 
 /// Records that the chunk at a byte offset fails its checksums.
 pub(crate) fn mark_mismatch(dir: &VolumeDir, offset: u64) -> io::Result<()> {
-    let reason = format!("checksum mismatch at offset {}", human::bytes(offset));
-    dir.write(CORRUPT, &CorruptionV1 { epoch: dir.meta()?.epoch, reason })
+    mark_corrupt(dir, format!("checksum mismatch at offset {}", human::bytes(offset)))
 }
 
 /// Discards the checkpoint, dirty log and checksums, so that the next sync compares the whole image.

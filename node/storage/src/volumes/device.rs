@@ -18,8 +18,11 @@ use rustix::fs::OFlags;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen,
 };
+use smartnode_blocks::server::Parent;
 
+use super::block_store::store_of;
 use super::btrfs;
+use super::child::{self, Call};
 use super::gate::Gate;
 use super::superblock::{self, Superblock};
 
@@ -96,6 +99,14 @@ fn device_tag(image: &Path, inode: u64) -> [u8; 64] {
     tag
 }
 
+/// Opens a volume's content for writing. Also returns whether that is the FUSE file of its block server.
+pub(super) fn open_content(image: &Path) -> io::Result<(File, bool)> {
+    let not_running = || io::Error::other("the volume's block server is not running");
+    let parent = store_of(image).map(|dir| Parent::find(dir).ok_or_else(not_running)).transpose()?;
+    let path = parent.map_or_else(|| image.to_owned(), |parent| parent.content());
+    Ok((OpenOptions::new().read(true).write(true).open(path)?, parent.is_some()))
+}
+
 /// A loop device for the file of a volume. It exists at least as long as this value.
 #[derive(Debug)]
 pub(crate) struct Device {
@@ -104,17 +115,19 @@ pub(crate) struct Device {
     /// Minor number.
     pub number: u32,
     pub gate: Gate,
+    /// Whether a block server stands between the device and the file.
+    pub is_served: bool,
 }
 
 impl Device {
     /// Returns the loop device for `image`, attaching a free one if needed. The path must be absolute. Fails if no loop
     /// device is available.
     pub(crate) fn attach(image: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().read(true).write(true).open(image)?;
-        let meta = file.metadata()?;
+        let meta = fs::metadata(image)?;
         if let Some(device) = Self::find_attached(image, &meta)? {
             return Ok(device);
         }
+        let (file, is_served) = open_content(image)?;
         let control = OpenOptions::new().read(true).write(true).open("/dev/loop-control").map_err(|error| {
             let message = format!("failed to open /dev/loop-control on this host: {error}");
             if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)) {
@@ -125,8 +138,9 @@ impl Device {
         })?;
         for _ in 0..ATTACH_ATTEMPTS {
             let number = ioctl::<u8>(&control, LOOP_CTL_GET_FREE, None)?;
-            let device = Self::open(number, true)?;
-            let flags = LO_FLAGS_AUTOCLEAR | if btrfs::has_checksums(&file) { 0 } else { LO_FLAGS_DIRECT_IO };
+            let device = Device { is_served, ..Self::open(number, true)? };
+            let flags =
+                LO_FLAGS_AUTOCLEAR | if !is_served && btrfs::has_checksums(&file) { 0 } else { LO_FLAGS_DIRECT_IO };
             let info = LoopInfo { flags, file_name: device_tag(image, meta.ino()), ..NO_INFO };
             let file = file.as_raw_fd().unsigned_abs();
             let mut config = LoopConfig { file, block_size: 0, info, reserved: [0; 8] };
@@ -144,7 +158,7 @@ impl Device {
     /// I/O, and their devices outlive an upgrade.
     pub(crate) fn correct_io_mode(image: &Path) -> io::Result<()> {
         if File::open(image).is_ok_and(|file| btrfs::has_checksums(&file))
-            && let Some(device) = Self::find(image)?
+            && let Some(device) = Self::find(image)?.filter(|device| !device.is_served)
         {
             ioctl::<u8>(&device.file, LOOP_SET_DIRECT_IO, None)?;
         }
@@ -164,27 +178,29 @@ impl Device {
             let number = name.to_str().and_then(|name| name.strip_prefix("loop")?.parse().ok());
             let Some(number) = number.filter(|_| entry.path().join("loop/backing_file").exists()) else { continue };
             let Ok(device) = Self::open(number, false) else { continue };
-            if device.is_backed_by(image, meta) {
-                return Ok(Some(device));
+            if let Some(info) = device.status_if_backed_by(image, meta) {
+                return Ok(Some(Device { is_served: info.inode != meta.ino(), ..device }));
             }
         }
         Ok(None)
     }
 
-    fn is_backed_by(&self, image: &Path, meta: &Metadata) -> bool {
+    fn status_if_backed_by(&self, image: &Path, meta: &Metadata) -> Option<LoopInfo> {
         let mut info = NO_INFO;
         // The device may have been released meanwhile. Match by tag or by inode, since the file's path or its file
         // system's device number may have changed.
         let has_status = ioctl(&self.file, LOOP_GET_STATUS64, Some(&mut info)).is_ok();
-        has_status
-            && (info.file_name == device_tag(image, meta.ino())
-                || (info.inode, info.device) == (meta.ino(), meta.dev()))
+        let is_match =
+            info.file_name == device_tag(image, meta.ino()) || (info.inode, info.device) == (meta.ino(), meta.dev());
+        (has_status && is_match).then_some(info)
     }
 
     /// Whether the device with this number may still write to the file. Unlike [`Device::is_mounted`], this covers the
     /// last writes of an unmount.
     pub(crate) fn is_attached(number: u32, image: &Path) -> bool {
-        match fs::metadata(image).and_then(|meta| Ok(Self::open(number, false)?.is_backed_by(image, &meta))) {
+        match fs::metadata(image)
+            .and_then(|meta| Ok(Self::open(number, false)?.status_if_backed_by(image, &meta).is_some()))
+        {
             Ok(is_attached) => is_attached,
             Err(error) => !matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENXIO)),
         }
@@ -211,6 +227,7 @@ impl Device {
             path,
             number,
             gate: Gate::default(),
+            is_served: false,
         })
     }
 
@@ -248,7 +265,16 @@ impl Device {
 
     /// Writes the dirty pages of a mounted file system to the device.
     pub(crate) fn flush(&self) -> io::Result<()> {
-        Ok(self.root_if_mounted()?.map_or(Ok(()), rustix::fs::syncfs)?)
+        self.root_if_mounted()?.map_or(Ok(()), |root| self.sync_file_system(root))
+    }
+
+    pub(crate) fn sync_file_system(&self, root: impl AsFd) -> io::Result<()> {
+        if self.is_served { child::call(root, Call::SyncFileSystem) } else { Ok(rustix::fs::syncfs(root)?) }
+    }
+
+    /// Makes the writes to the device durable.
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        if self.is_served { child::call(&self.file, Call::Sync) } else { self.file.sync_all() }
     }
 
     /// Extends the mounted file system after its backing file has grown, and flushes the change.
@@ -259,8 +285,8 @@ impl Device {
         self.update_capacity()?;
         let mut blocks = blocks;
         ioctl(&root, EXT4_IOC_RESIZE_FS, Some(&mut blocks))?;
-        rustix::fs::syncfs(root)?;
-        self.file.sync_all()
+        self.sync_file_system(root)?;
+        self.sync()
     }
 
     /// Updates the length of the device to that of its file.

@@ -9,6 +9,7 @@
 //! - `earlier`, `earlier-blocks`: a copy's checkpoint from before its primary changed
 //! - `past`, `past-*`: a standby's earlier checkpoints
 //! - `dirty`, `verifying`, `scrubbed`: a primary's dirty log, and the progress of its verification and scrubs
+//! - `log` and the other files of [`smartnode_blocks`]: the store and the server of a synchronous volume
 //! - `damaged`: a file system that could not be repaired, and was replaced by a copy
 #![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]
 
@@ -24,8 +25,10 @@ use fabric::human;
 use fabric::model::EpochOrigin;
 use fabric::wire::{self, Readable, Record};
 use rustix::fs::AtFlags;
+use smartnode_blocks::Store;
 
-use super::device::Device;
+use super::child::{self, Call};
+use super::device::{Device, open_content};
 use super::files::{BlockFile, Files, HostFiles, OpenMode};
 use super::image::Image;
 use super::messages::{CommitV1, Stamp, VolumeMeta};
@@ -221,7 +224,8 @@ impl VolumeDir {
         let is_being_written = || -> io::Result<bool> {
             Ok(found.is_none_or(|found| found.bytes <= length) && journal::sealed_commit(self, meta.stamp)?.is_some())
         };
-        if damage.is_some() && is_being_written()? { Ok(None) } else { Ok(damage) }
+        // The image of a synchronous volume lags behind its log, and has its own checks.
+        if damage.is_some() && (self.has(Store::LOG)? || is_being_written()?) { Ok(None) } else { Ok(damage) }
     }
 
     /// Returns the image's length and its superblock, which is `None` if the image has no file system.
@@ -409,8 +413,11 @@ impl VolumeDir {
 
     /// Extends the file; the file system is unchanged.
     pub(crate) fn extend_image(&self, size: u64) -> io::Result<()> {
-        let file = OpenOptions::new().write(true).open(self.file(IMAGE))?;
-        if file.metadata()?.len() < size { file.set_len(size) } else { Ok(()) }
+        match open_content(&self.file(IMAGE))? {
+            _ if fs::metadata(self.file(IMAGE))?.len() >= size => Ok(()),
+            (file, true) => child::call(file, Call::SetLength(size)),
+            (file, false) => file.set_len(size),
+        }
     }
 }
 

@@ -15,6 +15,7 @@ use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
 use super::boottime;
+use super::child::close_others;
 use super::device::ioctl;
 
 // linux/fs.h
@@ -114,23 +115,14 @@ impl Drop for FreezeGuard {
     }
 }
 
-/// Runs the watcher process. Closes all other descriptors inherited from the daemon, so that the watcher does not hold
-/// the data directory lock.
+/// Runs the watcher process.
 fn run_watcher(root: RawFd, socket: RawFd, limit_ms: c_int) -> ! {
-    let (low, high) = (root.min(socket).unsigned_abs(), root.max(socket).unsigned_abs());
     // SAFETY: system calls on descriptors of this process and on its own stack; nothing runs in it but this.
     unsafe {
         let mut all: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&raw mut all);
         libc::sigprocmask(libc::SIG_BLOCK, &raw const all, std::ptr::null_mut());
-        let close = |from: u32, to: u32| libc::syscall(libc::SYS_close_range, from, to, 0);
-        if low > 0 {
-            close(0, low - 1);
-        }
-        if high > low + 1 {
-            close(low + 1, high - 1);
-        }
-        close(high + 1, u32::MAX);
+        close_others(root, socket);
         let frozen = libc::ioctl(root, FIFREEZE as _, 0);
         let errno = if frozen < 0 { *libc::__errno_location() } else { 0 };
         libc::write(socket, (&raw const errno).cast(), 4);

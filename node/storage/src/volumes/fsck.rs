@@ -18,6 +18,7 @@ use super::VolumeError;
 use super::blocks::BLOCK;
 use super::device::Device;
 use super::dir::{IMAGE, VolumeDir, run_tool};
+use super::host::synchronous::checkpoint;
 use crate::stream::blocking;
 
 /// How long to wait for the device to be unmounted. Another machine may keep it mounted indefinitely.
@@ -151,11 +152,21 @@ pub(crate) async fn grow(dir: &VolumeDir, size: u64) -> Result<(bool, RepairRepo
     // the next check to repair.
     match blocking(move || owned_device.grow(root, size / BLOCK)).await? {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-        done => return done.map(|()| (true, repairs)).map_err(Into::into),
+        done => return finish_growth(dir, done, repairs).await,
     }
     if !wait_unmounted(&device).await? {
         return Ok((false, repairs));
     }
-    blocking(move || run_tool("resize2fs", &["-f"], &device.path, &[0])).await??;
+    let resized = blocking(move || run_tool("resize2fs", &["-f"], &device.path, &[0])).await?;
+    finish_growth(dir, resized.map(drop), repairs).await
+}
+
+async fn finish_growth(
+    dir: &VolumeDir,
+    resized: io::Result<()>,
+    repairs: RepairReport,
+) -> Result<(bool, RepairReport), VolumeError> {
+    let dir = dir.clone();
+    blocking(move || resized.and_then(|()| checkpoint(&dir))).await??;
     Ok((true, repairs))
 }

@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
+use std::thread;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
@@ -41,6 +42,9 @@ mod receiving;
 mod replication;
 mod retention;
 mod sets;
+pub(super) mod synchronous;
+
+pub use self::synchronous::SyncVolumes;
 
 /// Timeout for a message from the primary, which may be busy with other copies.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
@@ -152,8 +156,10 @@ impl HostVolumes {
         for volume in volumes.volume_ids().unwrap_or_default() {
             let image = volumes.dir(volume).file(IMAGE);
             let used = Device::find(&image).ok().flatten().filter(|device| device.is_mounted());
-            if let Some(Ok(root)) = used.map(|device| device.mount_root()) {
-                thaw(root);
+            match used {
+                // A mount may wait for a flush, which needs this daemon to run.
+                Some(device) if device.is_served => drop(thread::spawn(move || device.mount_root().map(thaw))),
+                used => used.into_iter().flat_map(|device| device.mount_root()).for_each(thaw),
             }
             if let Err(error) = Device::correct_io_mode(&image) {
                 tracing::warn!(volume = %volume.short(), %error, "failed to disable direct I/O on btrfs; restart the volume's machines");
@@ -392,6 +398,10 @@ impl VolumeInventory for HostVolumes {
             VolumeActivity { verification, scrubbed_ms: scrub::finished_ms(&dir), ..measured }
         };
         blocking(complete).await.unwrap_or(fallback)
+    }
+
+    fn synchronous(&self) -> Option<SyncVolumes<'_>> {
+        Some(SyncVolumes(self))
     }
 
     fn image_path(&self, volume: VolumeId) -> Option<PathBuf> {

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fabric::Digest;
+use smartnode_blocks::server::ServedFile;
 
+use super::block_store::store_of;
 pub(crate) use super::blocks::CHUNK_BLOCKS;
 use super::blocks::{BLOCK, BlockSet};
 use super::files::{BlockFile, Files, HostFiles, OpenMode};
@@ -27,7 +29,11 @@ pub(crate) struct Image {
 impl Image {
     /// Opens the file, with `O_DIRECT` if supported. Reads then see the loop device's direct writes, and do not evict
     /// other data from the page cache.
+    /// A synchronous volume is read through its block server.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        if let Some(dir) = store_of(path) {
+            return Ok(Image { file: Arc::new(ServedFile::new(dir)), path: path.to_owned() });
+        }
         Ok(Image { file: HostFiles.open(path, OpenMode::ReadDirect)?, path: path.to_owned() })
     }
 

@@ -15,14 +15,17 @@ use std::time::Duration;
 
 use fabric::human::with_causes;
 use fabric::{NodeId, Refusal};
+use smartnode_blocks::StoreError;
 use thiserror::Error;
 
 use crate::stream::StreamError;
 
+mod block_store;
 mod blocks;
 mod btrfs;
 mod changes;
 mod checksums;
+mod child;
 mod copy_store;
 mod damage;
 mod decision;
@@ -66,7 +69,7 @@ pub use dir::count_buffered_volumes;
 pub use files::{BlockFile, Files, OpenMode};
 pub use folder::{VolumeUsage, mounted_usage, percent_used, shares_blocks};
 pub use handover::{ContentId, ContentIdV1};
-pub use host::HostVolumes;
+pub use host::{HostVolumes, SyncVolumes};
 pub(crate) use image::{CHUNK_BLOCKS, Image, digest};
 pub use lag::{LagLimit, Throttle};
 pub(crate) use messages::{BlockRunV1, CompareRequestV1, CompareResponseV1};
@@ -128,15 +131,20 @@ pub enum VolumeError {
     /// Other work on the volume has started meanwhile.
     #[error("interrupted by another operation on the volume")]
     Preempted,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The volume is still mounted, and all its I/O fails. Has the server's last output.
+    #[error("the volume's block server has exited")]
+    ServerExited(String),
 }
 
 impl VolumeError {
     fn is_disk_full(&self) -> bool {
         match self {
             VolumeError::NoSpace => true,
-            VolumeError::Io { source: error, .. } | VolumeError::Disk(error) => {
-                error.kind() == io::ErrorKind::StorageFull
-            }
+            VolumeError::Io { source: error, .. }
+            | VolumeError::Disk(error)
+            | VolumeError::Store(StoreError::Io(error)) => error.kind() == io::ErrorKind::StorageFull,
             _ => false,
         }
     }

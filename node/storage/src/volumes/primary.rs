@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,6 +95,8 @@ pub(crate) struct LiveVolume {
     /// Whether the verification was abandoned.
     is_unproven: bool,
     pub meter: SharedMeter,
+    /// The connection on which a synchronous copy is being received.
+    pub block_stream: Option<UnixStream>,
 }
 
 impl LiveVolume {
@@ -108,7 +111,8 @@ impl LiveVolume {
         self.meter.lock().verification = None;
         let (generation, received_generation, device_lock) =
             (self.generation + 1, self.received_generation, std::mem::take(&mut self.device_lock));
-        *self = LiveVolume { generation, received_generation, device_lock, ..LiveVolume::new(self.meter.clone()) };
+        let (block_stream, closed) = (self.block_stream.take(), LiveVolume::new(self.meter.clone()));
+        *self = LiveVolume { generation, received_generation, device_lock, block_stream, ..closed };
     }
 
     /// Opens the volume's loop device, attaching one if needed. Fails if the volume is not on this node or no device is
@@ -132,7 +136,7 @@ impl LiveVolume {
             tracer.lock().set_meter(device.number, self.meter.clone());
             self.meter.lock().device = Arc::downgrade(&device);
         }
-        let image = dir.image()?;
+        let image = Image::open(&dir.file(IMAGE))?;
         // Check the image's state only after write tracking has started, so that no write is missed.
         let unwritten =
             self.unwritten.take().filter(|unwritten| unwritten.is_unchanged(dir)).map(|unwritten| unwritten.stamp);

@@ -25,7 +25,8 @@ use super::dir::{IMAGE, VERIFYING, VolumeDir, with_context};
 use super::image::Image;
 use super::incoming::recover;
 use super::messages::VolumeMeta;
-use super::{VolumeError, btrfs, handover, past};
+use super::primary::LiveVolume;
+use super::{VolumeError, block_store, btrfs, handover, past};
 use crate::space::{space, usable_bytes};
 
 pub(super) mod checkpoint;
@@ -315,6 +316,7 @@ pub(crate) fn adopt(root: &Path, data_dir: &Path, retention: &RetentionInfo) -> 
             return Err(VolumeError::InUse);
         }
         let volume_dir = VolumeDir::new(dir.clone());
+        block_store::release(&volume_dir, &mut LiveVolume::default())?;
         with_context("read", &dir, recover(&volume_dir))?;
         if with_context("read volume metadata in", &dir, volume_dir.meta())?.epoch == 0 {
             continue;

@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 
 use super::{
     AttachedVolume, CheckpointPolicy, CloneOf, ContentId, CopyCheck, Damage, LagLimit, LocalVolume, RetainedContent,
-    RetentionInfo, ScrubResult, SetSync, Stamp, SyncResult, TrimStep, VerifyFirst, VolumeActivity, VolumeError,
-    VolumeIdentity,
+    RetentionInfo, ScrubResult, SetSync, Stamp, SyncResult, SyncVolumes, TrimStep, VerifyFirst, VolumeActivity,
+    VolumeError, VolumeIdentity,
 };
 use crate::images::Pipe;
 use crate::transfer::SpaceCheck;
@@ -41,6 +41,11 @@ pub trait VolumeInventory: Send + Sync {
     /// The long work on a volume. Never waits for a sync.
     async fn activity(&self, _volume: VolumeId) -> VolumeActivity {
         VolumeActivity::default()
+    }
+
+    /// `None` if the store cannot have synchronous volumes.
+    fn synchronous(&self) -> Option<SyncVolumes<'_>> {
+        None
     }
 
     /// The file with the volume's content, which can be read while a machine writes to it; none if the content is not in a

@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use super::blocks::BLOCK;
 use super::boottime;
-use super::device::ioctl;
-use super::dir::VolumeDir;
+use super::device::{Device, ioctl};
+use super::dir::{IMAGE, VolumeDir};
+use super::host::synchronous::checkpoint;
+use super::image::Image;
 use super::superblock::GROUP_BYTES;
 
 /// From linux/fs.h.
@@ -37,12 +39,12 @@ struct TrimRange {
 }
 
 /// Trims the next block groups of the file system at `root`, starting at the byte offset `from`.
-pub(crate) fn step(dir: &VolumeDir, root: &OwnedFd, from: u64) -> io::Result<TrimStep> {
+pub(crate) fn step(dir: &VolumeDir, device: &Device, root: &OwnedFd, from: u64) -> io::Result<TrimStep> {
     if from == 0 {
         // Blocks become free only when the journal commits their deletion.
-        rustix::fs::syncfs(root)?;
+        device.sync_file_system(root)?;
     }
-    let (image, used_bytes) = (dir.image()?, dir.disk_usage());
+    let (image, used_bytes) = (Image::open(&dir.file(IMAGE))?, dir.disk_usage());
     let end = dir.read_superblock()?.1.map_or(0, |superblock| superblock.bytes);
     let next_data = |at: u64| image.file.next_data(at).filter(|at| *at < end);
     let (deadline, mut next) = (boottime() + STEP_TIME_LIMIT, next_data(from));
@@ -56,5 +58,6 @@ pub(crate) fn step(dir: &VolumeDir, root: &OwnedFd, from: u64) -> io::Result<Tri
         let length = (data_end - start).next_multiple_of(BLOCK);
         ioctl(root, FITRIM, Some(&mut TrimRange { start, length, minimum: HOLE_BYTES_MIN }))?;
     }
+    checkpoint(dir)?;
     Ok(TrimStep { next, freed_bytes: used_bytes.saturating_sub(dir.disk_usage()) })
 }

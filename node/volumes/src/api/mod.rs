@@ -7,6 +7,7 @@ mod failover;
 mod files;
 mod group_snapshots;
 mod repair;
+mod replication;
 mod retained;
 mod scheduled_backups;
 mod settings;

@@ -15,7 +15,7 @@ use smartnode_cluster::{HostNeedV1, find_node, liveness};
 
 use super::activity::add_activity;
 use super::settings::configure_command;
-use super::{deletion_forecast, failover, repair};
+use super::{deletion_forecast, failover, repair, replication};
 use crate::activity::{self, ActivityV1};
 use crate::copy_lag::{self, find_shortfall};
 use crate::manager::VolumeManager;
@@ -42,17 +42,19 @@ fn copy_views(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(Nod
         .map(|report| report.copies.as_slice())
         .unwrap_or_default();
     let complete: BTreeSet<NodeId> = volume.copies.iter().map(|copy| copy.node).collect();
-    let nodes = complete.iter().copied().chain(from_primary.iter().map(|copy| copy.node));
+    let nodes = volume.copy_nodes().chain(from_primary.iter().map(|copy| copy.node));
     let nodes: BTreeSet<NodeId> = nodes.collect();
     let copy = |node: NodeId| {
         let tracked = from_primary.iter().find(|copy| copy.node == node);
+        let in_sync = volume.options.sync.as_ref().map(|sync| sync.is_in_sync(node));
         VolumeCopy {
             node: name_of(node).into(),
             as_of_ms: tracked.and_then(|copy| copy.at_ms).or_else(|| report_of(node)?.synced_ms(node)),
             behind_bytes: tracked.map_or(0, |copy| copy.behind_bytes),
             pause_us: tracked.map_or(0, |copy| copy.pause_us),
             // A node reports epoch 0 if its copy was damaged after the ledger listed it.
-            complete: complete.contains(&node) && report_of(node).is_none_or(|report| report.epoch > 0),
+            complete: in_sync.unwrap_or(complete.contains(&node) && report_of(node).is_none_or(|it| it.epoch > 0)),
+            in_sync,
             scrubbed_ms: None,
             problem: tracked
                 .filter(|copy| copy.lag.is_some())
@@ -145,6 +147,9 @@ impl VolumeManager {
             max_loss_ms: volume.max_loss_ms().filter(|_| is_bounded),
             verify: is_bounded.then_some(VolumeVerification::new(volume.options.verify_first)),
             throttle: is_bounded.then_some(!volume.options.no_throttle),
+            replication: Some(volume.options.replication).filter(|mode| !mode.is_async()).map(Into::into),
+            active_replication: self.cluster.ledger().read(|state| replication::outgoing_mode(state, volume)),
+            flush_latency_us: replication::flush_latency_us(&self.cluster, volume),
             grow_to_bytes: volume.growth_limit_bytes(),
             snapshot_schedule: volume.options.snapshot_schedule.as_deref().map(SnapshotSchedule::new),
             scheduled: volume.options.scheduled.is_some(),
@@ -175,6 +180,8 @@ impl VolumeManager {
         if let Some(activity) = activities.get(&volume.id) {
             let tracked = primary_report(volume, reports).map(|report| report.copies.as_slice()).unwrap_or_default();
             add_activity(&self.cluster, &mut view, activity, tracked);
+            // A block server verifies its copies continuously.
+            view.copies.iter_mut().filter(|copy| copy.in_sync.is_some()).for_each(|copy| copy.scrubbed_ms = None);
         }
         view
     }
@@ -319,6 +326,7 @@ impl VolumeBackend for VolumeManager {
             },
             change => change_command(tenant.clone(), name.clone(), change, revision)?,
         };
+        replication::check_hosts(self, write, &command, volume.as_ref()).await?;
         let outcome = self.write_volume(write, command).await?;
         if let Some(outcome) = outcome.filter(|_| !write.dry_run) {
             volume = lookup().or(volume).map(|volume| self.cluster.ledger().as_written(&outcome, volume));

@@ -31,10 +31,11 @@ impl Holding {
             holders.extend((!primary.lost && volume.damage().is_none()).then_some(primary.node));
         }
         let kind = if volume.options.is_standby() { "standby volume" } else { "volume" };
+        let is_mirrored = volume.options.sync.iter().flat_map(|it| it.set.in_sync()).any(|node| !nodes.contains(&node));
         Some(Holding {
             description: format!("{kind} {}/{}", volume.tenant, volume.name),
             others: &(&holders - nodes) - &state.partial_holders(volume),
-            may_be_ahead: nodes.contains(&primary.node) && volume.snapshot_of.is_none(),
+            may_be_ahead: nodes.contains(&primary.node) && volume.snapshot_of.is_none() && !is_mirrored,
         })
     }
 

@@ -13,7 +13,7 @@ use fabric::{NodeId, Refusal, VolumeId, reason};
 
 use super::super::{State, unsettled_move};
 use super::maintenance::outdated;
-use super::volume_error;
+use super::{good_copies, volume_error};
 use crate::codes;
 use crate::command::{Command, ModeSwitch, Outcome, SetChange, SyncCommand, VolumeCommand};
 
@@ -91,8 +91,8 @@ impl State {
                     return Err(volume_error(codes::LIMIT, &stored.name, reason!(CopyLimit, COPY_SET_NODES_MAX)));
                 }
                 CopyChange::Add => drop(self.node_of(node)?),
-                // The volume may still return to that node.
-                CopyChange::Remove if primary.previous_node == Some(node) => return Err(outdated(stored)),
+                // The volume may still return to an earlier primary.
+                CopyChange::Remove if primary.previous_node.is_some() => return Err(outdated(stored)),
                 _ => {}
             }
             sync.set = sync.set.changed(version, node, change).map_err(|_| outdated(stored))?;
@@ -106,8 +106,11 @@ impl State {
 
     /// Refuses to hand a synchronous volume over to a node that may lack flushed writes.
     pub(super) fn check_in_sync(&self, volume: &VolumeRecord, to: NodeId) -> Result<(), Refusal> {
-        let is_intact = volume.primary.is_some_and(|primary| !primary.lost && primary.node != to);
-        if is_intact && volume.options.sync.as_ref().is_some_and(|sync| !sync.is_in_sync(to)) {
+        let is_exempt =
+            |it: VolumePrimary| it.node == to || (it.lost && good_copies(volume, it).any(|node| node == to));
+        if !volume.primary.is_none_or(is_exempt)
+            && volume.options.sync.as_ref().is_some_and(|sync| !sync.is_in_sync(to))
+        {
             let message = reason!(CopyNotInSync, volume.name, self.name_of(to));
             return Err(volume_error(codes::NO_MOVE, &volume.name, message).hint(reason!(TryAgain)));
         }
@@ -124,7 +127,8 @@ impl State {
     pub(super) fn with_promoted_copy(&self, mut volume: VolumeRecord, is_planned: bool) -> VolumeRecord {
         let (Some(primary), Some(mut sync)) = (volume.primary, volume.options.sync.take()) else { return volume };
         let (old, stored) = (sync.set.primary, self.volumes.get(&volume.id));
-        let is_old_intact = stored.is_some_and(|it| it.current_sync().is_some() && it.primary.is_some_and(|it| !it.lost));
+        let is_old_intact =
+            stored.is_some_and(|it| it.current_sync().is_some() && it.primary.is_some_and(|it| !it.lost));
         // Placement offers another node only if its loss was accepted, or no machine has run since it was the primary.
         let promotion = match sync.is_in_sync(primary.node) {
             true if is_planned && is_old_intact => Promotion::Planned,

@@ -57,6 +57,9 @@ impl State {
                 if is_unsettled && self.users_of(&volume).into_iter().any(may_have_run) {
                     return Ok(Outcome::Done { revision: volume.revision });
                 }
+                // The promotion of a dropped copy always has to be accepted.
+                let until_ms =
+                    if volume.options.sync.is_some() { until_ms.max(synced_ms.saturating_add(1)) } else { until_ms };
                 check_assessment(&volume, epoch, revision, until_ms)?;
                 let (earlier, from) = (volume.options.failover.as_deref(), self.last_writer(&volume).unwrap_or(to));
                 let (resumed_epoch, accepted_ms) = earlier.map_or((None, 0), |it| (it.resumed_epoch, it.accepted_ms));
@@ -202,7 +205,7 @@ impl State {
     /// A takeover has no assessment on record if the primary cancelled it just before, or the feature level has risen.
     fn unassessed_takeover(&self, volume: &VolumeRecord) -> Option<PendingFailover> {
         let applies = self.settings.feature_level >= MAX_LOSS_LEVEL && volume.snapshot_of.is_none();
-        let primary = volume.primary.filter(|_| applies)?;
+        let primary = volume.primary.filter(|_| applies && volume.options.sync.is_none())?;
         let from = primary.previous_node.filter(|from| *from != primary.node)?;
         let mut placements = self.users_of(volume).into_iter().filter_map(|user| user.placement);
         placements.find(|at| at.needs_new_disk && at.previous.is_some_and(|previous| previous.node == from))?;

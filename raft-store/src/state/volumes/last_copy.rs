@@ -73,7 +73,11 @@ impl State {
     /// The volumes whose only good copy is on a node.
     pub fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &VolumeRecord> + '_ {
         self.volumes_on(node).filter(move |volume| {
-            self.nodes_with_good_copy(volume).difference(&self.partial_holders(volume)).eq([&node])
+            let mut holders = &self.nodes_with_good_copy(volume) - &self.partial_holders(volume);
+            if volume.dropped_copies().all(|dropped| dropped != node) {
+                holders.retain(|holder| volume.dropped_copies().all(|dropped| dropped != *holder));
+            }
+            holders.iter().eq([&node])
         })
     }
 
@@ -90,7 +94,8 @@ impl State {
         if is_available || self.settings.feature_level < LAST_COPY_LEVEL {
             return Some(primary);
         }
-        let fallback = self.nodes_with_good_copy(volume).pop_first();
+        let is_dropped = |node: &NodeId| volume.dropped_copies().any(|dropped| dropped == *node);
+        let fallback = self.nodes_with_good_copy(volume).into_iter().min_by_key(is_dropped);
         Some(fallback.map_or(primary, |node| VolumePrimary { node, lost: false, ..primary }))
     }
 

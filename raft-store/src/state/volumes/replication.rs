@@ -58,7 +58,10 @@ impl State {
         let find = |is_async| volumes.iter().find(|it| is_copied(it) && it.options.replication.is_async() == is_async);
         let Some((synchronous, other)) = find(false).zip(find(true)) else { return Ok(()) };
         let message = reason!(MixedReplication, synchronous.name, other.name);
-        Err(volume_error(codes::INVALID, &other.name, message)
-            .hint(reason!(MakeSynchronous, other.name, other.desired_copies)))
+        Err(volume_error(codes::INVALID, &other.name, message).hint(reason!(
+            MakeSynchronous,
+            other.name,
+            other.desired_copies
+        )))
     }
 }

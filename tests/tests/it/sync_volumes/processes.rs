@@ -6,7 +6,7 @@ use smartnode_lab::processes::kill;
 use smartnode_tests::poll;
 use smartnode_tests::soak::BlockProcess;
 
-use super::{Database, OBBlockProcess::Server, PRIMARY, run_count};
+use super::{Database, OBSERVER, PRIMARY, run_count};
 
 /// Whether the kernel resends the FUSE requests of a crashed server.
 fn can_resend_requests() -> bool {
@@ -15,15 +15,15 @@ fn can_resend_requests() -> bool {
 }
 
 fn sole_process(db: &Database, kind: BlockProcess) -> i32 {
-    let dir = db.cluster.volume_dir(OBBlockProcess::Server, "data", PRIMARY);
+    let dir = db.cluster.volume_dir(OBSERVER, "data", PRIMARY);
     poll::until(&format!("one {kind:?} process runs"), || Some(kind.find(&dir)).filter(|pids| pids.len() == 1)).0[0]
 }
 
 /// Waits until the writer has started more than `runs` times, and checks its records on the remounted volume.
 fn expect_restart(db: &Database, runs: usize) {
     poll::until_true("the machine restarts", || run_count(&db.acknowledged(PRIMARY)) > runs);
-    db.expect_records(OBBlockProcess::Server, &db.wait_writes(PRIMARY));
-    db.wait_in_sync(OBBlockProcess::Server);
+    db.expect_records(OBSERVER, &db.wait_writes(PRIMARY));
+    db.wait_in_sync(OBSERVER);
 }
 
 #[test]
@@ -34,10 +34,10 @@ fn daemon_restarts_and_killed_block_processes_lose_nothing() {
     db.cluster.stop(PRIMARY);
     db.cluster.start_and_wait(PRIMARY);
     db.expect_uninterrupted(PRIMARY, runs);
-    db.wait_in_sync(OBBlockProcess::Server);
+    db.wait_in_sync(OBSERVER);
     db.cluster.restart(PRIMARY);
     db.expect_uninterrupted(PRIMARY, runs);
-    db.wait_in_sync(OBBlockProcess::Server);
+    db.wait_in_sync(OBSERVER);
     assert_eq!(sole_process(&db, BlockProcess::Parent), parent);
 
     kill(sole_process(&db, BlockProcess::Server));

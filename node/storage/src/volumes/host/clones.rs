@@ -15,7 +15,7 @@ use crate::volumes::files::{BlockFile, OpenMode};
 use crate::volumes::messages::VolumeMeta;
 use crate::volumes::primary::reflink::{self, supports_reflinks};
 use crate::volumes::traits::{VolumeIntegrity, VolumeReplication};
-use crate::volumes::{CloneOf, VolumeError, boottime, btrfs, pseudo_node_id};
+use crate::volumes::{CloneOf, VolumeError, block_store, boottime, btrfs, pseudo_node_id};
 
 /// For this long, a clone has priority over bulk transfers to the source's copies. Afterwards they take turns.
 const HURRY: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ impl HostVolumes {
         let is_possible = blocking(move || {
             // A clone of a file with btrfs checksums would inherit its buffered I/O.
             let is_direct = |path| fs::File::open(path).is_ok_and(|image| !btrfs::has_checksums(&image));
-            supports_reflinks(&root) && dirs.iter().all(|dir| is_direct(dir.file(IMAGE)))
+            supports_reflinks(&root) && dirs.iter().all(|dir| is_direct(dir.file(IMAGE)) && !block_store::exists(dir))
         });
         if !is_possible.await? || self.get_or_open_tracer().is_none() {
             return Ok(false);
@@ -55,7 +55,7 @@ impl HostVolumes {
             if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
-            live.close();
+            block_store::close(dir, live)?;
             fabric::ignore_not_found(fs::remove_dir_all(&dir.0))?;
             dir.create_dir()?;
             let image = dir.open(IMAGE, OpenMode::Create)?;

@@ -19,7 +19,9 @@ use crate::volumes::lag::meter::Work;
 use crate::volumes::primary::{LiveVolume, verification};
 use crate::volumes::scrub::{CopyCheck, ScrubProgress, ScrubResult, check_remote_copy, load_progress};
 use crate::volumes::traits::VolumeIntegrity;
-use crate::volumes::{Damage, SMALL_VOLUME_BYTES, VerifyFirst, VolumeError, boottime, damage, is_real_node, is_remote};
+use crate::volumes::{
+    Damage, SMALL_VOLUME_BYTES, VerifyFirst, VolumeError, block_store, boottime, damage, is_real_node, is_remote,
+};
 
 #[cfg(test)]
 mod tests;
@@ -33,7 +35,8 @@ pub(super) fn start_tracing(
     tracer: Option<&SharedTracer>,
     can_verify: bool,
 ) -> io::Result<()> {
-    if live.watch.is_none() && !live.open_device(dir)?.is_mounted() {
+    // A block server changes the image at any time.
+    if live.watch.is_none() && !live.open_device(dir)?.is_mounted() && !block_store::exists(dir) {
         damage::detect_external_writes(dir, can_verify && tracer.is_some())?;
     }
     live.start_watching(dir, tracer)
@@ -228,6 +231,7 @@ impl VolumeIntegrity for HostVolumes {
     async fn accept_damage(&self, volume: VolumeId) -> Result<(), VolumeError> {
         let accepted = self.with_volume(volume, move |dir, live| {
             live.close();
+            block_store::discard_if_damaged(dir, live)?;
             Ok(damage::clear(dir)?)
         });
         accepted.await.map(drop)

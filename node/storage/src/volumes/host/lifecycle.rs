@@ -18,12 +18,23 @@ use crate::volumes::messages::VolumeMeta;
 use crate::volumes::primary::LiveVolume;
 use crate::volumes::traits::VolumeLifecycle;
 use crate::volumes::{
-    AttachedVolume, CloneOf, TrimStep, VolumeError, VolumeIdentity, boottime, folder, page_cache, retained, trim,
+    AttachedVolume, CloneOf, TrimStep, VolumeError, VolumeIdentity, block_store, boottime, folder, page_cache,
+    retained, trim,
 };
 
 /// The kernel does not report unmounts, so they are polled for.
 const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The last unmount of a synchronous volume waits for its copies, and so for the runtime's threads.
+struct DropInThread(Option<Box<dyn Send>>);
+
+impl Drop for DropInThread {
+    fn drop(&mut self) {
+        let guard = self.0.take();
+        tokio::task::spawn_blocking(move || drop(guard));
+    }
+}
 
 /// Records that the image is about to change, and returns its device. Writes are tracked if `tracer` is set.
 fn open_for_writes(
@@ -78,7 +89,9 @@ impl VolumeLifecycle for HostVolumes {
         // Keep this mount open: the machine's own mount then reuses it instead of loading the file system again.
         let root = self.mount(volume, &device).await?;
         let repairs = self.state(volume).repairs.lock().take();
-        Ok(AttachedVolume { device: device.path.clone(), repairs, guard: Box::new((root, live)) })
+        let guard: Box<dyn Send> = Box::new((root, live));
+        let guard = if device.is_served { Box::new(DropInThread(Some(guard))) } else { guard };
+        Ok(AttachedVolume { device: device.path.clone(), repairs, guard })
     }
 
     async fn drop_cache(&self, volume: VolumeId) {
@@ -131,13 +144,15 @@ impl VolumeLifecycle for HostVolumes {
         let is_tracked = live.watch.is_some() || self.dir(volume).has(DIRTY)?;
         let (tracer, can_verify) = (is_tracked.then(|| self.get_or_open_tracer()), self.handles_damage());
         let trimmed = self.run_locked(volume, live, move |dir, live| {
-            if let Some(root) = Device::find(&dir.file(IMAGE))?.map(|it| it.root_if_mounted()).transpose()?.flatten() {
-                return Ok(trim::step(dir, &root, from)?);
+            if let Some(device) = Device::find(&dir.file(IMAGE))?
+                && let Some(root) = device.root_if_mounted()?
+            {
+                return Ok(trim::step(dir, &device, &root, from)?);
             }
             let device = open_for_writes((dir, live), tracer, can_verify)?;
             let step = match device.has_errors()? {
                 true => Err(VolumeError::Damaged(FS_ERRORS_MESSAGE.to_owned())),
-                false => device.mount_root().and_then(|root| trim::step(dir, &root, from)).map_err(Into::into),
+                false => device.mount_root().and_then(|root| trim::step(dir, &device, &root, from)).map_err(Into::into),
             };
             drop(device);
             live.close_if_unused();
@@ -173,6 +188,7 @@ impl VolumeLifecycle for HostVolumes {
                 return Err(VolumeError::InUse);
             }
             live.close();
+            block_store::release(dir, live)?;
             Ok(dir.quarantine()?)
         });
         quarantined.await.map(drop)
@@ -191,7 +207,7 @@ impl VolumeLifecycle for HostVolumes {
             if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
-            live.close();
+            block_store::close(dir, live)?;
             match fs::remove_dir_all(&dir.0) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
                 _ => Ok(()),

@@ -13,7 +13,8 @@ use crate::volumes::incoming::{IncomingCopy, replay};
 use crate::volumes::messages::VolumeMeta;
 use crate::volumes::traits::VolumeReplication;
 use crate::volumes::{
-    CopyHelloV1, LagLimit, SetSync, Stamp, SyncResult, VolumeError, is_backup, is_remote, journal, retained,
+    CopyHelloV1, LagLimit, SetSync, Stamp, SyncResult, VolumeError, block_store, is_backup, is_remote, journal,
+    retained,
 };
 
 #[async_trait]
@@ -83,6 +84,7 @@ impl VolumeReplication for HostVolumes {
             if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
+            block_store::release(dir, live)?;
             live.close();
             live.received_generation = live.generation;
             let mut copy = IncomingCopy::open(dir.clone())?;
@@ -119,6 +121,7 @@ impl VolumeReplication for HostVolumes {
 
     async fn complete_copy(&self, volume: VolumeId) -> Result<(), VolumeError> {
         let completed = self.with_volume(volume, move |dir, live| {
+            block_store::release(dir, live)?;
             live.close();
             Ok(replay(dir)?)
         });

@@ -18,7 +18,8 @@ use crate::volumes::incoming::replay;
 use crate::volumes::retained::promoted;
 use crate::volumes::traits::{VolumeLifecycle, VolumeRetention};
 use crate::volumes::{
-    CheckpointPolicy, ContentId, RetentionInfo, Stamp, VolumeError, handover, past, retained, supports_reflinks,
+    CheckpointPolicy, ContentId, RetentionInfo, Stamp, VolumeError, block_store, handover, past, retained,
+    supports_reflinks,
 };
 
 #[async_trait]
@@ -41,6 +42,7 @@ impl VolumeRetention for HostVolumes {
             if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
+            block_store::release(dir, live)?;
             live.close();
             let is_retained = retained::retain(dir, volume, &retention)?;
             if is_retained
@@ -55,7 +57,11 @@ impl VolumeRetention for HostVolumes {
     }
 
     async fn retain_checkpoint(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
-        Ok(self.with_volume(id, move |dir, _| retained::checkpoint::retain((dir, None), id, &info, has_space)).await?.0)
+        let retained = self.with_volume(id, move |dir, live| {
+            block_store::release(dir, live)?;
+            retained::checkpoint::retain((dir, None), id, &info, has_space)
+        });
+        Ok(retained.await?.0)
     }
 
     async fn retain_earlier(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
@@ -164,6 +170,7 @@ impl VolumeRetention for HostVolumes {
             if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
+            block_store::release(dir, live)?;
             live.close();
             retained::restore(id, dir, target, &retention)
         });
@@ -194,7 +201,7 @@ impl VolumeRetention for HostVolumes {
                 if is_in_use(dir)? {
                     return Err(VolumeError::InUse);
                 }
-                live.close();
+                block_store::close(dir, live)?;
                 Ok(handover::install(&root, &received, content)?)
             });
             result = installed.await.map(drop);

@@ -1,0 +1,91 @@
+//! Moves synchronous volumes. The destination becomes an in-sync copy, so the last step is a flush.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::{Digest, NodeId, Refusal, VolumeId};
+use futures_util::future::{join_all, try_join_all};
+use smartnode_blocks::Progress;
+use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
+use tokio::time::{Instant, sleep};
+
+use super::{served_by, store};
+use crate::copy_lag::{DISK_FULL, describe_problem};
+use crate::machine_move::send_error;
+use crate::manager::VolumeManager;
+
+/// How long the destination may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+pub(crate) struct SyncTransfer {
+    pub manager: Arc<VolumeManager>,
+    pub volumes: Vec<VolumeId>,
+    pub to: NodeId,
+}
+
+impl SyncTransfer {
+    async fn wait_in_sync(&self, id: VolumeId) -> Result<(), Refusal> {
+        let (manager, cluster) = (&self.manager, &self.manager.cluster);
+        let (mut least_bytes, mut progressed_at) = (u64::MAX, Instant::now());
+        loop {
+            let found = cluster.ledger().read(|state| {
+                let volume = state.volumes.get(&id)?;
+                served_by(volume, cluster.me()).map(|sync| (volume.name.clone(), sync.epoch, sync.is_in_sync(self.to)))
+            });
+            let (name, epoch, is_in_sync) =
+                found.ok_or_else(|| Refusal::new("volume", "a volume changed during its transfer"))?;
+            let report = manager.servers.report(id, epoch).unwrap_or_default();
+            match report.copies.get(&self.to).map(|copy| copy.progress) {
+                Some(Progress::Current) if is_in_sync => return Ok(()),
+                Some(Progress::Copying { remaining_bytes }) if (1..least_bytes).contains(&remaining_bytes) => {
+                    (least_bytes, progressed_at) = (remaining_bytes, Instant::now());
+                }
+                _ => {}
+            }
+            let tracked = manager.replication.copies_of(id).all.into_iter().find(|copy| copy.node == self.to);
+            let is_full = tracked.iter().flat_map(|copy| &copy.lag).any(|lag| lag.code == DISK_FULL);
+            let is_member = report.copies.contains_key(&self.to);
+            if (is_full && is_member) || progressed_at.elapsed() >= STALL_TIMEOUT {
+                let problem = tracked.and_then(|copy| describe_problem(&copy, |node| cluster.node_name(node)));
+                let problem = problem.unwrap_or_else(|| "the destination makes no progress".to_owned());
+                let code = if is_full { DISK_FULL } else { "volume" };
+                return Err(Refusal::new(code, format!("failed to copy volume {name}: {problem}")));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+#[async_trait]
+impl LayerSender for SyncTransfer {
+    async fn sync(&mut self) -> Result<Duration, SendError> {
+        self.manager.servers.placement_wanted.notify_waiters();
+        try_join_all(self.volumes.iter().map(|id| self.wait_in_sync(*id))).await.map_err(send_error)?;
+        Ok(Duration::ZERO)
+    }
+
+    async fn sync_once(&mut self) -> Result<Duration, SendError> {
+        self.sync().await
+    }
+
+    async fn prepare_stop(&mut self) {
+        join_all(self.volumes.iter().map(|id| self.manager.store.drop_cache(*id))).await;
+    }
+
+    async fn finish(self: Box<Self>) -> Result<PreparedLayer, SendError> {
+        join_all(self.volumes.iter().map(|id| self.manager.store.wait_unmounted(*id))).await;
+        self.finish_paused().await
+    }
+
+    /// The ledger refuses the switch if the destination is dropped afterwards.
+    async fn finish_paused(mut self: Box<Self>) -> Result<PreparedLayer, SendError> {
+        let volumes = store(&self.manager).map_err(send_error)?;
+        try_join_all(self.volumes.iter().map(|id| volumes.flush(*id)))
+            .await
+            .map_err(|error| send_error(error.into()))?;
+        self.sync().await?;
+        Ok(PreparedLayer { digest: Digest::default(), sent_bytes: 0, passes: Vec::new() })
+    }
+}
