@@ -24,7 +24,8 @@ pub const SERVE_SCRIPT: &str = r#"
             wal="--waldir=/wal/log --wal-segsize=1"
         fi
         $as $1/bin/initdb $wal --pgdata=/data/new --auth=trust --no-locale --encoding=UTF8 || exit 1
-        echo "host all all all trust" >> /data/new/pg_hba.conf && mv /data/new /data/db || exit 1
+        echo "host all all all trust" >> /data/new/pg_hba.conf && sync /data/new/pg_hba.conf || exit 1
+        mv /data/new /data/db && sync /data || exit 1
     fi
     exec $as $1/bin/postgres -D /data/db -k /tmp -h '*' -c recovery_init_sync_method=syncfs
 "#;
@@ -41,7 +42,7 @@ impl Cluster {
         let files = ["bin/postgres", "bin/initdb", "lib/plpgsql.so", "lib/dict_snowball.so", "lib/amcheck.so"];
         let files = files.map(|path| format!("{INSTALL_DIR}/{path}"));
         let files: Vec<&str> = files.iter().map(String::as_str).collect();
-        let programs = ["/bin/sh", "/bin/mkdir", "/bin/chown", "/bin/mv", "/bin/rm", "/usr/bin/setpriv"];
+        let programs = ["/bin/sh", "/bin/mkdir", "/bin/chown", "/bin/mv", "/bin/rm", "/bin/sync", "/usr/bin/setpriv"];
         let data = ["/usr/share/postgresql/15", "/usr/share/zoneinfo", "/etc/passwd", "/etc/group"];
         self.cli(at, &[&["image", "from-host", IMAGE][..], &programs, &files[..], &data].concat()).ok();
     }

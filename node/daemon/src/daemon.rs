@@ -204,8 +204,9 @@ async fn serve(
     if matches!(outcome, StopReason::Removed | StopReason::Cloned(_)) || migrator.purge_on_exit().is_some() {
         smartnode_proxy::stop_all(&options.data_dir);
         dns.remove();
-        stop_all_machines(&**agent.runtime()).await;
+        // No flush of a synchronous volume can complete any more.
         smartnode_runtime::block_servers::kill_all(&options.data_dir);
+        stop_all_machines(&**agent.runtime()).await;
     }
     clean_up(&agent, &migrator, &options.data_dir, outcome)
 }
@@ -352,12 +353,14 @@ async fn prepare_for(
             tracing::info!("host is rebooting; failover of its machines is suspended for {absence}");
             migrator.lock_all_machines();
             announce_absence(agent, reboot_absence, REBOOT_ANNOUNCE_TIMEOUT).await;
+            migrator.stop_synchronous_machines().await;
         }
         Shutdown::PowerOff => {
             migrator.hand_over(undrain_task, extend_stop_timeout).await;
             if migrator.has_only_pinned_machines() {
                 announce_absence(agent, reboot_absence, REBOOT_ANNOUNCE_TIMEOUT).await;
             }
+            migrator.stop_synchronous_machines().await;
         }
     }
 }

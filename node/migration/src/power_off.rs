@@ -77,6 +77,12 @@ impl Migrator {
         }
     }
 
+    /// See [`smartnode_volumes::VolumeManager::stop_synchronous_machines`].
+    pub async fn stop_synchronous_machines(&self) {
+        self.lock_all_machines();
+        self.volumes.stop_synchronous_machines().await;
+    }
+
     /// Whether pinned machines remain after a handover, and no machine whose failover an absence would delay.
     pub fn has_only_pinned_machines(&self) -> bool {
         self.cluster.ledger().read(|state| {

@@ -158,6 +158,7 @@ pub(crate) async fn create(
         None if request.group => cluster.ledger().read(|state| group_sources(state, &volume))?,
         None => vec![volume.clone()],
     };
+    members.iter().try_for_each(|member| crate::synchronous::start::check_unblocked(manager, member.id))?;
     progress.set_phase("opening the backup repository", 10);
     let hooks = validated_hooks(&request.before, &request.after)?;
     let store = match unit.and_then(|unit| unit.relay) {

@@ -311,7 +311,7 @@ fn nearly_full_message(volume: &VolumeRecord, percent: u64, was_reported: bool) 
 /// The nearly full volumes, with a message for each.
 async fn find_nearly_full(manager: &VolumeManager, volumes: &[VolumeRecord]) -> BTreeMap<VolumeId, String> {
     let (reported, mut full) = (manager.replication.problems(), BTreeMap::new());
-    for volume in volumes {
+    for volume in volumes.iter().filter(|volume| synchronous::start::check_writable(manager, volume).is_ok()) {
         let Some(file) = manager.store.image_path(volume.id) else { continue };
         let percent = percent_used(file).await.unwrap_or_default();
         full.extend(

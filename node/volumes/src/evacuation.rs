@@ -70,8 +70,9 @@ fn volumes_to_evacuate<'a>(
         let is_primary = volume.primary.is_some_and(|primary| primary.node == node);
         let moves_with_user =
             user_of.is_some_and(|user| user.placement.is_some_and(|placement| placement.node == node));
-        let is_elsewhere =
-            good.difference(&state.partial_holders(volume)).any(|other| *other != node && is_available(*other));
+        let is_dropped = |holder: NodeId| volume.dropped_copies().any(|dropped| dropped == holder);
+        let can_replace = |other: &NodeId| *other != node && is_available(*other) && !is_dropped(*other);
+        let is_elsewhere = is_dropped(node) || good.difference(&state.partial_holders(volume)).any(can_replace);
         let can_move = state.settings.feature_level >= VOLUME_MOVE_LEVEL;
         let is_selected = selection == Selection::All || state.is_misplaced_volume(volume, node);
         if volume.options.is_standby() {

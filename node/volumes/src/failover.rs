@@ -41,6 +41,14 @@ pub(crate) async fn screen(
     volumes: &[VolumeRecord],
     mut candidates: Vec<NodeId>,
 ) -> Result<Vec<NodeId>, Reason> {
+    let is_dropped = |node: &NodeId| {
+        let is_previous = |it: &VolumeRecord| it.primary.is_some_and(|primary| primary.previous_node == Some(*node));
+        volumes.iter().any(|it| !is_previous(it) && it.dropped_copies().any(|dropped| dropped == *node))
+    };
+    // A copy that is in sync may have returned since a loss was accepted.
+    if !candidates.iter().all(is_dropped) {
+        candidates.retain(|node| !is_dropped(node));
+    }
     let is_requested = volumes.iter().any(|volume| volume.repair() == Some(VolumeRepair::FromCopy));
     if candidates.is_empty() || is_requested || !is_enabled(&manager.cluster) {
         return Ok(candidates);

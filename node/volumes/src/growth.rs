@@ -24,6 +24,7 @@ fn needs_growth(size_bytes: u64, present_bytes: u64, usage: VolumeUsage) -> bool
 }
 
 async fn is_due(manager: &VolumeManager, volume: &VolumeRecord) -> Option<bool> {
+    crate::synchronous::start::check_unblocked(manager, volume.id).ok()?;
     // Read the size first, so that the usage is not from before a growth.
     let present_bytes = manager.store.size(volume.id).await?;
     let usage = mounted_usage(manager.store.image_path(volume.id)?).await?;

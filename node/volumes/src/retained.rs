@@ -227,7 +227,9 @@ fn is_discarded(volume: &VolumeRecord, epoch: u64, at_ms: u64) -> bool {
 
 fn has_discarded_checkpoint(manager: &VolumeManager, id: VolumeId, stored: &LocalVolume) -> bool {
     let (ledger, Some(stamp)) = (manager.cluster.ledger(), stored.stamp) else { return false };
-    let at_ms = ledger.time_of(stamp.at_ms);
+    // A synchronous copy has writes from long after its stamp.
+    let is_synchronous = manager.store.synchronous().is_some_and(|volumes| volumes.has_store(id));
+    let at_ms = if is_synchronous { u64::MAX } else { ledger.time_of(stamp.at_ms) };
     ledger.read(|state| state.volumes.get(&id).is_some_and(|volume| is_discarded(volume, stamp.epoch, at_ms)))
 }
 

@@ -177,6 +177,7 @@ pub(crate) async fn export(
     copy: NodeId,
     wanted: &(dyn Fn() -> bool + Sync),
 ) -> Result<u64, Refusal> {
+    sources.iter().try_for_each(|((volume, _), _)| crate::synchronous::start::check_unblocked(manager, *volume))?;
     let mut members = Vec::new();
     let sending = async {
         for ((volume, epoch), receiver) in sources {

@@ -25,12 +25,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{SyncState, VolumeRecord};
-use fabric::{NodeId, Refusal, VolumeId};
+use fabric::{MachineId, NodeId, Refusal, VolumeId};
+use futures_util::future::join_all;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::LEDGER_RETRY_DELAY;
 use smartnode_storage::volumes::SyncVolumes;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::manager::VolumeManager;
@@ -39,6 +40,9 @@ use crate::sets;
 /// A server that was starting when its group ended appears within this time.
 const CLEANUP_PERIOD: Duration = Duration::from_secs(90);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
+/// Together these fit in the 30 s that systemd gives the daemon.
+const STOP_GRACE: Duration = Duration::from_secs(10);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The synchronous volumes of a placement group on their primary, each with its epoch.
 type Members = Vec<(VolumeId, u64)>;
@@ -151,6 +155,25 @@ fn clean_up(manager: &Arc<VolumeManager>, wanted: &BTreeSet<(VolumeId, u64)>) {
                 }
             }
         });
+    }
+}
+
+impl VolumeManager {
+    /// Stops the machines with synchronous volumes before the host shuts down, since their last writes need the daemon.
+    /// The caller must keep the reconciler from starting them again.
+    pub async fn stop_synchronous_machines(&self) {
+        let Ok(volumes) = store(self) else { return };
+        let served = volumes.list_served();
+        let users: BTreeSet<MachineId> = self.cluster.ledger().read(|state| {
+            let records = served.keys().filter_map(|id| state.volumes.get(id));
+            records.flat_map(|volume| state.users_of(volume)).map(|user| user.id).collect()
+        });
+        let running =
+            self.machines.list().await.into_iter().flatten().filter(|it| it.is_up() && users.contains(&it.id));
+        let stopping = join_all(Vec::from_iter(running.map(|machine| self.machines.stop(machine.id, STOP_GRACE))));
+        let _ = timeout(STOP_GRACE + UNMOUNT_TIMEOUT, stopping).await;
+        // Writes that are still blocked would delay the shutdown.
+        served.into_keys().filter_map(|id| volumes.server(id)).for_each(|parent| parent.abort());
     }
 }
 

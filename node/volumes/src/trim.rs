@@ -70,6 +70,7 @@ async fn local_volume(manager: &VolumeManager, id: VolumeId, epoch: u64) -> Resu
     let moved = || Refusal::new(codes::IN_USE, "the volume was moved, restored or deleted during the trim");
     let volume = cluster.ledger().read(|state| state.volumes.get(&id).filter(|it| !it.deleted).cloned());
     let volume = volume.ok_or_else(moved)?;
+    crate::synchronous::start::check_unblocked(manager, id)?;
     // A corrupt allocation bitmap would make a trim discard data.
     if manager.store.damage(id).await.is_some() || manager.store.fs_error(id).await.is_some() {
         return Err(damaged(&volume));

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use fabric::{Refusal, codes};
 
 use super::VolumeError;
+use super::block_store::store_of;
 use super::device::Device;
 use crate::stream::blocking;
 
@@ -115,7 +116,8 @@ pub async fn percent_used(image: PathBuf) -> Option<u64> {
 
 /// Whether a snapshot of a volume would share its blocks. Writes two small files to find out.
 pub async fn shares_blocks(image: PathBuf) -> bool {
-    blocking(move || image.parent().is_some_and(super::supports_reflinks)).await.unwrap_or(false)
+    let is_shared = move || store_of(&image).is_none() && image.parent().is_some_and(super::supports_reflinks);
+    blocking(is_shared).await.unwrap_or(false)
 }
 
 #[cfg(test)]

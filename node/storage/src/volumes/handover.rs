@@ -15,9 +15,10 @@ use fabric::{Digest, VolumeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::dir::{CHECKSUMS, CORRUPT, IMAGE, META, UNVERIFIED, VolumeDir};
+use super::primary::LiveVolume;
 use super::retained::{IDENTITY_FILE, RECORD_FILE, RETENTION_FILE, retained_path, sync_dir};
 use super::writeback::Writeback;
-use super::{BLOCK, CHUNK_BLOCKS, Image, VolumeError, btrfs};
+use super::{BLOCK, CHUNK_BLOCKS, Image, VolumeError, block_store, btrfs};
 use crate::images::Pipe;
 use crate::stream::{StreamError, blocking, flush, read_block, read_record, write_block, write_record};
 use crate::transfer::SpaceCheck;
@@ -138,7 +139,11 @@ async fn expect_done(pipe: &mut Pipe) -> Result<(), VolumeError> {
 pub(super) async fn send(root: &Path, content: ContentId, pipe: &mut Pipe) -> Result<(), VolumeError> {
     let dir = content_dir(root, content);
     let listed = dir.clone();
-    let manifest = blocking(move || read_manifest(&listed)).await??;
+    let manifest = blocking(move || {
+        block_store::release(&listed, &mut LiveVolume::default())?;
+        Ok::<_, VolumeError>(read_manifest(&listed)?)
+    });
+    let manifest = manifest.await??;
     write_record(&mut pipe.writer, &manifest).await?;
     flush(&mut pipe.writer).await?;
     expect_done(pipe).await?;

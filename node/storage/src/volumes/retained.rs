@@ -236,6 +236,7 @@ pub(crate) fn restore(
 ) -> Result<(), VolumeError> {
     let root = volume_dir.0.parent().unwrap_or(&volume_dir.0);
     let retained = VolumeDir::new(find_dir(root, id)?);
+    block_store::release(&retained, &mut LiveVolume::default())?;
     let exchange = || -> io::Result<()> {
         recover_if_intact(volume_dir)?;
         retained.remove_earlier()?;

@@ -30,6 +30,10 @@ impl Holding {
             holders.extend(volume.copies.iter().filter(|copy| copy.epoch == primary.epoch).map(|copy| copy.node));
             holders.extend((!primary.lost && volume.damage().is_none()).then_some(primary.node));
         }
+        if volume.copies.iter().any(|copy| nodes.contains(&copy.node)) {
+            // A dropped copy cannot replace one that is in sync.
+            holders.retain(|holder| volume.dropped_copies().all(|dropped| dropped != *holder));
+        }
         let kind = if volume.options.is_standby() { "standby volume" } else { "volume" };
         let is_mirrored = volume.options.sync.iter().flat_map(|it| it.set.in_sync()).any(|node| !nodes.contains(&node));
         Some(Holding {

@@ -129,7 +129,8 @@ impl Server {
             let (blocks, node) = (fabric::human::count(repaired as usize, "corrupt block"), manager.cluster.name());
             let message =
                 format!("replaced {blocks} of volume {} from a copy; the disk of {node} may be failing", volume.name);
-            record_event(manager, member, "volume-block-repaired", message);
+            let subject = volume.name.to_string();
+            record_event(manager, NewEvent { kind: "volume-block-repaired", subject, message, data: vec![] });
         }
         if let Some(reason) = abort_reason(manager, member, Duration::from_millis(report.blocked_ms)) {
             tracing::warn!(volume = %volume.name, reason, "aborting blocked writes");
@@ -138,9 +139,9 @@ impl Server {
     }
 }
 
-fn record_event(manager: &VolumeManager, member: &Member, kind: &'static str, message: String) {
-    tracing::warn!("{message}");
-    manager.cluster.events().record(NewEvent { kind, subject: member.volume.name.to_string(), message, data: vec![] });
+fn record_event(manager: &VolumeManager, event: NewEvent) {
+    tracing::warn!("{}", event.message);
+    manager.cluster.events().record(event);
 }
 
 fn abort_reason(manager: &VolumeManager, member: &Member, blocked: Duration) -> Option<&'static str> {
@@ -208,7 +209,8 @@ async fn kill_machines(manager: &Arc<VolumeManager>, member: &Member, output: &s
         let Some(lock) = manager.agent.locks().lock_for_action(id, view) else { continue };
         let message = format!("stopping a machine, because the block server of volume {} exited", member.volume.name);
         tracing::info!(volume = %member.volume.name, output, "last output of the block server");
-        record_event(manager, member, "volume-errors", message);
+        let subject = member.volume.name.to_string();
+        record_event(manager, NewEvent { kind: "volume-errors", subject, message, data: vec![] });
         // The machine may be waiting for another volume of this group.
         let runtime = manager.machines.clone();
         tokio::spawn(async move { (runtime.stop(id, Duration::ZERO).await, drop(lock)) });

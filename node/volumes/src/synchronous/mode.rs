@@ -80,7 +80,12 @@ pub(super) async fn switch(
         ModeSwitch { volume: volume.id, revision: volume.revision, synced_ms }
     };
     if !volumes.is_empty() {
-        manager.cluster.submit(SyncCommand::SwitchMode(volumes.iter().map(switch).collect()).into()).await?;
+        let command = SyncCommand::SwitchMode(volumes.iter().map(switch).collect());
+        let index = manager.cluster.propose(command.into()).await?.index;
+        // The local replica decides how the volumes are mounted.
+        if !manager.cluster.wait_for_index(index).await {
+            return Err(Refusal::new("not-ready", "this node is stopping"));
+        }
     }
     Ok(!volumes.is_empty())
 }

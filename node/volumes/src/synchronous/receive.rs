@@ -53,8 +53,9 @@ async fn retain_lost_writes(manager: &VolumeManager, volume: &VolumeRecord, sync
     if !store(manager)?.has_store(volume.id) && sync.store_of(me).is_none() {
         return retained::retain_unique(manager, volume.id).await;
     }
-    let is_pending = volume.promoted_failover().is_some_and(|pending| pending.from == me);
-    let mut losses = volume.options.losses.iter().filter(|loss| loss.from == me);
+    let is_newer = |synced_ms: u64| sync.dropped_ms.get(&me).is_none_or(|dropped_ms| *dropped_ms > synced_ms);
+    let is_pending = volume.promoted_failover().is_some_and(|pending| is_newer(pending.synced_ms));
+    let mut losses = volume.options.losses.iter().filter(|loss| is_newer(loss.synced_ms));
     if sync.is_in_sync(me) || (!is_pending && losses.clone().next().is_none()) {
         return Ok(());
     }

@@ -80,6 +80,12 @@ pub(crate) fn check_writable(manager: &VolumeManager, volume: &VolumeRecord) -> 
     }
 }
 
+/// Like [`check_writable`], for work that would otherwise wait indefinitely, and delay that of other volumes.
+pub(crate) fn check_unblocked(manager: &VolumeManager, id: VolumeId) -> Result<(), Refusal> {
+    let checked = current(manager, id).map_or(Ok(()), |volume| check_writable(manager, &volume));
+    checked.map_err(|refusal| Refusal::new("conflict", refusal.message).hint("try again when a copy is in sync"))
+}
+
 /// Gives a starting machine's activated volumes their configured mode, and waits until they can be mounted.
 pub(crate) async fn prepare_mounts(manager: &VolumeManager, volumes: &[&VolumeRecord]) -> Result<(), Refusal> {
     if manager.store.synchronous().is_none() {

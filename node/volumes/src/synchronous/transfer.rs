@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use fabric::model::VolumeRecord;
 use fabric::{Digest, NodeId, Refusal, VolumeId};
 use futures_util::future::{join_all, try_join_all};
 use smartnode_blocks::Progress;
@@ -14,6 +15,7 @@ use super::{served_by, store};
 use crate::copy_lag::{DISK_FULL, describe_problem};
 use crate::machine_move::send_error;
 use crate::manager::VolumeManager;
+use crate::sets::members_on_node;
 
 /// How long the destination may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,6 +28,21 @@ pub(crate) struct SyncTransfer {
 }
 
 impl SyncTransfer {
+    /// What the destination lacks of a volume's placement group, whose copies are admitted together.
+    fn remaining_bytes(&self, id: VolumeId) -> u64 {
+        let (cluster, servers) = (&self.manager.cluster, &self.manager.servers);
+        let remaining = |volume: &VolumeRecord| match servers
+            .report(volume.id, volume.current_sync()?.epoch)?
+            .copies
+            .get(&self.to)?
+            .progress
+        {
+            Progress::Copying { remaining_bytes } => Some(remaining_bytes),
+            _ => None,
+        };
+        cluster.ledger().read(|state| members_on_node(state, id, cluster.me()).into_iter().filter_map(remaining).sum())
+    }
+
     async fn wait_in_sync(&self, id: VolumeId) -> Result<(), Refusal> {
         let (manager, cluster) = (&self.manager, &self.manager.cluster);
         let (mut least_bytes, mut progressed_at) = (u64::MAX, Instant::now());
@@ -37,12 +54,11 @@ impl SyncTransfer {
             let (name, epoch, is_in_sync) =
                 found.ok_or_else(|| Refusal::new("volume", "a volume changed during its transfer"))?;
             let report = manager.servers.report(id, epoch).unwrap_or_default();
-            match report.copies.get(&self.to).map(|copy| copy.progress) {
-                Some(Progress::Current) if is_in_sync => return Ok(()),
-                Some(Progress::Copying { remaining_bytes }) if (1..least_bytes).contains(&remaining_bytes) => {
-                    (least_bytes, progressed_at) = (remaining_bytes, Instant::now());
-                }
-                _ => {}
+            if is_in_sync && report.copies.get(&self.to).is_some_and(|copy| copy.progress == Progress::Current) {
+                return Ok(());
+            }
+            if let Some(bytes) = Some(self.remaining_bytes(id)).filter(|bytes| (1..least_bytes).contains(bytes)) {
+                (least_bytes, progressed_at) = (bytes, Instant::now());
             }
             let tracked = manager.replication.copies_of(id).all.into_iter().find(|copy| copy.node == self.to);
             let is_full = tracked.iter().flat_map(|copy| &copy.lag).any(|lag| lag.code == DISK_FULL);

@@ -44,6 +44,7 @@ impl Plan {
 }
 
 async fn measure(manager: &VolumeManager, id: VolumeId) -> Option<VolumeUsage> {
+    crate::synchronous::start::check_unblocked(manager, id).ok()?;
     mounted_usage(manager.store.image_path(id)?).await
 }
 

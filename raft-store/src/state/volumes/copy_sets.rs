@@ -139,6 +139,10 @@ impl State {
         let Some(set) = sync.set.promoted(primary.node, promotion).ok().filter(|_| !is_replaced) else {
             return VolumeRecord { copies: Vec::new(), ..volume };
         };
+        if promotion != Promotion::Forced {
+            // The copy has returned since a dropped one was assessed.
+            volume.options.failover.take_if(|pending| pending.assessed_epoch == sync.epoch);
+        }
         (sync.set, sync.epoch) = (set, primary.epoch);
         if !is_old_intact || !self.nodes.contains_key(&old) {
             remove_copy(&mut sync, old);

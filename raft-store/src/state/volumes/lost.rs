@@ -50,7 +50,8 @@ impl State {
         volume: &VolumeRecord,
         to: NodeId,
     ) -> Result<(), Refusal> {
-        if let Some(reason) = self.blocked_failover_reason(volume) {
+        let is_in_sync = volume.options.sync.as_ref().is_some_and(|sync| sync.is_in_sync(to));
+        if let Some(reason) = self.blocked_failover_reason(volume).filter(|_| !is_in_sync) {
             return Err(Refusal::new(codes::IN_USE, reason).field("machine", &machine.name));
         }
         if group.can_provide(volume, to) {

@@ -42,7 +42,8 @@ impl VolumeRetention for HostVolumes {
             if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
-            block_store::release(dir, live)?;
+            // Without space for the logged changes, they are applied when the content is used.
+            block_store::release(dir, live).or_else(|error| if error.is_disk_full() { Ok(()) } else { Err(error) })?;
             live.close();
             let is_retained = retained::retain(dir, volume, &retention)?;
             if is_retained
