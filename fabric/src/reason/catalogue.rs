@@ -591,7 +591,7 @@ catalogue! {
     CopiesNeeded "cannot remove copies of volume {0}: they are needed to repair volume {1}"
     RepairVolume "smartnode volume repair {0}"
     SyncNeedsCopy "volume {0} needs at least one copy for synchronous replication"
-    ChooseCopiesOrAsync "keep at least one copy, or add --replication async"
+    ChooseCopiesOrAsync "specify one copy or more, as in --copies 1, or use --replication async"
     MixedReplication "volume {0} is synchronous and volume {1} is not, so a failover would leave them inconsistent"
     MakeSynchronous "smartnode volume copies {0} {1} --replication sync"
     CopyNotInSync "the copy of volume {0} on {1:node} is not in sync"

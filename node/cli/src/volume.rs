@@ -93,7 +93,7 @@ pub enum VolumeCommand {
         /// Name of the volume.
         name: String,
     },
-    /// Set a volume's number of copies, replication mode, sync interval and maximum loss
+    /// Set a volume's copies, replication mode and maximum loss
     Copies {
         /// Name of the volume.
         name: String,
@@ -139,7 +139,7 @@ pub enum VolumeCommand {
         #[arg(long)]
         accept_damage: bool,
     },
-    /// Fail over to a copy that exceeds the maximum loss or is not in sync
+    /// Fail over to a copy that lacks more writes than allowed
     ///
     /// This applies once, to the volume and its placement group. If the old primary returns, it retains its data for seven days.
     AcceptLoss {

@@ -38,6 +38,7 @@ use self::hooks::Hooks;
 use self::sources::{UnitRequest, has_data};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
+use crate::server_checks;
 use crate::sets;
 
 /// Longest pause between two checks of the schedules.
@@ -158,7 +159,7 @@ pub(crate) async fn create(
         None if request.group => cluster.ledger().read(|state| group_sources(state, &volume))?,
         None => vec![volume.clone()],
     };
-    members.iter().try_for_each(|member| crate::synchronous::start::check_unblocked(manager, member.id))?;
+    members.iter().try_for_each(|member| server_checks::check_unblocked(manager, member.id))?;
     progress.set_phase("opening the backup repository", 10);
     let hooks = validated_hooks(&request.before, &request.after)?;
     let store = match unit.and_then(|unit| unit.relay) {

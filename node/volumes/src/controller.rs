@@ -19,6 +19,7 @@ use crate::activity::verification;
 use crate::fs_errors::FsckRestarts;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
+use crate::server_checks;
 use crate::settle::settle;
 use crate::{damage, deletion, group_snapshot, retained, sets, synchronous, unfinished_clones};
 
@@ -225,7 +226,7 @@ pub(crate) fn report_fill_space(manager: &VolumeManager, volume: &VolumeRecord, 
 
 /// Growing a synchronous volume whose flushes block would delay all other steps.
 async fn check_can_grow(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
-    match synchronous::start::check_writable(manager, volume) {
+    match server_checks::check_writable(manager, volume) {
         Err(refusal) if manager.store.size(volume.id).await < Some(volume.size_bytes) => Err(refusal),
         _ => Ok(()),
     }
@@ -311,7 +312,7 @@ fn nearly_full_message(volume: &VolumeRecord, percent: u64, was_reported: bool) 
 /// The nearly full volumes, with a message for each.
 async fn find_nearly_full(manager: &VolumeManager, volumes: &[VolumeRecord]) -> BTreeMap<VolumeId, String> {
     let (reported, mut full) = (manager.replication.problems(), BTreeMap::new());
-    for volume in volumes.iter().filter(|volume| synchronous::start::check_writable(manager, volume).is_ok()) {
+    for volume in volumes.iter().filter(|volume| server_checks::check_writable(manager, volume).is_ok()) {
         let Some(file) = manager.store.image_path(volume.id) else { continue };
         let percent = percent_used(file).await.unwrap_or_default();
         full.extend(

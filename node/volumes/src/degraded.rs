@@ -12,8 +12,8 @@ use smartnode_cluster::decode_message;
 use crate::copy_lag::{CopyTracker, find_failover_risk, find_shortfall};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
+use crate::server_checks;
 use crate::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2, supports_v2};
-use crate::synchronous;
 
 /// Requests the degraded volumes for which a node is the primary.
 pub(crate) const LIST_DEGRADED: RpcKind = 374;
@@ -47,7 +47,7 @@ pub(crate) fn list_local(manager: &VolumeManager, limit: usize) -> Vec<VolumeSta
     let now_ms = cluster.ledger().stamp_ms();
     let reports = volumes.iter().filter_map(|volume| {
         let (problem, tracked) = (problems.remove(&volume.id), manager.tracked_copies(volume.id));
-        let problem = synchronous::status::problem(manager, volume).or(problem);
+        let problem = server_checks::problem(manager, volume).or(problem);
         let is_short =
             find_shortfall(volume, (&tracked.all, tracked.short_since_ms), now_ms, |_| String::new()).is_some();
         let is_at_risk = find_failover_risk(volume, &tracked.all, now_ms).is_some();

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::lookup::written_primaries;
 use crate::manager::VolumeManager;
+use crate::server_checks;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const GROW_PERCENT: u64 = 80;
@@ -24,7 +25,7 @@ fn needs_growth(size_bytes: u64, present_bytes: u64, usage: VolumeUsage) -> bool
 }
 
 async fn is_due(manager: &VolumeManager, volume: &VolumeRecord) -> Option<bool> {
-    crate::synchronous::start::check_unblocked(manager, volume.id).ok()?;
+    server_checks::check_unblocked(manager, volume.id).ok()?;
     // Read the size first, so that the usage is not from before a growth.
     let present_bytes = manager.store.size(volume.id).await?;
     let usage = mounted_usage(manager.store.image_path(volume.id)?).await?;

@@ -61,6 +61,8 @@ mod prepare;
 mod replication;
 mod retained;
 mod serve;
+mod server_checks;
+mod server_states;
 mod sets;
 mod settle;
 mod sites;

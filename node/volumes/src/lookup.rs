@@ -1,7 +1,7 @@
 //! Ledger lookups shared by the volume tasks.
 
 use fabric::NodeId;
-use fabric::model::{Desired, MachineRecord, VolumePrimary, VolumeRecord};
+use fabric::model::{Desired, MachineRecord, SyncState, VolumePrimary, VolumeRecord};
 use raft_store::state::State;
 use smartnode_cluster::Cluster;
 
@@ -41,4 +41,9 @@ pub(crate) fn running_writers<'a>(state: &'a State, volume: &VolumeRecord) -> Ve
 /// Whether a machine that uses the volume is moving.
 pub(crate) fn is_moving(state: &State, volume: &VolumeRecord) -> bool {
     state.users_of(volume).iter().any(|user| user.placement.is_some_and(|at| at.active_move.is_some()))
+}
+
+/// The set of a volume that `node` has to serve.
+pub(crate) fn served_by(volume: &VolumeRecord, node: NodeId) -> Option<&SyncState> {
+    volume.current_sync().filter(|sync| sync.set.primary == node)
 }

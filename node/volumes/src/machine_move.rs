@@ -9,7 +9,6 @@ use fabric::model::{MachineRecord, VolumeRecord};
 use fabric::{Digest, NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use smartnode_agent::mounted_volumes;
-use smartnode_storage::stream::StreamError;
 use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
 use smartnode_storage::volumes::{CopyCheck, SetSync, SyncResult, VolumeError};
 use tokio::time::Instant;
@@ -17,7 +16,7 @@ use tokio::time::Instant;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::sets::{self, Member, new_stamp};
-use crate::synchronous::transfer::SyncTransfer;
+use crate::synchronous::transfer::{SyncTransfer, send_error};
 use crate::{copier, damage};
 
 /// How many times a broken stream is reopened.
@@ -69,10 +68,6 @@ fn set_transfer(manager: &Arc<VolumeManager>, members: Vec<Member>, to: NodeId) 
         is_idle: false,
         is_final: false,
     })
-}
-
-pub(crate) fn send_error(refusal: Refusal) -> SendError {
-    SendError::Stream(StreamError::Refused(refusal))
 }
 
 impl Drop for SetTransfer {

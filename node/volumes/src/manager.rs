@@ -13,8 +13,8 @@ use smartnode_storage::volumes::{Throttle, Volumes};
 
 use crate::copy_lag::CopyTracker;
 use crate::replication::ReplicationState;
+use crate::server_states::Servers;
 use crate::sync_times::SyncTimes;
-use crate::synchronous::status::Servers;
 
 /// How long after startup a copy may have an unknown age.
 const FIRST_SYNC_GRACE_MS: u64 = 30_000;

@@ -14,6 +14,7 @@ use smartnode_storage::volumes::{CloneOf, SET_VOLUMES_MAX, SetMember, SetSync, S
 use tokio::time::Instant;
 
 use crate::manager::VolumeManager;
+use crate::server_checks;
 use crate::sync_times::detached::DetachedV1;
 use crate::sync_times::{ConfirmedSyncV1, clocks};
 
@@ -177,7 +178,7 @@ pub(crate) async fn export(
     copy: NodeId,
     wanted: &(dyn Fn() -> bool + Sync),
 ) -> Result<u64, Refusal> {
-    sources.iter().try_for_each(|((volume, _), _)| crate::synchronous::start::check_unblocked(manager, *volume))?;
+    sources.iter().try_for_each(|((volume, _), _)| server_checks::check_unblocked(manager, *volume))?;
     let mut members = Vec::new();
     let sending = async {
         for ((volume, epoch), receiver) in sources {

@@ -23,6 +23,7 @@ use tokio::io::AsyncReadExt;
 use crate::handover::standbys;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
+use crate::server_checks;
 use crate::{damage, retained, sets};
 
 /// A large transfer reports its progress this often.
@@ -139,7 +140,7 @@ impl SiteSender {
         }
         let (stamps, pass_time_limit) = (members.iter().map(|member| member.stamp).collect(), Some(PASS_TIME_LIMIT));
         let set = SetSync { pass_time_limit, is_idle: is_final, may_spool, ..SetSync::new(members) };
-        set.members.iter().try_for_each(|member| crate::synchronous::start::check_unblocked(manager, member.volume))?;
+        set.members.iter().try_for_each(|member| server_checks::check_unblocked(manager, member.volume))?;
         let results = manager.store.sync_remote(&set, &self.remote_ids).await?;
         if results.iter().all(|result| result.copies.contains(&self.copy)) {
             return Ok((SiteSync::Current(stamps), false));

@@ -12,6 +12,7 @@ use smartnode_storage::volumes::LocalVolume;
 
 use crate::copy_lag::{CopyStatus, CopyTracker};
 use crate::manager::VolumeManager;
+use crate::server_checks;
 
 /// Requests the state of some volumes from a node.
 pub(crate) const VOLUMES: RpcKind = 347;
@@ -154,7 +155,7 @@ pub(crate) async fn local_statuses(manager: &VolumeManager, ids: &[VolumeId]) ->
         let (me, mut tracked) = (manager.cluster.me(), manager.tracked_copies(*volume));
         let record = manager.cluster.ledger().read(|state| state.volumes.get(volume).cloned());
         let primary = record.as_ref().and_then(|record| record.primary);
-        let problem = problem.or_else(|| crate::synchronous::status::problem(manager, &record?));
+        let problem = problem.or_else(|| server_checks::problem(manager, &record?));
         if primary.is_some_and(|primary| primary.node != me)
             && let Some(at_ms) = manager.sync_times.synced_ms(*volume, me, epoch)
         {

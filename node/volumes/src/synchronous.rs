@@ -9,15 +9,15 @@
 //! | `mode` | switches unmounted volumes from and to this mode |
 //! | `start` | makes machines wait for their volumes' servers |
 //! | `transfer` | moves |
-//! | `status` | the state of the servers, and their problems |
+//! | `status` | publishes the servers' reports |
 
 mod copies;
 mod group;
 mod links;
-pub(crate) mod mode;
+mod mode;
 pub(crate) mod receive;
 pub(crate) mod start;
-pub(crate) mod status;
+mod status;
 pub(crate) mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +34,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::lookup::served_by;
 use crate::manager::VolumeManager;
 use crate::sets;
 
@@ -52,11 +53,6 @@ type Members = Vec<(VolumeId, u64)>;
 struct Member {
     volume: VolumeRecord,
     sync: SyncState,
-}
-
-/// The set of a volume that `node` has to serve.
-fn served_by(volume: &VolumeRecord, node: NodeId) -> Option<&SyncState> {
-    volume.current_sync().filter(|sync| sync.set.primary == node)
 }
 
 /// `None` once a volume has left this node or epoch.

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::lookup::{is_moving, running_writers};
 use crate::manager::VolumeManager;
+use crate::server_checks;
 
 /// The pause after a slice lasts at least as long as the slice, and at least this long.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -70,7 +71,7 @@ async fn local_volume(manager: &VolumeManager, id: VolumeId, epoch: u64) -> Resu
     let moved = || Refusal::new(codes::IN_USE, "the volume was moved, restored or deleted during the trim");
     let volume = cluster.ledger().read(|state| state.volumes.get(&id).filter(|it| !it.deleted).cloned());
     let volume = volume.ok_or_else(moved)?;
-    crate::synchronous::start::check_unblocked(manager, id)?;
+    server_checks::check_unblocked(manager, id)?;
     // A corrupt allocation bitmap would make a trim discard data.
     if manager.store.damage(id).await.is_some() || manager.store.fs_error(id).await.is_some() {
         return Err(damaged(&volume));

@@ -335,7 +335,7 @@ fn volume_maintenance_commands_keep_their_encoding() {
         MaintenanceCommand::HoldSnapshot { snapshot: volume },
     ];
     let digests = commands.map(|command| Digest::of(&encode_envelope(command.into())).short());
-    assert_eq!(digests.join(" "), "fd598a196d 50fc133ede fe2148eb41 b6a62f78f7 be3a0ed940");
+    assert_eq!(digests.join(" "), "20e1059d33 57cf878b0d e5ba1cd1fc 527ce6ac18 c62a343353");
 }
 
 #[test]
@@ -376,7 +376,7 @@ fn protection_commands_require_level_6_and_keep_their_encoding() {
     ];
     assert!(commands.iter().all(|command| command.needs_level() == 6));
     let digests = commands.map(|command| Digest::of(&encode_envelope(command)).short());
-    let expected = "97c65fd274 a93da720a1 d6275e69f3 1054338238 27ed6d9156 f8f5db6349 383c3db9cf 0d7e1b2071";
+    let expected = "97c65fd274 a93da720a1 d6275e69f3 1054338238 27ed6d9156 7c67641a86 383c3db9cf 0d7e1b2071";
     assert_eq!(digests.join(" "), expected);
 }
 

@@ -349,3 +349,9 @@ impl VolumeCommandV1 {
         self.qualified_name().map(|(tenant, name)| format!("{tenant}/{name}")).or(id).unwrap_or_default()
     }
 }
+
+impl From<super::SyncCommand> for super::Command {
+    fn from(command: super::SyncCommand) -> Self {
+        Self::Volume(Box::new(VolumeCommand::Sync(Box::new(command))))
+    }
+}

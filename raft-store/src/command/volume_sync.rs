@@ -61,9 +61,3 @@ impl SyncCommandV1 {
         }
     }
 }
-
-impl From<SyncCommand> for super::Command {
-    fn from(command: SyncCommand) -> Self {
-        Self::Volume(Box::new(super::VolumeCommand::Sync(Box::new(command))))
-    }
-}

@@ -282,9 +282,12 @@ impl State {
         self.check_volume_quota(tenant, 0, total_bytes(VOLUME_BYTES_DEFAULT, copies) * new.len() as u64)
     }
 
-    /// Copy count and sync interval for a machine's new volumes. They are taken from its root disk volume, because a
-    /// single volume without a copy would prevent failover.
+    /// Copy count and sync interval for a machine's new volumes. They are taken from a synchronous volume or its root
+    /// disk volume, because a single volume without a copy would prevent failover.
     fn inherited_copies(&self, tenant: &Name, spec: &MachineSpec) -> (u32, u64) {
+        if let Some(synchronous) = self.synchronous_mount(tenant, spec) {
+            return (synchronous.desired_copies, synchronous.interval_ms);
+        }
         let disk = spec.options.root_disk().and_then(|mount| self.volume_by_name(tenant, &mount.volume()?));
         disk.filter(|_| self.settings.feature_level >= INHERITED_COPIES_LEVEL)
             .map_or((0, VOLUME_SYNC_INTERVAL_MS), |disk| (disk.stated_copies().unwrap_or(0), disk.interval_ms))
@@ -335,9 +338,9 @@ impl State {
             let disk = spec.options.root_disk().and_then(|mount| self.volume_by_name(tenant, &mount.volume()?));
             if let Some(disk) = disk {
                 inherit_replication(&mut volume, disk);
-                if volume.desired_copies > 0 {
-                    volume.options.replication = disk.options.replication;
-                }
+            }
+            if let Some(synchronous) = self.synchronous_mount(tenant, spec) {
+                volume.options.replication = synchronous.options.replication;
             }
             self.put_volume(volume);
         }
@@ -644,6 +647,7 @@ impl State {
     /// Adds or replaces a record and updates the index. The record gets the entry's index as its revision.
     pub(super) fn put_volume(&mut self, volume: VolumeRecord) {
         let mut volume = self.with_current_set(volume);
+        volume.options.trails_sync_peer = self.trails_sync_peer(&volume);
         volume.options.lineage = self.backup_lineage();
         if self.index.pending_clones.contains_key(&volume.id)
             && self.volumes.get(&volume.id).is_some_and(|old| scheduled_snapshots::ends_snapshots(old, &volume))

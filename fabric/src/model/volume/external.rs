@@ -99,6 +99,9 @@ pub struct VolumeOptions {
     pub replication: super::Replication,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sync: Option<Box<super::SyncState>>,
+    /// Whether the volume is still asynchronous, although another one of its placement group is synchronous.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub trails_sync_peer: bool,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,

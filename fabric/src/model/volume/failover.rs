@@ -148,7 +148,7 @@ impl VolumeRecord {
     pub fn max_loss_ms(&self) -> Option<u64> {
         match self.options.max_loss {
             _ if self.snapshot_of.is_some() => None,
-            _ if self.options.sync.is_some() => Some(0),
+            _ if self.options.sync.is_some() || self.options.trails_sync_peer => Some(0),
             MaxLoss::Any => None,
             MaxLoss::Default => Some(self.interval_ms.saturating_mul(DEFAULT_INTERVALS).max(DEFAULT_MS_MIN)),
             MaxLoss::Millis(ms) => Some(ms),

@@ -18,12 +18,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::links;
+use super::parent::Parent;
 use super::volume::Volume;
 use crate::block::BlockBuffer;
 use crate::change::Blocks;
 use crate::replication::Report;
 
 const SOCKET: &str = "server.sock";
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
 /// A response is a [`Report`], whose version is 0 until the server has been configured.
@@ -106,10 +108,6 @@ impl Client {
         Ok(response)
     }
 
-    pub fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
-        self.0.get_ref().set_read_timeout(Some(timeout))
-    }
-
     pub fn server_pid(&self) -> io::Result<i32> {
         Ok(getsockopt(self.0.get_ref(), PeerCredentials)?.pid())
     }
@@ -119,6 +117,18 @@ impl Client {
         write_line(self.0.get_ref(), &Command::Connect(node))?;
         Ok(self.0.into_inner())
     }
+}
+
+/// Sends one command on a new connection.
+pub fn call(dir: &Path, command: &Command) -> io::Result<Report> {
+    let mut client = Client::connect(dir)?;
+    client.0.get_ref().set_read_timeout(Some(CALL_TIMEOUT))?;
+    client.call(command)
+}
+
+/// Brings the image up to date if the volume is served, for its size and disk usage.
+pub fn checkpoint(dir: &Path) -> io::Result<()> {
+    Parent::find(dir).map_or(Ok(()), |_| call(dir, &Command::Checkpoint).map(drop))
 }
 
 /// Serves the socket on new threads. The caller must have locked the store.

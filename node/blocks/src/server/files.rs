@@ -91,3 +91,8 @@ pub fn open_store(dir: &Path, id: Option<StoreId>) -> Result<Store, StoreError> 
 pub fn identify_store(dir: &Path) -> Result<Option<(StoreId, u64)>, StoreError> {
     fabric::if_found(File::open(dir.join(Store::LOG)))?.map_or(Ok(None), |log| Store::identify(&log))
 }
+
+/// The directory of `image`, if the file belongs to a store.
+pub fn store_of(image: &Path) -> Option<&Path> {
+    image.parent().filter(|dir| image.ends_with(Store::IMAGE) && dir.join(Store::LOG).exists())
+}

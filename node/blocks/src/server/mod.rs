@@ -19,8 +19,8 @@ mod volume;
 mod watchdog;
 
 pub use self::content::ServedFile;
-pub use self::control::{Client, Command};
+pub use self::control::{Client, Command, call, checkpoint};
 pub use self::copy::CopyStore;
-pub use self::files::{identify_store, open_store};
+pub use self::files::{identify_store, open_store, store_of};
 pub use self::parent::{Parent, command};
 pub use self::process::dispatch;

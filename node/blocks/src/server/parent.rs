@@ -21,9 +21,11 @@ use rustix::mount::{
 };
 
 use super::fuse;
-use super::process::{RESTART_EXIT_CODE, SERVER_ARGV0};
 
 pub(super) const PARENT_ARGV0: &str = "smartnode-block-parent";
+pub(super) const SERVER_ARGV0: &str = "smartnode-block-server";
+/// Makes the parent start another server.
+pub(super) const RESTART_EXIT_CODE: i32 = 75;
 /// `PID DESCRIPTOR EPOCH`.
 const PID_FILE: &str = "server.pid";
 const LOG_FILE: &str = "server.log";

@@ -18,15 +18,12 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::control::{self, Event};
 use super::files::open_store;
 use super::fuse;
-use super::parent::{self, PARENT_ARGV0};
+use super::parent::{self, PARENT_ARGV0, RESTART_EXIT_CODE, SERVER_ARGV0};
 use super::volume::Volume;
 use super::watchdog::Watchdog;
 use crate::block::{BLOCK_BYTES, REGION_BLOCKS};
 use crate::store::{Store, StoreError};
 
-pub(super) const SERVER_ARGV0: &str = "smartnode-block-server";
-/// Makes the parent start another server.
-pub(super) const RESTART_EXIT_CODE: i32 = 75;
 const WORKERS: usize = 4;
 const TICK: Duration = Duration::from_millis(100);
 const INTERRUPT_INTERVAL: Duration = Duration::from_millis(1);

@@ -6,7 +6,6 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
@@ -25,11 +24,6 @@ use super::{VolumeError, boottime, btrfs, damage};
 /// A copy ends with a checkpoint.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// The directory of `image`, if the file belongs to a store.
-pub(super) fn store_of(image: &Path) -> Option<&Path> {
-    image.parent().filter(|dir| image.ends_with(IMAGE) && dir.join(Store::LOG).exists())
-}
 
 pub(super) fn exists(dir: &VolumeDir) -> bool {
     Store::FILES.iter().any(|name| dir.file(name).exists())

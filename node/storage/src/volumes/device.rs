@@ -18,9 +18,8 @@ use rustix::fs::OFlags;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen,
 };
-use smartnode_blocks::server::Parent;
+use smartnode_blocks::server::{Parent, store_of};
 
-use super::block_store::store_of;
 use super::btrfs;
 use super::child::{self, Call};
 use super::gate::Gate;

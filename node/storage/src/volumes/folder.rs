@@ -5,9 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use fabric::{Refusal, codes};
+use smartnode_blocks::server::store_of;
 
 use super::VolumeError;
-use super::block_store::store_of;
 use super::device::Device;
 use crate::stream::blocking;
 

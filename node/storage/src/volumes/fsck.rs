@@ -12,13 +12,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use smartnode_blocks::server::checkpoint;
 use tokio::time::{Instant, sleep};
 
 use super::VolumeError;
 use super::blocks::BLOCK;
 use super::device::Device;
 use super::dir::{IMAGE, VolumeDir, run_tool};
-use super::host::synchronous::checkpoint;
 use crate::stream::blocking;
 
 /// How long to wait for the device to be unmounted. Another machine may keep it mounted indefinitely.
@@ -167,6 +167,6 @@ async fn finish_growth(
     repairs: RepairReport,
 ) -> Result<(bool, RepairReport), VolumeError> {
     let dir = dir.clone();
-    blocking(move || resized.and_then(|()| checkpoint(&dir))).await??;
+    blocking(move || resized.and_then(|()| checkpoint(&dir.0))).await??;
     Ok((true, repairs))
 }

@@ -42,7 +42,7 @@ mod receiving;
 mod replication;
 mod retention;
 mod sets;
-pub(super) mod synchronous;
+mod synchronous;
 
 pub use self::synchronous::SyncVolumes;
 

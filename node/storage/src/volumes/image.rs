@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fabric::Digest;
-use smartnode_blocks::server::ServedFile;
+use smartnode_blocks::server::{ServedFile, store_of};
 
-use super::block_store::store_of;
 pub(crate) use super::blocks::CHUNK_BLOCKS;
 use super::blocks::{BLOCK, BlockSet};
 use super::files::{BlockFile, Files, HostFiles, OpenMode};

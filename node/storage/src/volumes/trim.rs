@@ -8,11 +8,12 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use smartnode_blocks::server::checkpoint;
+
 use super::blocks::BLOCK;
 use super::boottime;
 use super::device::{Device, ioctl};
 use super::dir::{IMAGE, VolumeDir};
-use super::host::synchronous::checkpoint;
 use super::image::Image;
 use super::superblock::GROUP_BYTES;
 
@@ -58,6 +59,6 @@ pub(crate) fn step(dir: &VolumeDir, device: &Device, root: &OwnedFd, from: u64) 
         let length = (data_end - start).next_multiple_of(BLOCK);
         ioctl(root, FITRIM, Some(&mut TrimRange { start, length, minimum: HOLE_BYTES_MIN }))?;
     }
-    checkpoint(dir)?;
+    checkpoint(&dir.0)?;
     Ok(TrimStep { next, freed_bytes: used_bytes.saturating_sub(dir.disk_usage()) })
 }

@@ -214,13 +214,8 @@ fn describe_entry<'a>(
         }
         "settle-volume" => ("volume-settled", format!("volume {subject} is available on {node}")),
         "report-volume-damage" => ("volume-damaged", format!("volume {subject} is damaged on {node}")),
-        "add-copy" | "join-copy" | "remove-copy" => return None,
-        "switch-replication" => ("volume-mode-changed", format!("volume {subject} changed its replication mode")),
-        "admit-copy" => ("volume-copy-in-sync", format!("the copy of volume {subject} on {details} is in sync")),
-        "drop-copy" if details.is_empty() => ("volume-copy-dropped", format!("no copy of volume {subject} is in sync")),
-        "drop-copy" => {
-            ("volume-copy-dropped", format!("the copy of volume {subject} on {details} stalled and is out of sync"))
-        }
+        // These change several volumes, so the primary reports each.
+        "switch-replication" | "add-copy" | "join-copy" | "admit-copy" | "drop-copy" | "remove-copy" => return None,
         "lose-volume" => ("volume-lost", format!("volume {subject} is missing from the disk of {node}")),
         "resume-volume" => {
             ("volume-from-copy", format!("volume {subject} resumed on {node} {details}; later writes are lost"))

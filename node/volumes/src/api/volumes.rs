@@ -42,7 +42,9 @@ fn copy_views(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(Nod
         .map(|report| report.copies.as_slice())
         .unwrap_or_default();
     let complete: BTreeSet<NodeId> = volume.copies.iter().map(|copy| copy.node).collect();
-    let nodes = volume.copy_nodes().chain(from_primary.iter().map(|copy| copy.node));
+    // The ledger has all synchronous copies, whereas a primary also remembers those that it has replaced.
+    let tracked = from_primary.iter().filter(|_| volume.options.sync.is_none());
+    let nodes = volume.copy_nodes().chain(tracked.map(|copy| copy.node));
     let nodes: BTreeSet<NodeId> = nodes.collect();
     let copy = |node: NodeId| {
         let tracked = from_primary.iter().find(|copy| copy.node == node);

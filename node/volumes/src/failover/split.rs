@@ -27,8 +27,7 @@ fn separated_peer<'a>(state: &'a State, volume: &'a VolumeRecord) -> Option<&'a 
         // A former peer that another machine uses has diverged already.
         state.former_peers(volume).into_iter().filter(|peer| state.users_of(peer).is_empty()).collect()
     };
-    let is_ahead = |peer: &VolumeRecord| peer.options.sync.is_some() && volume.options.sync.is_none();
-    peers.into_iter().find(|peer| is_ahead(peer) || location(state, peer).is_some_and(|other| other != own))
+    peers.into_iter().find(|peer| location(state, peer).is_some_and(|other| other != own))
 }
 
 /// Why the volume may fail over only to a copy with every write. `None` if its primary cannot return with the data.

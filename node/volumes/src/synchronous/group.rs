@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::links::Links;
-use super::status::{self, ServerState};
-use super::{Member, Members, checked_store, copies, read_members, store};
+use super::{Member, Members, checked_store, copies, read_members, status, store};
 use crate::manager::VolumeManager;
+use crate::server_states::ServerState;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Used while a machine or a copy is about to proceed.
@@ -55,8 +55,9 @@ fn awaited_stores(members: &[Member]) -> BTreeSet<(VolumeId, NodeId, u64)> {
 async fn follow(manager: &Arc<VolumeManager>, ids: &Members, links: &mut Links, reported: &Notify) {
     let mut ledger = manager.cluster.ledger().watch(&[Topic::Node(manager.cluster.me())]);
     let (mut servers, mut awaited) = (Vec::from_iter(ids.iter().map(|_| Server::default())), BTreeSet::new());
-    let mut changed_at = Instant::now();
+    let (mut changed_at, mut previous) = (Instant::now(), Vec::new());
     while let Some(members) = read_members(manager, ids) {
+        previous.iter().zip(&members).for_each(|(before, member)| status::report_changes(manager, before, member));
         // A node's dropped copies are from one instant only if all its connections end before any flush proceeds.
         let before = std::mem::replace(&mut awaited, awaited_stores(&members));
         let dropped: BTreeSet<NodeId> = before.difference(&awaited).map(|(_, node, _)| *node).collect();
@@ -71,6 +72,7 @@ async fn follow(manager: &Arc<VolumeManager>, ids: &Members, links: &mut Links, 
         for (member, server) in members.iter().zip(&servers) {
             status::publish(manager, member, &server.state, &links.errors(member.volume.id));
         }
+        previous = members;
         reported.notify_one();
         let is_busy = changed_at.elapsed() < BUSY_PERIOD && !servers.iter().all(Server::is_steady);
         tokio::select! {
@@ -207,7 +209,8 @@ async fn kill_machines(manager: &Arc<VolumeManager>, member: &Member, output: &s
     });
     for id in users {
         let Some(lock) = manager.agent.locks().lock_for_action(id, view) else { continue };
-        let message = format!("stopping a machine, because the block server of volume {} exited", member.volume.name);
+        let message =
+            format!("stopping a machine, because the block processes of volume {} exited", member.volume.name);
         tracing::info!(volume = %member.volume.name, output, "last output of the block server");
         let subject = member.volume.name.to_string();
         record_event(manager, NewEvent { kind: "volume-errors", subject, message, data: vec![] });

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use fabric::model::VolumeRecord;
-use fabric::{Refusal, VolumeId};
+use fabric::{NewEvent, Refusal, VolumeId};
 use raft_store::command::{ModeSwitch, SyncCommand};
 use raft_store::state::{State, Topic};
 use smartnode_cluster::wait_for_topics;
@@ -86,6 +86,11 @@ pub(super) async fn switch(
         if !manager.cluster.wait_for_index(index).await {
             return Err(Refusal::new("not-ready", "this node is stopping"));
         }
+    }
+    for VolumeRecord { name, options, .. } in &volumes {
+        let (subject, message) =
+            (name.to_string(), format!("volume {name} now uses {} replication", options.replication));
+        manager.cluster.events().record(NewEvent { kind: "volume-mode-changed", subject, message, data: vec![] });
     }
     Ok(!volumes.is_empty())
 }

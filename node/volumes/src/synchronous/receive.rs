@@ -10,8 +10,9 @@ use smartnode_cluster::{Starting, accept_or_refuse, decode_message, require_star
 use smartnode_storage::space::usable_bytes;
 use tokio::time::{sleep, timeout};
 
-use super::{checked_store, served_by, store};
+use super::{checked_store, store};
 use crate::copy_lag::DISK_FULL;
+use crate::lookup::served_by;
 use crate::manager::VolumeManager;
 use crate::retained::{self, LEFT_BEHIND};
 use crate::sets::new_stamp;

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use fabric::model::VolumeRecord;
 use fabric::{Refusal, VolumeId};
-use smartnode_agent::VOLUME_POPULATING;
-use smartnode_blocks::Progress;
 use tokio::time::{Instant, sleep};
 
-use super::status::ServerState;
-use super::{mode, served_by, store};
+use super::{mode, store};
 use crate::damage;
-use crate::lookup::local_primary;
+use crate::lookup::{local_primary, served_by};
 use crate::manager::VolumeManager;
+use crate::server_checks::{check_writable, current, not_ready, responding_copies};
+use crate::server_states::ServerState;
 
 /// Covers dropping a copy that is down.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(8);
@@ -21,14 +20,6 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A mount may briefly outlive its machine.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-fn not_ready(volume: &VolumeRecord, reason: &str) -> Refusal {
-    Refusal::new(VOLUME_POPULATING, format!("volume {} is not ready: {reason}", volume.name))
-}
-
-fn current(manager: &VolumeManager, id: VolumeId) -> Option<VolumeRecord> {
-    manager.cluster.ledger().read(|state| state.volumes.get(&id).cloned())
-}
 
 /// Removes the store of a volume that is not synchronous, if it has one.
 pub(super) async fn release(manager: &VolumeManager, id: VolumeId) -> Result<(), Refusal> {
@@ -58,32 +49,6 @@ pub(crate) async fn prepare(manager: &VolumeManager, id: VolumeId) -> Result<(),
         }
     }
     Ok(())
-}
-
-/// The number of copies that have all flushed writes, and respond.
-fn responding_copies(manager: &VolumeManager, volume: &VolumeRecord) -> usize {
-    let Some(sync) = volume.current_sync() else { return 0 };
-    let report = manager.servers.report(volume.id, sync.epoch).unwrap_or_default();
-    sync.set.in_sync().filter(|node| report.copies.get(node).is_some_and(|it| it.progress == Progress::Current)).count()
-}
-
-/// Fails if a flush would block.
-pub(crate) fn check_writable(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
-    match volume.current_sync() {
-        Some(sync) if sync.set.is_strict && responding_copies(manager, volume) == 0 => {
-            Err(not_ready(volume, "its replication is strict, and no copy is in sync"))
-        }
-        Some(sync) if !manager.servers.report(volume.id, sync.epoch).is_some_and(|report| report.is_serving) => {
-            Err(not_ready(volume, "its block server is starting"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Like [`check_writable`], for work that would otherwise wait indefinitely, and delay that of other volumes.
-pub(crate) fn check_unblocked(manager: &VolumeManager, id: VolumeId) -> Result<(), Refusal> {
-    let checked = current(manager, id).map_or(Ok(()), |volume| check_writable(manager, &volume));
-    checked.map_err(|refusal| Refusal::new("conflict", refusal.message).hint("try again when a copy is in sync"))
 }
 
 /// Gives a starting machine's activated volumes their configured mode, and waits until they can be mounted.

@@ -1,58 +1,14 @@
-//! The state of this node's block servers, for machine starts, moves, listings and alerts.
+//! Publishes the block servers' reports, for machine starts, moves, listings, events and alerts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use fabric::model::VolumeRecord;
-use fabric::{NodeId, Refusal, VolumeId, human};
-use parking_lot::Mutex;
-use smartnode_blocks::{CopyReport, Progress, Report, STALL_TIMEOUT};
-use tokio::sync::Notify;
+use fabric::{NewEvent, NodeId, Refusal};
+use smartnode_blocks::{CopyReport, Progress};
 
-use super::{Member, served_by};
-use crate::copy_lag::{BUSY, CopyStatus};
-use crate::lookup::local_primary;
+use super::Member;
+use crate::copy_lag::{BUSY, CopyStatus, describe_problem};
 use crate::manager::VolumeManager;
-
-#[derive(Debug, Clone, Default)]
-pub(super) enum ServerState {
-    #[default]
-    Starting,
-    Running(Report),
-    /// This node lacks the content.
-    Missing,
-    /// The store has recorded the damage.
-    Damaged,
-    Failed(Refusal),
-}
-
-impl ServerState {
-    pub(super) fn report(&self) -> Option<&Report> {
-        if let ServerState::Running(report) = self { Some(report) } else { None }
-    }
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct Servers {
-    /// By volume and epoch.
-    states: Mutex<BTreeMap<(VolumeId, u64), ServerState>>,
-    /// Notified when a move needs a copy on its destination.
-    pub(super) placement_wanted: Notify,
-    pub(super) mode_lock: tokio::sync::Mutex<()>,
-}
-
-impl Servers {
-    pub(super) fn state(&self, volume: VolumeId, epoch: u64) -> ServerState {
-        self.states.lock().get(&(volume, epoch)).cloned().unwrap_or_default()
-    }
-
-    pub(super) fn report(&self, volume: VolumeId, epoch: u64) -> Option<Report> {
-        self.states.lock().get(&(volume, epoch))?.report().cloned()
-    }
-
-    pub(super) fn retain(&self, wanted: &BTreeSet<(VolumeId, u64)>) {
-        self.states.lock().retain(|key, _| wanted.contains(key));
-    }
-}
+use crate::server_states::ServerState;
 
 /// Why a copy is not current. `link_error` is from the last attempt to reach it.
 fn copy_problem(copy: &CopyReport, link_error: Option<&Refusal>) -> Option<Refusal> {
@@ -72,7 +28,7 @@ pub(super) fn publish(
     errors: &BTreeMap<NodeId, Refusal>,
 ) {
     let (Member { volume, sync }, now_ms) = (member, manager.cluster.ledger().stamp_ms());
-    manager.servers.states.lock().insert((volume.id, sync.epoch), state.clone());
+    manager.servers.set(volume.id, sync.epoch, state.clone());
     let mut copies = Vec::new();
     for (&node, copy) in state.report().into_iter().flat_map(|report| &report.copies) {
         let at_ms = if sync.is_in_sync(node) { Some(now_ms) } else { sync.dropped_ms.get(&node).copied() };
@@ -91,28 +47,20 @@ pub(super) fn publish(
     });
 }
 
-/// Why a local primary does not have the protection that is configured, or cannot be used.
-pub(crate) fn problem(manager: &VolumeManager, volume: &VolumeRecord) -> Option<String> {
-    let primary = local_primary(&manager.cluster, volume)?;
-    let Some(sync) = served_by(volume, primary.node) else {
-        let is_waiting = primary.settled && volume.options.sync.is_none() && volume.is_switching_mode();
-        let is_in_use = is_waiting && manager.cluster.ledger().read(|state| state.is_volume_in_use(volume));
-        return is_in_use.then(|| "replication stays asynchronous until all its machines are restarted".to_owned());
-    };
-    match manager.servers.state(volume.id, sync.epoch) {
-        ServerState::Failed(refusal) => Some(format!("failed to serve the volume: {}", refusal.message)),
-        ServerState::Missing => Some(format!("the data is missing on {}", manager.cluster.name())),
-        ServerState::Running(report) if report.lost_blocks > 0 => Some(format!(
-            "reads fail for {} that no copy can supply; restore the affected files or a backup",
-            human::count(report.lost_blocks as usize, "corrupt block")
-        )),
-        ServerState::Running(report)
-            if sync.set.is_strict && u128::from(report.blocked_ms) > STALL_TIMEOUT.as_millis() =>
-        {
-            let command =
-                format!("smartnode volume copies {} {} --replication sync", volume.name, volume.desired_copies);
-            Some(format!("writes are blocked until a copy is in sync; to continue without one, run `{command}`"))
-        }
-        _ => None,
+/// Records an event for each copy that has been admitted or dropped since `before`.
+pub(super) fn report_changes(manager: &VolumeManager, before: &Member, Member { volume, sync }: &Member) {
+    let (cluster, name) = (&manager.cluster, &volume.name);
+    for &node in sync.set.copies.keys().filter(|node| sync.is_in_sync(**node) != before.sync.is_in_sync(**node)) {
+        let (subject, copy) = (name.to_string(), format!("the copy of volume {name} on {}", cluster.node_name(node)));
+        cluster.events().record(if sync.is_in_sync(node) {
+            let message = format!("{copy} is in sync");
+            NewEvent { kind: "volume-copy-in-sync", subject, message, data: vec![] }
+        } else {
+            let tracked = manager.replication.copies_of(volume.id).all.into_iter().find(|copy| copy.node == node);
+            let problem = tracked.and_then(|copy| describe_problem(&copy, |node| cluster.node_name(node)));
+            let message = format!("{copy} is out of sync: {}", problem.as_deref().unwrap_or("it has stalled"));
+            tracing::warn!("{message}");
+            NewEvent { kind: "volume-copy-dropped", subject, message, data: vec![] }
+        });
     }
 }

@@ -8,18 +8,23 @@ use fabric::model::VolumeRecord;
 use fabric::{Digest, NodeId, Refusal, VolumeId};
 use futures_util::future::{join_all, try_join_all};
 use smartnode_blocks::Progress;
+use smartnode_storage::stream::StreamError;
 use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
 use tokio::time::{Instant, sleep};
 
-use super::{served_by, store};
+use super::store;
 use crate::copy_lag::{DISK_FULL, describe_problem};
-use crate::machine_move::send_error;
+use crate::lookup::served_by;
 use crate::manager::VolumeManager;
 use crate::sets::members_on_node;
 
 /// How long the destination may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+pub(crate) fn send_error(refusal: Refusal) -> SendError {
+    SendError::Stream(StreamError::Refused(refusal))
+}
 
 pub(crate) struct SyncTransfer {
     pub manager: Arc<VolumeManager>,

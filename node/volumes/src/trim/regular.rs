@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::{check, run_local};
 use crate::lookup::written_primaries;
 use crate::manager::VolumeManager;
+use crate::server_checks;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const TRIM_INTERVAL: Duration = Duration::from_secs(86_400);
@@ -44,7 +45,7 @@ impl Plan {
 }
 
 async fn measure(manager: &VolumeManager, id: VolumeId) -> Option<VolumeUsage> {
-    crate::synchronous::start::check_unblocked(manager, id).ok()?;
+    server_checks::check_unblocked(manager, id).ok()?;
     mounted_usage(manager.store.image_path(id)?).await
 }
 

@@ -383,6 +383,26 @@ fn machine_cannot_write_to_copied_volumes_of_both_kinds() {
 }
 
 #[test]
+fn implicit_volume_inherits_the_copies_and_mode_of_a_synchronous_one() {
+    let mut world = synchronous();
+    world.create(2, spec_with_mounts(&["data:/data", "scratch:/scratch"]));
+    let scratch = volume(&world, "scratch");
+    assert_eq!((scratch.desired_copies, scratch.options.replication), (1, Replication::Sync));
+}
+
+#[test]
+fn asynchronous_peer_of_a_synchronous_volume_allows_no_loss() {
+    let mut world = uncopied();
+    world.ok(configure("data", Some(1), Replication::Sync));
+    let switch =
+        ModeSwitch { volume: volume(&world, "data").id, revision: volume(&world, "data").revision, synced_ms: 5 };
+    world.ok_from(2, SyncCommand::SwitchMode(vec![switch]).into());
+    assert!(volume(&world, "wal").allows_loss(1));
+    world.ok(volume_command(change_copies("wal", 1)));
+    assert!(!volume(&world, "wal").allows_loss(1));
+}
+
+#[test]
 fn delayed_mode_switch_is_refused() {
     let mut world = configured();
     let first = switch_mode(&world);

@@ -1,7 +1,7 @@
 //! Keeps the copied volumes of a placement group in one replication mode. A failover would otherwise roll back only
 //! some of them.
 
-use fabric::model::{MachineRecord, Replication, VolumeRecord};
+use fabric::model::{MachineRecord, MachineSpec, Name, Replication, VolumeRecord};
 use fabric::{Refusal, reason};
 
 use super::super::State;
@@ -50,6 +50,19 @@ impl State {
     pub(super) fn inherited_mode(&self, volume: &VolumeRecord) -> Replication {
         let peers = if is_copied(volume) { self.replication_peers(volume) } else { Vec::new() };
         peers.first().map_or(volume.options.replication, |peer| peer.options.replication)
+    }
+
+    /// A volume with a synchronous mode that a machine writes to.
+    pub(super) fn synchronous_mount(&self, tenant: &Name, spec: &MachineSpec) -> Option<&VolumeRecord> {
+        let written = spec.options.mounts().filter(|mount| !mount.read_only);
+        let mut volumes = written.filter_map(|mount| self.volume_by_name(tenant, &mount.volume()?));
+        volumes.find(|volume| !volume.options.replication.is_async())
+    }
+
+    /// See [`fabric::model::VolumeOptions::trails_sync_peer`]. Any loss then needs acceptance.
+    pub(super) fn trails_sync_peer(&self, volume: &VolumeRecord) -> bool {
+        let is_waiting = volume.options.sync.is_none() && volume.is_switching_mode();
+        is_waiting && self.replication_peers(volume).iter().any(|peer| peer.options.sync.is_some())
     }
 
     /// Refuses a machine whose placement group would write to copied volumes of both kinds.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use fabric::human::with_causes;
 use fabric::model::{CopySet, StoreId, SyncState};
 use fabric::{NodeId, VolumeId};
-use smartnode_blocks::server::{self, Client, Command, CopyStore, Parent, identify_store};
+use smartnode_blocks::server::{self, Client, Command, CopyStore, Parent, call, identify_store};
 use smartnode_blocks::{Reply, Report, StoreError};
 use tokio::io::AsyncWriteExt;
 
@@ -32,24 +32,12 @@ const OWN_BINARY: &str = "/proc/self/exe";
 /// Covers the recovery of a full log on a slow disk.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(2);
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const RELAY_BUFFER_BYTES: usize = 256 << 10;
 
 /// The synchronous volumes of this host.
 #[derive(Clone, Copy)]
 pub struct SyncVolumes<'a>(pub(super) &'a HostVolumes);
-
-fn call(dir: &Path, command: &Command) -> io::Result<Report> {
-    let mut client = Client::connect(dir)?;
-    client.set_timeout(CALL_TIMEOUT)?;
-    client.call(command)
-}
-
-/// Brings a served volume's image up to date, for its size and disk usage.
-pub(in crate::volumes) fn checkpoint(dir: &VolumeDir) -> io::Result<()> {
-    Parent::find(&dir.0).map_or(Ok(()), |_| call(&dir.0, &Command::Checkpoint).map(drop))
-}
 
 fn start_server(dir: &VolumeDir, live: &mut LiveVolume, sync: &SyncState) -> Result<(), VolumeError> {
     live.close();

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use super::sleep_until;
 use super::{
     HANGS, Random, assert_server_is_protected, check_and_delete, inspect, is_in_sync, other_voter, until_in_sync,
     volume_directory,
@@ -81,7 +82,7 @@ impl Commits {
             }
             self.acknowledged.lock().unwrap().push(id);
             if self.is_paced.load(Ordering::SeqCst) {
-                thread::sleep(PACED_INTERVAL);
+                sleep_until(Instant::now() + PACED_INTERVAL);
             }
         }
     }
@@ -100,7 +101,7 @@ impl Load {
                 while !commits.is_stopped.load(Ordering::SeqCst) {
                     commits.write_through(CLUSTER_HOSTS[voter]);
                     voter = other_voter(voter);
-                    thread::sleep(PACED_INTERVAL);
+                    sleep_until(Instant::now() + PACED_INTERVAL);
                 }
             });
         }
@@ -226,7 +227,7 @@ pub(crate) fn power_cuts(cluster: &Cluster) {
         // This file shows that the cut discards unflushed data.
         let victim = &cluster.hosts[victims[0]];
         victim.run(&format!("echo cached > unflushed-{number}"));
-        thread::sleep(Duration::from_millis(random.below(CUT_DELAY_MS_MAX)));
+        sleep_until(Instant::now() + Duration::from_millis(random.below(CUT_DELAY_MS_MAX)));
         println!("    cut {number}/{cuts}: {cut:?}, with the primary on {}", NODES[primary]);
         cluster.cut_power(&victims);
         load.set_paced(true);

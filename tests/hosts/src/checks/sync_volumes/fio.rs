@@ -1,8 +1,8 @@
 //! Verifying fio on a synchronous volume, while the hosts of the primary and the copy run out of memory.
 
-use std::thread;
 use std::time::{Duration, Instant};
 
+use super::sleep_until;
 use super::{
     HANGS, IO_ERRORS, Random, assert_server_is_protected, check_and_delete, find_server, inspect, is_in_sync,
     until_in_sync, volume_directory,
@@ -70,7 +70,7 @@ fn watch(cluster: &Cluster, directory: &str) {
     let mut next_kill = if cluster.resumes_fuse_requests() { kill_delay().min(duration / 2) } else { Duration::MAX };
     let (mut kills, mut polls, mut polls_in_sync) = (0_u32, 0_u32, 0_u32);
     while started.elapsed() < duration {
-        thread::sleep(next_kill.min(duration).saturating_sub(started.elapsed()).min(POLL_INTERVAL));
+        sleep_until(Instant::now() + next_kill.min(duration).saturating_sub(started.elapsed()).min(POLL_INTERVAL));
         polls += 1;
         polls_in_sync += u32::from(is_in_sync(&inspect(host, "fio")));
         if started.elapsed() >= next_kill {

@@ -1,9 +1,9 @@
 //! Faults under a machine that appends records to a file, and logs each one after flushing it.
 
 use std::collections::BTreeSet;
-use std::thread;
 use std::time::{Duration, Instant};
 
+use super::sleep_until;
 use super::{
     HANGS, assert_server_is_protected, check_and_delete, find_server, other_voter, until_in_sync, volume_directory,
 };
@@ -81,7 +81,7 @@ pub(crate) fn strict_power_off(cluster: &Cluster) {
     let inspect_copy = || host.json(&format!("node inspect {}", NODES[copy]));
     until("the copy's node is down", inspect_copy, |node| node["liveness"] == "down");
     let earlier = flushed_records(host, "strict");
-    thread::sleep(BLOCKED_WAIT);
+    sleep_until(Instant::now() + BLOCKED_WAIT);
     assert_eq!(flushed_records(host, "strict").len(), earlier.len(), "a flush returned without the copy");
     host.until("the writer is blocked in a flush", "pgrep --exact sync");
 

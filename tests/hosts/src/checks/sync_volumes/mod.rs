@@ -109,3 +109,8 @@ fn check_and_delete(cluster: &Cluster, machine: &str, volumes: &[&str]) {
         host.run(&format!("sn volume delete {volume}"));
     }
 }
+
+/// Paces a load or a fault, which no condition can time.
+fn sleep_until(time: std::time::Instant) {
+    std::thread::sleep(time.saturating_duration_since(std::time::Instant::now()));
+}
