@@ -2,7 +2,8 @@
 
 use fabric::model::{EpochOrigin, MachineRecord, VolumeMount, VolumeRecord};
 use raft_store::state::State;
-use smartnode_cluster::Cluster;
+use smartnode_api_types::backend::Liveness;
+use smartnode_cluster::{Cluster, liveness};
 
 /// Start error code while a volume is being populated from another. Does not increase the machine's failure count.
 pub const VOLUME_POPULATING: &str = "filling";
@@ -24,6 +25,16 @@ pub(crate) fn awaits_restore(state: &State, record: &MachineRecord) -> bool {
         let is_restore = primary.epoch > 1 && matches!(primary.origin, EpochOrigin::Volume(_));
         is_restore && !primary.settled && primary.node == placement.node
     })
+}
+
+/// Returns a wait reason if the machine writes to a strict volume without an in-sync copy on a live node.
+pub(crate) fn strict_wait_reason(cluster: &Cluster, record: &MachineRecord) -> Option<String> {
+    let is_down = |node| liveness(cluster, node).0 == Liveness::Down;
+    let mut written = mounted_volumes(cluster, record).into_iter().filter(|(mount, _)| !mount.read_only);
+    let (_, volume) = written.find(|(_, volume)| {
+        volume.current_sync().is_some_and(|sync| sync.set.is_strict && sync.set.in_sync().all(is_down))
+    })?;
+    Some(format!("waiting for an in-sync copy of strict volume {}", volume.name))
 }
 
 /// Returns a wait reason if one of the machine's volumes is still being filled from another volume.

@@ -22,7 +22,7 @@ use smartnode_settings::units;
 
 use self::activity::{TaskProgress, print_notes};
 use self::destructive::delete;
-use self::replication::{format_mode, mode_and_copies_complete};
+use self::replication::{find_synchronous, format_mode, mode_and_copies_complete};
 use self::settings::{ReplicationFlags, SnapshotScheduleArgs};
 use super::constraint_flags::ConstraintFlags;
 use super::flags::{Output, millis};
@@ -270,12 +270,13 @@ impl DiskFlags {
             return Ok(());
         }
         let name = format!("{machine}-disk");
+        let synchronous = find_synchronous(session, &spec.volumes).await?.filter(|_| self.copies != Some(0));
         spec.volumes.push(format!("{name}:/"));
         crate::dry_run::validate_spec(session, machine, spec).await?;
         // Reserve the idempotency key for the later request that creates the machine. Creating the volume is safe to
         // retry without one.
         let key = session.client.idempotency_key.take();
-        let result = self.ensure_volume(session, &name, size).await;
+        let result = self.ensure_volume(session, &name, size, synchronous.as_ref()).await;
         session.client.idempotency_key = key;
         result?.max_loss_warning().into_iter().for_each(|warning| session.info(&warning));
         Ok(())
@@ -291,13 +292,21 @@ impl DiskFlags {
         self.copies.is_some() || self.size.is_some()
     }
 
-    async fn ensure_volume(&self, session: &mut Session, name: &str, size: Option<u64>) -> Result<Volume, CliError> {
+    /// A new volume takes the mode of the machine's `synchronous` volume, so that both can fail over together.
+    async fn ensure_volume(
+        &self,
+        session: &mut Session,
+        name: &str,
+        size: Option<u64>,
+        synchronous: Option<&Volume>,
+    ) -> Result<Volume, CliError> {
         let every_ms = self.every.map(millis);
         match session.client.call(ops::GetVolume::at(session.tenant(), name)).await.map_err(CliError::from) {
             Err(error) if error.exit == Exit::NotFound => {
                 let new = CreateVolume::named(name.to_owned());
                 let new = CreateVolume {
-                    copies: self.copies.unwrap_or(0),
+                    copies: self.copies.or(synchronous.map(|volume| volume.copies_wanted)).unwrap_or(0),
+                    replication: synchronous.and_then(|volume| volume.replication),
                     max_loss: self.max_loss.clone(),
                     every_ms: every_ms.unwrap_or(new.every_ms),
                     size_bytes: size.unwrap_or(new.size_bytes),

@@ -77,6 +77,9 @@ pub(crate) async fn drain(
             notes.into_iter().for_each(|note| progress.add_note(note));
         }
         drain_result(moved, failed_volumes)?;
+        if !policy.options.force {
+            crate::sync_copies::wait_for_replacements(&migrator.cluster, node, progress).await;
+        }
         copy_data(&migrator.cluster, node, policy.options.force, progress).await
     };
     cancel_on(progress, undrained, work).await

@@ -50,6 +50,7 @@ mod migrator;
 mod outage;
 mod payload;
 mod power_off;
+mod sync_copies;
 mod tasks;
 
 pub use api::node_admin::routes;

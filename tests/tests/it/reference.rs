@@ -86,6 +86,7 @@ fn reference_lists_every_event_kind() {
         ("node/api-types/src/event_names.rs", "&str = \"", "\""),
         ("node/agent", "record_event(\"", "\""),
         ("node/volumes", " report(\"", "\""),
+        ("node/volumes", "volume_event(\"", "\""),
         (EVENTS_FILE, "(\"", "\", format!("),
         ("raft-store/src/state/services/reconcile.rs", "(\"", "\", reason!"),
     ];

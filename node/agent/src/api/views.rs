@@ -11,7 +11,7 @@ use smartnode_cluster::Cluster;
 use smartnode_images::image_reference;
 use smartnode_runtime::restart_reason;
 
-use crate::mounts::volume_wait_reason;
+use crate::mounts::{strict_wait_reason, volume_wait_reason};
 
 fn node_name(state: &State, node: NodeId) -> Name {
     state.name_of(node).parse().expect("node names and hex ids are valid names")
@@ -42,10 +42,14 @@ pub fn machine_view(cluster: &Cluster, mut record: MachineRecord, status: Option
     let is_over_budget = record.desired == Desired::Running
         && record.exit_code.is_none()
         && cluster.ledger().bounds_of(&record.tenant).is_some_and(|it| it.is_over_budget);
+    let is_down = record.exit_code.is_none() && status.as_ref().is_none_or(|it| it.state != MachineState::Running);
     match record.desired {
         Desired::Running if is_over_budget => record.wait_reason = Some(BUDGET_EXHAUSTED.to_owned()),
         Desired::Deleted => record.wait_reason = node.as_ref().map(|node| format!("deleting; waiting for {node}")),
         Desired::Running if filling.is_some() => record.wait_reason = filling,
+        Desired::Running if is_down && record.wait_reason.is_none() => {
+            record.wait_reason = strict_wait_reason(cluster, &record);
+        }
         _ => {}
     }
     let status = with_exit_status(&record, status);

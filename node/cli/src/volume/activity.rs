@@ -22,12 +22,14 @@ fn notes(volume: &Volume) -> Vec<String> {
     }
     let behind = volume.copies.iter().filter(|copy| copy.in_sync == Some(false));
     notes.extend(behind.map(|copy| format!("{name}: the copy on {} is not in sync", copy.node)));
+    let problem = volume.problem.as_ref().filter(|_| volume.is_synchronous());
+    notes.extend(problem.map(|problem| format!("warning: {name}: {problem}")));
     notes.extend(volume.pending_replication_note());
     notes
 }
 
-/// Prints one line per task, write limit, copy that is not in sync and pending mode. They go to stderr, since scripts
-/// rely on the columns of a list.
+/// Prints one line per task, write limit, replication problem and pending mode. They go to stderr, since scripts rely
+/// on the columns of a list.
 pub(super) fn print_notes(session: &Session, volumes: &[Volume]) {
     if session.global.output == Output::Table {
         volumes.iter().flat_map(notes).for_each(|note| session.info(&note));

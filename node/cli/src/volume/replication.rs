@@ -1,9 +1,25 @@
 //! Reports a volume's replication mode.
 
+use fabric::model::VolumeMount;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{UpdateVolume, Volume};
-use smartnode_settings::error::CliError;
+use smartnode_settings::error::{CliError, Exit};
 
+use crate::session::Session;
 use crate::waiting::copies_complete;
+
+/// The first volume with a synchronous mode that `mounts` write to.
+pub(super) async fn find_synchronous(session: &mut Session, mounts: &[String]) -> Result<Option<Volume>, CliError> {
+    let written = mounts.iter().filter_map(|text| VolumeMount::parse(text)).filter(|mount| !mount.read_only);
+    for name in Vec::from_iter(written.filter_map(|mount| mount.volume())) {
+        match session.client.call(ops::GetVolume::at(session.tenant(), name.as_str())).await.map_err(CliError::from) {
+            Ok(volume) if volume.item.wants_synchronous() => return Ok(Some(volume.item)),
+            Err(error) if error.exit != Exit::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(None)
+}
 
 /// The mode for a list, such as `sync` or `async, sync pending`. `None` for an asynchronous volume that stays so.
 pub(super) fn format_mode(volume: &Volume) -> Option<String> {

@@ -31,7 +31,7 @@ pub(crate) use load::{Load, LoadMeter};
 pub(crate) use pool::idle_micros;
 pub use pool::{BurstLimits, Pool, TenantCpuUsage};
 use threads::ThreadState;
-pub(crate) use throttle::{BYTES_PER_OPERATION, Disk};
+pub(crate) use throttle::{BYTES_PER_OPERATION, Disk, is_busy_sync_volume};
 pub(crate) use traffic::Traffic;
 
 /// CPU time and memory that a machine has used.

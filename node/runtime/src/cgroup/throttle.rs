@@ -31,6 +31,16 @@ fn is_sync_volume(device: &str) -> bool {
     fs::read_to_string(format!("/sys/dev/block/{device}/loop/backing_file")).is_ok_and(|path| path == "/\n")
 }
 
+/// Whether a device is a synchronous volume with requests in flight.
+pub(crate) fn is_busy_sync_volume(device: &str) -> bool {
+    is_sync_volume(device) && requests_in_flight(device) > 0
+}
+
+fn requests_in_flight(device: &str) -> u64 {
+    let counts = fs::read_to_string(format!("/sys/dev/block/{device}/inflight")).unwrap_or_default();
+    counts.split_whitespace().flat_map(str::parse::<u64>).sum()
+}
+
 /// A block device, as seen by the cgroups of one node.
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
@@ -80,8 +90,7 @@ impl Disk {
 
     /// Whether requests are queued at the device. Those that a limit holds back do not count.
     pub(crate) fn is_busy(&self) -> bool {
-        let counts = fs::read_to_string(format!("/sys/dev/block/{}/inflight", self.device)).unwrap_or_default();
-        counts.split_whitespace().flat_map(str::parse::<u64>).sum::<u64>() >= BUSY_REQUESTS
+        requests_in_flight(&self.device) >= BUSY_REQUESTS
     }
 
     /// Reads a file of a group directly below the pool.

@@ -9,6 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::cgroup::is_busy_sync_volume;
+
 /// How long a thread may wait in a file system sync.
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(400);
 /// How long any other thread may wait without being woken.
@@ -79,9 +81,27 @@ fn inspect(thread: PathBuf, is_limited: &dyn Fn(&str) -> bool) -> Option<Waiter>
     if !is_exiting && is_limited(&read("cgroup")) {
         return None;
     }
+    // The thread may be waiting for a copy. If it waits for this disk instead, so does the volume's block server.
+    if devices_in_use(&thread).iter().any(|device| is_busy_sync_volume(device)) {
+        return None;
+    }
     let is_sync = is_exiting || read("syscall").split(' ').next()?.parse().is_ok_and(|call| SYNC_CALLS.contains(&call));
     let wakeups = if is_sync { None } else { Some(field("voluntary_ctxt_switches:")?.parse().ok()?) };
     Some(Waiter { thread, wakeups })
+}
+
+/// The devices that a thread has mounted, and the loop device that its system call is using, as `MAJOR:MINOR`.
+fn devices_in_use(thread: &Path) -> Vec<String> {
+    let read = |file| fs::read_to_string(thread.join(file)).unwrap_or_default();
+    let opened = read("syscall").split(' ').nth(1).and_then(|argument| {
+        let descriptor = u32::from_str_radix(argument.strip_prefix("0x")?, 16).ok()?;
+        // Following the link could block on a dead file server.
+        let path = fs::read_link(thread.join(format!("fd/{descriptor}"))).ok()?;
+        fs::read_to_string(format!("/sys/block/loop{}/dev", path.to_str()?.strip_prefix("/dev/loop")?)).ok()
+    });
+    let mounts = read("mountinfo");
+    let mounted = mounts.lines().filter_map(|line| line.split(' ').nth(2));
+    mounted.chain(opened.as_deref().map(str::trim)).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ const CRITICAL: &[&str] = &[
     "lost",
     "damaged",
     "failover-blocked",
+    "writes-blocked",
     "writes-lost",
     "ended",
     "budget-used-up",

@@ -44,6 +44,18 @@ fn damage_alert(state: &State, volume: &VolumeRecord, primary: VolumePrimary) ->
     Some(Alert::for_volume(volume, "damaged", reason, &format!("volume {verb} {}", volume.name)))
 }
 
+/// The alert for a strict volume that has lost its last in-sync copy.
+fn blocked_alert(state: &State, volume: &VolumeRecord, observed: &Observed) -> Option<Alert> {
+    let sync = volume.current_sync().filter(|sync| sync.set.is_strict)?;
+    let has_lost_copy = volume.dropped_copies().chain(sync.set.in_sync()).next().is_some();
+    let is_blocked = has_lost_copy && sync.set.in_sync().all(|node| observed.is_down(node));
+    (is_blocked && state.is_volume_in_use(volume)).then(|| {
+        let reason = "writes are blocked, because its replication is strict and no in-sync copy responds".to_owned();
+        let command = format!("volume copies {} {} --replication sync", volume.name, volume.desired_copies);
+        Alert::for_volume(volume, "writes-blocked", reason, &command)
+    })
+}
+
 pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observed, now_ms: u64) -> Vec<Alert> {
     let mut all = Vec::new();
     for &volume in volumes.iter().filter(|volume| !volume.deleted) {
@@ -62,8 +74,10 @@ pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observ
         }
         // Missing data cannot be copied or backed up, so late copies and backups raise no additional alerts.
         let is_available = primary.settled && loss.is_none() && !observed.is_down(primary.node);
-        let copies =
-            observed.volumes.get(&volume.id).filter(|_| is_available).map(|message| ("copies", message.clone()));
+        let blocked = blocked_alert(state, volume, observed).filter(|_| is_available);
+        let copies = observed.volumes.get(&volume.id).filter(|_| is_available && blocked.is_none());
+        let copies = copies.map(|message| ("copies", message.clone()));
+        all.extend(blocked);
         let backups = volume.backup.as_deref().filter(|_| is_available).and_then(|plan| backup_warning(plan, now_ms));
         let snapshots = volume.snapshot_warning(now_ms).filter(|_| is_available).map(|message| ("snapshot", message));
         let backups = backups.map(|message| ("backup", message));

@@ -46,11 +46,15 @@ pub(super) const SHARED_KINDS: &[&str] = &[
     "node-data-lost",
     "port-taken",
     "standby-retained",
+    "volume-block-repaired",
     "volume-checked",
     "volume-copy-damaged",
+    "volume-copy-dropped",
+    "volume-copy-in-sync",
     "volume-damaged",
     "volume-errors",
     "volume-full",
+    "volume-mode-changed",
 ];
 
 /// Requests the events after a position in the ring buffer, or the newest ones if the position is not in it.

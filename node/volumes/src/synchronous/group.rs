@@ -131,8 +131,7 @@ impl Server {
             let (blocks, node) = (fabric::human::count(repaired as usize, "corrupt block"), manager.cluster.name());
             let message =
                 format!("replaced {blocks} of volume {} from a copy; the disk of {node} may be failing", volume.name);
-            let subject = volume.name.to_string();
-            record_event(manager, NewEvent { kind: "volume-block-repaired", subject, message, data: vec![] });
+            record_event(manager, status::volume_event("volume-block-repaired", volume, message));
         }
         if let Some(reason) = abort_reason(manager, member, Duration::from_millis(report.blocked_ms)) {
             tracing::warn!(volume = %volume.name, reason, "aborting blocked writes");
@@ -212,8 +211,7 @@ async fn kill_machines(manager: &Arc<VolumeManager>, member: &Member, output: &s
         let message =
             format!("stopping a machine, because the block processes of volume {} exited", member.volume.name);
         tracing::info!(volume = %member.volume.name, output, "last output of the block server");
-        let subject = member.volume.name.to_string();
-        record_event(manager, NewEvent { kind: "volume-errors", subject, message, data: vec![] });
+        record_event(manager, status::volume_event("volume-errors", &member.volume, message));
         // The machine may be waiting for another volume of this group.
         let runtime = manager.machines.clone();
         tokio::spawn(async move { (runtime.stop(id, Duration::ZERO).await, drop(lock)) });

@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use fabric::model::VolumeRecord;
-use fabric::{NewEvent, Refusal, VolumeId};
+use fabric::{Refusal, VolumeId};
 use raft_store::command::{ModeSwitch, SyncCommand};
 use raft_store::state::{State, Topic};
 use smartnode_cluster::wait_for_topics;
 use tokio::time::{Instant, sleep};
 
+use super::status::volume_event;
 use super::store;
 use crate::lookup::{is_moving, settled_primaries};
 use crate::manager::VolumeManager;
@@ -87,10 +88,9 @@ pub(super) async fn switch(
             return Err(Refusal::new("not-ready", "this node is stopping"));
         }
     }
-    for VolumeRecord { name, options, .. } in &volumes {
-        let (subject, message) =
-            (name.to_string(), format!("volume {name} now uses {} replication", options.replication));
-        manager.cluster.events().record(NewEvent { kind: "volume-mode-changed", subject, message, data: vec![] });
+    for volume in &volumes {
+        let message = format!("volume {} now uses {} replication", volume.name, volume.options.replication);
+        manager.cluster.events().record(volume_event("volume-mode-changed", volume, message));
     }
     Ok(!volumes.is_empty())
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fabric::model::VolumeRecord;
 use fabric::{NewEvent, NodeId, Refusal};
 use smartnode_blocks::{CopyReport, Progress};
 
@@ -47,20 +48,25 @@ pub(super) fn publish(
     });
 }
 
+/// An event that the volume's tenant can read.
+pub(super) fn volume_event(kind: &'static str, volume: &VolumeRecord, message: String) -> NewEvent {
+    let data = vec![("tenant".to_owned(), volume.tenant.to_string())];
+    NewEvent { kind, subject: volume.name.to_string(), message, data }
+}
+
 /// Records an event for each copy that has been admitted or dropped since `before`.
 pub(super) fn report_changes(manager: &VolumeManager, before: &Member, Member { volume, sync }: &Member) {
     let (cluster, name) = (&manager.cluster, &volume.name);
     for &node in sync.set.copies.keys().filter(|node| sync.is_in_sync(**node) != before.sync.is_in_sync(**node)) {
-        let (subject, copy) = (name.to_string(), format!("the copy of volume {name} on {}", cluster.node_name(node)));
+        let copy = format!("the copy of volume {name} on {}", cluster.node_name(node));
         cluster.events().record(if sync.is_in_sync(node) {
-            let message = format!("{copy} is in sync");
-            NewEvent { kind: "volume-copy-in-sync", subject, message, data: vec![] }
+            volume_event("volume-copy-in-sync", volume, format!("{copy} is in sync"))
         } else {
             let tracked = manager.replication.copies_of(volume.id).all.into_iter().find(|copy| copy.node == node);
             let problem = tracked.and_then(|copy| describe_problem(&copy, |node| cluster.node_name(node)));
             let message = format!("{copy} is out of sync: {}", problem.as_deref().unwrap_or("it has stalled"));
             tracing::warn!("{message}");
-            NewEvent { kind: "volume-copy-dropped", subject, message, data: vec![] }
+            volume_event("volume-copy-dropped", volume, message)
         });
     }
 }

@@ -118,10 +118,13 @@ fn blocked_machine_can_be_stopped_and_starts_after_leaving_strict() {
     let limit = db.acknowledged(PRIMARY).len() + 1;
     poll::holds_for("writes are blocked", Duration::from_secs(2), || db.acknowledged(PRIMARY).len() <= limit);
     db.cluster.wait_alive(OBSERVER, 2);
+    poll::until_true("the alert fires", || has_alert(&db.cluster, OBSERVER, "writes-blocked"));
     db.cluster.run_ok("machine stop db --wait");
     poll::until_true("the supervisor exits", || db.cluster.supervisor_hosts(&db.machine_id).is_empty());
     assert!(db.acknowledged(PRIMARY).len() <= limit);
 
+    db.cluster.run_ok("machine start db");
+    db.cluster.wait_output(OBSERVER, "machine inspect db", "waiting for an in-sync copy of strict volume data");
     db.cluster.run_ok("volume copies data 1 --replication sync");
     db.cluster.run_ok("machine start db --wait");
     db.expect_records(OBSERVER, &db.wait_writes(PRIMARY));

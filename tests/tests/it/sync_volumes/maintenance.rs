@@ -7,7 +7,9 @@ use serde_json::Value;
 use smartnode_lab::processes::block_servers_of;
 use smartnode_tests::poll;
 
-use super::{Database, expect_restored, run_count, shell, stored_records, volume, wait_volume, waived_cluster};
+use super::{
+    Database, expect_restored, in_sync_hosts, run_count, shell, stored_records, volume, wait_volume, waived_cluster,
+};
 
 const BLOCK_BYTES: usize = 4096;
 const MARKER: &str = "original-block";
@@ -66,6 +68,15 @@ fn grown_volume_moves_to_its_copy_and_to_a_third_node() {
         assert_ne!(db.wait_in_sync(0), host);
     }
     assert_eq!(volume(&db.cluster, 0, "data")["losses"], Value::Null);
+}
+
+#[test]
+#[ignore = "needs root, namespaces and FUSE"]
+fn drain_waits_for_the_replacement_of_a_copy() {
+    let (db, primary) = Database::start(waived_cluster(3, "syncdn"), &["data"], "strict");
+    let copy = db.wait_in_sync(0);
+    db.cluster.run_ok(&format!("node drain n{} --yes --wait", copy + 1));
+    assert!(in_sync_hosts(&volume(&db.cluster, 0, "data")).contains(&db.cluster.other_than(&[primary, copy])));
 }
 
 #[test]

@@ -1,0 +1,55 @@
+//! Makes a drain wait until the node's synchronous copies are replaced. Stopping the node any earlier would leave their
+//! volumes unprotected, or block their writes.
+
+use std::time::Duration;
+
+use fabric::NodeId;
+use fabric::model::VolumeRecord;
+use smartnode_api_types::backend::Liveness;
+use smartnode_cluster::{Cluster, Progress, liveness};
+use tokio::time::{Instant, sleep};
+
+/// How long a primary may take to choose another node for a copy.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The volumes with a live primary that need their in-sync copy on `node`.
+fn dependent_volumes(cluster: &Cluster, node: NodeId) -> Vec<VolumeRecord> {
+    let is_dependent = |volume: &&VolumeRecord| {
+        volume.current_sync().is_some_and(|sync| {
+            !volume.deleted && sync.is_in_sync(node) && sync.set.in_sync().count() <= volume.desired_copies as usize
+        })
+    };
+    let mut volumes: Vec<VolumeRecord> =
+        cluster.ledger().read(|state| state.volumes_on(node).filter(is_dependent).cloned().collect());
+    volumes.retain(|volume| volume.primary.is_some_and(|primary| is_alive(cluster, primary.node)));
+    volumes
+}
+
+fn is_alive(cluster: &Cluster, node: NodeId) -> bool {
+    liveness(cluster, node).0 == Liveness::Alive
+}
+
+fn has_joining_copy(cluster: &Cluster, volume: &VolumeRecord) -> bool {
+    let mut copies = volume.current_sync().into_iter().flat_map(|sync| &sync.set.copies);
+    copies.any(|(node, state)| !state.is_in_sync() && is_alive(cluster, *node))
+}
+
+/// Waits while a replacement is being filled. Adds a note for each copy that has none.
+pub(crate) async fn wait_for_replacements(cluster: &Cluster, node: NodeId, progress: &Progress) {
+    let mut deadline = Instant::now() + PLACEMENT_TIMEOUT;
+    while !progress.cancelled.is_cancelled() {
+        let volumes = dependent_volumes(cluster, node);
+        if volumes.iter().any(|volume| has_joining_copy(cluster, volume)) {
+            deadline = Instant::now() + PLACEMENT_TIMEOUT;
+        }
+        if volumes.is_empty() || Instant::now() >= deadline {
+            for VolumeRecord { tenant, name, .. } in volumes {
+                progress.add_note(format!("no other node can take the synchronous copy of volume {tenant}/{name}"));
+            }
+            return;
+        }
+        progress.set_phase("replacing synchronous copies", 900);
+        sleep(POLL_INTERVAL).await;
+    }
+}
