@@ -21,7 +21,10 @@ fn notes(volume: &Volume) -> Vec<String> {
         notes.push(format!("warning: {name}: {limit}; to let the copy fall behind instead: {command}"));
     }
     let behind = volume.copies.iter().filter(|copy| copy.in_sync == Some(false));
-    notes.extend(behind.map(|copy| format!("{name}: the copy on {} is not in sync", copy.node)));
+    // A tenant cannot see the names of nodes.
+    let describe =
+        |node: &str| if node == fabric::HIDDEN { "a copy".to_owned() } else { format!("the copy on {node}") };
+    notes.extend(behind.map(|copy| format!("{name}: {} is not in sync", describe(&copy.node))));
     let problem = volume.problem.as_ref().filter(|_| volume.is_synchronous());
     notes.extend(problem.map(|problem| format!("warning: {name}: {problem}")));
     notes.extend(volume.pending_replication_note());
