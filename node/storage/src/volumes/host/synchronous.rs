@@ -19,7 +19,7 @@ use smartnode_blocks::server::{self, Client, Command, CopyStore, Parent, call, i
 use smartnode_blocks::{Reply, Report, StoreError};
 use tokio::io::AsyncWriteExt;
 
-use super::{HostVolumes, is_in_use};
+use super::HostVolumes;
 use crate::images::Pipe;
 use crate::stream::blocking;
 use crate::volumes::device::Device;
@@ -64,6 +64,13 @@ fn start_server(dir: &VolumeDir, live: &mut LiveVolume, sync: &SyncState) -> Res
     }
     thread::Builder::new().name("block-parent".into()).spawn(move || parent.wait())?;
     Ok(())
+}
+
+/// Whether a file system may still write to the volume. An unmount removes its sysfs entry before its last writes, and
+/// releases the device after them.
+fn is_claimed(dir: &VolumeDir) -> io::Result<bool> {
+    let Some(device) = Device::find(&dir.file(IMAGE))? else { return Ok(false) };
+    Ok(device.is_mounted() || (device.is_served && device.open_exclusive()?.is_none()))
 }
 
 /// Forwards a connection until either side ends it.
@@ -209,10 +216,10 @@ impl SyncVolumes<'_> {
         self.0.with_volume(volume, block_store::release).await.map(drop)
     }
 
-    /// Whether a machine has the volume mounted, or it is still being verified.
+    /// Whether the volume is mounted, or is still being unmounted or verified.
     pub async fn is_busy(&self, volume: VolumeId) -> bool {
         let dir = self.0.dir(volume);
-        let is_busy = blocking(move || -> io::Result<bool> { Ok(is_in_use(&dir)? || dir.has(VERIFYING)?) });
+        let is_busy = blocking(move || -> io::Result<bool> { Ok(is_claimed(&dir)? || dir.has(VERIFYING)?) });
         !matches!(is_busy.await, Ok(Ok(false)))
     }
 
