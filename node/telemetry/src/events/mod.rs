@@ -175,7 +175,8 @@ impl EventMerger {
     }
 }
 
-/// The kind and message of an audit entry's event. `None` for bookkeeping entries.
+/// The kind and message of an audit entry's event. `None` for bookkeeping entries, and for changes to synchronous
+/// copies, which the primary reports for each volume.
 fn describe_entry<'a>(
     entry: &'a AuditEntry,
     node: &str,
@@ -214,7 +215,6 @@ fn describe_entry<'a>(
         }
         "settle-volume" => ("volume-settled", format!("volume {subject} is available on {node}")),
         "report-volume-damage" => ("volume-damaged", format!("volume {subject} is damaged on {node}")),
-        // These change several volumes, so the primary reports each.
         "switch-replication" | "add-copy" | "join-copy" | "admit-copy" | "drop-copy" | "remove-copy" => return None,
         "lose-volume" => ("volume-lost", format!("volume {subject} is missing from the disk of {node}")),
         "resume-volume" => {

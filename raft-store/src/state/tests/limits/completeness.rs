@@ -21,7 +21,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("ServiceCommand", "Delete"),
     ("ServiceStep", "Retire Remove FinishUpdate Retry EndRun Place Stop Evict EndEviction"),
     ("VolumeCommand", "Restore Delete Settle ReportCopies Forget BackedUp Lost Resume SetPrimary"),
-    ("VolumeCommand", "PassRetention Damaged Repair"),
+    ("VolumeCommand", "PassRetention Damaged Repair Sync"),
     ("FailoverCommand", "AcceptLoss Acknowledge Assess Cancel Retained"),
     ("MaintenanceCommand", "FinishSnapshot HoldSnapshot"),
     ("TenantPolicyCommand", "Change Dedicate IngressPorts ProofLost Release AuditAccess RequireDedicated"),
