@@ -31,7 +31,7 @@ fn volume_needs_a_second_node_a_copy_and_one_mode_in_its_group() {
     cluster.run_ok(&create);
     let disk = volume(&cluster, 0, "app-disk");
     assert!(disk["replication"] == "sync" && disk["copies_wanted"] == 1, "{disk}");
-    cluster.run_ok("machine delete app --wait");
+    cluster.run_ok("machine delete app --yes --wait");
 
     cluster.run_ok("volume copies data 0 --replication async");
     assert!(volume(&cluster, 0, "data")["replication"].is_null());
