@@ -10,7 +10,7 @@ use super::Finding;
 use super::isolation::read_sysctl;
 
 const CHECK: &str = "sync-volumes";
-/// The kernel aborts a FUSE connection once a request has waited for this many seconds; 0 is no limit.
+/// The kernel aborts a FUSE connection once a request has waited for this many seconds. 0 disables the limit.
 const TIMEOUT_SYSCTLS: [&str; 2] = ["fs.fuse.max_request_timeout", "fs.fuse.default_request_timeout"];
 
 /// Returns nothing for a host without synchronous volumes. `is_waived` is the option `unprotected_sync_volumes`.

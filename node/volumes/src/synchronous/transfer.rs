@@ -33,7 +33,7 @@ pub(crate) struct SyncTransfer {
 }
 
 impl SyncTransfer {
-    /// What the destination lacks of a volume's placement group, whose copies are admitted together.
+    /// The data that the destination lacks for a volume's placement group, whose copies are admitted together.
     fn remaining_bytes(&self, id: VolumeId) -> u64 {
         let (cluster, servers) = (&self.manager.cluster, &self.manager.servers);
         let remaining = |volume: &VolumeRecord| match servers
