@@ -8,6 +8,7 @@
 
 pub(crate) mod apparmor;
 pub(crate) mod identity;
+pub(crate) mod sync;
 
 use std::collections::BTreeMap;
 use std::io;

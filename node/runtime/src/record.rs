@@ -11,6 +11,7 @@
 //!                      log log.1         captured output
 //!                      runs              how its last runs ended, a JSON list
 //!                      supervisor.sock   control socket, 0600
+//!                      sync.sock         receives the seccomp listeners for `sync`
 //!                      supervisor.pid    "pid start-time" of the supervisor
 //!                      supervisor.err    standard error of the supervisor
 //!                      ended             last status line, written when the supervisor ends as it should
@@ -70,6 +71,8 @@ pub(crate) const LOG_OLD: &str = "log.1";
 pub(crate) const LOG_DISCARDED: &str = "log.discarded";
 /// Control socket.
 pub(crate) const SOCKET: &str = "supervisor.sock";
+/// Datagram socket on which the supervisor receives seccomp listeners.
+pub(crate) const SYNC_SOCKET: &str = "sync.sock";
 /// Pid and start time of the supervisor.
 pub(crate) const PID_FILE: &str = "supervisor.pid";
 /// Standard error of the supervisor.

@@ -124,6 +124,18 @@ pub(crate) fn pin_root(options: &MachineOptions) -> Option<OwnedFd> {
     root?.ok()
 }
 
+/// Flushes the file systems and block devices that the machine can write to, through the supervisor's mounts. Continues
+/// after an error, and returns the first.
+pub(crate) fn flush(options: &MachineOptions) -> io::Result<()> {
+    let mut result = Ok(());
+    // An overlay flushes the file system of its writable layer.
+    for dir in std::iter::once(MERGED.to_owned()).chain(volumes::writable_mounts(options)) {
+        let flushed = fs::File::open(&dir).and_then(|root| Ok(rustix::fs::syncfs(root)?));
+        result = result.and(io_context(dir, flushed));
+    }
+    result.and(devices::flush(&options.devices))
+}
+
 /// Detached mounts that a machine's PID 1 opens before `pivot_root` makes their host paths unreachable.
 #[derive(Debug)]
 pub(crate) struct RootMounts {

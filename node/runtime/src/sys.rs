@@ -344,11 +344,45 @@ pub(crate) fn set_capabilities(keep: u64) -> io::Result<()> {
 /// Installs a seccomp filter, which is inherited across exec. Requires CAP_SYS_ADMIN in the user namespace, or
 /// `no_new_privs`.
 pub(crate) fn install_seccomp(program: &[seccompiler::sock_filter]) -> io::Result<()> {
+    set_seccomp_filter(program, 0).map(drop)
+}
+
+/// Like [`install_seccomp`], and returns the close-on-exec listener for the calls that the filter suspends. Once a call
+/// has been received, only a fatal signal interrupts it.
+pub(crate) fn install_seccomp_listener(program: &[seccompiler::sock_filter]) -> io::Result<OwnedFd> {
+    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
+    into_owned_fd(set_seccomp_filter(program, flags)?)
+}
+
+fn set_seccomp_filter(program: &[seccompiler::sock_filter], flags: libc::c_ulong) -> io::Result<libc::c_long> {
     let len = u16::try_from(program.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
     // SAFETY: both instruction types have the kernel's layout, and the kernel only reads them during the call.
-    check_errno(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program) })?;
-    Ok(())
+    check_errno(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) })
+}
+
+/// Receives a suspended call from a seccomp listener, and returns its id. Blocks unless the listener polled readable.
+pub(crate) fn receive_call(listener: &OwnedFd) -> io::Result<u64> {
+    // SAFETY: all-zero is a valid seccomp_notif, and the kernel requires it.
+    let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+    // SAFETY: the request number encodes the size of `call`, which outlives the call.
+    check_errno(unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut call) }.into())?;
+    Ok(call.id)
+}
+
+/// Whether the thread that made a received call still waits for its result.
+pub(crate) fn is_call_waiting(listener: &OwnedFd, id: u64) -> bool {
+    // SAFETY: the kernel reads a u64 from `id`, which outlives the call.
+    let result = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const id) };
+    check_errno(result.into()).err().and_then(|error| error.raw_os_error()) != Some(libc::ENOENT)
+}
+
+/// Makes a received call return 0.
+pub(crate) fn complete_call(listener: &OwnedFd, id: u64) -> io::Result<()> {
+    let response = libc::seccomp_notif_resp { id, val: 0, error: 0, flags: 0 };
+    // SAFETY: the request number encodes the size of `response`, which outlives the call.
+    let result = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw const response) };
+    check_errno(result.into()).map(drop)
 }
 
 /// Sends a signal by number. Unlike nix's `kill`, this supports real-time signals.

@@ -1,10 +1,12 @@
 //! Synchronous volumes keep every acknowledged write through failures and maintenance.
 #![expect(clippy::disallowed_methods, reason = "reads and changes the files of real nodes")]
 
+mod commands;
 mod failover;
 mod maintenance;
 mod processes;
 mod refusals;
+mod sync_call;
 
 use std::collections::BTreeSet;
 use std::fs;

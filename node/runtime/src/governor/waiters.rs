@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::cgroup::is_busy_sync_volume;
+use crate::supervisor::FLUSHER_NAME_PREFIX;
 
 /// How long a thread may wait in a file system sync.
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(400);
@@ -61,12 +62,14 @@ pub(super) fn scan(is_limited: &dyn Fn(&str) -> bool) -> Vec<Waiter> {
         if !process.file_name().and_then(|name| name.to_str()).is_some_and(is_user_process) {
             continue;
         }
-        found.extend(entries(&process.join("task")).filter_map(|thread| inspect(thread, is_limited)));
+        found.extend(
+            entries(&process.join("task")).filter_map(|thread| inspect(thread, is_limited, is_busy_sync_volume)),
+        );
     }
     found
 }
 
-fn inspect(thread: PathBuf, is_limited: &dyn Fn(&str) -> bool) -> Option<Waiter> {
+fn inspect(thread: PathBuf, is_limited: &dyn Fn(&str) -> bool, is_blocked_device: fn(&str) -> bool) -> Option<Waiter> {
     let read = |file| fs::read_to_string(thread.join(file)).unwrap_or_default();
     // Unlike `stat`, this file is read without a lock that a blocked `execve` can hold.
     let status = read("status");
@@ -78,11 +81,19 @@ fn inspect(thread: PathBuf, is_limited: &dyn Fn(&str) -> bool) -> Option<Waiter>
     // An exiting thread has released its memory by the time it unmounts its namespace.
     let is_killed = u64::from_str_radix(field("SigPnd:")?, 16).ok()? & (1 << (libc::SIGKILL - 1)) != 0;
     let is_exiting = is_killed || field("VmSize:").is_none();
-    if !is_exiting && is_limited(&read("cgroup")) {
+    // A flusher runs outside the cgroup of the machine that it waits for. Any process can take its name, but no
+    // machine's process is host root.
+    let is_host_root = field("Uid:").is_some_and(|ids| ids.starts_with("0\t"));
+    let machine = field("Name:").and_then(|name| name.strip_prefix(FLUSHER_NAME_PREFIX)?.parse::<u32>().ok());
+    let groups = match machine.filter(|_| is_host_root) {
+        Some(pid) => fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default(),
+        None => read("cgroup"),
+    };
+    if !is_exiting && is_limited(&groups) {
         return None;
     }
     // The thread may be waiting for a copy. If it waits for this disk instead, so does the volume's block server.
-    if devices_in_use(&thread).iter().any(|device| is_busy_sync_volume(device)) {
+    if devices_in_use(&thread).iter().any(|device| is_blocked_device(device)) {
         return None;
     }
     let is_sync = is_exiting || read("syscall").split(' ').next()?.parse().is_ok_and(|call| SYNC_CALLS.contains(&call));
@@ -121,6 +132,34 @@ mod tests {
     }
 
     #[test]
+    fn flusher_is_attributed_to_its_machine() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("syscall"), format!("{} 0x3", libc::SYS_syncfs)).unwrap();
+        let machine_groups = fs::read_to_string("/proc/self/cgroup").unwrap();
+        let counts = |uid: u32| {
+            let name = format!("{FLUSHER_NAME_PREFIX}{}", std::process::id());
+            let status = format!("Name:\t{name}\nState:\tD\nPPid:\t9\nUid:\t{uid}\t{uid}\nVmSize:\t8 kB\nSigPnd:\t0\n");
+            fs::write(dir.path().join("status"), status).unwrap();
+            inspect(dir.path().to_owned(), &|groups| groups == machine_groups, |_| false).is_some()
+        };
+        assert_eq!([counts(0), counts(100_000)], [false, true]);
+    }
+
+    #[test]
+    fn thread_that_has_a_blocked_volume_mounted_does_not_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let status = "State:\tD\nPPid:\t9\nVmSize:\t8 kB\nSigPnd:\t0\nvoluntary_ctxt_switches:\t7\n";
+        let mounts = "30 1 0:52 / / rw - overlay overlay rw\n31 30 7:3 / /data rw - ext4 /dev/loop3 rw\n";
+        let syscall = format!("{} 0x3", libc::SYS_fsync);
+        for (file, content) in [("status", status), ("mountinfo", mounts), ("syscall", &syscall)] {
+            fs::write(dir.path().join(file), content).unwrap();
+        }
+        assert_eq!(devices_in_use(dir.path()), ["0:52", "7:3"]);
+        assert!(inspect(dir.path().to_owned(), &|_| false, |device| device == "7:3").is_none());
+        assert!(inspect(dir.path().to_owned(), &|_| false, |device| device == "7:4").is_some());
+    }
+
+    #[test]
     fn limited_tenants_thread_counts_only_once_it_is_killed() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("syscall"), format!("{} 0x3", libc::SYS_fsync)).unwrap();
@@ -128,7 +167,7 @@ mod tests {
             let status =
                 format!("State:\t{state}\nPPid:\t9\nVmSize:\t8 kB\nSigPnd:\t{pending}\nvoluntary_ctxt_switches:\t7\n");
             fs::write(dir.path().join("status"), status).unwrap();
-            inspect(dir.path().to_owned(), &|_| is_limited).map(|waiter| waiter.wakeups)
+            inspect(dir.path().to_owned(), &|_| is_limited, |_| false).map(|waiter| waiter.wakeups)
         };
         assert_eq!([wakeups("S", "0", false), wakeups("D", "0", true)], [None; 2]);
         assert_eq!([wakeups("D", "0", false), wakeups("D", "0100", true)], [Some(Some(7)), Some(None)]);

@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use fabric::model::Device;
+use nix::fcntl::{OFlag, open};
 use nix::sys::stat::{Mode, SFlag, mknod};
 
 use super::{io_context, nix_context};
@@ -90,6 +91,22 @@ pub(super) fn clone_mounts(specs: &[String]) -> io::Result<Vec<(String, OwnedFd)
         }
     }
     Ok(mounts)
+}
+
+/// Flushes the writable block devices that [`create`] made. Continues after an error, and returns the first.
+pub(super) fn flush(specs: &[String]) -> io::Result<()> {
+    let mut result = Ok(());
+    let devices = specs.iter().filter_map(|spec| Device::parse(spec)).enumerate();
+    for (index, device) in devices.filter(|(_, device)| device.writable) {
+        let root = format!("{DEVICES}/{index}");
+        for node in find_devices(&root)?.iter().filter(|node| node.kind == SFlag::S_IFBLK) {
+            // Without `O_NONBLOCK`, opening a drive waits for its medium.
+            let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
+            let opened = open(format!("{root}{}", node.suffix).as_str(), flags, Mode::empty());
+            result = result.and(nix_context(&device.host_path, opened.and_then(nix::unistd::fsync)));
+        }
+    }
+    result
 }
 
 #[cfg(test)]

@@ -85,6 +85,11 @@ pub(crate) fn mount(options: &MachineOptions, user_ns: &OwnedFd) -> io::Result<(
     Ok(())
 }
 
+/// The mount points of the writable volumes among those of [`mount`].
+pub(super) fn writable_mounts(options: &MachineOptions) -> impl Iterator<Item = String> + '_ {
+    data_volumes(options).filter(|(_, spec)| !spec.read_only).map(|(number, _)| format!("{VOLUMES}/{number}"))
+}
+
 /// Clones the data volume mounts for the machine's mount namespace.
 pub(super) fn clone_mounts(options: &MachineOptions) -> io::Result<Vec<(VolumeMount, OwnedFd)>> {
     let volumes = data_volumes(options).map(|(number, spec)| -> io::Result<_> {

@@ -24,6 +24,7 @@ use nix::unistd::{Pid, read};
 use super::control::Connection;
 use super::{init, launcher, log_writer};
 use crate::cgroup;
+use crate::confine::sync::SyncRedirect;
 use crate::confine::{apparmor, raise_oom_score};
 use crate::limits::HANG_UP_GRACE;
 use crate::process::Process;
@@ -58,6 +59,7 @@ fn run(args: &[OsString]) -> io::Result<i32> {
     let process =
         Process::parse(&format!("{pid} {start}")).ok_or_else(|| io::Error::other("invalid PID or start time"))?;
     let mut launch = read_launch(Path::new(dir))?;
+    nix::unistd::chdir(dir.as_str())?;
     let extra_env = std::env::vars_os().filter_map(|(key, value)| {
         let key = key.into_string().ok()?.strip_prefix(ENV_PREFIX)?.to_owned();
         Some((key, value.into_string().ok()?))
@@ -96,7 +98,7 @@ fn apply_overrides(
 }
 
 /// Runs a command as the machine's user and returns its exit code. `process` is the machine's PID 1. The caller must be
-/// single-threaded.
+/// single-threaded, and in the machine's directory.
 ///
 /// # Errors
 /// Fails if the machine has exited or reached its process limit.
@@ -104,9 +106,10 @@ pub fn run_command(process: Process, launch: &LaunchRecord, command: &[String]) 
     log_writer::share_pipe(io::stdin(), launch.uid_base())?;
     log_writer::share_pipe(io::stdout(), launch.uid_base())?;
     log_writer::share_pipe(io::stderr(), launch.uid_base())?;
+    let sync = SyncRedirect::connect()?;
     let cgroup_files = enter_namespaces(process, launch, CloneFlags::CLONE_NEWPID | EXEC_NAMESPACES)?;
     // Entering a PID namespace only affects children, so fork.
-    let Some(child) = sys::fork()? else { execute(cgroup_files, None, command, launch) };
+    let Some(child) = sys::fork()? else { execute(cgroup_files, None, command, launch, sync) };
     Ok(sys::exit_code(waitpid(child, None)?).unwrap_or(EXEC_FAILED))
 }
 
@@ -144,10 +147,16 @@ pub fn enter_namespaces(process: Process, launch: &LaunchRecord, namespaces: Clo
 }
 
 /// Runs in the child and execs the command.
-fn execute(cgroup_files: Vec<File>, terminal: Option<&OwnedFd>, command: &[String], launch: &LaunchRecord) -> ! {
+fn execute(
+    cgroup_files: Vec<File>,
+    terminal: Option<&OwnedFd>,
+    command: &[String],
+    launch: &LaunchRecord,
+    sync: SyncRedirect,
+) -> ! {
     let ready = prepare_child(cgroup_files).and_then(|()| terminal.map_or(Ok(()), terminal::claim));
     let error = match ready {
-        Ok(()) => launcher::execute(command, launch),
+        Ok(()) => launcher::execute(command, launch, sync),
         Err(error) => error,
     };
     let _ = writeln!(io::stderr(), "exec: {error}");
@@ -174,11 +183,12 @@ pub fn join_groups(groups: Vec<File>) -> io::Result<()> {
 /// Like [`run_command`], with a PTY whose master is sent to the daemon over stdin.
 fn run_in_terminal(process: Process, launch: &LaunchRecord, command: &[String], window: WindowSize) -> io::Result<i32> {
     let mut daemon = Connection::new(sys::take_initial_connection());
+    let sync = SyncRedirect::connect()?;
     let cgroup_files = enter_namespaces(process, launch, CloneFlags::CLONE_NEWPID | EXEC_NAMESPACES)?;
     // The machine's root must own the terminal.
     init::become_root()?;
     let (master, terminal) = terminal::open(window)?;
-    let Some(child) = sys::fork()? else { execute(cgroup_files, Some(&terminal), command, launch) };
+    let Some(child) = sys::fork()? else { execute(cgroup_files, Some(&terminal), command, launch, sync) };
     drop(terminal);
     daemon.send_with_fd("ok", &master);
     wait_for_exit(child, daemon, master)

@@ -23,6 +23,7 @@ use nix::unistd::{Gid, Pid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, read, set
 
 use super::launcher;
 use crate::cgroup::Group;
+use crate::confine::sync::SyncRedirect;
 use crate::record::LaunchRecord;
 use crate::{SecretFiles, kernel_tables, process, rootfs, sys, terminal};
 
@@ -86,6 +87,7 @@ fn run(args: &InitArguments<'_>) -> io::Result<()> {
     // Join the cgroup while this process still has the host's mounts and privileges. The supervisor mounts the root
     // meanwhile.
     args.join_cgroup.map_or(Ok(()), |group| group.join())?;
+    let sync = SyncRedirect::connect()?;
     wait_to_proceed(args)?;
     // The daemon attaches the networks meanwhile. Report a failure only afterwards, or the daemon would report its own
     // error in place of this one.
@@ -95,9 +97,9 @@ fn run(args: &InitArguments<'_>) -> io::Result<()> {
     sys::loopback_up()?;
     if args.launch.spec.options.init.is_main_process() {
         write(&args.supervisor, &[WILL_EXEC])?;
-        return Err(exec_main_process(args));
+        return Err(exec_main_process(args, sync));
     }
-    let child = spawn_main_process(args)?;
+    let child = spawn_main_process(args, sync)?;
     write(&args.supervisor, &[RUNNING])?;
     let code = wait_for_main_process(args, child)?;
     let mut message = vec![EXITED];
@@ -142,14 +144,14 @@ pub(crate) fn become_root() -> io::Result<()> {
 }
 
 /// Forks the main process and waits for its exec.
-fn spawn_main_process(args: &InitArguments<'_>) -> io::Result<Pid> {
+fn spawn_main_process(args: &InitArguments<'_>, sync: SyncRedirect) -> io::Result<Pid> {
     let (error_rx, error_tx) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
     let Some(child) = sys::fork()? else {
-        let error = exec_main_process(args);
+        let error = exec_main_process(args, sync);
         let _ = write(&error_tx, error.to_string().as_bytes());
         sys::exit_now(127);
     };
-    drop(error_tx);
+    drop((error_tx, sync));
     // A successful exec closes the pipe; otherwise the reason of the failure comes through it.
     let mut reason = [0; 512];
     match read(&error_rx, &mut reason)? {
@@ -158,7 +160,7 @@ fn spawn_main_process(args: &InitArguments<'_>) -> io::Result<Pid> {
     }
 }
 
-fn exec_main_process(args: &InitArguments<'_>) -> io::Error {
+fn exec_main_process(args: &InitArguments<'_>, sync: SyncRedirect) -> io::Error {
     let prepare = || -> io::Result<()> {
         nix::unistd::setsid()?;
         if let Some(terminal) = args.terminal() {
@@ -173,7 +175,7 @@ fn exec_main_process(args: &InitArguments<'_>) -> io::Error {
     };
     match prepare() {
         Err(error) => error,
-        Ok(()) => launcher::execute(&args.launch.command, args.launch),
+        Ok(()) => launcher::execute(&args.launch.command, args.launch, sync),
     }
 }
 

@@ -17,6 +17,7 @@ use nix::unistd::{chdir, execve};
 
 use crate::confine;
 use crate::confine::identity::Identity;
+use crate::confine::sync::SyncRedirect;
 use crate::record::LaunchRecord;
 use crate::rootfs::standard_files::read_text;
 use crate::terminal;
@@ -25,7 +26,7 @@ use crate::terminal;
 const INTERPRETERS_MAX: u32 = 4;
 
 /// Switches to the machine's user, applies confinement and execs the command. Returns only on failure.
-pub(crate) fn execute(command: &[String], launch: &LaunchRecord) -> io::Error {
+pub(crate) fn execute(command: &[String], launch: &LaunchRecord, sync: SyncRedirect) -> io::Error {
     let attempt = || -> io::Result<Infallible> {
         let options = &launch.spec.options;
         let user = Identity::resolve(&options.user, &read_text("/etc/passwd"), &read_text("/etc/group"));
@@ -48,6 +49,7 @@ pub(crate) fn execute(command: &[String], launch: &LaunchRecord) -> io::Error {
             return Err(io::Error::other(why));
         }
         crate::sys::close_at_exec()?;
+        sync.install().map_err(|error| with_context("failed to redirect sync", error))?;
         confine::confine(options, &user)?;
         let mut exec_errno = Errno::ENOENT;
         for path in &candidates {

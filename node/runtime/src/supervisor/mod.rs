@@ -1,9 +1,9 @@
 //! The process that owns one machine: its namespaces, cgroup, output, restarts and lease deadline.
 //!
 //! A supervisor is forked from the `fork_server` and detached from the daemon, which may die, hang or be upgraded
-//! while machines run. It has one thread and no async runtime, and does no disk IO while its machine runs (a child
-//! writes the log), so a slow disk cannot delay a freeze on lease expiry. If it dies, so does the machine: PID 1 gets a
-//! parent-death signal and sees its socket close.
+//! while machines run. It has one thread and no async runtime, and does no disk IO while its machine runs (children
+//! write the log and serve `sync`), so a slow disk cannot delay a freeze on lease expiry. If it dies, so does the
+//! machine: PID 1 gets a parent-death signal and sees its socket close.
 //!
 //! Its only decisions are those in [`restart_policy`](super::restart_policy) and `lease`.
 
@@ -11,6 +11,7 @@ mod clock;
 pub(crate) mod control;
 pub mod copy_helper;
 pub mod exec_helper;
+mod flusher;
 mod fork_server;
 mod fs_probe;
 mod health;
@@ -28,6 +29,7 @@ mod run;
 use std::io;
 use std::path::Path;
 
+pub(crate) use flusher::FLUSHER_NAME_PREFIX;
 pub(crate) use fs_probe::PROBE_UNSUPPORTED;
 use nix::sys::signal::Signal;
 pub use run::supervise;

@@ -22,6 +22,7 @@ use nix::sys::wait::WaitStatus;
 
 use super::clock::{boottime, unix_ms};
 use super::control::{Connection, Listener, WaitingFor, socket_in};
+use super::flusher::Flusher;
 use super::health_checker::HealthChecker;
 use super::history::RunHistory;
 use super::lock::lock;
@@ -76,6 +77,7 @@ struct Supervisor {
     group: Box<dyn Group>,
     stdio: MachineStdio,
     writer: LogWriter,
+    flusher: Flusher,
     namespaces: Option<PersistentNamespaces>,
     /// The first run waits until the machine is connected to its networks.
     awaiting_network: bool,
@@ -148,6 +150,7 @@ impl Supervisor {
             group,
             stdio: output,
             writer,
+            flusher: Flusher::bind()?,
             namespaces: None,
             awaiting_network: false,
             awaiting_disk: false,
@@ -218,8 +221,9 @@ impl Supervisor {
         if self.freeze == FreezeState::Requested {
             wake_at(now + FREEZE_POLL_INTERVAL);
         }
+        let flush_at = self.machine.as_ref().and_then(|it| self.flusher.tick(now, it.pid, &self.launch.spec.options));
         let health_at = self.poll_health(now);
-        health_at.into_iter().chain(self.update_readiness(now)).for_each(&mut wake_at);
+        health_at.into_iter().chain(flush_at).chain(self.update_readiness(now)).for_each(&mut wake_at);
         if let Some(at) = self.kill_at.into_iter().chain(self.health_kill_at).min()
             && !self.killed
         {
@@ -495,8 +499,8 @@ impl Supervisor {
         }
     }
 
-    /// Waits for and handles the next event: a signal, the timer, a message from PID 1, health check output or a daemon
-    /// request.
+    /// Waits for and handles the next event: a signal, the timer, a message from PID 1, health check output, a daemon
+    /// request or a `sync` call.
     fn poll_events(&mut self) -> io::Result<()> {
         let placeholder = self.host_network.as_fd();
         let connected = self.machine.as_ref().filter(|_| !self.init_closed);
@@ -512,6 +516,8 @@ impl Supervisor {
             PollFd::new(check_fd.unwrap_or(placeholder), check_fd.map_or(PollFlags::empty(), |_| PollFlags::POLLIN)),
         ];
         fds.extend(self.connections.iter().map(|connection| readable(connection.fd())));
+        let flusher_start = fds.len();
+        fds.extend(self.flusher.fds().map(readable));
         match poll(&mut fds, PollTimeout::NONE) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
@@ -519,6 +525,9 @@ impl Supervisor {
         let ready: Vec<bool> = fds.iter().map(|fd| fd.any().unwrap_or(true)).collect();
         drop(fds);
         self.timer.clear();
+        if ready[flusher_start..].contains(&true) {
+            self.flusher.receive();
+        }
         if ready[3] {
             match self.machine.as_ref().and_then(InitProcess::try_recv) {
                 Some(message) => self.handle_message(message),
@@ -534,7 +543,7 @@ impl Supervisor {
         if ready[0] {
             self.handle_signals();
         }
-        for (at, _) in ready[5..].iter().enumerate().filter(|(_, ready)| **ready) {
+        for (at, _) in ready[5..flusher_start].iter().enumerate().filter(|(_, ready)| **ready) {
             for line in self.connections[at].read_lines() {
                 self.handle_request(at, &line);
             }
@@ -556,6 +565,7 @@ impl Supervisor {
             }
         }
         while let Some((pid, status)) = reap() {
+            self.flusher.on_child_exit(pid, status);
             if pid == self.writer.pid {
                 self.writer.on_exit(boottime());
             }
@@ -715,6 +725,7 @@ impl Supervisor {
 
     /// Cleans up everything except the disk, the log and the final status.
     fn finish(&mut self) {
+        self.flusher.shut_down();
         let deadline = boottime() + KILL_TIMEOUT;
         while let Err(error) = self.group.remove() {
             self.group.kill();

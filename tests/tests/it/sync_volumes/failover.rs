@@ -7,8 +7,8 @@ use smartnode_tests::machines::owner;
 use smartnode_tests::poll;
 
 use super::{
-    COPY, Database, OBSERVER, PRIMARY, expect_restored, has_alert, in_sync_hosts, run_count, stored_records, volume,
-    wait_volume, waived_hosts,
+    COPY, Database, OBSERVER, PRIMARY, expect_restored, has_alert, in_sync_hosts, run_count, stored_records, sync_call,
+    volume, wait_volume, waived_hosts,
 };
 
 /// Longer than the time after which a `sync` volume drops a stalled copy.
@@ -102,12 +102,15 @@ fn dropped_copy_needs_acceptance_and_the_old_primary_retains_its_data() {
 fn strict_volume_blocks_writes_until_its_copy_returns() {
     let mut db = Database::start_on_last_host("syncst", "strict");
     let runs = run_count(&db.acknowledged(PRIMARY));
+    sync_call::start_callers(&db.cluster);
     db.cluster.kill_host(COPY);
     // The copy may have confirmed one more record.
     let limit = db.acknowledged(PRIMARY).len() + 1;
     poll::holds_for("writes are blocked", STALL_TIME, || db.acknowledged(PRIMARY).len() <= limit);
+    sync_call::expect_only_sharer_waits(&db.cluster);
     db.cluster.start_and_wait(COPY);
     db.expect_uninterrupted(PRIMARY, runs);
+    sync_call::expect_sharer_returns(&db.cluster);
 }
 
 #[test]
