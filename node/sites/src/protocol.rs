@@ -110,6 +110,8 @@ pub(crate) struct VolumeOffer {
     pub interval_ms: u64,
     /// As in the admin API. Sites below feature level 6 send none.
     pub max_loss: Option<String>,
+    #[serde(default, skip_serializing_if = "fabric::model::Replication::is_async")]
+    pub replication: fabric::model::Replication,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,6 +151,9 @@ pub(crate) struct Holdings {
     pub volumes: Vec<Name>,
     /// Whether a volume may still lack its first checkpoint.
     pub has_empty_volume: bool,
+    /// The volumes that have a synchronous mode at that site.
+    #[serde(default)]
+    pub synchronous: Vec<Name>,
 }
 
 /// A request about a group.

@@ -226,6 +226,11 @@ impl Sites {
                  capacity, or update the spec here"
             )),
         }
+        if !matches!(task, Task::Sync) {
+            let is_here = !matches!(task, Task::Give { .. });
+            let warnings = self.mode_warnings(promoted.as_ref().unwrap_or(group), is_here).await;
+            warnings.into_iter().for_each(|warning| progress.add_note(warning));
+        }
         if matches!(task, Task::Give { .. } | Task::Take { .. }) {
             let notes = self.read(|state| crate::units::notes::after_move(state, group));
             notes.into_iter().for_each(|note| progress.add_note(note));

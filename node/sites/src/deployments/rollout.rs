@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::codes;
-use fabric::model::Name;
+use fabric::model::{Name, Replication};
 use raft_store::command::{SITE_ORIGIN_LABEL as ORIGIN_LABEL, SiteTarget, TargetMode};
 use raft_store::policies::sites::SPARE_JOB_LABEL;
 use serde_json::json;
@@ -29,18 +29,27 @@ impl Remote<'_> {
         if self.find(self.at(ops::GetVolume::at, name)).await?.is_some() {
             return Ok(());
         }
-        let create = |copies| {
+        let create = |copies, mode: Replication| {
             let mut body = json!({ "name": name, "size_bytes": local.size_bytes, "copies": copies, "every_ms": local.interval_ms });
             if !local.options.max_loss.is_default() {
                 body["max_loss"] = local.options.max_loss.to_string().into();
             }
+            if !mode.is_async() {
+                body["replication"] = mode.to_string().into();
+            }
             body
         };
-        let mut copies = local.desired_copies;
+        let (mut copies, mut mode) = (local.desired_copies, local.options.replication);
         loop {
-            match self.call(ops::CreateVolume::at(self.tenant.as_str()).partial_body(&create(copies))).await {
+            match self.call(ops::CreateVolume::at(self.tenant.as_str()).partial_body(&create(copies, mode))).await {
                 // The site may have fewer nodes.
                 Err(failure) if failure.refusal.code == codes::CAPACITY && copies > 0 => copies -= 1,
+                // The site may have no copy left, unsuitable hosts or version 0.5. Any other failure recurs.
+                Err(failure) if !mode.is_async() && !is_transient(&failure) => {
+                    let (site, reason) = (self.site, &failure.refusal);
+                    tracing::warn!(site, volume = %name, %reason, "failed to make a new volume synchronous");
+                    mode = Replication::Async;
+                }
                 created => return created.map(drop),
             }
         }

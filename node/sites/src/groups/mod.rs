@@ -5,6 +5,7 @@
 
 mod cold_start;
 mod diverged;
+mod modes;
 mod outage;
 pub(crate) mod parts;
 mod privileges;

@@ -102,7 +102,8 @@ pub(crate) fn omission_note(before: &SiteGroup, after: &SiteGroup) -> Option<Str
 impl Sites {
     pub(super) async fn holdings(&self, group: &Group) -> Holdings {
         let has_empty_volume = self.checkpoints(group).await.map_or(true, |all| all.contains(&None));
-        Holdings { machines: group.record.machines.clone(), volumes: group.record.volumes.clone(), has_empty_volume }
+        let (machines, volumes) = (group.record.machines.clone(), group.record.volumes.clone());
+        Holdings { machines, volumes, has_empty_volume, synchronous: self.synchronous_volumes(group) }
     }
 
     /// `None` unless the standby has had a complete sync, and its site can tell.

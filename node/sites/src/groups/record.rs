@@ -101,6 +101,7 @@ impl Group {
             copies: volume.desired_copies,
             interval_ms: volume.interval_ms,
             max_loss: (state.settings.feature_level >= SITE_SAFETY_LEVEL).then(|| volume.options.max_loss.to_string()),
+            replication: volume.options.replication,
         });
         Offer {
             generation: self.record.ownership.generation,

@@ -166,6 +166,7 @@ impl Sites {
         if self.has_safety_level() {
             self.set_options(write, &self.group(&key)?, options).await?;
         }
+        self.record_offered_modes(&self.group(&key)?, &volumes).await;
         for volume in volumes {
             self.configure_volume(write, reference, volume).await?;
         }

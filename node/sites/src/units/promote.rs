@@ -269,6 +269,7 @@ impl Sites {
                     self.destination(group.site(), one.to_here),
                     one.name()
                 ));
+                self.warn_of_modes(std::slice::from_ref(group), one.to_here, progress).await;
                 return Ok(());
             }
         };
@@ -308,6 +309,9 @@ impl Sites {
             true => format!("{name} already runs at site {site}; to move it: {back}"),
             false => format!("site {site} is now the primary of {name}"),
         });
+        if !was_there {
+            self.warn_of_modes(&self.read(|state| shared.parts(state)), one.to_here, progress).await;
+        }
         for store in self.unit_view(&self.shared_unit(&shared.unit)?).await.retained_stores {
             if self.mark_retained_reported(shared.tenant(), &store).await {
                 progress.add_note(format!(
@@ -316,6 +320,12 @@ impl Sites {
             }
         }
         Ok(())
+    }
+
+    async fn warn_of_modes(&self, groups: &[Group], is_here: bool, progress: &Progress) {
+        for group in groups {
+            self.mode_warnings(group, is_here).await.into_iter().for_each(|warning| progress.add_note(warning));
+        }
     }
 
     fn destination(&self, other: &str, to_here: bool) -> String {

@@ -194,7 +194,7 @@ impl Sites {
         }
     }
 
-    pub(super) fn store_entry(&self, key: String, version: u64, value: Vec<u8>) {
+    pub(crate) fn store_entry(&self, key: String, version: u64, value: Vec<u8>) {
         let expires_ms = self.cluster.ledger().stamp_ms() + SYNC_RECORD_TTL.as_millis() as u64;
         if let Err(refusal) = self.cluster.merge_store().put(&[StoreEntry { key, version, expires_ms, value }]) {
             tracing::debug!(%refusal, "failed to record the time of a standby's sync");
