@@ -23,7 +23,7 @@ use smartnode_settings::units;
 use self::activity::{TaskProgress, print_notes};
 use self::destructive::delete;
 use self::replication::{find_synchronous, format_mode, mode_and_copies_complete};
-use self::settings::{ReplicationFlags, SnapshotScheduleArgs};
+use self::settings::{Mode, ReplicationFlags, SnapshotScheduleArgs};
 use super::constraint_flags::ConstraintFlags;
 use super::flags::{Output, millis};
 use super::lists::list_all;
@@ -250,6 +250,10 @@ pub struct DiskFlags {
     /// intervals, at least 60s)
     #[arg(long, value_name = "DURATION", value_parser = failover::parse_max_loss, requires = "copies")]
     max_loss: Option<String>,
+    /// Update the copies at an interval (async, the default) or before each flush returns (sync); strict also blocks
+    /// writes while no copy is in sync. sync and strict are experimental
+    #[arg(long, value_name = "MODE", value_enum, requires = "copies")]
+    replication: Option<Mode>,
     /// Store the disk on a volume, NAME-disk, of this size; VMs always have one [default: 10GiB, or more if the image
     /// needs it]
     #[arg(long = "disk", value_name = "SIZE", value_parser = units::parse_size)]
@@ -271,6 +275,7 @@ impl DiskFlags {
         }
         let name = format!("{machine}-disk");
         let synchronous = find_synchronous(session, &spec.volumes).await?.filter(|_| self.copies != Some(0));
+        replication::check_same_mode(self.mode(), synchronous.as_ref())?;
         spec.volumes.push(format!("{name}:/"));
         crate::dry_run::validate_spec(session, machine, spec).await?;
         // Reserve the idempotency key for the later request that creates the machine. Creating the volume is safe to
@@ -278,8 +283,16 @@ impl DiskFlags {
         let key = session.client.idempotency_key.take();
         let result = self.ensure_volume(session, &name, size, synchronous.as_ref()).await;
         session.client.idempotency_key = key;
-        result?.max_loss_warning().into_iter().for_each(|warning| session.info(&warning));
+        let volume = result?;
+        let request =
+            UpdateVolume { every_ms: self.every.map(millis), max_loss: self.max_loss.clone(), ..Default::default() };
+        let notes = volume.max_loss_warning().into_iter().chain(replication::notes(&volume, &request));
+        notes.for_each(|note| session.info(&note));
         Ok(())
+    }
+
+    fn mode(&self) -> Option<VolumeReplication> {
+        self.replication.map(Into::into)
     }
 
     /// The requested number of copies; 0 without the flag.
@@ -306,7 +319,7 @@ impl DiskFlags {
                 let new = CreateVolume::named(name.to_owned());
                 let new = CreateVolume {
                     copies: self.copies.or(synchronous.map(|volume| volume.copies_wanted)).unwrap_or(0),
-                    replication: synchronous.and_then(|volume| volume.replication),
+                    replication: self.mode().or(synchronous.and_then(|volume| volume.replication)),
                     max_loss: self.max_loss.clone(),
                     every_ms: every_ms.unwrap_or(new.every_ms),
                     size_bytes: size.unwrap_or(new.size_bytes),
@@ -326,6 +339,7 @@ impl DiskFlags {
                 }
                 let update = UpdateVolume {
                     copies: self.copies,
+                    replication: self.mode(),
                     every_ms,
                     max_loss: self.max_loss.clone(),
                     size_bytes: self.size,
@@ -487,7 +501,7 @@ async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume,
             while !volume.ready {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 volume = session.client.call(ops::GetVolume::at(session.tenant(), &volume.name)).await?.item;
-                progress.show(&volume);
+                progress.show_until_ready(&volume);
                 if volume.lost && !volume.ready {
                     let problem = volume.problem.as_deref().unwrap_or("no node has its data");
                     return Err(CliError::new(Exit::Failed, format!("volume {} failed: {problem}", volume.name))

@@ -12,7 +12,7 @@ use smartnode_storage::volumes::LocalVolume;
 
 use crate::copy_lag::{CopyStatus, CopyTracker};
 use crate::manager::VolumeManager;
-use crate::server_checks;
+use crate::{server_checks, unfinished_clones};
 
 /// Requests the state of some volumes from a node.
 pub(crate) const VOLUMES: RpcKind = 347;
@@ -149,13 +149,17 @@ pub(crate) async fn local_statuses(manager: &VolumeManager, ids: &[VolumeId]) ->
     };
     let problems = manager.replication.problems();
     let statuses = ids.iter().filter_map(|volume| {
-        // A clone or restore that waits for disk space has no files yet.
-        let waiting = || Some(LocalVolume { problem: Some(problems.get(volume)?.clone()), ..LocalVolume::default() });
+        let record = manager.cluster.ledger().read(|state| state.volumes.get(volume).cloned());
+        let blocked = record.as_ref().and_then(|record| unfinished_clones::wait_reason(manager, record));
+        // A clone or restore that waits for its source or for disk space has no files yet.
+        let waiting = || {
+            let problem = blocked.as_ref().or(problems.get(volume))?;
+            Some(LocalVolume { problem: Some(problem.clone()), ..LocalVolume::default() })
+        };
         let LocalVolume { epoch, stamp, bytes, size_bytes, problem } = stored.get(volume).cloned().or_else(waiting)?;
         let (me, mut tracked) = (manager.cluster.me(), manager.tracked_copies(*volume));
-        let record = manager.cluster.ledger().read(|state| state.volumes.get(volume).cloned());
         let primary = record.as_ref().and_then(|record| record.primary);
-        let problem = problem.or_else(|| server_checks::problem(manager, &record?));
+        let problem = problem.or(blocked).or_else(|| server_checks::problem(manager, &record?));
         if primary.is_some_and(|primary| primary.node != me)
             && let Some(at_ms) = manager.sync_times.synced_ms(*volume, me, epoch)
         {

@@ -8,7 +8,9 @@ use fabric::{Refusal, VolumeId};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 
+use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
+use crate::server_checks;
 
 /// The primary and the source of a new snapshot or clone that has not settled.
 fn unfinished(volume: &VolumeRecord) -> Option<(VolumePrimary, VolumeId)> {
@@ -47,6 +49,15 @@ pub(crate) fn problem(state: &State, volume: &VolumeRecord) -> Option<String> {
         let node = state.name_of(primary.node);
         format!("its source failed over or was replaced; waiting for {node} to report whether the copy had finished")
     })
+}
+
+/// Why a snapshot or clone waits for its synchronous source on this node.
+pub(crate) fn wait_reason(manager: &VolumeManager, volume: &VolumeRecord) -> Option<String> {
+    let (_, source) = unfinished(volume).filter(|(primary, _)| !primary.lost)?;
+    let source = server_checks::current(manager, source)?;
+    local_primary(&manager.cluster, &source)?;
+    let refusal = server_checks::check_writable(manager, &source).err()?;
+    Some(format!("waiting, because {}", refusal.message))
 }
 
 /// Reports that snapshots or clones on this node cannot be filled. Returns the error for the attempt to fill them.

@@ -55,8 +55,20 @@ impl TaskProgress {
             self.progress = None;
             return;
         };
-        let progress = self.progress.get_or_insert_with(|| Progress::new(self.is_quiet));
-        progress.update_measured(&format!("{}: {tasks}", volume.name));
+        self.line().update_measured(&format!("{}: {tasks}", volume.name));
+    }
+
+    /// Like [`TaskProgress::show`], but a volume that is not ready and has no task shows its problem.
+    pub(super) fn show_until_ready(&mut self, volume: &Volume) {
+        let is_waiting = !volume.ready && !volume.lost && describe_tasks(volume).is_none();
+        match volume.problem.as_ref().filter(|_| is_waiting) {
+            Some(problem) => self.line().update(&format!("{}: {problem}", volume.name)),
+            None => self.show(volume),
+        }
+    }
+
+    fn line(&mut self) -> &Progress {
+        self.progress.get_or_insert_with(|| Progress::new(self.is_quiet))
     }
 
     /// Polls a volume until the future is dropped.

@@ -2,7 +2,7 @@
 
 use fabric::model::VolumeMount;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{UpdateVolume, Volume};
+use smartnode_api_types::types::{UpdateVolume, Volume, VolumeReplication};
 use smartnode_settings::error::{CliError, Exit};
 
 use crate::session::Session;
@@ -19,6 +19,23 @@ pub(super) async fn find_synchronous(session: &mut Session, mounts: &[String]) -
         }
     }
     Ok(None)
+}
+
+/// Refuses a `requested` mode for a machine's disk that differs from that of its `synchronous` volume.
+pub(super) fn check_same_mode(
+    requested: Option<VolumeReplication>,
+    synchronous: Option<&Volume>,
+) -> Result<(), CliError> {
+    let Some((requested, volume)) = requested.zip(synchronous) else { return Ok(()) };
+    let (name, mode) = (&volume.name, volume.replication.unwrap_or_default());
+    if requested == mode {
+        return Ok(());
+    }
+    let message = format!("volume {name} uses {mode} replication, and a machine's volumes need the same mode");
+    Err(CliError::new(Exit::Conflict, message).hint(format!(
+        "omit --replication, or first run: smartnode volume copies {name} {} --replication {requested}",
+        volume.copies_wanted
+    )))
 }
 
 /// The mode for a list, such as `sync` or `async, sync pending`. `None` for an asynchronous volume that stays so.
@@ -55,8 +72,6 @@ pub(super) fn mode_and_copies_complete(volume: &Volume) -> Result<Option<String>
 
 #[cfg(test)]
 mod tests {
-    use smartnode_api_types::types::VolumeReplication;
-
     use super::*;
 
     fn switching() -> Volume {
@@ -75,6 +90,14 @@ mod tests {
         let in_use = Volume { machines: vec!["pg".into()], ..switching() };
         assert_eq!(mode_and_copies_complete(&in_use).unwrap(), None);
         assert_eq!(format_mode(&in_use).unwrap(), "async, sync pending");
+    }
+
+    #[test]
+    fn disk_mode_must_match_a_mounted_synchronous_volume() {
+        let accepts = |mode| check_same_mode(mode, Some(&switching())).is_ok();
+        assert!(accepts(None) && accepts(Some(VolumeReplication::Sync)));
+        assert!(!accepts(Some(VolumeReplication::Strict)) && !accepts(Some(VolumeReplication::Async)));
+        assert!(check_same_mode(Some(VolumeReplication::Strict), None).is_ok());
     }
 
     #[test]

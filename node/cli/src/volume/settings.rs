@@ -14,10 +14,20 @@ use crate::output;
 use crate::session::Session;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Mode {
+pub(super) enum Mode {
     Async,
     Sync,
     Strict,
+}
+
+impl From<Mode> for VolumeReplication {
+    fn from(mode: Mode) -> Self {
+        match mode {
+            Mode::Async => Self::Async,
+            Mode::Sync => Self::Sync,
+            Mode::Strict => Self::Strict,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -48,11 +58,7 @@ pub struct ReplicationFlags {
 
 impl ReplicationFlags {
     pub(super) fn mode(&self) -> Option<VolumeReplication> {
-        self.mode.map(|mode| match mode {
-            Mode::Async => VolumeReplication::Async,
-            Mode::Sync => VolumeReplication::Sync,
-            Mode::Strict => VolumeReplication::Strict,
-        })
+        self.mode.map(Into::into)
     }
 
     pub(super) fn verify(&self) -> Option<VolumeVerification> {
