@@ -329,7 +329,11 @@ async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node:
 /// The volume's new primary, if a concurrent drain has moved it off `node`.
 async fn settled_elsewhere(cluster: &Cluster, volume: &VolumeRecord, node: NodeId) -> Option<NodeId> {
     cluster.ledger().linearizable().await.ok()?;
-    let primary = cluster.ledger().read(|state| state.volumes.get(&volume.id)?.primary)?;
+    let current = || cluster.ledger().read(|state| state.volumes.get(&volume.id)?.primary);
+    if current()?.node != node {
+        wait_settled(cluster, volume).await.ok()?;
+    }
+    let primary = current()?;
     (primary.node != node && primary.settled && !primary.lost).then_some(primary.node)
 }
 

@@ -22,6 +22,8 @@ struct Inner {
     problems: BTreeMap<VolumeId, String>,
     /// Volumes that are being sent to another node, with that node.
     outgoing: BTreeMap<VolumeId, NodeId>,
+    /// The moves that this node takes part in.
+    moves: BTreeSet<(VolumeId, MoveRole)>,
     /// Copies that were proposed to the ledger without a known outcome.
     proposed: BTreeMap<VolumeId, BTreeSet<NodeId>>,
     sync_signal: Arc<Notify>,
@@ -59,6 +61,27 @@ impl Drop for OutgoingGuard {
     }
 }
 
+/// A node's part in a volume move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum MoveRole {
+    /// Runs the operation for a user's request.
+    Requester,
+    Primary,
+}
+
+/// Excludes other moves of a volume in the same role for as long as this guard lives.
+#[derive(Debug)]
+pub(crate) struct MoveGuard {
+    state: ReplicationState,
+    key: (VolumeId, MoveRole),
+}
+
+impl Drop for MoveGuard {
+    fn drop(&mut self) {
+        self.state.lock().moves.remove(&self.key);
+    }
+}
+
 impl ReplicationState {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock()
@@ -82,6 +105,12 @@ impl ReplicationState {
     pub(crate) fn mark_outgoing(&self, volume: VolumeId, to: NodeId) -> OutgoingGuard {
         self.lock().outgoing.insert(volume, to);
         OutgoingGuard { state: self.clone(), volume }
+    }
+
+    /// `None` while another move of the volume has this role.
+    pub(crate) fn try_begin_move(&self, volume: VolumeId, role: MoveRole) -> Option<MoveGuard> {
+        let is_new = self.lock().moves.insert((volume, role));
+        is_new.then(|| MoveGuard { state: self.clone(), key: (volume, role) })
     }
 
     /// The node to which a volume is being sent.

@@ -19,17 +19,19 @@ use smartnode_cluster::{
 };
 use smartnode_storage::transfer::SendError;
 use tokio::io::AsyncWriteExt;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::activity::verification::blocking_progress;
 use crate::handover::standbys::{self, StandbyMoveV1};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
+use crate::replication::{MoveGuard, MoveRole};
 use crate::{final_sync, machine_move};
 
 /// Requests that a volume's primary move it to another node.
 pub(crate) const MOVE_VOLUME: RpcKind = 368;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the new primary may take to confirm the volume.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A new primary that first verifies or fills its content extends the timeout at this rate.
@@ -206,6 +208,23 @@ fn movable_volume(cluster: &Cluster, params: VolumeMoveRequestV1) -> Result<Volu
     Ok(volume)
 }
 
+/// Waits for other moves of the volume to end, since their transfers would interfere. Fails if one has succeeded.
+async fn wait_turn(manager: &VolumeManager, params: VolumeMoveRequestV1) -> Result<MoveGuard, Refusal> {
+    let cluster = &manager.cluster;
+    let guard = loop {
+        match manager.replication.try_begin_move(params.volume, MoveRole::Primary) {
+            Some(guard) => break guard,
+            None => sleep(TURN_POLL_INTERVAL).await,
+        }
+    };
+    cluster.ledger().linearizable().await?;
+    let has_moved = |it: &&VolumeRecord| it.primary.is_some_and(|primary| primary.node != cluster.me());
+    let moved = cluster.ledger().read(|state| Some(state.volumes.get(&params.volume).filter(has_moved)?.name.clone()));
+    let Some(name) = moved else { return Ok(guard) };
+    Err(Refusal::new(codes::STALE_EPOCH, format!("another operation has moved volume {name} in the meantime"))
+        .hint(format!("smartnode volume inspect {name}")))
+}
+
 async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -> Result<(), Refusal> {
     let cluster = &manager.cluster;
     // The requesting node may have a newer ledger replica than this one.
@@ -214,6 +233,7 @@ async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -
         let VolumeMoveRequestV1 { volume, epoch, to } = params;
         return standbys::move_local(manager, StandbyMoveV1 { volume, epoch, from: cluster.me(), to }).await;
     }
+    let _turn = wait_turn(manager, params).await?;
     let volume = movable_volume(cluster, params)?;
     check_siblings(manager, &volume).await?;
     // The copier skips the destination of an outgoing volume, so this must come first.

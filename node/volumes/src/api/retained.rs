@@ -25,6 +25,7 @@ use smartnode_storage::volumes::RetainedContent;
 use crate::activity::operations::with_move_progress;
 use crate::handover::retained::{RetainedMoveV1, request_move};
 use crate::manager::VolumeManager;
+use crate::replication::MoveRole;
 use crate::retained::{
     self, ADOPTED, DELETED, LIST_RETAINED, ListRetainedResponseV1, REMOVE_RETAINED, RemoveRetainedRequestV1,
 };
@@ -462,6 +463,10 @@ impl VolumeManager {
         if to != primary.node && self.cluster.role() == fabric::model::Role::Voter {
             self.cluster.ledger().read(|state| state.check_volume_node(tenant, to))?;
         }
+        let Some(guard) = self.replication.try_begin_move(volume.id, MoveRole::Requester) else {
+            return Err(Failure::new(fabric::codes::MOVING, format!("volume {name} is already being moved"))
+                .hint("wait for that move to end, then try again"));
+        };
         let manager = self.shared();
         let operation = self.requests.spawn_operation(
             (&write, request),
@@ -470,6 +475,7 @@ impl VolumeManager {
                 progress.set_phase("sync", 100);
                 let moving = Box::pin(move_volume(&manager, &volume, to));
                 let result = with_move_progress(&manager, volume.id, &progress, moving).await;
+                drop(guard);
                 progress.finish(result);
             },
         )?;
