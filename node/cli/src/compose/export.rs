@@ -131,6 +131,7 @@ fn to_extension(project: &str, rules: ProtectionRules) -> Option<(String, Ordere
     let key = |service: String| text(service.strip_prefix(&format!("{project}-")).unwrap_or(&service).to_owned());
     let entries = [
         ("copies", rules.copies.map(|copies| OrderedValue::Count(copies.into()))),
+        ("replication", rules.replication.map(|mode| text(mode.to_string()))),
         ("backup", rules.backup.map(text)),
         ("standby_site", rules.standby_site.map(text)),
         ("standby_every", rules.standby_every_ms.map(interval)),

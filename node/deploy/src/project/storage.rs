@@ -169,7 +169,7 @@ pub(crate) fn resolve(
 
 /// Expands a planned volume to its cluster volume names, one per replica for a per-machine volume. Returns none for the
 /// per-machine volumes of an `every_node` service, which are created along with the machines.
-fn volume_names(volume: &plan::Volume, plan: &Plan) -> Vec<String> {
+pub(crate) fn volume_names(volume: &plan::Volume, plan: &Plan) -> Vec<String> {
     let is_user = |service: &&Service| service.machine.volumes.iter().any(|mount| mount_source(mount) == volume.name);
     let Some(user) = plan.services.iter().find(is_user) else { return vec![] };
     match (volume.is_per_machine(), user.every_node) {

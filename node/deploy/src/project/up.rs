@@ -420,6 +420,7 @@ impl Up {
         let retained = self.delete_conflicting_orphans(&reconciler, &state).await?;
         storage::reconcile(job, plan, &mut volumes).await?;
         storage::create_named(job, plan, &volumes).await?;
+        self.prepare_declared_mode(job, plan).await?;
         claims::record(job, plan).await?;
         let filler = VolumeFiller { job: *job, plan, images, existing: &volumes, machines };
         filler.fill_all(&self.folders, self.options.sync).await?;

@@ -3,14 +3,16 @@
 
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{
-    PlannedAction, PlannedChange, ProtectionRules, RULE_OFF, UpdateProtection, VolumeReplication,
+    CreateVolume, PlannedAction, PlannedChange, ProtectionRules, RULE_OFF, UpdateProtection, UpdateVolume,
+    VolumeReplication,
 };
-use smartnode_compose::plan::{Plan, Protection};
+use smartnode_compose::plan::{self, Plan, Protection, Replication};
 
 use super::Up;
 use crate::client::DeployJob;
 use crate::encoding::unpack;
 use crate::project::spec::{ProjectSpec, with_location};
+use crate::project::storage::{self, Volumes};
 
 const KEY: &str = "x-protect";
 
@@ -116,7 +118,57 @@ fn omission_note(project: &str, previous: &serde_json::Value, new: &serde_json::
     })
 }
 
+/// The volumes that can get a declared synchronous mode before their first use. None if one of the project's copied
+/// volumes would stay asynchronous, since a machine cannot write to both kinds. The rule then changes them together.
+fn unused_asynchronous_volumes(plan: &Plan, existing: &Volumes) -> Vec<String> {
+    let mut unused = Vec::new();
+    for volume in &plan.volumes {
+        let plan::VolumeOptions { copies, replication, .. } = volume.wanted;
+        let is_open = !volume.external && copies != Some(0) && replication != Some(Replication::Async);
+        for name in storage::volume_names(volume, plan) {
+            match existing.get(&name) {
+                Some(it) if it.wants_synchronous() || it.host_path.is_some() || it.nfs.is_some() => {}
+                Some(it) if is_open && it.node.is_none() && it.machines.is_empty() => unused.push(name),
+                Some(it) if it.copies_wanted > 0 => return Vec::new(),
+                None if is_open => unused.push(name),
+                _ => {}
+            }
+        }
+    }
+    unused
+}
+
 impl Up {
+    /// Gives new volumes the file's synchronous mode before the rollout. The rule follows the rollout, when the mode
+    /// would need a restart.
+    pub(super) async fn prepare_declared_mode(&self, job: &DeployJob<'_>, plan: &Plan) -> Result<()> {
+        let replication = replication(&plan.protection).filter(|mode| *mode != VolumeReplication::Async);
+        if replication.is_none() || self.restored.is_some() {
+            return Ok(());
+        }
+        let existing = storage::list_volumes(job).await?;
+        for name in unused_asynchronous_volumes(plan, &existing) {
+            // The mode needs one copy, and the rule adds any others.
+            let result = match existing.get(&name) {
+                Some(volume) => {
+                    let copies = (volume.copies_wanted == 0).then_some(1);
+                    job.update_volume(&name, &UpdateVolume { copies, replication, ..UpdateVolume::default() }).await
+                }
+                None => job.create_volume(&CreateVolume { copies: 1, replication, ..CreateVolume::named(&name) }).await,
+            };
+            match result {
+                Ok(volume) => volume.commit_latency_note().into_iter().for_each(|note| job.note(note)),
+                Err(failure) => {
+                    // The `deployer` role, for one, can deploy the file but cannot change volumes.
+                    let cause = &failure.refusal.message;
+                    job.note(format!("warning: volume {name} starts with asynchronous replication: {cause}"));
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn plan_protection(
         &self,
         job: &DeployJob<'_>,
@@ -154,7 +206,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::project::storage::tests::plan_of;
+    use crate::project::storage::tests::{plan_of, volumes_named};
 
     fn plan_with(rules: &str) -> Plan {
         plan_of(&format!("services: {{db: {{image: x}}}}\nx-protect: {rules}"))
@@ -177,6 +229,18 @@ mod tests {
         assert_eq!(to_update(&wanted).replication, Some(VolumeReplication::Strict));
         assert_eq!(changed_keys(&wanted, &ProtectionRules::default()), ["replication"]);
         assert_eq!(plan_with("{replication: always}").errors().count(), 1);
+    }
+
+    #[test]
+    fn new_volumes_get_the_mode_unless_a_copied_one_stays_asynchronous() {
+        let plan = plan_of("services: {db: {image: x, volumes: ['a:/a', 'b:/b']}}\nvolumes: {a: , b: }");
+        let mut existing = volumes_named(&["shop-a"]);
+        assert_eq!(unused_asynchronous_volumes(&plan, &existing), ["shop-a", "shop-b"]);
+        let used = existing.get_mut("shop-a").unwrap();
+        (used.node, used.copies_wanted) = (Some(Default::default()), 1);
+        assert!(unused_asynchronous_volumes(&plan, &existing).is_empty());
+        existing.get_mut("shop-a").unwrap().replication = Some(VolumeReplication::Sync);
+        assert_eq!(unused_asynchronous_volumes(&plan, &existing), ["shop-b"]);
     }
 
     #[test]
