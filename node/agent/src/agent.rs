@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use crate::engine::Engine;
 use crate::hooks::{AgentHooks, MigrationHooks, NetworkHooks, STOPPING, StartGate, TelemetryHooks, VolumeHooks};
+use crate::interruptions::Interruptions;
 use crate::lease::Lease;
 use crate::locks::MachineLocks;
 use crate::move_markers::MoveMarkers;
@@ -69,6 +70,7 @@ pub struct Agent {
     pub(crate) over_budget: Mutex<BTreeSet<MachineId>>,
     /// Restart backoff of machines that lost their supervisor.
     pub(crate) restart_backoffs: watch::Sender<Retries>,
+    pub(crate) interruptions: Interruptions,
     /// The CPU time that each tenant may use for proxied connections between nodes.
     tunnel_budgets: Arc<netvirt::budget::Budgets>,
     pub(crate) tunnel_drain: Drain,
@@ -104,6 +106,7 @@ impl Agent {
             engine: Engine::default(),
             over_budget: Mutex::default(),
             restart_backoffs: watch::Sender::default(),
+            interruptions: Interruptions::default(),
             scaling_metrics: Readings::default(),
             disk_space,
             cluster,

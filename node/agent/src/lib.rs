@@ -16,6 +16,7 @@ mod garbage_collection;
 mod guests;
 mod hooks;
 mod host_load;
+mod interruptions;
 mod lease;
 mod lending;
 mod lifecycle;

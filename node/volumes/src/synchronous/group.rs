@@ -204,12 +204,14 @@ async fn kill_machines(manager: &Arc<VolumeManager>, member: &Member, output: &s
     let up: BTreeSet<MachineId> =
         manager.machines.list().await.into_iter().flatten().filter(|it| it.is_up()).map(|it| it.id).collect();
     let (users, view) = manager.cluster.ledger().read_at(|view, state: &State| {
-        (Vec::from_iter(state.users_of(&member.volume).iter().map(|user| user.id).filter(|id| up.contains(id))), view)
+        let users = state.users_of(&member.volume).into_iter().filter(|user| up.contains(&user.id));
+        (Vec::from_iter(users.map(|user| (user.id, user.name.clone()))), view)
     });
-    for id in users {
+    for (id, name) in users {
         let Some(lock) = manager.agent.locks().lock_for_action(id, view) else { continue };
-        let message =
-            format!("stopping a machine, because the block processes of volume {} exited", member.volume.name);
+        let cause = format!("the block processes of volume {} exited", member.volume.name);
+        let message = format!("restarting machine {name}, because {cause}");
+        manager.agent.record_interruption(id, cause);
         tracing::info!(volume = %member.volume.name, output, "last output of the block server");
         record_event(manager, status::volume_event("volume-errors", &member.volume, message));
         // The machine may be waiting for another volume of this group.
