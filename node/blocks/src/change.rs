@@ -10,6 +10,7 @@ use crate::frame::{Frame, InvalidFrame};
 const WRITE: u32 = 1;
 const ZERO: u32 = 2;
 const GROW: u32 = 3;
+const CORRUPT: u32 = 4;
 /// The largest volume, 15 TiB. It fits in a file on ext4.
 pub(crate) const VOLUME_BLOCKS_MAX: u64 = (15 << 40) / BLOCK_LEN as u64;
 
@@ -66,6 +67,11 @@ pub enum Change {
     Zero(Range<u64>),
     /// Extends the volume to this many blocks, unless it is larger.
     Grow(u64),
+    /// Replaces a block whose content is unavailable, so that reading it fails.
+    Corrupt {
+        block: u64,
+        checksum: u64,
+    },
 }
 
 impl Change {
@@ -75,6 +81,7 @@ impl Change {
             Change::Write { first, blocks } => *first..first.saturating_add(blocks.count()),
             Change::Zero(blocks) => blocks.clone(),
             Change::Grow(_) => 0..0,
+            Change::Corrupt { block, .. } => *block..block.saturating_add(1),
         }
     }
 
@@ -88,15 +95,17 @@ impl Change {
             Change::Write { first, blocks } => Frame::new(WRITE, &[*first]).with_payload(blocks.encoded()),
             Change::Zero(blocks) => Frame::new(ZERO, &[blocks.start, blocks.end]),
             Change::Grow(blocks) => Frame::new(GROW, &[*blocks]),
+            Change::Corrupt { block, checksum } => Frame::new(CORRUPT, &[*block, *checksum]),
         }
     }
 
     pub(crate) fn from_frame(frame: Frame) -> Result<Self, InvalidFrame> {
-        let ([first, end, ..], invalid) = (frame.words, frame.invalid());
+        let ([first, second, ..], invalid) = (frame.words, frame.invalid());
         match frame.kind {
             WRITE => Ok(Change::Write { first, blocks: Blocks::decode(frame.payload).ok_or(invalid)? }),
-            ZERO if first <= end => Ok(Change::Zero(first..end)),
+            ZERO if first <= second => Ok(Change::Zero(first..second)),
             GROW => Ok(Change::Grow(first)),
+            CORRUPT => Ok(Change::Corrupt { block: first, checksum: second }),
             _ => Err(invalid),
         }
     }

@@ -201,6 +201,26 @@ fn block_that_is_corrupt_on_all_nodes_is_reported_as_lost() {
 }
 
 #[test]
+fn copy_rejoins_without_a_block_that_is_corrupt_on_the_primary() {
+    let mut world = converged_world(true);
+    world.fail(1);
+    world.run_until("the copy is dropped", |world| world.latest().sets[0].in_sync().next().is_none());
+    for block in 0..3 {
+        world.request_change(0, 0, write(block, 7), 7);
+        world.wait_until_idle();
+    }
+    world.nodes[0].stores[0].checkpoint().unwrap();
+    world.nodes[0].corrupt(0, 1).unwrap();
+    world.restart(1);
+    world.converge();
+    assert_eq!(world.nodes[0].primaries[0].report().lost_blocks, 1);
+    world.fail(1);
+    world.restart(1);
+    let read = |block| read_value(&world.nodes[1].stores[0], block).ok();
+    assert_eq!([0, 1, 2].map(read), [Some(7), None, Some(7)]);
+}
+
+#[test]
 fn write_during_a_repair_is_kept() {
     let mut world = converged_world(true);
     world.nodes[0].corrupt(0, 1).unwrap();

@@ -167,8 +167,30 @@ impl Link {
         changes <= *sent
     }
 
-    /// Continues the comparison. It leaves half of the window to writers.
-    pub(super) fn catch_up(&mut self, store: &Store) -> Result<(), StoreError> {
+    /// Sends the current content of blocks. If one is corrupt, returns it and leaves the others for later.
+    fn send_blocks(&mut self, store: &Store, run: Range<u64>) -> Result<Option<u64>, StoreError> {
+        let mut data = BlockBuffer::new(run.end - run.start);
+        match store.read(run.start, &mut data) {
+            Ok(checksums) if checksums.iter().all(|checksum| *checksum == ZEROS) => self.send_change(Change::Zero(run)),
+            Ok(checksums) => {
+                self.send_change(Change::Write { first: run.start, blocks: Blocks::with_checksums(&checksums, &data) });
+            }
+            // The copy still protects all other blocks, but must not keep outdated content in this one.
+            Err(StoreError::Corrupt { block }) => {
+                let checksum = store.checksums(block / REGION_BLOCKS)?[(block % REGION_BLOCKS) as usize];
+                self.send_change(Change::Corrupt { block, checksum });
+                let rest = [block + 1..run.end, run.start..block].into_iter().filter(|part| !part.is_empty());
+                rest.for_each(|part| self.differing_blocks.push_front(part));
+                return Ok(Some(block));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(None)
+    }
+
+    /// Continues the comparison, and leaves half of the window to writers. Returns a block that needs a repair.
+    pub(super) fn catch_up(&mut self, store: &Store) -> Result<Option<u64>, StoreError> {
+        let mut corrupt = None;
         while self.pending_comparisons < COMPARISONS_MAX && self.differing_blocks.is_empty() {
             let Some(regions) = self.differing_regions.front_mut() else { break };
             match regions.next() {
@@ -180,12 +202,7 @@ impl Link {
             && self.unacknowledged_bytes() < WINDOW_BYTES / 2
             && let Some(run) = self.differing_blocks.pop_front()
         {
-            let mut data = BlockBuffer::new(run.end - run.start);
-            let checksums = store.read(run.start, &mut data)?;
-            self.send_change(match checksums.iter().all(|checksum| *checksum == ZEROS) {
-                true => Change::Zero(run),
-                false => Change::Write { first: run.start, blocks: Blocks::with_checksums(&checksums, &data) },
-            });
+            corrupt = self.send_blocks(store, run)?;
         }
         if self.phase == Phase::Copying
             && self.pending_comparisons == 0
@@ -194,7 +211,7 @@ impl Link {
         {
             self.phase = Phase::CaughtUp;
         }
-        Ok(())
+        Ok(corrupt)
     }
 
     pub(super) fn next_request(&mut self) -> Option<Request> {

@@ -233,17 +233,16 @@ impl Primary {
         let copy = self.connected_copy(id)?;
         let (is_awaited, link) = (copy.is_awaited(), copy.link.as_mut()?);
         let was_caught_up = link.is_caught_up();
-        if let Err(error) = link.catch_up(&store) {
-            copy.fail(format!("failed to read the primary: {}", with_causes(&error)));
-            if let StoreError::Corrupt { block } = error {
-                self.repair(block);
-            }
+        let corrupt = link.catch_up(&store);
+        if let Err(error) = &corrupt {
+            copy.fail(format!("failed to read the primary: {}", with_causes(error)));
         } else if link.is_caught_up() && !was_caught_up {
             if is_awaited {
                 link.send_flush(changes);
             }
             self.advance();
         }
+        corrupt.into_iter().flatten().for_each(|block| self.repair(block));
         self.connected_copy(id)?.link.as_mut()?.next_request()
     }
 

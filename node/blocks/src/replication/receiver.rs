@@ -44,7 +44,9 @@ impl Receiver {
                 return Err(StoreError::Corrupt { block: first });
             }
             Request::Change(change) => {
-                self.store.append(claim, &change)?;
+                if !self.has_intact(&change) {
+                    self.store.append(claim, &change)?;
+                }
                 self.received_bytes += change.cost_bytes();
                 if self.received_bytes - self.acknowledged_bytes >= ACK_BYTES {
                     self.acknowledged_bytes = self.received_bytes;
@@ -76,6 +78,12 @@ impl Receiver {
             Request::Admitted => self.store.keep_fallback(claim, None)?,
         }
         Ok(())
+    }
+
+    /// Whether the change would replace the very content that the primary has lost.
+    fn has_intact(&self, change: &Change) -> bool {
+        let Change::Corrupt { block, checksum } = *change else { return false };
+        self.store.read(block, &mut BlockBuffer::new(1)).is_ok_and(|found| found == [checksum])
     }
 
     fn greet(&self, claim: Claim, fallback: Option<Fallback>, send: &mut dyn FnMut(Reply)) -> Result<(), StoreError> {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use super::image::Image;
 use crate::block::{
-    BLOCK_BYTES, BlockBuffer, Checksum, EMPTY, REGION_BLOCKS, WORD_BYTES, ZEROS, by_region, bytes_of, decode_words,
-    encode_words, region_blocks, runs,
+    BLOCK_BYTES, BLOCK_LEN, BlockBuffer, Checksum, EMPTY, REGION_BLOCKS, WORD_BYTES, ZEROS, by_region, bytes_of,
+    checksum, decode_words, encode_words, region_blocks, runs,
 };
 use crate::change::{Blocks, Change};
 use crate::file::{BlockFile, read_padded};
@@ -90,7 +90,18 @@ impl FallbackFiles {
                 run.clone().flat_map(|block| saved[(block - blocks.start) as usize].1).collect();
             let mut data = BlockBuffer::new(run.end - run.start);
             self.data.read_into(&mut data, run.start * BLOCK_BYTES)?;
-            changes.push(Change::Write { first: run.start, blocks: Blocks::with_checksums(&checksums, &data) });
+            // Recovery would take a record with a wrong checksum for the end of the log.
+            let mut intact = Vec::new();
+            for ((block, saved), bytes) in run.clone().zip(checksums).zip(data.chunks(BLOCK_LEN)) {
+                match checksum(bytes) == saved {
+                    true => intact.push(block),
+                    false => changes.push(Change::Corrupt { block, checksum: saved }),
+                }
+            }
+            for part in runs(intact, Blocks::COUNT_MAX) {
+                changes
+                    .push(Change::Write { first: part.start, blocks: Blocks::new(&data[bytes_of(&part, run.start)]) });
+            }
         }
         Ok(changes)
     }

@@ -13,6 +13,7 @@ pub(super) enum Source {
     Image,
     Zeros,
     Log { position: u64, checksum: Checksum },
+    Corrupt { checksum: Checksum },
 }
 
 impl Source {
@@ -29,7 +30,7 @@ impl Source {
         match self {
             Source::Image => None,
             Source::Zeros => Some(ZEROS),
-            Source::Log { checksum, .. } => Some(*checksum),
+            Source::Log { checksum, .. } | Source::Corrupt { checksum } => Some(*checksum),
         }
     }
 }
@@ -61,6 +62,7 @@ impl Layer {
                 }
             }
             Change::Zero(blocks) => self.zero(blocks.clone()),
+            &Change::Corrupt { block, checksum } => drop(self.written.insert(block, Source::Corrupt { checksum })),
             Change::Grow(blocks) => {
                 self.zero(self.blocks..*blocks);
                 self.blocks = self.blocks.max(*blocks);

@@ -29,7 +29,7 @@ impl Store {
             let bytes = &mut buffer[bytes_of(&blocks, first)];
             match run[0] {
                 Source::Image => checksums.extend(self.image.read(blocks, bytes)?),
-                Source::Zeros => bytes.fill(0),
+                Source::Zeros | Source::Corrupt { .. } => bytes.fill(0),
                 Source::Log { position, .. } => self.log.read(position, bytes)?,
             }
             checksums.extend(run.iter().filter_map(Source::checksum));

@@ -70,6 +70,21 @@ fn corrupt_flushed_record_is_not_mistaken_for_the_end_of_the_log() {
 }
 
 #[test]
+fn corrupt_block_of_a_fallback_stays_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, claim) = new_store(dir.path());
+    (0..3).for_each(|block| store.append(claim, &write(block, 7)).unwrap());
+    store.keep_fallback(claim, Some(1)).unwrap();
+    (0..3).for_each(|block| store.append(claim, &write(block, 8)).unwrap());
+    store.checkpoint().unwrap();
+    file(dir.path(), FALLBACK).write_from(&[9], BLOCK_BYTES).unwrap();
+    store.fallback.changes(0).unwrap().iter().for_each(|change| store.append(claim, change).unwrap());
+    store.sync().unwrap();
+    let recovered = open(dir.path(), 2).unwrap();
+    assert_eq!([0, 1, 2].map(|block| read(&recovered, block).ok()), [Some(7), None, Some(7)]);
+}
+
+#[test]
 fn newer_or_corrupt_header_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     new_store(dir.path());
