@@ -76,30 +76,29 @@ pub(super) fn resend_requests(device: BorrowedFd<'_>) -> io::Result<()> {
 
 /// The buffers of one thread.
 pub(super) struct Worker {
-    request: Vec<u8>,
-    data: BlockBuffer,
+    /// Holds a request, and then the data that it reads.
+    buffer: BlockBuffer,
     response: Vec<u8>,
 }
 
 impl Worker {
     pub(super) fn new() -> Self {
-        let data = BlockBuffer::new(Blocks::COUNT_MAX + 1);
-        Worker { request: vec![0; IO_BYTES_MAX + BLOCK_LEN], data, response: Vec::new() }
+        Worker { buffer: BlockBuffer::new(Blocks::COUNT_MAX + 1), response: Vec::new() }
     }
 
     /// Serves one request, unless a signal interrupts the wait. Returns false once the file has been unmounted.
     pub(super) fn serve_next(&mut self, device: BorrowedFd<'_>, volume: &Volume) -> io::Result<bool> {
-        let len = match read(device, &mut self.request[..]) {
+        let len = match read(device, &mut self.buffer[..]) {
             Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => return Ok(true),
             Err(Errno::NODEV) => return Ok(false),
             len => len?,
         };
-        let (header, body) = self.request[..len].split_at_checked(IN_HEADER_BYTES).ok_or(io::ErrorKind::InvalidData)?;
+        let (header, body) = self.buffer[..len].split_at_checked(IN_HEADER_BYTES).ok_or(io::ErrorKind::InvalidData)?;
         let (opcode, unique) = ((&header[4..]).get_u32_ne(), (&header[8..]).get_u64_ne());
         self.response.clear();
         let result = match opcode {
             FORGET | BATCH_FORGET | INTERRUPT => return Ok(true),
-            READ => read_data(volume, body, &mut self.data),
+            READ => decode_read(body).and_then(|(offset, len)| Ok(volume.read(offset, len, &mut self.buffer)?)),
             _ => run(volume, opcode, body, &mut self.response).map(|()| &self.response[..]),
         };
         let (error, body) = result.map_or_else(|Failure(number)| (-number, &[][..]), |body| (0, body));
@@ -112,9 +111,10 @@ impl Worker {
     }
 }
 
-fn read_data<'a>(volume: &Volume, mut body: &[u8], buffer: &'a mut BlockBuffer) -> Result<&'a [u8], Failure> {
+/// The offset and length in a `fuse_read_in`.
+fn decode_read(mut body: &[u8]) -> Result<(u64, u64), Failure> {
     let (_handle, offset, len) = (body.try_get_u64_ne()?, body.try_get_u64_ne()?, body.try_get_u32_ne()?);
-    Ok(volume.read(offset, len.into(), buffer)?)
+    Ok((offset, len.into()))
 }
 
 fn run(volume: &Volume, opcode: u32, mut body: &[u8], out: &mut Vec<u8>) -> Result<(), Failure> {

@@ -34,6 +34,10 @@ const BINARY_LINK: &str = "block-server";
 const OWN_BINARY: &str = "/proc/self/exe";
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
 const OOM_SCORE_PATH: &str = "/proc/self/oom_score_adj";
+/// Writes are allocated and freed by different threads, so an arena for each would multiply the memory. The thresholds
+/// keep their buffers in the heap, where reusing one causes no page faults.
+const ALLOCATOR_SETTINGS: &str =
+    "glibc.malloc.arena_max=1:glibc.malloc.mmap_threshold=1572864:glibc.malloc.trim_threshold=16777216";
 /// A request that crashes the server would be resent forever.
 const CRASHES_MAX: u32 = 5;
 /// Earlier crashes no longer count once a server has run this long.
@@ -136,7 +140,7 @@ fn keep_running(device: &File) -> io::Result<()> {
     loop {
         let link = Path::new(".").join(BINARY_LINK);
         let mut server = Command::new(if link.exists() { link } else { OWN_BINARY.into() });
-        server.arg0(SERVER_ARGV0).stdin(device.try_clone()?);
+        server.arg0(SERVER_ARGV0).env("GLIBC_TUNABLES", ALLOCATOR_SETTINGS).stdin(device.try_clone()?);
         // SAFETY: the closure makes one system call.
         unsafe { server.pre_exec(|| set_process_option(libc::PR_SET_PDEATHSIG, libc::SIGKILL)) };
         let (started, status) = (Instant::now(), server.status()?);
