@@ -70,7 +70,7 @@ pub struct Agent {
     pub(crate) over_budget: Mutex<BTreeSet<MachineId>>,
     /// Restart backoff of machines that lost their supervisor.
     pub(crate) restart_backoffs: watch::Sender<Retries>,
-    pub(crate) interruptions: Interruptions,
+    interruptions: Interruptions,
     /// The CPU time that each tenant may use for proxied connections between nodes.
     tunnel_budgets: Arc<netvirt::budget::Budgets>,
     pub(crate) tunnel_drain: Drain,
@@ -174,6 +174,10 @@ impl Agent {
 
     pub fn locks(&self) -> &MachineLocks {
         &self.locks
+    }
+
+    pub fn interruptions(&self) -> &Interruptions {
+        &self.interruptions
     }
 
     pub fn markers(&self) -> &MoveMarkers {

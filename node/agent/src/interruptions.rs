@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use fabric::MachineId;
 use fabric::model::{MachineRecord, MachineStatus};
 use parking_lot::Mutex;
-
-use crate::agent::Agent;
+use smartnode_cluster::Cluster;
 
 #[derive(Debug, Clone)]
 struct Interruption {
@@ -25,13 +24,13 @@ impl Interruption {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Interruptions(Mutex<BTreeMap<MachineId, Interruption>>);
+pub struct Interruptions(Mutex<BTreeMap<MachineId, Interruption>>);
 
-impl Agent {
+impl Interruptions {
     /// Records why this node stops a machine that should keep running, for the machine's status.
-    pub fn record_interruption(&self, machine: MachineId, cause: String) {
-        self.cluster.ledger().read(|state| {
-            let mut all = self.interruptions.0.lock();
+    pub fn record(&self, cluster: &Cluster, machine: MachineId, cause: String) {
+        cluster.ledger().read(|state| {
+            let mut all = self.0.lock();
             all.retain(|id, it| state.machines.get(id).is_some_and(|record| it.applies_to(record)));
             let Some(record) = state.machines.get(&machine) else { return };
             let count = all.get(&machine).map_or(0, |it| it.count).saturating_add(1);
@@ -42,9 +41,9 @@ impl Agent {
         });
     }
 
-    pub(crate) fn explain_interruptions(&self, status: &mut MachineStatus) {
-        let Some(found) = self.interruptions.0.lock().get(&status.id).cloned() else { return };
-        if self.cluster.ledger().read(|state| state.machines.get(&status.id).is_some_and(|it| found.applies_to(it))) {
+    pub(crate) fn explain(&self, cluster: &Cluster, status: &mut MachineStatus) {
+        let Some(found) = self.0.lock().get(&status.id).cloned() else { return };
+        if cluster.ledger().read(|state| state.machines.get(&status.id).is_some_and(|it| found.applies_to(it))) {
             status.restarts = status.restarts.saturating_add(found.count);
             status.details.last_exit.get_or_insert(found.cause);
         }

@@ -152,7 +152,7 @@ impl<'a> StatusAnnotator<'a> {
         if let Some(retry) = agent.restart_backoffs.borrow().get(&machine) {
             explain_retry(status, retry, cluster.clock().boottime());
         }
-        agent.explain_interruptions(status);
+        agent.interruptions().explain(cluster, status);
         if status.state == MachineState::Running {
             if let Some(why) = self.port_errors.get(&machine) {
                 status.reason = Some(why.clone());

@@ -3,6 +3,9 @@
 
 use nix::unistd::Pid;
 
+/// The process that runs a machine's `sync` is named this, followed by the host PID of its machine's PID 1.
+pub(crate) const FLUSHER_NAME_PREFIX: &str = "sync:";
+
 /// A process that cannot be mistaken for a later one with the same pid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 #[display("{} {}", self.pid, self.start_ticks)]

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::cgroup::is_busy_sync_volume;
-use crate::supervisor::FLUSHER_NAME_PREFIX;
+use crate::process::FLUSHER_NAME_PREFIX;
 
 /// How long a thread may wait in a file system sync.
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(400);

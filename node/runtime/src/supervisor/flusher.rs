@@ -18,11 +18,10 @@ use nix::sys::wait::WaitStatus;
 use nix::unistd::{Pid, unlink};
 
 use super::log_error;
+use crate::process::FLUSHER_NAME_PREFIX;
 use crate::record::SYNC_SOCKET;
 use crate::{fd_passing, rootfs, sys};
 
-/// A flushing process is named this, followed by the host PID of its machine's PID 1.
-pub(crate) const FLUSHER_NAME_PREFIX: &str = "sync:";
 /// Minimum time between the starts of two passes, whose CPU time is not charged to the machine.
 const PASS_INTERVAL: Duration = Duration::from_millis(10);
 /// The calls of killed processes are not looked for in a shorter list.

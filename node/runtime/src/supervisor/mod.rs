@@ -29,7 +29,6 @@ mod run;
 use std::io;
 use std::path::Path;
 
-pub(crate) use flusher::FLUSHER_NAME_PREFIX;
 pub(crate) use fs_probe::PROBE_UNSUPPORTED;
 use nix::sys::signal::Signal;
 pub use run::supervise;

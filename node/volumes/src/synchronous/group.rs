@@ -211,7 +211,7 @@ async fn kill_machines(manager: &Arc<VolumeManager>, member: &Member, output: &s
         let Some(lock) = manager.agent.locks().lock_for_action(id, view) else { continue };
         let cause = format!("the block processes of volume {} exited", member.volume.name);
         let message = format!("restarting machine {name}, because {cause}");
-        manager.agent.record_interruption(id, cause);
+        manager.agent.interruptions().record(&manager.cluster, id, cause);
         tracing::info!(volume = %member.volume.name, output, "last output of the block server");
         record_event(manager, status::volume_event("volume-errors", &member.volume, message));
         // The machine may be waiting for another volume of this group.
