@@ -86,7 +86,8 @@ impl Cluster {
     /// Checks that two nodes that match `constraints` could hold a synchronous volume. `host` is this node's host.
     ///
     /// # Errors
-    /// `conflict` unless there is a node for the primary, and a voter for a copy. A node that does not respond counts.
+    /// `conflict` unless two voters could. Workers store no copies, so with one voter, a primary that is placed there or
+    /// fails over to it would have none. A node that does not respond counts.
     pub async fn check_sync_volume_hosts(&self, host: &dyn Host, constraints: &[String]) -> Result<(), Refusal> {
         if self.seams().disk.instance_id().is_none() {
             return Ok(());
@@ -99,7 +100,7 @@ impl Cluster {
             });
             eligible.map(|node| Candidate { node: node.id, is_voter: node.role == Role::Voter }).collect()
         });
-        candidates.sort_by_key(|it| (!it.is_voter, it.node != self.me()));
+        candidates.sort_by_key(|it| it.node != self.me());
         let need = &HostNeedV1::SyncVolume;
         let Some(shortage) = find_shortage(candidates, move |node| self.query_host(host, need, node)).await else {
             return Ok(());
@@ -108,7 +109,7 @@ impl Cluster {
             Shortage::Requirement { node, missing } => {
                 let missing = MissingRequirement(format!("node {}: {missing}", self.node_name(node)));
                 Refusal::new("conflict", missing.reason()).hint(
-                    "a synchronous volume needs two nodes that meet the requirement; fix the host, then try again",
+                    "a synchronous volume needs two voters that meet the requirement; fix the host, then try again",
                 )
             }
             Shortage::SecondNode => {
@@ -118,9 +119,9 @@ impl Cluster {
             }
             Shortage::Voter => Refusal::new(
                 "conflict",
-                "a synchronous volume needs a voter for its copy; all eligible nodes are workers",
+                "a synchronous volume needs two eligible voters, because workers store no copies",
             )
-            .hint("add a voter that runs machines, or use --replication async"),
+            .hint("promote a worker with `smartnode node promote NODE`, or use --replication async"),
         })
     }
 
@@ -161,7 +162,7 @@ enum Shortage {
     Voter,
 }
 
-/// Queries the candidates in order, until two meet the requirements and one of those is a voter.
+/// Queries the voters among the candidates in order, until two meet the requirements.
 async fn find_shortage<F: Future<Output = Option<String>>>(
     candidates: Vec<Candidate>,
     query: impl Fn(NodeId) -> F,
@@ -169,16 +170,17 @@ async fn find_shortage<F: Future<Output = Option<String>>>(
     if candidates.len() < 2 {
         return Some(Shortage::SecondNode);
     }
-    if !candidates.iter().any(|it| it.is_voter) {
+    let voters: Vec<NodeId> = candidates.iter().filter(|it| it.is_voter).map(|it| it.node).collect();
+    if voters.len() < 2 {
         return Some(Shortage::Voter);
     }
-    let (mut capable, mut has_voter, mut first) = (0, false, None);
-    for Candidate { node, is_voter } in candidates {
+    let (mut capable, mut first) = (0, None);
+    for node in voters {
         match query(node).await {
             Some(missing) => first = first.or(Some(Shortage::Requirement { node, missing })),
-            None => (capable, has_voter) = (capable + 1, has_voter || is_voter),
+            None => capable += 1,
         }
-        if capable >= 2 && has_voter {
+        if capable >= 2 {
             return None;
         }
     }
@@ -237,16 +239,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sync_volume_needs_two_capable_nodes_with_one_voter() {
+    async fn sync_volume_needs_two_capable_voters() {
         let node = |number: u8| NodeId([number; 32]);
         // Nodes 1 to 3 are voters. Only node 1 lacks FUSE.
         let query = |it: NodeId| std::future::ready((it == node(1)).then(|| "no FUSE".to_owned()));
         let lack = || Some(Shortage::Requirement { node: node(1), missing: "no FUSE".to_owned() });
         for (numbers, expected) in [
             (vec![1_u8, 2, 3], None),
-            (vec![2, 4], None),
+            (vec![2, 4], Some(Shortage::Voter)),
             (vec![1, 2], lack()),
-            (vec![1, 4, 5], lack()),
+            (vec![1, 2, 4, 5], lack()),
             (vec![2], Some(Shortage::SecondNode)),
             (vec![4, 5], Some(Shortage::Voter)),
         ] {
