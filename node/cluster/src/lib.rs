@@ -35,6 +35,7 @@ mod start;
 mod starting;
 mod status_details;
 mod streams;
+mod strict_volumes;
 mod tombstone_sync;
 mod volume_holders;
 mod wiring;

@@ -35,6 +35,18 @@ fn has_joining_copy(cluster: &Cluster, volume: &VolumeRecord) -> bool {
     copies.any(|(node, state)| !state.is_in_sync() && is_alive(cluster, *node))
 }
 
+fn unreplaced_note(volume: &VolumeRecord) -> String {
+    let VolumeRecord { tenant, name, desired_copies, .. } = volume;
+    let note = format!("no other node can take the synchronous copy of volume {tenant}/{name}");
+    if !volume.current_sync().is_some_and(|sync| sync.set.is_strict && sync.set.in_sync().count() == 1) {
+        return note;
+    }
+    format!(
+        "warning: {note}, so its writes block while this node is down; to allow them, run `smartnode volume copies \
+         {name} {desired_copies} --replication sync --tenant {tenant}`"
+    )
+}
+
 /// Waits while a replacement is being filled. Adds a note for each copy that has none.
 pub(crate) async fn wait_for_replacements(cluster: &Cluster, node: NodeId, progress: &Progress) {
     let mut deadline = Instant::now() + PLACEMENT_TIMEOUT;
@@ -44,9 +56,7 @@ pub(crate) async fn wait_for_replacements(cluster: &Cluster, node: NodeId, progr
             deadline = Instant::now() + PLACEMENT_TIMEOUT;
         }
         if volumes.is_empty() || Instant::now() >= deadline {
-            for VolumeRecord { tenant, name, .. } in volumes {
-                progress.add_note(format!("no other node can take the synchronous copy of volume {tenant}/{name}"));
-            }
+            volumes.iter().for_each(|volume| progress.add_note(unreplaced_note(volume)));
             return;
         }
         progress.set_phase("replacing synchronous copies", 900);

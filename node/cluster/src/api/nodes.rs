@@ -56,6 +56,9 @@ impl Requests {
     /// Hands over a node's data and removes the node. Returns the data that is lost with it.
     pub async fn hand_over_and_remove(&self, write: &Write, node: NodeId, force: bool) -> Result<DataLoss> {
         let (cluster, name) = (self.cluster(), self.cluster().node_name(node));
+        if !force {
+            cluster.check_strict_removal(node)?;
+        }
         if write.dry_run {
             self.remove_when_demoted(write, node, force).await?;
             return Ok(cluster.plan_removal(node, force).await?);
@@ -210,6 +213,9 @@ impl ClusterBackend for Requests {
             Role::Witness => return Err(Failure::invalid("role", "witness", "voter or worker")),
         };
         let (cluster, node) = (self.cluster(), find_node(self.cluster(), node)?.id);
+        if role == Role::Worker {
+            cluster.check_strict_demotion(node)?;
+        }
         let command = RoleCommand { node, step, expected_revision: write.if_revision };
         let applied = self.write_with_index(write, command.into()).await?;
         if !write.dry_run {

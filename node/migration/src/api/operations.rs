@@ -203,6 +203,9 @@ impl Migrator {
             }
             drained => drained?,
         }
+        if !params.force {
+            self.cluster.check_strict_copies_replaced(self.cluster.me())?;
+        }
         progress.set_phase("removing", 900);
         // The client's idempotency key and revision applied to the initial cordon. The removal is a separate write.
         let write = Write { idempotency: None, if_revision: None, ..write.clone() };
@@ -257,6 +260,7 @@ impl MigrationBackend for Migrator {
         }
         if !params.force {
             self.check_may_leave().await?;
+            self.cluster.check_strict_removal(self.cluster.me())?;
         }
         let patch = NodePatch { cordoned: Some(true), draining: Some(true), ..NodePatch::default() };
         let node = self.cluster.me();

@@ -16,7 +16,9 @@ fn check_data_loss(state: &State, volume: &VolumeRecord, primary: VolumePrimary)
     let is_removed = !state.nodes.contains_key(&primary.node);
     let is_new_clone = primary.epoch == 1 && !primary.settled && matches!(primary.origin, EpochOrigin::Volume(_));
     let cause = match (primary.lost, is_removed) {
-        (true, _) if is_new_clone => format!("its source failed over or was replaced before {node} had copied it"),
+        (true, _) if is_new_clone => {
+            format!("its source failed over, was replaced or became unreadable before {node} had copied it")
+        }
         (true, _) => format!("data is missing from the disk of {node}"),
         (false, true) => format!("data was on {node}, which was removed from the cluster"),
         (false, false) => return None,
@@ -44,11 +46,16 @@ fn damage_alert(state: &State, volume: &VolumeRecord, primary: VolumePrimary) ->
     Some(Alert::for_volume(volume, "damaged", reason, &format!("volume {verb} {}", volume.name)))
 }
 
-/// The alert for a strict volume that has lost its last in-sync copy.
+/// The alert for a strict volume without an in-sync copy.
 fn blocked_alert(state: &State, volume: &VolumeRecord, observed: &Observed) -> Option<Alert> {
     let sync = volume.current_sync().filter(|sync| sync.set.is_strict)?;
     let has_lost_copy = volume.dropped_copies().chain(sync.set.in_sync()).next().is_some();
-    let is_blocked = has_lost_copy && sync.set.in_sync().all(|node| observed.is_down(node));
+    // A removed node leaves no dropped copy. A new set changes its version once, when it becomes strict.
+    let has_no_copy = sync.set.copies.is_empty() && sync.set.version > sync.first_version + 1;
+    // A new volume has as much time for its first copy as the alert `copies` allows.
+    let is_overdue = observed.volumes.contains_key(&volume.id);
+    let is_blocked =
+        (has_lost_copy || has_no_copy || is_overdue) && sync.set.in_sync().all(|node| observed.is_down(node));
     (is_blocked && state.is_volume_in_use(volume)).then(|| {
         let reason = "writes are blocked, because its replication is strict and no in-sync copy responds".to_owned();
         let command = format!("volume copies {} {} --replication sync", volume.name, volume.desired_copies);
