@@ -407,8 +407,12 @@ fn format_copies(volume: &Volume, now_ms: u64) -> String {
     let complete: Vec<_> = volume.copies.iter().filter(|copy| copy.complete).collect();
     let mode = format_mode(volume).map(|mode| format!(" ({mode})")).unwrap_or_default();
     if volume.is_synchronous() {
-        let in_sync = volume.copies.iter().filter(|copy| copy.in_sync == Some(true)).count();
-        return format!("{in_sync}/{} in sync{mode}", volume.copies_wanted);
+        let in_sync = volume.copies.iter().filter(|copy| copy.in_sync == Some(true) && !copy.unreachable).count();
+        let unreachable = match volume.copies.iter().filter(|copy| copy.unreachable).count() {
+            0 => String::new(),
+            count => format!(", {count} unreachable"),
+        };
+        return format!("{in_sync}/{} in sync{unreachable}{mode}", volume.copies_wanted);
     }
     if volume.copies_wanted == 0 && complete.is_empty() {
         return "-".into();
@@ -699,6 +703,8 @@ mod tests {
         let replication = Some(VolumeReplication::Strict);
         let mut volume = Volume { replication, copies: vec![copy(true), copy(false)], ..volume() };
         assert_eq!(format_copies(&volume, 1), "1/2 in sync (strict)");
+        volume.copies[0].unreachable = true;
+        assert_eq!(format_copies(&volume, 1), "0/2 in sync, 1 unreachable (strict)");
         volume.active_replication = Some(VolumeReplication::Async);
         assert_eq!(format_copies(&volume, 1), "2/2, now (async, strict pending)");
     }

@@ -29,6 +29,9 @@ use crate::{damage, retained, sets};
 /// A large transfer reports its progress this often.
 const PASS_TIME_LIMIT: Duration = Duration::from_secs(2);
 const VERIFY_ATTEMPTS_MAX: u32 = 5;
+/// A transfer fails once this many checks in a row find a volume's writes blocked.
+const BLOCKED_CHECKS_MAX: u32 = 5;
+const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RECEIVER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Retention reason: a standby's checkpoint, whose writes its primary may have lost.
 const SUPERSEDED_STANDBY: &str = "standby";
@@ -83,9 +86,29 @@ impl Drop for SiteSender {
 impl SiteSender {
     /// Returns what the standby needs before [`SiteSender::connect`]. Syncs fail once that is outdated.
     pub async fn announce(&mut self, volume: VolumeId) -> Result<Ancestry, Refusal> {
-        let ancestry = self.manager.sendable_ancestry(volume).await?;
+        let ancestry = self.unless_blocked(&[volume], self.manager.sendable_ancestry(volume)).await??;
         self.ancestries.insert(volume, ancestry);
         Ok(ancestry)
+    }
+
+    /// Runs `work`, which may wait for a flush, but fails with the reason if one of `volumes` stays blocked.
+    async fn unless_blocked<T>(&self, volumes: &[VolumeId], work: impl Future<Output = T>) -> Result<T, Refusal> {
+        let blocked = async {
+            let mut count = 0;
+            loop {
+                tokio::time::sleep(BLOCKED_CHECK_INTERVAL).await;
+                match volumes.iter().try_for_each(|volume| server_checks::check_unblocked(&self.manager, *volume)) {
+                    Ok(()) => count = 0,
+                    Err(refusal) if count + 1 == BLOCKED_CHECKS_MAX => return refusal,
+                    Err(_) => count += 1,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            result = work => Ok(result),
+            refusal = blocked => Err(refusal),
+        }
     }
 
     async fn announced(&self, volume: VolumeId) -> Result<Ancestry, Refusal> {
@@ -107,7 +130,7 @@ impl SiteSender {
         let pipe = Pipe { reader: Box::new(std::io::Cursor::new(hello).chain(pipe.reader)), writer: pipe.writer };
         self.volumes.push(volume);
         self.remote_ids.push(remote_id);
-        Ok(self.manager.store.connect_copy(volume, self.copy, pipe).await?)
+        Ok(self.unless_blocked(&[volume], self.manager.store.connect_copy(volume, self.copy, pipe)).await??)
     }
 
     /// Runs one sync. A final one requires that the machines have stopped.
@@ -141,7 +164,7 @@ impl SiteSender {
         let (stamps, pass_time_limit) = (members.iter().map(|member| member.stamp).collect(), Some(PASS_TIME_LIMIT));
         let set = SetSync { pass_time_limit, is_idle: is_final, may_spool, ..SetSync::new(members) };
         set.members.iter().try_for_each(|member| server_checks::check_unblocked(manager, member.volume))?;
-        let results = manager.store.sync_remote(&set, &self.remote_ids).await?;
+        let results = self.unless_blocked(&self.volumes, manager.store.sync_remote(&set, &self.remote_ids)).await??;
         if results.iter().all(|result| result.copies.contains(&self.copy)) {
             return Ok((SiteSync::Current(stamps), false));
         }

@@ -509,6 +509,9 @@ pub struct VolumeCopy {
     /// Whether the copy has every flushed write. Present only while the volume is synchronous.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_sync: Option<bool>,
+    /// Whether the node of a synchronous copy did not respond. The copy may still have every flushed write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unreachable: bool,
     /// When the copy was last compared in full with the primary; 0 if never. Absent if the primary does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrubbed_ms: Option<u64>,

@@ -25,6 +25,8 @@ fn notes(volume: &Volume) -> Vec<String> {
     let describe =
         |node: &str| if node == fabric::HIDDEN { "a copy".to_owned() } else { format!("the copy on {node}") };
     notes.extend(behind.map(|copy| format!("{name}: {} is not in sync", describe(&copy.node))));
+    let unreachable = volume.copies.iter().filter(|copy| copy.unreachable);
+    notes.extend(unreachable.map(|copy| format!("{name}: {} is unreachable", describe(&copy.node))));
     let problem = volume.problem.as_ref().filter(|_| volume.is_synchronous());
     notes.extend(problem.map(|problem| format!("warning: {name}: {problem}")));
     notes.extend(volume.pending_replication_note());

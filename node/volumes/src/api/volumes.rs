@@ -57,6 +57,8 @@ fn copy_views(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(Nod
             // A node reports epoch 0 if its copy was damaged after the ledger listed it.
             complete: in_sync.unwrap_or(complete.contains(&node) && report_of(node).is_none_or(|it| it.epoch > 0)),
             in_sync,
+            // The response to a write has no reports at all.
+            unreachable: in_sync == Some(true) && !reports.is_empty() && !reports.contains_key(&node),
             scrubbed_ms: None,
             problem: tracked
                 .filter(|copy| copy.lag.is_some())
