@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use fabric::model::FolderMount;
+use fabric::model::{FolderMount, VOLUME_BYTES_DEFAULT};
 use serde::Deserialize;
 use serde_json::Value;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Network, ProtectionRules, RULE_OFF, internal_firewall};
+use smartnode_api_types::types::{Network, ProtectionRules, RULE_OFF, Volume, internal_firewall};
 use smartnode_compose::export::{self as file, RunningService};
 use smartnode_compose::{OrderedValue, plan};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -80,6 +80,13 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
     let networks: Vec<plan::Network> =
         networks.iter().filter(used).map(|resource| to_plan_network(session, resource)).collect();
     let (name, mut exported) = (name.to_owned(), file::export(name, &running, &networks));
+    match list_all(session, ops::ListVolumes::at(session.tenant()).full_page()).await {
+        Ok(volumes) => {
+            add_volume_settings(&mut exported, &volumes.items);
+            anonymous_volume_warnings(&running, &volumes.items).iter().for_each(|warning| session.info(warning));
+        }
+        Err(error) => session.info(&format!("warning: the settings of volumes were not exported: {}", error.cause)),
+    }
     if let (Some(project), OrderedValue::Map(entries)) = (&args.project_name, &mut exported) {
         let call = ops::GetProtection::at(session.tenant(), &format!("project/{project}"));
         match session.client.call(call).await.map_err(CliError::from) {
@@ -89,6 +96,54 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
         }
     }
     output::print_compose_file(session.global.output, &exported, &name)
+}
+
+/// A volume's size, copies and replication mode. Omits defaults, and copies that only a protection rule asks for.
+fn volume_settings(volume: &Volume) -> Vec<(String, OrderedValue)> {
+    const MIB: u64 = 1 << 20;
+    if volume.host_path.is_some() || volume.nfs.is_some() {
+        return Vec::new();
+    }
+    let size = match volume.size_bytes {
+        VOLUME_BYTES_DEFAULT => None,
+        bytes if bytes.is_multiple_of(1_024 * MIB) => Some(format!("{}GiB", bytes / (1_024 * MIB))),
+        bytes if bytes.is_multiple_of(MIB) => Some(format!("{}MiB", bytes / MIB)),
+        bytes => Some(bytes.to_string()),
+    };
+    let mode = volume.replication.filter(|_| volume.wants_synchronous());
+    let own = volume.stated_copies.or(Some(volume.copies_wanted).filter(|count| *count > 0 && !volume.managed_copies));
+    // `x-replication` needs a copy beside it.
+    let copies = if mode.is_some() { own.max(Some(1)) } else { own };
+    let entries = [
+        ("x-size", size.map(OrderedValue::Text)),
+        ("x-copies", copies.map(|count| OrderedValue::Count(count.into()))),
+        ("x-replication", mode.map(|mode| OrderedValue::Text(mode.to_string()))),
+    ];
+    entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
+}
+
+/// Adds their settings to the top-level volumes of an exported file.
+fn add_volume_settings(file: &mut OrderedValue, volumes: &[Volume]) {
+    let OrderedValue::Map(sections) = file else { return };
+    let Some((_, OrderedValue::Map(named))) = sections.iter_mut().find(|(key, _)| key == "volumes") else { return };
+    for (name, value) in named {
+        if let (OrderedValue::Map(entries), Some(volume)) = (value, volumes.iter().find(|it| it.name == *name)) {
+            entries.extend(volume_settings(volume));
+        }
+    }
+}
+
+/// Per-replica volumes are exported as anonymous ones, which have no top-level entry.
+fn anonymous_volume_warnings(running: &[RunningService], volumes: &[Volume]) -> Vec<String> {
+    let mounts = running.iter().flat_map(|workload| &workload.machine.volumes);
+    let names = mounts.filter_map(|mount| mount.split(':').next()).filter(|name| name.contains('#'));
+    let first = names.filter_map(|name| volumes.iter().find(|it| it.name == name.replace('#', "1")));
+    let warning = |volume: &Volume| {
+        let keys: Vec<String> = volume_settings(volume).into_iter().map(|(key, _)| key).collect();
+        (!keys.is_empty())
+            .then(|| format!("warning: the export lacks {} of anonymous volume {}", keys.join(", "), volume.name))
+    };
+    first.filter_map(warning).collect()
 }
 
 /// Replaces the digests in a workload's read-only folders with the directories in its project's compose file.
@@ -186,6 +241,17 @@ mod tests {
         let rules = internal_firewall(&["10.9.0.0/24".to_owned(), "fd09::/64".to_owned()]);
         let canonical = |rule: &String| rule.parse::<fabric::model::FirewallRule>().unwrap().to_string();
         assert_eq!(rules.iter().map(canonical).collect::<Vec<_>>(), rules);
+    }
+
+    #[test]
+    fn volume_settings_omit_defaults_and_managed_copies() {
+        let exported = |volume: &Volume| serde_json::to_value(OrderedValue::Map(volume_settings(volume))).unwrap();
+        let mut volume =
+            Volume { size_bytes: VOLUME_BYTES_DEFAULT, copies_wanted: 1, managed_copies: true, ..Volume::default() };
+        assert_eq!(exported(&volume), json!({}));
+        volume.size_bytes = 16 << 20;
+        volume.replication = Some(smartnode_api_types::types::VolumeReplication::Strict);
+        assert_eq!(exported(&volume), json!({ "x-size": "16MiB", "x-copies": 1, "x-replication": "strict" }));
     }
 
     #[test]

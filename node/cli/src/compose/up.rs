@@ -192,7 +192,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     let accept = |request: &mut PutProject| request.options.accept_loss = true;
     execute_with_confirmation(session, put, (request, accept), &project.name, Some(&project)).await?;
     uploads.save_states(session).await;
-    rollout.finish(session, true).await?;
+    rollout.with_mounts(plan.services.iter().flat_map(|it| &it.machine.volumes)).finish(session, true).await?;
     crate::protect::status::note_after_up(session, &project.name).await;
     let names: Vec<String> = plan.services.iter().map(|service| service.name.clone()).collect();
     match session.global.output == crate::flags::Output::Table && std::io::stdout().is_terminal() {

@@ -1,5 +1,6 @@
 //! `--sites`, `--overflow`, exports and domain routes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -102,6 +103,8 @@ pub(crate) struct Rollout {
     get: Call<ops::GetSiteDeployment>,
     put: Call<ops::PutSiteDeployment, Json<PutSiteDeployment>>,
     request: PutSiteDeployment,
+    /// The volumes whose replication mode is compared after the rollout.
+    volumes: BTreeSet<String>,
 }
 
 impl Rollout {
@@ -112,7 +115,12 @@ impl Rollout {
         request: PutSiteDeployment,
     ) -> Result<Self> {
         let get = ops::GetSiteDeployment::at(session.tenant(), kind, name);
-        let rollout = Rollout { get, put: ops::PutSiteDeployment::at(session.tenant(), kind, name), request };
+        let rollout = Rollout {
+            get,
+            put: ops::PutSiteDeployment::at(session.tenant(), kind, name),
+            request,
+            volumes: BTreeSet::new(),
+        };
         if rollout.has_changes() {
             rollout.put(session, true).await?;
         }
@@ -121,6 +129,30 @@ impl Rollout {
             rollout.check_names(session, vec![service]).await?;
         }
         Ok(rollout)
+    }
+
+    /// Names the volumes that the workload mounts, each as `VOLUME:PATH`.
+    pub(crate) fn with_mounts<'a>(self, mounts: impl IntoIterator<Item = &'a String>) -> Self {
+        let volumes = mounts.into_iter().filter_map(|mount| fabric::model::VolumeMount::parse(mount)?.volume());
+        Rollout { volumes: volumes.map(|name| name.to_string()).collect(), ..self }
+    }
+
+    /// Warns of volumes that are synchronous here, but not at `site`. A site that cannot provide the mode still deploys.
+    async fn warn_of_lost_modes(&self, session: &Session, site: &str) {
+        let (mut local, mut remote) = (session.client.duplicate(), session.client.duplicate());
+        remote.site = Some(site.to_owned());
+        for name in &self.volumes {
+            let get = ops::GetVolume::at(session.tenant(), name);
+            let here = local.call(get.clone()).await.ok().map(|it| it.item);
+            let Some(here) = here.filter(|it| it.wants_synchronous()) else { continue };
+            if remote.call(get).await.is_ok_and(|there| !there.item.wants_synchronous()) {
+                let (copies, mode) = (here.copies_wanted, here.replication.unwrap_or_default());
+                session.info(&format!(
+                    "warning: volume {name} is asynchronous at site {site}, so a failover there can lose writes; to \
+                     change that, run `smartnode volume copies {name} {copies} --replication {mode} --site {site}`"
+                ));
+            }
+        }
     }
 
     /// Whether the command names other sites, or the workload has some already.
@@ -187,6 +219,11 @@ impl Rollout {
         drop(progress);
         let (failed, others): (Vec<_>, Vec<_>) = sites.iter().partition(|it| it.state == SiteTargetState::Failed);
         others.iter().for_each(|target| session.info(&format!("site {}", describe(target))));
+        // A forwarded command cannot reach a third site.
+        for target in others.iter().filter(|it| it.state == SiteTargetState::Deployed && session.global.site.is_none())
+        {
+            self.warn_of_lost_modes(session, &target.site).await;
+        }
         failed.first().map_or(Ok(()), |target| {
             let reason = target.reason.as_deref().unwrap_or_default();
             if target.held {

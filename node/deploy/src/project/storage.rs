@@ -219,6 +219,12 @@ fn own_copies(volume: &Volume) -> Option<u32> {
     if volume.managed_copies { volume.stated_copies } else { Some(volume.copies_wanted) }
 }
 
+/// Whether `x-copies: 0` yields to the copy that the mode from `x-protect` needs.
+fn keeps_declared_copy(plan: &Plan, volume: &plan::Volume, existing: &Volume) -> bool {
+    let has_declared_mode = plan.protection.replication.is_some() && volume.wanted.replication.is_none();
+    volume.wanted.copies == Some(0) && has_declared_mode && existing.wants_synchronous()
+}
+
 /// Records `x-copies: 0`, which creating a volume does not distinguish from no count, so that defaults add no copy.
 async fn decline_default_copies(job: &DeployJob<'_>, plan: &Plan, existing: &Volumes) -> Result<()> {
     let declining = plan.volumes.iter().filter(|volume| !volume.external && volume.wanted.copies == Some(0));
@@ -269,7 +275,9 @@ fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volu
                 Some(existing) if existing.host_path.is_some() || existing.nfs.is_some() => continue,
                 Some(existing) => VolumeAction::Update(UpdateVolume {
                     size_bytes: size.filter(|size| *size > existing.size_bytes),
-                    copies: copies.filter(|copies| Some(*copies) != own_copies(existing)),
+                    copies: copies.filter(|copies| {
+                        Some(*copies) != own_copies(existing) && !keeps_declared_copy(plan, volume, existing)
+                    }),
                     max_loss: max_loss.clone().filter(|_| max_loss != existing.max_loss),
                     ..settings
                 }),

@@ -69,6 +69,14 @@ impl Scope {
         if let Scope::Unit(unit) = self { Some(unit) } else { None }
     }
 
+    /// Whether a volume of the unit is in use in the other kind of mode. Assumed for a default.
+    fn may_use_other_mode(&self, state: &State, is_synchronous: bool) -> bool {
+        self.unit().is_none_or(|unit| {
+            let mut volumes = state.unit_members(unit).volumes.into_iter();
+            volumes.any(|volume| volume.options.sync.is_some() != is_synchronous && state.is_volume_in_use(volume))
+        })
+    }
+
     fn rules(&self, state: &State) -> Rules {
         let cluster = || state.default_protection(None).map(|it| it.value).unwrap_or_default();
         let (own, inherited) = match self {
@@ -211,7 +219,8 @@ impl Protect {
             after.revision = if after.own == Protection::default() { 0 } else { revision };
         }
         let mut notes = rules::removal_notes(&before.effective(), &after.effective());
-        notes.extend(rules::mode_note(&before.own, &after.own, scope.unit().is_some()));
+        let needs_restart = self.read(|state| scope.may_use_other_mode(state, after.own.is_synchronous()));
+        notes.extend(rules::mode_note(&before.own, &after.own, scope.unit().is_some(), needs_restart));
         if let (Scope::Unit(unit), Some(count)) = (&scope, after.own.copies) {
             notes.extend(self.read(|state| copies::shortage_note(state, unit, count)));
             notes.extend(copies::quota_note(self, unit, count));

@@ -161,14 +161,19 @@ pub(super) fn removal_notes(before: &Protection, after: &Protection) -> Vec<Stri
     notes
 }
 
-/// Tells the user when a new mode takes effect.
-pub(super) fn mode_note(before: &Protection, after: &Protection, is_declaration: bool) -> Option<String> {
+/// Tells the user when a new mode takes effect. `needs_restart` is whether a volume in use may be in the old one.
+pub(super) fn mode_note(
+    before: &Protection,
+    after: &Protection,
+    is_declaration: bool,
+    needs_restart: bool,
+) -> Option<String> {
     let mode = after.replication.filter(|mode| before.replication != Some(*mode))?;
     let is_weaker = before.replication.is_some_and(|old| stronger_mode(old, mode) == old);
     if is_weaker && !is_declaration {
         return Some("a default never weakens the replication mode of existing volumes".to_owned());
     }
-    (before.is_synchronous() != after.is_synchronous()).then(|| {
+    (needs_restart && before.is_synchronous() != after.is_synchronous()).then(|| {
         format!(
             "volumes in use switch to {mode} replication when their machines restart; see: smartnode protect status"
         )

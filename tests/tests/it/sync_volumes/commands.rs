@@ -10,7 +10,7 @@ use smartnode_tests::soak::BlockProcess;
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, poll};
 
-use super::{COPY, Database, OBSERVER, PRIMARY, in_sync_hosts, wait_volume, waived_cluster, waived_hosts};
+use super::{COPY, Database, OBSERVER, PRIMARY, has_alert, in_sync_hosts, wait_volume, waived_cluster, waived_hosts};
 
 fn expect_active_mode(cluster: &Cluster, name: &str, mode: &str) {
     let view = wait_volume(cluster, 0, name, "a copy is in sync", |view| in_sync_hosts(view).len() == 1);
@@ -25,14 +25,39 @@ fn new_machines_and_projects_start_in_the_requested_mode() {
     expect_active_mode(&cluster, "app-disk", "sync");
     expect_active_mode(&cluster, "logs", "sync");
 
-    let db = json!({ "image": IMAGE, "command": ["/bin/sleep", "3600"], "volumes": ["data:/data"] });
+    let db = json!({ "image": IMAGE, "command": ["/bin/sleep", "3600"], "volumes": ["data:/data", "tmp:/t"] });
     let protection = json!({ "copies": 1, "replication": "sync" });
-    let volumes = json!({ "data": { "x-size": "16MiB" } });
+    let volumes = json!({ "data": { "x-size": "16MiB" }, "tmp": { "x-size": "16MiB", "x-copies": 0 } });
     let project = json!({ "name": "shop", "services": { "db": db }, "volumes": volumes, "x-protect": protection });
     let file = cluster.path("compose.yaml");
     fs::write(&file, project.to_string()).unwrap();
-    cluster.run_ok(&format!("up --file {} --wait --stable-for=0s", file.display()));
+    let up = format!("up --file {} --wait --stable-for=0s", file.display());
+    let output = cluster.run(&up).ok();
+    assert!(!output.stderr.contains("when their machines restart"), "{output:?}");
     expect_active_mode(&cluster, "shop-data", "sync");
+    expect_active_mode(&cluster, "shop-tmp", "sync");
+    cluster.run_ok(&up);
+
+    let exported: Value = serde_json::from_str(&cluster.run("export -p shop -o json").ok().stdout).unwrap();
+    let expected = json!({ "name": "shop-data", "x-size": "16MiB", "x-copies": 1, "x-replication": "sync" });
+    assert_eq!(exported["volumes"]["shop-data"], expected);
+}
+
+#[test]
+#[ignore = "needs root, namespaces and FUSE"]
+fn nodes_that_a_strict_volume_needs_leave_only_by_force() {
+    let db = Database::start_on_last_host("syncsl", "strict");
+    let refusal = ["strict volume default/data would block", "volume copies data 1 --replication sync"];
+    for host in [COPY, PRIMARY] {
+        db.cluster.cli(host, &words("leave --yes --dry-run")).expect(5, &refusal);
+        db.cluster.cli(host, &words("leave --yes")).expect(5, &refusal);
+    }
+    db.cluster.run("node remove n2 --yes").expect(5, &refusal);
+    db.cluster.run("node demote n2 --yes").expect(5, &refusal);
+    db.wait_writes(PRIMARY);
+
+    db.cluster.run_ok("node remove n2 --yes --force");
+    poll::until_true("the alert fires", || has_alert(&db.cluster, OBSERVER, "writes-blocked"));
 }
 
 #[test]
@@ -51,6 +76,8 @@ fn interrupted_machine_and_blocked_snapshot_report_their_cause() {
     db.cluster.kill_host(COPY);
     let is_blocked = |view: &Value| view["problem"].as_str().is_some_and(|it| it.contains("writes are blocked"));
     wait_volume(&db.cluster, OBSERVER, "data", "writes are blocked", is_blocked);
+    let list = db.cluster.run("volume list").ok();
+    assert!(list.stdout.contains("0/1 in sync"), "{list:?}");
     let output = db.cluster.run("snapshot create data before --timeout 8s");
     output.expect(6, &["before: waiting, because volume data is not ready", "no copy is in sync"]);
     db.cluster.start_and_wait(COPY);

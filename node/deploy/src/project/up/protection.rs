@@ -124,7 +124,9 @@ fn unused_asynchronous_volumes(plan: &Plan, existing: &Volumes) -> Vec<String> {
     let mut unused = Vec::new();
     for volume in &plan.volumes {
         let plan::VolumeOptions { copies, replication, .. } = volume.wanted;
-        let is_open = !volume.external && copies != Some(0) && replication != Some(Replication::Async);
+        // A declared count overrides `x-copies: 0`.
+        let gets_copy = copies != Some(0) || plan.protection.copies.is_some_and(|count| count > 0);
+        let is_open = !volume.external && gets_copy && replication != Some(Replication::Async);
         for name in storage::volume_names(volume, plan) {
             match existing.get(&name) {
                 Some(it) if it.wants_synchronous() || it.host_path.is_some() || it.nfs.is_some() => {}
@@ -241,6 +243,16 @@ mod tests {
         assert!(unused_asynchronous_volumes(&plan, &existing).is_empty());
         existing.get_mut("shop-a").unwrap().replication = Some(VolumeReplication::Sync);
         assert_eq!(unused_asynchronous_volumes(&plan, &existing), ["shop-b"]);
+    }
+
+    #[test]
+    fn a_declared_count_gives_the_mode_to_a_volume_that_declines_copies() {
+        let unused = |rules: &str| {
+            let file = "services: {db: {image: x, volumes: ['a:/a']}}\nvolumes: {a: {x-copies: 0}}";
+            unused_asynchronous_volumes(&plan_of(&format!("{file}\nx-protect: {rules}")), &volumes_named(&[]))
+        };
+        assert_eq!(unused("{copies: 1, replication: sync}"), ["shop-a"]);
+        assert!(unused("{replication: sync}").is_empty());
     }
 
     #[test]
