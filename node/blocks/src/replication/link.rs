@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use fabric::model::StoreId;
 
-use super::{ACK_BYTES, Request, WINDOW_BYTES};
+use super::{ACK_BYTES, Request, UNSENT_BYTES_MAX, WINDOW_BYTES};
 use crate::block::{BlockBuffer, Checksum, Digest, EMPTY, REGION_BLOCKS, UNKNOWN, ZEROS, region_blocks, runs};
 use crate::change::{Blocks, Change};
 use crate::store::{Store, StoreError};
@@ -37,6 +37,7 @@ pub(super) struct Link {
     pub store: Option<StoreId>,
     outbox: VecDeque<Request>,
     queued_bytes: u64,
+    sent_bytes: u64,
     acknowledged_bytes: u64,
     differing_regions: VecDeque<Range<u64>>,
     pending_comparisons: u64,
@@ -55,6 +56,7 @@ impl Link {
             store: None,
             outbox: VecDeque::from([hello]),
             queued_bytes: 0,
+            sent_bytes: 0,
             acknowledged_bytes: 0,
             differing_regions: VecDeque::new(),
             pending_comparisons: 0,
@@ -68,8 +70,12 @@ impl Link {
         self.phase == Phase::CaughtUp
     }
 
-    pub(super) fn unacknowledged_bytes(&self) -> u64 {
+    fn unacknowledged_bytes(&self) -> u64 {
         self.queued_bytes - self.acknowledged_bytes
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.unacknowledged_bytes() < WINDOW_BYTES && self.queued_bytes - self.sent_bytes < UNSENT_BYTES_MAX
     }
 
     /// Whether the copy owes a reply.
@@ -215,6 +221,10 @@ impl Link {
     }
 
     pub(super) fn next_request(&mut self) -> Option<Request> {
-        self.outbox.pop_front()
+        let request = self.outbox.pop_front()?;
+        if let Request::Change(change) = &request {
+            self.sent_bytes += change.cost_bytes();
+        }
+        Some(request)
     }
 }

@@ -26,3 +26,5 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const ACK_BYTES: u64 = 512 << 10;
 /// Writers wait while this much is unacknowledged.
 const WINDOW_BYTES: u64 = 8 << 20;
+/// Writers also wait while this much is unsent. Only that part of the window takes memory here.
+const UNSENT_BYTES_MAX: u64 = 1 << 20;

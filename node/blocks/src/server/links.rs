@@ -38,9 +38,13 @@ fn send(volume: &Volume, link: LinkId, to: &UnixStream) -> io::Result<()> {
     let mut to = BufWriter::with_capacity(BUFFER_BYTES, to);
     let (mut guard, mut is_flushed) = (volume.primary.lock(), true);
     while let Some(primary) = guard.as_mut().filter(|primary| primary.is_connected(link)) {
+        let had_room = primary.accepts_writes();
         match primary.next_request(link) {
             Some(request) => {
                 is_flushed = false;
+                if !had_room && primary.accepts_writes() {
+                    volume.progressed.notify_all();
+                }
                 MutexGuard::unlocked(&mut guard, || request.to_frame().write(&mut to))?;
             }
             None if is_flushed && primary.is_connected(link) => volume.has_requests.wait(&mut guard),

@@ -37,7 +37,7 @@ const OOM_SCORE_PATH: &str = "/proc/self/oom_score_adj";
 /// Writes are allocated and freed by different threads, so an arena for each would multiply the memory. The thresholds
 /// keep their buffers in the heap, where reusing one causes no page faults.
 const ALLOCATOR_SETTINGS: &str =
-    "glibc.malloc.arena_max=1:glibc.malloc.mmap_threshold=1572864:glibc.malloc.trim_threshold=16777216";
+    "glibc.malloc.arena_max=1:glibc.malloc.mmap_threshold=1572864:glibc.malloc.trim_threshold=4194304";
 /// A request that crashes the server would be resent forever.
 const CRASHES_MAX: u32 = 5;
 /// Earlier crashes no longer count once a server has run this long.

@@ -17,6 +17,8 @@ use crate::store::{Store, StoreError};
 
 /// Smaller changes are sent with the next flush or tick, which saves a wakeup in each process on their way.
 const SEND_BYTES_MIN: u64 = 128 << 10;
+/// Longer writes are split, since each waiting thread holds a copy of its part.
+const WRITE_BLOCKS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Volume {
@@ -175,8 +177,8 @@ impl Volume {
         let [head, whole, tail] = self.split(offset, data.len() as u64)?;
         let part = |range: &Range<u64>| &data[(range.start - offset) as usize..(range.end - offset) as usize];
         [head, tail].iter().try_for_each(|partial| self.merge(partial.start, part(partial)))?;
-        let firsts = (whole.start / BLOCK_BYTES..).step_by(Blocks::COUNT_MAX as usize);
-        let mut chunks = firsts.zip(part(&whole).chunks(Blocks::COUNT_MAX as usize * BLOCK_LEN));
+        let firsts = (whole.start / BLOCK_BYTES..).step_by(WRITE_BLOCKS_MAX);
+        let mut chunks = firsts.zip(part(&whole).chunks(WRITE_BLOCKS_MAX * BLOCK_LEN));
         let _merging = self.merging.read();
         chunks.try_for_each(|(first, data)| self.change(&Change::Write { first, blocks: Blocks::new(data) }))
     }
