@@ -176,7 +176,7 @@ async fn fill_volume(manager: Arc<VolumeManager>, id: VolumeId) -> VolumeId {
                     _ => restore_snapshot(&manager, &volume, primary, source).await,
                 };
                 report_fill_space(&manager, &volume, cloned.as_ref().is_err_and(|refusal| refusal.code == "disk-full"));
-                cloned?;
+                unfinished_clones::fail_if_corrupt(&manager, std::slice::from_ref(&volume), cloned).await?;
             } else {
                 retained::restore(&manager, id, (source, primary.epoch)).await?;
                 begin().await?;

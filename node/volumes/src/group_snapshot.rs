@@ -52,7 +52,7 @@ pub(crate) async fn fill(manager: &VolumeManager, group: VolumeId) -> Result<boo
         let captured = capture(manager, group, &pending).await;
         let is_full = captured.as_ref().is_err_and(|refusal| refusal.code == DISK_FULL);
         pending.iter().for_each(|member| report_fill_space(manager, member, is_full));
-        captured?;
+        unfinished_clones::fail_if_corrupt(manager, &pending, captured).await?;
     } else if let Some(missing) = pending.iter().find(|it| stored.get(&it.id).is_none_or(|stored| stored.epoch == 0)) {
         return Err(Refusal::new("volume", format!("the data of snapshot {} is missing", missing.name)));
     }

@@ -43,6 +43,21 @@ pub(crate) fn check_unblocked(manager: &VolumeManager, id: VolumeId) -> Result<(
     checked.map_err(|refusal| Refusal::new("conflict", refusal.message).hint("try again when a copy is in sync"))
 }
 
+/// Whether a volume that is to become asynchronous has yet to read all its blocks. One that cannot be served does not.
+pub(crate) fn is_verifying(manager: &VolumeManager, volume: &VolumeRecord) -> bool {
+    let sync = volume.current_sync().filter(|_| volume.is_switching_mode());
+    sync.is_some_and(|sync| match manager.servers.state(volume.id, sync.epoch) {
+        ServerState::Starting => true,
+        state => state.report().is_some_and(|report| report.is_verified != Some(true)),
+    })
+}
+
+/// Whether reads of a local primary are known to fail.
+pub(crate) fn has_lost_blocks(manager: &VolumeManager, id: VolumeId) -> bool {
+    let epoch = current(manager, id).and_then(|volume| Some(volume.current_sync()?.epoch));
+    epoch.and_then(|epoch| manager.servers.report(id, epoch)).is_some_and(|report| report.lost_blocks > 0)
+}
+
 /// Why a local primary does not have the protection that is configured, or cannot be used.
 pub(crate) fn problem(manager: &VolumeManager, volume: &VolumeRecord) -> Option<String> {
     let primary = local_primary(&manager.cluster, volume)?;
@@ -55,8 +70,10 @@ pub(crate) fn problem(manager: &VolumeManager, volume: &VolumeRecord) -> Option<
         ServerState::Failed(refusal) => Some(format!("failed to serve the volume: {}", refusal.message)),
         ServerState::Missing => Some(format!("the data is missing on {}", manager.cluster.name())),
         ServerState::Running(report) if report.lost_blocks > 0 => Some(format!(
-            "reads fail for {} that no copy can supply; restore the affected files or a backup",
-            human::count(report.lost_blocks as usize, "corrupt block")
+            "reads fail for {} that no copy can supply; restore a backup, or replace the unreadable files and run \
+             `smartnode volume trim {}`",
+            human::count(report.lost_blocks as usize, "corrupt block"),
+            volume.name
         )),
         ServerState::Running(report)
             if sync.set.is_strict && u128::from(report.blocked_ms) > STALL_TIMEOUT.as_millis() =>
@@ -64,6 +81,9 @@ pub(crate) fn problem(manager: &VolumeManager, volume: &VolumeRecord) -> Option<
             let command =
                 format!("smartnode volume copies {} {} --replication sync", volume.name, volume.desired_copies);
             Some(format!("writes are blocked until a copy is in sync; to continue without one, run `{command}`"))
+        }
+        _ if is_verifying(manager, volume) => {
+            Some("verifying its data before it becomes asynchronous; restart its machines afterwards".to_owned())
         }
         _ => None,
     }

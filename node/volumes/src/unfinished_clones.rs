@@ -1,4 +1,4 @@
-//! Ends snapshots and clones whose source failed over before they were copied.
+//! Ends snapshots and clones whose source failed over before they were copied, or cannot be read.
 //!
 //! They are not taken again from the promoted copy, which may lack writes from before the request. Only their own node
 //! knows whether they are complete, so it settles them or reports them as lost. Neither removes any data.
@@ -42,6 +42,13 @@ pub(crate) fn problem(state: &State, volume: &VolumeRecord) -> Option<String> {
     if state.volumes.get(&source).is_some_and(|source| source.damage().is_some()) {
         return Some("its source is damaged; delete it, repair the source and try again".to_owned());
     }
+    if let Some(source) = state.volumes.get(&source).filter(|source| primary.lost && source.options.sync.is_some()) {
+        let cause = "its source has a corrupt block, or failed over before it was copied";
+        return Some(format!(
+            "{cause}; check `smartnode volume inspect {}`, then delete it and try again",
+            source.name
+        ));
+    }
     if primary.lost {
         return Some("its source failed over or was replaced before it was copied; delete it and try again".to_owned());
     }
@@ -67,9 +74,22 @@ pub(crate) async fn fail(manager: &VolumeManager, volumes: &[VolumeRecord]) -> R
         if let Err(refusal) = manager.cluster.submit(Command::Volume(Box::new(lost))).await {
             return refusal;
         }
-        tracing::warn!(volume = %volume.name, "failed to create a snapshot or clone because its source failed over");
+        tracing::warn!(volume = %volume.name, "failed to create a snapshot or clone because its source failed over or is corrupt");
     }
-    Refusal::new("volume", "the source volume failed over or was replaced before it was copied")
+    Refusal::new("volume", "the source volume failed over, was replaced or is corrupt")
+}
+
+/// Passes on the result of copying snapshots or clones. Fails them for good if a retry would meet a corrupt block.
+pub(crate) async fn fail_if_corrupt(
+    manager: &VolumeManager,
+    volumes: &[VolumeRecord],
+    copied: Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    let mut sources = volumes.iter().filter_map(unfinished).map(|(_, source)| source);
+    if copied.is_err() && sources.any(|source| server_checks::has_lost_blocks(manager, source)) {
+        return Err(fail(manager, volumes).await);
+    }
+    copied
 }
 
 /// Keeps a snapshot or clone that was copied completely before its source was replaced, and fails it otherwise.

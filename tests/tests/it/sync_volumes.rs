@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads and changes the files of real nodes")]
 
 mod commands;
+mod corruption;
 mod failover;
 mod maintenance;
 mod processes;

@@ -11,7 +11,7 @@ use fabric::human::with_causes;
 use fabric::model::{CopySet, CopyState};
 
 use super::link::Link;
-use super::{CopyReport, Progress, Reply, Report, Request, STALL_TIMEOUT, WINDOW_BYTES};
+use super::{CopyReport, Progress, Reply, Report, Request, STALL_TIMEOUT};
 use crate::block::{BLOCK_BYTES, REGION_BLOCKS};
 use crate::change::{Blocks, Change};
 use crate::store::{Claim, Store, StoreError};
@@ -174,8 +174,7 @@ impl Primary {
 
     /// Whether [`Primary::write`] may be called. A slow copy slows the writer.
     pub fn accepts_writes(&self) -> bool {
-        let mut links = self.copies.values().filter_map(|copy| copy.link.as_ref());
-        self.is_serving && links.all(|link| link.unacknowledged_bytes() < WINDOW_BYTES)
+        self.is_serving && self.copies.values().filter_map(|copy| copy.link.as_ref()).all(Link::has_room)
     }
 
     pub fn write(&mut self, change: &Change) -> Result<(), StoreError> {
@@ -359,7 +358,7 @@ impl Primary {
             copies: self.copies.iter().map(|(node, copy)| (*node, report(copy))).collect(),
             repaired_blocks: self.repaired_blocks,
             lost_blocks: self.lost_blocks.len() as u64,
-            blocked_ms: 0,
+            ..Report::default()
         }
     }
 }

@@ -46,4 +46,6 @@ pub struct Report {
     pub lost_blocks: u64,
     /// For how long requests have waited for copies without any progress. The block server sets it.
     pub blocked_ms: u64,
+    /// Whether the block server has read all blocks. `None` unless the daemon has asked for that.
+    pub is_verified: Option<bool>,
 }

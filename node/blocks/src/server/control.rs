@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::links;
 use super::parent::Parent;
+use super::verifier::Verifier;
 use super::volume::Volume;
 use crate::block::BlockBuffer;
 use crate::change::Blocks;
@@ -37,6 +38,8 @@ pub enum Command {
     Configure(CopySet),
     /// Moves all changes so far to the image.
     Checkpoint,
+    /// Starts or cancels a read of all blocks, which repairs the corrupt ones.
+    Verify(bool),
     /// Finishes the requests in progress, and lets the parent start the current binary.
     Restart,
     /// Has no response: the connection then carries the replication protocol.
@@ -135,11 +138,12 @@ pub fn checkpoint(dir: &Path) -> io::Result<()> {
 pub(super) fn listen(dir: &Path, volume: Arc<Volume>, events: Sender<Event>) -> io::Result<()> {
     fabric::ignore_not_found(fs::remove_file(dir.join(SOCKET)))?;
     let listener = with_socket_path(dir, UnixListener::bind)?;
+    let verifier = Arc::new(Verifier::default());
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let (volume, events) = (volume.clone(), events.clone());
+            let (volume, verifier, events) = (volume.clone(), verifier.clone(), events.clone());
             thread::spawn(move || {
-                if let Err(error) = serve_connection(&volume, &stream, &events) {
+                if let Err(error) = serve_connection(&volume, &verifier, &stream, &events) {
                     tracing::debug!(%error, "a connection from the daemon failed");
                 }
             });
@@ -148,7 +152,12 @@ pub(super) fn listen(dir: &Path, volume: Arc<Volume>, events: Sender<Event>) -> 
     Ok(())
 }
 
-fn serve_connection(volume: &Volume, stream: &UnixStream, events: &Sender<Event>) -> io::Result<()> {
+fn serve_connection(
+    volume: &Arc<Volume>,
+    verifier: &Arc<Verifier>,
+    stream: &UnixStream,
+    events: &Sender<Event>,
+) -> io::Result<()> {
     let (mut from, mut buffer) = (BufReader::new(stream), None);
     while let Some(command) = read_line(&mut from)? {
         let result = match &command {
@@ -159,13 +168,15 @@ fn serve_connection(volume: &Volume, stream: &UnixStream, events: &Sender<Event>
                 volume.configure(set)
             }
             Command::Checkpoint => volume.store.checkpoint(),
+            Command::Verify(is_wanted) => verifier.set(volume, *is_wanted).map_err(Into::into),
             Command::Query(query) => {
                 serve_query(volume, *query, &mut buffer, stream)?;
                 continue;
             }
             Command::Connect(node) => return links::run(volume, *node, from, stream),
         };
-        write_line(stream, &result.map(|()| volume.report()).map_err(|error| with_causes(&error)))?;
+        let report = |()| Report { is_verified: verifier.is_done(), ..volume.report() };
+        write_line(stream, &result.map(report).map_err(|error| with_causes(&error)))?;
         if command == Command::Restart {
             events.send(Event::Restart).map_err(io::Error::other)?;
         }

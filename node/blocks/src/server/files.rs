@@ -13,6 +13,8 @@ use rustix::fs::{Advice, fadvise};
 use crate::file::BlockFile;
 use crate::store::{Store, StoreError, StoreOptions};
 
+/// A file that says that the store must be verified before its checksums are removed.
+pub const CORRUPTION_MARKER: &str = "has-corrupt-blocks";
 const LOG_BYTES: u64 = 64 << 20;
 /// Smaller writes go through the page cache, so that the next sync submits them all at once.
 const DIRECT_WRITE_BYTES_MIN: usize = 128 << 10;

@@ -15,12 +15,13 @@ mod fuse;
 mod links;
 mod parent;
 mod process;
+mod verifier;
 mod volume;
 mod watchdog;
 
 pub use self::content::ServedFile;
 pub use self::control::{Client, Command, call, checkpoint};
 pub use self::copy::CopyStore;
-pub use self::files::{identify_store, open_store, store_of};
+pub use self::files::{CORRUPTION_MARKER, identify_store, open_store, store_of};
 pub use self::parent::{Parent, command};
 pub use self::process::dispatch;

@@ -10,6 +10,9 @@ use crate::block::{
     region_blocks,
 };
 
+/// The size of one read of a scrub.
+const SCRUB_BLOCKS: u64 = 64;
+
 impl Store {
     fn sources(&self, blocks: Range<u64>) -> Result<Vec<Source>, StoreError> {
         let state = self.state.lock();
@@ -72,17 +75,28 @@ impl Store {
     pub(crate) fn find_corrupt(&self, region: u64) -> Result<Vec<u64>, StoreError> {
         let whole = region_blocks(region);
         let (mut rest, mut corrupt) = (whole.start..whole.end.min(self.blocks()), Vec::new());
-        let mut buffer = BlockBuffer::new(REGION_BLOCKS);
+        let mut buffer = BlockBuffer::new(SCRUB_BLOCKS);
         while !rest.is_empty() {
-            match self.read(rest.start, &mut buffer[bytes_of(&rest, rest.start)]) {
+            let part = rest.start..rest.end.min(rest.start + SCRUB_BLOCKS);
+            match self.read(part.start, &mut buffer[bytes_of(&part, part.start)]) {
                 Err(StoreError::Corrupt { block }) => {
                     corrupt.push(block);
                     rest.start = block + 1;
                 }
-                read => return read.map(|_| corrupt),
+                read => rest.start += read?.len() as u64,
             }
         }
         Ok(corrupt)
+    }
+
+    /// Reads all blocks, and fails at the first corrupt one.
+    pub fn verify(&self) -> Result<(), StoreError> {
+        for region in (0..self.blocks().div_ceil(REGION_BLOCKS)).filter(|region| self.digest(*region) != EMPTY) {
+            if let Some(&block) = self.find_corrupt(region)?.first() {
+                return Err(StoreError::Corrupt { block });
+            }
+        }
+        Ok(())
     }
 
     /// A region's digest, or [`UNKNOWN`] if it has logged changes.

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use fabric::model::{StoreId, SyncState};
-use smartnode_blocks::server::{Parent, identify_store, open_store};
+use smartnode_blocks::server::{CORRUPTION_MARKER, Parent, identify_store, open_store};
 use smartnode_blocks::{Store, StoreError};
 
 use super::device::Device;
@@ -62,10 +62,16 @@ fn remove_files(dir: &VolumeDir) -> io::Result<()> {
         dir.remove(name)?;
         dir.sync()?;
     }
-    Ok(())
+    dir.remove(CORRUPTION_MARKER)
 }
 
-/// Leaves a plain image with consistent content, if the directory has a store.
+fn drain(dir: &VolumeDir) -> Result<(), StoreError> {
+    let store = open_store(&dir.0, None)?;
+    store.drain()?;
+    if dir.has(CORRUPTION_MARKER)? { store.verify() } else { Ok(()) }
+}
+
+/// Leaves a plain image with consistent content, if the directory has a store. Known corruption becomes damage.
 pub(super) fn release(dir: &VolumeDir, live: &mut LiveVolume) -> Result<(), VolumeError> {
     if !exists(dir) {
         return Ok(());
@@ -75,8 +81,10 @@ pub(super) fn release(dir: &VolumeDir, live: &mut LiveVolume) -> Result<(), Volu
     }
     close(dir, live)?;
     let has_log = dir.has(Store::LOG)? && dir.has(IMAGE)?;
-    match if has_log { open_store(&dir.0, None).and_then(|store| store.drain()) } else { Err(StoreError::Replaced) } {
-        Err(error) if is_damage(&error) => damage::mark_corrupt(dir, error.to_string())?,
+    match if has_log { drain(dir) } else { Err(StoreError::Replaced) } {
+        Err(error) if is_damage(&error) || matches!(error, StoreError::Corrupt { .. }) => {
+            damage::mark_corrupt(dir, error.to_string())?
+        }
         drained => drained?,
     }
     // A checkpoint is valid only while its metadata is newer than the image.

@@ -125,6 +125,11 @@ impl Server {
                 tracing::warn!(volume = %volume.name, %error, "failed to upgrade a block server");
             }
         }
+        if report.is_verified.is_some() != volume.is_switching_mode()
+            && let Err(error) = volumes.set_verifying(volume.id, volume.is_switching_mode()).await
+        {
+            tracing::debug!(volume = %volume.name, %error, "failed to request a verification");
+        }
         let repaired = report.repaired_blocks.saturating_sub(self.repaired_blocks);
         self.repaired_blocks = report.repaired_blocks;
         if repaired > 0 {

@@ -14,6 +14,7 @@ use super::status::volume_event;
 use super::store;
 use crate::lookup::{is_moving, settled_primaries};
 use crate::manager::VolumeManager;
+use crate::server_checks::is_verifying;
 use crate::sets::members_on_node;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +51,15 @@ fn pending_volumes(manager: &VolumeManager, id: VolumeId, activated: &[VolumeId]
     })
 }
 
-/// Switches the group of a volume if it is unmounted within `timeout`, and returns whether it did.
+/// Waits until the group of a volume may lose its checksums, or `timeout` has passed.
+pub(super) async fn wait_verified(manager: &VolumeManager, id: VolumeId, timeout: Duration) {
+    let deadline = Instant::now() + timeout;
+    while pending_volumes(manager, id, &[]).iter().any(|it| is_verifying(manager, it)) && Instant::now() < deadline {
+        sleep(UNMOUNT_POLL_INTERVAL).await;
+    }
+}
+
+/// Switches the group of a volume if it is verified and is unmounted within `timeout`. Returns whether it did.
 ///
 /// # Errors
 /// If the outcome may be unknown. The volumes must not be mounted then.
@@ -65,6 +74,9 @@ pub(super) async fn switch(
     }
     let (deadline, _switching) = (Instant::now() + timeout, manager.servers.mode_lock.lock().await);
     let volumes = pending_volumes(manager, id, activated);
+    if volumes.iter().any(|volume| is_verifying(manager, volume)) {
+        return Ok(false);
+    }
     for volume in &volumes {
         while store(manager)?.is_busy(volume.id).await {
             if Instant::now() >= deadline {

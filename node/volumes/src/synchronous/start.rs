@@ -17,6 +17,8 @@ use crate::server_states::ServerState;
 const SERVER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Long enough for the first copies of a new volume, so that its first writes are protected.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A volume whose verification takes longer stays synchronous, so that its machine can start.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A mount may briefly outlive its machine.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -58,6 +60,7 @@ pub(crate) async fn prepare_mounts(manager: &VolumeManager, volumes: &[&VolumeRe
     }
     let (ids, mut has_switched) = (Vec::from_iter(volumes.iter().map(|volume| volume.id)), false);
     if let Some(volume) = volumes.iter().find(|volume| volume.is_switching_mode()) {
+        mode::wait_verified(manager, volume.id, VERIFY_TIMEOUT).await;
         let switched = mode::switch(manager, volume.id, &ids, UNMOUNT_TIMEOUT).await;
         has_switched = switched.map_err(|refusal| not_ready(volume, &refusal.message))?;
     }

@@ -1,7 +1,6 @@
-//! Mode changes, moves, growth, snapshots, backups and repairs.
+//! Mode changes, moves, growth, snapshots and backups.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 
 use serde_json::Value;
 use smartnode_lab::processes::block_servers_of;
@@ -11,7 +10,6 @@ use super::{
     Database, expect_restored, in_sync_hosts, run_count, shell, stored_records, volume, wait_volume, waived_cluster,
 };
 
-const BLOCK_BYTES: usize = 4096;
 const MARKER: &str = "original-block";
 
 /// Changes the mode through one volume, and checks that it takes effect for all of them with one restart.
@@ -103,30 +101,4 @@ fn snapshots_and_backups_have_all_acknowledged_writes() {
     db.cluster.wait_running_on(0, "db", copy);
     db.expect_records(0, &before);
     assert!(!after.is_subset(&stored_records(&db.cluster, 0, "db", "data")), "the copy has writes after the snapshot");
-}
-
-#[test]
-#[ignore = "needs root, namespaces and FUSE"]
-fn corrupt_block_of_the_primary_is_repaired_from_the_copy() {
-    let (db, primary) = Database::start(waived_cluster(2, "syncrp"), &["data"], "sync");
-    db.wait_in_sync(0);
-    shell(&db.cluster, 0, "db", &format!("echo {MARKER} | dd of=/data/marker bs={BLOCK_BYTES} conv=sync,fsync"));
-    let image = db.cluster.volume_dir(0, "data", primary).join("image");
-    let find_marker = || {
-        let bytes = fs::read(&image).unwrap();
-        bytes.chunks(BLOCK_BYTES).position(|block| block.starts_with(MARKER.as_bytes()))
-    };
-    let (block, _) = poll::until("the block reaches the image", find_marker);
-    let file = File::options().write(true).open(&image).unwrap();
-    file.write_all_at(b"corrupt", (block * BLOCK_BYTES) as u64).unwrap();
-    file.sync_all().unwrap();
-
-    // Until its checkpoint ends, the block is still read from the log.
-    poll::until("the image is repaired", || {
-        let read = db.cluster.exec(0, "db", &["/bin/dd", "if=/data/marker", "bs=4096", "iflag=direct"]).ok();
-        assert!(read.stdout.starts_with(MARKER), "{read:?}");
-        find_marker()
-    });
-    db.cluster.wait_output(primary, "events -o json", "volume-block-repaired");
-    db.expect_uninterrupted(primary, 1);
 }

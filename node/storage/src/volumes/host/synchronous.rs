@@ -140,6 +140,12 @@ impl SyncVolumes<'_> {
         configured.await?
     }
 
+    /// Starts or cancels the server's verification of all blocks.
+    pub async fn set_verifying(&self, volume: VolumeId, is_wanted: bool) -> io::Result<()> {
+        let dir = self.0.dir(volume);
+        blocking(move || call(&dir.0, &Command::Verify(is_wanted)).map(drop)).await?
+    }
+
     /// Restarts a server that runs another binary than the daemon. Its I/O pauses meanwhile.
     pub async fn upgrade_server(&self, volume: VolumeId) -> io::Result<()> {
         let dir = self.0.dir(volume);
