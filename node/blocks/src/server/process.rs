@@ -19,6 +19,7 @@ use super::control::{self, Event};
 use super::files::open_store;
 use super::fuse;
 use super::parent::{self, PARENT_ARGV0, RESTART_EXIT_CODE, SERVER_ARGV0};
+use super::resident::lock_code;
 use super::volume::Volume;
 use super::watchdog::Watchdog;
 use crate::block::{BLOCK_BYTES, REGION_BLOCKS};
@@ -103,6 +104,7 @@ fn serve(dir: &Path) -> Result<i32, StoreError> {
         print_panic(panic);
         process::abort();
     }));
+    lock_code();
     let volume = Arc::new(Volume::new(open_store(dir, None)?)?);
     let ((sender, events), is_stopping) = (mpsc::channel(), Arc::new(AtomicBool::new(false)));
     control::listen(dir, volume.clone(), sender)?;

@@ -40,7 +40,12 @@ fn daemon_restarts_and_killed_block_processes_lose_nothing() {
     db.wait_in_sync(OBSERVER);
     assert_eq!(sole_process(&db, BlockProcess::Parent), parent);
 
-    kill(sole_process(&db, BlockProcess::Server));
+    let server = sole_process(&db, BlockProcess::Server);
+    let status = fs::read_to_string(format!("/proc/{server}/status")).unwrap();
+    let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:")).unwrap();
+    assert_ne!(locked.trim(), "0 kB", "the server's code can be evicted");
+
+    kill(server);
     if can_resend_requests() {
         db.expect_uninterrupted(PRIMARY, runs);
     } else {

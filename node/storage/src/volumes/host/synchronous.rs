@@ -130,6 +130,7 @@ impl SyncVolumes<'_> {
     /// # Errors
     /// [`StoreError::Superseded`] if the store has seen a later version.
     pub async fn configure(&self, volume: VolumeId, set: CopySet) -> Result<Option<Report>, VolumeError> {
+        server::lock_code();
         let (dir, version) = (self.0.dir(volume), set.version);
         let configured = blocking(move || match call(&dir.0, &Command::Configure(set)) {
             Ok(report) if report.version <= version => Ok(Some(report)),
@@ -169,6 +170,7 @@ impl SyncVolumes<'_> {
 
     /// Opens the copy on this node, which is `me`. Ends its earlier connection, or its time as the primary.
     pub async fn open_copy(&self, volume: VolumeId, sync: SyncState, me: NodeId) -> Result<UnixStream, VolumeError> {
+        server::lock_code();
         self.server(volume).filter(|parent| parent.epoch < sync.epoch).iter().for_each(Parent::abort);
         let opened = self.0.with_volume(volume, move |dir, live| {
             let is_direct = Device::find(&dir.file(IMAGE))?.is_some_and(|it| it.is_mounted() && !it.is_served);

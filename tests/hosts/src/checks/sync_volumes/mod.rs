@@ -80,6 +80,9 @@ fn assert_server_is_protected(host: &Host, directory: &str) {
     let (oom_score, flags) = output.split_once('\n').unwrap();
     assert_eq!(oom_score, "-1000");
     assert_eq!(flags.parse::<u32>().unwrap() & IO_FLUSHER_FLAGS, IO_FLUSHER_FLAGS, "the server is not an I/O flusher");
+    let locks = r"for pid in $server $(systemctl show -p MainPID --value smartnode); do
+        grep -E '^VmLck:\s+[1-9]' /proc/$pid/status; done";
+    host.run(&format!("{}; {locks}", find_server(directory)));
 }
 
 /// Stops a machine, checks the file systems of its volumes, and deletes them all.
