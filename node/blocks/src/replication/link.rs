@@ -74,7 +74,7 @@ impl Link {
         self.queued_bytes - self.acknowledged_bytes
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn accepts_changes(&self) -> bool {
         self.unacknowledged_bytes() < WINDOW_BYTES && self.queued_bytes - self.sent_bytes < UNSENT_BYTES_MAX
     }
 

@@ -174,7 +174,7 @@ impl Primary {
 
     /// Whether [`Primary::write`] may be called. A slow copy slows the writer.
     pub fn accepts_writes(&self) -> bool {
-        self.is_serving && self.copies.values().filter_map(|copy| copy.link.as_ref()).all(Link::has_room)
+        self.is_serving && self.copies.values().filter_map(|copy| copy.link.as_ref()).all(Link::accepts_changes)
     }
 
     pub fn write(&mut self, change: &Change) -> Result<(), StoreError> {
