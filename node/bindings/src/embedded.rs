@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hyper::Request;
+use smartnode_platform::compatibility::{self, CompatibilityError};
 use smartnode_platform::database::{Databases, MigrationError};
 use smartnode_platform::engine::{Bindings, Settings, StaticFiles};
 use smartnode_platform::worker::{Blobs, Manifest};
@@ -19,6 +20,8 @@ pub enum SetupError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Migration(#[from] MigrationError),
+    #[error(transparent)]
+    Compatibility(#[from] CompatibilityError),
 }
 
 /// Adds the manifest in `bundle_dir` to `settings`, and applies its migrations. Without a `data_dir`, the app has no
@@ -30,6 +33,8 @@ pub async fn configure(
     data_dir: Option<&Path>,
 ) -> Result<(), SetupError> {
     let blobs = Arc::new(Blobs::open(bundle_dir)?);
+    let manifest = &mut manifest.clone();
+    compatibility::select(manifest, &settings.variables, data_dir)?;
     let mut bindings = Bindings::without_data(manifest);
     if let Some(data_dir) = data_dir {
         bindings.databases = Databases::open(data_dir, manifest)?;

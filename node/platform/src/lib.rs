@@ -7,6 +7,7 @@
 //! This package does not use the fabric or the ledger. The command line deploys apps as machines. An app's image
 //! contains only its modules. The node adds its own binary at each start, so upgrading a node upgrades the engine.
 
+pub mod compatibility;
 pub mod database;
 pub mod egress;
 pub mod engine;

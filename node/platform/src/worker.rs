@@ -44,6 +44,10 @@ pub struct Manifest {
     /// Cron triggers as the project wrote them, by the schedule that runs them, where the two differ. Handlers compare
     /// `event.cron` with the original text.
     pub cron_triggers: BTreeMap<String, String>,
+    /// Bindings behave as in Miniflare where that differs from smartnode 0.5, unless [`crate::compatibility::select`]
+    /// clears this. Only the cluster sets it for a deployment, since a client cannot tell whether the app is new.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub follows_miniflare: bool,
 }
 
 /// A range of [`BLOBS_FILE`].

@@ -13,6 +13,7 @@ use smartnode_bindings::kv::Namespaces;
 use smartnode_bindings::queues::Queues;
 use smartnode_bindings::r2::Buckets;
 use smartnode_bindings::{Body, text_response};
+use smartnode_platform::compatibility::LOCK_FILE;
 use smartnode_platform::engine::Log;
 use smartnode_platform::limits::CACHE_MEMORY_DIVISOR;
 use smartnode_retry::retry;
@@ -23,7 +24,6 @@ use crate::config::{ROUTE_HEADER, Route};
 use crate::error::Error;
 use crate::server::Handler;
 
-const LOCK_FILE: &str = "instance.lock";
 /// How long to wait for a previous instance to exit.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);

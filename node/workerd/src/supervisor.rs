@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use smartnode_platform::compatibility;
 use smartnode_platform::server::{Listen, ScheduledEvent};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -167,6 +168,8 @@ impl<'a> Instance<'a> {
         if settings.data_dir.is_none() && smartnode_bindings::r2::needs_volume(&bundle.manifest, is_set) {
             return Err(Error::NoDataDirectory);
         }
+        compatibility::select(&mut bundle.manifest, &settings.variables, settings.data_dir.as_deref())
+            .map_err(Error::storage)?;
         add_default_bindings(&mut bundle.manifest, settings);
         let run_dir = RunDir::new()?;
         let data_dir = settings.data_dir.clone().unwrap_or_else(|| run_dir.path().to_owned());

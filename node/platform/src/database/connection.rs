@@ -41,11 +41,13 @@ fn run_without_rows(statement: &mut rusqlite::Statement<'_>) -> Result<()> {
 
 pub(super) struct OpenDatabase {
     pub connection: Connection,
+    /// See [`crate::compatibility`].
+    pub follows_miniflare: bool,
     state: Arc<Mutex<CallbackState>>,
 }
 
 impl OpenDatabase {
-    pub(super) fn open(path: &Path) -> rusqlite::Result<Self> {
+    pub(super) fn open(path: &Path, follows_miniflare: bool) -> rusqlite::Result<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
         let mut connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
         connection.busy_timeout(QUERY_TIMEOUT)?;
@@ -65,7 +67,7 @@ impl OpenDatabase {
         }))?;
         let shared = state.clone();
         connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(move || Instant::now() >= shared.lock().deadline))?;
-        Ok(OpenDatabase { connection, state })
+        Ok(OpenDatabase { connection, follows_miniflare, state })
     }
 
     pub(super) fn set_deadline(&self, timeout: Duration) {
@@ -106,7 +108,10 @@ impl OpenDatabase {
         result
     }
 
-    pub(super) fn query(&self, statements: Vec<Statement>) -> Result<Vec<StatementResult>> {
+    pub(super) fn query(&self, mut statements: Vec<Statement>) -> Result<Vec<StatementResult>> {
+        if self.follows_miniflare {
+            statements.iter_mut().for_each(Statement::bind_numbers_as_real);
+        }
         let mut bytes_left = RESULT_BYTES_MAX;
         let mut run_all = || statements.iter().map(|statement| self.query_one(statement, &mut bytes_left)).collect();
         let results = match &statements[..] {

@@ -31,6 +31,7 @@ use self::error::Result;
 pub use self::migrations::{MigrationError, MigrationFile, MigrationReport, Migrations};
 pub use self::set::{DEFAULT_BINDING, Databases, declared_databases, file_name};
 pub use self::value::{Meta, SqlValue, Statement, StatementResult};
+use crate::compatibility;
 use crate::limits::{QUERY_TIMEOUT, SCRIPT_TIMEOUT};
 
 /// A handle to a database and its thread.
@@ -53,14 +54,16 @@ impl Database {
     /// Opens the database at `path`. The file is created on the first request.
     ///
     /// # Errors
-    /// If the thread cannot be spawned.
+    /// If the directory cannot be read, or the thread cannot be spawned.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         Database::with_timeout(path, QUERY_TIMEOUT)
     }
 
     fn with_timeout(path: PathBuf, timeout: Duration) -> io::Result<Self> {
+        let follows_miniflare = compatibility::is_marked(path.parent().unwrap_or(Path::new("")))?;
         let (jobs, receiver) = channel();
-        thread::Builder::new().name("database".to_owned()).spawn(move || serve(&path, timeout, &receiver))?;
+        let run = move || serve(&path, timeout, follows_miniflare, &receiver);
+        thread::Builder::new().name("database".to_owned()).spawn(run)?;
         Ok(Database { jobs })
     }
 
@@ -121,10 +124,10 @@ impl Database {
 }
 
 /// Runs jobs sequentially until all handles are dropped.
-fn serve(path: &Path, timeout: Duration, jobs: &Receiver<Job>) {
+fn serve(path: &Path, timeout: Duration, follows_miniflare: bool, jobs: &Receiver<Job>) {
     let mut cached = None;
     while let Ok(job) = jobs.recv() {
-        match cached.take().map_or_else(|| OpenDatabase::open(path), Ok) {
+        match cached.take().map_or_else(|| OpenDatabase::open(path, follows_miniflare), Ok) {
             Ok(database) => {
                 database.set_deadline(timeout);
                 job(Ok(&database));

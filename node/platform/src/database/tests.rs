@@ -82,6 +82,13 @@ fn empty_database() -> (Database, tempfile::TempDir) {
     (Database::open(folder.path().join("app.sqlite")).unwrap(), folder)
 }
 
+fn miniflare_database() -> (Database, tempfile::TempDir) {
+    let folder = tempfile::tempdir().unwrap();
+    let mut manifest = crate::worker::Manifest { follows_miniflare: true, ..Default::default() };
+    compatibility::select(&mut manifest, &Default::default(), Some(folder.path())).unwrap();
+    (Database::open(folder.path().join("app.sqlite")).unwrap(), folder)
+}
+
 fn rows(database: &Database, sql: &str) -> Json {
     query(database, sql, json!([]))[0]["rows"].clone()
 }
@@ -98,6 +105,17 @@ fn one_query_may_hold_several_statements() {
     }
     assert_eq!(rows(&database, "SELECT a FROM t"), json!([[7]]));
     assert_eq!(query(&database, "-- nothing", json!([]))["error"], "No SQL statements detected.");
+}
+
+#[test]
+fn whole_numbers_are_bound_by_the_rule_of_the_data_directory() {
+    for ((database, _folder), expected) in
+        [(empty_database(), json!([[3, "42", 42]])), (miniflare_database(), json!([[3.5, "42.0", 42]]))]
+    {
+        query(&database, "CREATE TABLE t (a TEXT, b INTEGER); INSERT INTO t VALUES (?1, ?1)", json!([42]));
+        let response = query(&database, "SELECT 7 / ?, a, b FROM t WHERE a = ? LIMIT ?", json!([2, 42, 1]));
+        assert_eq!(response[0]["rows"], expected);
+    }
 }
 
 #[test]

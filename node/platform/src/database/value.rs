@@ -16,6 +16,17 @@ pub struct Statement {
     pub params: Vec<SqlValue>,
 }
 
+impl Statement {
+    /// Miniflare binds every JavaScript number as REAL, so a TEXT column stores 42 as `42.0`.
+    pub(super) fn bind_numbers_as_real(&mut self) {
+        for param in &mut self.params {
+            if let SqlValue::Integer(number) = *param {
+                *param = SqlValue::Real(number as f64);
+            }
+        }
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StatementResult {
     pub columns: Vec<String>,
