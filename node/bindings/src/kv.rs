@@ -110,6 +110,19 @@ impl BulkRequest {
     }
 }
 
+/// The node stores only valid Unicode. The metadata comes from `JSON.stringify`, which escapes a surrogate only if it
+/// has no partner.
+fn replace_lone_surrogates(metadata: &HeaderValue) -> HeaderValue {
+    let (mut json, mut at) = (metadata.as_bytes().to_vec(), 0);
+    while at < json.len() {
+        if let [b'\\', b'u', b'd', b'8' | b'9' | b'a'..=b'f', _, _, ..] = json[at..] {
+            json[at + 2..at + 6].copy_from_slice(b"fffd");
+        }
+        at += if json[at] == b'\\' { 2 } else { 1 };
+    }
+    HeaderValue::from_bytes(&json).unwrap_or_else(|_| metadata.clone())
+}
+
 /// The KV namespaces of an app. They share one pool of connections.
 pub struct Namespaces {
     store: Store,
@@ -141,7 +154,7 @@ impl Namespaces {
         }
         let mut headers = HeaderMap::new();
         if let Some(metadata) = head.headers.get(METADATA_HEADER) {
-            headers.insert(METADATA_HEADER, metadata.clone());
+            headers.insert(METADATA_HEADER, replace_lone_surrogates(metadata));
         }
         let headers = flatten_headers(&headers);
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
@@ -245,6 +258,13 @@ mod tests {
         assert_eq!(call(&kv, Method::GET, "/a?urlencoded=true", "").await, r#"{"z":"CACHE","a":1}"#);
         assert_eq!(call(&kv, Method::PUT, "/full", "").await, "507 the store is full");
         assert!(call(&kv, Method::PUT, "/a", vec![0; BODY_BYTES_MAX + 1]).await.starts_with("413 the value"));
+    }
+
+    #[test]
+    fn only_lone_surrogates_in_metadata_are_replaced() {
+        let metadata = HeaderValue::from_str(r#"["😀\ud83d","\ude00\u0001","\\ud83d"]"#).unwrap();
+        let expected = r#"["😀\ufffd","\ufffd\u0001","\\ud83d"]"#;
+        assert_eq!(replace_lone_surrogates(&metadata).as_bytes(), expected.as_bytes());
     }
 
     #[tokio::test]

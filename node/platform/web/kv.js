@@ -21,7 +21,9 @@ const READERS = {
 
 /** JSON as the value of a header: one character for each byte, and DEL is escaped, since headers must not contain it. */
 const toHeader = (value) => {
-  const json = JSON.stringify(value).replaceAll("\x7f", "\\u007f");
+  // The node stores only valid Unicode. JSON.stringify escapes a surrogate only if it has no partner.
+  const wellFormed = JSON.stringify(value).replace(/(\\\\)|\\ud[89a-f]../g, (_, backslash) => backslash ?? "\\ufffd");
+  const json = wellFormed.replaceAll("\x7f", "\\u007f");
   return Array.from(utf8(json), (byte) => String.fromCharCode(byte)).join("");
 };
 const fromHeader = (value) => fromUtf8(Uint8Array.from(value, (letter) => letter.charCodeAt(0)));

@@ -71,7 +71,9 @@ pub(super) struct Part {
 
 impl Call {
     pub(super) fn parse(json: &[u8]) -> Result<Self, R2Error> {
-        let mut call: Call = serde_json::from_slice(json).map_err(|_| R2Error::Argument("malformed arguments"))?;
+        // workerd encodes a lone surrogate as invalid UTF-8.
+        let json = String::from_utf8_lossy(json);
+        let mut call: Call = serde_json::from_str(&json).map_err(|_| R2Error::Argument("malformed arguments"))?;
         if call.ssec.is_some() {
             return Err(R2Error::Argument("ssecKey is not supported"));
         }

@@ -96,6 +96,12 @@ async fn keys_are_text_and_buckets_are_separate() {
     assert_eq!(reply(app.buckets.handle("c", request(&head, b"")).await).await.err(), Some(10006));
 }
 
+#[test]
+fn lone_surrogate_in_a_call_is_replaced() {
+    let call = Call::parse(b"{\"method\":\"put\",\"object\":\"a\xed\xa0\xbd\"}").unwrap();
+    assert_eq!(call.key, "a\u{fffd}\u{fffd}\u{fffd}");
+}
+
 #[tokio::test]
 async fn empty_key_is_absent_and_cannot_be_stored() {
     // On S3, the empty key would address the bucket itself.

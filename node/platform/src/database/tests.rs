@@ -127,6 +127,14 @@ fn floats_are_stored_exactly() {
 }
 
 #[test]
+fn lone_surrogates_are_replaced() {
+    let (database, _folder) = empty_database();
+    let request = r#"{"query":[{"sql":"SELECT ?, ?, 'b\ude00'","params":["a\ud83d","\ud83d\ude00\n"]}]}"#;
+    let response: Json = serde_json::from_str(&block_on(database.request(request.to_owned()))).unwrap();
+    assert_eq!(response[0]["rows"], json!([["a\u{fffd}\u{fffd}\u{fffd}", "😀\n", "b\u{fffd}\u{fffd}\u{fffd}"]]));
+}
+
+#[test]
 fn math_and_json_functions_are_available() {
     let (database, _folder) = empty_database();
     assert_eq!(rows(&database, "SELECT sqrt(2.25), '[7]' ->> 0"), json!([[1.5, 7]]));

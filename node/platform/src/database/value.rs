@@ -11,6 +11,7 @@ use serde_json::value::RawValue;
 
 #[derive(Debug, Deserialize)]
 pub struct Statement {
+    #[serde(deserialize_with = "lossy_text")]
     pub sql: String,
     #[serde(default)]
     pub params: Vec<SqlValue>,
@@ -105,8 +106,33 @@ impl<'de> Deserialize<'de> for SqlValue {
         // serde_json may round the last digit of a float, so numbers are parsed here.
         match json.parse().map(SqlValue::Integer).or_else(|_| json.parse().map(SqlValue::Real)) {
             Ok(number) => Ok(number),
-            Err(_) => serde_json::Deserializer::from_str(json).deserialize_any(ValueVisitor).map_err(de::Error::custom),
+            Err(_) => {
+                let mut parser = serde_json::Deserializer::from_str(json);
+                let value = match json.starts_with('"') {
+                    true => lossy_text(&mut parser).map(SqlValue::Text),
+                    false => parser.deserialize_any(ValueVisitor),
+                };
+                value.map_err(de::Error::custom)
+            }
         }
+    }
+}
+
+/// Reads a JavaScript string, which may have a lone surrogate. serde_json accepts one only in bytes.
+fn lossy_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    deserializer.deserialize_bytes(TextVisitor)
+}
+
+struct TextVisitor;
+
+impl Visitor<'_> for TextVisitor {
+    type Value = String;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a string")
+    }
+    fn visit_bytes<E>(self, bytes: &[u8]) -> Result<String, E> {
+        Ok(String::from_utf8_lossy(bytes).into_owned())
     }
 }
 
@@ -123,9 +149,6 @@ impl<'de> Visitor<'de> for ValueVisitor {
     }
     fn visit_bool<E>(self, flag: bool) -> Result<SqlValue, E> {
         Ok(SqlValue::Integer(flag.into()))
-    }
-    fn visit_str<E>(self, text: &str) -> Result<SqlValue, E> {
-        Ok(SqlValue::Text(text.to_owned()))
     }
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<SqlValue, A::Error> {
         let mut bytes = Vec::new();
