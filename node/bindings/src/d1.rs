@@ -48,7 +48,7 @@ enum RequestError {
 pub struct Databases(database::Databases);
 
 impl Databases {
-    /// Opens `DB` and the manifest's databases. Each file is created on first use.
+    /// Opens the app's databases. Each file is created on first use.
     pub fn open(data_dir: &Path, manifest: &Manifest) -> io::Result<Self> {
         database::Databases::open(data_dir, manifest).map(Databases)
     }

@@ -93,7 +93,7 @@ impl BulkRequest {
     }
 
     /// Formats the result for one key as JSON. Stored JSON is not encoded again, which would reorder its fields.
-    fn entry(&self, key: &str, reply: &Reply) -> Result<String, Failure> {
+    fn entry(&self, key: &str, reply: &Reply, follows_miniflare: bool) -> Result<String, Failure> {
         let text = String::from_utf8_lossy(&reply.body);
         let value = match self.kind.as_deref() {
             _ if reply.status == StatusCode::NOT_FOUND => "null".to_owned(),
@@ -102,7 +102,7 @@ impl BulkRequest {
             _ => Value::from(text).to_string(),
         };
         let key = Value::from(key);
-        if !self.with_metadata {
+        if !self.with_metadata || (follows_miniflare && reply.status == StatusCode::NOT_FOUND) {
             return Ok(format!("{key}:{value}"));
         }
         let metadata = String::from_utf8_lossy(reply.metadata.as_ref().map_or(b"null", HeaderValue::as_bytes));
@@ -126,12 +126,13 @@ fn replace_lone_surrogates(metadata: &HeaderValue) -> HeaderValue {
 /// The KV namespaces of an app. They share one pool of connections.
 pub struct Namespaces {
     store: Store,
+    follows_miniflare: bool,
 }
 
 impl Namespaces {
     /// Connects on the first request.
-    pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Namespaces { store: Store::new(socket.into()) }
+    pub fn new(socket: impl Into<PathBuf>, follows_miniflare: bool) -> Self {
+        Namespaces { store: Store::new(socket.into()), follows_miniflare }
     }
 
     pub async fn handle(&self, binding: &str, request: Request<Body>) -> Response<Body> {
@@ -195,7 +196,7 @@ impl Namespaces {
         let mut replies = stream::iter(reads).buffered(BULK_CONCURRENCY);
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while let Some(reply) = replies.next().await {
-            let entry = request.entry(&request.keys[entries.len()], &reply?)?;
+            let entry = request.entry(&request.keys[entries.len()], &reply?, self.follows_miniflare)?;
             bytes += entry.len();
             if bytes > BULK_BYTES_MAX {
                 return Err(Failure::too_large("the response", BULK_BYTES_MAX));
@@ -237,7 +238,7 @@ mod tests {
                 let _ = http1::Builder::new().keep_alive(false).serve_connection(stream, service_fn(respond)).await;
             }
         });
-        Namespaces::new(folder.join("kv.sock"))
+        Namespaces::new(folder.join("kv.sock"), false)
     }
 
     /// Returns the body, or the status and reason of an error.
@@ -265,6 +266,15 @@ mod tests {
         let metadata = HeaderValue::from_str(r#"["😀\ud83d","\ude00\u0001","\\ud83d"]"#).unwrap();
         let expected = r#"["😀\ufffd","\ufffd\u0001","\\ud83d"]"#;
         assert_eq!(replace_lone_surrogates(&metadata).as_bytes(), expected.as_bytes());
+    }
+
+    #[tokio::test]
+    async fn missing_key_of_a_bulk_read_is_null_as_in_miniflare() {
+        let folder = tempfile::tempdir().unwrap();
+        let (kv, body) = (namespaces(folder.path()), r#"{"keys":["b"],"withMetadata":true}"#);
+        assert_eq!(call(&kv, Method::POST, "/bulk/get", body).await, r#"{"b":{"value":null,"metadata":null}}"#);
+        let kv = Namespaces { follows_miniflare: true, ..kv };
+        assert_eq!(call(&kv, Method::POST, "/bulk/get", body).await, r#"{"b":null}"#);
     }
 
     #[tokio::test]

@@ -21,8 +21,11 @@ pub const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 pub const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum size of a database value or row.
 pub const ROW_BYTES_MAX: i32 = 2 << 20;
-/// Maximum memory for the result of one database query.
+/// Maximum size of the result of one database query.
 pub const RESULT_BYTES_MAX: usize = 16 << 20;
+/// What each value counts towards [`RESULT_BYTES_MAX`] besides its text or bytes. This bounds the memory of a result
+/// with many small values.
+pub const RESULT_VALUE_BYTES: usize = 16;
 /// Maximum number of redirects that one `fetch` follows.
 pub const REDIRECTS_MAX: u32 = 20;
 /// Time-out for connecting to another host.

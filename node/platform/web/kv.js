@@ -70,9 +70,11 @@ async function many(keys, read) {
 
 export class KVNamespace {
   #binding;
+  #followsMiniflare;
 
-  constructor(binding) {
+  constructor(binding, followsMiniflare) {
     this.#binding = binding;
+    this.#followsMiniflare = followsMiniflare;
   }
 
   async get(key, options) {
@@ -81,10 +83,15 @@ export class KVNamespace {
   }
 
   async getWithMetadata(key, options) {
-    if (Array.isArray(key)) return many(key, (one) => this.getWithMetadata(one, options));
+    const missing = () => ({ value: null, metadata: null, cacheStatus: null });
+    if (!Array.isArray(key)) return (await this.#find(key, options)) ?? missing();
+    return many(key, async (one) => (await this.#find(one, options)) ?? (this.#followsMiniflare ? null : missing()));
+  }
+
+  async #find(key, options) {
     const read = readerOf(options);
     const response = await ask(this.#binding, "GET", placeOf("GET", key));
-    if (!response.ok) return { value: null, metadata: null, cacheStatus: null };
+    if (!response.ok) return null;
     const metadata = response.headers.get(METADATA);
     return {
       value: await read(response),

@@ -48,9 +48,9 @@ let env;
 /** Takes the exports of the app's main module, and creates its environment. */
 function start(exports, environment) {
   app = exports.default;
-  const { namespaces, databases, vars, variables } = JSON.parse(environment);
+  const { namespaces, databases, vars, variables, followsMiniflare } = JSON.parse(environment);
   const stores = [
-    ...namespaces.map((name) => [name, new (part("kv").KVNamespace)(name)]),
+    ...namespaces.map((name) => [name, new (part("kv").KVNamespace)(name, followsMiniflare)]),
     ...databases.map((name) => [name, new (part("database").D1Database)(name)]),
   ];
   env = { ...Object.fromEntries(stores), ...vars, ...variables };

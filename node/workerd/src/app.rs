@@ -84,6 +84,9 @@ pub(crate) const CLIENT_HEADER: &str = "cf-connecting-ip";
 
 /// Adds `env.KV` and `env.DB`, which apps have on the embedded engine too, unless the names are taken.
 pub(crate) fn add_default_bindings(manifest: &mut Manifest, settings: &Settings) {
+    if manifest.follows_miniflare {
+        return;
+    }
     let database = Binding::D1 { migrations: vec![], migrations_table: "d1_migrations".to_owned() };
     let has_database = settings.data_dir.is_some() && !manifest.is_service_worker;
     let defaults = [("KV", Binding::Kv, settings.kv_socket.is_some()), ("DB", database, has_database)];

@@ -72,13 +72,14 @@ impl Services {
         });
         files.iter().flat_map(Files::warnings).for_each(|warning| (settings.log)(true, &format!("warning: {warning}")));
         Ok(Arc::new(Services {
-            namespaces: Namespaces::new(settings.kv_socket.clone().unwrap_or_default()),
+            namespaces: Namespaces::new(settings.kv_socket.clone().unwrap_or_default(), manifest.follows_miniflare),
             buckets: Buckets::open(data_dir, manifest, &settings.variables, settings.egress_policy)
                 .map_err(Error::storage)?,
             queues: Queues::open(data_dir, manifest).map_err(Error::storage)?,
             // Last, so that an app that cannot start for another reason leaves the schema unchanged.
             databases: open_databases(bundle, data_dir, &settings.log).await?,
-            cache: Cache::new(settings.limits.memory_bytes / CACHE_MEMORY_DIVISOR),
+            cache: Cache::new(settings.limits.memory_bytes / CACHE_MEMORY_DIVISOR)
+                .following_miniflare(manifest.follows_miniflare),
             files,
             _lock: lock,
         }))

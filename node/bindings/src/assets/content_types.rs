@@ -6,6 +6,7 @@ pub(super) fn content_type(name: &str) -> Option<String> {
         // For these, mime_guess has no type, or an obsolete or less specific one.
         "mjs" | "cjs" => "text/javascript",
         "yaml" | "yml" => "text/yaml",
+        "toml" => "application/toml",
         "map" => "application/json",
         "xml" | "xsl" => "application/xml",
         "m3u8" => "application/vnd.apple.mpegurl",
@@ -31,6 +32,7 @@ mod tests {
     fn text_has_a_charset_and_unknown_extensions_have_no_type() {
         assert_eq!(content_type("/a.b/INDEX.HTML").as_deref(), Some("text/html; charset=utf-8"));
         assert_eq!(content_type("/a.cjs").as_deref(), Some("text/javascript; charset=utf-8"));
+        assert_eq!(content_type("/a.toml").as_deref(), Some("application/toml"));
         assert_eq!(content_type("/a.wasm").as_deref(), Some("application/wasm"));
         assert_eq!(["/html", "/a.html/b", "/a.", "/a.unknown", "/go.mod"].map(content_type), [const { None }; 5]);
     }

@@ -30,12 +30,14 @@ use crate::http::{Body, full, text_response};
 pub const NAMESPACE_HEADER: HeaderName = HeaderName::from_static("cf-cache-namespace");
 const STATUS_HEADER: HeaderName = HeaderName::from_static("cf-cache-status");
 const HEADERS_MAX: usize = 256;
+const STORED_STATUSES: [u16; 14] = [200, 203, 204, 300, 301, 302, 303, 307, 308, 404, 405, 410, 414, 501];
 
 #[derive(Debug)]
 pub struct Cache {
     store: Mutex<Store>,
     /// One permit for each byte of the responses that are being received.
     uploads: Semaphore,
+    follows_miniflare: bool,
 }
 
 impl Cache {
@@ -43,7 +45,12 @@ impl Cache {
     /// limits the size of one response.
     pub fn new(bytes_max: usize) -> Self {
         let uploads = Semaphore::new((bytes_max / 2).min(Semaphore::MAX_PERMITS));
-        Cache { store: Mutex::new(Store::new(bytes_max)), uploads }
+        Cache { store: Mutex::new(Store::new(bytes_max)), uploads, follows_miniflare: false }
+    }
+
+    /// Whether to store only the statuses that Miniflare stores, whatever the headers say.
+    pub fn following_miniflare(self, follows_miniflare: bool) -> Self {
+        Cache { follows_miniflare, ..self }
     }
 
     #[expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
@@ -93,6 +100,9 @@ impl Cache {
             return None;
         };
         let entry = parse_entry(message, &request.headers, now)?;
+        if self.follows_miniflare && !STORED_STATUSES.contains(&entry.status.as_u16()) {
+            return None;
+        }
         self.store.lock().put(key(request), &request.headers, entry);
         Some(())
     }

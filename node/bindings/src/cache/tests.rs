@@ -81,6 +81,15 @@ async fn response_is_served_until_it_expires() {
 }
 
 #[tokio::test]
+async fn server_errors_are_stored_only_with_the_old_behaviour() {
+    for (follows_miniflare, status, is_stored) in [(false, 500, true), (true, 500, false), (true, 404, true)] {
+        let cache = Cache::new(1 << 20).following_miniflare(follows_miniflare);
+        put(&cache, URL, "", message(status, "Cache-Control: max-age=60", "text")).await;
+        assert_eq!(get(&cache, URL, "").await.is_some(), is_stored, "{status}");
+    }
+}
+
+#[tokio::test]
 async fn namespaces_urls_and_variants_are_separate() {
     let cache = Cache::new(1 << 20);
     let (named, vary) = ("cf-cache-namespace: named", "Vary: Accept-Language, Accept-Encoding");

@@ -59,6 +59,9 @@ pub(super) struct Call {
     pub cursor: String,
     pub start_after: String,
     include: Vec<u16>,
+    /// Whether metadata that a listing does not include is empty, as in Miniflare, instead of absent.
+    #[serde(skip)]
+    pub lists_empty_metadata: bool,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -141,9 +144,11 @@ impl Call {
 
     /// Removes the metadata that a listing does not include.
     pub(super) fn listed(&self, object: Object) -> Object {
+        let http_fields = object.http_fields.filter(|_| self.include.contains(&INCLUDE_HTTP));
+        let custom_fields = object.custom_fields.filter(|_| self.include.contains(&INCLUDE_CUSTOM));
         Object {
-            http_fields: object.http_fields.filter(|_| self.include.contains(&INCLUDE_HTTP)),
-            custom_fields: object.custom_fields.filter(|_| self.include.contains(&INCLUDE_CUSTOM)),
+            http_fields: http_fields.or_else(|| self.lists_empty_metadata.then(HttpFields::default)),
+            custom_fields: custom_fields.or_else(|| self.lists_empty_metadata.then(Vec::new)),
             ..object
         }
     }

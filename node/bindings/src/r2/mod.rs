@@ -48,6 +48,7 @@ pub struct Buckets {
     volume: Volume,
     /// By bucket name. `None` for a bucket on the volume.
     buckets: BTreeMap<String, Option<S3Bucket>>,
+    follows_miniflare: bool,
 }
 
 impl Buckets {
@@ -63,7 +64,11 @@ impl Buckets {
         for (name, settings) in placement::place(manifest, variables, policy)? {
             buckets.insert(name, settings.map(|settings| S3Bucket::new(settings, policy)));
         }
-        Ok(Buckets { volume: Volume::new(&data_dir.join("r2")), buckets })
+        Ok(Buckets {
+            volume: Volume::new(&data_dir.join("r2")),
+            buckets,
+            follows_miniflare: manifest.follows_miniflare,
+        })
     }
 
     /// `bucket` is the name of the bucket, not that of its binding.
@@ -77,13 +82,14 @@ impl Buckets {
     }
 
     async fn serve(&self, bucket: &str, headers: &HeaderMap, reader: &mut Reader) -> Result<Response<Body>, R2Error> {
-        let call = match (headers.get(CALL_HEADER), number_header(headers, JSON_SIZE_HEADER)) {
+        let mut call = match (headers.get(CALL_HEADER), number_header(headers, JSON_SIZE_HEADER)) {
             (Some(json), _) => Call::parse(json.as_bytes())?,
             (None, Some(size)) if size <= CALL_BYTES_MAX as u64 => {
                 Call::parse(&reader.read_exact(size as usize).await?)?
             }
             (None, _) => return Err(R2Error::Argument("arguments are missing or too large")),
         };
+        call.lists_empty_metadata = self.follows_miniflare;
         match self.buckets.get(bucket) {
             None => Err(R2Error::NoBucket(bucket.to_owned())),
             Some(None) => serve_volume(&self.volume, bucket, &Arc::new(call), reader).await,

@@ -198,6 +198,17 @@ async fn pages_list_each_key_and_prefix_once() {
     assert_eq!(app.call(json!({ "method": "list", "cursor": "?" }), b"").await.err(), Some(10029));
 }
 
+#[tokio::test]
+async fn metadata_that_a_listing_omits_is_empty_as_in_miniflare() {
+    let mut app = App::new();
+    app.call(json!({ "method": "put", "object": "k", "customFields": [{ "k": "a", "v": "b" }] }), b"").await.unwrap();
+    for (follows_miniflare, expected) in [(false, json!([null, null])), (true, json!([{}, []]))] {
+        app.buckets.follows_miniflare = follows_miniflare;
+        let page = app.call(json!({ "method": "list" }), b"").await.unwrap().json;
+        assert_eq!(json!([page["objects"][0]["httpFields"], page["objects"][0]["customFields"]]), expected);
+    }
+}
+
 async fn app_on_s3() -> (App, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/bucket", listener.local_addr().unwrap());

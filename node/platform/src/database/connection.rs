@@ -123,10 +123,18 @@ impl OpenDatabase {
         Ok(self.with_size(results?))
     }
 
+    /// Reads a number for the `meta` of a result. A failure must not fail a request whose statements have succeeded.
+    fn pragma(&self, sql: &str) -> u64 {
+        let read = || self.connection.query_row(sql, [], |row| row.get::<_, u32>(0));
+        self.run_as(Author::Internal, read).map_or(0, u64::from)
+    }
+
+    fn used_pages(&self) -> u64 {
+        self.pragma("PRAGMA page_count").saturating_sub(self.pragma("PRAGMA freelist_count"))
+    }
+
     fn with_size(&self, mut results: Vec<StatementResult>) -> Vec<StatementResult> {
-        // The statements have succeeded, so a failure here must not fail the request.
-        let pragma = |name: &str| self.connection.query_row(name, [], |row| row.get::<_, u32>(0)).map_or(0, u64::from);
-        let size = pragma("PRAGMA page_count") * pragma("PRAGMA page_size");
+        let size = self.pragma("PRAGMA page_count") * self.pragma("PRAGMA page_size");
         results.iter_mut().for_each(|result| result.meta.size_after = size);
         results
     }
@@ -155,6 +163,7 @@ impl OpenDatabase {
             return Err(DatabaseError::Parameters { given: params.len(), expected: statement.parameter_count() });
         }
         let (start, before) = (Instant::now(), self.connection.total_changes());
+        let pages_before = (self.follows_miniflare && !statement.readonly()).then(|| self.used_pages());
         let mut rows = Vec::new();
         let mut cursor = statement.query(params_from_iter(params))?;
         while let Some(row) = cursor.next()? {
@@ -169,12 +178,17 @@ impl OpenDatabase {
         }
         drop(cursor);
         let rows_written = self.connection.total_changes() - before;
+        let (changes, changed_db) = if self.follows_miniflare {
+            (rows_written, rows_written > 0 || pages_before.is_some_and(|pages| pages != self.used_pages()))
+        } else {
+            // SQLite reports the change count of the last writing statement, so report 0 if this one changed nothing.
+            (if rows_written == 0 { 0 } else { self.connection.changes() }, !statement.readonly())
+        };
         let meta = Meta {
             duration: elapsed_ms(start),
-            // SQLite reports the change count of the last writing statement, so report 0 if this one changed nothing.
-            changes: if rows_written == 0 { 0 } else { self.connection.changes() },
+            changes,
             last_row_id: self.connection.last_insert_rowid(),
-            changed_db: !statement.readonly(),
+            changed_db,
             rows_read: rows.len() as u64,
             rows_written,
             size_after: 0,

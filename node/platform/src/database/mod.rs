@@ -76,7 +76,10 @@ impl Database {
         // If the thread has exited, `reply` is dropped here, which closes the receiver.
         let _ = self.jobs.send(Box::new(move |database| {
             if !reply.is_closed() {
-                let _ = reply.send(database.and_then(work));
+                let _ = reply.send(database.and_then(|database| match work(database) {
+                    Err(error) if database.follows_miniflare => Err(error.with_extended_code()),
+                    result => result,
+                }));
             }
         }));
         async { receiver.await.unwrap_or(Err(DatabaseError::Closed)) }

@@ -54,9 +54,13 @@ pub(super) fn authorize(action: AuthAction<'_>, author: Author) -> Authorization
         | AuthAction::Attach { .. }
         | AuthAction::Detach { .. }
         | AuthAction::Unknown { .. } => Authorization::Deny,
-        // Schema migrations often toggle foreign keys. Cloudflare Workers ignore this pragma, too.
-        AuthAction::Pragma { pragma_name, .. } if pragma_name.eq_ignore_ascii_case("foreign_keys") => {
-            Authorization::Ignore
+        // Schema migrations often toggle foreign keys. Cloudflare Workers ignore the change, too.
+        AuthAction::Pragma { pragma_name, pragma_value } if pragma_name.eq_ignore_ascii_case("foreign_keys") => {
+            if pragma_value.is_some() {
+                Authorization::Ignore
+            } else {
+                Authorization::Allow
+            }
         }
         AuthAction::Pragma { pragma_name, .. } => {
             let is_allowed = is_listed(&ALLOWED_PRAGMAS, pragma_name) || is_listed(&TEMPORARY_PRAGMAS, pragma_name);

@@ -29,10 +29,11 @@ pub fn declared_databases(manifest: &Manifest) -> Vec<&str> {
 pub struct Databases(BTreeMap<String, Database>);
 
 impl Databases {
-    /// Opens `DB` and the manifest's databases. Each file is created on first use.
+    /// Opens the manifest's databases, and `DB` unless it follows Miniflare. Each file is created on first use.
     pub fn open(data_dir: &Path, manifest: &Manifest) -> io::Result<Self> {
         let mut databases = BTreeMap::new();
-        for binding in declared_databases(manifest).into_iter().chain([DEFAULT_BINDING]) {
+        let default = (!manifest.follows_miniflare).then_some(DEFAULT_BINDING);
+        for binding in declared_databases(manifest).into_iter().chain(default) {
             if !databases.contains_key(binding) {
                 databases.insert(binding.to_owned(), Database::open(data_dir.join(file_name(binding)))?);
             }

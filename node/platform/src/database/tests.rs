@@ -119,6 +119,50 @@ fn whole_numbers_are_bound_by_the_rule_of_the_data_directory() {
 }
 
 #[test]
+fn changes_and_errors_are_reported_by_the_rule_of_the_data_directory() {
+    let unique = "UNIQUE constraint failed: t.a: SQLITE_CONSTRAINT";
+    for ((database, _folder), no_rows, cascade, suffix) in [
+        (empty_database(), json!([0, true]), json!([1, true]), ""),
+        (miniflare_database(), json!([0, false]), json!([3, true]), " (extended: SQLITE_CONSTRAINT_UNIQUE)"),
+    ] {
+        let run = |sql: &str| {
+            let response = query(&database, sql, json!([]));
+            json!([response[0]["meta"]["changes"], response[0]["meta"]["changed_db"]])
+        };
+        assert_eq!(run("CREATE TABLE t (a UNIQUE)"), json!([0, true]));
+        run("CREATE TABLE c (a REFERENCES t (a) ON DELETE CASCADE)");
+        run("INSERT INTO t VALUES (1); INSERT INTO c VALUES (1), (1)");
+        assert_eq!(query(&database, "INSERT INTO t VALUES (1)", json!([]))["error"], format!("{unique}{suffix}"));
+        let response = request(&database, json!({ "exec": "INSERT INTO t VALUES (1)" }));
+        assert_eq!(response["error"], format!("{unique}{suffix}"));
+        assert_eq!(run("UPDATE t SET a = 2 WHERE a = 9"), no_rows);
+        assert_eq!(run("DELETE FROM t"), cascade);
+        assert_eq!(run("DROP TABLE c"), json!([0, true]));
+    }
+}
+
+#[test]
+fn foreign_keys_are_reported_and_stay_enabled() {
+    let (database, _folder) = empty_database();
+    assert_eq!(rows(&database, "PRAGMA foreign_keys = OFF"), json!([]));
+    assert_eq!(rows(&database, "PRAGMA foreign_keys"), json!([[1]]));
+}
+
+#[test]
+fn result_may_have_a_million_small_values() {
+    let (database, _folder) = empty_database();
+    let count_rows = |count: u32| {
+        let sql = format!(
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {count}) \
+             SELECT i, 1, 2, 3, 4, 5, 6, 7, 8, 9 FROM n"
+        );
+        block_on(database.query(vec![Statement { sql, params: vec![] }])).map(|results| results[0].rows.len())
+    };
+    assert_eq!(count_rows(100_000).unwrap(), 100_000);
+    assert!(matches!(count_rows(105_000), Err(DatabaseError::TooLarge)));
+}
+
+#[test]
 fn floats_are_stored_exactly() {
     let (database, _folder) = empty_database();
     let request = r#"{"query":[{"sql":"SELECT ?, ?, ?","params":[0.9856906946328695,1e21,true]}]}"#;

@@ -9,6 +9,8 @@ use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
+use crate::limits::RESULT_VALUE_BYTES;
+
 #[derive(Debug, Deserialize)]
 pub struct Statement {
     #[serde(deserialize_with = "lossy_text")]
@@ -65,7 +67,7 @@ pub enum SqlValue {
 impl SqlValue {
     /// The amount that the value counts towards the result limit. Blobs grow in JSON.
     pub(super) fn charged_bytes(&self) -> usize {
-        size_of::<Self>()
+        RESULT_VALUE_BYTES
             + match self {
                 SqlValue::Text(text) => text.len(),
                 SqlValue::Blob(bytes) => 2 * bytes.len(),

@@ -26,6 +26,8 @@ pub struct Bindings {
     pub namespaces: Vec<String>,
     pub databases: Databases,
     pub files: Option<StaticFiles>,
+    /// See [`Manifest::follows_miniflare`].
+    pub follows_miniflare: bool,
 }
 
 impl Bindings {
@@ -33,7 +35,8 @@ impl Bindings {
     pub fn without_data(manifest: &Manifest) -> Self {
         let namespaces = manifest.bindings.iter().filter(|(_, binding)| **binding == Binding::Kv);
         let namespaces = namespaces.map(|(name, _)| name.clone()).collect();
-        Bindings { vars: manifest.vars.clone(), namespaces, ..Bindings::default() }
+        let follows_miniflare = manifest.follows_miniflare;
+        Bindings { vars: manifest.vars.clone(), namespaces, follows_miniflare, ..Bindings::default() }
     }
 }
 

@@ -65,14 +65,21 @@ pub struct Settings {
 impl Settings {
     /// Describes `env` for `web/main.js`.
     fn environment_json(&self) -> String {
-        let Bindings { vars, namespaces, databases, .. } = &self.bindings;
+        let Bindings { vars, namespaces, databases, follows_miniflare, .. } = &self.bindings;
         let databases = databases.bindings().chain(self.database.as_ref().map(|_| DEFAULT_BINDING));
         // A namespace named DB replaces the default database. In `env`, a database named KV replaces the default store.
         let databases = databases.filter(|name| !namespaces.iter().any(|namespace| namespace == name));
-        let namespaces = namespaces.iter().map(String::as_str).chain(["KV"]).filter(|_| self.store.is_some());
+        let default = (!*follows_miniflare).then_some("KV");
+        let namespaces = namespaces.iter().map(String::as_str).chain(default).filter(|_| self.store.is_some());
         let (namespaces, databases): (Vec<&str>, Vec<&str>) = (namespaces.collect(), databases.collect());
-        json!({ "namespaces": namespaces, "databases": databases, "vars": vars, "variables": self.variables })
-            .to_string()
+        json!({
+            "namespaces": namespaces,
+            "databases": databases,
+            "vars": vars,
+            "variables": self.variables,
+            "followsMiniflare": follows_miniflare,
+        })
+        .to_string()
     }
 }
 

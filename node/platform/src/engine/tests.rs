@@ -492,6 +492,23 @@ async fn manifest_adds_variables_and_databases() {
     assert_eq!(fetch_text(&engine, "/").await.as_deref(), Ok(r#"["value",[1,{"a":null}],[["t"]],[]]"#));
 }
 
+#[test]
+fn app_that_follows_miniflare_has_only_declared_bindings() {
+    for (follows_miniflare, expected) in [(false, r#"[["CACHE","KV"],["DB"]]"#), (true, r#"[["CACHE"],[]]"#)] {
+        let manifest = serde_json::json!({
+            "bindings": { "CACHE": { "type": "kv" } },
+            "follows_miniflare": follows_miniflare,
+        });
+        let (manifest, folder) = (serde_json::from_value(manifest).unwrap(), tempfile::tempdir().unwrap());
+        let databases = crate::database::Databases::open(folder.path(), &manifest).unwrap();
+        let bindings = Bindings { databases, ..Bindings::without_data(&manifest) };
+        let store = Some(folder.path().join("kv.sock"));
+        let settings = Settings { bindings, store, database: None, ..settings(Limits::default()).0 };
+        let env: serde_json::Value = serde_json::from_str(&settings.environment_json()).unwrap();
+        assert_eq!(serde_json::json!([env["namespaces"], env["databases"]]).to_string(), expected);
+    }
+}
+
 /// Serves one request on the test's listener and returns the request text.
 async fn serve_once(listener: &tokio::net::TcpListener, response: &[u8]) -> String {
     let (mut stream, _) = listener.accept().await.unwrap();

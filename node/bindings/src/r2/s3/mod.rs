@@ -169,7 +169,7 @@ impl S3Bucket {
             let modified = entry.last_modified.as_ref().and_then(|text| text.trim().parse::<Timestamp>().ok());
             // In whole seconds, as `head` reports it.
             let uploaded_ms = modified.map_or(0, |time| time.as_second().unsigned_abs() * 1000);
-            objects.push(metadata::bare_object(&entry.key, etag, entry.size.unwrap_or(0), uploaded_ms));
+            objects.push(call.listed(metadata::bare_object(&entry.key, etag, entry.size.unwrap_or(0), uploaded_ms)));
         }
         if call.includes_metadata() {
             for objects in objects.chunks_mut(CONCURRENCY) {
