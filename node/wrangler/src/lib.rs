@@ -24,8 +24,10 @@ mod rules;
 mod tests;
 mod tools;
 mod tree;
+mod vars;
 
 pub use config::Unsupported;
 pub use error::{Error, Result};
 pub use output::{Build, has_migrations};
 pub use project::Project;
+pub use vars::parse_variables;

@@ -14,7 +14,7 @@ use smartnode_platform::limits::Limits;
 use smartnode_platform::program::locate_main;
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_wrangler::Project;
+use smartnode_wrangler::{Project, parse_variables};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -52,7 +52,13 @@ pub(crate) fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>
     let usage_error = |message: String| CliError::new(Exit::Usage, message);
     let text = text::read(&file, ENV_FILE_BYTES_MAX)
         .map_err(|error| usage_error(format!("failed to read {name}: {error}")))?;
-    let mut variables = dotenv::parse(&name, &text, &|_| None).map_err(|problem| usage_error(problem.to_string()))?;
+    // Wrangler expands variables only in `.env`.
+    let mut variables = if file.file_name().is_some_and(|it| it.to_string_lossy().starts_with(".env")) {
+        let text = text.replace("\r\n", "\n").replace('\r', "\n");
+        dotenv::parse(&name, &text, &|_| None).map_err(|problem| usage_error(problem.to_string()))?
+    } else {
+        parse_variables(&name, &text).map_err(|error| usage_error(error.to_string()))?
+    };
     variables.extend(source.environment.iter().cloned());
     Ok(variables.into_iter().collect())
 }
@@ -159,10 +165,10 @@ mod tests {
         let found =
             || dev_variables(&source).map(|found| found.iter().map(|(k, v)| format!("{k}={v}")).collect::<Vec<_>>());
         assert_eq!(found().unwrap(), ["B=typed"]);
-        std::fs::write(folder.path().join(".env"), "A=1 # one\nB=2").unwrap();
-        assert_eq!(found().unwrap(), ["A=1", "B=typed"]);
-        std::fs::write(folder.path().join(".dev.vars"), "C=\"two words\"").unwrap();
-        assert_eq!(found().unwrap(), ["B=typed", "C=two words"]);
+        std::fs::write(folder.path().join(".env"), "B=2\rA=1$B # one").unwrap();
+        assert_eq!(found().unwrap(), ["A=12", "B=typed"]);
+        std::fs::write(folder.path().join(".dev.vars"), "C=\"two $words\"").unwrap();
+        assert_eq!(found().unwrap(), ["B=typed", "C=two $words"]);
         std::fs::write(folder.path().join(".dev.vars.test"), "D=4").unwrap();
         let staging = SourceArgs { wrangler_env: Some("test".into()), ..SourceArgs::for_folder(folder.path()) };
         assert_eq!(dev_variables(&staging).unwrap(), [("D".to_owned(), "4".to_owned())]);
