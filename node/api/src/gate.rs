@@ -77,7 +77,9 @@ impl RequestKind {
         let segments: Vec<&str> = parts.uri.path().split('/').skip(4).collect();
         let is_bulk = match segments[..] {
             ["projects" | "apps" | "chunks", _] => parts.method == Method::PUT,
-            ["chunks"] | ["projects", _, "down"] | ["images", _, "import"] => parts.method == Method::POST,
+            ["chunks"] | ["projects", _, "down"] | ["images", _, "import"] | ["apps", _, "secrets"] => {
+                parts.method == Method::POST
+            }
             _ => false,
         };
         match parts.uri.path().rsplit('/').next() {

@@ -17,7 +17,7 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     App, AppChange, AppEngines, AppSchedules, AppTraffic, Chunks, DeploymentPlan, DownProject, Image, InstallAppEngine,
     InstalledAppEngine, ItemResponse, LifecycleAction, List, Project, ProjectChange, ProjectLock, ProjectVersionFile,
-    PutApp, PutProject, RollBackApp, RollBackProject, SetSecret, parse_chunks,
+    PutApp, PutProject, RollBackApp, RollBackProject, SetSecret, UpdateAppSecrets, parse_chunks,
 };
 
 use crate::app;
@@ -167,6 +167,7 @@ pub fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
         bind_method(ops::SetAppTraffic, handle, Deployer::set_app_traffic),
         bind_method(ops::SetAppSchedules, handle, Deployer::set_app_schedules),
         bind_method(ops::SetAppSecret, handle, Deployer::set_app_secret),
+        bind_method(ops::UpdateAppSecrets, handle, Deployer::update_app_secrets),
         bind_method(ops::DeleteAppSecret, handle, Deployer::delete_app_secret),
         bind_method(ops::DeleteApp, handle, Deployer::delete_app),
         bind_method(ops::ListAppEngines, handle, Deployer::list_app_engines),
@@ -453,6 +454,17 @@ impl Deployer {
         JsonBody(request): JsonBody<SetSecret>,
     ) -> Result<DeployResponse> {
         self.deploy_app(api, write, params, ResourcePath(tenant, name), AppChange::Secret(key, Some(request))).await
+    }
+
+    async fn update_app_secrets(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::UpdateAppSecrets>,
+        path: ResourcePath,
+        BulkBody(request): BulkBody<UpdateAppSecrets>,
+    ) -> Result<DeployResponse> {
+        self.deploy_app(api, write, params, path, AppChange::Secrets(request)).await
     }
 
     async fn delete_app_secret(

@@ -64,6 +64,13 @@ operations! {
         also: [200 Json<types::DeploymentPlan> = "Dry run result"],
     }
 
+    /// Set and delete several app secrets. The app's instances are replaced once. Requires feature level 6.
+    UpdateAppSecrets(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/apps/{name}/secrets" {
+        id: "update_secrets", permission: allow("secrets", "app", USE), options: [WriteOptions, DeployOptions],
+        request: Json<types::UpdateAppSecrets>, response: 202 Json<types::Operation>,
+        also: [200 Json<types::DeploymentPlan> = "Dry run result"],
+    }
+
     /// Delete an app secret. The app's instances are replaced.
     DeleteAppSecret(tenant: &str, name: &str, key: &str) = DELETE "/v1/tenants/{tenant}/apps/{name}/secrets/{key}" {
         id: "delete_secret", permission: allow("secrets", "app", USE), options: [WriteOptions, DeployOptions],

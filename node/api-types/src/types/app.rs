@@ -19,6 +19,8 @@ pub const SHARED_ENGINES_TENANT: &str = "smartnode-engines";
 pub const APP_CLEARABLE_SETTINGS: [&str; 5] = ["port", "domains", "networks", "schedules", "health_path"];
 /// Maximum size of [`AppWorker::manifest`].
 pub const APP_MANIFEST_BYTES_MAX: usize = 8 << 20;
+/// Maximum secrets of an app, which is the limit for a machine.
+pub const APP_SECRETS_MAX: usize = 48;
 
 /// Whether a machine's command line runs an app. [`APP_LABEL`] alone does not show that, since users also put this label
 /// on ordinary services. In version 0.3, the path of the binary came first.
@@ -224,6 +226,9 @@ pub struct PutApp {
     /// Runtime settings.
     #[serde(default)]
     pub settings: AppSettings,
+    /// Secrets to set with this version, by name. The app keeps its other secrets. Requires feature level 6.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, SetSecret>,
     /// Deploy as a preview, which runs alongside the current version with the same settings but receives none of its
     /// traffic.
     #[serde(default)]
@@ -273,6 +278,16 @@ pub struct AppSchedules {
     pub schedules: Vec<String>,
 }
 
+/// A change to several secrets of an app.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct UpdateAppSecrets {
+    /// Secrets to set, by name.
+    pub set: BTreeMap<String, SetSecret>,
+    /// Names of secrets to delete, if the app has them.
+    pub delete: Vec<String>,
+}
+
 #[derive(Clone)]
 pub enum AppChange {
     Deploy(Box<PutApp>),
@@ -281,6 +296,7 @@ pub enum AppChange {
     Schedules(AppSchedules),
     /// Sets a secret, or deletes it if `None`.
     Secret(String, Option<SetSecret>),
+    Secrets(UpdateAppSecrets),
     Delete,
 }
 

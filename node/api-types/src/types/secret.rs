@@ -40,6 +40,12 @@ pub struct SetSecret {
     pub hex: bool,
 }
 
+impl std::fmt::Debug for SetSecret {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("SetSecret").finish_non_exhaustive()
+    }
+}
+
 impl SetSecret {
     /// Encodes the bytes as text, or as hex if they are not UTF-8.
     pub fn from_bytes(bytes: Vec<u8>) -> Self {

@@ -165,6 +165,9 @@ pub struct DeployArgs {
     /// Remove a variable (repeatable)
     #[arg(long, value_name = "KEY", conflicts_with = "preview")]
     pub remove_env: Vec<String>,
+    /// Set the secrets in this file with the new version: NAME=value lines or a JSON object; - reads standard input
+    #[arg(long, value_name = "FILE", value_parser = text::path_parser(), conflicts_with = "preview")]
+    pub secrets_file: Option<PathBuf>,
     /// Route this domain and path to the app, or "none"; replaces the current list (repeatable) [default: unchanged]
     ///
     /// Options follow in the same argument, as in 'example.org sticky timeout=5m': protocol=https|grpc|grpcs|h2c|h2,
@@ -259,14 +262,19 @@ fn parse_traffic_share(text: &str) -> Result<(u32, u8), ArgError> {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum SecretsCommand {
-    /// Set a secret from standard input
+    /// Set a secret from standard input, or several from a file
     ///
     /// Reads up to 64 KiB of text. A single line is stored without its line end.
     Set {
         /// Name of the app.
         app: String,
         /// Name of the secret.
-        key: String,
+        #[arg(required_unless_present = "secrets_file")]
+        key: Option<String>,
+        /// Set all secrets in this file with one restart: NAME=value lines, or a JSON object in which null deletes a
+        /// secret; - reads standard input
+        #[arg(long, value_name = "FILE", value_parser = text::path_parser(), conflicts_with = "key")]
+        secrets_file: Option<PathBuf>,
     },
     /// List an app's secrets, without their values
     #[command(visible_alias = "ls")]

@@ -19,7 +19,7 @@ use super::errors::app_error;
 use super::version::{Builder, Version};
 use super::view::{get_app, get_app_with_urls};
 use super::workerd::Scratch;
-use super::{choice, db};
+use super::{choice, db, secrets};
 use crate::output;
 use crate::session::Session;
 use crate::site::deployments::Rollout;
@@ -126,7 +126,7 @@ fn usable_crons(session: &Session, build: &Build, has_handler: bool) -> Vec<Stri
     build.crons.iter().filter(is_usable).cloned().collect()
 }
 
-/// The request for a version, without its files.
+/// The request for a version, without its files and secrets.
 fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version: &Version) -> Result<PutApp> {
     let Version { program, build, engine } = version;
     let to_worker = |build: &Build| {
@@ -142,22 +142,25 @@ fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version:
         code: serde_json::from_str(&program.pack()).map_err(app_error)?,
         worker: build.as_ref().map(to_worker).transpose()?,
         settings: settings(args, app, build.as_ref(), engine.clone()),
+        secrets: Default::default(),
         preview: args.preview,
         wait: session.global.wait && !args.preview,
         stable_ms: args.stable_for.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX)),
     })
 }
 
-/// Nodes up to version 0.5 reject the monitoring fields. With them, `--wait` waits only until the instances are ready.
+/// Nodes up to version 0.5 reject newer fields. With them, `--wait` waits only until the instances are ready.
 async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) -> Result<()> {
-    if !request.wait && request.stable_ms.is_none() {
+    let flags = [("--stable-for", request.stable_ms.is_some()), ("--secrets-file", !request.secrets.is_empty())];
+    let new_flag = flags.into_iter().find_map(|(flag, is_used)| is_used.then_some(flag));
+    if !request.wait && new_flag.is_none() {
         return Ok(());
     }
     let probe = PutApp { wait: true, ..PutApp::default() };
     let plan = crate::deployment::fetch_plan(session, ops::PutApp::at(session.tenant(), name).body(&probe)).await;
     if plan.is_err_and(|failure| failure.refusal.code == "unknown-field") {
-        if request.stable_ms.is_some() {
-            return Err(CliError::new(Exit::Conflict, "--stable-for requires smartnode 0.6 on every node")
+        if let Some(flag) = new_flag {
+            return Err(CliError::new(Exit::Conflict, format!("{flag} requires smartnode 0.6 on every node"))
                 .hint("smartnode node list"));
         }
         session.info("warning: monitoring the new version requires smartnode 0.6 on every node");
@@ -166,11 +169,11 @@ async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) 
     Ok(())
 }
 
-fn report_notes(session: &Session, args: &DeployArgs, Target { name, app }: &Target, build: &Build) {
+fn report_notes(session: &Session, request: &PutApp, Target { name, app }: &Target, build: &Build) {
     build.notes.iter().for_each(|note| session.info(note));
     let is_set = |key: &String| {
         let mut stored = app.iter().flat_map(|app| app.secrets.iter().chain(&app.variables));
-        stored.any(|it| it == key) || args.source.environment.iter().any(|(it, _)| it == key)
+        stored.any(|it| it == key) || request.settings.env.contains_key(key) || request.secrets.contains_key(key)
     };
     for key in build.required_secrets.iter().filter(|key| !is_set(key)) {
         session.info(&format!("warning: secret {key} is not set; run `smartnode app secrets set {name} {key}`"));
@@ -194,6 +197,7 @@ async fn migrate(session: &mut Session, app: &App, request: &PutApp, build: &Bui
 }
 
 pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
+    let secrets = args.secrets_file.as_deref().map(secrets::read_file).transpose()?.unwrap_or_default().set;
     let (project, target) = find_project(session, &args).await?;
     let (name, app) = (&target.name, target.app.as_ref());
     if args.preview && app.is_none() {
@@ -206,11 +210,11 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
             .info("warning: there is no wrangler file, so this version lacks the app's earlier variables and bindings");
     }
     let out = Scratch::within(&std::env::temp_dir())?;
-    let version = Builder { session, args: &args, app, project, out: &out.0 }.run().await?;
-    let mut request = request_for(session, &args, app, &version)?;
+    let version = Builder { session, args: &args, app, project, secrets: &secrets, out: &out.0 }.run().await?;
+    let mut request = PutApp { secrets, ..request_for(session, &args, app, &version)? };
     adapt_to_old_node(session, name, &mut request).await?;
     if let Some(build) = &version.build {
-        report_notes(session, &args, &target, build);
+        report_notes(session, &request, &target, build);
         if let Some(worker) = request.worker.as_mut().filter(|_| !session.global.dry_run) {
             worker.files = upload(session, "files", std::fs::File::open(out.0.join(BLOBS_FILE))?).await?;
         }

@@ -15,6 +15,7 @@ mod installed;
 mod kv;
 mod local;
 mod process;
+mod secrets;
 mod server;
 mod store;
 mod version;
@@ -23,17 +24,15 @@ mod watch;
 mod workerd;
 
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{AppTraffic, AppTrafficShare, RollBackApp, SetSecret};
+use smartnode_api_types::types::{AppTraffic, AppTrafficShare, RollBackApp};
 use smartnode_settings::error::Result;
 
-use self::args::SecretsCommand;
 pub(crate) use self::args::{AppCommand, AppServerArgs, parse_server_args};
 use self::change::submit_change;
 pub(crate) use self::server::serve;
 use super::flags::Global;
 use super::output;
 use super::session::Session;
-use super::stdin::read_secret;
 
 /// Runs the commands that need no cluster. See [`local_command_name`].
 pub(crate) async fn run_local(global: &Global, command: AppCommand) -> Result<()> {
@@ -75,7 +74,7 @@ pub(crate) async fn run(session: &mut Session, command: AppCommand) -> Result<()
         AppCommand::Logs(args) => view::logs(session, args).await,
         AppCommand::Rollback { name, to } => roll_back(session, &name, to).await,
         AppCommand::Traffic { name, parts } => split_traffic(session, &name, &parts).await,
-        AppCommand::Secrets(command) => run_secrets(session, command).await,
+        AppCommand::Secrets(command) => secrets::run(session, command).await,
         AppCommand::Db(command) => db::run(session, command).await,
         AppCommand::Kv(command) => kv::run(session, command).await,
         AppCommand::Engine(command) => installed::run(session, command).await,
@@ -99,25 +98,6 @@ async fn split_traffic(session: &mut Session, name: &str, shares: &[(u32, u8)]) 
     let parts: Vec<String> =
         shares.iter().map(|(version, percent)| format!("{percent}% to version {version}")).collect();
     session.report_done(&format!("traffic for {name}: {}", parts.join(", ")))
-}
-
-async fn run_secrets(session: &mut Session, command: SecretsCommand) -> Result<()> {
-    match command {
-        SecretsCommand::Set { app, key } => {
-            view::get_app(session, &app).await?;
-            let value = SetSecret { value: read_secret(&format!("Value of {key}"))?, hex: false };
-            submit_change(session, &app, ops::SetAppSecret::at(session.tenant(), &app, &key).body(&value)).await?;
-            session.report_done(&format!("secret {key} set for app {app}"))
-        }
-        SecretsCommand::List { app } => {
-            let names = view::get_app(session, &app).await?.secrets;
-            output::print_names(session.global.output, &names, &names)
-        }
-        SecretsCommand::Delete { app, key } => {
-            submit_change(session, &app, ops::DeleteAppSecret::at(session.tenant(), &app, &key)).await?;
-            session.report_done(&format!("secret {key} deleted from app {app}"))
-        }
-    }
 }
 
 async fn delete(session: &mut Session, name: &str) -> Result<()> {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use smartnode_api_types::types::{App, AppEngine, AppEngines};
+use smartnode_api_types::types::{App, AppEngine, AppEngines, SetSecret};
 use smartnode_platform::program::Program;
 use smartnode_platform::worker::Binding;
 use smartnode_platform::{engine, export};
@@ -37,6 +37,8 @@ pub(crate) struct Builder<'a> {
     /// The app that is updated.
     pub app: Option<&'a App>,
     pub project: Option<Project>,
+    /// The secrets that the deployment sets.
+    pub secrets: &'a BTreeMap<String, SetSecret>,
     /// The directory for the version's files.
     pub out: &'a Path,
 }
@@ -296,12 +298,13 @@ impl Builder<'_> {
             }
         };
         build.write(self.out).map_err(app_error)?;
-        let variables = self.args.source.environment.iter().cloned().collect();
+        let secrets = self.secrets.iter().map(|(key, secret)| (key.clone(), secret.value.clone()));
+        let variables = self.args.source.environment.iter().cloned().chain(secrets).collect();
         let checked =
             smartnode_workerd::check(self.out, &binary, self.args.limits.limits_for(self.app), &variables).await;
         let checked = checked.map_err(workerd_error)?;
         if let Some(error) = checked.inconclusive {
-            self.warn(&format!("the test start failed, possibly because it has no secrets: {error}"));
+            self.warn(&format!("the test start failed, possibly for lack of a secret (see --secrets-file): {error}"));
         }
         build.manifest.entrypoints = checked.entrypoints;
         if !checked.has_scheduled && !std::mem::take(&mut build.crons).is_empty() {

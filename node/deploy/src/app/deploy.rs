@@ -8,7 +8,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
     APP_CLEARABLE_SETTINGS, APP_LABEL, APP_PORT, APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings,
-    Attachment, MachineSpec, Publish, PutApp, ServiceSpec, Share, create_merge_patch, parse_chunks,
+    Attachment, MachineSpec, Publish, PutApp, ServiceSpec, Share, UpdateAppSecrets, create_merge_patch, parse_chunks,
 };
 
 use super::rollout::{
@@ -48,6 +48,8 @@ pub(crate) struct Deploy {
     calls_fetch: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     worker: Option<Worker>,
+    #[serde(default, skip_serializing_if = "secrets::Versions::is_empty")]
+    secrets: secrets::Versions,
 }
 
 fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
@@ -66,6 +68,9 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, is_stati
             format!("invalid app name {name:?}: expected {rule}"),
             "set a name with --name NAME",
         ));
+    }
+    if request.preview && !request.secrets.is_empty() {
+        return Err(invalid_field("secrets", "", "a preview shares the app's secrets", "omit --secrets-file"));
     }
     let AppCode { main, modules, .. } = code;
     if !is_static && !modules.contains_key(main) {
@@ -170,7 +175,7 @@ impl Deploy {
             let message = format!("app {name} cannot scale to zero, because another app has a service binding to it");
             return Err(invalid_field("instances", 0, message, "use a range that starts at 1, such as 1..10"));
         }
-        let PutApp { code, mut settings, preview, .. } = request;
+        let PutApp { code, mut settings, preview, secrets: set, .. } = request;
         settings.limits = settings.limits.or_else(|| Some(version::limits_of(&before.as_ref()?.spec.machine.command)));
         settings.engine.iter().try_for_each(|engine| parse_chunks(&engine.chunks).map(drop))?;
         let number = versions(job, name)
@@ -185,7 +190,13 @@ impl Deploy {
         } else {
             job.context.store_chunks(serde_json::to_vec(&code).unwrap_or_default()).await?
         };
-        Ok((Deploy { number, code, settings, preview, calls_fetch, worker }, before.is_some()))
+        let secrets = match set.is_empty() {
+            true => secrets::Versions::new(),
+            false => {
+                secrets::update(job, name, before.as_ref(), &UpdateAppSecrets { set, delete: vec![] }, dry_run).await?
+            }
+        };
+        Ok((Deploy { number, code, settings, preview, calls_fetch, worker, secrets }, before.is_some()))
     }
 
     /// Warnings from planning the deployment.
@@ -306,7 +317,8 @@ impl Deploy {
                 None => database::with_flags(command, &self.settings.schedules),
             };
         }
-        let machine = self.machine_spec(job, name, command, before.is_some()).await?;
+        let mut machine = self.machine_spec(job, name, command, before.is_some()).await?;
+        secrets::mount(&mut machine, name, &self.secrets);
         let (replicas, mut scaling) = self.instance_range(before).map(scaling_fields).unzip();
         if let Some(app) = before {
             if let (Some(Some(new)), Some(current)) = (&mut scaling, &app.spec.scaling) {
@@ -389,6 +401,7 @@ impl Deploy {
                 "publish" => port.is_some(),
                 "domains" => !domains.is_empty(),
                 "networks" => !networks.is_empty(),
+                "secrets" => !self.secrets.is_empty(),
                 "health" => app.spec.machine.health.is_default(),
                 field => matches!(field, "image" | "command" | "engine" | "env" | "burst_memory_bytes" | "kv"),
             });

@@ -52,6 +52,7 @@ pub(crate) enum Change {
     Schedules(Vec<String>),
     /// Sets the app secret with this key to this version, or deletes it if the version is `None`.
     Secret(String, Option<u64>),
+    Secrets(secrets::Versions),
     /// Deletes the app and these tenant secrets.
     Delete(Vec<String>),
     /// Applies a change, and then monitors a version: in this request if it `waits`, otherwise in the background.
@@ -81,8 +82,6 @@ pub(crate) async fn prepare(
     change: AppChange,
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
-    let version_numbers =
-        async || -> Result<Vec<u32>> { Ok(versions(job, name).await?.iter().map(|it| it.number).collect()) };
     let mut changes = vec![PlannedChange::new(PlannedAction::Update, "service", name)];
     let mut notes = Vec::new();
     let (mut pending, mut waits) = (running.and_then(pending_version), false);
@@ -103,13 +102,13 @@ pub(crate) async fn prepare(
         }
         AppChange::RollBack(request) => {
             let app = require_app(job, name).await?;
-            let number = rollback_target(&app, request.to, &version_numbers().await?)?;
+            let number = rollback_target(&app, request.to, &version_numbers(job, name).await?)?;
             version::machine_for(job, &app, number).await?;
             pending = None;
             ("rollback", number, Change::RollBack(number))
         }
         AppChange::Traffic(request) => {
-            previews::check_split(&require_app(job, name).await?, &request.parts, &version_numbers().await?)?;
+            previews::check_split(&require_app(job, name).await?, &request.parts, &version_numbers(job, name).await?)?;
             ("traffic", 0, Change::Traffic(request.parts))
         }
         AppChange::Schedules(request) => {
@@ -122,10 +121,14 @@ pub(crate) async fn prepare(
             let version = secrets::set(job, &require_app(job, name).await?, &key, value, dry_run).await?;
             ("secret", 0, Change::Secret(key, version))
         }
+        AppChange::Secrets(request) => {
+            let app = require_app(job, name).await?;
+            ("secret", 0, Change::Secrets(secrets::update(job, name, Some(&app), &request, dry_run).await?))
+        }
         AppChange::Delete => {
             let secrets = secrets::names_by_key(&require_app(job, name).await?.spec.machine).into_values().collect();
             changes[0].action = PlannedAction::Delete;
-            let images = version_numbers().await?.into_iter().map(|number| image_name(name, number));
+            let images = version_numbers(job, name).await?.into_iter().map(|number| image_name(name, number));
             changes.extend(images.map(|image| PlannedChange::new(PlannedAction::Delete, "image", image)));
             pending = None;
             ("delete", 0, Change::Delete(secrets))
@@ -140,6 +143,10 @@ pub(crate) async fn prepare(
         version: version.into(),
         ..PreparedDeployment::new(kind, DeploymentRequest::App(change), plan)
     })
+}
+
+async fn version_numbers(job: &DeployJob<'_>, name: &str) -> Result<Vec<u32>> {
+    Ok(versions(job, name).await?.iter().map(|it| it.number).collect())
 }
 
 /// Validates the stability period, and returns whether the cluster can monitor a version.
@@ -197,13 +204,12 @@ impl Change {
                 }
                 _ => schedules::replace(job, name, wanted).await?,
             },
-            Change::Secret(key, version) => secrets::apply(job, &app().await?, key, *version).await?,
+            Change::Secret(key, version) => {
+                return secrets::apply(job, &app().await?, &[(key.clone(), *version)].into()).await;
+            }
+            Change::Secrets(versions) => return secrets::apply(job, &app().await?, versions).await,
         }
-        schedules::sync_jobs(job, name).await?;
-        match self {
-            Change::Secret(key, None) => secrets::delete_if_unused(job, &secrets::secret_name(name, key)).await,
-            _ => Ok(()),
-        }
+        schedules::sync_jobs(job, name).await
     }
 }
 

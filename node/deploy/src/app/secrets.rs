@@ -1,14 +1,17 @@
 //! App secrets: tenant secrets that the app's service mounts as files in one folder.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::SecretRef;
+use fabric::{Refusal, codes};
+use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
-use smartnode_api_types::types::{MachineSpec, SetSecret};
+use smartnode_api_types::types::{APP_SECRETS_MAX, MachineSpec, SetSecret, UpdateAppSecrets};
 use smartnode_compose::plan::names::{fnv1a, sanitize};
 
 use super::rollout::replace_instances;
+use super::schedules::sync_jobs;
 use super::service::Service;
 use crate::client::{DeployJob, Kind};
 
@@ -16,6 +19,9 @@ use crate::client::{DeployJob, Kind};
 pub(crate) const MOUNT_DIR: &str = "/run/secrets/app";
 /// Length to which a long name is cut, before its checksum is appended.
 const NAME_PREFIX_BYTES_MAX: usize = 54;
+
+/// The secret versions that an app must use, by key. `None` removes the secret.
+pub(crate) type Versions = BTreeMap<String, Option<u64>>;
 
 /// The name of the tenant secret. The checksum prevents collisions between apps, and between `KEY` and `key`.
 pub fn secret_name(app: &str, key: &str) -> String {
@@ -54,25 +60,71 @@ pub(crate) async fn set(
 ) -> Result<Option<u64>> {
     let name = &app.name;
     let Some(value) = value else {
-        let missing = Failure::new(fabric::codes::NOT_FOUND, format!("secret {key} not found in app {name}"));
+        let missing = Failure::new(codes::NOT_FOUND, format!("secret {key} not found in app {name}"));
         let missing = missing.hint(format!("smartnode app secrets list {name}"));
         return if names_by_key(&app.spec.machine).contains_key(key) { Ok(None) } else { Err(missing) };
     };
-    if !(1..=255).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-        let message = format!("invalid secret name {key:?}: expected letters, digits and _");
-        return Err(fabric::Refusal::new(fabric::codes::INVALID, message).field("key", key).into());
-    }
+    check_key(key)?;
     Ok(Some(job.set_secret(&secret_name(name, key), &value, dry_run).await?.version))
 }
 
-/// Rolls out a secret version to an app's instances, or removes the secret.
-pub(crate) async fn apply(job: &DeployJob<'_>, app: &Service, key: &str, version: Option<u64>) -> Result<()> {
+fn check_key(key: &str) -> Result<()> {
+    if (1..=255).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
+        return Ok(());
+    }
+    let message = format!("invalid secret name {key:?}: expected letters, digits and _");
+    Err(Refusal::new(codes::INVALID, message).field("key", key).into())
+}
+
+/// Like [`set`], for several secrets of an app that need not exist yet. Stores no value unless all are valid.
+pub(crate) async fn update(
+    job: &DeployJob<'_>,
+    name: &str,
+    app: Option<&Service>,
+    UpdateAppSecrets { set, delete }: &UpdateAppSecrets,
+    dry_run: bool,
+) -> Result<Versions> {
+    if job.context.feature_level() < RELEASE_LEVEL {
+        let message = "secrets from a file require smartnode 0.6 on every node";
+        return Err(Failure::new(codes::FEATURE_LEVEL, message).hint(format!("smartnode app secrets set {name} KEY")));
+    }
+    let current = app.map(|app| names_by_key(&app.spec.machine)).unwrap_or_default();
+    let kept: BTreeSet<&String> = current.keys().filter(|key| !delete.contains(key)).chain(set.keys()).collect();
+    if kept.len() > APP_SECRETS_MAX {
+        return Err(Failure::invalid("secrets", kept.len(), format!("at most {APP_SECRETS_MAX} in the app")));
+    }
+    for (key, value) in set {
+        check_key(key)?;
+        job.set_secret(&secret_name(name, key), value, true).await?;
+    }
+    let mut versions: Versions =
+        current.keys().filter(|key| !kept.contains(key)).map(|key| (key.clone(), None)).collect();
+    for (key, value) in set.iter().filter(|_| !dry_run) {
+        versions.insert(key.clone(), Some(job.set_secret(&secret_name(name, key), value, false).await?.version));
+    }
+    Ok(versions)
+}
+
+/// Adds, replaces and removes the secret mounts of an app's machine.
+pub(crate) fn mount(machine: &mut MachineSpec, app: &str, versions: &Versions) {
+    for (key, version) in versions {
+        match version {
+            Some(version) => machine.secrets.insert(mount_spec(key), format!("{}@{version}", secret_name(app, key))),
+            None => machine.secrets.remove(&mount_spec(key)),
+        };
+    }
+}
+
+/// Rolls out secret versions to an app's instances and jobs, and deletes the secrets that it no longer has.
+pub(crate) async fn apply(job: &DeployJob<'_>, app: &Service, versions: &Versions) -> Result<()> {
     let mut machine = app.spec.machine.clone();
-    match version {
-        Some(version) => machine.secrets.insert(mount_spec(key), format!("{}@{version}", secret_name(&app.name, key))),
-        None => machine.secrets.remove(&mount_spec(key)),
-    };
-    replace_instances(job, app, &machine).await
+    mount(&mut machine, &app.name, versions);
+    replace_instances(job, app, &machine).await?;
+    sync_jobs(job, &app.name).await?;
+    for (key, _) in versions.iter().filter(|(_, version)| version.is_none()) {
+        delete_if_unused(job, &secret_name(&app.name, key)).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,0 +1,129 @@
+//! `app secrets`, and the files of `--secrets-file`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use fabric::human;
+use fabric::model::SECRET_BYTES_MAX;
+use serde_json::Value;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{APP_SECRETS_MAX, SetSecret, UpdateAppSecrets};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::args::SecretsCommand;
+use super::change::submit_change;
+use super::view::get_app;
+use crate::session::Session;
+use crate::{output, stdin};
+
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Parses the formats of `wrangler secret bulk`: a JSON object, in which `null` deletes a secret, or `NAME=value` lines.
+fn parse(file: &str, text: &str) -> Result<UpdateAppSecrets> {
+    let invalid = |problem: String| CliError::new(Exit::Usage, format!("{file}: {problem}"));
+    let values: BTreeMap<String, Value> = if text.trim_start().starts_with('{') {
+        serde_json::from_str(text).map_err(|error| invalid(format!("invalid JSON: {error}")))?
+    } else {
+        let variables = smartnode_wrangler::parse_variables(file, text);
+        let variables = variables.map_err(|error| CliError::new(Exit::Usage, error.to_string()))?;
+        variables.into_iter().map(|(key, value)| (key, Value::String(value))).collect()
+    };
+    let mut secrets = UpdateAppSecrets::default();
+    for (key, value) in values {
+        match value {
+            Value::Null => secrets.delete.push(key),
+            Value::String(value) if (1..=SECRET_BYTES_MAX).contains(&value.len()) => {
+                secrets.set.insert(key, SetSecret { value, hex: false });
+            }
+            Value::String(value) if value.is_empty() => return Err(invalid(format!("secret {key} is empty"))),
+            Value::String(_) => return Err(invalid(format!("secret {key} exceeds the limit of 64 KiB"))),
+            _ => return Err(invalid(format!("secret {key} must be a string or null"))),
+        }
+    }
+    match secrets.set.len() {
+        0 if secrets.delete.is_empty() => Err(invalid("no secrets found".to_owned())),
+        count if count > APP_SECRETS_MAX => {
+            Err(invalid(format!("{count} secrets exceed the limit of {APP_SECRETS_MAX}")))
+        }
+        _ => Ok(secrets),
+    }
+}
+
+/// Reads a file of secrets. `-` is standard input.
+pub(super) fn read_file(path: &Path) -> Result<UpdateAppSecrets> {
+    if path == Path::new("-") {
+        return parse("standard input", &stdin::read_all(FILE_BYTES_MAX)?);
+    }
+    let name = path.display().to_string();
+    let content = text::read(path, FILE_BYTES_MAX);
+    parse(&name, &content.map_err(|error| CliError::new(Exit::Usage, format!("failed to read {name}: {error}")))?)
+}
+
+async fn set(session: &mut Session, app: &str, key: Option<String>, file: Option<&Path>) -> Result<()> {
+    let found = get_app(session, app).await.map_err(|error| match error.exit {
+        Exit::NotFound => {
+            error.hint("set a new app's secrets with its deployment: smartnode app deploy --secrets-file FILE")
+        }
+        _ => error,
+    })?;
+    let Some(file) = file else {
+        let key = key.unwrap_or_default();
+        let value = SetSecret { value: stdin::read_secret(&format!("Value of {key}"))?, hex: false };
+        submit_change(session, app, ops::SetAppSecret::at(session.tenant(), app, &key).body(&value)).await?;
+        return session.report_done(&format!("secret {key} set for app {app}"));
+    };
+    // Older nodes report no limits, and lack the operation.
+    if found.limits.is_none() {
+        return Err(CliError::new(Exit::Conflict, "--secrets-file requires smartnode 0.6 on every node")
+            .hint("smartnode node list"));
+    }
+    let secrets = read_file(file)?;
+    submit_change(session, app, ops::UpdateAppSecrets::at(session.tenant(), app).body(&secrets)).await?;
+    let deleted = found.secrets.iter().filter(|key| secrets.delete.contains(key)).count();
+    let deleted = if deleted == 0 { String::new() } else { format!(" and {deleted} deleted") };
+    session.report_done(&format!("{} set{deleted} for app {app}", human::count(secrets.set.len(), "secret")))
+}
+
+pub(super) async fn run(session: &mut Session, command: SecretsCommand) -> Result<()> {
+    match command {
+        SecretsCommand::Set { app, key, secrets_file } => set(session, &app, key, secrets_file.as_deref()).await,
+        SecretsCommand::List { app } => {
+            let names = get_app(session, &app).await?.secrets;
+            output::print_names(session.global.output, &names, &names)
+        }
+        SecretsCommand::Delete { app, key } => {
+            submit_change(session, &app, ops::DeleteAppSecret::at(session.tenant(), &app, &key)).await?;
+            session.report_done(&format!("secret {key} deleted from app {app}"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_file_is_json_or_lines() {
+        let json = parse("f", " {\"A\": \"pa$s\\nword\", \"B\": null}").unwrap();
+        assert_eq!((json.set["A"].value.as_str(), json.delete), ("pa$s\nword", vec!["B".to_owned()]));
+        assert_eq!(parse("f", "A=\"pa$s\r\nword\"\r\n").unwrap().set, json.set);
+    }
+
+    #[test]
+    fn invalid_secrets_file_is_rejected_with_its_cause() {
+        let many: String = (0..=APP_SECRETS_MAX).map(|number| format!("K{number}=1\n")).collect();
+        for (text, expected) in [
+            ("{\"A\": \"1\",\n}", "line 2"),
+            ("{\"A\": 1}", "secret A must be a string or null"),
+            ("A=1\nB=", "secret B is empty"),
+            ("A=1\n[1]", "f:2: expected NAME=value"),
+            ("# nothing", "no secrets found"),
+            (format!("A={}", "a".repeat(SECRET_BYTES_MAX + 1)).as_str(), "64 KiB"),
+            (many.as_str(), "limit of 48"),
+        ] {
+            let error = parse("f", text).unwrap_err();
+            assert!(error.exit == Exit::Usage && error.cause.contains(expected), "{error:?}");
+        }
+    }
+}
