@@ -20,7 +20,7 @@ const TARBALL_BYTES_MAX: u64 = 64 << 20;
 /// fails, there is no direct download, because that would bypass the user's configured mirror.
 pub(crate) fn download(package: &Package, scratch: &Path) -> Result<Vec<u8>, InstallError> {
     let mut npm = Command::new("npm");
-    npm.args(["pack", "--ignore-scripts", "--prefer-offline", "--no-update-notifier", "--loglevel=error"]);
+    npm.args(["pack", "--ignore-scripts", "--no-update-notifier", "--loglevel=error"]);
     match npm.arg(package.spec()).current_dir(scratch).output() {
         Ok(output) if output.status.success() => {
             let path = scratch.join(package.file_name());

@@ -18,7 +18,7 @@ use smartnode_wrangler::Build;
 
 use super::args::{DevArgs, Engine};
 use super::errors::{app_error, workerd_error};
-use super::process::{console_logger, dev_variables, find_project};
+use super::process::{app_folder, console_logger, dev_variables, find_project};
 use super::store::LocalStore;
 use super::watch::Watcher;
 use super::workerd::{configured_binary, local_binary};
@@ -177,7 +177,9 @@ impl Builder<'_> {
             self.binary.clone().or(configured_binary()?).or_else(|| self.args.engine.and_then(|_| installed()));
         let binary = match preferred {
             Some(binary) => binary,
-            None => local_binary(self.quiet).await.or_else(|error| installed().ok_or(error))?,
+            None => local_binary(app_folder(&self.args.source.folder), self.quiet)
+                .await
+                .or_else(|error| installed().ok_or(error))?,
         };
         Ok(self.binary.insert(binary).clone())
     }

@@ -86,20 +86,25 @@ pub(crate) struct Package {
 }
 
 impl Package {
-    pub(crate) async fn download(release: Release, quiet: bool) -> Result<Self> {
+    pub(crate) async fn download(release: Release, project: &Path, quiet: bool) -> Result<Self> {
         Ok(Package {
-            binary: release.binary(quiet).await?,
+            binary: release.binary(project, quiet).await?,
             version: release.version,
             integrity: Some(release.integrity),
         })
     }
 
     /// Installs the binary, and the pinned release for the cluster's other architectures if it has this version.
-    pub(crate) async fn install(self, session: &Session, engines: &AppEngines) -> Result<InstalledAppEngine> {
+    pub(crate) async fn install(
+        self,
+        session: &Session,
+        project: &Path,
+        engines: &AppEngines,
+    ) -> Result<InstalledAppEngine> {
         let mut installed = self.send(session, false).await?;
         for architecture in missing_architectures(&installed, engines) {
             if installed.version == PINNED_VERSION {
-                match Package::download(Release::pinned(&architecture)?, session.global.quiet).await {
+                match Package::download(Release::pinned(&architecture)?, project, session.global.quiet).await {
                     Ok(package) => installed = package.send(session, true).await?,
                     Err(error) => session.info(&format!("failed to get workerd for {architecture}: {}", error.cause)),
                 }
@@ -246,7 +251,7 @@ async fn install(session: &mut Session, args: &InstallArgs) -> Result<()> {
     let package = match &args.file {
         Some(path) => Some(open_file(path, args, pinned, dry_run)?),
         None if dry_run => select_release(args, pinned).map(|_| None)?,
-        None => Some(Package::download(select_release(args, pinned)?, session.global.quiet).await?),
+        None => Some(Package::download(select_release(args, pinned)?, Path::new("."), session.global.quiet).await?),
     };
     if args.all_tenants {
         ensure_shared_tenant(session).await?;
@@ -258,7 +263,7 @@ async fn install(session: &mut Session, args: &InstallArgs) -> Result<()> {
     };
     let version = package.version.clone();
     if args.arch.is_none() && args.file.is_none() {
-        package.install(session, &engines).await?;
+        package.install(session, Path::new("."), &engines).await?;
     } else {
         let existing = engines.items.iter().find(|it| it.version == version && it.shared == args.all_tenants);
         let is_variant = existing

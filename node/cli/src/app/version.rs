@@ -19,7 +19,7 @@ use super::args::{DeployArgs, Engine};
 use super::choice;
 use super::errors::{app_error, workerd_error};
 use super::installed::{self, Package};
-use super::process::dev_settings;
+use super::process::{app_folder, dev_settings};
 use super::workerd::{self, Release};
 use crate::session::Session;
 use crate::upload::upload;
@@ -87,6 +87,10 @@ impl Builder<'_> {
             Engine::Workerd => self.on_workerd(&engines).await,
             _ => self.on_quickjs().await,
         }
+    }
+
+    fn folder(&self) -> &Path {
+        self.project.as_ref().map_or(app_folder(&self.args.source.folder), Project::folder)
     }
 
     fn warn(&self, message: &str) {
@@ -220,11 +224,8 @@ impl Builder<'_> {
         if !build.manifest.is_static {
             let is_missing = engines.items.is_empty() && self.app.is_none_or(|app| app.engine_version.is_none());
             let download = async {
-                Package::download(
-                    Release::pinned(super::installed::default_architecture(engines))?,
-                    self.session.global.quiet,
-                )
-                .await
+                let release = Release::pinned(installed::default_architecture(engines))?;
+                Package::download(release, self.folder(), self.session.global.quiet).await
             };
             let package = match is_missing && !dry_run {
                 true => match download.await {
@@ -238,7 +239,7 @@ impl Builder<'_> {
             }
             self.start_on_workerd(&mut build, engines).await?;
             if let Some(package) = package {
-                match package.install(self.session, engines).await {
+                match package.install(self.session, self.folder(), engines).await {
                     Ok(installed) => self.session.info(&format!("installed workerd {}", installed.version)),
                     Err(error) => return self.fall_back(error).await,
                 }
@@ -281,7 +282,7 @@ impl Builder<'_> {
             Some(release) if self.session.global.dry_run => {
                 release.cached().ok_or_else(|| missing("a dry run does not download workerd"))
             }
-            Some(release) => release.binary(self.session.global.quiet).await,
+            Some(release) => release.binary(self.folder(), self.session.global.quiet).await,
             None => Err(missing("set SMARTNODE_WORKERD to a local binary of the cluster's version of workerd")),
         }
     }

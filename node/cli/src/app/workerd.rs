@@ -117,15 +117,15 @@ impl Release {
         self.cache_path().ok().filter(|path| path.is_file())
     }
 
-    /// Returns the binary, after downloading it if it is not cached.
-    pub(crate) async fn binary(&self, quiet: bool) -> Result<PathBuf> {
+    /// Returns the binary, after downloading it if it is not cached. The `.npmrc` of the `project` directory applies.
+    pub(crate) async fn binary(&self, project: &Path, quiet: bool) -> Result<PathBuf> {
         if let Some(path) = self.cached() {
             return Ok(path);
         }
         let scratch = self.scratch()?;
         let progress = Progress::new(quiet);
         progress.update(&format!("downloading workerd {} with npm", self.version));
-        let tarball = self.download(&scratch.0).await?;
+        let tarball = self.download(project, &scratch.0).await?;
         let retry = "run `npm cache clean --force`, check `npm config get registry`, and retry";
         verify(&tarball, &self.integrity, &self.spec()).map_err(|error| error.hint(retry))?;
         self.store(&tarball)
@@ -166,15 +166,21 @@ impl Release {
         Scratch::within(&cache).map_err(|error| error.hint("set XDG_CACHE_HOME to a writable directory"))
     }
 
-    async fn download(&self, directory: &Path) -> Result<PathBuf> {
+    fn npm_pack(&self, project: &Path, directory: &Path) -> tokio::process::Command {
+        let mut npm = tokio::process::Command::new("npm");
+        // Without --force, npm refuses to run in a project whose `devEngines` names another package manager.
+        npm.args(["pack", "--ignore-scripts", "--force", "--no-update-notifier", "--loglevel=error", "--color=false"]);
+        // By default, npm retries for over a minute on a host without internet access.
+        npm.args(["--fetch-retry-mintimeout=500", "--fetch-retry-maxtimeout=2000", "--pack-destination"]);
+        npm.arg(directory).arg(self.spec()).current_dir(project).stdin(Stdio::null()).kill_on_drop(true);
+        npm
+    }
+
+    async fn download(&self, project: &Path, directory: &Path) -> Result<PathBuf> {
         let fail = |exit, reason: &str| {
             CliError::new(exit, format!("failed to download {}: {reason}", self.spec())).hint(OFFLINE_HINT)
         };
-        let mut npm = tokio::process::Command::new("npm");
-        npm.args(["pack", "--ignore-scripts", "--prefer-offline", "--no-update-notifier", "--loglevel=error"]);
-        // By default, npm retries for over a minute on a host without internet access.
-        npm.args(["--fetch-retry-mintimeout=500", "--fetch-retry-maxtimeout=2000", "--color=false", &self.spec()]);
-        npm.current_dir(directory).stdin(Stdio::null()).kill_on_drop(true);
+        let mut npm = self.npm_pack(project, &std::path::absolute(directory)?);
         let output = match tokio::time::timeout(DOWNLOAD_TIMEOUT, npm.output()).await {
             Err(_) => return Err(fail(Exit::Timeout, "npm did not finish within 15 min")),
             // An unreadable directory in PATH turns "not found" into "permission denied".
@@ -258,10 +264,10 @@ pub(crate) fn local_platform() -> String {
 }
 
 /// The pinned workerd for this host, downloaded on first use.
-pub(crate) async fn local_binary(quiet: bool) -> Result<PathBuf> {
+pub(crate) async fn local_binary(project: &Path, quiet: bool) -> Result<PathBuf> {
     match configured_binary()? {
         Some(path) => Ok(path),
-        None => Release::pinned(&local_platform())?.binary(quiet).await.map_err(|error| {
+        None => Release::pinned(&local_platform())?.binary(project, quiet).await.map_err(|error| {
             let is_download = error.hint.as_ref().is_some_and(|hint| hint.contains("--file"));
             if is_download {
                 error.hint(format!("set {BINARY_VARIABLE} to the path of a workerd binary"))
@@ -313,5 +319,13 @@ mod tests {
         assert_ne!(pinned.cache_path().unwrap(), other.cache_path().unwrap());
         assert_ne!(pinned.cache_path().unwrap(), pinned.of_binary(PINNED_VERSION).cache_path().unwrap());
         assert!(Release::pinned("riscv64").is_err());
+    }
+
+    #[test]
+    fn npm_runs_in_the_project_and_refreshes_its_versions() {
+        let npm = Release::pinned("x86_64").unwrap().npm_pack(Path::new("/project"), Path::new("/cache"));
+        let line = Vec::from_iter(npm.as_std().get_args().map(|word| word.to_string_lossy())).join(" ");
+        assert_eq!(npm.as_std().get_current_dir(), Some(Path::new("/project")));
+        assert!(line.contains("--pack-destination /cache") && !line.contains("offline"), "{line}");
     }
 }
