@@ -217,6 +217,8 @@ async fn app_on_s3() -> (App, TcpListener) {
     (App::with_variables(&variables.into()), listener)
 }
 
+const STORED: &str = "etag: \"e\"\r\ncontent-length: 0\r\n\r\n";
+
 /// Responds to one request without a body, and returns its head.
 async fn respond(listener: &TcpListener, status: u16, rest: &str) -> String {
     let (mut stream, mut head) = (listener.accept().await.unwrap().0, Vec::new());
@@ -267,6 +269,20 @@ async fn s3_conditional_put_is_conditional_on_the_server_too() {
     let (result, head) = tokio::join!(app.call(call, b""), server);
     assert_eq!(result.err(), Some(10031));
     assert!(head.contains("if-match: \"e\"\r\n"), "{head}");
+}
+
+#[tokio::test]
+async fn s3_server_never_learns_the_content_encoding() {
+    let (app, listener) = app_on_s3().await;
+    let put = json!({ "method": "put", "object": "k", "httpFields": { "contentEncoding": "gzip" } });
+    let (result, head) = tokio::join!(app.call(put, b""), respond(&listener, 200, STORED));
+    assert!(result.is_ok() && !head.contains("content-encoding"), "{head}");
+
+    let extras = head.lines().find(|line| line.starts_with("x-amz-meta-")).unwrap();
+    let response = format!("{extras}\r\n{STORED}");
+    let get = json!({ "method": "get", "object": "k" });
+    let (result, _) = tokio::join!(app.call(get, b""), respond(&listener, 200, &response));
+    assert_eq!(result.unwrap().json["httpFields"]["contentEncoding"], "gzip");
 }
 
 #[tokio::test]

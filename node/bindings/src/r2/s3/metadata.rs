@@ -47,7 +47,8 @@ fn is_plain_value(value: &str) -> bool {
 pub(super) fn to_headers(object: &Object) -> Headers {
     let mut http = object.http_fields.clone().unwrap_or_default();
     let (mut headers, untyped) = (Headers::new(), http.content_type.is_none());
-    for (name, field) in http.by_header() {
+    // Cloudflare R2 and Google Cloud Storage decompress an object that has this header.
+    for (name, field) in http.by_header().into_iter().filter(|(name, _)| *name != "content-encoding") {
         headers.extend(field.take_if(|value| is_plain_value(value)).map(|value| (name.to_owned(), value)));
     }
     if let Some(expiry_ms) = http.cache_expiry.take_if(|ms| *ms % 1000 == 0 && *ms < HTTP_DATE_END_MS) {
@@ -135,6 +136,7 @@ mod tests {
         let field = |name: &str, value: &str| Field { name: name.to_owned(), value: value.to_owned() };
         let http = HttpFields {
             content_disposition: Some("attachment; filename=\"größe\"".into()),
+            content_encoding: Some("gzip".into()),
             cache_control: Some("max-age=60, public".into()),
             cache_expiry: Some(1500),
             ..HttpFields::default()
