@@ -73,7 +73,7 @@ impl Services {
         files.iter().flat_map(Files::warnings).for_each(|warning| (settings.log)(true, &format!("warning: {warning}")));
         Ok(Arc::new(Services {
             namespaces: Namespaces::new(settings.kv_socket.clone().unwrap_or_default(), manifest.follows_miniflare),
-            buckets: Buckets::open(data_dir, manifest, &settings.variables, settings.egress_policy)
+            buckets: Buckets::open(data_dir, manifest, &settings.variables, settings.egress_policy, &settings.log)
                 .map_err(Error::storage)?,
             queues: Queues::open(data_dir, manifest).map_err(Error::storage)?,
             // Last, so that an app that cannot start for another reason leaves the schema unchanged.

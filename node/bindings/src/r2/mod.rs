@@ -27,6 +27,7 @@ use hyper::header::CONTENT_LENGTH;
 use hyper::{HeaderMap, Request, Response};
 use serde_json::{Value, json};
 use smartnode_platform::egress::policy::EgressPolicy;
+use smartnode_platform::engine::Log;
 use smartnode_platform::worker::Manifest;
 
 use self::call::{Call, Operation};
@@ -59,10 +60,12 @@ impl Buckets {
         manifest: &Manifest,
         variables: &BTreeMap<String, String>,
         policy: EgressPolicy,
+        log: &Log,
     ) -> Result<Self, SettingsError> {
         let mut buckets = BTreeMap::new();
         for (name, settings) in placement::place(manifest, variables, policy)? {
-            buckets.insert(name, settings.map(|settings| S3Bucket::new(settings, policy)));
+            let bucket = settings.map(|settings| S3Bucket::new(name.clone(), settings, policy, log.clone()));
+            buckets.insert(name, bucket);
         }
         Ok(Buckets {
             volume: Volume::new(&data_dir.join("r2")),

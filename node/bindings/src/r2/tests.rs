@@ -1,6 +1,7 @@
 #![expect(clippy::disallowed_methods, reason = "tests inspect the real data directory")]
 
 use std::fs;
+use std::time::Duration;
 
 use smartnode_platform::worker::Binding;
 use tempfile::TempDir;
@@ -13,9 +14,12 @@ use super::*;
 /// Large enough for a file, and for several chunks.
 const LARGE: usize = 600_000;
 
+type Lines = Arc<parking_lot::Mutex<Vec<String>>>;
+
 struct App {
     directory: TempDir,
     buckets: Buckets,
+    log: Lines,
 }
 
 struct Reply {
@@ -23,10 +27,11 @@ struct Reply {
     content: Vec<u8>,
 }
 
-fn open(directory: &Path, variables: &BTreeMap<String, String>) -> Buckets {
+fn open(directory: &Path, variables: &BTreeMap<String, String>, lines: Lines) -> Buckets {
+    let log: Log = Arc::new(move |_, line| lines.lock().push(line.to_owned()));
     let binding = |name: &str| (name.to_uppercase(), Binding::R2 { bucket: name.to_owned() });
     let manifest = Manifest { bindings: [binding("a"), binding("b")].into(), ..Manifest::default() };
-    Buckets::open(directory, &manifest, variables, EgressPolicy { allow_loopback: true }).unwrap()
+    Buckets::open(directory, &manifest, variables, EgressPolicy { allow_loopback: true }, &log).unwrap()
 }
 
 fn request(call: &Value, content: &[u8]) -> Request<Body> {
@@ -50,8 +55,8 @@ impl App {
     }
 
     fn with_variables(variables: &BTreeMap<String, String>) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        App { buckets: open(directory.path(), variables), directory }
+        let (directory, log) = (tempfile::tempdir().unwrap(), Lines::default());
+        App { buckets: open(directory.path(), variables, log.clone()), directory, log }
     }
 
     async fn call(&self, call: Value, content: &[u8]) -> Result<Reply, u64> {
@@ -142,7 +147,7 @@ async fn restart_finishes_recorded_files_and_removes_orphans() {
     in_progress.lock().unwrap();
     assert_eq!(app.get("k").await.unwrap().len(), LARGE);
 
-    app.buckets = open(app.directory.path(), &BTreeMap::new());
+    app.buckets = open(app.directory.path(), &BTreeMap::new(), Lines::default());
     assert_eq!(app.get("k").await.unwrap().len(), LARGE);
     assert_eq!((app.files("incoming"), app.files("content")), (vec![incoming.join("in-progress")], vec![file]));
 }
@@ -219,14 +224,17 @@ async fn app_on_s3() -> (App, TcpListener) {
 
 const STORED: &str = "etag: \"e\"\r\ncontent-length: 0\r\n\r\n";
 
-/// Responds to one request without a body, and returns its head.
+/// Responds to one request, and returns its head.
 async fn respond(listener: &TcpListener, status: u16, rest: &str) -> String {
     let (mut stream, mut head) = (listener.accept().await.unwrap().0, Vec::new());
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());
     }
+    let head = String::from_utf8(head).unwrap();
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
+    stream.read_exact(&mut vec![0; length.unwrap_or(0)]).await.unwrap();
     stream.write_all(format!("HTTP/1.1 {status} X\r\nconnection: close\r\n{rest}").as_bytes()).await.unwrap();
-    String::from_utf8(head).unwrap()
+    head
 }
 
 #[tokio::test]
@@ -258,17 +266,63 @@ async fn s3_upload_is_complete_only_if_the_server_confirms_it() {
     assert_eq!(result.err(), Some(10001));
 }
 
-#[tokio::test]
-async fn s3_conditional_put_is_conditional_on_the_server_too() {
-    let (app, listener) = app_on_s3().await;
+/// Replaces an object whose ETag is `e`. After the first `HEAD`, the server gives exactly `responses`. Returns the
+/// error code, and the method and condition of those further requests.
+async fn replace(
+    (app, listener): &(App, TcpListener),
+    bytes: usize,
+    responses: &[(u16, &str)],
+) -> (Option<u64>, String) {
     let server = async {
-        respond(&listener, 200, "etag: \"e\"\r\ncontent-length: 2\r\n\r\n").await;
-        respond(&listener, 412, "\r\n").await
+        respond(listener, 200, STORED).await;
+        let mut requests = Vec::new();
+        for (status, rest) in responses {
+            let head = respond(listener, *status, rest).await;
+            let condition = head.lines().find(|line| line.starts_with("if-")).unwrap_or_default();
+            requests.push(format!("{} {condition}", head.split(' ').next().unwrap()).trim().to_owned());
+        }
+        requests.join(", ")
     };
     let call = json!({ "method": "put", "object": "k", "onlyIf": { "etagMatches": [{ "type": "wildcard" }] } });
-    let (result, head) = tokio::join!(app.call(call, b""), server);
-    assert_eq!(result.err(), Some(10031));
-    assert!(head.contains("if-match: \"e\"\r\n"), "{head}");
+    let content = vec![0; bytes];
+    let both = async { tokio::join!(app.call(call, &content), server) };
+    let (result, requests) = tokio::time::timeout(Duration::from_secs(60), both).await.expect("too few requests");
+    (result.err(), requests)
+}
+
+const REFUSED: (u16, &str) = (412, "content-length: 0\r\n\r\n");
+const ACCEPTED: (u16, &str) = (200, STORED);
+
+#[tokio::test]
+async fn s3_conditional_put_loses_to_another_write() {
+    let replaced = (200, "etag: \"other\"\r\ncontent-length: 0\r\n\r\n");
+    let outcome = replace(&app_on_s3().await, 3, &[REFUSED, replaced]).await;
+    assert_eq!(outcome, (Some(10031), r#"PUT if-match: "e", HEAD"#.to_owned()));
+}
+
+#[tokio::test]
+async fn s3_condition_is_unquoted_for_a_server_that_compares_the_quotes() {
+    let (s3, both) = (app_on_s3().await, r#"PUT if-match: "e", HEAD, PUT if-match: e"#);
+    assert_eq!(replace(&s3, 3, &[REFUSED, ACCEPTED, REFUSED]).await, (Some(10031), both.to_owned()));
+    assert_eq!(replace(&s3, LARGE, &[REFUSED, ACCEPTED, ACCEPTED]).await, (None, both.to_owned()));
+    assert_eq!(replace(&s3, 3, &[ACCEPTED]).await, (None, "PUT if-match: e".to_owned()));
+    assert!(s3.0.log.lock().is_empty());
+}
+
+#[tokio::test]
+async fn s3_streamed_put_in_a_refused_form_is_an_error_and_then_succeeds() {
+    let (s3, bytes) = (app_on_s3().await, 5 << 20);
+    assert_eq!(replace(&s3, bytes, &[REFUSED, ACCEPTED]).await.0, Some(10043));
+    assert_eq!(replace(&s3, bytes, &[ACCEPTED]).await, (None, "PUT if-match: e".to_owned()));
+}
+
+#[tokio::test]
+async fn s3_server_without_conditional_writes_causes_one_warning() {
+    let (s3, unsupported) = (app_on_s3().await, (501, "\r\n<Error><Code>NotImplemented</Code></Error>"));
+    assert_eq!(replace(&s3, 3, &[unsupported, ACCEPTED]).await, (None, r#"PUT if-match: "e", PUT"#.to_owned()));
+    assert_eq!(replace(&s3, 3, &[ACCEPTED]).await, (None, "PUT".to_owned()));
+    let log = s3.0.log.lock();
+    assert!(log.len() == 1 && log[0].contains("bucket a does not support conditional writes"), "{log:?}");
 }
 
 #[tokio::test]

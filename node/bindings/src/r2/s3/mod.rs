@@ -1,6 +1,7 @@
-//! A bucket on an S3 server. It has no local state, so any number of instances can use it.
+//! A bucket on an S3 server. It stores no local data, so any number of instances can use it.
 
 mod client;
+mod conditional;
 mod metadata;
 
 use std::io;
@@ -10,10 +11,13 @@ use futures_util::stream;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use smartnode_http_client::s3::{Method, S3Request, XML_NAMESPACE, element_text, parse_listing, parse_upload_id};
 use smartnode_platform::egress::policy::EgressPolicy;
+use smartnode_platform::engine::Log;
 
 use self::client::{Client, check_key, next_chunk, read_text, status_error};
+use self::conditional::ConditionForm;
 use super::call::Call;
 use super::error::R2Error;
 use super::limits::PAGE_BYTES_MAX;
@@ -27,7 +31,13 @@ const CONCURRENCY: usize = 16;
 /// Entries per page with metadata, since each takes a request.
 const DETAILED_PAGE_MAX: usize = 48;
 
-pub(super) struct S3Bucket(Client);
+pub(super) struct S3Bucket {
+    name: String,
+    client: Client,
+    /// The form that the server has last accepted.
+    condition_form: Mutex<ConditionForm>,
+    log: Log,
+}
 
 /// For requests that create something, a bare 404 does not mean that the object is absent.
 fn missing_bucket(error: R2Error) -> R2Error {
@@ -48,12 +58,12 @@ fn upload_request(method: Method, call: &Call) -> Result<S3Request<'_>, R2Error>
 }
 
 impl S3Bucket {
-    pub(super) fn new(settings: S3Settings, policy: EgressPolicy) -> Self {
-        S3Bucket(Client::new(settings, policy))
+    pub(super) fn new(name: String, settings: S3Settings, policy: EgressPolicy, log: Log) -> Self {
+        S3Bucket { name, client: Client::new(settings, policy), condition_form: Mutex::new(ConditionForm::Quoted), log }
     }
 
     pub(super) async fn head(&self, key: &str) -> Result<Object, R2Error> {
-        metadata::from_headers(key, self.0.send(&S3Request::new(Method::Head, key)).await?.headers())
+        metadata::from_headers(key, self.client.send(&S3Request::new(Method::Head, key)).await?.headers())
     }
 
     async fn find(&self, key: &str) -> Result<Option<Object>, R2Error> {
@@ -67,9 +77,9 @@ impl S3Bucket {
     pub(super) async fn get(&self, call: &Call) -> Result<Download, R2Error> {
         let mut request = S3Request::new(Method::Get, &call.key);
         request.headers.extend(call.range().to_header().map(|range| ("range".to_owned(), range)));
-        let response = match self.0.send(&request).await {
+        let response = match self.client.send(&request).await {
             // An empty object has no ranges, and an unmet condition takes precedence.
-            Err(R2Error::Range) => self.0.send(&S3Request::new(Method::Get, &call.key)).await?,
+            Err(R2Error::Range) => self.client.send(&S3Request::new(Method::Get, &call.key)).await?,
             result => result?,
         };
         let object = metadata::from_headers(&call.key, response.headers())?;
@@ -93,24 +103,21 @@ impl S3Bucket {
         let object = Object { checksums: upload.supplied_checksums(), ..call.new_object()? };
         let mut request = S3Request::new(Method::Put, &call.key);
         request.headers = metadata::to_headers(&object);
-        if !call.only_if.is_empty() {
+        let headers = if call.only_if.is_empty() {
+            self.client.upload(request, &mut upload).await.map_err(missing_bucket)?.headers().clone()
+        } else {
             let current = self.find(&call.key).await?;
             if !call.only_if.is_met(current.as_ref()) {
                 return Err(R2Error::Precondition);
             }
-            // The server refuses the write if another one has intervened.
-            match current {
-                Some(current) => request.headers.insert("if-match".to_owned(), format!("\"{}\"", current.etag)),
-                None => request.headers.insert("if-none-match".to_owned(), "*".to_owned()),
-            };
-        }
-        let is_replacement = request.headers.contains_key("if-match");
-        let response = self.0.upload(request, &mut upload).await.map_err(|error| match error {
-            R2Error::NoObject if is_replacement => R2Error::Precondition,
-            error => missing_bucket(error),
-        })?;
-        let etag = metadata::etag(response.headers())?;
-        let uploaded_ms = metadata::date_ms(response.headers(), "date").unwrap_or(now_ms() as u64);
+            let etag = current.as_ref().map(|current| current.etag.as_str());
+            self.put_if_unchanged(request, &mut upload, etag).await.map_err(|error| match error {
+                R2Error::NoObject if etag.is_some() => R2Error::Precondition,
+                error => missing_bucket(error),
+            })?
+        };
+        let etag = metadata::etag(&headers)?;
+        let uploaded_ms = metadata::date_ms(&headers, "date").unwrap_or(now_ms() as u64);
         Ok(Object {
             version: etag.clone(),
             etag,
@@ -122,7 +129,7 @@ impl S3Bucket {
     }
 
     async fn delete_one(&self, key: &str) -> Result<(), R2Error> {
-        match self.0.send(&S3Request::new(Method::Delete, key)).await {
+        match self.client.send(&S3Request::new(Method::Delete, key)).await {
             Err(R2Error::NoObject) => Ok(()),
             result => result.map(drop),
         }
@@ -160,7 +167,7 @@ impl S3Bucket {
             ("continuation-token", &call.cursor),
         ]);
         request.query.retain(|_, value| !value.is_empty());
-        let xml = read_text(self.0.send(&request).await.map_err(missing_bucket)?).await?;
+        let xml = read_text(self.client.send(&request).await.map_err(missing_bucket)?).await?;
         let listing = parse_listing(&xml)
             .ok_or(R2Error::S3Response("not a ListObjectsV2 result; check that the URL names a bucket"))?;
         let mut objects = Vec::new();
@@ -198,7 +205,7 @@ impl S3Bucket {
         let mut request = S3Request::new(Method::Post, &call.key);
         request.query.insert("uploads", "");
         request.headers = metadata::to_headers(&call.new_object()?);
-        let xml = read_text(self.0.send(&request).await.map_err(missing_bucket)?).await?;
+        let xml = read_text(self.client.send(&request).await.map_err(missing_bucket)?).await?;
         parse_upload_id(&xml).ok_or(R2Error::S3Response("no upload id"))
     }
 
@@ -207,7 +214,7 @@ impl S3Bucket {
         let number = call.part_number.to_string();
         let mut request = upload_request(Method::Put, call)?;
         request.query.insert("partNumber", &number);
-        metadata::etag(self.0.upload(request, &mut upload).await.map_err(missing_bucket)?.headers())
+        metadata::etag(self.client.upload(request, &mut upload).await.map_err(missing_bucket)?.headers())
     }
 
     pub(super) async fn complete_upload(&self, call: &Call) -> Result<Object, R2Error> {
@@ -219,7 +226,7 @@ impl S3Bucket {
         let mut request = upload_request(Method::Post, call)?;
         request.body =
             format!("<CompleteMultipartUpload xmlns=\"{XML_NAMESPACE}\">{parts}</CompleteMultipartUpload>").into();
-        let xml = read_text(self.0.send(&request).await.map_err(missing_bucket)?).await?;
+        let xml = read_text(self.client.send(&request).await.map_err(missing_bucket)?).await?;
         // S3 sends the status 200 before it knows the result.
         if element_text(&xml, "Code").is_some() {
             return Err(missing_bucket(status_error(500, &xml)));
@@ -232,7 +239,7 @@ impl S3Bucket {
 
     /// Succeeds if the upload has already ended.
     pub(super) async fn abort_upload(&self, call: &Call) -> Result<(), R2Error> {
-        match self.0.send(&upload_request(Method::Delete, call)?).await {
+        match self.client.send(&upload_request(Method::Delete, call)?).await {
             Err(R2Error::NoUpload) => Ok(()),
             result => result.map(drop),
         }
