@@ -17,6 +17,8 @@ const PLACES = {
   postalCode: "cf-postal-code",
   timezone: "cf-timezone",
 };
+/** The headers in which Cloudflare reports the client's address. Apps trust them, so clients must not set them. */
+const ADDRESS_HEADERS = new Set(["cf-connecting-ip", "true-client-ip", "cf-connecting-ipv6", "cf-pseudo-ipv4"]);
 /** The header that counts how often a request has passed through the app (RFC 8586). */
 const LOOP = "cdn-loop";
 const ROUNDS_MAX = 8;
@@ -40,15 +42,23 @@ export function aboutClient({ url, headers }) {
   return { ...tls, ...Object.fromEntries(told.map(([key, name]) => [key, text(name)])) };
 }
 
-/** Adds cf-connecting-ip, as on Workers, to the headers of a request from outside (names and values, alternating). */
+/**
+ * Sets cf-connecting-ip, as on Workers, in the headers of a request from outside (names and values, alternating). The
+ * ingress overwrites x-forwarded-for. Other proxies append to it, so only its last entry is reliable.
+ */
 export function introduce(headers) {
+  const kept = [];
   let client;
+  let hasTrueClient = false;
   for (let at = 0; at < headers.length; at += 2) {
-    if (headers[at] === "cf-connecting-ip") return headers;
-    if (headers[at] === "x-forwarded-for") client ??= headers[at + 1];
+    if (headers[at] === "x-forwarded-for") client = headers[at + 1].split(",").at(-1).trim();
+    if (headers[at] === "true-client-ip") hasTrueClient = true;
+    if (!ADDRESS_HEADERS.has(headers[at])) kept.push(headers[at], headers[at + 1]);
   }
-  if (client !== undefined) headers.push("cf-connecting-ip", client.split(",")[0].trim());
-  return headers;
+  if (client === undefined) return headers;
+  if (hasTrueClient) kept.push("true-client-ip", client);
+  kept.push("cf-connecting-ip", client);
+  return kept;
 }
 
 /** The address to which a request of the app is sent. */

@@ -88,6 +88,7 @@ async fn start(bundle: &Bundle, settings: &Settings, run_dir: &RunDir) -> Result
         heap_bytes: settings.limits.memory_bytes,
         has_events: false,
         accepts_calls: false,
+        is_direct: false,
     };
     let config = config::generate(&input)?;
     run_dir.write(&config, bundle, data_dir).map_err(Error::file(run_dir.path()))?;

@@ -15,6 +15,7 @@ use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::program::Program;
 use smartnode_platform::worker::{Binding, Blob, Manifest, ModuleKind};
 
+use crate::app::ADDRESS_HEADERS;
 use crate::error::Error;
 
 /// The socket for requests from clients.
@@ -66,6 +67,8 @@ pub(crate) struct Input<'a> {
     pub has_events: bool,
     /// Adds a socket for each entrypoint.
     pub accepts_calls: bool,
+    /// Clients connect to workerd itself, so nothing else removes the headers that they must not set.
+    pub is_direct: bool,
 }
 
 #[derive(Debug, Default)]
@@ -358,10 +361,12 @@ impl<'a> Builder<'a> {
             format!("(name = {}, address = \"{address}\", http = ({options}), service = {service})", quote(name))
         };
         // A header without a value is removed.
-        let options = format!(
-            "forwardedProtoHeader = \"X-Forwarded-Proto\", injectRequestHeaders = [(name = \"{}\")]",
-            smartnode_bindings::cache::NAMESPACE_HEADER
-        );
+        let mut removed = vec![smartnode_bindings::cache::NAMESPACE_HEADER.to_string()];
+        if self.input.is_direct {
+            removed.extend(ADDRESS_HEADERS.map(str::to_owned));
+        }
+        let removed = list(removed.iter().map(|name| format!("(name = {})", quote(name))));
+        let options = format!("forwardedProtoHeader = \"X-Forwarded-Proto\", injectRequestHeaders = {removed}");
         let mut sockets = vec![
             socket(HTTP_SOCKET, PRIVATE_ADDRESS, &options, "\"app\""),
             socket("probe", &format!("unix:{PROBE_FILE}"), "", "\"probe\""),

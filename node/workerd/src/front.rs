@@ -10,7 +10,7 @@ use smartnode_platform::engine::Log;
 use smartnode_platform::server::ScheduledEvent;
 use tokio::time::Instant;
 
-use crate::app::CLIENT_HEADER;
+use crate::app::{ADDRESS_HEADERS, CLIENT_HEADER, TRUE_CLIENT_HEADER};
 use crate::config::Route;
 use crate::error::Error;
 use crate::events::Events;
@@ -62,7 +62,7 @@ impl Front {
             return self.services.handle(&Route::Assets, Request::from_parts(head, body)).await;
         };
         head.version = Version::HTTP_11;
-        add_client_header(&mut head.headers, self.development.is_some());
+        set_client_headers(&mut head.headers, self.development.is_some());
         head.headers.entry(HOST).or_insert(HeaderValue::from_static("localhost"));
         upstream.forward(Request::from_parts(head, body)).await.unwrap_or_else(|_| {
             text_response(StatusCode::SERVICE_UNAVAILABLE, "the app failed to respond; see the app logs for details\n")
@@ -70,13 +70,25 @@ impl Front {
     }
 }
 
-/// Copies the client's address from the ingress's header. A proxy in front of the ingress may have set it already.
-fn add_client_header(headers: &mut HeaderMap, is_development: bool) {
-    let forwarded = headers.get("x-forwarded-for").and_then(|list| list.to_str().ok()?.split(',').next());
-    let client = forwarded.or(is_development.then_some("127.0.0.1"));
-    if let Some(client) = client.and_then(|client| HeaderValue::from_str(client.trim()).ok()) {
-        headers.entry(CLIENT_HEADER).or_insert(client);
+/// Replaces the client's address with the one in `X-Forwarded-For`. The ingress overwrites that header, and takes
+/// trusted proxies into account. Other proxies append to it, so only the last entry is reliable.
+fn set_client_headers(headers: &mut HeaderMap, is_development: bool) {
+    let forwarded = headers.get_all("x-forwarded-for").iter().next_back();
+    let last = forwarded.and_then(|list| list.as_bytes().rsplit(|byte| *byte == b',').next());
+    let Some(client) = last.and_then(|client| HeaderValue::from_bytes(client.trim_ascii()).ok()) else {
+        if is_development {
+            headers.entry(CLIENT_HEADER).or_insert(HeaderValue::from_static("127.0.0.1"));
+        }
+        return;
+    };
+    let has_true_client = headers.contains_key(TRUE_CLIENT_HEADER);
+    for name in ADDRESS_HEADERS {
+        headers.remove(name);
     }
+    if has_true_client {
+        headers.insert(TRUE_CLIENT_HEADER, client.clone());
+    }
+    headers.insert(CLIENT_HEADER, client);
 }
 
 fn requested_cron(query: &str) -> String {
@@ -89,5 +101,22 @@ async fn trigger_scheduled(events: &Events, cron: String) -> Response<Body> {
     match events.scheduled(&ScheduledEvent { cron, at_ms }).await {
         Ok(()) => text_response(StatusCode::OK, "done\n"),
         Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{}\n", Error::Scheduled(error))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_from_the_client_are_replaced() {
+        let mut headers = HeaderMap::new();
+        for name in ADDRESS_HEADERS.into_iter().chain([CLIENT_HEADER, "x-forwarded-for"]) {
+            headers.append(name, HeaderValue::from_static("192.0.2.9"));
+        }
+        headers.append("x-forwarded-for", HeaderValue::from_static("192.0.2.9, 198.51.100.7"));
+        set_client_headers(&mut headers, false);
+        let values = |name: &str| Vec::from_iter(headers.get_all(name).iter().map(|value| value.to_str().unwrap()));
+        assert_eq!(ADDRESS_HEADERS.map(values), [vec!["198.51.100.7"], vec!["198.51.100.7"], vec![], vec![]]);
     }
 }

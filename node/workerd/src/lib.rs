@@ -2,7 +2,7 @@
 //!
 //! The supervisor runs in the app's machine, or in `app dev`. It writes workerd's configuration, serves the bindings on
 //! a Unix socket, delivers events, and kills and restarts a process that exceeds its limits. Requests pass through the
-//! supervisor only if the app has static assets; otherwise workerd accepts on the app's port itself.
+//! supervisor only for static assets or the client's address; otherwise workerd accepts on the app's port itself.
 #![expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
 
 mod app;

@@ -63,13 +63,14 @@ pub async fn serve(
     let instance = Instance::open(bundle, settings).await?;
     let manifest = &instance.bundle.manifest;
     let has_events = due.is_some() || settings.is_development || !manifest.consumers.is_empty();
-    let input = instance.input(has_events, peers::listen_address(&settings.peers).is_some());
-    let config = config::generate(&input)?;
-    let _bindings = instance.install(&config)?;
     let address = match endpoint {
         Endpoint::Address(Listen::Tcp(address)) if instance.bundle.is_served_directly() => Some(*address),
         _ => None,
     };
+    let accepts_calls = peers::listen_address(&settings.peers).is_some();
+    let input = Input { is_direct: address.is_some(), ..instance.input(has_events, accepts_calls) };
+    let config = config::generate(&input)?;
+    let _bindings = instance.install(&config)?;
     let launch = Launch { bundle: &instance.bundle, settings, config: &config, run_dir: &instance.run_dir, address };
     let mut process = tokio::select! {
         process = Process::start(&launch), if !manifest.is_static => Some(process?),
@@ -187,6 +188,7 @@ impl<'a> Instance<'a> {
             heap_bytes: self.settings.limits.memory_bytes,
             has_events,
             accepts_calls,
+            is_direct: false,
         }
     }
 

@@ -492,6 +492,19 @@ async fn manifest_adds_variables_and_databases() {
     assert_eq!(fetch_text(&engine, "/").await.as_deref(), Ok(r#"["value",[1,{"a":null}],[["t"]],[]]"#));
 }
 
+#[tokio::test]
+async fn addresses_from_the_client_are_replaced() {
+    let body = r#"const names = ["cf-connecting-ip", "true-client-ip", "cf-connecting-ipv6"];
+                  return Response.json(names.map((name) => request.headers.get(name)));"#;
+    let (engine, _) = start_app(body, Limits::default()).await;
+    let mut forged = request("/");
+    for name in ["cf-connecting-ip", "true-client-ip", "cf-connecting-ipv6"] {
+        forged.headers.extend([name, "192.0.2.9"].map(str::to_owned));
+    }
+    let body = read_body(engine.fetch(forged).await.unwrap()).await.unwrap();
+    assert_eq!(String::from_utf8(body).unwrap(), r#"["192.0.2.7","192.0.2.7",null]"#);
+}
+
 #[test]
 fn app_that_follows_miniflare_has_only_declared_bindings() {
     for (follows_miniflare, expected) in [(false, r#"[["CACHE","KV"],["DB"]]"#), (true, r#"[["CACHE"],[]]"#)] {

@@ -16,6 +16,7 @@ fn with_config(manifest: serde_json::Value, variables: &[(&str, &str)], check: i
         heap_bytes: 128 << 20,
         has_events: false,
         accepts_calls: true,
+        is_direct: true,
     };
     check(generate(&input).unwrap());
 }
@@ -23,6 +24,13 @@ fn with_config(manifest: serde_json::Value, variables: &[(&str, &str)], check: i
 #[test]
 fn quotes_and_other_bytes_are_escaped() {
     assert_eq!(quote("a\"), (b\\\né"), r#""a\x22), (b\x5c\x0a\xc3\xa9""#);
+}
+
+#[test]
+fn direct_clients_cannot_claim_an_address() {
+    with_config(json!({}), &[], |config| {
+        assert!(config.text.contains(r#"(name = "cf-connecting-ip")"#), "{}", config.text);
+    });
 }
 
 #[test]
