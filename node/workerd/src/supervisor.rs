@@ -28,7 +28,7 @@ use crate::watchdog::Restarts;
 
 /// Time for requests to finish at shutdown. Shorter than a machine's stop timeout.
 const GRACE: Duration = Duration::from_secs(9);
-/// An app with Durable Objects usually has WebSockets, which never finish, and its next version has to wait for it.
+/// Time for the WebSockets of an app with Durable Objects. They never finish, and the next version has to wait.
 const OBJECTS_GRACE: Duration = Duration::from_secs(2);
 const DEVELOPMENT_GRACE: Duration = Duration::from_millis(300);
 /// Time to record the result of the last queue batch, which would otherwise be delivered again.
@@ -132,6 +132,12 @@ pub async fn run_once(bundle: Bundle, settings: &Settings, event: ScheduledEvent
     result.map_err(Error::Scheduled)
 }
 
+/// The part of the `remaining` grace period that workerd gets. It waits for requests and WebSockets alike.
+fn engine_grace(bundle: &Bundle, remaining: Duration) -> Duration {
+    let has_object_sockets = !bundle.manifest.objects.is_empty() && bundle.mentions("WebSocketPair");
+    if has_object_sockets { remaining.min(OBJECTS_GRACE) } else { remaining }
+}
+
 async fn bind(address: Option<&Listen>) -> Result<Option<Listener>, Error> {
     match address {
         Some(address) => Listener::bind(address).await.map(Some),
@@ -214,14 +220,10 @@ impl<'a> Instance<'a> {
     /// Serves the listener until `stop`, and lets its requests finish. Returns the rest of the grace period.
     async fn serve_clients(&self, listener: Option<&Listener>, running: &Running, stop: BoxFuture<'_, ()>) -> Duration {
         let Settings { is_development, log, .. } = self.settings;
-        let grace = match (is_development, self.bundle.manifest.objects.is_empty()) {
-            (true, _) => DEVELOPMENT_GRACE,
-            (false, true) => GRACE,
-            (false, false) => OBJECTS_GRACE,
-        };
+        let grace = if *is_development { DEVELOPMENT_GRACE } else { GRACE };
         let Some(listener) = listener else {
             stop.await;
-            return grace;
+            return engine_grace(&self.bundle, grace);
         };
         let upstream = Upstream::new(running.clone(), config::HTTP_SOCKET);
         let front = Front {
@@ -239,7 +241,7 @@ impl<'a> Instance<'a> {
         let started = Instant::now();
         close.send_replace(true);
         let _ = timeout(grace, connections).await;
-        grace.saturating_sub(started.elapsed())
+        engine_grace(&self.bundle, grace.saturating_sub(started.elapsed()))
     }
 
     /// Never returns.
@@ -270,5 +272,34 @@ impl<'a> Instance<'a> {
             }
         };
         tokio::join!(schedules, self.services.queues.run(|batch| events.queue(batch)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use smartnode_platform::program::Program;
+    use smartnode_platform::worker::{BLOBS_FILE, Blobs};
+
+    use super::*;
+
+    #[test]
+    fn only_websockets_of_durable_objects_shorten_the_grace_period() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join(BLOBS_FILE), "").unwrap();
+        let objects = json!({ "objects": { "Room": { "key": "Room", "has_sql": true } } });
+        for (manifest, source, expected) in [
+            (objects.clone(), "new Response()", GRACE),
+            (objects, "new WebSocketPair()", OBJECTS_GRACE),
+            (json!({}), "new WebSocketPair()", GRACE),
+        ] {
+            let modules = [("main.js".to_owned(), source.to_owned())].into();
+            let bundle = Bundle {
+                program: Arc::new(Program { main: "main.js".into(), modules, map: None }),
+                manifest: serde_json::from_value(manifest).unwrap(),
+                blobs: Arc::new(Blobs::open(folder.path()).unwrap()),
+            };
+            assert_eq!(engine_grace(&bundle, GRACE), expected, "{source}");
+        }
     }
 }
