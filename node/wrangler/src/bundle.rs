@@ -62,7 +62,9 @@ impl Bundler<'_> {
         let prefers_wrangler = !script.no_bundle && (script.has_node_compat || script.find_additional_modules);
         let mut wrangler = self.config_file.filter(|_| self.tools.find_wrangler().is_some());
         if let Some(build) = &script.build {
-            if let Some(modules) = self.try_wrangler(wrangler.take_if(|_| prefers_wrangler), notes)? {
+            if let Some(modules) =
+                self.try_wrangler(wrangler.take_if(|_| prefers_wrangler), &Modules::default(), notes)?
+            {
                 return Ok(modules);
             }
             self.tools.run(&build.command, &build.directory)?;
@@ -82,11 +84,19 @@ impl Bundler<'_> {
         let may_need_polyfills =
             is_over_limit || uses_node || sources.has_unresolved_import || packages(&sources).next().is_some();
         let needs_wrangler = prefers_wrangler && (may_need_polyfills || script.find_additional_modules);
-        if let Some(modules) = self.try_wrangler(wrangler.take_if(|_| needs_wrangler), notes)? {
+        if let Some(modules) = self.try_wrangler(wrangler.take_if(|_| needs_wrangler), &sources, notes)? {
             return Ok(modules);
         }
         if script.no_bundle || !(is_required || prefers_bundler(&sources)) {
             return self.link(sources);
+        }
+        let script = &self.script_for(&sources);
+        if let Some(name) = script.rules.file_for_wrangler() {
+            return match self.try_wrangler(wrangler, &sources, notes)? {
+                Some(modules) => Ok(modules),
+                None if !is_required && packages(&sources).next().is_none() => self.link(sources),
+                None => Err(Error::NoWrangler(name.to_owned())),
+            };
         }
         self.clear_scratch()?;
         match self.tools.esbuild(script, self.main, self.scratch) {
@@ -94,9 +104,17 @@ impl Bundler<'_> {
             Err(Error::NoBundler(_) | Error::Bundler(_)) if self.lacks_packages(&sources) => Err(Error::NotInstalled),
             Err(Error::NoBundler(_)) if !is_required && !self.has_packages(&sources) => self.link(sources),
             // Wrangler's plugins resolve some imports that esbuild alone cannot.
-            Err(error @ (Error::NoBundler(_) | Error::Bundler(_))) => self.try_wrangler(wrangler, notes)?.ok_or(error),
+            Err(error @ (Error::NoBundler(_) | Error::Bundler(_))) => {
+                self.try_wrangler(wrangler, &sources, notes)?.ok_or(error)
+            }
             Err(error) => Err(error),
         }
+    }
+
+    /// The settings for a bundler, whose output has other file names than the sources.
+    fn script_for(&self, sources: &Modules) -> Script {
+        let data = sources.data.iter().map(|(name, (kind, _))| (name.as_str(), *kind));
+        Script { rules: self.config.script.rules.for_bundle(data), ..self.config.script.clone() }
     }
 
     fn has_packages(&self, sources: &Modules) -> bool {
@@ -116,10 +134,15 @@ impl Bundler<'_> {
 
     /// `None` without a wrangler file to pass, or if wrangler fails. It also fails for reasons that do not concern a
     /// cluster, such as an old Node.js or a missing resource id.
-    fn try_wrangler(&self, config_file: Option<&Path>, notes: &mut Vec<String>) -> Result<Option<Modules>> {
+    fn try_wrangler(
+        &self,
+        config_file: Option<&Path>,
+        sources: &Modules,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<Modules>> {
         let Some(config_file) = config_file else { return Ok(None) };
         self.clear_scratch()?;
-        match self.tools.wrangler(config_file, &self.config.script, self.main, self.scratch) {
+        match self.tools.wrangler(config_file, &self.script_for(sources), self.main, self.scratch) {
             Err(Error::Bundler(message)) => {
                 let reason = message.lines().next().unwrap_or("no output");
                 notes.push(format!("wrangler failed, so the app is built without its Node.js polyfills: {reason}"));

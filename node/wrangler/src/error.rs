@@ -38,6 +38,8 @@ pub enum Error {
     NotInstalled,
     #[error("esbuild or wrangler is required to bundle {0}; run: npm install --save-dev esbuild")]
     NoBundler(String),
+    #[error("wrangler is required to bundle {0} as a data module; run: npm install --save-dev wrangler")]
+    NoWrangler(String),
     /// The errors that esbuild or wrangler reported.
     #[error("{0}")]
     Bundler(String),

@@ -1,7 +1,8 @@
 //! `rules` in the wrangler file: the module type of each file. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use smartnode_platform::program::is_script;
 use smartnode_platform::worker::ModuleKind;
 
 use crate::document::Field;
@@ -12,6 +13,13 @@ use crate::glob::Glob;
 pub(crate) enum FileType {
     EsModule,
     Other(ModuleKind),
+}
+
+impl FileType {
+    /// Whether a bundler must keep such a file as a separate module.
+    fn is_data(self) -> bool {
+        matches!(self, FileType::Other(ModuleKind::Wasm | ModuleKind::Text | ModuleKind::Data))
+    }
 }
 
 const TYPES: [(&str, FileType); 5] = [
@@ -41,12 +49,23 @@ struct Rule {
 impl Rule {
     fn new(pattern: &str, file_type: FileType) -> Self {
         let extension = pattern.rfind('.').map(|at| &pattern[at..]).filter(|end| !end.contains(['*', '?', '[', '/']));
-        Rule { glob: Glob::new(pattern), extension: extension.map(str::to_owned), file_type }
+        // In wrangler, a final star also matches subdirectories.
+        let glob =
+            if pattern.ends_with("/*") && file_type.is_data() { format!("{pattern}*") } else { pattern.to_owned() };
+        Rule { glob: Glob::new(&glob), extension: extension.map(str::to_owned), file_type }
     }
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Rules(Vec<Rule>);
+pub(crate) struct Rules {
+    list: Vec<Rule>,
+    /// Set for a bundler's output: the types of the data files in the sources, by file name.
+    bundled: Option<BTreeMap<String, FileType>>,
+}
+
+fn extension(name: &str) -> Option<&str> {
+    name.rfind('.').map(|at| &name[at..])
+}
 
 impl Rules {
     pub(crate) fn read(field: &Field<'_>) -> Result<Self> {
@@ -57,12 +76,26 @@ impl Rules {
             rules.extend(item.get("globs")?.texts()?.iter().map(|pattern| Rule::new(pattern, TYPES[position].1)));
         }
         rules.extend(DEFAULTS.map(|(pattern, kind)| Rule::new(pattern, FileType::Other(kind))));
-        Ok(Rules(rules))
+        Ok(Rules { list: rules, bundled: None })
+    }
+
+    /// The rules for a bundler's output, in which the file `DIRECTORY/NAME` of the sources is `HASH-NAME`.
+    pub(crate) fn for_bundle<'a>(&self, sources: impl Iterator<Item = (&'a str, ModuleKind)>) -> Rules {
+        let by_name = sources.map(|(path, kind)| (path.rsplit('/').next().unwrap_or(path), FileType::Other(kind)));
+        let data = by_name.filter(|(name, file_type)| file_type.is_data() && !name.contains('?'));
+        let bundled = data.map(|(name, file_type)| (name.to_owned(), file_type)).collect();
+        Rules { list: self.list.clone(), bundled: Some(bundled) }
     }
 
     /// The type of the first rule that matches a path.
     pub(crate) fn matching(&self, path: &str) -> Option<FileType> {
-        self.0.iter().find(|rule| rule.glob.matches(path)).map(|rule| rule.file_type)
+        let of_source = || self.bundled.as_ref()?.get(path.split_once('-')?.1).copied();
+        of_source().or_else(|| self.list.iter().find(|rule| rule.glob.matches(path)).map(|rule| rule.file_type))
+    }
+
+    /// The first rule for data files of any extension, such as `**/views/*`.
+    fn directory_rule(&self) -> Option<&Rule> {
+        self.list.iter().find(|rule| rule.extension.is_none() && rule.file_type.is_data())
     }
 
     /// The type of an imported file. Bundlers rename files, so a rule also applies by its extension alone.
@@ -70,18 +103,31 @@ impl Rules {
         let has_extension = |rule: &&Rule| rule.extension.as_ref().is_some_and(|end| name.ends_with(end));
         match self.matching(name) {
             Some(file_type) => Some(file_type),
-            None if smartnode_platform::program::is_script(name) => Some(FileType::EsModule),
+            None if is_script(name) => Some(FileType::EsModule),
             None if name.ends_with(".cjs") => Some(FileType::Other(ModuleKind::CommonJs)),
             None if name.ends_with(".json") => Some(FileType::Other(ModuleKind::Json)),
-            None => self.0.iter().find(has_extension).map(|rule| rule.file_type),
+            None => {
+                // A bundler also finds files that the sources do not show, through packages and path aliases.
+                let by_directory = self.directory_rule().filter(|_| self.bundled.is_some());
+                self.list.iter().find(has_extension).or(by_directory).map(|rule| rule.file_type)
+            }
         }
     }
 
     /// The extensions of the files that a bundler must keep as separate modules.
     pub(crate) fn data_extensions(&self) -> BTreeSet<&str> {
-        let is_data =
-            |rule: &&Rule| !matches!(rule.file_type, FileType::EsModule | FileType::Other(ModuleKind::CommonJs));
-        let extensions = self.0.iter().filter(is_data).filter_map(|rule| rule.extension.as_deref());
-        extensions.filter(|extension| !smartnode_platform::program::is_script(extension)).collect()
+        let of_rules = self.list.iter().filter(|rule| rule.file_type.is_data());
+        let of_sources = self.bundled.iter().flatten().filter_map(|(name, _)| extension(name));
+        let extensions = of_rules.filter_map(|rule| rule.extension.as_deref());
+        let extensions = extensions.chain(of_sources.filter(|end| ![".json", ".cjs"].contains(end)));
+        // esbuild would silently replace a style sheet with an empty object.
+        extensions.chain(self.directory_rule().map(|_| ".css")).filter(|end| !is_script(end)).collect()
+    }
+
+    /// A data file of the sources that esbuild would take for code, since it selects loaders by extension.
+    pub(crate) fn file_for_wrangler(&self) -> Option<&str> {
+        let extensions = self.data_extensions();
+        let mut names = self.bundled.iter().flatten().map(|(name, _)| name.as_str());
+        names.find(|name| extension(name).is_none_or(|end| !extensions.contains(end)))
     }
 }

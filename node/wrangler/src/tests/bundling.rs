@@ -159,3 +159,26 @@ fn output_for_other_settings_is_refused_or_reported() {
     assert!(notes(Some("test"), "").unwrap().ends_with(r#"lacks the settings of environment "test""#));
     assert!(notes(None, r#""userConfigPath": "/a/b.toml""#).unwrap().ends_with("b.toml, not those of wrangler.toml"));
 }
+
+#[test]
+fn rules_apply_by_source_path_after_bundling() {
+    let rules = "rules = [{ type = 'Text', globs = ['**/views/*'] }, { type = 'Data', globs = ['**/fonts/*'] }]";
+    let main = "import 'hono'; import a from './views/shop/a.css'; import b from './fonts/b.ttf'; export default {};";
+    let files = [("main.js", main), ("views/shop/a.css", ""), ("fonts/b.ttf", ""), ("views/c.js", "")];
+    let output = r#"touch H-a.css H-b.ttf H-c.js H-d.svg; for file in H-*; do echo "import './$file';"; done"#;
+    let kinds = |build: Build| {
+        let kinds = build.manifest.modules.iter().map(|(name, module)| format!("{name} {:?}", module.kind));
+        Vec::from_iter(kinds).join(", ")
+    };
+    let fixture = Fixture::with_toml(rules, &files);
+    fixture
+        .install("esbuild", &format!(r#"cd "$(dirname "${{2#--outfile=}}")"; ({output}; echo "// $*") > bundle.js"#));
+    let build = fixture.build();
+    assert!(["--loader:.css=copy", "--loader:.ttf=copy"].iter().all(|flag| main_source(&build).contains(flag)));
+    assert_eq!(kinds(build), "H-a.css Text, H-b.ttf Data, H-d.svg Text");
+
+    fixture.write("main.js", format!("import c from './views/c.js'; {main}").as_bytes());
+    assert!(fixture.error().starts_with("wrangler is required to bundle c.js"));
+    fixture.install("wrangler", &format!(r#"cd "$6"; ({output}) > main.js"#));
+    assert_eq!(kinds(fixture.build()), "H-a.css Text, H-b.ttf Data, H-c.js Text, H-d.svg Text");
+}
