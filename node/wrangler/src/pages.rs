@@ -29,8 +29,10 @@ pub(crate) fn configure(config: &mut Config, output: &Path) -> Result<()> {
     let has_404_page = output.join("404.html").is_file();
     assets.not_found_handling =
         if has_404_page { NotFoundHandling::NotFoundPage } else { NotFoundHandling::SinglePageApplication };
-    config.script.main =
-        ["_worker.js", "_worker.js/index.js"].iter().map(|name| output.join(name)).find(|main| main.is_file());
+    if !config.script.is_main_replaced {
+        config.script.main =
+            ["_worker.js", "_worker.js/index.js"].iter().map(|name| output.join(name)).find(|main| main.is_file());
+    }
     if config.script.main.is_some() {
         assets.run_worker_first = routes(output)?;
         config.manifest.bindings.entry("ASSETS".to_owned()).or_insert(Binding::Assets);

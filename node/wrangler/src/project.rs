@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use smartnode_platform::program::{Program, is_installed, locate_main};
+use smartnode_platform::program::{Program, is_installed, is_script, locate_main};
 
 use crate::bundle::Bundler;
 use crate::config::{Config, Unsupported};
@@ -59,6 +59,14 @@ fn config_files(path: &Path) -> Vec<PathBuf> {
     CONFIG_FILES.iter().filter_map(|name| files::find(path, name)).collect()
 }
 
+/// The wrangler files for a script: those beside it, or else the nearest ones up to the `current` directory. A file
+/// above that may belong to someone else, and can name a build command.
+pub(crate) fn config_files_for_script(script: &Path, current: &Path) -> Vec<PathBuf> {
+    let directories = script.ancestors().skip(1).enumerate();
+    let directories = directories.take_while(|(depth, directory)| *depth == 0 || directory.starts_with(current));
+    directories.map(|(_, directory)| config_files(directory)).find(|found| !found.is_empty()).unwrap_or_default()
+}
+
 fn file_name(path: &Path) -> Cow<'_, str> {
     path.file_name().unwrap_or_default().to_string_lossy()
 }
@@ -68,9 +76,14 @@ fn modified(path: &Path) -> Option<SystemTime> {
 }
 
 impl Project {
-    /// Reads the wrangler file in a directory, or the one that `path` names. `None` if there is none.
+    /// Reads the wrangler file in a directory, or the one that `path` names. If `path` is a script, it replaces the
+    /// main module of its project. `None` if there is no wrangler file.
     pub fn find(path: &Path, environment: Option<&str>) -> Result<Option<Project>> {
-        let found = config_files(path);
+        let script = path.canonicalize().ok().filter(|script| script.is_file() && is_script(&file_name(script)));
+        let found = match &script {
+            Some(script) => config_files_for_script(script, &std::env::current_dir().map_err(read_error(path))?),
+            None => config_files(path),
+        };
         let Some((file, others)) = found.split_first() else { return Ok(None) };
         let file = std::path::absolute(file).map_err(read_error(file))?;
         let folder = file.parent().unwrap_or(&file).canonicalize().map_err(read_error(&file))?;
@@ -79,6 +92,9 @@ impl Project {
         let mut config = Config::read(&read_document(&folder, &file)?, &file, environment)?;
         for other in others {
             config.notes.push(format!("{} is ignored: {} takes precedence", file_name(other), file_name(&file)));
+        }
+        if script.is_some() && script != config.script.main {
+            (config.script.main, config.script.is_main_replaced) = (script, true);
         }
         let (package, environment) = (Package::read(&folder), environment.map(str::to_owned));
         Ok(Some(Project { folder, environment, config, package, has_default_database: false }))
@@ -218,6 +234,9 @@ impl Project {
 
     /// Runs the project's build script if necessary, and returns the configuration to deploy.
     fn prepare(&self) -> Result<Config> {
+        if self.config.script.is_main_replaced {
+            return Ok(self.config.clone());
+        }
         let mut generated = self.read_generated()?;
         if let Some(command) = self.package.build_command()
             && self.needs_build_script(generated.as_ref())?

@@ -98,6 +98,7 @@ impl Tools<'_> {
         let mut command = self.command(&self.find_wrangler().unwrap_or_default());
         command.args(["deploy", "--dry-run", "--config"]).arg(config).arg("--outdir").arg(out);
         command.args(self.environment.map(|environment| format!("--env={environment}")));
+        command.args(script.is_main_replaced.then_some(main));
         // Printing the banner includes a check for updates over the network.
         let output = command.env("WRANGLER_HIDE_BANNER", "true").output();
         let output = output.map_err(|error| Error::Bundler(error.to_string()))?;

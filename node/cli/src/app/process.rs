@@ -39,7 +39,8 @@ pub(crate) fn find_project(source: &SourceArgs) -> Result<Option<Project>> {
 
 /// The files that may define variables, in order of precedence: `.dev.vars.staging` comes before `.dev.vars`.
 pub(crate) fn variable_files(source: &SourceArgs) -> Vec<PathBuf> {
-    let (folder, environment) = (app_folder(&source.folder), &source.wrangler_env);
+    let (project, environment) = (find_project(source).ok().flatten(), &source.wrangler_env);
+    let folder = project.as_ref().map_or(app_folder(&source.folder), Project::folder);
     let names = |name: &str| [environment.as_ref().map(|suffix| format!("{name}.{suffix}")), Some(name.to_owned())];
     ENV_FILES.into_iter().flat_map(names).flatten().map(|name| folder.join(name)).collect()
 }

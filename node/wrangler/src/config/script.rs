@@ -19,6 +19,8 @@ pub(crate) struct BuildCommand {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Script {
     pub(crate) main: Option<PathBuf>,
+    /// `main` is from the command line, not from the wrangler file.
+    pub(crate) is_main_replaced: bool,
     pub(crate) no_bundle: bool,
     /// Files that match a rule become modules even if no script imports them by a literal name.
     pub(crate) find_additional_modules: bool,
@@ -85,6 +87,7 @@ impl Script {
         let rules = Some(scope.inherited("rules")?).filter(Field::is_present).unwrap_or(upload.get("rules")?);
         Ok(Script {
             main: main.text()?.map(|main| files::join(directory, main)).or(upload_main),
+            is_main_replaced: false,
             no_bundle,
             find_additional_modules: scope.inherited("find_additional_modules")?.flag()?.unwrap_or(no_bundle),
             base_dir: scope.inherited("base_dir")?.text()?.map(|path| files::join(directory, path)),

@@ -4,7 +4,8 @@ use std::time::{Duration, SystemTime};
 use smartnode_platform::worker::ModuleKind;
 
 use super::Fixture;
-use crate::Build;
+use crate::project::config_files_for_script;
+use crate::{Build, Project};
 
 const ESBUILD: &str = r#"out=${2#--outfile=}; echo "export default 'esbuild';// $*" > "$out""#;
 const WRANGLER: &str = r#"cd "$6"; echo "import w from './1f-a.wasm'; export default 'wrangler';" > main.js
@@ -181,4 +182,14 @@ fn rules_apply_by_source_path_after_bundling() {
     assert!(fixture.error().starts_with("wrangler is required to bundle c.js"));
     fixture.install("wrangler", &format!(r#"cd "$6"; ({output}) > main.js"#));
     assert_eq!(kinds(fixture.build()), "H-a.css Text, H-b.ttf Data, H-c.js Text, H-d.svg Text");
+}
+
+#[test]
+fn script_replaces_the_main_module_of_its_project() {
+    let fixture = Fixture::with_toml("vars.A = '1'", &[("w.js", "export default 'w';"), ("src/a/b.js", "")]);
+    let build = Project::find(&fixture.path("w.js"), None).unwrap().unwrap().build(&fixture.out()).unwrap();
+    assert!(main_source(&build) == "export default 'w';" && build.manifest.vars.contains_key("A"));
+
+    let found_from = |current: &str| config_files_for_script(&fixture.path("src/a/b.js"), &fixture.path(current));
+    assert_eq!((found_from(""), found_from("src")), (vec![fixture.path("wrangler.toml")], vec![]));
 }
