@@ -37,7 +37,7 @@ pub(crate) fn configure(config: &mut Config, output: &Path) -> Result<()> {
         assets.run_worker_first = routes(output)?;
         config.manifest.bindings.entry("ASSETS".to_owned()).or_insert(Binding::Assets);
     } else if config.directory.join("functions").is_dir() {
-        config.unsupported.push(Unsupported::new("functions/", "Pages Functions"));
+        config.unsupported.push(Unsupported::new("functions/", Unsupported::PAGES_FUNCTIONS));
     }
     config.manifest.assets = Some(assets);
     Ok(())

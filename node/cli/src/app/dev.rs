@@ -17,7 +17,7 @@ use smartnode_workerd::{Bundle, Endpoint, Listener, PACKED_FILE, Peers, Settings
 use smartnode_wrangler::Build;
 
 use super::args::{DevArgs, Engine};
-use super::errors::{app_error, workerd_error};
+use super::errors::{app_error, build_error, workerd_error};
 use super::process::{app_folder, console_logger, dev_variables, find_project};
 use super::store::LocalStore;
 use super::watch::Watcher;
@@ -164,7 +164,7 @@ impl Builder<'_> {
                 Some(project) => project.build(&directory),
                 None => Build::without_config(&app, &Program::load(&app).map_err(app_error)?, true, &directory),
             };
-            build.and_then(|build| build.write(&directory).map(|()| build)).map_err(app_error)
+            build.and_then(|build| build.write(&directory).map(|()| build)).map_err(build_error)
         };
         tokio::task::spawn_blocking(build).await.map_err(app_error)?
     }

@@ -17,7 +17,7 @@ use smartnode_wrangler::{Build, Project, Unsupported};
 
 use super::args::{DeployArgs, Engine};
 use super::choice;
-use super::errors::{app_error, workerd_error};
+use super::errors::{app_error, build_error, program_error, start_error, unsupported_error, workerd_error};
 use super::installed::{self, Package};
 use super::process::{app_folder, dev_settings};
 use super::workerd::{self, Release};
@@ -111,7 +111,7 @@ impl Builder<'_> {
             Some((folder, main)) => Program::load_main(folder, &main),
             None => Program::load(self.project.as_ref().map_or(&self.args.source.folder, Project::folder)),
         }
-        .map_err(app_error)
+        .map_err(program_error)
     }
 
     /// Loads the code and test-starts it, since an app that fails here would also fail in the cluster. The app's output
@@ -121,7 +121,7 @@ impl Builder<'_> {
         let mut settings = dev_settings(self.args.limits.limits_for(self.app), &self.args.source.environment);
         settings.log = Arc::new(|_, _| {});
         let started = engine::Engine::start(Arc::new(program.clone()), settings).await;
-        started.map(|_| program).map_err(|fault| CliError::from_error(Exit::Failed, &fault))
+        started.map_err(|fault| start_error(fault, &program)).map(|_| program)
     }
 
     async fn without_manifest(&self) -> Result<Version> {
@@ -170,7 +170,10 @@ impl Builder<'_> {
             let build = project.build(self.out).map_err(app_error)?;
             return Ok(Version { program: build.program.clone(), build: Some(build), engine: named(Engine::Quickjs) });
         }
-        let suggest = |error: CliError| error.hint("run the project on the Workers runtime: --engine workerd");
+        let suggest = |error: CliError| match error.hint {
+            Some(_) => error,
+            None => error.hint("run the project on the Workers runtime: --engine workerd"),
+        };
         let program = started.map_err(suggest)?;
         build.manifest.is_static = false;
         build.manifest.bindings.entry("KV".to_owned()).or_insert(Binding::Kv);
@@ -200,9 +203,7 @@ impl Builder<'_> {
         if unsupported.is_empty() || self.app.is_some_and(choice::is_plain) || self.start_on_quickjs().await.is_ok() {
             return Ok(());
         }
-        let names: Vec<String> = unsupported.iter().map(ToString::to_string).collect();
-        Err(CliError::new(Exit::Failed, format!("unsupported bindings: {}; nothing was deployed", names.join(", ")))
-            .hint("remove them from the wrangler file, or select an environment without them with --wrangler-env"))
+        Err(unsupported_error(unsupported))
     }
 
     async fn on_workerd(&self, engines: &AppEngines) -> Result<Version> {
@@ -217,7 +218,7 @@ impl Builder<'_> {
             Ok(build) => build,
             // The command's earlier output would be deployed in place of the current sources.
             Err(error @ smartnode_wrangler::Error::CommandFailed { .. }) => return Err(app_error(error)),
-            Err(error) => return self.fall_back(app_error(error)).await,
+            Err(error) => return self.fall_back(build_error(error)).await,
         };
         self.refuse_unsupported(&build.unsupported).await?;
         let (dry_run, mut engine) = (self.session.global.dry_run, named(Engine::Workerd));

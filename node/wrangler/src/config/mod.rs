@@ -34,8 +34,14 @@ pub struct Unsupported {
 }
 
 impl Unsupported {
-    pub(crate) fn new(name: &str, kind: &str) -> Self {
+    pub(crate) const PAGES_FUNCTIONS: &str = "Pages Functions";
+
+    pub fn new(name: &str, kind: &str) -> Self {
         Unsupported { name: name.to_owned(), kind: kind.to_owned() }
+    }
+
+    pub fn is_pages_functions(&self) -> bool {
+        self.kind == Self::PAGES_FUNCTIONS
     }
 }
 
