@@ -37,6 +37,15 @@ pub(crate) fn remove_workerd_bindings(manifest: &mut Manifest) -> Vec<String> {
     removed
 }
 
+/// The bindings that an engine other than the installed workerd would not serve. Each engine has `env.KV`, and none has
+/// `env.ASSETS`. `lacks` selects among the other stores and databases.
+pub(crate) fn unserved_bindings(mut manifest: Manifest, lacks: &dyn Fn(&Binding) -> bool) -> Vec<String> {
+    manifest.bindings.retain(|name, binding| name != "KV" || !matches!(binding, Binding::Kv));
+    let mut names = remove_workerd_bindings(&mut manifest);
+    names.extend(remove_bindings(&mut manifest, &|it| matches!(it, Binding::Assets) || lacks(it)));
+    names
+}
+
 /// Removes the matching bindings, and returns their names.
 pub(crate) fn remove_bindings(manifest: &mut Manifest, matches: &dyn Fn(&Binding) -> bool) -> Vec<String> {
     manifest.bindings.extract_if(.., |_, binding| matches(binding)).map(|(name, _)| format!("env.{name}")).collect()
@@ -82,5 +91,14 @@ mod tests {
         let mut manifest: Manifest = serde_json::from_value(manifest).unwrap();
         assert_eq!(remove_workerd_bindings(&mut manifest), ["env.FILES"]);
         assert!(manifest.bindings.contains_key("KV") && !manifest.needs_volume());
+    }
+
+    #[test]
+    fn bindings_that_a_fallback_would_lose_are_listed() {
+        let (kv, files) = (json!({ "type": "kv" }), json!({ "type": "r2", "bucket": "files" }));
+        let bindings = json!({ "KV": kv, "MORE": kv, "FILES": files, "ASSETS": { "type": "assets" } });
+        let manifest: Manifest = serde_json::from_value(json!({ "bindings": bindings })).unwrap();
+        assert_eq!(unserved_bindings(manifest.clone(), &|_| false), ["env.FILES", "env.ASSETS"]);
+        assert_eq!(unserved_bindings(manifest, &|_| true), ["env.FILES", "env.ASSETS", "env.MORE"]);
     }
 }

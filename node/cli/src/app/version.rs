@@ -1,7 +1,7 @@
 //! Builds and test-starts the version that `app deploy` uploads.
 //!
-//! A project that smartnode 0.4 could deploy is never refused for its bindings or for a missing engine. It gets a
-//! warning instead, and runs on QuickJS if necessary.
+//! A new app is refused unless its engine serves all its bindings. An app that smartnode 0.4 could have deployed gets a
+//! warning instead, so that it can still be updated.
 #![expect(clippy::disallowed_methods, reason = "reads the user's files, which no seam covers")]
 
 use std::collections::BTreeMap;
@@ -104,6 +104,10 @@ impl Builder<'_> {
         self.args.db || self.app.is_some_and(|app| app.volume.is_some() && has_default(app))
     }
 
+    fn has_many(&self) -> bool {
+        self.args.instances.is_some_and(|(_, max)| max > 1)
+    }
+
     /// Loads the code as QuickJS takes it, without the project's build.
     fn load(&self) -> Result<Program> {
         let from_project = self.project.as_ref().and_then(|project| Some((project.folder(), project.main()?)));
@@ -183,8 +187,7 @@ impl Builder<'_> {
             self.warn(&format!("QuickJS lacks {}; deploy with --engine workerd", removed.join(", ")));
         }
         // A database would reduce a running app to one instance.
-        let has_many = self.args.instances.is_some_and(|(_, max)| max > 1);
-        if !self.args.db && (has_many || self.app.is_some_and(|app| app.volume.is_none())) {
+        if !self.args.db && (self.has_many() || self.app.is_some_and(|app| app.volume.is_none())) {
             let removed = choice::remove_bindings(&mut build.manifest, &|it| matches!(it, Binding::D1 { .. }));
             if !removed.is_empty() {
                 self.warn(&format!("the app lacks {}; --db adds databases, with one instance", removed.join(", ")));
@@ -200,7 +203,12 @@ impl Builder<'_> {
     }
 
     async fn refuse_unsupported(&self, unsupported: &[Unsupported]) -> Result<()> {
-        if unsupported.is_empty() || self.app.is_some_and(choice::is_plain) || self.start_on_quickjs().await.is_ok() {
+        if unsupported.is_empty() {
+            return Ok(());
+        }
+        if let Some(app) = self.app
+            && (choice::is_plain(app) || self.start_on_quickjs().await.is_ok())
+        {
             return Ok(());
         }
         Err(unsupported_error(unsupported))
@@ -257,6 +265,21 @@ impl Builder<'_> {
     async fn fall_back(&self, error: CliError) -> Result<Version> {
         if self.app.is_some_and(|app| !choice::is_plain(app)) {
             return Err(error);
+        }
+        if let Some(project) = self.project.as_ref().filter(|_| self.app.is_none()) {
+            let Ok(build) = project.describe(self.out) else { return Err(error) };
+            // This host's workerd ignores the wrangler file.
+            let lacks =
+                |it: &Binding| self.args.engine.is_some() || (self.has_many() && matches!(it, Binding::D1 { .. }));
+            let unserved = choice::unserved_bindings(build.manifest, &lacks);
+            if !unserved.is_empty() {
+                let cause = format!(
+                    "{}; nothing was deployed, because other engines lack {}",
+                    error.cause,
+                    unserved.join(", ")
+                );
+                return Err(CliError { cause, ..error });
+            }
         }
         if self.args.engine.is_some() || self.app.is_some() {
             let has_binary = !self.has_database() && Engine::Workerd.find_binary(&self.args.source.folder).is_ok();
