@@ -1,5 +1,6 @@
 //! Decides which app `app deploy` updates, on which engine, and with which bindings. Does no I/O.
 
+use fabric::model::Domain;
 use smartnode_api_types::types::App;
 use smartnode_platform::worker::{Binding, Manifest};
 
@@ -10,11 +11,23 @@ pub(crate) fn is_plain(app: &App) -> bool {
     app.bindings.is_empty() && app.project.is_none() && app.engine.as_deref() != Some("none")
 }
 
+/// Whether the app already serves one of the `domains` of a deployment.
+pub(crate) fn serves_domain(app: &App, domains: &[String]) -> bool {
+    let served = app.url.split_once("://").map(|(_, host_path)| host_path);
+    domains.iter().filter_map(|text| Domain::parse(text)).any(|domain| Some(domain.host_path().as_str()) == served)
+}
+
 /// Whether to update the app that has the directory's name, although the wrangler file has another. smartnode 0.4 named
-/// all apps after their directories.
-pub(crate) fn keeps_directory_name(project: &str, by_directory: &App, by_project: Option<&App>) -> bool {
+/// all apps after their directories, but unrelated projects also share such names as `api`.
+pub(crate) fn keeps_directory_name(
+    project: &str,
+    by_directory: &App,
+    by_project: Option<&App>,
+    domains: &[String],
+) -> bool {
     let is_from_project = |app: &App| app.project.as_deref() == Some(project);
-    !by_project.is_some_and(is_from_project) && (is_plain(by_directory) || is_from_project(by_directory))
+    let is_same_app = is_from_project(by_directory) || (is_plain(by_directory) && serves_domain(by_directory, domains));
+    is_same_app && !by_project.is_some_and(is_from_project)
 }
 
 /// A wrangler file selects workerd for a new app. Deployed apps keep their engine.
@@ -80,8 +93,13 @@ mod tests {
     #[test]
     fn directory_name_is_kept_only_for_the_same_project() {
         let (plain, own, other) = (app("quickjs", None), app("quickjs", Some("shop")), app("workerd", Some("blog")));
-        assert!(keeps_directory_name("shop", &plain, None) && keeps_directory_name("shop", &own, Some(&plain)));
-        assert!(!keeps_directory_name("shop", &other, None) && !keeps_directory_name("shop", &plain, Some(&own)));
+        let plain = App { url: "https://shop.test/a".to_owned(), ..plain };
+        let keeps = |by_directory: &App, by_project: Option<&App>, domain: &str| {
+            keeps_directory_name("shop", by_directory, by_project, &[domain.to_owned()])
+        };
+        assert!(keeps(&plain, None, "shop.test/a=8080") && keeps(&own, Some(&plain), "chat.test"));
+        assert!(!keeps(&plain, None, "chat.test=8080") && !keeps_directory_name("shop", &plain, None, &[]));
+        assert!(!keeps(&other, None, "shop.test/a") && !keeps(&plain, Some(&own), "shop.test/a"));
     }
 
     #[test]

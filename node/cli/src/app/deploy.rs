@@ -64,11 +64,18 @@ impl Target {
         if args.source.wrangler_env.is_none()
             && directory.as_deref() != Some(wanted)
             && let Ok(Target { name, app: Some(app) }) = Target::named(session, directory).await
-            && choice::keeps_directory_name(wanted, &app, target.as_ref().ok().and_then(|it| it.app.as_ref()))
         {
-            session
-                .info(&format!("updating app {name}, which is named after the directory; for {wanted}, pass --name"));
-            return Ok(Target { name, app: Some(app) });
+            let by_project = target.as_ref().ok().and_then(|it| it.app.as_ref());
+            if choice::keeps_directory_name(wanted, &app, by_project, &values(&args.domains)) {
+                session.info(&format!(
+                    "updating app {name}, which is named after the directory; for {wanted}, pass --name"
+                ));
+                return Ok(Target { name, app: Some(app) });
+            }
+            if by_project.is_none() && choice::is_plain(&app) {
+                session
+                    .info(&format!("warning: creating app {wanted}; to update app {name} instead, pass --name {name}"));
+            }
         }
         target
     }
@@ -81,8 +88,11 @@ async fn find_project(session: &mut Session, args: &DeployArgs) -> Result<(Optio
         Err(error) => app_error(error),
     };
     // An app that was deployed while the file was ignored can still be updated.
+    let is_meant = |app: &App| {
+        choice::is_plain(app) && (args.name.is_some() || choice::serves_domain(app, &values(&args.domains)))
+    };
     match Target::find(session, args, None).await {
-        Ok(target) if args.source.wrangler_env.is_none() && target.app.as_ref().is_some_and(choice::is_plain) => {
+        Ok(target) if args.source.wrangler_env.is_none() && target.app.as_ref().is_some_and(is_meant) => {
             session.info(&format!("warning: the wrangler file is ignored: {}", error.cause));
             Ok((None, target))
         }
