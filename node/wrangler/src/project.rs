@@ -1,6 +1,7 @@
 //! Finds a project's wrangler file, and runs the steps of its build.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -36,6 +37,7 @@ pub struct Project {
     config: Config,
     package: Package,
     has_default_database: bool,
+    omitted_bindings: BTreeSet<String>,
 }
 
 /// A wrangler file that a framework generated.
@@ -97,7 +99,14 @@ impl Project {
             (config.script.main, config.script.is_main_replaced) = (script, true);
         }
         let (package, environment) = (Package::read(&folder), environment.map(str::to_owned));
-        Ok(Some(Project { folder, environment, config, package, has_default_database: false }))
+        Ok(Some(Project {
+            folder,
+            environment,
+            config,
+            package,
+            has_default_database: false,
+            omitted_bindings: BTreeSet::new(),
+        }))
     }
 
     pub fn folder(&self) -> &Path {
@@ -115,8 +124,14 @@ impl Project {
     }
 
     /// The bindings that smartnode lacks, as far as they are known before the build.
-    pub fn unsupported(&self) -> &[Unsupported] {
-        &self.config.unsupported
+    pub fn unsupported(&self) -> Vec<Unsupported> {
+        let is_needed = |it: &&Unsupported| !(it.is_binding() && self.omitted_bindings.contains(&it.name));
+        self.config.unsupported.iter().filter(is_needed).cloned().collect()
+    }
+
+    /// Leaves bindings out of the build, also if only a framework's output declares them.
+    pub fn omit_bindings(&mut self, names: &[String]) {
+        self.omitted_bindings.extend(names.iter().cloned());
     }
 
     /// `main` of the wrangler file, relative to the project's directory.
@@ -251,6 +266,13 @@ impl Project {
     }
 
     fn assemble(&self, mut config: Config, modules: Modules, out_dir: &Path) -> Result<Build> {
+        for name in &self.omitted_bindings {
+            let note = match config.remove_binding(name) {
+                true => format!("env.{name} is omitted; code that uses it will fail"),
+                false => format!("warning: the project has no binding {name} to omit"),
+            };
+            config.notes.push(note);
+        }
         if self.has_default_database && !config.has_binding("DB") {
             config.databases.insert("DB".to_owned(), Database::new(&self.folder));
         }

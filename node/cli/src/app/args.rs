@@ -199,6 +199,9 @@ pub struct DeployArgs {
     /// unchanged; for a new app, workerd if it has a wrangler file]
     #[arg(long, value_name = "ENGINE")]
     pub engine: Option<Engine>,
+    /// Deploy without this binding of the wrangler file, such as an optional one that is unsupported (repeatable)
+    #[arg(long = "without-binding", value_name = "NAME")]
+    pub omitted_bindings: Vec<String>,
     /// Deploy the new code beside the current version, at its own URL and with the same settings
     #[arg(
         long,

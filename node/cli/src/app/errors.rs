@@ -47,6 +47,10 @@ pub(crate) fn unsupported_error(unsupported: &[Unsupported]) -> CliError {
     if unsupported.iter().any(Unsupported::is_pages_functions) {
         return error.hint(PAGES_HINT);
     }
+    if unsupported.iter().all(Unsupported::is_binding) {
+        let flags: Vec<String> = unsupported.iter().map(|it| format!("--without-binding {}", it.name)).collect();
+        return error.hint(format!("if the app works without them, pass {}", flags.join(" ")));
+    }
     error.hint("remove them from the wrangler file, or select an environment without them with --wrangler-env")
 }
 
@@ -65,6 +69,7 @@ mod tests {
 
         let refuse = |name: &str, kind: &str| unsupported_error(&[Unsupported::new(name, kind)]).hint.unwrap();
         assert_eq!(refuse("functions/", "Pages Functions"), PAGES_HINT);
+        assert!(refuse("AI", "ai").ends_with("pass --without-binding AI"));
         assert!(refuse("access", "access").starts_with("remove them"));
 
         let start = |source: &str| {

@@ -65,6 +65,11 @@ fn cached_binary(engines: &AppEngines) -> Option<PathBuf> {
 
 impl Builder<'_> {
     pub(crate) async fn run(mut self) -> Result<Version> {
+        match &mut self.project {
+            Some(project) => project.omit_bindings(&self.args.omitted_bindings),
+            None if self.args.omitted_bindings.is_empty() => {}
+            None => return Err(CliError::new(Exit::Usage, "--without-binding requires a wrangler file")),
+        }
         let engine = choice::engine(self.args.engine, self.app, self.project.is_some());
         let running = self.app.and_then(|app| app.engine.as_deref()).filter(|it| ["deno", "bun"].contains(it));
         if let Some(running) = running.filter(|_| self.args.engine.is_none()) {
@@ -217,7 +222,7 @@ impl Builder<'_> {
     async fn on_workerd(&self, engines: &AppEngines) -> Result<Version> {
         let built = match &self.project {
             Some(project) => {
-                self.refuse_unsupported(project.unsupported()).await?;
+                self.refuse_unsupported(&project.unsupported()).await?;
                 project.build(self.out)
             }
             None => Build::without_config(&self.args.source.folder, &self.load()?, self.has_database(), self.out),

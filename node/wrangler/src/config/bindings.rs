@@ -62,6 +62,14 @@ impl Config {
             || self.databases.contains_key(name)
     }
 
+    /// Removes a binding, whether or not it is supported. Returns whether the project has it.
+    pub(crate) fn remove_binding(&mut self, name: &str) -> bool {
+        let count = self.unsupported.len();
+        self.unsupported.retain(|it| !(it.is_binding() && it.name == name));
+        let is_bound = self.manifest.bindings.remove(name).is_some() || self.databases.remove(name).is_some();
+        is_bound || self.unsupported.len() < count
+    }
+
     /// Checks a new name in `env`.
     fn check_name(&self, name: &str, field: &Field<'_>) -> Result<String> {
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {

@@ -40,6 +40,13 @@ impl Unsupported {
         Unsupported { name: name.to_owned(), kind: kind.to_owned() }
     }
 
+    /// Whether this is only a name in `env`. Other features, such as `access`, change what the app exposes or stores.
+    pub fn is_binding(&self) -> bool {
+        let features = ["access", "site", "transferred_classes", "triggers.events", Self::PAGES_FUNCTIONS];
+        let kind = self.kind.as_str();
+        !(features.contains(&kind) || kind.starts_with("exports ") || kind.ends_with(" queue consumer"))
+    }
+
     pub fn is_pages_functions(&self) -> bool {
         self.kind == Self::PAGES_FUNCTIONS
     }

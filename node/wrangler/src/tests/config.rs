@@ -208,3 +208,16 @@ fn no_wrangler_file_is_ignored_silently() {
     std::os::unix::fs::symlink("none", fixture.path("wrangler.json")).unwrap();
     assert!(fixture.error().starts_with("failed to read "));
 }
+
+#[test]
+fn bindings_can_be_omitted_but_access_rules_cannot() {
+    let toml =
+        "ai.binding = 'AI'\naccess.aud = 'a'\nservices = [{ binding = 'AUTH', service = 'a', props = { a = 1 } }]";
+    let fixture = Fixture::with_toml(toml, &[]);
+    let mut project = Project::find(&fixture.path(""), None).unwrap().unwrap();
+    project.omit_bindings(&["AI", "AUTH", "access"].map(str::to_owned));
+    let build = project.build(&fixture.out()).unwrap();
+    assert_eq!(build.unsupported, [crate::Unsupported::new("access", "access")]);
+    assert!(project.unsupported() == build.unsupported && !build.manifest.bindings.contains_key("AUTH"));
+    assert!(build.notes[0].starts_with("env.AI is omitted") && build.notes[2].ends_with("no binding access to omit"));
+}
