@@ -71,16 +71,14 @@ impl Bundle {
     }
 
     /// Whether clients can connect to workerd itself, which is faster than through [`crate::front::Front`], but cannot
-    /// report the client's address. Another app may read that address from a forwarded request.
+    /// report the client's address.
     pub(crate) fn is_served_directly(&self) -> bool {
         let is_read = |name: &str| {
             let is_name = |text: &[u8]| text.eq_ignore_ascii_case(name.as_bytes());
             self.program.modules.values().any(|source| source.as_bytes().windows(name.len()).any(is_name))
         };
-        let is_other_app = |binding: &Binding| matches!(binding, Binding::Service { app: Some(_), .. });
         self.manifest.assets.is_none()
             && !self.manifest.is_static
-            && !self.manifest.bindings.values().any(is_other_app)
             && !is_read(CLIENT_HEADER)
             && !is_read(TRUE_CLIENT_HEADER)
     }
