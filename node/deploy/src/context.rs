@@ -58,6 +58,8 @@ pub(crate) trait DeployContext: DeployImages + DeployVersions + DeployVolumes {
     /// Checks the tenant's limits as if `services` were deployed and the `removed` services deleted. Describes the
     /// first limit that would be exceeded.
     fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String>;
+    /// Checks that the caller's role allows a verb on a kind of resource.
+    fn check_permission(&self, verb: &str, kind: &str) -> Result<()>;
     /// Sends an admin API request and returns the response body.
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes>;
     /// Whether an interrupted attempt at this deployment already made a write, identified by its audit log verb and

@@ -167,6 +167,10 @@ impl DeployContext for NodeDeployContext<'_> {
         state.check_demand(&self.tenant, token.as_ref(), services, removed).err().map(|refusal| refusal.message)
     }
 
+    fn check_permission(&self, verb: &str, kind: &str) -> Result<()> {
+        self.api.check_permission(&self.caller, verb, kind)
+    }
+
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
         let is_write = method != Method::GET;
         let key = is_write.then(|| Digest(random_bytes(&*self.deployer.cluster.seams().entropy)).to_string());

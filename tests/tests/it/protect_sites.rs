@@ -223,7 +223,7 @@ fn apps_take_their_stores_and_schedules_along() {
     wait_stopped(&sites, AMS, "notes-cron-1-1", false);
     ["put notes both ams", "delete notes deleted", "put books a 3"].into_iter().for_each(|line| kv(AMS, line));
     write_app(&sites, "notes", "v2");
-    run(&sites, AMS, &deploy).ok();
+    run(&sites, AMS, &deploy.replace("@daily", "@weekly")).ok();
 
     sites.wan.set_cut(false);
     wait_stopped(&sites, FRA, "notes-cron-2-1", true);

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use fabric::model::{Name, Schedule};
+use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     APP_MANIFEST_BYTES_MAX, App, AppEngine, AppInstances, AppLimits, AppSettings, AppWorker, PutApp, PutSiteDeployment,
@@ -179,6 +180,16 @@ async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) 
     Ok(())
 }
 
+/// Fails if the caller may not create the app, before the build and the upload of an engine. The cluster checks that
+/// before it validates the request.
+async fn check_may_create(session: &Session, name: &str) -> Result<()> {
+    match crate::deployment::fetch_plan(session, ops::PutApp::at(session.tenant(), name).body(&PutApp::default())).await
+    {
+        Err(failure) if failure.class == Class::Denied => Err(failure.into()),
+        _ => Ok(()),
+    }
+}
+
 fn report_notes(session: &Session, request: &PutApp, Target { name, app }: &Target, build: &Build) {
     build.notes.iter().for_each(|note| session.info(note));
     let is_set = |key: &String| {
@@ -212,6 +223,9 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     let (name, app) = (&target.name, target.app.as_ref());
     if args.preview && app.is_none() {
         get_app(session, name).await?;
+    }
+    if app.is_none() {
+        check_may_create(session, name).await?;
     }
     let sites = PutSiteDeployment { shared_kv: args.shared_kv, ..args.sites.request() };
     let rollout = Rollout::check(session, (SiteDeploymentKind::App, name), sites).await?;

@@ -44,6 +44,14 @@ pub(crate) fn schedules(machine: &MachineSpec) -> Vec<String> {
     cron_args.map(|pair| pair[1].clone()).collect()
 }
 
+/// Checks that [`ensure_volume`] would succeed.
+pub(crate) async fn check_volume(job: &DeployJob<'_>, app: &str) -> Result<()> {
+    if job.exists(Kind::Volume, &volume_name(app)).await? {
+        return Ok(());
+    }
+    job.context.check_permission("create", "volume")
+}
+
 /// Creates the volume, unless it exists. `is_for_worker` shortens its sync interval.
 pub(crate) async fn ensure_volume(job: &DeployJob<'_>, app: &str, is_for_worker: bool) -> Result<()> {
     let (volume, every_ms) = (volume_name(app), is_for_worker.then_some(WORKER_SYNC_MS));

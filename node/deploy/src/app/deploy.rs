@@ -163,6 +163,10 @@ impl Deploy {
         check_removals(&request.settings, job.context.feature_level())?;
         health::validate(&request.settings, job.context.feature_level())?;
         let before = if request.preview { Some(require_app(job, name).await?) } else { find_app(job, name).await? };
+        if before.is_none() {
+            let hint = "the first deployment of an app requires the role member";
+            job.context.check_permission("create", "service").map_err(|failure| failure.hint(hint))?;
+        }
         let target = Target { name, before: before.as_ref(), modules: &modules_path(name, before.as_ref()), dry_run };
         let worker = Worker::prepare(job, &target, &mut request).await?;
         let info = worker.as_ref().map(|worker| &worker.info);
@@ -190,13 +194,27 @@ impl Deploy {
         } else {
             job.context.store_chunks(serde_json::to_vec(&code).unwrap_or_default()).await?
         };
-        let secrets = match set.is_empty() {
-            true => secrets::Versions::new(),
-            false => {
-                secrets::update(job, name, before.as_ref(), &UpdateAppSecrets { set, delete: vec![] }, dry_run).await?
-            }
-        };
-        Ok((Deploy { number, code, settings, preview, calls_fetch, worker, secrets }, before.is_some()))
+        let mut deploy =
+            Deploy { number, code, settings, preview, calls_fetch, worker, secrets: secrets::Versions::new() };
+        if !preview {
+            deploy.check_resources(job, name, before.as_ref()).await?;
+        }
+        if !set.is_empty() {
+            let change = UpdateAppSecrets { set, delete: vec![] };
+            deploy.secrets = secrets::update(job, name, before.as_ref(), &change, dry_run).await?;
+        }
+        Ok((deploy, before.is_some()))
+    }
+
+    /// Checks the changes to the app's volume and jobs, so that the deployment does not fail halfway.
+    async fn check_resources(&self, job: &DeployJob<'_>, name: &str, before: Option<&Service>) -> Result<()> {
+        if self.settings.db || before.is_some_and(database::is_enabled) {
+            database::check_volume(job, name).await?;
+            schedules::check_rights(job, name, &[]).await?;
+        } else if !self.keeps_schedules() {
+            schedules::check_rights(job, name, &self.settings.schedules).await?;
+        }
+        Ok(())
     }
 
     /// Warnings from planning the deployment.
@@ -432,7 +450,11 @@ async fn prune_versions(job: &DeployJob<'_>, app: &Service, good_version: Option
     let previews = if old.is_empty() { vec![] } else { previews::list_services(job, &app.name).await? };
     let is_running = |number: u32| number == app.version() || previews.iter().any(|(version, _)| *version == number);
     for version in old.iter().filter(|version| !is_running(version.number) && Some(version.number) != good_version) {
-        job.context.delete_image(&image_name(&app.name, version.number)).await?;
+        match job.context.delete_image(&image_name(&app.name, version.number)).await {
+            // A finished run of a schedule still has the image. A later deployment deletes it.
+            Err(failure) if failure.refusal.code == codes::IN_USE => {}
+            result => result?,
+        }
     }
     Ok(())
 }

@@ -109,8 +109,10 @@ impl Pending {
         if app.version() != number {
             patch_service(job, name, good.patch(&app)).await?;
         }
-        // Recreate the jobs, since their runs would keep the failed image in use.
-        schedules::replace(job, name, &[]).await?;
+        // Recreate the jobs, since their runs would keep the failed image in use. A deployer can only update them.
+        if job.context.check_permission("delete", "service").is_ok() {
+            schedules::replace(job, name, &[]).await?;
+        }
         schedules::replace(job, name, &good.schedules).await?;
         job.wait_ready(name).await?;
         previews::reset_traffic(job, name).await?;

@@ -54,34 +54,59 @@ pub(crate) async fn list(job: &DeployJob<'_>, app: &Service) -> Result<Vec<Strin
     Ok(database::schedules(&app.spec.machine).into_iter().chain(from_jobs).collect())
 }
 
+async fn update_job(job: &DeployJob<'_>, service: &Service, main: &Service, schedule: &str) -> Result<()> {
+    let machine = job_machine(&main.spec.machine, schedule);
+    patch_service(job, &service.name, machine_patch(&service.spec.machine, &machine)).await
+}
+
 /// Copies the app's machine spec (version, variables, secrets, networks) to all its jobs.
 pub(crate) async fn sync_jobs(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let jobs = list_jobs(job, app).await?;
     let Some(main) = (if jobs.is_empty() { None } else { Some(require_app(job, app).await?) }) else { return Ok(()) };
     for (schedule, service) in jobs {
-        patch_service(
-            job,
-            &service.name,
-            machine_patch(&service.spec.machine, &job_machine(&main.spec.machine, &schedule)),
-        )
-        .await?;
+        update_job(job, &service, &main, &schedule).await?;
     }
     Ok(())
 }
 
-/// Replaces an app's jobs with one job per schedule.
+/// Removes the first occurrence of a schedule, and returns whether there was one.
+fn take(schedules: &mut Vec<String>, schedule: &str) -> bool {
+    schedules.iter().position(|it| it == schedule).map(|at| schedules.remove(at)).is_some()
+}
+
+/// Checks that the caller may create and delete the jobs that [`replace`] would.
+pub(crate) async fn check_rights(job: &DeployJob<'_>, app: &str, schedules: &[String]) -> Result<()> {
+    let (mut missing, mut obsolete) = (schedules.to_vec(), list_jobs(job, app).await?);
+    obsolete.retain(|(schedule, _)| !take(&mut missing, schedule));
+    let verb = match (missing.is_empty(), obsolete.is_empty()) {
+        (true, true) => return Ok(()),
+        (true, false) => "delete",
+        (false, _) => "create",
+    };
+    let hint = "the app's schedules would change, which requires the role member; nothing was deployed";
+    job.context.check_permission(verb, "service").map_err(|failure| failure.hint(hint))
+}
+
+/// Gives an app one job per schedule. The job of an unchanged schedule is updated, and keeps its name and history.
 pub(crate) async fn replace(job: &DeployJob<'_>, app: &str, schedules: &[String]) -> Result<()> {
     let (main, current) = (require_app(job, app).await?, list_jobs(job, app).await?);
-    let with_name =
-        |(schedule, number): (&String, u32)| (schedule.clone(), format!("{app}-cron-{}-{number}", main.version()));
-    let mut wanted: Vec<(String, String)> = schedules.iter().zip(1..).map(with_name).collect();
-    for (schedule, service) in current {
-        match wanted.iter().position(|wanted| (&wanted.0, &wanted.1) == (&schedule, &service.name)) {
-            Some(at) => drop(wanted.remove(at)),
-            None => drop(job.delete(Kind::Service, &service.name).await?),
+    let mut missing = schedules.to_vec();
+    for (schedule, service) in &current {
+        if take(&mut missing, schedule) {
+            update_job(job, service, &main, schedule).await?;
+        } else {
+            job.delete(Kind::Service, &service.name).await?;
         }
     }
-    for (schedule, name) in wanted {
+    let mut number = 0;
+    for schedule in missing {
+        let name = loop {
+            number += 1;
+            let name = format!("{app}-cron-{}-{number}", main.version());
+            if current.iter().all(|(_, service)| service.name != name) {
+                break name;
+            }
+        };
         let mut spec = ServiceSpec::new(job_machine(&main.spec.machine, &schedule));
         spec.job = Some(Job { schedule: Some(schedule), ..Job::default() });
         job.create_service(&CreateService { name, spec }).await?;
