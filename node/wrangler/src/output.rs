@@ -25,6 +25,8 @@ pub struct Build {
     pub manifest: Manifest,
     pub crons: Vec<String>,
     pub cpu_ms: Option<u64>,
+    /// The wrangler file gives the Worker no address: `workers_dev` is false, and there are no routes.
+    pub is_private: bool,
     /// The names in `secrets.required`.
     pub required_secrets: Vec<String>,
     /// One-line messages about settings and files that were left out.
@@ -88,8 +90,18 @@ impl Build {
             manifest.source_maps.insert(name, blobs.add(map.as_bytes())?.content);
         }
         blobs.finish()?;
-        let Config { name, crons, cpu_ms, required_secrets, unsupported, .. } = config;
-        Ok(Build { name, program: modules.program, manifest, crons, cpu_ms, required_secrets, notes, unsupported })
+        let Config { name, crons, cpu_ms, is_private, required_secrets, unsupported, .. } = config;
+        Ok(Build {
+            name,
+            program: modules.program,
+            manifest,
+            crons,
+            cpu_ms,
+            is_private,
+            required_secrets,
+            notes,
+            unsupported,
+        })
     }
 
     /// Writes `app.json` and `worker.json` beside the blobs.

@@ -101,11 +101,16 @@ async fn find_project(session: &mut Session, args: &DeployArgs) -> Result<(Optio
     }
 }
 
+/// Whether neither the wrangler file nor a flag gives the app an address.
+fn stays_private(args: &DeployArgs, build: Option<&Build>) -> bool {
+    build.is_some_and(|build| build.is_private) && args.port.is_none() && values(&args.domains).is_empty()
+}
+
 fn settings(args: &DeployArgs, app: Option<&App>, build: Option<&Build>, engine: Option<AppEngine>) -> AppSettings {
     let current = app.and_then(|app| app.limits).unwrap_or_default();
     let cpu_ms = build.and_then(|build| build.cpu_ms).unwrap_or(current.cpu_ms);
     let cleared = [
-        ("port", has_none(args.port.as_slice())),
+        ("port", has_none(args.port.as_slice()) || (app.is_none() && stays_private(args, build))),
         ("domains", has_none(&args.domains)),
         ("networks", has_none(&args.networks)),
         ("schedules", has_none(&args.schedules)),
@@ -162,7 +167,11 @@ fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version:
 
 /// Nodes up to version 0.5 reject newer fields. With them, `--wait` waits only until the instances are ready.
 async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) -> Result<()> {
-    let flags = [("--stable-for", request.stable_ms.is_some()), ("--secrets-file", !request.secrets.is_empty())];
+    let flags = [
+        ("--stable-for", request.stable_ms.is_some()),
+        ("--secrets-file", !request.secrets.is_empty()),
+        ("an app without a port or domain", request.settings.clears("port") && request.settings.domains.is_empty()),
+    ];
     let new_flag = flags.into_iter().find_map(|(flag, is_used)| is_used.then_some(flag));
     if !request.wait && new_flag.is_none() {
         return Ok(());
@@ -190,8 +199,15 @@ async fn check_may_create(session: &Session, name: &str) -> Result<()> {
     }
 }
 
-fn report_notes(session: &Session, request: &PutApp, Target { name, app }: &Target, build: &Build) {
+fn report_notes(session: &Session, args: &DeployArgs, request: &PutApp, Target { name, app }: &Target, build: &Build) {
     build.notes.iter().for_each(|note| session.info(note));
+    if app.is_none() && stays_private(args, Some(build)) {
+        session.info("the app is not published, because workers_dev is false; to publish it, pass --port or --domain");
+    } else if let Some(port) = app.as_ref().and_then(|app| app.port).filter(|_| build.is_private && args.port.is_none())
+    {
+        session
+            .info(&format!("warning: workers_dev is false, but port {port} is public; to close it, pass --port none"));
+    }
     let is_set = |key: &String| {
         let mut stored = app.iter().flat_map(|app| app.secrets.iter().chain(&app.variables));
         stored.any(|it| it == key) || request.settings.env.contains_key(key) || request.secrets.contains_key(key)
@@ -238,7 +254,7 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     let mut request = PutApp { secrets, ..request_for(session, &args, app, &version)? };
     adapt_to_old_node(session, name, &mut request).await?;
     if let Some(build) = &version.build {
-        report_notes(session, &request, &target, build);
+        report_notes(session, &args, &request, &target, build);
         if let Some(worker) = request.worker.as_mut().filter(|_| !session.global.dry_run) {
             worker.files = upload(session, "files", std::fs::File::open(out.0.join(BLOBS_FILE))?).await?;
         }

@@ -71,11 +71,11 @@ pub(crate) async fn deploy_preview(
             patch_service(job, &name, ServicePatch { replicas: Some(replicas), share: Some(Some(share)), ..change })
                 .await?;
         }
-        None if requires_login(job, app).await? => {
+        None if is_restricted(job, app).await? => {
             create_service(job, &name, new_spec(vec![]), false).await?;
             job.note(format!(
-                "version {version} has no public port because the app requires a login; connect with `smartnode \
-                 machine forward {name}-1 {APP_PORT}:{APP_PORT}`"
+                "version {version} has no public port because the app requires a login or is private; connect with \
+                 `smartnode machine forward {name}-1 {APP_PORT}:{APP_PORT}`"
             ));
         }
         None => {
@@ -86,12 +86,12 @@ pub(crate) async fn deploy_preview(
     wait_ready(job, &name).await
 }
 
-/// Whether the app is reachable only through the ingress and one of its domains requires a login. A published preview
-/// port would bypass that login.
-async fn requires_login(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
+/// Whether the app has no port, and either no domain or one that requires a login. A published preview port would
+/// expose it.
+async fn is_restricted(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
     let machine = &app.spec.machine;
-    if !machine.publish.is_empty() {
-        return Ok(false);
+    if !machine.publish.is_empty() || machine.domains.is_empty() {
+        return Ok(machine.publish.is_empty());
     }
     let routes: Vec<Domain> = job.domains().await?;
     let mut domains = machine.domains.iter().filter_map(|text| model::Domain::parse(text));

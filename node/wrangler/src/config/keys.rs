@@ -11,12 +11,12 @@ use crate::error::Result;
 const READ: &str = "name main compatibility_date compatibility_flags vars env assets triggers kv_namespaces \
     d1_databases r2_buckets durable_objects migrations exports queues services limits rules no_bundle base_dir \
     find_additional_modules build define alias minify keep_names tsconfig jsx_factory jsx_fragment node_compat \
-    wasm_modules text_blobs data_blobs pages_build_output_dir site secrets unsafe";
+    wasm_modules text_blobs data_blobs pages_build_output_dir site secrets unsafe workers_dev";
 /// Keys that only configure Cloudflare's tools, or that those tools generate.
 const SILENT: &str = "$schema dev send_metrics keep_vars upload_source_maps preserve_file_names python_modules type \
     webpack_config configPath userConfigPath topLevelName definedEnvironments targetEnvironment legacy_env";
 /// Keys that configure Cloudflare's network or account.
-const IGNORED: &str = "account_id zone_id route routes workers_dev preview_urls previews observability placement \
+const IGNORED: &str = "account_id zone_id route routes preview_urls previews observability placement \
     logpush logfwdr tail_consumers streaming_tail_consumers usage_model compliance_region first_party_worker cache \
     cloudchamber dependencies_instrumentation addresses";
 /// Keys that declare bindings or features that smartnode does not provide. `access` restricts who can reach the app,

@@ -78,6 +78,7 @@ pub(crate) struct Config {
     pub(crate) assets_directory: Option<PathBuf>,
     /// `assets_directory` is the output of a Cloudflare Pages project.
     pub(crate) is_pages: bool,
+    pub(crate) is_private: bool,
     pub(crate) script: Script,
     pub(crate) crons: Vec<String>,
     pub(crate) cpu_ms: Option<u64>,
@@ -128,6 +129,9 @@ impl Config {
             directory: path.parent().unwrap_or(path).to_owned(),
             name: name.map(|name| app_name(&name)).filter(|name| !name.is_empty()),
             cpu_ms: scope.inherited("limits")?.get("cpu_ms")?.number(1, CPU_MS_MAX)?.map(|ms| ms as u64),
+            is_private: scope.inherited("workers_dev")?.flag()? == Some(false)
+                && scope.inherited("route")?.is_empty()
+                && scope.inherited("routes")?.is_empty(),
             required_secrets: scope.own("secrets")?.get("required")?.texts()?,
             notes: keys::notes(&scope, &file)?,
             unsupported: keys::unsupported(&scope)?,

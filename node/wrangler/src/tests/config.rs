@@ -221,3 +221,16 @@ fn bindings_can_be_omitted_but_access_rules_cannot() {
     assert!(project.unsupported() == build.unsupported && !build.manifest.bindings.contains_key("AUTH"));
     assert!(build.notes[0].starts_with("env.AI is omitted") && build.notes[2].ends_with("no binding access to omit"));
 }
+
+#[test]
+fn worker_without_any_address_is_private() {
+    for (toml, expected) in [
+        ("", false),
+        ("workers_dev = true", false),
+        ("workers_dev = false\nroutes = []", true),
+        ("workers_dev = false\nroute = 'example.org/*'", false),
+        ("workers_dev = false\nroutes = [{ pattern = 'example.org', custom_domain = true }]", false),
+    ] {
+        assert_eq!(Fixture::with_toml(toml, &[]).build().is_private, expected, "{toml}");
+    }
+}
