@@ -63,6 +63,15 @@ impl Default for AppLimits {
     }
 }
 
+impl AppLimits {
+    /// The limits of a new app. On workerd, exceeding one restarts the whole instance, so they are higher: the process
+    /// can use twice `memory_bytes`, which suits 10,000 idle Durable Objects of 0.26 MiB.
+    pub fn for_engine(is_workerd: bool) -> Self {
+        let default = AppLimits::default();
+        if is_workerd { AppLimits { cpu_ms: 10_000, memory_bytes: 1536 << 20, ..default } } else { default }
+    }
+}
+
 /// The range of an app's instance count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -188,7 +197,7 @@ pub struct AppSettings {
     pub db: bool,
     /// Cron schedules for the app's `scheduled` handler.
     pub schedules: Vec<String>,
-    /// Resource limits; replaces all of them.
+    /// Resource limits; replaces all of them. If omitted, a new app on workerd gets 10 s of CPU time and 1.5 GiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<AppLimits>,
     /// An instance is healthy only while a GET request for this path returns a status below 400. Requires feature

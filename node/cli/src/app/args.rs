@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, FromArgMatches, Subcommand, ValueEnum};
 use fabric::model::{Domain, Schedule};
-use smartnode_api_types::types::{APP_PORT, App, AppLimits, Attachment};
+use smartnode_api_types::types::{APP_PORT, AppLimits, Attachment};
 use smartnode_platform::limits::Limits;
 use smartnode_platform::server::Listen;
 use smartnode_platform::template::EXAMPLES;
@@ -299,10 +299,10 @@ pub enum SecretsCommand {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Per-request limits")]
 pub struct LimitArgs {
-    /// Maximum CPU time until the response starts, and for each later chunk [default: 1s]
+    /// Maximum CPU time until the response starts, and for each later chunk [default: 1s; 10s on workerd]
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
     pub cpu_time: Option<Duration>,
-    /// Maximum memory of the app, shared by all its requests [default: 128MiB]
+    /// Maximum memory of the app, shared by all its requests [default: 128MiB; 1.5GiB on workerd]
     #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
     pub memory: Option<u64>,
     /// Maximum time until the response starts, and for background work after it [default: 30s]
@@ -331,12 +331,12 @@ impl LimitArgs {
 
     /// The limits for the engine.
     pub fn limits(&self) -> Limits {
-        self.limits_for(None)
+        self.limits_over(AppLimits::default())
     }
 
-    /// The limits for the engine, if it runs a new version of `app`.
-    pub fn limits_for(&self, app: Option<&App>) -> Limits {
-        let limits = self.applied_to(app.and_then(|app| app.limits).unwrap_or_default());
+    /// The limits for the engine, with the `current` ones in place of omitted flags.
+    pub fn limits_over(&self, current: AppLimits) -> Limits {
+        let limits = self.applied_to(current);
         Limits {
             cpu: Duration::from_millis(limits.cpu_ms),
             memory_bytes: usize::try_from(limits.memory_bytes).unwrap_or(usize::MAX),

@@ -1,7 +1,7 @@
 //! Decides which app `app deploy` updates, on which engine, and with which bindings. Does no I/O.
 
 use fabric::model::Domain;
-use smartnode_api_types::types::App;
+use smartnode_api_types::types::{App, AppLimits};
 use smartnode_platform::worker::{Binding, Manifest};
 
 use super::args::Engine;
@@ -39,6 +39,13 @@ pub(crate) fn engine(flag: Option<Engine>, app: Option<&App>, has_project: bool)
         None | Some(Some("none")) if has_project => Engine::Workerd,
         _ => Engine::Quickjs,
     })
+}
+
+/// The limits that apply without flags. An app keeps its own, but exchanges one engine's defaults for another's.
+pub(crate) fn limits(app: Option<&App>, is_workerd: bool) -> AppLimits {
+    let was_workerd = app.is_some_and(|app| app.engine_version.is_some());
+    let own = app.and_then(|app| app.limits).filter(|limits| *limits != AppLimits::for_engine(was_workerd));
+    own.unwrap_or(AppLimits::for_engine(is_workerd))
 }
 
 /// Removes the parts of a manifest that need workerd, and returns their names.
@@ -118,5 +125,19 @@ mod tests {
         let manifest: Manifest = serde_json::from_value(json!({ "bindings": bindings })).unwrap();
         assert_eq!(unserved_bindings(manifest.clone(), &|_| false), ["env.FILES", "env.ASSETS"]);
         assert_eq!(unserved_bindings(manifest, &|_| true), ["env.FILES", "env.ASSETS", "env.MORE"]);
+    }
+
+    #[test]
+    fn apps_keep_their_limits_except_for_another_engines_defaults() {
+        let (small, large) = (AppLimits::for_engine(false), AppLimits::for_engine(true));
+        let own = AppLimits { cpu_ms: 50, ..small };
+        let next = |current, version: Option<&str>, is_workerd| {
+            let app = App { limits: Some(current), engine_version: version.map(str::to_owned), ..App::default() };
+            limits(Some(&app), is_workerd)
+        };
+        assert_eq!([limits(None, true), next(small, None, true), next(large, Some("1"), true)], [large; 3]);
+        assert_eq!([limits(None, false), next(small, Some("1"), true), next(large, Some("1"), false)], [small; 3]);
+        assert_eq!(next(own, None, true), own);
+        assert!(2 * large.memory_bytes > 10_000 * (270 << 10), "10,000 idle objects fit");
     }
 }

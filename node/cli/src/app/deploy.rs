@@ -14,7 +14,7 @@ use smartnode_platform::worker::{BLOBS_FILE, Binding, Blobs};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_wrangler::{Build, Project};
 
-use super::args::DeployArgs;
+use super::args::{DeployArgs, Engine};
 use super::change::{check_change, submit_change};
 use super::errors::app_error;
 use super::version::{Builder, Version};
@@ -107,7 +107,9 @@ fn stays_private(args: &DeployArgs, build: Option<&Build>) -> bool {
 }
 
 fn settings(args: &DeployArgs, app: Option<&App>, build: Option<&Build>, engine: Option<AppEngine>) -> AppSettings {
-    let current = app.and_then(|app| app.limits).unwrap_or_default();
+    let is_workerd = build.is_some_and(|build| !build.manifest.is_static)
+        && engine.as_ref().is_some_and(|engine| engine.name == Engine::Workerd.name());
+    let current = choice::limits(app, is_workerd);
     let cpu_ms = build.and_then(|build| build.cpu_ms).unwrap_or(current.cpu_ms);
     let cleared = [
         ("port", has_none(args.port.as_slice()) || (app.is_none() && stays_private(args, build))),

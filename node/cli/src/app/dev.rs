@@ -6,10 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
+use smartnode_api_types::types::AppLimits;
 use smartnode_platform::egress::policy::EgressPolicy;
-use smartnode_platform::limits::Limits;
 use smartnode_platform::program::Program;
 use smartnode_platform::worker::Binding;
 use smartnode_settings::error::{CliError, Result};
@@ -123,10 +122,9 @@ impl Builder<'_> {
                 output::print_diagnostic(&note);
             }
         }
-        let mut limits = self.args.limits.limits();
-        if let Some(cpu_ms) = build.cpu_ms.filter(|_| limits.cpu == Limits::default().cpu) {
-            limits.cpu = Duration::from_millis(cpu_ms);
-        }
+        let default = AppLimits::for_engine(true);
+        let limits =
+            self.args.limits.limits_over(AppLimits { cpu_ms: build.cpu_ms.unwrap_or(default.cpu_ms), ..default });
         let mut bundle = Bundle::read(&directory.join(PACKED_FILE)).map_err(workerd_error)?;
         if !bundle.manifest.is_static {
             let binary = self.find_binary().await.map_err(Failure::NoEngine)?;

@@ -127,7 +127,8 @@ impl Builder<'_> {
     /// is discarded.
     async fn start_on_quickjs(&self) -> Result<Program> {
         let program = self.load()?;
-        let mut settings = dev_settings(self.args.limits.limits_for(self.app), &self.args.source.environment);
+        let limits = self.args.limits.limits_over(choice::limits(self.app, false));
+        let mut settings = dev_settings(limits, &self.args.source.environment);
         settings.log = Arc::new(|_, _| {});
         let started = engine::Engine::start(Arc::new(program.clone()), settings).await;
         started.map_err(|fault| start_error(fault, &program)).map(|_| program)
@@ -330,8 +331,8 @@ impl Builder<'_> {
         build.write(self.out).map_err(app_error)?;
         let secrets = self.secrets.iter().map(|(key, secret)| (key.clone(), secret.value.clone()));
         let variables = self.args.source.environment.iter().cloned().chain(secrets).collect();
-        let checked =
-            smartnode_workerd::check(self.out, &binary, self.args.limits.limits_for(self.app), &variables).await;
+        let limits = self.args.limits.limits_over(choice::limits(self.app, true));
+        let checked = smartnode_workerd::check(self.out, &binary, limits, &variables).await;
         let checked = checked.map_err(workerd_error)?;
         if let Some(error) = checked.inconclusive {
             self.warn(&format!("the test start failed, possibly for lack of a secret (see --secrets-file): {error}"));

@@ -180,7 +180,10 @@ impl Deploy {
             return Err(invalid_field("instances", 0, message, "use a range that starts at 1, such as 1..10"));
         }
         let PutApp { code, mut settings, preview, secrets: set, .. } = request;
-        settings.limits = settings.limits.or_else(|| Some(version::limits_of(&before.as_ref()?.spec.machine.command)));
+        settings.limits.get_or_insert_with(|| match &before {
+            Some(app) => version::limits_of(&app.spec.machine.command),
+            None => AppLimits::for_engine(info.is_some_and(|info| info.workerd.is_some())),
+        });
         settings.engine.iter().try_for_each(|engine| parse_chunks(&engine.chunks).map(drop))?;
         let number = versions(job, name)
             .await?

@@ -20,6 +20,8 @@ const VARIABLE_BYTES_MAX: usize = 30 << 10;
 const MEMORY_OVERHEAD_BYTES: u64 = 64 << 20;
 /// Additional memory for workerd's own heap and program pages.
 const WORKERD_BYTES: u64 = 128 << 20;
+/// The supervisor of workerd uses this fraction of the app's limit for the cache.
+const CACHE_MEMORY_DIVISOR: u64 = 8;
 
 /// A version that was deployed with a manifest. This is a stored format: add fields with defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +68,8 @@ pub(crate) async fn current(job: &DeployJob<'_>, app: &Service) -> Option<Worker
 
 /// The memory limit of an app's machines.
 pub(crate) fn machine_memory(limits: &AppLimits, has_workerd: bool) -> u64 {
-    let overhead = MEMORY_OVERHEAD_BYTES + if has_workerd { WORKERD_BYTES } else { 0 };
+    let cache_bytes = limits.memory_bytes / CACHE_MEMORY_DIVISOR;
+    let overhead = MEMORY_OVERHEAD_BYTES + if has_workerd { WORKERD_BYTES + cache_bytes } else { 0 };
     limits.memory_bytes.saturating_mul(2).saturating_add(overhead)
 }
 
