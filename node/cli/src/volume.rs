@@ -8,7 +8,7 @@ mod group;
 mod repair;
 mod replication;
 pub(crate) mod resync;
-mod settings;
+pub(crate) mod settings;
 
 use std::time::Duration;
 

@@ -252,6 +252,11 @@ impl DeployJob<'_> {
         self.call(ops::UpdateVolume::at(self.tenant_name(), name).body(request)).await
     }
 
+    /// A dry run of [`Self::update_volume`].
+    pub(crate) async fn check_volume_update(&self, name: &str, request: &UpdateVolume) -> Result<()> {
+        self.call_only(ops::UpdateVolume::at(self.tenant_name(), name).dry_run(true).body(request)).await
+    }
+
     /// `None` if the unit does not exist yet.
     pub(crate) async fn protection(&self, unit: &str) -> Result<Option<DeclaredProtection>> {
         not_found_as_none(self.call(ops::GetProtection::at(self.tenant_name(), unit).linearizable()).await)

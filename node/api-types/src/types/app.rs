@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Attachment, NodeName, SetSecret};
+use super::{Attachment, NodeName, SetSecret, VolumeReplication};
 
 /// The label that marks services as apps.
 pub const APP_LABEL: &str = "app";
@@ -195,6 +195,10 @@ pub struct AppSettings {
     pub instances: Option<AppInstances>,
     /// Whether the app has a database, `env.DB`.
     pub db: bool,
+    /// The replication mode of the app's volume. With `sync` or `strict`, acknowledged writes survive the loss of a
+    /// node. Requires feature level 6.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<VolumeReplication>,
     /// Cron schedules for the app's `scheduled` handler.
     pub schedules: Vec<String>,
     /// Resource limits; replaces all of them. If omitted, a new app on workerd gets 10 s of CPU time and 1.5 GiB.

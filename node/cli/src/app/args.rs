@@ -23,6 +23,7 @@ use super::view::AppLogsArgs;
 use crate::arg_error::ArgError;
 use crate::flags::ListArgs;
 use crate::update_helpers::{OrNone, or_none};
+use crate::volume::settings::Mode;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -190,6 +191,10 @@ pub struct DeployArgs {
     /// unchanged]
     #[arg(long)]
     pub db: bool,
+    /// Copy the app's volume at an interval (async) or before each write is acknowledged (sync); strict also blocks
+    /// writes while no copy is in sync; sync and strict are experimental [default: unchanged, or async]
+    #[arg(long, value_name = "MODE", value_enum, conflicts_with = "preview")]
+    pub(super) replication: Option<Mode>,
     #[command(flatten)]
     pub sites: crate::site::deployments::SitesArgs,
     /// Merge the app's key-value store between its sites; the last write wins [default: unchanged]

@@ -9,7 +9,7 @@ use crate::deployment::{self, DeployOperation, OperationError};
 use crate::session::Session;
 
 /// API validation errors on these fields exit with the usage error code.
-const USAGE_FIELDS: [&str; 6] = ["engine", "instances", "key", "name", "parts", "schedules"];
+const USAGE_FIELDS: [&str; 7] = ["engine", "instances", "key", "name", "parts", "schedules", "secrets"];
 
 fn to_error(error: OperationError) -> CliError {
     match error {

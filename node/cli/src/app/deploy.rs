@@ -125,6 +125,7 @@ fn settings(args: &DeployArgs, app: Option<&App>, build: Option<&Build>, engine:
         port: args.port.as_ref().and_then(|port| port.0).map(u16::from),
         instances: args.instances.map(|(min, max)| AppInstances { min, max }),
         db: args.db,
+        replication: args.replication.map(Into::into),
         limits: Some(args.limits.applied_to(AppLimits { cpu_ms, ..current })),
         domains: values(&args.domains),
         networks: values(&args.networks),
@@ -172,6 +173,7 @@ async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) 
     let flags = [
         ("--stable-for", request.stable_ms.is_some()),
         ("--secrets-file", !request.secrets.is_empty()),
+        ("--replication", request.settings.replication.is_some()),
         ("an app without a port or domain", request.settings.clears("port") && request.settings.domains.is_empty()),
     ];
     let new_flag = flags.into_iter().find_map(|(flag, is_used)| is_used.then_some(flag));

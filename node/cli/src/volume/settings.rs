@@ -14,7 +14,7 @@ use crate::output;
 use crate::session::Session;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Mode {
+pub(crate) enum Mode {
     Async,
     Sync,
     Strict,

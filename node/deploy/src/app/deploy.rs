@@ -2,6 +2,7 @@
 
 use fabric::model::{DEFAULT_NETWORK, Domain, KV_SOCKET, NODE_SOCKETS_DIR, normalize_route};
 use fabric::{Digest, Refusal, codes, human};
+use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
@@ -109,11 +110,22 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, is_stati
                 "omit --engine",
             ));
         }
+    } else if let Some(mode) = settings.replication {
+        return Err(invalid_field(
+            "replication",
+            mode,
+            "the app has no volume to replicate",
+            "omit --replication, or add --db",
+        ));
     }
     Ok(())
 }
 
-fn check_removals(settings: &AppSettings, feature_level: u32) -> Result<()> {
+fn check_new_settings(settings: &AppSettings, feature_level: u32) -> Result<()> {
+    if feature_level < RELEASE_LEVEL && settings.replication.is_some() {
+        return Err(Failure::new(codes::FEATURE_LEVEL, "--replication requires smartnode 0.6 on every node")
+            .hint("smartnode node list"));
+    }
     if let Some(unknown) = settings.clear.iter().find(|it| !APP_CLEARABLE_SETTINGS.contains(&it.as_str())) {
         return Err(Failure::invalid("clear", unknown, APP_CLEARABLE_SETTINGS.join(", ")));
     }
@@ -160,7 +172,7 @@ impl Deploy {
         reserved_version: u32,
         dry_run: bool,
     ) -> Result<(Self, bool)> {
-        check_removals(&request.settings, job.context.feature_level())?;
+        check_new_settings(&request.settings, job.context.feature_level())?;
         health::validate(&request.settings, job.context.feature_level())?;
         let before = if request.preview { Some(require_app(job, name).await?) } else { find_app(job, name).await? };
         if before.is_none() {
@@ -212,7 +224,7 @@ impl Deploy {
     /// Checks the changes to the app's volume and jobs, so that the deployment does not fail halfway.
     async fn check_resources(&self, job: &DeployJob<'_>, name: &str, before: Option<&Service>) -> Result<()> {
         if self.settings.db || before.is_some_and(database::is_enabled) {
-            database::check_volume(job, name).await?;
+            database::check_volume(job, name, self.settings.replication).await?;
             schedules::check_rights(job, name, &[]).await?;
         } else if !self.keeps_schedules() {
             schedules::check_rights(job, name, &self.settings.schedules).await?;
@@ -263,6 +275,9 @@ impl Deploy {
                 false => schedules::replace(job, name, &self.settings.schedules).await?,
             }
             previews::reset_traffic(job, name).await?;
+            if database::is_enabled(&app) {
+                database::report_guarantee(job, name).await;
+            }
             if self.calls_fetch && app.spec.machine.networks.is_empty() {
                 job.note(
                     "the app calls fetch() but has no network; attach one with `smartnode app deploy --network \
@@ -332,7 +347,8 @@ impl Deploy {
             return wait_ready(job, name).await;
         }
         if self.settings.db || before.is_some_and(database::is_enabled) {
-            database::ensure_volume(job, name, self.worker_is(|worker| worker.adds_volume)).await?;
+            database::ensure_volume(job, name, self.settings.replication, self.worker_is(|worker| worker.adds_volume))
+                .await?;
             command = match before.filter(|_| self.keeps_schedules()) {
                 Some(app) => database::with_flags(command, &schedules::list(job, app).await?),
                 None => database::with_flags(command, &self.settings.schedules),
@@ -494,6 +510,7 @@ mod tests {
         assert_eq!(field("shop", "index.js", json!({})).unwrap(), "main");
         for (settings, expected) in [
             (json!({ "schedules": ["@daily"] }), "schedules"),
+            (json!({ "replication": "sync" }), "replication"),
             (json!({ "domains": ["a.example basic-auth=ann:plain"] }), "domains"),
             (json!({ "engine": { "name": "../sh", "chunks": [] } }), "engine"),
             (json!({ "db": true, "instances": { "min": 1, "max": 2 } }), "instances"),
