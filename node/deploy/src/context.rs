@@ -60,6 +60,8 @@ pub(crate) trait DeployContext: DeployImages + DeployVersions + DeployVolumes {
     fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String>;
     /// Checks that the caller's role allows a verb on a kind of resource.
     fn check_permission(&self, verb: &str, kind: &str) -> Result<()>;
+    /// This context, in which a deployer has the role member. Only for resources that are part of an existing app.
+    fn as_member(&self) -> Box<dyn DeployContext + '_>;
     /// Sends an admin API request and returns the response body.
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes>;
     /// Whether an interrupted attempt at this deployment already made a write, identified by its audit log verb and

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fabric::model::{Name, ServiceSpec};
+use fabric::model::{AccessRole, Name, ServiceSpec};
 use fabric::{Digest, codes, random_bytes};
 use raft_store::command::{Command, OriginChange, SetOrigin, VolumeCommand};
 use raft_store::state::step_name;
@@ -169,6 +169,12 @@ impl DeployContext for NodeDeployContext<'_> {
 
     fn check_permission(&self, verb: &str, kind: &str) -> Result<()> {
         self.api.check_permission(&self.caller, verb, kind)
+    }
+
+    fn as_member(&self) -> Box<dyn DeployContext + '_> {
+        let role = if self.caller.role == AccessRole::Deployer { AccessRole::Member } else { self.caller.role };
+        let (api, tenant, caller) = (self.api.clone(), self.tenant.clone(), Caller { role, ..self.caller.clone() });
+        Box::new(NodeDeployContext { deployer: self.deployer, api, caller, tenant, execution: self.execution })
     }
 
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {

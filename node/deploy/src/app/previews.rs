@@ -72,7 +72,7 @@ pub(crate) async fn deploy_preview(
                 .await?;
         }
         None if is_restricted(job, app).await? => {
-            create_service(job, &name, new_spec(vec![]), false).await?;
+            create_preview(job, &name, new_spec(vec![])).await?;
             job.note(format!(
                 "version {version} has no public port because the app requires a login or is private; connect with \
                  `smartnode machine forward {name}-1 {APP_PORT}:{APP_PORT}`"
@@ -80,10 +80,22 @@ pub(crate) async fn deploy_preview(
         }
         None => {
             let port = Publish::new(find_free_port(job).await?, APP_PORT);
-            create_service(job, &name, new_spec(vec![port]), false).await?;
+            create_preview(job, &name, new_spec(vec![port])).await?;
         }
     }
     wait_ready(job, &name).await
+}
+
+/// A deployer may run previews: each has the spec of the app, which that role can already update and scale.
+async fn create_preview(job: &DeployJob<'_>, name: &str, spec: ServiceSpec) -> Result<()> {
+    let member = job.context.as_member();
+    create_service(&DeployJob { context: &*member, timeout: job.timeout }, name, spec, false).await
+}
+
+async fn delete_preview(job: &DeployJob<'_>, name: &str) -> Result<()> {
+    let member = job.context.as_member();
+    let job = DeployJob { context: &*member, timeout: job.timeout };
+    job.delete(Kind::Service, name).await.map(drop)
 }
 
 /// Whether the app has no port, and either no domain or one that requires a login. A published preview port would
@@ -171,7 +183,7 @@ pub(crate) async fn split_traffic(job: &DeployJob<'_>, app: &Service, parts: &[A
     }
     let is_listed = |version: u32| version != main && parts.iter().any(|part| part.version == version);
     for (_, service) in before.iter().filter(|(version, _)| !is_listed(*version)) {
-        job.delete(Kind::Service, &service.name).await?;
+        delete_preview(job, &service.name).await?;
     }
     Ok(())
 }
