@@ -9,6 +9,7 @@ use fabric::human;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{CreateVolume, MachineSpec, UpdateVolume, Volume, VolumeReplication};
 
+use super::object_keys::ObjectKeys;
 use super::service::Service;
 use crate::client::DeployJob;
 
@@ -133,6 +134,21 @@ pub(crate) async fn report_guarantee(job: &DeployJob<'_>, app: &str) {
         }
         Err(failure) => job.note(format!("failed to read the replication mode of the app's volume: {failure}")),
     }
+}
+
+/// The storage keys of a deleted app's renamed classes. The ledger keeps them with the volume, in place of the file list
+/// that a project's volume has.
+pub(crate) fn retained_keys(job: &DeployJob<'_>, app: &str) -> ObjectKeys {
+    serde_json::from_slice(&job.context.manifest(&volume_name(app))).unwrap_or_default()
+}
+
+/// Sets the [`retained_keys`]. Empty `keys` remove them.
+pub(crate) async fn retain_keys(job: &DeployJob<'_>, app: &str, keys: &ObjectKeys) -> Result<()> {
+    if retained_keys(job, app) == *keys {
+        return Ok(());
+    }
+    let bytes = if keys.is_empty() { Vec::new() } else { serde_json::to_vec(keys).unwrap_or_default() };
+    job.context.set_manifest(&volume_name(app), &bytes).await
 }
 
 #[cfg(test)]

@@ -275,6 +275,10 @@ impl Deploy {
                 false => schedules::replace(job, name, &self.settings.schedules).await?,
             }
             previews::reset_traffic(job, name).await?;
+            if self.worker_is(|worker| worker.info.needs_volume) {
+                // The version has the keys now.
+                database::retain_keys(job, name, &Default::default()).await?;
+            }
             if database::is_enabled(&app) {
                 database::report_guarantee(job, name).await;
             }

@@ -214,6 +214,12 @@ impl Change {
 }
 
 async fn delete(job: &DeployJob<'_>, name: &str, secrets: &[String]) -> Result<()> {
+    if let Some(app) = job.find::<Service>(name).await?.filter(database::is_enabled)
+        && let Some(info) = version::current(job, &app).await.filter(|info| !info.renamed_classes.is_empty())
+        && let Err(failure) = database::retain_keys(job, name, &info.renamed_classes).await
+    {
+        job.note(format!("warning: a new app {name} must list its renamed classes again: {failure}"));
+    }
     for service in auxiliary_services(job, name).await?.iter().map(|other| other.name.as_str()).chain([name]) {
         job.delete(Kind::Service, service).await?;
     }

@@ -9,7 +9,7 @@ use smartnode_api_types::types::{AppEngine, AppLimits, AppWorker, PutApp, parse_
 use super::manifest::Manifest;
 use super::service::Service;
 use super::version::{self, WorkerInfo};
-use super::{links, schedules};
+use super::{database, links, schedules};
 use crate::client::DeployJob;
 use crate::context::{AppImage, BorrowedFile, ImageFile};
 use crate::engines::{self, WORKERD, WORKERD_PATH};
@@ -180,7 +180,9 @@ impl Worker {
         let notes = links::connect_queues(target.name, &mut manifest, &peers)?;
         let (engine, workerd) = engine.unzip();
         let (is_static, needs_volume) = (manifest.is_static, manifest.needs_volume());
-        let before = current.map(|(_, info)| info).unwrap_or_default();
+        let deleted =
+            || WorkerInfo { renamed_classes: database::retained_keys(job, target.name), ..WorkerInfo::default() };
+        let before = current.map_or_else(deleted, |(_, info)| info);
         let (bindings, renamed_classes) = (manifest.bindings(), manifest.keep_object_keys(&before.renamed_classes));
         let dead_letter_queues = manifest.dead_letter_queues();
         let info = WorkerInfo {
