@@ -150,3 +150,19 @@ fn promotion_warns_that_the_volume_becomes_asynchronous() {
     let forced = promote(AMS, "--force --yes");
     assert!(forced.contains(&format!("`{RESTORE}`")), "{forced}");
 }
+
+#[test]
+#[ignore = "needs root, namespaces and FUSE"]
+fn app_deployment_sets_and_reports_the_mode_of_its_volume() {
+    let cluster = waived_cluster(2, "syncap");
+    let source = cluster.path("app.js");
+    fs::write(&source, "export default { fetch: () => new Response() };").unwrap();
+    let deploy = |flags: &str| cluster.run(&format!("app deploy {} --stable-for 0s {flags}", source.display()));
+    deploy("--name new --db --replication sync").expect(0, &["volume new-db is synchronous"]);
+    expect_active_mode(&cluster, "new-db", "sync");
+
+    deploy("--name old --db").expect(0, &["volume old-db is copied every", "--replication sync"]);
+    deploy("--name old --replication sync").ok();
+    expect_active_mode(&cluster, "old-db", "sync");
+    deploy("--name old").expect(0, &["volume old-db is synchronous"]);
+}
