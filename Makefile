@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e test-long unit lint lint-workflows check-arm64 test-client test-all proofs test-console test-api test-guests test-hosts chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e test-long unit lint lint-workflows check-arm64 test-client test-all proofs test-console test-api test-miniflare test-guests test-hosts chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -100,6 +100,9 @@ soak: setup ## run random commands and faults on real nodes at two sites (root);
 test-api: ## check the API against its OpenAPI document with Schemathesis (root)
 	@./scripts/setup packages api
 	./scripts/test-api
+
+test-miniflare: ## confirm that the checks of Workers bindings expect Miniflare's results; needs Node.js 22.19, or micromamba to install it
+	./scripts/test-miniflare
 
 bench: ## benchmark against etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 updates the manual's figures
 	@./scripts/setup packages peers browser virtual releases

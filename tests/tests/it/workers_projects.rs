@@ -38,6 +38,8 @@ impl DevServer {
         let output = File::create(&log).unwrap();
         let mut command = Command::new(smartnode());
         command.args(["app", "dev", "--listen", &format!("unix:{}", socket.display())]).current_dir(project);
+        // The checks exceed these limits sooner than the defaults.
+        command.args(["--cpu-time", "1s", "--memory", "128MiB"]);
         command.env(wrangler::BINARY_VAR, wrangler::workerd()).stdin(Stdio::null());
         let process = command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap();
         let mut server = DevServer { process, socket, log };
@@ -85,11 +87,26 @@ fn bindings_conform_and_an_endless_loop_is_ended() {
     server.expect("/digits.txt", 200, "0123456789");
     let headers = http::request(&server.socket, "GET", "/headers", &["CF-Cache-Namespace: other"], "").body;
     assert!(headers.contains("cf-connecting-ip"), "{headers}");
+    let forged = ["CF-Connecting-IP: 192.0.2.9", "X-Forwarded-For: 198.51.100.7"];
+    let replaced = http::request(&server.socket, "GET", "/headers", &forged, "").body;
+    assert!(replaced.contains(r#""cf-connecting-ip":"198.51.100.7""#), "{replaced}");
     assert!(headers.contains("host") && !headers.contains("cf-cache-namespace"), "a client chose a cache: {headers}");
 
     assert_eq!(server.get("/spin").status, 503);
     poll::until("the app serves again", || http::get(&server.socket, "/checks/kv"));
     assert!(server.log().contains("exceeded its CPU limit"));
+    drop(server);
+    check_that_data_of_0_5_keeps_its_results();
+}
+
+fn check_that_data_of_0_5_keeps_its_results() {
+    let folder = tempfile::tempdir().unwrap();
+    let project = copy_project("bindings", folder.path());
+    fs::create_dir(project.join(".smartnode")).unwrap();
+    fs::write(project.join(".smartnode/app.sqlite"), "").unwrap();
+    fs::write(project.join(".dev.vars"), "RUNTIME=smartnode-0.5\n").unwrap();
+    let response = DevServer::start(&project).get("/checks/changes");
+    assert!(response.status == 200 && response.body.starts_with("ok "), "{}", response.body);
 }
 
 #[test]
@@ -225,7 +242,7 @@ fn tenant_deploys_updates_and_rolls_back_projects() {
     let [pricing, shop] = ["pricing", "shop"].map(|name| copy_project(name, &cluster.path("")));
     fs::write(shop.join(".dev.vars"), "API_KEY=local\n").unwrap();
     developer.deploy(&pricing, "").expect(0, &["installed workerd"]);
-    let deployed = developer.deploy(&shop, "").ok();
+    let deployed = developer.deploy(&shop, "--cpu-time 1s").ok();
     assert!(!deployed.stderr.contains("installed workerd"), "{deployed:?}");
     assert_eq!(developer.tenant.cli("app engine list -o name").ok().stdout, "workerd\n");
     let port = deployed.stdout.trim().rsplit(':').next().unwrap().parse().expect("the URL has a port");
@@ -237,10 +254,12 @@ fn tenant_deploys_updates_and_rolls_back_projects() {
     developer.deploy(&shop, "--domain shop.example.org").ok();
     developer.wait_shop("/", "second version sells tea");
     developer.wait_shop("/price", "3 EUR");
+    developer.wait_shop("/undeclared", "undefined undefined");
     developer.check_secret_and_cron();
     developer.check_failed_deployments(&shop, "second version sells tea");
     developer.tenant.cli("app rollback shop --to 1").ok();
     developer.wait_shop("/", "first version sells tea");
+    developer.wait_shop("/undeclared", "undefined undefined");
     developer.check_endless_loop();
     developer.check_console_deployment();
 }

@@ -1,10 +1,11 @@
 const routes = {
   "/": async (env) => `first version sells ${await env.STOCK.prepare("SELECT name FROM items").first("name")}`,
   "/price": async (env) => `${await env.PRICES.price("tea")} ${env.CURRENCY}`,
-    "/loop": () => {
+  "/undeclared": (env) => `${typeof env.KV} ${typeof env.DB}`,
+  "/loop": () => {
     for (;;);
   },
-"/secret": (env) => env.API_KEY ?? "unset",
+  "/secret": (env) => env.API_KEY ?? "unset",
   "/cron": async (env) => (await env.PRICES.lastRun()) ?? "never",
 };
 

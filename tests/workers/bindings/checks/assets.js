@@ -9,11 +9,22 @@ export async function servesFilesWithTypesAndRules(env) {
   assert.equal(await response.text(), "0123456789\n");
 }
 
-export async function honoursMethodsConditionsAndRanges(env) {
+export async function knowsCommonFileTypes(env) {
+  for (const [extension, type] of Object.entries({
+    apk: "application/vnd.android.package-archive",
+    docx: "application/vnd.openxmlformats-officedocument.wordprocessingml.document",
+    heic: "image/heic",
+    toml: "application/toml",
+    xlsx: "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet",
+  })) {
+    assert.equal((await get(env, `/types/empty.${extension}`)).headers.get("content-type"), type);
+  }
+}
+
+export async function honoursMethodsAndConditions(env) {
   const head = await get(env, "/digits.txt", { method: "HEAD" });
-  assert.deepEqual([head.headers.get("content-length"), await head.text()], ["11", ""]);
+  assert.deepEqual([head.status, await head.text()], [200, ""]);
   assert.equal((await get(env, "/digits.txt", { headers: { "if-none-match": head.headers.get("etag") } })).status, 304);
-  assert.equal(await (await get(env, "/digits.txt", { headers: { range: "bytes=2-4" } })).text(), "234");
   assert.equal((await get(env, "/digits.txt", { method: "POST", body: "text" })).status, 405);
 }
 

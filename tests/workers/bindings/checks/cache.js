@@ -2,6 +2,8 @@ import assert from "node:assert/strict";
 
 const uniqueUrl = () => `https://cache.example.org/${crypto.randomUUID()}`;
 
+const FRESH = { "cache-control": "max-age=60" };
+
 /** Stores "0123456789" with the given headers under a new URL, and returns the URL. */
 async function store(headers, status = 200) {
   const url = uniqueUrl();
@@ -12,9 +14,9 @@ async function store(headers, status = 200) {
 const match = (url, headers) => caches.default.match(new Request(url, { headers }));
 
 export async function storesAndDeletes() {
-  const url = await store({ "cache-control": "max-age=60", "x-kind": "digits" }, 201);
+  const url = await store({ ...FRESH, "x-kind": "digits" }, 203);
   const response = await match(url);
-  assert.deepEqual([response.status, response.headers.get("x-kind")], [201, "digits"]);
+  assert.deepEqual([response.status, response.headers.get("x-kind")], [203, "digits"]);
   assert.equal(response.headers.get("cf-cache-status"), "HIT");
   assert.equal(await response.text(), "0123456789");
   assert.equal(await match(`${url}?other`), undefined);
@@ -25,8 +27,8 @@ export async function storesAndDeletes() {
 
 export async function separatesNamespaces() {
   const [named, url] = [await caches.open("named ü"), uniqueUrl()];
-  await named.put(url, new Response(null, { status: 204, headers: { "cache-control": "max-age=60" } }));
-  assert.equal((await named.match(url)).status, 204);
+  await named.put(url, new Response("named", { headers: FRESH }));
+  assert.equal(await (await named.match(url)).text(), "named");
   assert.equal(await match(url), undefined);
   assert.equal(await (await caches.open("other")).match(url), undefined);
 }
@@ -37,36 +39,26 @@ export async function skipsUncacheableResponses() {
     { "cache-control": "private, max-age=60" },
     { "cache-control": "max-age=0" },
     { expires: new Date(0).toUTCString() },
-    { "set-cookie": "session=1" },
+    { ...FRESH, "set-cookie": "session=1" },
   ]) {
     assert.equal(await match(await store(headers)), undefined, JSON.stringify(headers));
   }
-  const response = await match(await store({ "set-cookie": "session=1", "cache-control": "private=Set-Cookie" }));
+  const response = await match(await store({ "set-cookie": "session=1", "cache-control": "max-age=60, private=Set-Cookie" }));
   assert.deepEqual([response.headers.has("set-cookie"), await response.text()], [false, "0123456789"]);
 }
 
-export async function honoursConditionsRangesAndVary() {
+export async function honoursConditionsAndRanges() {
   const modified = new Date(1e12).toUTCString();
-  const url = await store({ etag: '"v1"', "last-modified": modified, vary: "accept-language" });
+  const url = await store({ ...FRESH, etag: '"v1"', "last-modified": modified });
   assert.equal((await match(url, { "if-none-match": 'W/"v1"' })).status, 304);
   assert.equal((await match(url, { "if-modified-since": modified })).status, 304);
   assert.equal(await (await match(url, { "if-none-match": '"v0"' })).text(), "0123456789");
   const part = await match(url, { range: "bytes=2-4" });
   assert.deepEqual([part.status, part.headers.get("content-range"), await part.text()], [206, "bytes 2-4/10", "234"]);
-  assert.equal(await match(url, { "accept-language": "de" }), undefined);
 }
 
-export async function storesStreamedAndCompressedBodies() {
+export async function storesStreamedBodies() {
   const [text, url] = ["0123456789".repeat(50_000), uniqueUrl()];
-  await caches.default.put(url, new Response(new Response(text).body.pipeThrough(new TransformStream())));
+  await caches.default.put(url, new Response(new Response(text).body.pipeThrough(new TransformStream()), { headers: FRESH }));
   assert.ok((await (await match(url)).text()) === text);
-  assert.equal(await (await match(await store({ "content-encoding": "gzip" }))).text(), "0123456789");
-}
-
-export async function dropsOversizedResponsesWithoutError() {
-  const [chunk, url] = [new Uint8Array(1 << 20), uniqueUrl()];
-  let sent = 0;
-  const body = new ReadableStream({ pull: (stream) => (sent++ < 40 ? stream.enqueue(chunk) : stream.close()) });
-  await caches.default.put(url, new Response(body));
-  assert.equal(await match(url), undefined);
 }

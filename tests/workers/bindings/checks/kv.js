@@ -30,7 +30,7 @@ export async function bulkGet({ OTHER_KV }) {
   await OTHER_KV.put(key, "[1]", { metadata: { é: 1 } });
   assert.deepEqual([...(await OTHER_KV.get([key, none]))], [[key, "[1]"], [none, null]]);
   assert.deepEqual((await OTHER_KV.getWithMetadata([key], "json")).get(key), { value: [1], metadata: { é: 1 } });
-  await assert.rejects(OTHER_KV.get(Array.from({ length: 101 }, (_, at) => `${at}`)), /limit of 100/);
+  await assert.rejects(OTHER_KV.get(Array.from({ length: 101 }, (_, at) => `${at}`)), /400 .* 100/);
 }
 
 export async function namespacesAreSeparate({ KV, OTHER_KV }) {
@@ -41,8 +41,8 @@ export async function namespacesAreSeparate({ KV, OTHER_KV }) {
 }
 
 export async function errorsNameTheLimit({ KV }) {
-  await assert.rejects(KV.put("large", new Uint8Array(3 << 20)), /413 .*limit of 1048576/);
-  await assert.rejects(KV.put("brief", "", { expirationTtl: 59 }), /400 .*at least 60 seconds/);
+  await assert.rejects(KV.put("large", "", { metadata: "x".repeat(1024) }), /413 .*1024/);
+  await assert.rejects(KV.put("brief", "", { expirationTtl: 59 }), /400 .*at least 60/);
 }
 
 export async function moreCallsThanConnections({ OTHER_KV }) {
