@@ -19,7 +19,7 @@ use crate::{output, stdin};
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// Parses the formats of `wrangler secret bulk`: a JSON object, in which `null` deletes a secret, or `NAME=value` lines.
+/// Parses the formats of `wrangler secret bulk`: `NAME=value` lines, or JSON in which `null` deletes a secret.
 fn parse(file: &str, text: &str) -> Result<UpdateAppSecrets> {
     let invalid = |problem: String| CliError::new(Exit::Usage, format!("{file}: {problem}"));
     let values: BTreeMap<String, Value> = if text.trim_start().starts_with('{') {
