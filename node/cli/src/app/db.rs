@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
+use smartnode_platform::compatibility;
 use smartnode_platform::database::{MigrationReport, Migrations, SqlValue, StatementResult};
 use smartnode_platform::program::Program;
 use smartnode_platform::worker::{Blobs, Manifest};
@@ -169,12 +170,16 @@ pub(crate) async fn run_local(global: &Global, command: DbCommand) -> Result<()>
     let store = LocalStore::for_app(folder)?;
     let bundle_dir = store.temp_dir();
     let environment = std::env::var("CLOUDFLARE_ENV").ok();
-    let build = match Project::find(folder, environment.as_deref()).map_err(app_error)? {
+    let project = Project::find(folder, environment.as_deref()).map_err(app_error)?;
+    let build = match &project {
         Some(project) => project.describe(bundle_dir),
         None => Build::without_config(folder, &Program::default(), true, bundle_dir),
     };
-    build.and_then(|build| build.write(bundle_dir)).map_err(app_error)?;
+    let mut manifest = build.and_then(|build| build.write(bundle_dir).map(|()| build.manifest)).map_err(app_error)?;
     let data_dir = store.database().parent().unwrap_or(folder);
+    // This command may create the first data, before `app dev` has run.
+    manifest.follows_miniflare = project.is_some();
+    compatibility::select(&mut manifest, &Default::default(), Some(data_dir)).map_err(app_error)?;
     print_outcome(global, request.execute(Location { data_dir, bundle_dir }).await)
 }
 

@@ -126,6 +126,7 @@ impl Builder<'_> {
         let limits =
             self.args.limits.limits_over(AppLimits { cpu_ms: build.cpu_ms.unwrap_or(default.cpu_ms), ..default });
         let mut bundle = Bundle::read(&directory.join(PACKED_FILE)).map_err(workerd_error)?;
+        bundle.manifest.follows_miniflare = find_project(&self.args.source)?.is_some();
         if !bundle.manifest.is_static {
             let binary = self.find_binary().await.map_err(Failure::NoEngine)?;
             let checked = smartnode_workerd::check(&directory, &binary, limits, &variables).await;

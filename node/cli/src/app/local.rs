@@ -67,7 +67,10 @@ fn write_manifest(source: &SourceArgs, directory: &Path) -> Result<Option<Manife
     // A running app keeps reading the blobs that it has opened.
     let _ = fs::remove_file(directory.join(BLOBS_FILE));
     let build = match project {
-        Some(project) => project.describe(directory),
+        Some(project) => project.describe(directory).map(|mut build| {
+            build.manifest.follows_miniflare = true;
+            build
+        }),
         None => Build::without_config(&source.folder, &Program::default(), true, directory),
     };
     build.and_then(|build| build.write(directory).map(|()| Some(build.manifest))).map_err(app_error)

@@ -115,6 +115,13 @@ impl Manifest {
         keys
     }
 
+    /// Sets `smartnode_platform::worker::Manifest::follows_miniflare`, whatever the client has sent.
+    pub(crate) fn set_follows_miniflare(&mut self, follows: bool) {
+        let name = "follows_miniflare";
+        self.fields.remove(name);
+        self.fields.extend(to_raw_value(&true).ok().filter(|_| follows).map(|raw| (name.to_owned(), raw)));
+    }
+
     /// Removes the source maps, which describe other code.
     pub(crate) fn remove_source_maps(&mut self) {
         self.fields.remove("source_maps");

@@ -39,6 +39,8 @@ pub(crate) struct WorkerInfo {
     pub dead_letter_queues: Vec<String>,
     /// The Durable Object classes whose storage key is not their name.
     pub renamed_classes: ObjectKeys,
+    /// Whether the app was created after bindings began to behave as in Miniflare. Later versions inherit this.
+    pub follows_miniflare: bool,
 }
 
 impl WorkerInfo {

@@ -19,6 +19,8 @@ const MANIFEST_FILE: &str = "worker.json";
 const BLOBS_FILE: &str = "worker.bin";
 /// Enough for 2 GiB in the smallest chunks that the CLI sends.
 const FILE_CHUNKS_MAX: usize = 8_192;
+/// From this feature level on, every node can give bindings Miniflare's behaviour.
+const MINIFLARE_LEVEL: u32 = 6;
 
 /// The Workers part of a deployment request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -185,6 +187,10 @@ impl Worker {
         let before = current.map_or_else(deleted, |(_, info)| info);
         let (bindings, renamed_classes) = (manifest.bindings(), manifest.keep_object_keys(&before.renamed_classes));
         let dead_letter_queues = manifest.dead_letter_queues();
+        let is_new = target.before.is_none() && job.context.feature_level() >= MINIFLARE_LEVEL;
+        let follows_miniflare = before.follows_miniflare || (is_new && project.is_some());
+        // Without a wrangler file, an app cannot declare `env.KV`.
+        manifest.set_follows_miniflare(follows_miniflare && project.is_some());
         let info = WorkerInfo {
             project,
             workerd,
@@ -194,6 +200,7 @@ impl Worker {
             bindings,
             dead_letter_queues,
             renamed_classes,
+            follows_miniflare,
         };
         info.to_variable()?;
         Ok(Worker {
