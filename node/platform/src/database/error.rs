@@ -71,7 +71,7 @@ fn result_code(error: &rusqlite::Error) -> Option<&ffi::Error> {
 
 /// The extended result codes that a statement can cause.
 fn extended_code_name(error: &rusqlite::Error) -> Option<&'static str> {
-    Some(match result_code(error)?.extended_code {
+    Some(match result_code(error)?.extended_code.get() {
         ffi::SQLITE_CONSTRAINT_CHECK => "SQLITE_CONSTRAINT_CHECK",
         ffi::SQLITE_CONSTRAINT_DATATYPE => "SQLITE_CONSTRAINT_DATATYPE",
         ffi::SQLITE_CONSTRAINT_FOREIGNKEY => "SQLITE_CONSTRAINT_FOREIGNKEY",
