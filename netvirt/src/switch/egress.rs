@@ -32,6 +32,7 @@ use super::forwarding::restriction_rules;
 use super::host_firewall::{HostFirewall, Ruleset};
 use super::host_names::{MTU, VETH_PREFIX, pair_addresses, table_name, veth_prefix};
 use super::links::Links;
+use super::nftables::Nftables;
 use super::ports::rules::{PortRules, dnat_renewal};
 use super::ports::table::{PortTable, Reach};
 use super::{
@@ -72,6 +73,7 @@ pub fn host_subnets() -> Vec<Subnet> {
 pub struct EgressGateway {
     host: Netns,
     links: Links,
+    nftables: Nftables,
     /// Name of the table with the node's rules.
     table: String,
     /// Name prefix of the host-side interfaces of this node's networks.
@@ -124,14 +126,17 @@ impl EgressGateway {
     ) -> Result<Self, SwitchError> {
         let host = host_namespace()?;
         let (links, table, prefix) = (Links::connect(&host)?, table_name(node), veth_prefix(node));
+        let nftables = host.within(Nftables::open).map_err(kernel_error("open a netlink socket"))?;
+        let had_rules = nftables.has_table(&format!("inet {table}")).unwrap_or(true);
         let mut egress = EgressGateway {
             host,
             links,
+            nftables,
             table,
             prefix,
             restricted_families: Vec::new(),
             forward_interfaces: forward_interfaces.to_vec(),
-            has_ufw_rules: true,
+            has_ufw_rules: had_rules,
             started_at: Instant::now(),
             last_check: None,
             has_input_firewall: true,
@@ -144,15 +149,20 @@ impl EgressGateway {
         if !guards_resets {
             remove_reset_guard(&egress.host, node);
         }
+        let mut already_restricted = Vec::new();
         for family in Family::ALL {
             // If the restriction table exists, forwarding is on only because another node or an earlier daemon enabled
             // it. A leaving node removes the table last, so it is checked first.
-            let has_table = nft(&egress.host, &format!("list table {}\n", family.table())).await.is_ok();
+            let has_table =
+                egress.nftables.has_table(family.table()).map_err(kernel_error("look up an nftables table"))?;
             let is_off = egress
                 .host
                 .within(|| family.is_forwarding_off())
                 .map_err(kernel_error("read the IP forwarding setting of this host"))?;
-            if is_off || has_table || family.is_recorded_as_enabled() {
+            if !had_rules && !is_off && egress.nftables.has_chain(family.table(), "forward") {
+                // Rewriting the restriction would delay the first machine. The next periodic call does it.
+                already_restricted.push(family);
+            } else if is_off || has_table || family.is_recorded_as_enabled() {
                 egress.restricted_families.push(family);
             }
         }
@@ -160,6 +170,7 @@ impl EgressGateway {
             egress.can_reject = false;
             egress.apply_rules(nodes).await?;
         }
+        egress.restricted_families.extend(already_restricted);
         Ok(egress)
     }
 
@@ -258,8 +269,10 @@ impl EgressGateway {
             }
         }
         let (table, prefix, mut result) = (&self.table, &self.prefix, Ok(()));
+        let has_chain = |chain: &str| self.nftables.has_chain(&format!("inet {table}"), chain);
+        let is_first = !has_chain("arrives") && has_chain("from_link");
         for is_basic in [false, true] {
-            let rules = PortRules { ports, table, prefix, previous_count, is_basic }.script();
+            let rules = PortRules { ports, table, prefix, previous_count, is_basic, is_first }.script();
             let Digest([a, b, c, d, ..]) = Digest::of(rules.as_bytes());
             let set = format!("set inet {table} revision");
             let element = format!("element inet {table} revision {{ {} }}", u32::from_le_bytes([a, b, c, d]));
@@ -303,8 +316,8 @@ impl EgressGateway {
         let (inside, host_veth) = (&switch.links, self.veth_name(vni));
         let reach_rules = reach.map(|reach| policy.reach_rules(reach)).unwrap_or_default();
         let namespace = switch.namespace.try_clone().map_err(kernel_error("open the network's namespace"))?;
-        nft(&namespace, &(refuse_rules("outside", self.can_reject) + &policy.rules(host_subnets()) + &reach_rules))
-            .await?;
+        let cluster = if reach.is_some() { reach_rules.as_str() } else { "add chain inet outside cluster\n" };
+        nft(&namespace, &(refuse_rules("outside", self.can_reject) + cluster + &policy.rules(host_subnets()))).await?;
         self.networks.retain(|network| network.vni != vni);
         self.networks.push(ConnectedNetwork { vni, namespace, policy: policy.clone(), reach_rules });
         if self.links.index(&host_veth).await?.is_none() || inside.index(EGRESS_INTERFACE).await?.is_none() {

@@ -24,7 +24,6 @@ const NAMESPACE_RULES: &str = "table inet outside {
   chain input { type filter hook input priority filter; policy accept; }
   chain forward { type filter hook forward priority filter; policy accept; }
   chain leaves { type nat hook postrouting priority srcnat; policy accept; }
-  chain cluster { }
 }
 flush chain inet outside input
 flush chain inet outside forward
@@ -54,7 +53,7 @@ impl EgressPolicy {
         reach.network_rules(self.tenant.as_ref(), &self.allowed_ranges)
     }
 
-    /// The rules for a network's namespace.
+    /// The rules for a network's namespace. The chains `refuse` and `cluster` must exist.
     pub(super) fn rules(&self, host_ranges: Vec<Subnet>) -> String {
         let mut rules = Vec::new();
         for (side, rate) in self
@@ -86,17 +85,13 @@ impl EgressPolicy {
 
 /// Generates the chain `refuse`. TCP gets a reset, because the kernel limits the rate of ICMP errors.
 pub(super) fn refuse_rules(table: &str, can_reject: bool) -> String {
-    let rules = if can_reject {
-        "ct state invalid drop; reject with tcp reset; reject with icmpx admin-prohibited"
+    let rules: &[&str] = if can_reject {
+        &["ct state invalid drop", "reject with tcp reset", "reject with icmpx admin-prohibited"]
     } else {
-        "drop"
+        &["drop"]
     };
-    format!(
-        "table inet {table} {{ chain refuse {{ }}; }}
-flush chain inet {table} refuse
-table inet {table} {{ chain refuse {{ {rules}; }}; }}
-"
-    )
+    let chain = format!("table inet {table} {{ chain refuse {{ }}; }}\nflush chain inet {table} refuse\n");
+    rules.iter().fold(chain, |text, rule| text + &format!("add rule inet {table} refuse {rule}\n"))
 }
 
 /// Generates the nftables script for the host namespace. With `flush`, node addresses that are no longer in `nodes` are

@@ -188,6 +188,8 @@ impl Switch {
             Netns::open_or_create(name).map_err(kernel_error(format!("create network namespace {name}")))?;
         let links = Links::connect(&namespace)?;
         let nftables = namespace.within(Nftables::open).map_err(kernel_error("open a netlink socket"))?;
+        // On error, `nft` reports the cause below.
+        let had_rules = nftables.has_table(TABLE).unwrap_or(true);
         let mut script = rules::base(network) + &loopback::guard_rules(network.gateway_mac(), UPLINK);
         let mut firewall = tokio::sync::Mutex::new(None);
         if links.index(BRIDGE).await?.is_none() {
@@ -223,7 +225,8 @@ impl Switch {
             network: network.clone(),
         };
         let wanted: Vec<String> = ports.iter().map(Port::name).collect();
-        for name in switch.port_names().await? {
+        let existing = if had_rules { switch.port_names().await? } else { Vec::new() };
+        for name in existing {
             let Some(index) = wanted.iter().position(|wanted| *wanted == name) else {
                 switch.remove_port(&name).await?;
                 continue;
@@ -320,11 +323,14 @@ impl Switch {
     pub async fn broken_ports(&self, ports: &[Port]) -> Result<Vec<Port>, SwitchError> {
         // Enable `br_netfilter` again in case it was turned off. Both the firewall and service addresses depend on it.
         enable_br_netfilter(&self.namespace).await?;
-        let (with_rules, present) = (self.port_names().await?, self.links.names().await?);
+        if !self.nftables.has_chain(TABLE, "ingress") {
+            return Err(SwitchError::Rules(format!("chain ingress not found in table {TABLE}")));
+        }
+        let present = self.links.names().await?;
         if let Some(name) = [BRIDGE, UPLINK].into_iter().find(|name| !present.iter().any(|it| it == name)) {
             return Err(SwitchError::MissingInterface { name: name.to_owned() });
         }
-        let is_intact = |port: &&Port| with_rules.contains(&port.name()) && present.contains(&port.name());
+        let is_intact = |port: &&Port| self.nftables.has_chain(TABLE, &port.name()) && present.contains(&port.name());
         Ok(ports.iter().filter(|port| !is_intact(port)).cloned().collect())
     }
 
@@ -357,12 +363,16 @@ impl Switch {
 
     /// Replaces the rules that forward service addresses to machines. Safe to retry after an error.
     pub async fn set_services(&self, services: &[Service]) -> Result<(), SwitchError> {
-        // Each backend machine has a conntrack mark. Read the current marks from the kernel, since a previous daemon
-        // may have set them. If no rules exist yet, the listing fails and there are no marks.
-        let listing =
-            run_nft(&self.namespace, &[&["--json", "list", "set"][..], &services::MARK_SET].concat(), "").await;
-        let known = listing.ok().and_then(|listing| services::parse_marks(&listing)).unwrap_or_default();
-        nft(&self.namespace, &services::rules(services)).await?;
+        let (mut known, mut script) = (BTreeSet::new(), services::rules(services));
+        if self.nftables.has_table(services::TABLE).unwrap_or(true) {
+            // Each backend machine has a conntrack mark. Read the current marks from the kernel, since a previous
+            // daemon may have set them.
+            let listing =
+                run_nft(&self.namespace, &[&["--json", "list", "set"][..], &services::MARK_SET].concat(), "").await;
+            known = listing.ok().and_then(|listing| services::parse_marks(&listing)).unwrap_or_default();
+            script.insert_str(0, &format!("table {0} {{ }}\ndelete table {0}\n", services::TABLE));
+        }
+        nft(&self.namespace, &script).await?;
         let addresses = services.iter().flat_map(|service| &service.addresses).copied();
         let addresses = addresses.chain(resolver_of(&self.network)).collect();
         self.links.set_host_addresses(BRIDGE, &addresses).await?;

@@ -1,5 +1,8 @@
 //! Changes nftables over netlink, for the rules that every machine start needs. Running `nft` instead would take 10 to
 //! 30 ms. The constants are from `linux/netfilter/nf_tables.h`.
+//!
+//! After a script that deletes an object or declares an existing chain or set, `nft` waits about 15 ms for an RCU grace
+//! period before it exits. The first machine of a network waits for several scripts, so these avoid both in new tables.
 
 use std::io;
 
@@ -12,6 +15,7 @@ const SUBSYSTEM: u16 = 10;
 const MSG_BATCH_BEGIN: u16 = 16;
 const MSG_BATCH_END: u16 = 17;
 const MSG_NEWTABLE: u16 = SUBSYSTEM << 8;
+const MSG_GETTABLE: u16 = SUBSYSTEM << 8 | 1;
 pub(super) const MSG_DELTABLE: u16 = SUBSYSTEM << 8 | 2;
 const MSG_NEWCHAIN: u16 = SUBSYSTEM << 8 | 3;
 const MSG_GETCHAIN: u16 = SUBSYSTEM << 8 | 4;
@@ -124,10 +128,15 @@ fn goto(chain: &str) -> Vec<u8> {
     nested(DATA_VERDICT, &[attribute(VERDICT_CODE, &GOTO.to_be_bytes()), text(VERDICT_CHAIN, chain)])
 }
 
-/// The body of a request. `table` is `bridge NAME` or `inet NAME`, as in scripts.
+/// The body of a request. `table` is `FAMILY NAME`, as in scripts.
 fn body(table: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
     let (family, name) = table.split_once(' ').unwrap_or_default();
-    let family = if family == "bridge" { libc::NFPROTO_BRIDGE } else { libc::NFPROTO_INET };
+    let family = match family {
+        "bridge" => libc::NFPROTO_BRIDGE,
+        "ip" => libc::NFPROTO_IPV4,
+        "ip6" => libc::NFPROTO_IPV6,
+        _ => libc::NFPROTO_INET,
+    };
     [vec![family as u8, 0, 0, 0], text(TABLE_NAME, name), attributes.concat()].concat()
 }
 
@@ -229,6 +238,10 @@ impl Nftables {
     pub(super) fn commit(&self, batch: Batch) -> io::Result<()> {
         let boundary = |kind| message(kind, 0, &u32::from(SUBSYSTEM).to_be_bytes());
         self.0.lock().execute_all(&[boundary(MSG_BATCH_BEGIN), batch.messages, boundary(MSG_BATCH_END)].concat())
+    }
+
+    pub(super) fn has_table(&self, table: &str) -> io::Result<bool> {
+        Ok(fabric::if_found(self.0.lock().execute(MSG_GETTABLE, &body(table, &[])))?.is_some())
     }
 
     pub(super) fn has_chain(&self, table: &str, chain: &str) -> bool {

@@ -18,7 +18,7 @@ use fabric::MachineId;
 
 use super::rules::format_set;
 
-const TABLE: &str = "inet services";
+pub(super) const TABLE: &str = "inet services";
 /// Family, table and name of the nft set that lists the conntrack marks in use (see [`mark`]).
 pub(super) const MARK_SET: [&str; 3] = ["inet", "services", "known"];
 /// Whether a family is IPv4, and its keyword.
@@ -72,12 +72,10 @@ pub(super) fn marks(services: &[Service]) -> BTreeSet<u32> {
     services.iter().flat_map(|service| &service.machines).map(|machine| mark(machine.machine)).collect()
 }
 
-/// The rules for these services, which replace all earlier ones at once.
+/// Creates the table, which must not exist, with the rules for these services.
 pub(super) fn rules(services: &[Service]) -> String {
     let mut text = format!(
-        "table {TABLE} {{ }}
-delete table {TABLE}
-table {TABLE} {{
+        "table {TABLE} {{
   set known {{ type mark; }}
   chain leads {{ type nat hook prerouting priority dstnat; policy accept; }}
   chain led {{ type nat hook postrouting priority srcnat; policy accept; }}

@@ -1,3 +1,4 @@
+use super::ports::rules::{PortRules, dnat_renewal};
 use super::rules::{base, parse_counter, parse_drop_counts, parse_port_names};
 use super::*;
 use crate::fixtures::{endpoint, machine, network};
@@ -16,9 +17,7 @@ async fn listed_rules(namespace: &Netns, chain: &str) -> Vec<String> {
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
 async fn port_rules_are_installed_replaced_and_removed() {
-    let name = format!("snrules{}", std::process::id());
-    let namespace = Netns::open_or_create(&name).unwrap();
-    Netns::remove(&name).unwrap();
+    let namespace = unnamed_namespace("snrules");
     let (nftables, port) = (namespace.within(Nftables::open).unwrap(), test_port(1, &["10.9.0.2", "fd09::2"]));
     assert!(nftables.commit(port_rules::install(&port)).is_err(), "the table does not exist yet");
     nft(&namespace, &base(&network())).await.unwrap();
@@ -48,6 +47,46 @@ async fn port_rules_are_installed_replaced_and_removed() {
     for exists in [true, false] {
         assert_eq!(nftables.has_chain(TABLE, &name), exists);
         nftables.commit(port_rules::remove(&name)).unwrap();
+    }
+}
+
+fn unnamed_namespace(name: &str) -> Netns {
+    let name = format!("{name}{}", std::process::id());
+    let namespace = Netns::open_or_create(&name).unwrap();
+    Netns::remove(&name).unwrap();
+    namespace
+}
+
+#[tokio::test]
+#[ignore = "needs root and namespaces"]
+async fn tables_are_found_only_in_their_family() {
+    let namespace = unnamed_namespace("sntables");
+    let nftables = namespace.within(Nftables::open).unwrap();
+    for table in ["ip t", "ip6 t", "inet t", "bridge t"] {
+        assert!(!nftables.has_table(table).unwrap(), "{table}");
+        nft(&namespace, &format!("add table {table}\n")).await.unwrap();
+        assert!(nftables.has_table(table).unwrap(), "{table}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root and namespaces"]
+async fn the_first_port_script_creates_the_same_rules_as_later_ones() {
+    let namespace = unnamed_namespace("snfirst");
+    let egress = egress_rules::refuse_rules("t", true)
+        + &egress_rules::host_rules("t", "sn-aa", &BTreeSet::new(), false)
+        + &dnat_renewal("t");
+    for has_input_firewall in [false, true] {
+        let (ports, mut listings) = (&PortTable { has_input_firewall, ..PortTable::default() }, Vec::new());
+        for is_first in [false, true] {
+            let rules = PortRules { ports, table: "t", prefix: "sn-aa", previous_count: 0, is_basic: true, is_first };
+            for script in ["flush ruleset\n", egress.as_str(), rules.script().as_str()] {
+                nft(&namespace, script).await.unwrap();
+            }
+            let listing = run_nft(&namespace, &["--terse", "list", "ruleset"], "").await.unwrap();
+            listings.push(String::from_utf8(listing).unwrap());
+        }
+        assert_eq!(listings[0], listings[1]);
     }
 }
 

@@ -47,6 +47,8 @@ pub(in crate::switch) struct PortRules<'a> {
     pub(in crate::switch) previous_count: usize,
     /// Omit conntrack timeouts and `reject`, which not every kernel supports here.
     pub(in crate::switch) is_basic: bool,
+    /// The table has the egress rules and no port rules, so the script need not declare or delete existing objects.
+    pub(in crate::switch) is_first: bool,
 }
 
 impl PortRules<'_> {
@@ -73,7 +75,9 @@ impl PortRules<'_> {
             expiring(&format!("admitted{v}"), &key, 10);
         }
         script.command("flush set", "suspended");
-        script.command("add set", MONITORED_SET);
+        if !self.is_first {
+            script.command("add set", MONITORED_SET);
+        }
         script.command("add set", "connections { type mark; size 1048576; flags dynamic; }");
         script
             .command("add set", "full { typeof numgen inc mod 2; size 65535; flags dynamic, timeout; timeout 10ms; }");
@@ -186,6 +190,9 @@ impl PortRules<'_> {
             let mut addresses = addresses.filter(|ip| Version::of(**ip) == version).map(ToString::to_string);
             script.rule_with_set(&format!("{} daddr", version.ip), &mut addresses, "drop");
         }
+        if self.is_first && !self.ports.has_input_firewall {
+            return;
+        }
         script.base_chain("admit", "filter hook input priority 1000000");
         if !self.ports.has_input_firewall {
             return script.command("delete chain", "admit");
@@ -202,7 +209,8 @@ impl PortRules<'_> {
 
     /// The exceptions to the egress rules, which otherwise block these packets.
     fn filter_chains(&self, script: &mut Script) {
-        script.chain("from_link");
+        let chain = if self.is_first { Script::existing_chain } else { Script::chain };
+        chain(script, "from_link");
         // Hide a refusal from the client. Conntrack has forgotten the connection, so the retry goes to the proxy, which
         // waits for the machine or chooses another.
         let suspend = "update @suspended { meta l4proto . ct original proto-dst }";
@@ -215,7 +223,7 @@ impl PortRules<'_> {
             let before = format!("ct direction reply iifname . {} saddr", version.ip);
             script.rule_with_set(&before, &mut sources, "accept");
         }
-        script.chain("reachable");
+        chain(script, "reachable");
         // Redirected by `to_proxy`.
         let redirected = format!("ct status dnat fib daddr type local {PORT}");
         script.rule_with_set(&redirected, &mut self.wildcard_ports(), "accept");

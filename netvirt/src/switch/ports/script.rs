@@ -50,14 +50,18 @@ impl Script {
     /// Creates or empties a chain, which receives the following rules.
     pub(super) fn chain(&mut self, name: &str) {
         self.command("add chain", name);
+        self.existing_chain(name);
+    }
+
+    /// Empties a chain, which receives the following rules.
+    pub(super) fn existing_chain(&mut self, name: &str) {
         self.command("flush chain", name);
         name.clone_into(&mut self.chain);
     }
 
     pub(super) fn base_chain(&mut self, name: &str, hook: &str) {
         self.command("add chain", &format!("{name} {{ type {hook}; }}"));
-        self.command("flush chain", name);
-        name.clone_into(&mut self.chain);
+        self.existing_chain(name);
     }
 
     pub(super) fn rule(&mut self, rule: &str) {
