@@ -13,5 +13,6 @@ pub mod kv;
 mod local_db;
 pub mod queues;
 pub mod r2;
+pub mod version;
 
 pub use crate::http::{Body, full, text_response};

@@ -105,6 +105,18 @@ pub enum Binding {
     Module {
         module: String,
     },
+    VersionMetadata {
+        /// When the version was created. The cluster or `app dev` sets this, and the version's id derives from it.
+        #[serde(default)]
+        created_ms: u64,
+    },
+}
+
+impl Binding {
+    /// Whether smartnode 0.5 rejects a manifest with this binding.
+    pub fn is_new_in_0_6(&self) -> bool {
+        matches!(self, Binding::VersionMetadata { .. })
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

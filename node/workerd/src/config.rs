@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
-use smartnode_bindings::r2;
+use smartnode_bindings::{r2, version};
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::program::Program;
 use smartnode_platform::worker::{Binding, Blob, Manifest, ModuleKind};
@@ -322,6 +322,9 @@ impl<'a> Builder<'a> {
                 format!("service = {}", self.peer(&app, Target::Entrypoint { name: entrypoint }))
             }
             Binding::Assets => format!("service = {}", self.route(Route::Assets)),
+            Binding::VersionMetadata { created_ms } => {
+                format!("json = {}", quote(&version::metadata(created_ms).to_string()))
+            }
             Binding::Module { module } => {
                 let found = self.input.manifest.modules.get(&module);
                 let (field, content) = match found.map(|found| (found.kind, found.content)) {

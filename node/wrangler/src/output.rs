@@ -104,6 +104,12 @@ impl Build {
         })
     }
 
+    /// Moves the matching bindings to [`Build::unsupported`], with a `reason` in place of their kind.
+    pub fn reject_bindings(&mut self, matches: fn(&Binding) -> bool, reason: &str) {
+        let rejected = self.manifest.bindings.extract_if(.., |_, binding| matches(binding));
+        self.unsupported.extend(rejected.map(|(name, _)| Unsupported::new(&name, reason)));
+    }
+
     /// Writes `app.json` and `worker.json` beside the blobs.
     pub fn write(&self, out_dir: &Path) -> Result<()> {
         let manifest = serde_json::to_string(&self.manifest).unwrap_or_default();

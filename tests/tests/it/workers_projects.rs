@@ -246,19 +246,20 @@ fn tenant_deploys_updates_and_rolls_back_projects() {
     assert!(!deployed.stderr.contains("installed workerd"), "{deployed:?}");
     assert_eq!(developer.tenant.cli("app engine list -o name").ok().stdout, "workerd\n");
     let port = deployed.stdout.trim().rsplit(':').next().unwrap().parse().expect("the URL has a port");
-    poll::until("the app responds at its port", || {
-        developer.get(port, "shop", "/").filter(|(status, _)| *status == 200)
-    });
+    let get_version = || developer.get(port, "shop", "/version").filter(|(status, _)| *status == 200);
+    let (_, first_version) = poll::until("the app responds at its port", get_version).0;
 
     replace_in_file(&shop.join("main.js"), "first version", "second version");
     developer.deploy(&shop, "--domain shop.example.org").ok();
     developer.wait_shop("/", "second version sells tea");
     developer.wait_shop("/price", "3 EUR");
+    assert!(developer.get_shop("/version").is_some_and(|(status, id)| status == 200 && id != first_version));
     developer.wait_shop("/undeclared", "undefined undefined");
     developer.check_secret_and_cron();
     developer.check_failed_deployments(&shop, "second version sells tea");
     developer.tenant.cli("app rollback shop --to 1").ok();
     developer.wait_shop("/", "first version sells tea");
+    developer.wait_shop("/version", &first_version);
     developer.wait_shop("/undeclared", "undefined undefined");
     developer.check_endless_loop();
     developer.check_console_deployment();

@@ -2,6 +2,7 @@ const routes = {
   "/": async (env) => `first version sells ${await env.STOCK.prepare("SELECT name FROM items").first("name")}`,
   "/price": async (env) => `${await env.PRICES.price("tea")} ${env.CURRENCY}`,
   "/undeclared": (env) => `${typeof env.KV} ${typeof env.DB}`,
+  "/version": (env) => env.VERSION.id,
   "/loop": () => {
     for (;;);
   },

@@ -193,6 +193,18 @@ async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) 
     Ok(())
 }
 
+/// Fails if another site of the app is too old for its bindings. The check for folders detects the same version.
+async fn check_sites(session: &mut Session, rollout: &Rollout, name: &str, build: &Build) -> Result<()> {
+    if !build.manifest.bindings.values().any(Binding::is_new_in_0_6) {
+        return Ok(());
+    }
+    rollout.check_folders(session, name).await.map_err(|error| {
+        let cause =
+            format!("the app's bindings require smartnode 0.6 at each site, and a check failed: {}", error.cause);
+        CliError { cause, ..error }
+    })
+}
+
 /// Fails if the caller may not create the app, before the build and the upload of an engine. The cluster checks that
 /// before it validates the request.
 async fn check_may_create(session: &Session, name: &str) -> Result<()> {
@@ -254,10 +266,11 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
             .info("warning: there is no wrangler file, so this version lacks the app's earlier variables and bindings");
     }
     let out = Scratch::within(&std::env::temp_dir())?;
-    let version = Builder { session, args: &args, app, project, secrets: &secrets, out: &out.0 }.run().await?;
+    let version = Builder { session, args: &args, name, app, project, secrets: &secrets, out: &out.0 }.run().await?;
     let mut request = PutApp { secrets, ..request_for(session, &args, app, &version)? };
     adapt_to_old_node(session, name, &mut request).await?;
     if let Some(build) = &version.build {
+        check_sites(session, &rollout, name, build).await?;
         report_notes(session, &args, &request, &target, build);
         if let Some(worker) = request.worker.as_mut().filter(|_| !session.global.dry_run) {
             worker.files = upload(session, "files", std::fs::File::open(out.0.join(BLOBS_FILE))?).await?;

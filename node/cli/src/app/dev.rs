@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use smartnode_api_types::types::AppLimits;
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::program::Program;
-use smartnode_platform::worker::Binding;
+use smartnode_platform::worker::{Binding, Manifest};
 use smartnode_settings::error::{CliError, Result};
 use smartnode_workerd::{Bundle, Endpoint, Listener, PACKED_FILE, Peers, Settings};
 use smartnode_wrangler::Build;
@@ -127,6 +128,7 @@ impl Builder<'_> {
             self.args.limits.limits_over(AppLimits { cpu_ms: build.cpu_ms.unwrap_or(default.cpu_ms), ..default });
         let mut bundle = Bundle::read(&directory.join(PACKED_FILE)).map_err(workerd_error)?;
         bundle.manifest.follows_miniflare = find_project(&self.args.source)?.is_some();
+        set_created(&mut bundle.manifest);
         if !bundle.manifest.is_static {
             let binary = self.find_binary().await.map_err(Failure::NoEngine)?;
             let checked = smartnode_workerd::check(&directory, &binary, limits, &variables).await;
@@ -181,6 +183,15 @@ impl Builder<'_> {
                 .or_else(|error| installed().ok_or(error))?,
         };
         Ok(self.binary.insert(binary).clone())
+    }
+}
+
+/// Makes each build a new version for version metadata.
+fn set_created(manifest: &mut Manifest) {
+    for binding in manifest.bindings.values_mut() {
+        if let Binding::VersionMetadata { created_ms } = binding {
+            *created_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+        }
     }
 }
 

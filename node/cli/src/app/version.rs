@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use smartnode_api_types::types::{App, AppEngine, AppEngines, SetSecret};
+use fabric::codes;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{App, AppEngine, AppEngines, PutApp, SetSecret};
 use smartnode_platform::program::Program;
 use smartnode_platform::worker::Binding;
 use smartnode_platform::{engine, export};
@@ -34,6 +37,7 @@ pub(crate) struct Version {
 pub(crate) struct Builder<'a> {
     pub session: &'a mut Session,
     pub args: &'a DeployArgs,
+    pub name: &'a str,
     /// The app that is updated.
     pub app: Option<&'a App>,
     pub project: Option<Project>,
@@ -220,6 +224,21 @@ impl Builder<'_> {
         Err(unsupported_error(unsupported))
     }
 
+    /// Nodes of version 0.5 accept any binding, and then fail to start the app. So this plans an empty deployment with
+    /// a field that they reject, and that newer nodes reject until all are upgraded.
+    async fn has_old_nodes(&self) -> Result<bool> {
+        let mut probe = PutApp::default();
+        probe.settings.remove_env.push("PROBE".to_owned());
+        let call = ops::PutApp::at(self.session.tenant(), self.name).body(&probe);
+        match crate::deployment::fetch_plan(self.session, call).await {
+            Err(failure) if failure.refusal.code == "unknown-field" || failure.refusal.code == codes::FEATURE_LEVEL => {
+                Ok(true)
+            }
+            Err(failure) if matches!(failure.class, Class::Timeout | Class::Unreachable) => Err(failure.into()),
+            _ => Ok(false),
+        }
+    }
+
     async fn on_workerd(&self, engines: &AppEngines) -> Result<Version> {
         let built = match &self.project {
             Some(project) => {
@@ -234,6 +253,9 @@ impl Builder<'_> {
             Err(error @ smartnode_wrangler::Error::CommandFailed { .. }) => return Err(app_error(error)),
             Err(error) => return self.fall_back(build_error(error)).await,
         };
+        if build.manifest.bindings.values().any(Binding::is_new_in_0_6) && self.has_old_nodes().await? {
+            build.reject_bindings(Binding::is_new_in_0_6, "requires smartnode 0.6 on every node");
+        }
         self.refuse_unsupported(&build.unsupported).await?;
         let (dry_run, mut engine) = (self.session.global.dry_run, named(Engine::Workerd));
         if !build.manifest.is_static {

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use fabric::codes;
+use raft_store::limits::RELEASE_LEVEL;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
@@ -17,6 +19,9 @@ use super::object_keys::{self, ObjectKeys};
 pub(crate) const QUEUE: &str = "queue";
 pub(crate) const QUEUE_CONSUMER: &str = "queue-consumer";
 pub(crate) const SERVICE: &str = "service";
+const VERSION_METADATA: &str = "version-metadata";
+/// Follows `smartnode_platform::worker::Binding::is_new_in_0_6`.
+const KINDS_NEW_IN_0_6: [&str; 1] = [VERSION_METADATA];
 /// Maximum size of a field that is parsed.
 const FIELD_BYTES_MAX: usize = 1 << 20;
 
@@ -32,7 +37,7 @@ pub(crate) struct Manifest {
 
 fn malformed(reason: impl std::fmt::Display) -> Failure {
     let message = format!("invalid manifest: {reason}");
-    fabric::Refusal::new(fabric::codes::INVALID, message).field("manifest", "").into()
+    fabric::Refusal::new(codes::INVALID, message).field("manifest", "").into()
 }
 
 fn parse_field<T: DeserializeOwned + Default>(fields: &BTreeMap<String, Box<RawValue>>, name: &str) -> Result<T> {
@@ -122,6 +127,24 @@ impl Manifest {
         self.fields.extend(to_raw_value(&true).ok().filter(|_| follows).map(|raw| (name.to_owned(), raw)));
     }
 
+    /// Fails if a node may be too old to serve a binding.
+    pub(crate) fn check_level(&self, feature_level: u32) -> Result<()> {
+        let is_too_new =
+            |it: &AppBinding| feature_level < RELEASE_LEVEL && KINDS_NEW_IN_0_6.contains(&it.kind.as_str());
+        let Some(AppBinding { name, kind, .. }) = self.bindings().into_iter().find(is_too_new) else { return Ok(()) };
+        let message = format!("the {kind} binding {name} requires smartnode 0.6 on every node");
+        Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"))
+    }
+
+    /// Sets the time that version metadata reports.
+    pub(crate) fn set_created(&mut self, now_ms: u64) {
+        for fields in self.bindings.values_mut() {
+            if fields.get("type").and_then(Value::as_str) == Some(VERSION_METADATA) {
+                fields.insert("created_ms".to_owned(), now_ms.into());
+            }
+        }
+    }
+
     /// Removes the source maps, which describe other code.
     pub(crate) fn remove_source_maps(&mut self) {
         self.fields.remove("source_maps");
@@ -170,6 +193,16 @@ mod tests {
         let queue = json!({ "type": "queue", "queue": "jobs", "later": 1, "consumer_app": "worker" });
         let written: Value = serde_json::from_slice(&manifest.into_bytes()).unwrap();
         assert_eq!(written, json!({ "bindings": { "Q": queue }, "later": [1] }));
+    }
+
+    #[test]
+    fn new_bindings_wait_for_the_feature_level() {
+        let with = |kind: &str| parse(&json!({ "bindings": { "B": { "type": kind } } }));
+        assert!(with("kv").check_level(RELEASE_LEVEL - 1).is_ok());
+        for kind in KINDS_NEW_IN_0_6 {
+            assert_eq!(with(kind).check_level(RELEASE_LEVEL - 1).unwrap_err().refusal.code, codes::FEATURE_LEVEL);
+            assert!(with(kind).check_level(RELEASE_LEVEL).is_ok());
+        }
     }
 
     #[test]

@@ -168,6 +168,8 @@ impl Worker {
         selection: Selection,
         current: Option<(Digest, WorkerInfo)>,
     ) -> Result<Self> {
+        manifest.check_level(job.context.feature_level())?;
+        manifest.set_created(job.context.now_ms());
         let running = current.as_ref().and_then(|(image, info)| Some((*image, info.workerd.clone()?)));
         let installed = || job.context.active_engine().map(|engine| (engine.image, engine.version));
         let engine = match selection {

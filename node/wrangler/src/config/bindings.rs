@@ -117,9 +117,26 @@ impl Config {
             let entrypoint = item.get("entrypoint")?.text()?.filter(|name| *name != "default").map(str::to_owned);
             self.bind(&name, Binding::Service { app, entrypoint })?;
         }
+        let version = scope.own("version_metadata")?;
+        if !version.is_empty() {
+            self.bind(&version.get("binding")?, Binding::VersionMetadata { created_ms: 0 })?;
+        }
+        self.read_unsafe_bindings(&scope.own("unsafe")?)?;
         self.read_queues(&scope.own("queues")?)?;
         self.read_objects(scope)?;
         self.read_module_files(scope)
+    }
+
+    /// The form in which projects declared bindings before those had keys of their own.
+    fn read_unsafe_bindings(&mut self, table: &Field<'_>) -> Result<()> {
+        for item in table.get("bindings")?.items()? {
+            let name = item.get("name")?;
+            match item.get("type")?.text()?.unwrap_or("unsafe") {
+                "version_metadata" => self.bind(&name, Binding::VersionMetadata { created_ms: 0 })?,
+                kind => self.unsupported.push(Unsupported::new(name.required_text()?, kind)),
+            }
+        }
+        Ok(())
     }
 
     fn read_queues(&mut self, queues: &Field<'_>) -> Result<()> {

@@ -11,7 +11,8 @@ use crate::error::Result;
 const READ: &str = "name main compatibility_date compatibility_flags vars env assets triggers kv_namespaces \
     d1_databases r2_buckets durable_objects migrations exports queues services limits rules no_bundle base_dir \
     find_additional_modules build define alias minify keep_names tsconfig jsx_factory jsx_fragment node_compat \
-    wasm_modules text_blobs data_blobs pages_build_output_dir site secrets unsafe workers_dev";
+    wasm_modules text_blobs data_blobs pages_build_output_dir site secrets unsafe workers_dev \
+    version_metadata";
 /// Keys that only configure Cloudflare's tools, or that those tools generate.
 const SILENT: &str = "$schema dev send_metrics keep_vars upload_source_maps preserve_file_names python_modules type \
     webpack_config configPath userConfigPath topLevelName definedEnvironments targetEnvironment legacy_env";
@@ -23,12 +24,13 @@ const IGNORED: &str = "account_id zone_id route routes preview_urls previews obs
 /// so it cannot be ignored.
 const UNSUPPORTED: &str = "access agent_memory ai ai_search ai_search_namespaces analytics_engine_datasets artifacts \
     browser containers dispatch_namespaces flagship hyperdrive images media mtls_certificates pipelines ratelimits \
-    secrets_store_secrets send_email stream unsafe_hello_world vectorize version_metadata vpc_networks vpc_services \
+    secrets_store_secrets send_email stream unsafe_hello_world vectorize vpc_networks vpc_services \
     websearch worker_loaders workflows";
 /// The supported keys that an environment does not inherit.
-const NOT_INHERITED: &str = "vars define kv_namespaces d1_databases r2_buckets durable_objects queues services";
+const NOT_INHERITED: &str = "vars define kv_namespaces d1_databases r2_buckets durable_objects queues services \
+    version_metadata";
 /// The members of objects, and of the objects in lists, where a misspelled key would change the app's behaviour.
-const MEMBERS: [(&str, &str); 16] = [
+const MEMBERS: [(&str, &str); 17] = [
     ("assets", "directory binding html_handling not_found_handling run_worker_first"),
     ("build", "command cwd watch_dir upload"),
     (
@@ -49,6 +51,7 @@ const MEMBERS: [(&str, &str); 16] = [
     ("services", "binding service entrypoint props remote"),
     ("triggers", "crons events"),
     ("unsafe", "bindings"),
+    ("version_metadata", "binding"),
 ];
 /// Members that Cloudflare applies and smartnode does not.
 const IGNORED_MEMBERS: &str = "durable_objects.bindings.environment limits.subrequests \
@@ -77,10 +80,6 @@ pub(super) fn unsupported(scope: &Scope<'_>) -> Result<Vec<Unsupported>> {
         if !field.is_empty() && !is_local {
             found.extend(binding_names(&field).iter().map(|name| Unsupported::new(name, kind)));
         }
-    }
-    for binding in scope.own("unsafe")?.get("bindings")?.items()? {
-        let kind = binding.get("type")?.text()?.unwrap_or("unsafe");
-        found.push(Unsupported::new(binding.get("name")?.required_text()?, kind));
     }
     if !scope.top.get("site")?.is_empty() {
         found.push(Unsupported::new("__STATIC_CONTENT", "site"));

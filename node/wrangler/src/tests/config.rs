@@ -234,3 +234,18 @@ fn worker_without_any_address_is_private() {
         assert_eq!(Fixture::with_toml(toml, &[]).build().is_private, expected, "{toml}");
     }
 }
+
+#[test]
+fn version_metadata_is_bound_in_both_forms() {
+    let toml = "version_metadata.binding = 'A'\n\
+                unsafe.bindings = [{ name = 'B', type = 'version_metadata' }, { name = 'C', type = 'other' }]";
+    let mut build = Fixture::with_toml(toml, &[]).build();
+    let expected = json!({ "type": "version-metadata", "created_ms": 0 });
+    assert_eq!((&bindings(&build)["A"], &bindings(&build)["B"]), (&expected, &expected));
+    assert!(build.notes.is_empty(), "{:?}", build.notes);
+
+    build.reject_bindings(Binding::is_new_in_0_6, "too new");
+    let unsupported: Vec<String> = build.unsupported.iter().map(ToString::to_string).collect();
+    assert_eq!(unsupported, ["C (other)", "A (too new)", "B (too new)"]);
+    assert_eq!(bindings(&build), json!({ "KV": { "type": "kv" } }));
+}
