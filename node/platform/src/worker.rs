@@ -110,12 +110,18 @@ pub enum Binding {
         #[serde(default)]
         created_ms: u64,
     },
+    /// Bindings with the same namespace and period share their counts.
+    RateLimit {
+        namespace: String,
+        limit: u32,
+        period_secs: u32,
+    },
 }
 
 impl Binding {
     /// Whether smartnode 0.5 rejects a manifest with this binding.
     pub fn is_new_in_0_6(&self) -> bool {
-        matches!(self, Binding::VersionMetadata { .. })
+        matches!(self, Binding::VersionMetadata { .. } | Binding::RateLimit { .. })
     }
 }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use smartnode_bindings::{r2, version};
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::program::Program;
@@ -153,11 +154,19 @@ struct Builder<'a> {
     input: &'a Input<'a>,
     config: Config<'a>,
     services: Vec<String>,
+    /// The modules that implement bindings, by name.
+    extensions: BTreeMap<&'static str, String>,
     environment_bytes: usize,
 }
 
 pub(crate) fn generate<'a>(input: &'a Input<'a>) -> Result<Config<'a>, Error> {
-    let mut builder = Builder { input, config: Config::default(), services: vec![], environment_bytes: 0 };
+    let mut builder = Builder {
+        input,
+        config: Config::default(),
+        services: vec![],
+        extensions: BTreeMap::new(),
+        environment_bytes: 0,
+    };
     builder.add_app()?;
     builder.add_internal_services();
     let sockets = builder.sockets();
@@ -166,9 +175,11 @@ pub(crate) fn generate<'a>(input: &'a Input<'a>) -> Result<Config<'a>, Error> {
         socket_count: sockets.len(),
         text: format!(
             "using Workerd = import \"/workerd/workerd.capnp\";\nconst config :Workerd.Config = (\n\
-             v8Flags = [{heap_flag}],\nlogging = (structuredLogging = true),\nservices = {},\nsockets = {});\n",
+             v8Flags = [{heap_flag}],\nlogging = (structuredLogging = true),\nservices = {},\nsockets = {},\n\
+             extensions = [(modules = {})]);\n",
             list(builder.services),
-            list(sockets)
+            list(sockets),
+            list(builder.extensions.into_values())
         ),
         ..builder.config
     })
@@ -200,6 +211,16 @@ impl<'a> Builder<'a> {
             format!("(name = \"peer-{index}\", external = (address = \"{address}\", http = ({RPC_OPTIONS})))");
         self.services.push(service);
         format!("\"peer-{index}\"")
+    }
+
+    /// A binding whose value a module creates from the `inner` binding. The app cannot import that module.
+    fn wrapped(&mut self, module: &'static str, source: &'static str, inner: &str) -> String {
+        if !self.extensions.contains_key(module) {
+            let source = self.embed(Content::Text(source));
+            self.extensions
+                .insert(module, format!("(name = \"smartnode:{module}\", internal = true, esModule = {source})"));
+        }
+        format!("wrapped = (moduleName = \"smartnode:{module}\", innerBindings = [({inner})])")
     }
 
     fn add_app(&mut self) -> Result<(), Error> {
@@ -324,6 +345,11 @@ impl<'a> Builder<'a> {
             Binding::Assets => format!("service = {}", self.route(Route::Assets)),
             Binding::VersionMetadata { created_ms } => {
                 format!("json = {}", quote(&version::metadata(created_ms).to_string()))
+            }
+            Binding::RateLimit { namespace, limit, period_secs } => {
+                let settings = json!({ "namespace": namespace, "limit": limit, "period": period_secs });
+                let inner = format!("name = \"settings\", json = {}", quote(&settings.to_string()));
+                self.wrapped("rate-limit", include_str!("rate_limit.js"), &inner)
             }
             Binding::Module { module } => {
                 let found = self.input.manifest.modules.get(&module);

@@ -91,7 +91,7 @@ impl Build {
         }
         blobs.finish()?;
         let Config { name, crons, cpu_ms, is_private, required_secrets, unsupported, .. } = config;
-        Ok(Build {
+        let mut build = Build {
             name,
             program: modules.program,
             manifest,
@@ -101,7 +101,12 @@ impl Build {
             required_secrets,
             notes,
             unsupported,
-        })
+        };
+        if build.manifest.is_service_worker {
+            // workerd loads the modules that implement these only for other modules.
+            build.reject_bindings(|it| matches!(it, Binding::RateLimit { .. }), "requires `export default`");
+        }
+        Ok(build)
     }
 
     /// Moves the matching bindings to [`Build::unsupported`], with a `reason` in place of their kind.

@@ -9,11 +9,12 @@ import * as kv from "./checks/kv.js";
 import * as objects from "./checks/objects.js";
 import * as queues from "./checks/queues.js";
 import * as r2 from "./checks/r2.js";
+import * as rates from "./checks/rates.js";
 import * as version from "./checks/version.js";
 
 const { Room, Calculator, ...objectChecks } = objects;
 const { queue, deliver: _deliver, fullBatch: _fullBatch, waitFor: _waitFor, ...queueChecks } = queues;
-const suites = { assets, cache, changes, d1, differences, kv, objects: objectChecks, queues: queueChecks, r2, version };
+const suites = { assets, cache, changes, d1, differences, kv, objects: objectChecks, queues: queueChecks, r2, rates, version };
 
 /** @param {Record<string, Function>} suite */
 async function run(suite, env, ctx) {

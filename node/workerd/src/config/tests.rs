@@ -1,7 +1,5 @@
 use std::net::IpAddr;
 
-use serde_json::json;
-
 use super::*;
 
 fn with_config(manifest: serde_json::Value, variables: &[(&str, &str)], check: impl FnOnce(Config<'_>)) {
@@ -88,4 +86,14 @@ fn denied_ranges_agree_with_the_embedded_engine() {
     assert!(BLOCKED.iter().all(|range| !local.allows(address(range))));
     assert!(LOOPBACK.iter().all(|range| local.allows(address(range)) && !cluster.allows(address(range))));
     with_config(json!({}), &[], |config| assert!(config.text.contains("\"127.0.0.0/8\"")));
+}
+
+#[test]
+fn rate_limits_share_one_module() {
+    let limit = json!({ "type": "rate-limit", "namespace": "7", "limit": 5, "period_secs": 10 });
+    with_config(json!({ "bindings": { "A": limit, "B": limit } }), &[], |config| {
+        let count = |text: &str| config.text.matches(text).count();
+        assert_eq!(count(r#"moduleName = "smartnode:rate-limit""#), 2, "{}", config.text);
+        assert_eq!(count(r#"(name = "smartnode:rate-limit", internal = true"#), 1, "{}", config.text);
+    });
 }

@@ -55,6 +55,20 @@ fn consumer(item: &Field<'_>) -> Result<Consumer> {
     })
 }
 
+fn rate_limit(item: &Field<'_>) -> Result<Binding> {
+    let (namespace, simple) = (item.get("namespace_id")?, item.get("simple")?);
+    let (limit, period) = (simple.get("limit")?, simple.get("period")?);
+    let period_secs = period.to_json().as_u64().filter(|secs| [10, 60].contains(secs));
+    Ok(Binding::RateLimit {
+        namespace: match namespace.to_json().as_u64() {
+            Some(number) => number.to_string(),
+            None => namespace.required_text()?.to_owned(),
+        },
+        limit: limit.number(0, u32::MAX)?.ok_or_else(|| limit.error("is required"))?.ceil() as u32,
+        period_secs: period_secs.ok_or_else(|| period.error("must be 10 or 60"))? as u32,
+    })
+}
+
 impl Config {
     pub(crate) fn has_binding(&self, name: &str) -> bool {
         self.manifest.vars.contains_key(name)
@@ -117,6 +131,9 @@ impl Config {
             let entrypoint = item.get("entrypoint")?.text()?.filter(|name| *name != "default").map(str::to_owned);
             self.bind(&name, Binding::Service { app, entrypoint })?;
         }
+        for item in scope.own("ratelimits")?.items()? {
+            self.bind(&item.get("name")?, rate_limit(&item)?)?;
+        }
         let version = scope.own("version_metadata")?;
         if !version.is_empty() {
             self.bind(&version.get("binding")?, Binding::VersionMetadata { created_ms: 0 })?;
@@ -132,6 +149,7 @@ impl Config {
         for item in table.get("bindings")?.items()? {
             let name = item.get("name")?;
             match item.get("type")?.text()?.unwrap_or("unsafe") {
+                "ratelimit" => self.bind(&name, rate_limit(&item)?)?,
                 "version_metadata" => self.bind(&name, Binding::VersionMetadata { created_ms: 0 })?,
                 kind => self.unsupported.push(Unsupported::new(name.required_text()?, kind)),
             }

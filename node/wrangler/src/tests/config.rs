@@ -249,3 +249,20 @@ fn version_metadata_is_bound_in_both_forms() {
     assert_eq!(unsupported, ["C (other)", "A (too new)", "B (too new)"]);
     assert_eq!(bindings(&build), json!({ "KV": { "type": "kv" } }));
 }
+
+#[test]
+fn rate_limits_are_bound_in_both_forms() {
+    let toml = "ratelimits = [{ name = 'A', namespace_id = '7', simple = { limit = 5, period = 10 } }]\n\
+                unsafe.bindings = [{ name = 'B', type = 'ratelimit', namespace_id = 7, \
+                simple = { limit = 5, period = 10 } }]";
+    let fixture = Fixture::with_toml(toml, &[]);
+    let build = fixture.build();
+    let expected = json!({ "type": "rate-limit", "namespace": "7", "limit": 5, "period_secs": 10 });
+    assert_eq!((&bindings(&build)["A"], &bindings(&build)["B"]), (&expected, &expected));
+    assert!(build.notes.is_empty() && build.unsupported.is_empty(), "{build:?}");
+
+    fixture.write("main.js", b"addEventListener('fetch', () => {});");
+    assert_eq!(fixture.build().unsupported[0].to_string(), "A (requires `export default`)");
+    let error = Fixture::with_toml(&toml.replace("10", "30"), &[]).error();
+    assert_eq!(error, "wrangler.toml:4: ratelimits[0].simple.period must be 10 or 60");
+}
