@@ -9,6 +9,7 @@ mod conditional;
 pub mod d1;
 pub mod embedded;
 mod http;
+pub mod hyperdrive;
 pub mod kv;
 mod local_db;
 pub mod queues;

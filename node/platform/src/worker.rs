@@ -116,12 +116,18 @@ pub enum Binding {
         limit: u32,
         period_secs: u32,
     },
+    /// A PostgreSQL or MySQL database. Its connection string is in the secret [`hyperdrive_secret`].
+    Hyperdrive,
+}
+
+pub fn hyperdrive_secret(binding: &str) -> String {
+    format!("HYPERDRIVE_{binding}_URL")
 }
 
 impl Binding {
     /// Whether smartnode 0.5 rejects a manifest with this binding.
     pub fn is_new_in_0_6(&self) -> bool {
-        matches!(self, Binding::VersionMetadata { .. } | Binding::RateLimit { .. })
+        matches!(self, Binding::VersionMetadata { .. } | Binding::RateLimit { .. } | Binding::Hyperdrive)
     }
 }
 
@@ -210,6 +216,12 @@ impl Manifest {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
         }
+    }
+
+    /// The secrets that hold the connection strings of Hyperdrive bindings.
+    pub fn hyperdrive_secrets(&self) -> impl Iterator<Item = String> + '_ {
+        let bindings = self.bindings.iter().filter(|(_, binding)| **binding == Binding::Hyperdrive);
+        bindings.map(|(name, _)| hyperdrive_secret(name))
     }
 
     /// Whether the app stores data on its volume, and so runs as one exclusive instance.

@@ -11,10 +11,10 @@ use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use smartnode_bindings::{r2, version};
+use smartnode_bindings::{hyperdrive, r2, version};
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::program::Program;
-use smartnode_platform::worker::{Binding, Blob, Manifest, ModuleKind};
+use smartnode_platform::worker::{Binding, Blob, Manifest, ModuleKind, hyperdrive_secret};
 
 use crate::app::ADDRESS_HEADERS;
 use crate::error::Error;
@@ -295,7 +295,9 @@ impl<'a> Builder<'a> {
             };
             values.insert(name, value);
         }
-        for (name, value) in variables.iter().filter(|(name, _)| !r2::is_credential(manifest, name)) {
+        let urls: Vec<String> = manifest.hyperdrive_secrets().collect();
+        let is_hidden = |name: &String| urls.contains(name) || r2::is_credential(manifest, name);
+        for (name, value) in variables.iter().filter(|(name, _)| !is_hidden(name)) {
             values.insert(name, self.variable(value));
         }
         for (name, binding) in &manifest.bindings {
@@ -316,6 +318,15 @@ impl<'a> Builder<'a> {
         let name = format!("BINDING_{}", self.config.environment.len());
         self.config.environment.push((name.clone(), value));
         format!("fromEnvironment = \"{name}\"")
+    }
+
+    /// Without its secret, the binding is null: the test start of a deployment cannot read stored secrets.
+    fn hyperdrive(&mut self, name: &str) -> Result<String, Error> {
+        let (secret, variables) = (hyperdrive_secret(name), self.input.variables);
+        let Some(url) = variables.get(&secret) else { return Ok("json = \"null\"".to_owned()) };
+        hyperdrive::check_url(url).map_err(|problem| Error::ConnectionString { secret, problem })?;
+        let inner = format!("name = \"url\", {}", self.variable(url));
+        Ok(self.wrapped("hyperdrive", include_str!("hyperdrive.js"), &inner))
     }
 
     fn binding(&mut self, name: &str, binding: &Binding) -> Result<String, Error> {
@@ -351,6 +362,7 @@ impl<'a> Builder<'a> {
                 let inner = format!("name = \"settings\", json = {}", quote(&settings.to_string()));
                 self.wrapped("rate-limit", include_str!("rate_limit.js"), &inner)
             }
+            Binding::Hyperdrive => self.hyperdrive(name)?,
             Binding::Module { module } => {
                 let found = self.input.manifest.modules.get(&module);
                 let (field, content) = match found.map(|found| (found.kind, found.content)) {

@@ -28,6 +28,8 @@ pub enum Error {
     MissingModule { binding: String, module: String },
     #[error("the D1 binding {0} requires a module with `export default`, but the app uses addEventListener")]
     DatabaseInServiceWorker(String),
+    #[error("invalid connection string in {secret}: {problem}")]
+    ConnectionString { secret: String, problem: smartnode_bindings::hyperdrive::UrlError },
     /// A database, bucket or queue failed to open or to migrate.
     #[error(transparent)]
     Storage(Box<dyn std::error::Error + Send + Sync>),

@@ -178,6 +178,9 @@ impl<'a> Instance<'a> {
         compatibility::select(&mut bundle.manifest, &settings.variables, settings.data_dir.as_deref())
             .map_err(Error::storage)?;
         add_default_bindings(&mut bundle.manifest, settings);
+        for secret in bundle.manifest.hyperdrive_secrets().filter(|secret| !is_set(secret)) {
+            (settings.log)(true, &format!("warning: secret {secret} is not set, so its Hyperdrive binding is null"));
+        }
         let run_dir = RunDir::new()?;
         let data_dir = settings.data_dir.clone().unwrap_or_else(|| run_dir.path().to_owned());
         let services = Services::open(&bundle, settings, &data_dir).await?;

@@ -1,5 +1,6 @@
 //! The result of a build: an app's modules and manifest.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -27,8 +28,10 @@ pub struct Build {
     pub cpu_ms: Option<u64>,
     /// The wrangler file gives the Worker no address: `workers_dev` is false, and there are no routes.
     pub is_private: bool,
-    /// The names in `secrets.required`.
+    /// The names in `secrets.required`, and those that bindings need.
     pub required_secrets: Vec<String>,
+    /// Defaults for `app dev`, from `localConnectionString`. They are never deployed.
+    pub local_secrets: BTreeMap<String, String>,
     /// One-line messages about settings and files that were left out.
     pub notes: Vec<String>,
     pub unsupported: Vec<Unsupported>,
@@ -90,7 +93,7 @@ impl Build {
             manifest.source_maps.insert(name, blobs.add(map.as_bytes())?.content);
         }
         blobs.finish()?;
-        let Config { name, crons, cpu_ms, is_private, required_secrets, unsupported, .. } = config;
+        let Config { name, crons, cpu_ms, is_private, required_secrets, local_secrets, unsupported, .. } = config;
         let mut build = Build {
             name,
             program: modules.program,
@@ -99,13 +102,18 @@ impl Build {
             cpu_ms,
             is_private,
             required_secrets,
+            local_secrets,
             notes,
             unsupported,
         };
         if build.manifest.is_service_worker {
             // workerd loads the modules that implement these only for other modules.
-            build.reject_bindings(|it| matches!(it, Binding::RateLimit { .. }), "requires `export default`");
+            build.reject_bindings(
+                |it| matches!(it, Binding::RateLimit { .. } | Binding::Hyperdrive),
+                "requires `export default`",
+            );
         }
+        build.required_secrets.extend(build.manifest.hyperdrive_secrets());
         Ok(build)
     }
 

@@ -218,6 +218,20 @@ impl Developer<'_> {
         self.wait_shop("/", "EUR on Cloudflare-Workers");
     }
 
+    fn check_hyperdrive(&self) {
+        let project = copy_project("hyperdrive", &self.cluster.path(""));
+        let deploy = |url: &str| {
+            fs::write(project.join("secrets.env"), format!("HYPERDRIVE_PG_URL={url}\n")).unwrap();
+            self.deploy(&project, "--domain hyperdrive.example.org --secrets-file secrets.env")
+        };
+        self.deploy(&project, "").expect(1, &["HYPERDRIVE_PG_URL", "nothing was deployed"]);
+        deploy("pricing:8080").expect(1, &["invalid connection string in HYPERDRIVE_PG_URL"]);
+        deploy("postgres://ada:secret@pricing:8080/shop").ok();
+        let expected = Some((200, "ada received HTTP/1.1 200 OK".to_owned()));
+        let get = || self.get(80, "hyperdrive.example.org", "/");
+        poll::until_or(|| (get() == expected).then_some(()), || format!("the app connects, not {:?}", get()));
+    }
+
     fn check_failed_deployments(&self, shop: &Path, running: &str) {
         let migration = shop.join("migrations/0002_broken.sql");
         fs::write(&migration, "DELETE FROM items;\nINSERT INTO missing VALUES (1);\n").unwrap();
@@ -263,6 +277,7 @@ fn tenant_deploys_updates_and_rolls_back_projects() {
     developer.wait_shop("/undeclared", "undefined undefined");
     developer.check_endless_loop();
     developer.check_console_deployment();
+    developer.check_hyperdrive();
 }
 
 /// The response to one write of `tests/workers/counter`.

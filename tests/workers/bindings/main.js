@@ -5,6 +5,7 @@ import * as cache from "./checks/cache.js";
 import changes from "./checks/changes.js";
 import * as d1 from "./checks/d1.js";
 import differences from "./checks/differences.js";
+import * as hyperdrive from "./checks/hyperdrive.js";
 import * as kv from "./checks/kv.js";
 import * as objects from "./checks/objects.js";
 import * as queues from "./checks/queues.js";
@@ -14,7 +15,7 @@ import * as version from "./checks/version.js";
 
 const { Room, Calculator, ...objectChecks } = objects;
 const { queue, deliver: _deliver, fullBatch: _fullBatch, waitFor: _waitFor, ...queueChecks } = queues;
-const suites = { assets, cache, changes, d1, differences, kv, objects: objectChecks, queues: queueChecks, r2, rates, version };
+const suites = { assets, cache, changes, d1, differences, hyperdrive, kv, objects: objectChecks, queues: queueChecks, r2, rates, version };
 
 /** @param {Record<string, Function>} suite */
 async function run(suite, env, ctx) {

@@ -34,6 +34,7 @@ function options(config) {
     r2Buckets: by("binding", config.r2_buckets, ({ bucket_name }) => bucket_name),
     durableObjects: by("name", config.durable_objects.bindings, ({ class_name }) => ({ className: class_name, useSQLite: true })),
     serviceBindings: by("binding", config.services, ({ service, entrypoint }) => ({ name: service, entrypoint })),
+    hyperdrives: by("binding", config.hyperdrive, ({ localConnectionString }) => localConnectionString),
     ratelimits: by("name", config.ratelimits, ({ namespace_id, simple }) => ({ namespace_id, simple })),
     versionMetadata: config.version_metadata.binding,
     queueProducers: by("binding", config.queues.producers, ({ queue }) => queue),

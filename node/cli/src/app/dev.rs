@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use smartnode_api_types::types::AppLimits;
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::program::Program;
-use smartnode_platform::worker::{Binding, Manifest};
+use smartnode_platform::worker::{Binding, Manifest, hyperdrive_secret};
 use smartnode_settings::error::{CliError, Result};
 use smartnode_workerd::{Bundle, Endpoint, Listener, PACKED_FILE, Peers, Settings};
 use smartnode_wrangler::Build;
@@ -117,7 +117,8 @@ impl Builder<'_> {
         let built = self.run_tools(&directory).await;
         self.watcher.build_finished(&self.args.source);
         let build = built?;
-        let variables: BTreeMap<String, String> = dev_variables(&self.args.source)?.into_iter().collect();
+        let mut variables = local_secrets(&build);
+        variables.extend(dev_variables(&self.args.source)?);
         for note in notes(&build, &variables).into_iter().filter(|_| !self.quiet) {
             if self.printed_notes.insert(note.clone()) {
                 output::print_diagnostic(&note);
@@ -184,6 +185,16 @@ impl Builder<'_> {
         };
         Ok(self.binary.insert(binary).clone())
     }
+}
+
+/// The connection strings of Hyperdrive bindings. As in wrangler, the environment overrides the wrangler file.
+fn local_secrets(build: &Build) -> BTreeMap<String, String> {
+    let mut secrets = build.local_secrets.clone();
+    for (name, _) in build.manifest.bindings.iter().filter(|(_, binding)| **binding == Binding::Hyperdrive) {
+        let read = |prefix: &str| std::env::var(format!("{prefix}_HYPERDRIVE_LOCAL_CONNECTION_STRING_{name}")).ok();
+        secrets.extend(read("CLOUDFLARE").or_else(|| read("WRANGLER")).map(|url| (hyperdrive_secret(name), url)));
+    }
+    secrets
 }
 
 /// Makes each build a new version for version metadata.

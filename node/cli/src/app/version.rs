@@ -224,6 +224,18 @@ impl Builder<'_> {
         Err(unsupported_error(unsupported))
     }
 
+    /// Refuses a new app whose Hyperdrive binding would be null. A deployed app gets a warning for the missing secret.
+    fn require_connection_strings(&self, build: &Build) -> Result<()> {
+        let is_set = |name: &String| {
+            self.secrets.contains_key(name) || self.args.source.environment.iter().any(|(key, _)| key == name)
+        };
+        let missing = build.manifest.hyperdrive_secrets().find(|name| self.app.is_none() && !is_set(name));
+        let Some(secret) = missing else { return Ok(()) };
+        let cause = format!("Hyperdrive needs a connection string in the secret {secret}; nothing was deployed");
+        let hint = format!("pass --secrets-file with the line {secret}=postgres://USER:PASSWORD@HOST/DATABASE");
+        Err(CliError::new(Exit::Failed, cause).hint(hint))
+    }
+
     /// Nodes of version 0.5 accept any binding, and then fail to start the app. So this plans an empty deployment with
     /// a field that they reject, and that newer nodes reject until all are upgraded.
     async fn has_old_nodes(&self) -> Result<bool> {
@@ -257,6 +269,7 @@ impl Builder<'_> {
             build.reject_bindings(Binding::is_new_in_0_6, "requires smartnode 0.6 on every node");
         }
         self.refuse_unsupported(&build.unsupported).await?;
+        self.require_connection_strings(&build)?;
         let (dry_run, mut engine) = (self.session.global.dry_run, named(Engine::Workerd));
         if !build.manifest.is_static {
             let is_missing = engines.items.is_empty() && self.app.is_none_or(|app| app.engine_version.is_none());

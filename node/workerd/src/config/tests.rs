@@ -97,3 +97,15 @@ fn rate_limits_share_one_module() {
         assert_eq!(count(r#"(name = "smartnode:rate-limit", internal = true"#), 1, "{}", config.text);
     });
 }
+
+#[test]
+fn connection_string_reaches_only_its_binding() {
+    let bindings = json!({ "PG": { "type": "hyperdrive" }, "UNSET": { "type": "hyperdrive" } });
+    let url = "postgres://ada:hunter2@db/shop";
+    with_config(json!({ "bindings": bindings }), &[("HYPERDRIVE_PG_URL", url)], |config| {
+        assert_eq!(config.environment, [("BINDING_0".to_owned(), url)]);
+        assert!(config.text.contains(r#"[(name = "url", fromEnvironment = "BINDING_0")]"#), "{}", config.text);
+        assert!(config.text.contains(r#"(name = "UNSET", json = "null")"#), "{}", config.text);
+        assert!(!config.text.contains("hunter2") && !config.text.contains("HYPERDRIVE_PG_URL"));
+    });
+}

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use smartnode_platform::worker::{Binding, Consumer, ModuleKind};
+use smartnode_platform::worker::{Binding, Consumer, ModuleKind, hyperdrive_secret};
 
 use super::objects::Classes;
 use super::scope::Scope;
@@ -130,6 +130,13 @@ impl Config {
             }
             let entrypoint = item.get("entrypoint")?.text()?.filter(|name| *name != "default").map(str::to_owned);
             self.bind(&name, Binding::Service { app, entrypoint })?;
+        }
+        for item in scope.own("hyperdrive")?.items()? {
+            let name = item.get("binding")?;
+            self.bind(&name, Binding::Hyperdrive)?;
+            if let Some(url) = item.get("localConnectionString")?.text()?.filter(|url| !url.is_empty()) {
+                self.local_secrets.insert(hyperdrive_secret(name.required_text()?), url.to_owned());
+            }
         }
         for item in scope.own("ratelimits")?.items()? {
             self.bind(&item.get("name")?, rate_limit(&item)?)?;

@@ -12,7 +12,7 @@ const READ: &str = "name main compatibility_date compatibility_flags vars env as
     d1_databases r2_buckets durable_objects migrations exports queues services limits rules no_bundle base_dir \
     find_additional_modules build define alias minify keep_names tsconfig jsx_factory jsx_fragment node_compat \
     wasm_modules text_blobs data_blobs pages_build_output_dir site secrets unsafe workers_dev \
-    ratelimits version_metadata";
+    hyperdrive ratelimits version_metadata";
 /// Keys that only configure Cloudflare's tools, or that those tools generate.
 const SILENT: &str = "$schema dev send_metrics keep_vars upload_source_maps preserve_file_names python_modules type \
     webpack_config configPath userConfigPath topLevelName definedEnvironments targetEnvironment legacy_env";
@@ -23,14 +23,14 @@ const IGNORED: &str = "account_id zone_id route routes preview_urls previews obs
 /// Keys that declare bindings or features that smartnode does not provide. `access` restricts who can reach the app,
 /// so it cannot be ignored.
 const UNSUPPORTED: &str = "access agent_memory ai ai_search ai_search_namespaces analytics_engine_datasets artifacts \
-    browser containers dispatch_namespaces flagship hyperdrive images media mtls_certificates pipelines \
+    browser containers dispatch_namespaces flagship images media mtls_certificates pipelines \
     secrets_store_secrets send_email stream unsafe_hello_world vectorize vpc_networks vpc_services \
     websearch worker_loaders workflows";
 /// The supported keys that an environment does not inherit.
 const NOT_INHERITED: &str = "vars define kv_namespaces d1_databases r2_buckets durable_objects queues services \
-    ratelimits version_metadata";
+    hyperdrive ratelimits version_metadata";
 /// The members of objects, and of the objects in lists, where a misspelled key would change the app's behaviour.
-const MEMBERS: [(&str, &str); 19] = [
+const MEMBERS: [(&str, &str); 20] = [
     ("assets", "directory binding html_handling not_found_handling run_worker_first"),
     ("build", "command cwd watch_dir upload"),
     (
@@ -40,6 +40,7 @@ const MEMBERS: [(&str, &str); 19] = [
     ),
     ("durable_objects", "bindings"),
     ("durable_objects.bindings", "name class_name script_name"),
+    ("hyperdrive", "binding id localConnectionString remote"),
     ("limits", "cpu_ms"),
     ("migrations", "tag new_classes new_sqlite_classes renamed_classes deleted_classes transferred_classes"),
     ("queues", "producers consumers"),

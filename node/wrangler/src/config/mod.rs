@@ -83,6 +83,7 @@ pub(crate) struct Config {
     pub(crate) crons: Vec<String>,
     pub(crate) cpu_ms: Option<u64>,
     pub(crate) required_secrets: Vec<String>,
+    pub(crate) local_secrets: BTreeMap<String, String>,
     pub(crate) notes: Vec<String>,
     pub(crate) unsupported: Vec<Unsupported>,
 }

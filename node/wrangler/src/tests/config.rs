@@ -266,3 +266,13 @@ fn rate_limits_are_bound_in_both_forms() {
     let error = Fixture::with_toml(&toml.replace("10", "30"), &[]).error();
     assert_eq!(error, "wrangler.toml:4: ratelimits[0].simple.period must be 10 or 60");
 }
+
+#[test]
+fn local_connection_string_stays_out_of_the_manifest() {
+    let toml = "hyperdrive = [{ binding = 'PG', id = 'a', localConnectionString = 'postgres://a:hunter2@db/shop' }]";
+    let build = Fixture::with_toml(toml, &[]).build();
+    assert_eq!(build.manifest.bindings["PG"], Binding::Hyperdrive);
+    assert!(!json!(build.manifest).to_string().contains("hunter2") && build.notes.is_empty(), "{build:?}");
+    assert_eq!(build.required_secrets, ["HYPERDRIVE_PG_URL"]);
+    assert_eq!(build.local_secrets["HYPERDRIVE_PG_URL"], "postgres://a:hunter2@db/shop");
+}

@@ -1,0 +1,21 @@
+// The Hyperdrive binding. Drivers connect to the database itself, so the rules for all outgoing connections apply.
+// workerd's own binding would bypass those rules, and needs the password in the configuration file.
+import sockets from "cloudflare-internal:sockets";
+
+/** @param {{ url: string }} env The supervisor has checked the URL. */
+export default function createHyperdrive(env) {
+  const url = new URL(env.url);
+  const isMysql = url.protocol === "mysql:";
+  url.port ||= isMysql ? "3306" : "5432";
+  const [option, disabled] = isMysql ? ["ssl-mode", "disabled"] : ["sslmode", "disable"];
+  if (url.search === "") url.searchParams.set(option, disabled);
+  return {
+    connectionString: url.href,
+    host: url.hostname.replace(/^\[(.*)\]$/, "$1"),
+    port: Number(url.port),
+    user: decodeURIComponent(url.username),
+    password: decodeURIComponent(url.password),
+    database: decodeURIComponent(url.pathname.slice(1)),
+    connect: () => sockets.connect(url.host),
+  };
+}
