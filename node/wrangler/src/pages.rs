@@ -1,30 +1,73 @@
 //! Deploys the output of a Cloudflare Pages project as a Worker with assets.
 
+use std::ffi::OsString;
+use std::fs;
 use std::path::Path;
 
 use smartnode_platform::worker::{Assets, Binding, NotFoundHandling, WorkerFirst};
 
 use crate::config::{Config, Unsupported};
 use crate::document::Document;
-use crate::error::Result;
+use crate::error::{Result, write_error};
 use crate::files;
+use crate::modules::Modules;
+use crate::tools::Tools;
 
+const ROUTES_FILE: &str = "_routes.json";
 const ROUTES_BYTES_MAX: u64 = 1 << 20;
 
-/// Converts `_routes.json`, which lists the paths that invoke the script.
-fn routes(output: &Path) -> Result<WorkerFirst> {
-    let path = output.join("_routes.json");
+/// The patterns for a rule of `_routes.json`, in which a final slash is optional, also before a star.
+fn patterns(rule: &str) -> Vec<String> {
+    let other = match rule.strip_suffix("/*").or(rule.strip_suffix('/')) {
+        Some(stem) => Some(stem.to_owned()).filter(|stem| !stem.is_empty()),
+        None => (!rule.ends_with('*')).then(|| format!("{rule}/")),
+    };
+    std::iter::once(rule.to_owned()).chain(other).collect()
+}
+
+/// Converts the `_routes.json` in a directory, which lists the paths that invoke the script.
+fn routes(directory: &Path) -> Result<Option<WorkerFirst>> {
+    let path = directory.join(ROUTES_FILE);
     if !path.is_file() {
-        return Ok(WorkerFirst::All(true));
+        return Ok(None);
     }
-    let document = Document::parse("_routes.json", files::read_text(&path, ROUTES_BYTES_MAX)?)?;
-    let mut patterns = document.root().get("include")?.texts()?;
-    patterns.extend(document.root().get("exclude")?.texts()?.iter().map(|pattern| format!("!{pattern}")));
-    Ok(WorkerFirst::Patterns(patterns))
+    let document = Document::parse(ROUTES_FILE, files::read_text(&path, ROUTES_BYTES_MAX)?)?;
+    let (included, excluded) = (document.root().get("include")?.texts()?, document.root().get("exclude")?.texts()?);
+    let excluded = excluded.iter().flat_map(|rule| patterns(rule)).map(|pattern| format!("!{pattern}"));
+    Ok(Some(WorkerFirst::Patterns(included.iter().flat_map(|rule| patterns(rule)).chain(excluded).collect())))
+}
+
+/// Compiles [`Config::functions`] with the project's wrangler, which writes to `scratch`.
+pub(crate) fn compile(config: &mut Config, tools: &Tools<'_>, functions: &Path, scratch: &Path) -> Result<Modules> {
+    let _ = fs::remove_dir_all(scratch);
+    fs::create_dir_all(scratch).map_err(write_error(scratch))?;
+    let output = config.assets_directory.clone().unwrap_or_default();
+    let mut arguments: Vec<OsString> = vec![
+        functions.into(),
+        "--build-output-directory".into(),
+        output.clone().into(),
+        "--outdir".into(),
+        scratch.into(),
+        "--sourcemap".into(),
+        "--output-routes-path".into(),
+        scratch.join(ROUTES_FILE).into(),
+    ];
+    arguments.push(format!("--compatibility-date={}", config.manifest.compatibility_date).into());
+    for flag in &config.manifest.compatibility_flags {
+        arguments.push(format!("--compatibility-flags={flag}").into());
+    }
+    tools.build_functions(&arguments)?;
+    let mut modules = Modules::read(scratch, "index.js", &config.script.rules)?;
+    modules.read_source_maps(tools.folder);
+    if let (Some(assets), Some(routes)) = (&mut config.manifest.assets, routes(&output)?.or(routes(scratch)?)) {
+        assets.run_worker_first = routes;
+    }
+    let _ = fs::remove_dir_all(scratch);
+    Ok(modules)
 }
 
 /// Derives the settings that Pages takes from the files in its output directory.
-pub(crate) fn configure(config: &mut Config, output: &Path) -> Result<()> {
+pub(crate) fn configure(config: &mut Config, tools: &Tools<'_>, output: &Path) -> Result<()> {
     let mut assets = Assets::default();
     let has_404_page = output.join("404.html").is_file();
     assets.not_found_handling =
@@ -33,10 +76,13 @@ pub(crate) fn configure(config: &mut Config, output: &Path) -> Result<()> {
         config.script.main =
             ["_worker.js", "_worker.js/index.js"].iter().map(|name| output.join(name)).find(|main| main.is_file());
     }
-    if config.script.main.is_some() {
-        assets.run_worker_first = routes(output)?;
+    // As on Cloudflare, `_worker.js` takes precedence.
+    let functions = Some(config.directory.join("functions")).filter(|it| config.script.main.is_none() && it.is_dir());
+    config.functions = functions.clone().filter(|_| tools.find_wrangler().is_some());
+    if config.script.main.is_some() || config.functions.is_some() {
+        assets.run_worker_first = routes(output)?.unwrap_or(WorkerFirst::All(true));
         config.manifest.bindings.entry("ASSETS".to_owned()).or_insert(Binding::Assets);
-    } else if config.directory.join("functions").is_dir() {
+    } else if functions.is_some() {
         config.unsupported.push(Unsupported::new("functions/", Unsupported::PAGES_FUNCTIONS));
     }
     config.manifest.assets = Some(assets);

@@ -294,7 +294,7 @@ impl Project {
         }
         let names_main = config.script.main.is_some() && !config.is_pages;
         match config.assets_directory.clone() {
-            Some(output) if config.is_pages => pages::configure(&mut config, &output)?,
+            Some(output) if config.is_pages => pages::configure(&mut config, &self.tools(), &output)?,
             // Projects from before wrangler 2 name their main module in package.json.
             None if config.script.main.is_none() => {
                 config.script.main = Some(locate_main(&self.folder).map(|(folder, main)| folder.join(main))?);
@@ -302,9 +302,11 @@ impl Project {
             _ => {}
         }
         let (mut modules, mut notes) = (Modules::default(), Vec::new());
-        if let Some(main) = &config.script.main {
-            std::fs::create_dir_all(out_dir).map_err(write_error(out_dir))?;
-            let scratch = &out_dir.canonicalize().map_err(write_error(out_dir))?.join(".bundle");
+        std::fs::create_dir_all(out_dir).map_err(write_error(out_dir))?;
+        let scratch = &out_dir.canonicalize().map_err(write_error(out_dir))?.join(".bundle");
+        if let Some(functions) = config.functions.clone() {
+            modules = pages::compile(&mut config, &self.tools(), &functions, scratch)?;
+        } else if let Some(main) = &config.script.main {
             let (tools, package, config_file) = (self.tools(), &self.package, names_main.then_some(&*config.file));
             modules = Bundler { tools, package, config: &config, config_file, main, scratch }.run(&mut notes)?;
         } else {
@@ -327,9 +329,10 @@ impl Project {
             config.notes.push(format!("the assets directory {} does not exist", files::relative(&self.folder, &path)));
         }
         if let Some(output) = config.assets_directory.clone().filter(|_| config.is_pages) {
-            pages::configure(&mut config, &output)?;
+            pages::configure(&mut config, &self.tools(), &output)?;
         }
-        config.manifest.is_static = config.script.main.is_none() && config.assets_directory.is_some();
+        config.manifest.is_static =
+            config.script.main.is_none() && config.functions.is_none() && config.assets_directory.is_some();
         self.assemble(config, Modules::default(), out_dir)
     }
 }

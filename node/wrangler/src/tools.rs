@@ -58,6 +58,17 @@ fn strip_colours(text: &str) -> String {
     parts.fold(first, |all, part| all + part.split_once('m').map_or(part, |(_, rest)| rest))
 }
 
+fn run_wrangler(command: &mut Command) -> Result<()> {
+    // Printing the banner includes a check for updates over the network.
+    let output = command.env("WRANGLER_HIDE_BANNER", "true").output();
+    let output = output.map_err(|error| Error::Bundler(error.to_string()))?;
+    if !output.status.success() {
+        let stderr = strip_colours(&String::from_utf8_lossy(&output.stderr));
+        return Err(Error::Bundler(format_errors(&stderr, missing_message)));
+    }
+    Ok(())
+}
+
 pub(crate) struct Tools<'a> {
     pub(crate) folder: &'a Path,
     pub(crate) environment: Option<&'a str>,
@@ -99,17 +110,17 @@ impl Tools<'_> {
         command.args(["deploy", "--dry-run", "--config"]).arg(config).arg("--outdir").arg(out);
         command.args(self.environment.map(|environment| format!("--env={environment}")));
         command.args(script.is_main_replaced.then_some(main));
-        // Printing the banner includes a check for updates over the network.
-        let output = command.env("WRANGLER_HIDE_BANNER", "true").output();
-        let output = output.map_err(|error| Error::Bundler(error.to_string()))?;
-        if !output.status.success() {
-            let stderr = strip_colours(&String::from_utf8_lossy(&output.stderr));
-            return Err(Error::Bundler(format_errors(&stderr, missing_message)));
-        }
+        run_wrangler(&mut command)?;
         let bundle = format!("{}.js", main.file_stem().unwrap_or_default().to_string_lossy());
         let mut modules = Modules::read(out, &bundle, &script.rules)?;
         modules.add_matching(out, &script.rules, &|path| path == out.join("README.md"))?;
         Ok(modules)
+    }
+
+    /// Compiles Pages Functions, which needs no account.
+    pub(crate) fn build_functions(&self, arguments: &[OsString]) -> Result<()> {
+        let mut command = self.command(&self.find_wrangler().unwrap_or_default());
+        run_wrangler(command.args(["pages", "functions", "build"]).args(arguments))
     }
 
     fn run_esbuild(&self, script: &Script, main: &Path, out: &Path, format: &str) -> Result<Modules> {

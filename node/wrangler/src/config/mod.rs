@@ -78,6 +78,8 @@ pub(crate) struct Config {
     pub(crate) assets_directory: Option<PathBuf>,
     /// `assets_directory` is the output of a Cloudflare Pages project.
     pub(crate) is_pages: bool,
+    /// The directory of Pages Functions, if they are the script and wrangler is installed to compile them.
+    pub(crate) functions: Option<PathBuf>,
     pub(crate) is_private: bool,
     pub(crate) script: Script,
     pub(crate) crons: Vec<String>,

@@ -67,7 +67,7 @@ fn pages_output_becomes_a_worker_with_assets() {
     let build = fixture.build();
     assert_eq!(published(&build), ["/index.html"]);
     assert!(build.unsupported.is_empty() && build.manifest.bindings.contains_key("ASSETS"));
-    let patterns = WorkerFirst::Patterns(vec!["/*".into(), "!/img/*".into()]);
+    let patterns = WorkerFirst::Patterns(vec!["/*".into(), "!/img/*".into(), "!/img".into()]);
     assert_eq!(build.manifest.assets.unwrap().run_worker_first, patterns);
 }
 
@@ -108,4 +108,28 @@ fn pages_functions_are_not_published_and_unused_settings_are_reported() {
     let build = Fixture::new(&[("wrangler.toml", toml), ("index.html", ""), ("functions/api.js", "")]).build();
     assert_eq!(published(&build), ["/index.html"]);
     assert!(build.notes[0].ends_with("pass --wrangler-env production"));
+}
+
+#[test]
+fn pages_functions_are_compiled_by_the_installed_wrangler() {
+    let toml = ("wrangler.toml", "pages_build_output_dir = 'dist'\ncompatibility_flags = ['nodejs_compat']");
+    let fixture = Fixture::new(&[toml, ("dist/index.html", ""), ("functions/api.js", "")]);
+    let script = r#"echo "$@" > .arguments
+        echo 'import text from "./1-a.txt"; export default {};' > "$8/index.js"
+        echo text > "$8/1-a.txt"
+        echo '{"include": ["/api/*", "/hello"]}' > "${11}""#;
+    fixture.install("wrangler", script);
+    let routes = |build: Build| serde_json::json!(build.manifest.assets.unwrap().run_worker_first);
+    let build = fixture.build();
+    assert!(build.unsupported.is_empty() && !build.manifest.is_static, "{build:?}");
+    assert!(build.manifest.bindings.contains_key("ASSETS") && build.manifest.modules.contains_key("1-a.txt"));
+    assert_eq!(published(&build), ["/index.html"]);
+    assert_eq!(routes(build), serde_json::json!(["/api/*", "/api", "/hello", "/hello/"]));
+    let arguments = std::fs::read_to_string(fixture.path(".arguments")).unwrap();
+    assert!(arguments.starts_with("pages functions build ") && arguments.ends_with("flags=nodejs_compat\n"));
+
+    fixture.write("dist/_routes.json", br#"{"include": ["/*"]}"#);
+    assert_eq!(routes(fixture.build()), serde_json::json!(["/*"]));
+    fixture.install("wrangler", "echo 'Unexpected end of file' >&2; exit 1");
+    assert!(fixture.error().contains("Unexpected end of file"), "{}", fixture.error());
 }
