@@ -19,6 +19,8 @@ pub const CACHE_MEMORY_DIVISOR: usize = 8;
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one migration, or of one script of `app db exec`.
 pub const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum size of one statement of `app db import`.
+pub const STATEMENT_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of a database value or row.
 pub const ROW_BYTES_MAX: i32 = 2 << 20;
 /// Maximum size of the result of one database query.

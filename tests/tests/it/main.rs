@@ -7,6 +7,7 @@ mod alert_outages;
 mod alerts;
 mod any_node;
 mod api_tokens;
+mod app_data;
 mod app_deployments;
 mod apps;
 mod backup_drills;

@@ -87,7 +87,7 @@ pub enum AppCommand {
     /// Read and write an app's key-value store (env.KV)
     #[command(subcommand)]
     Kv(KvCommand),
-    /// Run SQL on an app's database (env.DB)
+    /// Query, import and export an app's database (env.DB)
     #[command(subcommand)]
     Db(DbCommand),
     /// Manage workerd, the engine of Workers projects

@@ -1,10 +1,12 @@
-//! `app db`: runs SQL and migrations on an app's databases.
+//! `app db`: runs SQL, migrations, imports and exports on an app's databases.
 //!
 //! Only the app's instance can open the files. The command therefore starts the node's binary inside the instance,
-//! and exchanges one JSON request and response with it (`remote`, `request`).
+//! and exchanges one JSON request and response with it (`remote`, `request`), or streams data (`transfer`).
 
 mod remote;
 mod request;
+mod target;
+mod transfer;
 
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -12,18 +14,18 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_platform::compatibility;
 use smartnode_platform::database::{MigrationReport, Migrations, SqlValue, StatementResult};
-use smartnode_platform::program::Program;
 use smartnode_platform::worker::{Blobs, Manifest};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_wrangler::{Build, Project};
 
-use self::remote::Instance;
+pub(super) use self::remote::Instance;
 use self::request::{Location, Outcome, Request};
+pub(super) use self::target::Target;
+pub(super) use self::transfer::Transfer;
+use super::data_files;
 use super::errors::app_error;
-use super::store::LocalStore;
+use super::local_data::LocalData;
 use crate::flags::Global;
 use crate::output;
 use crate::session::Session;
@@ -43,6 +45,13 @@ pub enum DbCommand {
     /// Deployments apply migrations automatically, unless the database has tables but no migration history. This
     /// command starts that history, using the migrations of the running version.
     Migrate(MigrateArgs),
+    /// Load an SQL dump in one transaction
+    ///
+    /// Reads the output of app db export, wrangler d1 export or the .dump command of sqlite3. A failed or interrupted
+    /// import changes nothing. The app's writes wait until the import ends.
+    Import(ImportArgs),
+    /// Write a database as an SQL dump
+    Export(ExportArgs),
     /// Serve one request inside an instance (internal)
     #[command(hide = true)]
     Serve {
@@ -50,6 +59,9 @@ pub enum DbCommand {
         data_dir: PathBuf,
         /// Directory of the manifest
         bundle_dir: PathBuf,
+        /// Serve a request that streams data
+        #[arg(long)]
+        stream: bool,
     },
 }
 
@@ -89,12 +101,80 @@ pub struct MigrateArgs {
     target: TargetArgs,
 }
 
+#[derive(Debug, Args)]
+pub struct ImportArgs {
+    /// Name of the app.
+    #[arg(required_unless_present = "local", conflicts_with = "local")]
+    app: Option<String>,
+    /// File to read [default: standard input]
+    #[arg(short, long, value_name = "FILE", value_parser = text::path_parser())]
+    file: Option<PathBuf>,
+    /// Delete all rows first, and all tables too if the dump starts with a schema
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    /// Name of the app.
+    #[arg(required_unless_present = "local", conflicts_with = "local")]
+    app: Option<String>,
+    /// File to write [default: standard output]
+    #[arg(long, value_name = "FILE", value_parser = text::path_parser())]
+    to: Option<PathBuf>,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+impl TargetArgs {
+    fn open_local(&self) -> Result<LocalData> {
+        LocalData::open(self.local.as_deref().unwrap_or(Path::new(".")))
+    }
+}
+
+impl ImportArgs {
+    async fn run(&self, global: &Global, mut target: Target<'_>) -> Result<()> {
+        if self.replace && self.file.is_some() && io::stdin().is_terminal() && !global.yes && !global.dry_run {
+            let database = self.target.database.as_ref().map_or("the database".into(), |it| format!("database {it}"));
+            crate::stdin::confirm(&format!(
+                "Replace all data in {database} of {}",
+                self.app.as_deref().unwrap_or("app dev")
+            ))?;
+        }
+        let database = self.target.database.clone();
+        let transfer = Transfer::Import { database, should_replace: self.replace, is_dry_run: global.dry_run };
+        let mut input = data_files::open_input(global, self.file.as_deref())?;
+        let statements = human::count(target.transfer(transfer, &mut input, &mut io::sink()).await?, "statement");
+        drop(input);
+        let message = match global.dry_run {
+            true => format!("dry run: ran {statements} and rolled back; nothing was changed"),
+            false => format!("imported {statements}"),
+        };
+        data_files::report_done(global, &message)
+    }
+}
+
+impl ExportArgs {
+    async fn run(&self, global: &Global, mut target: Target<'_>) -> Result<()> {
+        let transfer = Transfer::Export { database: self.target.database.clone() };
+        data_files::export(global, self.to.as_deref(), async |output| {
+            let rows = target.transfer(transfer, &mut io::empty(), output).await?;
+            Ok(format!("exported {}", human::count(rows, "row")))
+        })
+        .await
+    }
+}
+
 impl DbCommand {
     /// The command's name, if it needs no cluster.
     pub(crate) fn local_name(&self) -> Option<&'static str> {
         match self {
             DbCommand::Exec(args) => args.target.local.as_ref().map(|_| "app db exec --local"),
             DbCommand::Migrate(args) => args.target.local.as_ref().map(|_| "app db migrate --local"),
+            DbCommand::Import(args) => args.target.local.as_ref().map(|_| "app db import --local"),
+            DbCommand::Export(args) => args.target.local.as_ref().map(|_| "app db export --local"),
             DbCommand::Serve { .. } => Some("app db serve"),
         }
     }
@@ -144,6 +224,14 @@ pub(crate) async fn run(session: &mut Session, command: DbCommand) -> Result<()>
             return Err(CliError::new(Exit::Usage, "app db migrate does not support --dry-run"));
         }
         DbCommand::Migrate(args) => (&args.app, args.request()),
+        DbCommand::Import(args) => {
+            let instance = Instance::find(session, args.app.as_deref().unwrap_or_default()).await?;
+            return args.run(&session.global.clone(), Target::Cluster(session, instance)).await;
+        }
+        DbCommand::Export(args) => {
+            let instance = Instance::find(session, args.app.as_deref().unwrap_or_default()).await?;
+            return args.run(&session.global.clone(), Target::Cluster(session, instance)).await;
+        }
         DbCommand::Serve { .. } => return Ok(()),
     };
     let instance = Instance::find(session, app.as_deref().unwrap_or_default()).await?;
@@ -160,27 +248,14 @@ pub(crate) async fn run_local(global: &Global, command: DbCommand) -> Result<()>
     let (target, request) = match &command {
         DbCommand::Exec(args) => (&args.target, args.request(false)?),
         DbCommand::Migrate(args) => (&args.target, args.request()),
-        DbCommand::Serve { data_dir, bundle_dir } => return request::serve(Location { data_dir, bundle_dir }).await,
+        DbCommand::Import(args) => return args.run(global, Target::Local(&args.target.open_local()?)).await,
+        DbCommand::Export(args) => return args.run(global, Target::Local(&args.target.open_local()?)).await,
+        DbCommand::Serve { data_dir, bundle_dir, stream } => {
+            let location = Location { data_dir, bundle_dir };
+            return if *stream { transfer::serve(location).await } else { request::serve(location).await };
+        }
     };
-    let folder = target.local.as_deref().unwrap_or(Path::new("."));
-    if !folder.exists() {
-        return Err(CliError::new(Exit::NotFound, format!("directory {} not found", folder.display())));
-    }
-    // The store opens its file on first use, so this does not conflict with a running `app dev`.
-    let store = LocalStore::for_app(folder)?;
-    let bundle_dir = store.temp_dir();
-    let environment = std::env::var("CLOUDFLARE_ENV").ok();
-    let project = Project::find(folder, environment.as_deref()).map_err(app_error)?;
-    let build = match &project {
-        Some(project) => project.describe(bundle_dir),
-        None => Build::without_config(folder, &Program::default(), true, bundle_dir),
-    };
-    let mut manifest = build.and_then(|build| build.write(bundle_dir).map(|()| build.manifest)).map_err(app_error)?;
-    let data_dir = store.database().parent().unwrap_or(folder);
-    // This command may create the first data, before `app dev` has run.
-    manifest.follows_miniflare = project.is_some();
-    compatibility::select(&mut manifest, &Default::default(), Some(data_dir)).map_err(app_error)?;
-    print_outcome(global, request.execute(Location { data_dir, bundle_dir }).await)
+    print_outcome(global, request.execute(Location::of(&target.open_local()?)).await)
 }
 
 /// Applies a new version's migrations inside the running instance. An update stops that instance first, so a migration
@@ -217,15 +292,13 @@ pub(crate) async fn migrate_running(
 }
 
 fn print_outcome(global: &Global, outcome: Outcome) -> Result<()> {
-    let (value, table, summary) = match outcome {
-        Outcome::Failed(message) => return Err(CliError::new(Exit::Failed, message)),
-        Outcome::NotFound(message) => return Err(CliError::new(Exit::NotFound, message)),
-        Outcome::Ambiguous(message) => return Err(CliError::new(Exit::Usage, message).hint("pass --database BINDING")),
+    let (value, table, summary) = match outcome.into_result()? {
         Outcome::Results(results) if output::is_structured(global.output) => {
             (json!({ "results": results }), String::new(), None)
         }
         Outcome::Results(results) => (json!(null), format_results(&results), summarize(&results)),
         Outcome::Migrated(report) => (json!(report), String::new(), Some(summarize_migrations(&report))),
+        _ => return Err(CliError::new(Exit::Failed, "unexpected response from the instance")),
     };
     if output::is_structured(global.output) {
         return output::print_details(global.output, &value, "");

@@ -7,6 +7,7 @@ use thiserror::Error;
 
 use super::connection::OpenDatabase;
 use super::error::{DatabaseError, Result};
+use super::rules::quote_name;
 use crate::limits::SCRIPT_TIMEOUT;
 use crate::worker::{Binding, Blobs, Manifest};
 
@@ -52,6 +53,14 @@ pub enum MigrationError {
     UnknownBaseline { binding: String, name: String },
 }
 
+/// The table that records the migrations of a database.
+pub fn migrations_table<'a>(manifest: &'a Manifest, binding: &str) -> &'a str {
+    match manifest.bindings.get(binding) {
+        Some(Binding::D1 { migrations_table, .. }) if !migrations_table.is_empty() => migrations_table,
+        _ => DEFAULT_TABLE,
+    }
+}
+
 impl MigrationReport {
     pub fn extend(&mut self, other: MigrationReport) {
         self.applied.extend(other.applied);
@@ -79,7 +88,7 @@ impl Migrations {
     pub fn read_all(manifest: &Manifest, blobs: &Blobs) -> std::result::Result<Vec<Self>, MigrationError> {
         let mut all = Vec::new();
         for (binding, kind) in &manifest.bindings {
-            let Binding::D1 { migrations, migrations_table } = kind else { continue };
+            let Binding::D1 { migrations, .. } = kind else { continue };
             let mut files = Vec::new();
             for migration in migrations {
                 let name = migration.name.clone();
@@ -88,7 +97,7 @@ impl Migrations {
                     Err(error) => return Err(MigrationError::Read { name, error }),
                 }
             }
-            let table = if migrations_table.is_empty() { DEFAULT_TABLE } else { migrations_table }.to_owned();
+            let table = migrations_table(manifest, binding).to_owned();
             all.push(Migrations { binding: binding.clone(), table, files, baseline: None, is_requested: false });
         }
         all.retain(|migrations| !migrations.files.is_empty());
@@ -148,7 +157,7 @@ impl Migrations {
 
     /// Adds a file to the history. Returns false if it is already there.
     fn record(&self, database: &OpenDatabase, file: &MigrationFile) -> Result<bool> {
-        let (connection, table) = (&database.connection, format!("\"{}\"", self.table.replace('"', "\"\"")));
+        let (connection, table) = (&database.connection, quote_name(&self.table));
         connection.execute_batch(&format!(
             "CREATE TABLE IF NOT EXISTS {table} (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, \
              applied_at TIMESTAMP DEFAULT CURRENT_TIMESTAMP NOT NULL)"

@@ -5,12 +5,17 @@
 #![expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
 
 mod connection;
+mod dump;
 mod error;
+mod import;
+#[cfg(test)]
+mod import_tests;
 mod limit_clause;
 mod math;
 mod migrations;
 mod rules;
 mod set;
+mod splitter;
 #[cfg(test)]
 mod tests;
 mod value;
@@ -26,10 +31,13 @@ use serde_json::json;
 use tokio::sync::oneshot;
 
 use self::connection::{OpenDatabase, elapsed_ms};
+pub use self::dump::{DumpError, dump};
 pub use self::error::DatabaseError;
 use self::error::Result;
-pub use self::migrations::{MigrationError, MigrationFile, MigrationReport, Migrations};
+pub use self::import::{ImportError, ImportOptions, import};
+pub use self::migrations::{MigrationError, MigrationFile, MigrationReport, Migrations, migrations_table};
 pub use self::set::{DEFAULT_BINDING, Databases, declared_databases, file_name};
+pub use self::splitter::SplitError;
 pub use self::value::{Meta, SqlValue, Statement, StatementResult};
 use crate::compatibility;
 use crate::limits::{QUERY_TIMEOUT, SCRIPT_TIMEOUT};

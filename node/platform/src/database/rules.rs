@@ -41,6 +41,10 @@ pub(super) fn is_listed(names: &[&str], name: &str) -> bool {
     names.iter().any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
+pub(super) fn quote_name(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
 /// SQLite's authorizer callback. Only internal statements may open transactions, because a transaction left open by an
 /// app would block other requests.
 pub(super) fn authorize(action: AuthAction<'_>, author: Author) -> Authorization {

@@ -1,5 +1,6 @@
 //! Sends a database request to an app's instance, through the exec API. No shell is involved.
 
+use std::io::{Read, Write};
 use std::path::Path;
 
 use smartnode_api_types::failure::Failure;
@@ -12,19 +13,22 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::request::{MESSAGE_BYTES_MAX, Outcome, Request};
+use super::transfer::{Transfer, encode_chunk};
 use crate::app::errors::app_error;
 use crate::app::view::get_app;
 use crate::session::Session;
 use crate::terminal::{HEARTBEAT_TIMEOUT, check_revocation, connection_lost, heartbeat_lost};
 
 const FRAME_BYTES: usize = 16 << 10;
-const STDERR_BYTES_MAX: usize = 4 << 10;
+const STDERR_BYTES_MAX: usize = 64 << 10;
+const USAGE_ERROR: i32 = 2;
 /// The exit code of an exec whose binary does not exist.
 const COMMAND_NOT_FOUND: i32 = 127;
 
 /// The instance that has an app's databases.
-pub(super) struct Instance {
+pub(in crate::app) struct Instance {
     machine: String,
+    data_dir: String,
     argv: Vec<String>,
 }
 
@@ -35,7 +39,7 @@ fn directory_of(command: &[String], flag: &str) -> Option<String> {
 }
 
 impl Instance {
-    pub(super) async fn find(session: &mut Session, app: &str) -> Result<Self> {
+    pub(in crate::app) async fn find(session: &mut Session, app: &str) -> Result<Self> {
         let instances = get_app(session, app).await?.instances;
         let Some(instance) = instances.iter().find(|instance| instance.ready) else {
             return Err(CliError::new(Exit::Conflict, format!("app {app} has no ready instance"))
@@ -49,23 +53,76 @@ impl Instance {
                 .hint(format!("add one: smartnode app deploy --name {app} --db")));
         };
         let argv = [OWN_BINARY_LINK, "app", "db", "serve", &data_dir, &bundle_dir].map(str::to_owned).into();
-        Ok(Instance { machine: instance.name.clone(), argv })
+        Ok(Instance { machine: instance.name.clone(), data_dir, argv })
+    }
+
+    async fn start(&self, session: &mut Session, flags: &[&str]) -> Result<impl AsyncRead + AsyncWrite + use<>> {
+        let argv = self.argv.iter().cloned().chain(flags.iter().map(|&flag| flag.to_owned())).collect();
+        // SQLite sorts a large index in temporary files, for which only the volume has space.
+        let env = [("SQLITE_TMPDIR".to_owned(), self.data_dir.clone())].into();
+        let (user, workdir) = Default::default();
+        let exec = Exec { argv, stdin: true, env, user, workdir, terminal: None };
+        Ok(session.client.call_upgrade(ops::Exec::at(session.tenant(), &self.machine).body(&exec)).await?)
     }
 
     pub(super) async fn send(self, session: &mut Session, request: &Request) -> Result<Outcome> {
         let request = serde_json::to_vec(request).map_err(app_error)?;
-        let (user, workdir) = Default::default();
-        let exec = Exec { argv: self.argv, stdin: true, env: Default::default(), user, workdir, terminal: None };
-        let (from, to) = tokio::io::split(
-            session.client.call_upgrade(ops::Exec::at(session.tenant(), &self.machine).body(&exec)).await?,
-        );
-        let response = tokio::select! {
-            biased;
-            response = receive(from) => response,
-            response = send_input(to, &request) => response,
+        let (from, to) = tokio::io::split(self.start(session, &[]).await?);
+        let mut response = Vec::new();
+        let collect = |bytes: &[u8]| {
+            if response.len() + bytes.len() > MESSAGE_BYTES_MAX {
+                return Err(failed("the response is too large"));
+            }
+            response.extend_from_slice(bytes);
+            Ok(())
         };
-        serde_json::from_slice(&check_revocation(session, response).await?).map_err(app_error)
+        let result = tokio::select! {
+            biased;
+            result = receive(from, collect) => result,
+            result = send_input(to, &request) => result,
+        };
+        check_revocation(session, result).await?;
+        serde_json::from_slice(&response).map_err(app_error)
     }
+
+    pub(super) async fn stream(
+        &self,
+        session: &mut Session,
+        transfer: &Transfer,
+        input: &mut dyn Read,
+        output: &mut dyn Write,
+    ) -> Result<Outcome> {
+        let request = serde_json::to_string(transfer).map_err(app_error)? + "\n";
+        let (from, to) = tokio::io::split(self.start(session, &["--stream"]).await?);
+        let result = tokio::select! {
+            biased;
+            result = receive(from, |bytes: &[u8]| output.write_all(bytes).map_err(CliError::from)) => result,
+            error = stream_input(to, request, input) => Err(error),
+        };
+        check_revocation(session, result).await?.ok_or_else(|| failed("the response is missing"))
+    }
+}
+
+fn failed(cause: &str) -> CliError {
+    CliError::new(Exit::Failed, format!("failed to run the request in the instance: {cause}"))
+}
+
+/// Returns only if the input cannot be read.
+async fn stream_input(mut to: impl AsyncWrite + Unpin, request: String, input: &mut dyn Read) -> CliError {
+    let (mut bytes, mut buffer) = (request.into_bytes(), vec![0; FRAME_BYTES - size_of::<u32>()]);
+    while ExecFrame::Stdin(bytes).write(&mut to).await.is_ok() {
+        bytes = match input.read(&mut buffer) {
+            Ok(0) => return send_input(to, &encode_chunk(&[])).await,
+            Ok(length) => encode_chunk(&buffer[..length]),
+            Err(error) => return CliError::new(Exit::Failed, format!("failed to read the input: {error}")),
+        };
+    }
+    std::future::pending().await
+}
+
+/// Finds the outcome of a transfer among any warnings.
+fn find_outcome(stderr: &[u8]) -> Option<Outcome> {
+    stderr.split(|&byte| byte == b'\n').find_map(|line| serde_json::from_slice(line).ok())
 }
 
 /// Never returns: if the process exits early, its output has the reason.
@@ -78,19 +135,28 @@ async fn send_input<T>(mut to: impl AsyncWrite + Unpin, input: &[u8]) -> T {
     std::future::pending().await
 }
 
-async fn receive(mut from: impl AsyncRead + Unpin) -> Result<Vec<u8>> {
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-    let failed =
-        |cause: &str| CliError::new(Exit::Failed, format!("failed to run the request in the instance: {cause}"));
+/// Passes on standard output, and returns the outcome on standard error, if there is one.
+async fn receive(
+    mut from: impl AsyncRead + Unpin,
+    mut on_stdout: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<Option<Outcome>> {
+    let mut stderr = Vec::new();
     loop {
         let frame = timeout(HEARTBEAT_TIMEOUT, ExecFrame::read(&mut from)).await.map_err(|_| heartbeat_lost())?;
         match frame.map_err(connection_lost)? {
-            Some(ExecFrame::Stdout(bytes)) if stdout.len() + bytes.len() > MESSAGE_BYTES_MAX => {
-                return Err(failed("the response is too large"));
+            Some(ExecFrame::Stdout(bytes)) => on_stdout(&bytes)?,
+            Some(ExecFrame::Stderr(bytes)) if stderr.len() < STDERR_BYTES_MAX => {
+                stderr.extend(bytes);
+                // A failure ends the transfer at once, without sending the remaining input.
+                find_outcome(&stderr).map(Outcome::into_result).transpose()?;
             }
-            Some(ExecFrame::Stdout(bytes)) => stdout.extend(bytes),
-            Some(ExecFrame::Stderr(bytes)) if stderr.len() < STDERR_BYTES_MAX => stderr.extend(bytes),
-            Some(ExecFrame::Exit(0)) => return Ok(stdout),
+            Some(ExecFrame::Exit(0)) => return Ok(find_outcome(&stderr)),
+            Some(ExecFrame::Exit(USAGE_ERROR)) => {
+                let cause = String::from_utf8_lossy(&stderr);
+                return Err(failed(cause.lines().next().unwrap_or_default()).hint(
+                    "if the instance was started by an older version, upgrade its node and deploy the app again",
+                ));
+            }
             Some(ExecFrame::Exit(COMMAND_NOT_FOUND)) => {
                 return Err(CliError::new(
                     Exit::Conflict,

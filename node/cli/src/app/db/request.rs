@@ -14,6 +14,7 @@ use smartnode_platform::worker::{Blobs, Manifest};
 use smartnode_settings::error::{CliError, Exit, Result};
 use thiserror::Error;
 
+use crate::app::local_data::LocalData;
 use crate::output;
 
 /// Maximum size of a request or response, as JSON.
@@ -44,10 +45,40 @@ pub(super) enum Outcome {
     NotFound(String),
     Ambiguous(String),
     Failed(String),
+    /// The number of statements, rows or objects of a transfer.
+    Transferred(u64),
+    Rejected {
+        message: String,
+        hint: String,
+    },
+}
+
+impl Outcome {
+    pub(super) fn into_result(self) -> Result<Self> {
+        match self {
+            Outcome::Failed(message) => Err(CliError::new(Exit::Failed, message)),
+            Outcome::Rejected { message, hint } => Err(CliError::new(Exit::Failed, message).hint(hint)),
+            Outcome::NotFound(message) => Err(CliError::new(Exit::NotFound, message)),
+            Outcome::Ambiguous(message) => Err(CliError::new(Exit::Usage, message).hint("pass --database BINDING")),
+            outcome => Ok(outcome),
+        }
+    }
+}
+
+impl From<RequestError> for Outcome {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::UnknownDatabase { .. }
+            | RequestError::NoMigrations(_)
+            | RequestError::Migration(MigrationError::UnknownBaseline { .. }) => Outcome::NotFound(error.to_string()),
+            RequestError::Ambiguous(_) => Outcome::Ambiguous(error.to_string()),
+            _ => Outcome::Failed(error.to_string()),
+        }
+    }
 }
 
 #[derive(Debug, Error)]
-enum RequestError {
+pub(super) enum RequestError {
     #[error("database {name} not found; the app has {known}")]
     UnknownDatabase { name: String, known: String },
     #[error("the app has several databases: {0}")]
@@ -69,14 +100,18 @@ pub(super) struct Location<'a> {
     pub bundle_dir: &'a Path,
 }
 
-impl Location<'_> {
+impl<'a> Location<'a> {
+    pub(super) fn of(data: &'a LocalData) -> Self {
+        Location { data_dir: &data.data_dir, bundle_dir: data.store.temp_dir() }
+    }
+
     fn open(&self, binding: &str) -> io::Result<Database> {
         Database::open(self.data_dir.join(file_name(binding)))
     }
 }
 
 /// Picks a database. Every app with a data directory has `DB`, but it is the default only if no other is declared.
-fn select(declared: &[&str], requested: Option<String>) -> std::result::Result<String, RequestError> {
+pub(super) fn select(declared: &[&str], requested: Option<String>) -> std::result::Result<String, RequestError> {
     let known = if declared.is_empty() { &[DEFAULT_BINDING] } else { declared };
     match (requested, known) {
         (Some(name), _) if name == DEFAULT_BINDING || known.contains(&name.as_str()) => Ok(name),
@@ -89,13 +124,7 @@ fn select(declared: &[&str], requested: Option<String>) -> std::result::Result<S
 
 impl Request {
     pub(super) async fn execute(self, location: Location<'_>) -> Outcome {
-        self.try_execute(location).await.unwrap_or_else(|error| match error {
-            RequestError::UnknownDatabase { .. }
-            | RequestError::NoMigrations(_)
-            | RequestError::Migration(MigrationError::UnknownBaseline { .. }) => Outcome::NotFound(error.to_string()),
-            RequestError::Ambiguous(_) => Outcome::Ambiguous(error.to_string()),
-            _ => Outcome::Failed(error.to_string()),
-        })
+        self.try_execute(location).await.unwrap_or_else(Outcome::from)
     }
 
     async fn try_execute(self, location: Location<'_>) -> std::result::Result<Outcome, RequestError> {

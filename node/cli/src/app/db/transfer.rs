@@ -1,0 +1,126 @@
+//! Requests that stream data to or from an app's volume, and their execution next to the files.
+//!
+//! In an instance, standard input has the request on one line, and then the data in chunks. Standard output has the
+//! data, and standard error the outcome. Versions may differ: add fields with defaults, and never rename one.
+
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+
+use serde::{Deserialize, Serialize};
+use smartnode_platform::database::{self, ImportError, ImportOptions, declared_databases, file_name};
+use smartnode_platform::worker::Manifest;
+use smartnode_settings::error::Result;
+
+use super::request::{Location, Outcome, RequestError, select};
+use crate::app::errors::app_error;
+use crate::output;
+
+const REQUEST_BYTES_MAX: u64 = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(in crate::app) enum Transfer {
+    Import { database: Option<String>, should_replace: bool, is_dry_run: bool },
+    Export { database: Option<String> },
+}
+
+impl Transfer {
+    pub(super) async fn execute(self, location: Location<'_>, input: &mut dyn Read, output: &mut dyn Write) -> Outcome {
+        let input = BufReader::with_capacity(BUFFER_BYTES, input);
+        let outcome = self.try_execute(location, input, BufWriter::with_capacity(BUFFER_BYTES, output)).await;
+        outcome.unwrap_or_else(Outcome::from)
+    }
+
+    async fn try_execute(
+        self,
+        location: Location<'_>,
+        input: impl BufRead,
+        output: impl Write,
+    ) -> std::result::Result<Outcome, RequestError> {
+        let manifest = Manifest::read(location.bundle_dir)?.unwrap_or_default();
+        let declared = declared_databases(&manifest);
+        match self {
+            Transfer::Import { database, should_replace, is_dry_run } => {
+                let binding = select(&declared, database)?;
+                let migrations_table = database::migrations_table(&manifest, &binding).to_owned();
+                let options = ImportOptions { should_replace, is_dry_run, migrations_table };
+                let result = database::import(&location.data_dir.join(file_name(&binding)), input, &options);
+                Ok(result.map_or_else(|error| import_failure(&error, should_replace), Outcome::Transferred))
+            }
+            Transfer::Export { database } => {
+                let path = location.data_dir.join(file_name(&select(&declared, database)?));
+                let failed = |error| Outcome::Failed(format!("failed to export the database: {error}"));
+                Ok(database::dump(&path, output).map_or_else(failed, Outcome::Transferred))
+            }
+        }
+    }
+}
+
+fn import_failure(error: &ImportError, should_replace: bool) -> Outcome {
+    let message = format!("the import failed and was rolled back: {error}");
+    let hint = match error {
+        ImportError::Full { .. } => "an import needs twice its size in free space; free some, or enlarge the volume",
+        ImportError::Statement { .. } if !should_replace => {
+            "if the database already has these tables or rows, pass --replace"
+        }
+        _ => return Outcome::Failed(message),
+    };
+    Outcome::Rejected { message, hint: hint.to_owned() }
+}
+
+/// Adds the length to a chunk of input. An empty chunk ends the input.
+pub(super) fn encode_chunk(bytes: &[u8]) -> Vec<u8> {
+    [&(bytes.len() as u32).to_be_bytes()[..], bytes].concat()
+}
+
+/// Decodes chunks. A lost connection also closes standard input, so only the empty chunk proves that the data is whole.
+struct Chunks<R> {
+    input: R,
+    remaining: u64,
+    has_ended: bool,
+}
+
+impl<R: Read> Read for Chunks<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let interrupted = || io::Error::other("the transfer was interrupted");
+        if self.remaining == 0 && !self.has_ended {
+            let mut length = [0; 4];
+            self.input.read_exact(&mut length).map_err(|_| interrupted())?;
+            self.remaining = u32::from_be_bytes(length).into();
+            self.has_ended = self.remaining == 0;
+        }
+        if self.has_ended || buffer.is_empty() {
+            return Ok(0);
+        }
+        let bytes = self.input.by_ref().take(self.remaining).read(buffer)?;
+        self.remaining -= bytes as u64;
+        if bytes == 0 { Err(interrupted()) } else { Ok(bytes) }
+    }
+}
+
+pub(super) async fn serve(location: Location<'_>) -> Result<()> {
+    let (mut input, mut line) = (BufReader::with_capacity(BUFFER_BYTES, io::stdin()), Vec::new());
+    input.by_ref().take(REQUEST_BYTES_MAX).read_until(b'\n', &mut line)?;
+    let transfer: Transfer = serde_json::from_slice(&line).map_err(app_error)?;
+    let mut chunks = Chunks { input, remaining: 0, has_ended: false };
+    output::mark_stdout_used();
+    let outcome = transfer.execute(location, &mut chunks, &mut io::stdout()).await;
+    io::stdout().flush()?;
+    io::stderr().write_all(format!("\n{}\n", serde_json::to_string(&outcome).map_err(app_error)?).as_bytes())?;
+    // An exit while the client is sending could reset the connection, and lose the outcome.
+    let _ = io::copy(&mut chunks, &mut io::sink());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn input_without_its_last_chunk_is_an_error() {
+        let encoded = [encode_chunk(b"ab"), encode_chunk(b"c"), encode_chunk(b"")].concat();
+        let decode = |input: &[u8]| io::read_to_string(Chunks { input, remaining: 0, has_ended: false });
+        assert_eq!(decode(&encoded).unwrap(), "abc");
+        assert!((0..encoded.len()).all(|length| decode(&encoded[..length]).is_err()));
+    }
+}

@@ -1,0 +1,65 @@
+//! An app's data moves between `app dev` and a cluster, in wrangler's formats.
+#![expect(clippy::disallowed_methods, reason = "writes the project and its data")]
+
+use std::fs;
+use std::path::PathBuf;
+
+use smartnode_tests::tenants::words;
+use smartnode_tests::{Cluster, CommandOutput, wrangler};
+
+const CONFIG: &str = "name = 'shop'
+main = 'main.js'
+compatibility_date = '2025-06-01'
+d1_databases = [{ binding = 'DB', database_name = 'shop', database_id = 'a' }]
+kv_namespaces = [{ binding = 'CARTS', id = 'b' }]
+r2_buckets = [{ binding = 'FILES', bucket_name = 'files' }]";
+
+struct Project {
+    cluster: Cluster,
+    directory: PathBuf,
+}
+
+impl Project {
+    fn run(&self, line: &str) -> CommandOutput {
+        let mut command = self.cluster.client(0, &words(line));
+        CommandOutput::from_output(&command.current_dir(&self.directory).output().unwrap())
+    }
+
+    fn write(&self, name: &str, content: &str) {
+        let path = self.directory.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.directory.join(name)).unwrap()
+    }
+}
+
+fn database_moves_in_and_out(project: &Project) {
+    let rows = format!("INSERT INTO users VALUES ('{}');\n", "x".repeat(1000)).repeat(3000);
+    project.write("rows.sql", &rows);
+    project.run("app db migrate --local .").ok();
+    project.run("app db import --local . --file rows.sql").expect(0, &["imported 3000 statements"]);
+    project.run("app db export --local . --to dump.sql").expect(0, &["exported 3001 rows"]);
+    project.run("app db import shop --file dump.sql").expect(1, &["line 2", "--replace"]);
+    project.run("app db import shop --file dump.sql --replace").ok();
+
+    project.write("broken.sql", &format!("{rows}INSERT INTO nowhere VALUES (1);\n{rows}"));
+    project.run("app db import shop --file broken.sql --replace").expect(1, &["line 3001", "nowhere"]);
+    project.run("app db import shop --file rows.sql --dry-run").expect(0, &["nothing was changed"]);
+    assert!(project.run("app db export shop").ok().stdout == project.read("dump.sql"));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn data_moves_between_a_directory_and_a_cluster() {
+    let cluster = Cluster::new(1, "appdata");
+    let project = Project { directory: cluster.path("shop"), cluster };
+    project.write("wrangler.toml", CONFIG);
+    project.write("main.js", "export default { fetch: () => new Response('shop') };");
+    project.write("migrations/0001.sql", "CREATE TABLE users (name);");
+    wrangler::install_engine(&project.cluster);
+    wrangler::deploy(&project.cluster, &project.directory, &words("--stable-for 0s")).ok();
+    database_moves_in_and_out(&project);
+}
