@@ -51,6 +51,19 @@ fn database_moves_in_and_out(project: &Project) {
     assert!(project.run("app db export shop").ok().stdout == project.read("dump.sql"));
 }
 
+fn keys_move_in_and_out(project: &Project) {
+    let entry = |at| format!(r#"{{"key":"k{at:02}","value":"AP8=","base64":true,"metadata":{{"at":{at}}}}}"#);
+    let keys = format!("[\n  {}\n]\n", (0..70).map(entry).collect::<Vec<_>>().join(",\n  "));
+    project.write("keys.json", &keys);
+    project.write("large.json", &format!(r#"[{},{{"key":"big","value":"{}"}}]"#, entry(99), "x".repeat(2 << 20)));
+    for target in ["--local .", "shop"] {
+        let run = |command: &str| project.run(&format!("app kv {command} {target} --namespace CARTS"));
+        run("import --file large.json").expect(2, &["\"big\"", "1048576"]);
+        run("import --file keys.json").expect(0, &["imported 70 keys"]);
+        assert_eq!(run("export").ok().stdout, keys);
+    }
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn data_moves_between_a_directory_and_a_cluster() {
@@ -62,4 +75,5 @@ fn data_moves_between_a_directory_and_a_cluster() {
     wrangler::install_engine(&project.cluster);
     wrangler::deploy(&project.cluster, &project.directory, &words("--stable-for 0s")).ok();
     database_moves_in_and_out(&project);
+    keys_move_in_and_out(&project);
 }

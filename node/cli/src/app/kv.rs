@@ -1,5 +1,8 @@
 //! `app kv`: shows and changes the key-value stores of an app.
 
+mod bulk;
+mod bulk_file;
+mod connection;
 mod namespaces;
 mod restore;
 
@@ -20,6 +23,7 @@ use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
+use self::bulk::BulkCommand;
 pub(super) use self::namespaces::report_kept_stores;
 use super::view::get_app;
 use crate::backup::SourceArgs;
@@ -64,6 +68,8 @@ pub enum KvCommand {
     },
     /// Set the value of a key
     Put(PutArgs),
+    #[command(flatten)]
+    Bulk(BulkCommand),
     /// Restore an app's keys from a cluster backup
     Restore(RestoreArgs),
     /// Delete keys
@@ -184,6 +190,16 @@ pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()>
             print_value(session.global.output, &key, &value)
         }
         KvCommand::Put(args) => put(session, args).await,
+        KvCommand::Bulk(command) => {
+            let target = command.target();
+            let store = StoreArgs { app: target.app.clone().unwrap_or_default(), namespace: target.namespace.clone() };
+            match command {
+                BulkCommand::Import { .. } => get_app(session, &store.app).await.map(drop)?,
+                BulkCommand::Export { .. } => namespaces::check_app(session, &store).await?,
+            }
+            namespaces::check(session, &store).await?;
+            command.run_in_cluster(session, &store.name()?).await
+        }
         KvCommand::Restore(args) => restore::run(session, args).await,
         KvCommand::Delete { store, keys, prefix } => delete(session, &store, keys, prefix).await,
     }

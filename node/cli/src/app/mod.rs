@@ -48,6 +48,7 @@ pub(crate) async fn run_local(global: &Global, command: AppCommand) -> Result<()
             output::print_text(global.output, "message", &local::export(&source, &to)?)
         }
         AppCommand::Db(command) => db::run_local(global, command).await,
+        AppCommand::Kv(kv::KvCommand::Bulk(command)) => command.run_local(global).await,
         _ => Ok(()),
     }
 }
@@ -60,6 +61,7 @@ pub(crate) fn local_command_name(command: &AppCommand) -> Option<&'static str> {
         AppCommand::Test(_) => Some("app test"),
         AppCommand::Export { .. } => Some("app export"),
         AppCommand::Db(command) => command.local_name(),
+        AppCommand::Kv(kv::KvCommand::Bulk(command)) => command.local_name(),
         _ => None,
     }
 }

@@ -26,6 +26,7 @@ pub(crate) struct LocalStore {
     /// The directory of the socket. It is not in the app's folder, since the path of a socket must be short.
     temp_dir: PathBuf,
     database: PathBuf,
+    handler: KvHandler,
     _server: AbortOnDropHandle<()>,
 }
 
@@ -63,10 +64,15 @@ impl LocalStore {
             let store = store_name(&app, &binding);
             Box::pin(async move { shared.handle(store?.as_str(), request).await })
         });
+        let served = handler.clone();
         let server = tokio::spawn(async move {
-            tokio::join!(replica.run(), serve(listener, handler));
+            tokio::join!(replica.run(), serve(listener, served));
         });
-        Ok(LocalStore { temp_dir, database, _server: AbortOnDropHandle::new(server) })
+        Ok(LocalStore { temp_dir, database, handler, _server: AbortOnDropHandle::new(server) })
+    }
+
+    pub(crate) fn handler(&self) -> &KvHandler {
+        &self.handler
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
