@@ -64,6 +64,22 @@ fn keys_move_in_and_out(project: &Project) {
     }
 }
 
+fn objects_move_in_and_out(project: &Project) {
+    let large = "0123456789".repeat(100_000);
+    project.write("files/empty", "");
+    project.write("files/sub/large.txt", &large);
+    project.run("app r2 sync --local . --from files").expect(0, &["uploaded 2 objects"]);
+    project.run("app r2 put --local . config --file wrangler.toml").ok();
+    project.run("app r2 sync --local . --to copy").expect(0, &["downloaded 3 objects"]);
+    project.run("app r2 sync shop --from copy --prefix p/").expect(0, &["uploaded 3 objects"]);
+    project.write("copy/config", &CONFIG.to_uppercase());
+    project.run("app r2 sync shop --from copy --prefix p/").expect(0, &["uploaded 1 object", "2 unchanged"]);
+    assert_eq!(project.run("app r2 list shop -o name").ok().stdout, "p/config\np/empty\np/sub/large.txt\n");
+    assert!(project.run("app r2 get shop p/sub/large.txt").ok().stdout == large);
+    project.run("app r2 get shop none --to wrangler.toml").expect(3, &["not found"]);
+    assert_eq!(project.read("wrangler.toml"), CONFIG);
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn data_moves_between_a_directory_and_a_cluster() {
@@ -76,4 +92,5 @@ fn data_moves_between_a_directory_and_a_cluster() {
     wrangler::deploy(&project.cluster, &project.directory, &words("--stable-for 0s")).ok();
     database_moves_in_and_out(&project);
     keys_move_in_and_out(&project);
+    objects_move_in_and_out(&project);
 }

@@ -1,7 +1,7 @@
 //! Content types by file extension.
 
 /// `None` lets the browser detect the type, as on Cloudflare.
-pub(super) fn content_type(name: &str) -> Option<String> {
+pub(crate) fn content_type(name: &str) -> Option<String> {
     let essence = match name.rsplit_once('.')?.1.to_ascii_lowercase().as_str() {
         // For these, mime_guess has no type, or an obsolete or less specific one.
         "mjs" | "cjs" => "text/javascript",

@@ -2,7 +2,7 @@
 //!
 //! Files are looked up in the manifest, never in the file system, so no path can reach anything else.
 
-mod content_types;
+pub(crate) mod content_types;
 mod pages;
 mod pattern;
 mod routing;

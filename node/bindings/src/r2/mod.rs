@@ -12,6 +12,7 @@ mod s3;
 mod select;
 #[cfg(test)]
 mod tests;
+pub mod transfer;
 mod upload;
 mod volume;
 

@@ -19,6 +19,7 @@ use smartnode_settings::units;
 use super::db::DbCommand;
 use super::installed::EngineCommand;
 use super::kv::KvCommand;
+use super::r2::R2Command;
 use super::view::AppLogsArgs;
 use crate::arg_error::ArgError;
 use crate::flags::ListArgs;
@@ -90,6 +91,9 @@ pub enum AppCommand {
     /// Query, import and export an app's database (env.DB)
     #[command(subcommand)]
     Db(DbCommand),
+    /// Upload, download and list the objects of an app's R2 buckets
+    #[command(subcommand)]
+    R2(R2Command),
     /// Manage workerd, the engine of Workers projects
     #[command(subcommand)]
     Engine(EngineCommand),

@@ -3,6 +3,7 @@
 //! Only the app's instance can open the files. The command therefore starts the node's binary inside the instance,
 //! and exchanges one JSON request and response with it (`remote`, `request`), or streams data (`transfer`).
 
+mod objects;
 mod remote;
 mod request;
 mod target;
@@ -19,6 +20,7 @@ use smartnode_platform::worker::{Blobs, Manifest};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
+pub(super) use self::objects::ObjectRequest;
 pub(super) use self::remote::Instance;
 use self::request::{Location, Outcome, Request};
 pub(super) use self::target::Target;
@@ -62,6 +64,9 @@ pub enum DbCommand {
         /// Serve a request that streams data
         #[arg(long)]
         stream: bool,
+        /// Directory of the secrets
+        #[arg(long)]
+        secrets: Option<PathBuf>,
     },
 }
 
@@ -250,9 +255,13 @@ pub(crate) async fn run_local(global: &Global, command: DbCommand) -> Result<()>
         DbCommand::Migrate(args) => (&args.target, args.request()),
         DbCommand::Import(args) => return args.run(global, Target::Local(&args.target.open_local()?)).await,
         DbCommand::Export(args) => return args.run(global, Target::Local(&args.target.open_local()?)).await,
-        DbCommand::Serve { data_dir, bundle_dir, stream } => {
+        DbCommand::Serve { data_dir, bundle_dir, stream, secrets } => {
             let location = Location { data_dir, bundle_dir };
-            return if *stream { transfer::serve(location).await } else { request::serve(location).await };
+            return if *stream {
+                transfer::serve(location, secrets.as_deref()).await
+            } else {
+                request::serve(location).await
+            };
         }
     };
     print_outcome(global, request.execute(Location::of(&target.open_local()?)).await)

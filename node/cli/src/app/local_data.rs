@@ -16,6 +16,7 @@ pub(super) struct LocalData {
     pub store: LocalStore,
     pub manifest: Manifest,
     pub data_dir: PathBuf,
+    pub folder: PathBuf,
 }
 
 impl LocalData {
@@ -38,6 +39,6 @@ impl LocalData {
         // This command may create the first data, before `app dev` has run.
         manifest.follows_miniflare = project.is_some();
         compatibility::select(&mut manifest, &Default::default(), Some(&data_dir)).map_err(app_error)?;
-        Ok(LocalData { store, manifest, data_dir })
+        Ok(LocalData { store, manifest, data_dir, folder: folder.to_owned() })
     }
 }

@@ -17,6 +17,7 @@ mod kv;
 mod local;
 mod local_data;
 mod process;
+mod r2;
 mod secrets;
 mod server;
 mod store;
@@ -49,6 +50,7 @@ pub(crate) async fn run_local(global: &Global, command: AppCommand) -> Result<()
         }
         AppCommand::Db(command) => db::run_local(global, command).await,
         AppCommand::Kv(kv::KvCommand::Bulk(command)) => command.run_local(global).await,
+        AppCommand::R2(command) => command.run_local(global).await,
         _ => Ok(()),
     }
 }
@@ -61,6 +63,7 @@ pub(crate) fn local_command_name(command: &AppCommand) -> Option<&'static str> {
         AppCommand::Test(_) => Some("app test"),
         AppCommand::Export { .. } => Some("app export"),
         AppCommand::Db(command) => command.local_name(),
+        AppCommand::R2(command) => command.local_name(),
         AppCommand::Kv(kv::KvCommand::Bulk(command)) => command.local_name(),
         _ => None,
     }
@@ -81,6 +84,7 @@ pub(crate) async fn run(session: &mut Session, command: AppCommand) -> Result<()
         AppCommand::Secrets(command) => secrets::run(session, command).await,
         AppCommand::Db(command) => db::run(session, command).await,
         AppCommand::Kv(command) => kv::run(session, command).await,
+        AppCommand::R2(command) => command.run_in_cluster(session).await,
         AppCommand::Engine(command) => installed::run(session, command).await,
         AppCommand::Delete(args) => delete(session, &args.name).await,
         AppCommand::Init { .. } | AppCommand::Dev(_) | AppCommand::Test(_) | AppCommand::Export { .. } => Ok(()),

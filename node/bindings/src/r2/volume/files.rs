@@ -37,8 +37,6 @@ pub(super) struct Files {
     content: PathBuf,
     /// The versions that are being downloaded. Their files stay, even if the object is replaced or deleted.
     readers: Mutex<Vec<Weak<str>>>,
-    /// Held from the creation of a file until it is locked. Recovery would otherwise take it for an orphan.
-    creation: Mutex<()>,
 }
 
 /// A file that is not in the index yet. Dropping it deletes the file.
@@ -75,14 +73,22 @@ impl Drop for NewFile {
 impl Files {
     pub(super) fn new(directory: &Path) -> Self {
         let (incoming, content) = (directory.join("incoming"), directory.join("content"));
-        Files { incoming, content, readers: Mutex::default(), creation: Mutex::default() }
+        Files { incoming, content, readers: Mutex::default() }
+    }
+
+    /// Held from the creation of a file until it is locked. Recovery, also that of `app r2` in another process, would
+    /// otherwise take it for an orphan.
+    fn lock_creation(&self) -> io::Result<File> {
+        let directory = File::open(&self.incoming)?;
+        directory.lock()?;
+        Ok(directory)
     }
 
     fn create(self: &Arc<Self>) -> Result<NewFile, DiskError> {
         create_directory(&self.incoming)?;
         create_directory(&self.content)?;
         let name = random_id()?;
-        let _creation = self.creation.lock();
+        let _creation = self.lock_creation()?;
         let file = File::create_new(self.incoming.join(&name))?;
         let new = NewFile { file, name, files: self.clone(), is_kept: false };
         new.file.lock()?;
@@ -115,7 +121,7 @@ impl Files {
         if !self.incoming.is_dir() {
             return Ok(());
         }
-        let _creation = self.creation.lock();
+        let _creation = self.lock_creation()?;
         for entry in fs::read_dir(&self.incoming)? {
             let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
             if !File::open(&path).is_ok_and(|file| file.try_lock().is_ok()) {

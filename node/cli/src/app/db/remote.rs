@@ -29,17 +29,32 @@ const COMMAND_NOT_FOUND: i32 = 127;
 pub(in crate::app) struct Instance {
     machine: String,
     data_dir: String,
+    secrets_dir: Option<String>,
     argv: Vec<String>,
+}
+
+fn value_of<'a>(command: &'a [String], flag: &str) -> Option<&'a String> {
+    command.windows(2).find(|pair| pair[0] == flag).map(|pair| &pair[1])
 }
 
 /// The directory of the file that follows `flag` on the instance's command line.
 fn directory_of(command: &[String], flag: &str) -> Option<String> {
-    let file = &command.windows(2).find(|pair| pair[0] == flag)?[1];
-    Some(Path::new(file).parent()?.to_string_lossy().into_owned())
+    Some(Path::new(value_of(command, flag)?).parent()?.to_string_lossy().into_owned())
 }
 
 impl Instance {
     pub(in crate::app) async fn find(session: &mut Session, app: &str) -> Result<Self> {
+        let missing = CliError::new(Exit::NotFound, format!("app {app} has no database"))
+            .hint(format!("add one: smartnode app deploy --name {app} --db"));
+        Instance::find_with_volume(session, app).await?.ok_or(missing)
+    }
+
+    pub(in crate::app) async fn find_with_buckets(session: &mut Session, app: &str) -> Result<Self> {
+        let missing = CliError::new(Exit::NotFound, format!("app {app} has no volume for R2 buckets"));
+        Instance::find_with_volume(session, app).await?.ok_or(missing)
+    }
+
+    async fn find_with_volume(session: &mut Session, app: &str) -> Result<Option<Self>> {
         let instances = get_app(session, app).await?.instances;
         let Some(instance) = instances.iter().find(|instance| instance.ready) else {
             return Err(CliError::new(Exit::Conflict, format!("app {app} has no ready instance"))
@@ -49,11 +64,11 @@ impl Instance {
             session.client.call(ops::GetMachine::at(session.tenant(), &instance.name)).await?.item.spec.command;
         let (Some(data_dir), Some(bundle_dir)) = (directory_of(&command, "--db"), directory_of(&command, "--packed"))
         else {
-            return Err(CliError::new(Exit::NotFound, format!("app {app} has no database"))
-                .hint(format!("add one: smartnode app deploy --name {app} --db")));
+            return Ok(None);
         };
         let argv = [OWN_BINARY_LINK, "app", "db", "serve", &data_dir, &bundle_dir].map(str::to_owned).into();
-        Ok(Instance { machine: instance.name.clone(), data_dir, argv })
+        let secrets_dir = value_of(&command, "--secrets").cloned();
+        Ok(Some(Instance { machine: instance.name.clone(), data_dir, secrets_dir, argv }))
     }
 
     async fn start(&self, session: &mut Session, flags: &[&str]) -> Result<impl AsyncRead + AsyncWrite + use<>> {
@@ -93,7 +108,9 @@ impl Instance {
         output: &mut dyn Write,
     ) -> Result<Outcome> {
         let request = serde_json::to_string(transfer).map_err(app_error)? + "\n";
-        let (from, to) = tokio::io::split(self.start(session, &["--stream"]).await?);
+        let mut flags = vec!["--stream"];
+        flags.extend(self.secrets_dir.iter().flat_map(|directory| ["--secrets", directory.as_str()]));
+        let (from, to) = tokio::io::split(self.start(session, &flags).await?);
         let result = tokio::select! {
             biased;
             result = receive(from, |bytes: &[u8]| output.write_all(bytes).map_err(CliError::from)) => result,

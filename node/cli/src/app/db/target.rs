@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 
 use smartnode_settings::error::{CliError, Exit, Result};
 
+use super::objects::Variables;
 use super::remote::Instance;
 use super::request::{Location, Outcome};
 use super::transfer::Transfer;
@@ -25,7 +26,9 @@ impl Target<'_> {
     ) -> Result<usize> {
         let outcome = match self {
             Target::Cluster(session, instance) => instance.stream(session, &transfer, input, output).await?,
-            Target::Local(data) => transfer.execute(Location::of(data), input, output).await,
+            Target::Local(data) => {
+                transfer.execute(Location::of(data), Variables::Project(&data.folder), input, output).await
+            }
         };
         match outcome.into_result()? {
             Outcome::Transferred(count) => Ok(count as usize),

@@ -4,12 +4,14 @@
 //! data, and standard error the outcome. Versions may differ: add fields with defaults, and never rename one.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use smartnode_platform::database::{self, ImportError, ImportOptions, declared_databases, file_name};
 use smartnode_platform::worker::Manifest;
 use smartnode_settings::error::Result;
 
+use super::objects::{ObjectRequest, Variables};
 use super::request::{Location, Outcome, RequestError, select};
 use crate::app::errors::app_error;
 use crate::output;
@@ -22,18 +24,27 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(in crate::app) enum Transfer {
     Import { database: Option<String>, should_replace: bool, is_dry_run: bool },
     Export { database: Option<String> },
+    Objects { bucket: Option<String>, request: ObjectRequest },
 }
 
 impl Transfer {
-    pub(super) async fn execute(self, location: Location<'_>, input: &mut dyn Read, output: &mut dyn Write) -> Outcome {
+    pub(super) async fn execute(
+        self,
+        location: Location<'_>,
+        variables: Variables<'_>,
+        input: &mut dyn Read,
+        output: &mut dyn Write,
+    ) -> Outcome {
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
-        let outcome = self.try_execute(location, input, BufWriter::with_capacity(BUFFER_BYTES, output)).await;
+        let outcome =
+            self.try_execute(location, variables, input, BufWriter::with_capacity(BUFFER_BYTES, output)).await;
         outcome.unwrap_or_else(Outcome::from)
     }
 
     async fn try_execute(
         self,
         location: Location<'_>,
+        variables: Variables<'_>,
         input: impl BufRead,
         output: impl Write,
     ) -> std::result::Result<Outcome, RequestError> {
@@ -46,6 +57,13 @@ impl Transfer {
                 let options = ImportOptions { should_replace, is_dry_run, migrations_table };
                 let result = database::import(&location.data_dir.join(file_name(&binding)), input, &options);
                 Ok(result.map_or_else(|error| import_failure(&error, should_replace), Outcome::Transferred))
+            }
+            Transfer::Objects { bucket, request } => {
+                let result = match variables.open_buckets(location.data_dir, &manifest) {
+                    Ok(buckets) => request.execute(&buckets, &manifest, bucket.as_deref(), input, output).await,
+                    Err(error) => Err(Outcome::Failed(error.cause)),
+                };
+                Ok(result.map_or_else(|failure| failure, Outcome::Transferred))
             }
             Transfer::Export { database } => {
                 let path = location.data_dir.join(file_name(&select(&declared, database)?));
@@ -98,13 +116,13 @@ impl<R: Read> Read for Chunks<R> {
     }
 }
 
-pub(super) async fn serve(location: Location<'_>) -> Result<()> {
+pub(super) async fn serve(location: Location<'_>, secrets_dir: Option<&Path>) -> Result<()> {
     let (mut input, mut line) = (BufReader::with_capacity(BUFFER_BYTES, io::stdin()), Vec::new());
     input.by_ref().take(REQUEST_BYTES_MAX).read_until(b'\n', &mut line)?;
     let transfer: Transfer = serde_json::from_slice(&line).map_err(app_error)?;
     let mut chunks = Chunks { input, remaining: 0, has_ended: false };
     output::mark_stdout_used();
-    let outcome = transfer.execute(location, &mut chunks, &mut io::stdout()).await;
+    let outcome = transfer.execute(location, Variables::Instance { secrets_dir }, &mut chunks, &mut io::stdout()).await;
     io::stdout().flush()?;
     io::stderr().write_all(format!("\n{}\n", serde_json::to_string(&outcome).map_err(app_error)?).as_bytes())?;
     // An exit while the client is sending could reset the connection, and lose the outcome.

@@ -1,0 +1,119 @@
+//! Runs the requests of `app r2` next to the app's files.
+
+use std::io::{self, BufRead, Write};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use smartnode_bindings::r2::Buckets;
+use smartnode_bindings::r2::transfer::{NewObject, TransferError};
+use smartnode_platform::egress::policy::EgressPolicy;
+use smartnode_platform::engine::Log;
+use smartnode_platform::worker::{Binding, Manifest};
+use smartnode_settings::error::Result;
+
+use super::request::Outcome;
+use crate::app::args::SourceArgs;
+use crate::app::errors::app_error;
+use crate::app::process::{dev_variables, load_variables};
+
+const HEADER_BYTES_MAX: u64 = 64 << 10;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(in crate::app) enum ObjectRequest {
+    List {
+        prefix: String,
+    },
+    Get {
+        key: String,
+    },
+    /// The input has a line with each [`NewObject`], followed by its content.
+    Put,
+}
+
+/// The source of the app's variables, which can place a bucket on an S3 server.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Variables<'a> {
+    Instance { secrets_dir: Option<&'a Path> },
+    Project(&'a Path),
+}
+
+impl Variables<'_> {
+    pub(super) fn open_buckets(self, data_dir: &Path, manifest: &Manifest) -> Result<Buckets> {
+        let (variables, allow_loopback) = match self {
+            Variables::Instance { secrets_dir } => (load_variables(secrets_dir)?, false),
+            Variables::Project(folder) => {
+                let wrangler_env = std::env::var("CLOUDFLARE_ENV").ok();
+                let source = SourceArgs { folder: folder.to_owned(), environment: Vec::new(), wrangler_env };
+                (dev_variables(&source)?.into_iter().collect(), true)
+            }
+        };
+        // The log has only notes on conditional writes.
+        let log: Log = std::sync::Arc::new(|_, _| {});
+        Buckets::open(data_dir, manifest, &variables, EgressPolicy { allow_loopback }, &log).map_err(app_error)
+    }
+}
+
+/// The name of the bucket of a binding, or of the app's only one.
+fn select<'a>(manifest: &'a Manifest, binding: Option<&str>) -> std::result::Result<&'a str, Outcome> {
+    let all = manifest.bindings.iter().filter_map(|(name, kind)| match kind {
+        Binding::R2 { bucket } => Some((name.as_str(), bucket.as_str())),
+        _ => None,
+    });
+    let (names, buckets): (Vec<&str>, Vec<&str>) = all.unzip();
+    let known = names.join(", ");
+    match (binding, &buckets[..]) {
+        (_, []) => Err(Outcome::NotFound("the app has no R2 bucket".to_owned())),
+        (None, [only]) => Ok(*only),
+        (None, _) => Err(Outcome::Rejected {
+            message: format!("the app has several buckets: {known}"),
+            hint: "pass --bucket BINDING".to_owned(),
+        }),
+        (Some(binding), _) => match names.iter().position(|name| *name == binding) {
+            Some(at) => Ok(buckets[at]),
+            None => Err(Outcome::NotFound(format!("bucket {binding} not found; the app has {known}"))),
+        },
+    }
+}
+
+impl ObjectRequest {
+    pub(super) async fn execute(
+        self,
+        buckets: &Buckets,
+        manifest: &Manifest,
+        binding: Option<&str>,
+        input: impl BufRead,
+        output: impl Write,
+    ) -> std::result::Result<u64, Outcome> {
+        let bucket = select(manifest, binding)?;
+        match self {
+            ObjectRequest::List { prefix } => match buckets.write_list(bucket, &prefix, output).await {
+                Ok(()) => Ok(0),
+                Err(error) => Err(Outcome::Failed(format!("failed to list the objects: {error}"))),
+            },
+            ObjectRequest::Get { key } => match buckets.download(bucket, &key, output).await {
+                Ok(()) => Ok(1),
+                Err(TransferError::NotFound) => Err(Outcome::NotFound(format!("object {key:?} not found"))),
+                Err(error) => Err(Outcome::Failed(format!("failed to download {key:?}: {error}"))),
+            },
+            ObjectRequest::Put => upload_all(buckets, bucket, input).await,
+        }
+    }
+}
+
+fn read_header(input: impl BufRead) -> io::Result<Option<NewObject>> {
+    let mut line = Vec::new();
+    input.take(HEADER_BYTES_MAX).read_until(b'\n', &mut line)?;
+    Ok(if line.is_empty() { None } else { Some(serde_json::from_slice(&line)?) })
+}
+
+async fn upload_all(buckets: &Buckets, bucket: &str, mut input: impl BufRead) -> std::result::Result<u64, Outcome> {
+    let unreadable = |error: io::Error| Outcome::Failed(format!("failed to read the input: {error}"));
+    let mut count = 0;
+    while let Some(object) = read_header(&mut input).map_err(unreadable)? {
+        let result = buckets.upload(bucket, &object, &mut input).await;
+        result.map_err(|error| Outcome::Failed(format!("failed to upload {:?}: {error}", object.key)))?;
+        count += 1;
+    }
+    Ok(count)
+}
