@@ -9,6 +9,7 @@ mod request;
 mod target;
 mod transfer;
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
@@ -249,7 +250,11 @@ pub(crate) async fn run(session: &mut Session, command: DbCommand) -> Result<()>
 }
 
 /// Runs the commands for which [`DbCommand::local_name`] is set.
-pub(crate) async fn run_local(global: &Global, command: DbCommand) -> Result<()> {
+pub(crate) async fn run_local(
+    global: &Global,
+    command: DbCommand,
+    load_variables: impl FnOnce(Option<&Path>) -> Result<BTreeMap<String, String>>,
+) -> Result<()> {
     let (target, request) = match &command {
         DbCommand::Exec(args) => (&args.target, args.request(false)?),
         DbCommand::Migrate(args) => (&args.target, args.request()),
@@ -258,7 +263,7 @@ pub(crate) async fn run_local(global: &Global, command: DbCommand) -> Result<()>
         DbCommand::Serve { data_dir, bundle_dir, stream, secrets } => {
             let location = Location { data_dir, bundle_dir };
             return if *stream {
-                transfer::serve(location, secrets.as_deref()).await
+                transfer::serve(location, || load_variables(secrets.as_deref())).await
             } else {
                 request::serve(location).await
             };

@@ -1,5 +1,6 @@
 //! The data that `app dev` keeps for a project, for the commands that have `--local`.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use smartnode_platform::compatibility;
@@ -16,7 +17,8 @@ pub(super) struct LocalData {
     pub store: LocalStore,
     pub manifest: Manifest,
     pub data_dir: PathBuf,
-    pub folder: PathBuf,
+    /// Empty unless the command needs them.
+    pub variables: BTreeMap<String, String>,
 }
 
 impl LocalData {
@@ -39,6 +41,6 @@ impl LocalData {
         // This command may create the first data, before `app dev` has run.
         manifest.follows_miniflare = project.is_some();
         compatibility::select(&mut manifest, &Default::default(), Some(&data_dir)).map_err(app_error)?;
-        Ok(LocalData { store, manifest, data_dir, folder: folder.to_owned() })
+        Ok(LocalData { store, manifest, data_dir, variables: BTreeMap::new() })
     }
 }

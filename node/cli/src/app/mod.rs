@@ -48,9 +48,14 @@ pub(crate) async fn run_local(global: &Global, command: AppCommand) -> Result<()
         AppCommand::Export { source, to } => {
             output::print_text(global.output, "message", &local::export(&source, &to)?)
         }
-        AppCommand::Db(command) => db::run_local(global, command).await,
+        AppCommand::Db(command) => db::run_local(global, command, process::load_variables).await,
         AppCommand::Kv(kv::KvCommand::Bulk(command)) => command.run_local(global).await,
-        AppCommand::R2(command) => command.run_local(global).await,
+        AppCommand::R2(command) => {
+            let wrangler_env = std::env::var("CLOUDFLARE_ENV").ok();
+            let variables =
+                |folder| process::dev_variables(&args::SourceArgs { folder, environment: Vec::new(), wrangler_env });
+            command.run_local(global, variables).await
+        }
         _ => Ok(()),
     }
 }

@@ -129,11 +129,17 @@ impl R2Command {
         self.run(&session.global.clone(), Target::Cluster(session, instance)).await
     }
 
-    pub(super) async fn run_local(&self, global: &Global) -> Result<()> {
+    pub(super) async fn run_local(
+        &self,
+        global: &Global,
+        load_variables: impl FnOnce(PathBuf) -> Result<Vec<(String, String)>>,
+    ) -> Result<()> {
         if self.bucket().app.is_some() && matches!(self, R2Command::List { .. } | R2Command::Sync { .. }) {
             return Err(CliError::new(Exit::Usage, "expected no app name with --local"));
         }
-        let data = LocalData::open(&self.bucket().local.clone().unwrap_or_default())?;
+        let directory = self.bucket().local.clone().unwrap_or_default();
+        let mut data = LocalData::open(&directory)?;
+        data.variables.extend(load_variables(directory)?);
         self.run(global, Target::Local(&data)).await
     }
 
@@ -209,9 +215,8 @@ impl Bucket<'_, '_> {
         let mut files = folder::scan(directory, prefix)?;
         let (objects, total) = (self.list(prefix).await?, files.len());
         let objects: BTreeMap<&str, &ListedObject> = objects.iter().map(|it| (it.key.as_str(), it)).collect();
-        files.retain(|file| {
-            !objects.get(file.object.key.as_str()).is_some_and(|it| folder::has_content(&file.path, it))
-        });
+        files
+            .retain(|file| objects.get(file.object.key.as_str()).is_none_or(|it| !folder::has_content(&file.path, it)));
         let unchanged = total - files.len();
         Ok(format!("{}; {unchanged} unchanged", self.upload(files).await?))
     }

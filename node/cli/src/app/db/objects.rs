@@ -1,5 +1,6 @@
 //! Runs the requests of `app r2` next to the app's files.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
 use std::path::Path;
 
@@ -9,12 +10,8 @@ use smartnode_bindings::r2::transfer::{NewObject, TransferError};
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::engine::Log;
 use smartnode_platform::worker::{Binding, Manifest};
-use smartnode_settings::error::Result;
 
 use super::request::Outcome;
-use crate::app::args::SourceArgs;
-use crate::app::errors::app_error;
-use crate::app::process::{dev_variables, load_variables};
 
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 
@@ -31,31 +28,20 @@ pub(in crate::app) enum ObjectRequest {
     Put,
 }
 
-/// The source of the app's variables, which can place a bucket on an S3 server.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Variables<'a> {
-    Instance { secrets_dir: Option<&'a Path> },
-    Project(&'a Path),
-}
-
-impl Variables<'_> {
-    pub(super) fn open_buckets(self, data_dir: &Path, manifest: &Manifest) -> Result<Buckets> {
-        let (variables, allow_loopback) = match self {
-            Variables::Instance { secrets_dir } => (load_variables(secrets_dir)?, false),
-            Variables::Project(folder) => {
-                let wrangler_env = std::env::var("CLOUDFLARE_ENV").ok();
-                let source = SourceArgs { folder: folder.to_owned(), environment: Vec::new(), wrangler_env };
-                (dev_variables(&source)?.into_iter().collect(), true)
-            }
-        };
-        // The log has only notes on conditional writes.
-        let log: Log = std::sync::Arc::new(|_, _| {});
-        Buckets::open(data_dir, manifest, &variables, EgressPolicy { allow_loopback }, &log).map_err(app_error)
-    }
+/// An app's variables and secrets can place a bucket on an S3 server.
+pub(super) fn open_buckets(
+    data_dir: &Path,
+    manifest: &Manifest,
+    variables: &BTreeMap<String, String>,
+    policy: EgressPolicy,
+) -> Result<Buckets, Outcome> {
+    // The log has only notes on conditional writes.
+    let log: Log = std::sync::Arc::new(|_, _| {});
+    Buckets::open(data_dir, manifest, variables, policy, &log).map_err(|error| Outcome::Failed(error.to_string()))
 }
 
 /// The name of the bucket of a binding, or of the app's only one.
-fn select<'a>(manifest: &'a Manifest, binding: Option<&str>) -> std::result::Result<&'a str, Outcome> {
+fn select<'a>(manifest: &'a Manifest, binding: Option<&str>) -> Result<&'a str, Outcome> {
     let all = manifest.bindings.iter().filter_map(|(name, kind)| match kind {
         Binding::R2 { bucket } => Some((name.as_str(), bucket.as_str())),
         _ => None,
@@ -84,7 +70,7 @@ impl ObjectRequest {
         binding: Option<&str>,
         input: impl BufRead,
         output: impl Write,
-    ) -> std::result::Result<u64, Outcome> {
+    ) -> Result<u64, Outcome> {
         let bucket = select(manifest, binding)?;
         match self {
             ObjectRequest::List { prefix } => match buckets.write_list(bucket, &prefix, output).await {
@@ -107,7 +93,7 @@ fn read_header(input: impl BufRead) -> io::Result<Option<NewObject>> {
     Ok(if line.is_empty() { None } else { Some(serde_json::from_slice(&line)?) })
 }
 
-async fn upload_all(buckets: &Buckets, bucket: &str, mut input: impl BufRead) -> std::result::Result<u64, Outcome> {
+async fn upload_all(buckets: &Buckets, bucket: &str, mut input: impl BufRead) -> Result<u64, Outcome> {
     let unreadable = |error: io::Error| Outcome::Failed(format!("failed to read the input: {error}"));
     let mut count = 0;
     while let Some(object) = read_header(&mut input).map_err(unreadable)? {

@@ -2,12 +2,12 @@
 
 use std::io::{Read, Write};
 
+use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::objects::Variables;
 use super::remote::Instance;
 use super::request::{Location, Outcome};
-use super::transfer::Transfer;
+use super::transfer::{Transfer, Variables};
 use crate::app::local_data::LocalData;
 use crate::session::Session;
 
@@ -27,7 +27,9 @@ impl Target<'_> {
         let outcome = match self {
             Target::Cluster(session, instance) => instance.stream(session, &transfer, input, output).await?,
             Target::Local(data) => {
-                transfer.execute(Location::of(data), Variables::Project(&data.folder), input, output).await
+                let variables =
+                    Variables { values: data.variables.clone(), policy: EgressPolicy { allow_loopback: true } };
+                transfer.execute(Location::of(data), &variables, input, output).await
             }
         };
         match outcome.into_result()? {

@@ -3,15 +3,16 @@
 //! In an instance, standard input has the request on one line, and then the data in chunks. Standard output has the
 //! data, and standard error the outcome. Versions may differ: add fields with defaults, and never rename one.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
-use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use smartnode_platform::database::{self, ImportError, ImportOptions, declared_databases, file_name};
+use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::worker::Manifest;
 use smartnode_settings::error::Result;
 
-use super::objects::{ObjectRequest, Variables};
+use super::objects::{ObjectRequest, open_buckets};
 use super::request::{Location, Outcome, RequestError, select};
 use crate::app::errors::app_error;
 use crate::output;
@@ -27,11 +28,18 @@ pub(in crate::app) enum Transfer {
     Objects { bucket: Option<String>, request: ObjectRequest },
 }
 
+/// The settings with which the app reaches buckets on S3.
+#[derive(Default)]
+pub(super) struct Variables {
+    pub values: BTreeMap<String, String>,
+    pub policy: EgressPolicy,
+}
+
 impl Transfer {
     pub(super) async fn execute(
         self,
         location: Location<'_>,
-        variables: Variables<'_>,
+        variables: &Variables,
         input: &mut dyn Read,
         output: &mut dyn Write,
     ) -> Outcome {
@@ -44,7 +52,7 @@ impl Transfer {
     async fn try_execute(
         self,
         location: Location<'_>,
-        variables: Variables<'_>,
+        variables: &Variables,
         input: impl BufRead,
         output: impl Write,
     ) -> std::result::Result<Outcome, RequestError> {
@@ -59,9 +67,9 @@ impl Transfer {
                 Ok(result.map_or_else(|error| import_failure(&error, should_replace), Outcome::Transferred))
             }
             Transfer::Objects { bucket, request } => {
-                let result = match variables.open_buckets(location.data_dir, &manifest) {
+                let result = match open_buckets(location.data_dir, &manifest, &variables.values, variables.policy) {
                     Ok(buckets) => request.execute(&buckets, &manifest, bucket.as_deref(), input, output).await,
-                    Err(error) => Err(Outcome::Failed(error.cause)),
+                    Err(failure) => Err(failure),
                 };
                 Ok(result.map_or_else(|failure| failure, Outcome::Transferred))
             }
@@ -116,13 +124,20 @@ impl<R: Read> Read for Chunks<R> {
     }
 }
 
-pub(super) async fn serve(location: Location<'_>, secrets_dir: Option<&Path>) -> Result<()> {
+pub(super) async fn serve(
+    location: Location<'_>,
+    load_variables: impl FnOnce() -> Result<BTreeMap<String, String>>,
+) -> Result<()> {
     let (mut input, mut line) = (BufReader::with_capacity(BUFFER_BYTES, io::stdin()), Vec::new());
     input.by_ref().take(REQUEST_BYTES_MAX).read_until(b'\n', &mut line)?;
     let transfer: Transfer = serde_json::from_slice(&line).map_err(app_error)?;
+    let mut variables = Variables::default();
+    if matches!(transfer, Transfer::Objects { .. }) {
+        variables.values = load_variables()?;
+    }
     let mut chunks = Chunks { input, remaining: 0, has_ended: false };
     output::mark_stdout_used();
-    let outcome = transfer.execute(location, Variables::Instance { secrets_dir }, &mut chunks, &mut io::stdout()).await;
+    let outcome = transfer.execute(location, &variables, &mut chunks, &mut io::stdout()).await;
     io::stdout().flush()?;
     io::stderr().write_all(format!("\n{}\n", serde_json::to_string(&outcome).map_err(app_error)?).as_bytes())?;
     // An exit while the client is sending could reset the connection, and lose the outcome.

@@ -26,7 +26,6 @@ use crate::session::Session;
 const CONCURRENCY: usize = 32;
 
 #[derive(Debug, Subcommand)]
-#[command(defer = true)]
 pub enum BulkCommand {
     /// Set many keys from a JSON file
     ///
