@@ -167,7 +167,8 @@ pub struct AppEngines {
 pub struct AppBinding {
     /// The name in `env`, or the name of a consumed queue.
     pub name: String,
-    /// `kv`, `d1`, `r2`, `queue`, `queue-consumer`, `durable-object`, `service`, `assets` or `module`.
+    /// `kv`, `d1`, `r2`, `queue`, `queue-consumer`, `durable-object`, `service`, `assets`, `module`,
+    /// `version-metadata`, `rate-limit` or `hyperdrive`.
     pub kind: String,
     /// The bucket, queue, class or module; for a database, its last migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -4,9 +4,8 @@ use smartnode_platform::program::{Program, ProgramError};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_wrangler::Unsupported;
 
-const PAGES_HINT: &str = "compile the Pages Functions into the site's output directory DIR with `npx wrangler pages \
-                          functions build --outdir DIR/_worker.js`, and set pages_build_output_dir to DIR in the \
-                          wrangler file";
+const PAGES_HINT: &str = "Pages Functions need wrangler to compile them: run `npm install --save-dev wrangler`, and \
+                          set pages_build_output_dir to the site's output directory in the wrangler file";
 
 /// Wraps an error from the app's sources or its server.
 pub(crate) fn app_error(error: impl std::error::Error) -> CliError {

@@ -51,6 +51,9 @@ pub fn unsupported_features(manifest: &Manifest) -> Vec<String> {
             Binding::Service { .. } => "service",
             Binding::Assets => "assets",
             Binding::Module { .. } => "module",
+            Binding::VersionMetadata { .. } => "version metadata",
+            Binding::RateLimit { .. } => "rate limit",
+            Binding::Hyperdrive => "Hyperdrive",
         };
         Some(format!("{kind} binding {name}"))
     });
