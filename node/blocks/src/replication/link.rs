@@ -42,6 +42,8 @@ pub(super) struct Link {
     differing_regions: VecDeque<Range<u64>>,
     pending_comparisons: u64,
     differing_blocks: VecDeque<Range<u64>>,
+    /// The value of `queued_bytes` from which differing blocks are sent although the link is busy.
+    catch_up_due_bytes: u64,
     /// The count of changes in the latest flush request, and whether that is unanswered.
     flush: Option<(u64, bool)>,
     /// The repairs for which a block was requested, and whether that is unanswered.
@@ -61,6 +63,7 @@ impl Link {
             differing_regions: VecDeque::new(),
             pending_comparisons: 0,
             differing_blocks: VecDeque::new(),
+            catch_up_due_bytes: 0,
             flush: None,
             fetches: BTreeMap::new(),
         }
@@ -194,7 +197,8 @@ impl Link {
         Ok(None)
     }
 
-    /// Continues the comparison, and leaves half of the window to writers. Returns a block that needs a repair.
+    /// Continues the comparison. It uses what writers leave of half the window, and half of a link that they saturate.
+    /// Returns a block that needs a repair.
     pub(super) fn catch_up(&mut self, store: &Store) -> Result<Option<u64>, StoreError> {
         let mut corrupt = None;
         while self.pending_comparisons < COMPARISONS_MAX && self.differing_blocks.is_empty() {
@@ -204,11 +208,15 @@ impl Link {
                 None => drop(self.differing_regions.pop_front()),
             }
         }
-        if self.outbox.is_empty()
-            && self.unacknowledged_bytes() < WINDOW_BYTES / 2
+        let is_idle = self.outbox.is_empty() && self.unacknowledged_bytes() < WINDOW_BYTES / 2;
+        if (is_idle || self.queued_bytes >= self.catch_up_due_bytes)
             && let Some(run) = self.differing_blocks.pop_front()
         {
+            let before = self.queued_bytes;
             corrupt = self.send_blocks(store, run)?;
+            // An unused share is saved only up to a bound, because it takes memory when it is spent.
+            let due = self.catch_up_due_bytes.clamp(before.saturating_sub(UNSENT_BYTES_MAX), before);
+            self.catch_up_due_bytes = due + 2 * (self.queued_bytes - before);
         }
         if self.phase == Phase::Copying
             && self.pending_comparisons == 0

@@ -11,6 +11,8 @@ mod primary;
 mod proposal;
 mod receiver;
 mod report;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
