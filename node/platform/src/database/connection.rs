@@ -42,7 +42,7 @@ fn run_without_rows(statement: &mut rusqlite::Statement<'_>) -> Result<()> {
 /// Opens or creates a database file, without rules for its statements.
 pub(super) fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
-    let mut connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
+    let connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
     connection.busy_timeout(QUERY_TIMEOUT)?;
     // Sync every commit, so that an acknowledged write survives a power cut.
     connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;")?;
@@ -62,7 +62,7 @@ pub(super) struct OpenDatabase {
 
 impl OpenDatabase {
     pub(super) fn open(path: &Path, follows_miniflare: bool) -> rusqlite::Result<Self> {
-        let connection = connect(path)?;
+        let mut connection = connect(path)?;
         let state = CallbackState { deadline: Instant::now(), author: Author::App, has_temporary_pragmas: false };
         let state = Arc::new(Mutex::new(state));
         let shared = state.clone();

@@ -77,9 +77,9 @@ fn free_bytes(path: &Path) -> io::Result<u64> {
 /// # Errors
 /// The database is unchanged after any error.
 pub fn import(path: &Path, input: impl BufRead, options: &ImportOptions) -> Result<u64> {
-    let connection = connect(path)?;
+    let mut connection = connect(path)?;
     let free_bytes = free_bytes(path)?;
-    let result = load(&connection, input, options).and_then(|count| {
+    let result = load(&mut connection, input, options).and_then(|count| {
         // The commit only completes the log. Without space for the checkpoint, the volume would stay full.
         let size = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
         let size = connection.query_row(size, [], |row| row.get::<_, i64>(0))?.unsigned_abs();
@@ -105,7 +105,7 @@ pub fn import(path: &Path, input: impl BufRead, options: &ImportOptions) -> Resu
 }
 
 /// Leaves the transaction open.
-fn load(connection: &Connection, input: impl BufRead, options: &ImportOptions) -> Result<u64> {
+fn load(connection: &mut Connection, input: impl BufRead, options: &ImportOptions) -> Result<u64> {
     connection.execute_batch(BEGIN)?;
     let result = run_statements(connection, Splitter::new(input), options);
     allow_all(connection)?;
@@ -118,7 +118,7 @@ fn load(connection: &Connection, input: impl BufRead, options: &ImportOptions) -
 
 /// Returns the number of statements, and the definitions of the suspended triggers.
 fn run_statements(
-    connection: &Connection,
+    connection: &mut Connection,
     mut splitter: Splitter<impl BufRead>,
     options: &ImportOptions,
 ) -> Result<(u64, Vec<String>)> {
@@ -143,12 +143,12 @@ fn run_statements(
     }
 }
 
-fn allow_all(connection: &Connection) -> rusqlite::Result<()> {
+fn allow_all(connection: &mut Connection) -> rusqlite::Result<()> {
     connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)
 }
 
 /// Applies the rules for scripts, and skips inserts into `kept_table`.
-fn restrict(connection: &Connection, kept_table: Option<String>) -> rusqlite::Result<()> {
+fn restrict(connection: &mut Connection, kept_table: Option<String>) -> rusqlite::Result<()> {
     connection.authorizer(Some(move |context: AuthContext<'_>| match (context.action, &kept_table) {
         (AuthAction::Insert { table_name }, Some(kept)) if table_name.eq_ignore_ascii_case(kept) => {
             Authorization::Ignore
@@ -162,7 +162,7 @@ fn query_pairs(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<(Stri
 }
 
 /// Runs before the first table or row. Returns the definitions of the triggers that it has dropped.
-fn prepare(connection: &Connection, has_schema: bool, options: &ImportOptions) -> Result<Vec<String>> {
+fn prepare(connection: &mut Connection, has_schema: bool, options: &ImportOptions) -> Result<Vec<String>> {
     allow_all(connection)?;
     // The rows that triggers once wrote are part of the dump.
     let triggers = if has_schema { Vec::new() } else { query_pairs(connection, TRIGGERS_TO_SUSPEND)? };
