@@ -50,12 +50,12 @@ pub use node::{
 };
 pub use options::{
     AbandonedDisk, AuthUrl, BackendProtocol, BackendVerify, BasicUser, Constraint, Device, Domain, EngineImage,
-    GATEWAY_PORT, Health, HealthCheck, HostEntry, ImageConfig, Init, InlineFile, KV_SOCKET, KeepAlive, LeaseWaiver,
-    MachineHistory, MachineOptions, MetricUnavailable, NODE_SOCKETS_DIR, OnLoss, PastMove, PastRun, Probe, Redirect,
-    RequestRate, RouteOptions, RouteSource, SECRET_BYTES_MAX, SecretRef, StatusDetails, SysctlNamespace, TmpfsMount,
-    Ulimit, capability_bits, check_constraints, default_secret_mount, has_path_prefix, hide_route_secrets,
-    host_matches, is_exact_host, is_wildcard, normalize_route, parse_host, signal_number, sysctl_namespace,
-    unicode_host, wildcard_of,
+    GATEWAY_PORT, Health, HealthCheck, HostEntry, ImageConfig, Init, InlineFile, KV_BINDING_BYTES_MAX, KV_LINKS_MAX,
+    KV_SOCKET, KeepAlive, KvLink, LeaseWaiver, MachineHistory, MachineOptions, MetricUnavailable, NODE_SOCKETS_DIR,
+    OnLoss, PastMove, PastRun, Probe, Redirect, RequestRate, RouteOptions, RouteSource, SECRET_BYTES_MAX, SecretRef,
+    StatusDetails, SysctlNamespace, TmpfsMount, Ulimit, capability_bits, check_constraints, default_secret_mount,
+    has_path_prefix, hide_route_secrets, host_matches, is_exact_host, is_wildcard, normalize_route, parse_host,
+    signal_number, sysctl_namespace, unicode_host, wildcard_of,
 };
 pub use overlay::{Attachment, DEFAULT_NETWORK, Interface, MTU, NetworkRecord};
 pub use retention::{RETENTION_COUNT_MAX, Retention};

@@ -10,6 +10,7 @@ mod history;
 mod host_name;
 mod image;
 mod inline_file;
+mod kv_link;
 mod route;
 mod secret;
 mod syntax;
@@ -33,6 +34,7 @@ pub use host_name::{host_matches, is_exact_host, is_wildcard, parse_host, unicod
 pub use image::ImageConfig;
 pub use inline_file::InlineFile;
 use inline_file::exceeds_level_3_limit;
+pub use kv_link::{KV_BINDING_BYTES_MAX, KV_LINKS_MAX, KvLink};
 pub use route::{
     AuthUrl, BackendProtocol, BackendVerify, BasicUser, KeepAlive, Redirect, RequestRate, RouteOptions, RouteSource,
     has_path_prefix, hide_route_secrets, normalize_route,
@@ -215,6 +217,9 @@ pub struct MachineOptions {
     /// The tenant's key-value store to expose at [`KV_SOCKET`]; empty means none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kv: String,
+    /// The stores of bindings that do not use the one derived from `kv` and their name: see [`KvLink`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub kv_links: BTreeMap<String, String>,
     /// Gives the machine a token for its own service, and API access at [`GATEWAY_PORT`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub api: bool,
@@ -284,7 +289,7 @@ impl MachineOptions {
         match self {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == level_2_only => 2,
-            _ if self.is_lan_router() || !self.folders.is_empty() => 6,
+            _ if self.is_lan_router() || !self.folders.is_empty() || !self.kv_links.is_empty() => 6,
             _ if !self.no_dnat_tcp.is_empty() || !self.no_dnat_udp.is_empty() => 6,
             _ if self.domains.iter().any(|text| route::needs_level_6(text)) => 6,
             _ if self.constraints.iter().chain(&self.preferences).any(|it| Constraint::architecture(it).is_some()) => 6,
@@ -354,9 +359,7 @@ impl MachineOptions {
         check_list("tmpfs", &self.tmpfs, expected, |text| TmpfsMount::parse(text).is_some())?;
         inline_file::check_files(&self.files)?;
         secret::check_secrets(&self.secrets)?;
-        if !self.kv.is_empty() && self.kv.parse::<Name>().is_err() {
-            return Err(invalid("kv", format!("{:?}", self.kv), reason!(StoreNameSyntax)));
-        }
+        self.check_kv()?;
         let expected = "/dev/NAME[:/dev/NAME][:rwm]";
         check_list("devices", &self.devices, expected, |text| Device::parse(text).is_some())?;
         self.check_volumes()?;

@@ -42,8 +42,19 @@ const TEXT_FIELDS: [&str; 14] = [
 ];
 
 /// Fields whose keys and values come from users, and are returned as they are.
-const USER_MAPS: [&str; 10] =
-    ["compose", "copied", "env", "files", "labels", "metadata", "mounts", "secrets", "sysctls", "variables"];
+const USER_MAPS: [&str; 11] = [
+    "compose",
+    "copied",
+    "env",
+    "files",
+    "kv_links",
+    "labels",
+    "metadata",
+    "mounts",
+    "secrets",
+    "sysctls",
+    "variables",
+];
 
 /// Fields with strings that must stay exact, most of them from users or their programs. For tenants, any other string
 /// with a space is a message.

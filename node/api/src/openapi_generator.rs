@@ -319,6 +319,7 @@ fn option_bounds() -> Vec<(&'static str, Value)> {
         ("MachineSpec.hostname", json!({ "maxLength": 64 })),
         ("MachineSpec.hosts", list()),
         ("MachineSpec.kv", json!({ "pattern": "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$", "maxLength": NAME_BYTES_MAX })),
+        ("MachineSpec.kv_links", json!({ "maxProperties": 64 })),
         ("MachineSpec.secrets", paths(48)),
         ("MachineSpec.shm_bytes", json!({ "minimum": 4_096, "maximum": 64_u64 << 40 })),
         ("MachineSpec.ssh_keys", json!({ "maxItems": 32 })),

@@ -278,6 +278,9 @@ pub struct MachineSpec {
     /// The tenant's key-value store to expose at `/run/smartnode/kv.sock`. An app's store is named after the app.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kv: String,
+    /// Redirects KV bindings to other stores of the tenant, as a map from binding name to `APP/BINDING`. Requires `kv`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub kv_links: BTreeMap<String, String>,
     /// Exposes this API at the network gateway, restricted to reading and scaling the machine's own service. The
     /// address is in `SMARTNODE_SERVICE` and the token in `/run/secrets/smartnode-token`. Only for service machines.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -373,7 +376,7 @@ options! {
     api cap_add cap_drop devices domains entrypoint files health hosts init kv no_new_privileges on_loss read_only secrets
     shm_bytes stdin stop_signal stop_timeout_ms sysctls tmpfs tty ulimits user volumes workdir
     hostname unset_env engine kind uefi host_cpu cpu_model windows no_virtio ssh_keys cloud_init constraints preferences
-    folders
+    folders kv_links
 }
 
 impl MachineSpec {
