@@ -7,12 +7,14 @@
 //! This package does not use the fabric or the ledger. The command line deploys apps as machines. An app's image
 //! contains only its modules. The node adds its own binary at each start, so upgrading a node upgrades the engine.
 
+pub mod client_headers;
 pub mod compatibility;
 pub mod database;
 pub mod egress;
 pub mod engine;
 pub mod export;
 pub mod limits;
+pub mod placement;
 pub mod program;
 pub mod server;
 pub mod socket;

@@ -12,6 +12,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::placement::{Placement, StoreId};
+
 /// The [`Manifest`] as JSON.
 pub const MANIFEST_FILE: &str = "worker.json";
 /// The contents of all [`Blob`]s, concatenated.
@@ -48,6 +50,15 @@ pub struct Manifest {
     /// clears this. Only the cluster sets it for a deployment, since a client cannot tell whether the app is new.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub follows_miniflare: bool,
+    /// The identities of stores, by binding. A store without one belongs to this app, under its binding's name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub store_ids: BTreeMap<String, StoreId>,
+    /// The names and storage keys of the Durable Object classes that the project's migrations delete.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub deleted_classes: Vec<String>,
+    /// Only the cluster sets this.
+    #[serde(skip_serializing_if = "Placement::is_empty")]
+    pub placement: Placement,
 }
 
 /// A range of [`BLOBS_FILE`].
@@ -76,9 +87,9 @@ pub enum ModuleKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub enum Binding {
-    /// A key-value store, identified by the binding's name. `KV` is the app's default store.
+    /// A key-value store. `KV` is the app's default store.
     Kv,
-    /// A database, identified by the binding's name. `DB` is the app's default database.
+    /// A database. `DB` is the app's default database.
     D1 {
         migrations: Vec<Migration>,
         migrations_table: String,
@@ -86,7 +97,7 @@ pub enum Binding {
     R2 {
         bucket: String,
     },
-    /// Sends to a queue. `consumer_app` is set if another app stores and consumes it.
+    /// Sends to a queue. `consumer_app` is the queue's home, if that is another app.
     Queue {
         queue: String,
         delay_secs: u32,
@@ -226,10 +237,16 @@ impl Manifest {
 
     /// Whether the app stores data on its volume, and so runs as one exclusive instance.
     pub fn needs_volume(&self) -> bool {
-        let is_stored = |binding: &Binding| {
-            matches!(binding, Binding::D1 { .. } | Binding::R2 { .. } | Binding::Queue { consumer_app: None, .. })
+        let Placement { database_homes, bucket_homes, queue_homes, .. } = &self.placement;
+        let is_stored = |(name, binding): (&String, &Binding)| match binding {
+            Binding::D1 { .. } => !database_homes.contains_key(name),
+            Binding::R2 { bucket } => !bucket_homes.contains_key(bucket),
+            Binding::Queue { consumer_app, .. } => consumer_app.is_none(),
+            _ => false,
         };
-        !self.objects.is_empty() || !self.consumers.is_empty() || self.bindings.values().any(is_stored)
+        !self.objects.is_empty()
+            || self.consumers.keys().any(|queue| !queue_homes.contains_key(queue))
+            || self.bindings.iter().any(is_stored)
     }
 }
 

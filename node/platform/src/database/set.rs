@@ -1,6 +1,7 @@
 //! The databases of an app, by binding name.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::path::Path;
 
@@ -12,11 +13,11 @@ use crate::worker::{Binding, Blobs, Manifest};
 pub const DEFAULT_BINDING: &str = "DB";
 
 /// The name of a database's file in the data directory. This is a stored format.
-pub fn file_name(binding: &str) -> String {
-    if binding == DEFAULT_BINDING {
+pub fn file_name(name: &str) -> String {
+    if name == DEFAULT_BINDING {
         return "app.sqlite".to_owned();
     }
-    format!("d1-{}.sqlite", url::form_urlencoded::byte_serialize(binding.as_bytes()).collect::<String>())
+    format!("d1-{}.sqlite", url::form_urlencoded::byte_serialize(name.as_bytes()).collect::<String>())
 }
 
 /// The names of a manifest's D1 bindings.
@@ -29,14 +30,21 @@ pub fn declared_databases(manifest: &Manifest) -> Vec<&str> {
 pub struct Databases(BTreeMap<String, Database>);
 
 impl Databases {
-    /// Opens the manifest's databases, and `DB` unless it follows Miniflare. Each file is created on first use.
+    /// Opens the databases on the app's own volume, with `DB` unless the manifest follows Miniflare. Each file is created
+    /// on first use.
     pub fn open(data_dir: &Path, manifest: &Manifest) -> io::Result<Self> {
-        let mut databases = BTreeMap::new();
+        let (mut databases, mut by_name) = (BTreeMap::new(), BTreeMap::<&str, Database>::new());
         let default = (!manifest.follows_miniflare).then_some(DEFAULT_BINDING);
         for binding in declared_databases(manifest).into_iter().chain(default) {
-            if !databases.contains_key(binding) {
-                databases.insert(binding.to_owned(), Database::open(data_dir.join(file_name(binding)))?);
+            if manifest.placement.database_homes.contains_key(binding) {
+                continue;
             }
+            let name = manifest.placement.database_name(binding);
+            let database = match by_name.entry(name) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert(Database::open(data_dir.join(file_name(name)))?),
+            };
+            databases.insert(binding.to_owned(), database.clone());
         }
         Ok(Databases(databases))
     }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use smartnode_platform::placement::StoreId;
 use smartnode_platform::worker::{Binding, Consumer, ModuleKind, hyperdrive_secret};
 
 use super::objects::Classes;
@@ -15,6 +16,24 @@ use crate::migrations::Database;
 const BINDINGS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 255;
 const DELAY_SECS_MAX: u32 = 86_400;
+/// Parts of the texts that templates have in place of an id.
+const PLACEHOLDERS: [&str; 9] =
+    ["your", "placeholder", "replace", "change", "insert", "here", "todo", "example", "xxx"];
+
+/// Whether unrelated projects may have this id, as with `<YOUR_ID>`, `${KV_ID}` or zeros.
+fn is_placeholder(id: &str) -> bool {
+    let id = id.to_ascii_lowercase();
+    let is_marker = |word: &str| PLACEHOLDERS.iter().any(|marker| word.starts_with(marker));
+    id.contains(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c))
+        || id.chars().all(|c| "0-_".contains(c))
+        || id.split(['-', '_']).any(is_marker)
+}
+
+/// The id of a store. A value of another type is ignored, as it was before stores had ids.
+fn store_id(field: &Field<'_>) -> Option<String> {
+    let id = field.to_json().as_str()?.to_owned();
+    (id.len() <= NAME_BYTES_MAX && !is_placeholder(&id)).then_some(id)
+}
 
 /// A bucket or queue name. It becomes a directory name, so only Cloudflare's characters are accepted.
 fn resource_name(field: &Field<'_>) -> Result<Option<String>> {
@@ -80,6 +99,7 @@ impl Config {
     pub(crate) fn remove_binding(&mut self, name: &str) -> bool {
         let count = self.unsupported.len();
         self.unsupported.retain(|it| !(it.is_binding() && it.name == name));
+        self.manifest.store_ids.remove(name);
         let is_bound = self.manifest.bindings.remove(name).is_some() || self.databases.remove(name).is_some();
         is_bound || self.unsupported.len() < count
     }
@@ -102,6 +122,33 @@ impl Config {
         Ok(())
     }
 
+    fn identify(&mut self, binding: &Field<'_>, id: Option<String>, label: Option<String>) -> Result<()> {
+        if id.is_some() || label.is_some() {
+            self.manifest.store_ids.insert(binding.required_text()?.to_owned(), StoreId { id, label });
+        }
+        Ok(())
+    }
+
+    fn read_stores(&mut self, scope: &Scope<'_>) -> Result<()> {
+        for item in scope.own("kv_namespaces")?.items()? {
+            let name = item.get("binding")?;
+            self.bind(&name, Binding::Kv)?;
+            self.identify(&name, store_id(&item.get("id")?), None)?;
+        }
+        for item in scope.own("d1_databases")?.items()? {
+            let name = item.get("binding")?;
+            self.databases.insert(self.check_name(name.required_text()?, &name)?, database(&item, &self.directory)?);
+            self.identify(&name, store_id(&item.get("database_id")?), store_id(&item.get("database_name")?))?;
+        }
+        for item in scope.own("r2_buckets")?.items()? {
+            let (name, field) = (item.get("binding")?, item.get("bucket_name")?);
+            let bucket = resource_name(&field)?.unwrap_or(app_name(name.required_text()?));
+            self.bind(&name, Binding::R2 { bucket })?;
+            self.identify(&name, store_id(&field), None)?;
+        }
+        Ok(())
+    }
+
     /// `None` if the name is the project's own.
     fn other_app(&self, name: &str) -> Option<String> {
         Some(app_name(name)).filter(|name| Some(name) != self.name.as_ref())
@@ -111,18 +158,7 @@ impl Config {
         for (name, value) in scope.own("vars")?.entries()? {
             self.manifest.vars.insert(self.check_name(name, &value)?, value.to_json());
         }
-        for item in scope.own("kv_namespaces")?.items()? {
-            self.bind(&item.get("binding")?, Binding::Kv)?;
-        }
-        for item in scope.own("d1_databases")?.items()? {
-            let name = item.get("binding")?;
-            self.databases.insert(self.check_name(name.required_text()?, &name)?, database(&item, &self.directory)?);
-        }
-        for item in scope.own("r2_buckets")?.items()? {
-            let name = item.get("binding")?;
-            let bucket = resource_name(&item.get("bucket_name")?)?.unwrap_or(app_name(name.required_text()?));
-            self.bind(&name, Binding::R2 { bucket })?;
-        }
+        self.read_stores(scope)?;
         for item in scope.own("services")?.items()? {
             let (name, app) = (item.get("binding")?, self.other_app(item.get("service")?.required_text()?));
             if !item.get("props")?.is_empty() {
@@ -193,7 +229,7 @@ impl Config {
                 self.bind(&name, Binding::DurableObject { class: classes.bind(&item.get("class_name")?)? })?;
             }
         }
-        self.manifest.objects = classes.by_name;
+        (self.manifest.objects, self.manifest.deleted_classes) = (classes.by_name, classes.deleted);
         Ok(())
     }
 
@@ -211,5 +247,21 @@ impl Config {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placeholders_of_templates_are_not_ids() {
+        let zeros = "00000000-0000-0000-0000-000000000000";
+        for id in ["", "<ID>", "${KV_ID}", "YOUR_KV_ID", "id-goes-here", "xxxxxxxx", "changeme", "an id", zeros] {
+            assert!(is_placeholder(id), "{id}");
+        }
+        for id in ["0f2ac74b498b48028cb68387c421e279", "shop", "b", "exchange-rates"] {
+            assert!(!is_placeholder(id), "{id}");
+        }
     }
 }

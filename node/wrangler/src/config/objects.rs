@@ -12,6 +12,8 @@ use crate::error::Result;
 #[derive(Default)]
 pub(super) struct Classes {
     pub(super) by_name: BTreeMap<String, ObjectClass>,
+    /// The names and keys of deleted classes.
+    pub(super) deleted: Vec<String>,
     used_keys: BTreeSet<String>,
     /// Names that were deleted or renamed.
     retired: BTreeSet<String>,
@@ -38,6 +40,11 @@ impl Classes {
         self.by_name.remove(name)
     }
 
+    fn delete(&mut self, name: &str) {
+        let key = self.remove(name).map(|class| class.key).filter(|key| key != name);
+        self.deleted.extend(key.into_iter().chain([name.to_owned()]));
+    }
+
     fn rename(&mut self, from: &str, to: &str) {
         let class = self.remove(from);
         self.used_keys.insert(to.to_owned());
@@ -56,7 +63,7 @@ impl Classes {
 
     fn migrate(&mut self, step: &Field<'_>, unsupported: &mut Vec<Unsupported>) -> Result<()> {
         for name in step.get("deleted_classes")?.texts()? {
-            self.remove(&name);
+            self.delete(&name);
         }
         for rename in step.get("renamed_classes")?.items()? {
             self.rename(rename.get("from")?.required_text()?, rename.get("to")?.required_text()?);
@@ -78,7 +85,7 @@ impl Classes {
             }
             match export.get("state")?.text()?.unwrap_or("created") {
                 "created" => live.push((name, export.get("storage")?.choice(&["legacy-kv", "sqlite"])? != Some(0))),
-                "deleted" => drop(self.remove(name)),
+                "deleted" => self.delete(name),
                 "renamed" => self.rename(name, export.get("renamed_to")?.required_text()?),
                 state => unsupported.push(Unsupported::new(name, &format!("exports with state {state}"))),
             }
