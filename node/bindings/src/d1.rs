@@ -8,17 +8,19 @@
 //! The response is an array of results. workerd reads errors from the body, and ignores the status.
 #![expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
 
+use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use http_body_util::{BodyExt, Limited};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Request, Response, StatusCode};
+use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use smartnode_platform::database::{self, Database, DatabaseError, Meta, SqlValue, Statement, StatementResult};
-pub use smartnode_platform::database::{MigrationError, MigrationReport};
+pub use smartnode_platform::database::{MigrationError, MigrationReport, Migrations};
 use smartnode_platform::worker::{Blobs, Manifest};
 use thiserror::Error;
 
@@ -28,11 +30,15 @@ use crate::http::{Body, full};
 const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Carries a session's bookmark in both directions.
 const BOOKMARK_HEADER: &str = "x-cf-d1-session-commit-token";
+/// Each open database has a thread.
+const OPEN_DATABASES_MAX: usize = 2000;
 
 #[derive(Debug, Error)]
 enum RequestError {
     #[error("the app has no database {0}")]
     UnknownBinding(String),
+    #[error("failed to open the database: {0}")]
+    Open(#[from] io::Error),
     #[error("{0} is not supported")]
     Unsupported(String),
     #[error("failed to read the query (the limit is {} MiB): {}", REQUEST_BYTES_MAX >> 20, .0)]
@@ -44,37 +50,66 @@ enum RequestError {
 }
 
 /// The databases of an app.
-#[derive(Debug, Clone)]
-pub struct Databases(database::Databases);
+#[derive(Debug)]
+pub struct Databases {
+    bound: database::Databases,
+    data_dir: PathBuf,
+    /// Includes the databases that only other apps bind.
+    by_name: Mutex<BTreeMap<String, Database>>,
+}
 
 impl Databases {
     /// Opens the app's databases. Each file is created on first use.
     pub fn open(data_dir: &Path, manifest: &Manifest) -> io::Result<Self> {
-        database::Databases::open(data_dir, manifest).map(Databases)
+        let bound = database::Databases::open(data_dir, manifest)?;
+        let named =
+            |binding: &str| Some((manifest.placement.database_name(binding).into(), bound.get(binding)?.clone()));
+        let by_name = Mutex::new(bound.bindings().filter_map(named).collect());
+        Ok(Databases { bound, data_dir: data_dir.to_owned(), by_name })
+    }
+
+    /// The database with this name on the volume, whether or not the app binds it.
+    pub fn named(&self, name: &str) -> io::Result<Database> {
+        let mut open = self.by_name.lock();
+        if let Some(database) = open.get(name) {
+            return Ok(database.clone());
+        }
+        if open.len() >= OPEN_DATABASES_MAX {
+            return Err(io::Error::other(format!("the limit is {OPEN_DATABASES_MAX} databases")));
+        }
+        let database = Database::open(self.data_dir.join(database::file_name(name)))?;
+        open.insert(name.to_owned(), database.clone());
+        Ok(database)
     }
 
     /// Applies the pending migrations. Log the report's [`MigrationReport::messages`], which may include warnings.
     pub async fn migrate(&self, manifest: &Manifest, blobs: &Blobs) -> Result<MigrationReport, MigrationError> {
-        self.0.migrate(manifest, blobs).await
+        self.bound.migrate(manifest, blobs).await
     }
 
     pub async fn handle(&self, binding: &str, request: Request<Body>) -> Response<Body> {
+        let database = self.bound.get(binding).cloned();
+        Databases::respond(database.ok_or_else(|| RequestError::UnknownBinding(binding.to_owned())), request).await
+    }
+
+    /// Serves another process, which knows the database by its name on the volume.
+    pub async fn handle_named(&self, name: &str, request: Request<Body>) -> Response<Body> {
+        Databases::respond(self.named(name).map_err(RequestError::from), request).await
+    }
+
+    async fn respond(database: Result<Database, RequestError>, request: Request<Body>) -> Response<Body> {
         let is_session = request.headers().contains_key(BOOKMARK_HEADER);
-        let (status, body) = match self.run(binding, request).await {
-            Ok(body) => (StatusCode::OK, body),
-            Err(error) => (StatusCode::BAD_REQUEST, failure(&error).to_string()),
+        let mut response = match async { Databases::run(&database?, request).await }.await {
+            Ok(body) => json_response(StatusCode::OK, body),
+            Err(error) => error_response(&error),
         };
-        let mut response = Response::new(full(body));
-        *response.status_mut() = status;
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if is_session && let Ok(bookmark) = HeaderValue::try_from(bookmark()) {
             response.headers_mut().insert(BOOKMARK_HEADER, bookmark);
         }
         response
     }
 
-    async fn run(&self, binding: &str, request: Request<Body>) -> Result<String, RequestError> {
-        let database = self.0.get(binding).ok_or_else(|| RequestError::UnknownBinding(binding.to_owned()))?;
+    async fn run(database: &Database, request: Request<Body>) -> Result<String, RequestError> {
         let is_execute = match request.uri().path() {
             "/query" => false,
             "/execute" => true,
@@ -96,6 +131,18 @@ impl Databases {
         let results: Vec<_> = results.iter().map(|result| Success::new(result, is_execute)).collect();
         Ok(serde_json::to_string(&results)?)
     }
+}
+
+fn json_response(status: StatusCode, body: String) -> Response<Body> {
+    let mut response = Response::new(full(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+/// The response that makes a query throw this error.
+pub fn error_response(error: &dyn std::error::Error) -> Response<Body> {
+    json_response(StatusCode::BAD_REQUEST, failure(error).to_string())
 }
 
 /// Every query sees all writes, so bookmarks are never checked. workerd only requires that they sort in time order.

@@ -69,28 +69,7 @@ impl Bundle {
     pub(crate) fn mentions(&self, text: &str) -> bool {
         self.program.modules.values().any(|source| source.contains(text))
     }
-
-    /// Whether clients can connect to workerd itself, which is faster than through [`crate::front::Front`], but cannot
-    /// report the client's address.
-    pub(crate) fn is_served_directly(&self) -> bool {
-        let is_read = |name: &str| {
-            let is_name = |text: &[u8]| text.eq_ignore_ascii_case(name.as_bytes());
-            self.program.modules.values().any(|source| source.as_bytes().windows(name.len()).any(is_name))
-        };
-        self.manifest.assets.is_none()
-            && !self.manifest.is_static
-            && !is_read(CLIENT_HEADER)
-            && !is_read(TRUE_CLIENT_HEADER)
-    }
 }
-
-/// Holds the client's address, as on Cloudflare.
-pub(crate) const CLIENT_HEADER: &str = "cf-connecting-ip";
-/// Holds the same address, if a request has this header.
-pub(crate) const TRUE_CLIENT_HEADER: &str = "true-client-ip";
-/// All headers in which Cloudflare reports the client's address. Apps trust them, so clients must not set them.
-pub(crate) const ADDRESS_HEADERS: [&str; 4] =
-    [CLIENT_HEADER, TRUE_CLIENT_HEADER, "cf-connecting-ipv6", "cf-pseudo-ipv4"];
 
 /// Adds `env.KV` and `env.DB`, which apps have on the embedded engine too, unless the names are taken.
 pub(crate) fn add_default_bindings(manifest: &mut Manifest, settings: &Settings) {

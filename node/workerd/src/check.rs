@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde::Deserialize;
+use smartnode_bindings::d1::Databases;
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::limits::Limits;
 use smartnode_platform::program::Program;
@@ -14,7 +15,7 @@ use crate::app::{Bundle, PACKED_FILE, Peers, Settings, add_default_bindings};
 use crate::config::{self, Input};
 use crate::error::{Error, StartError};
 use crate::process::{Launch, Process, RunDir};
-use crate::services::open_databases;
+use crate::services::migrate;
 
 const WRAPPER_MODULE: &str = "smartnode-check.js";
 /// Starts the line that `check.js` logs.
@@ -78,7 +79,8 @@ pub async fn check(
 async fn start(bundle: &Bundle, settings: &Settings, run_dir: &RunDir) -> Result<(), Error> {
     let data_dir = settings.data_dir.as_deref().ok_or(Error::NoDataDirectory)?;
     std::fs::create_dir(data_dir).map_err(Error::file(data_dir))?;
-    open_databases(bundle, data_dir, &settings.log).await?;
+    let databases = Databases::open(data_dir, &bundle.manifest).map_err(Error::file(data_dir))?;
+    migrate(&databases, bundle, &settings.log).await?;
     let input = Input {
         program: &bundle.program,
         main: if bundle.manifest.is_service_worker { &bundle.program.main } else { WRAPPER_MODULE },

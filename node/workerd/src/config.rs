@@ -12,11 +12,12 @@ use std::fmt::Write;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use smartnode_bindings::{hyperdrive, r2, version};
+use smartnode_http_escape::edge_headers;
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::program::Program;
-use smartnode_platform::worker::{Binding, Blob, Manifest, ModuleKind, hyperdrive_secret};
+use smartnode_platform::worker::{Binding, Blob, Consumer, Manifest, ModuleKind, hyperdrive_secret};
 
-use crate::app::ADDRESS_HEADERS;
+use crate::background;
 use crate::error::Error;
 
 /// The socket for requests from clients.
@@ -111,8 +112,38 @@ pub(crate) struct Peer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub(crate) enum Target {
-    Entrypoint { name: Option<String> },
-    Queue { name: String, delay_secs: u32 },
+    Entrypoint {
+        name: Option<String>,
+    },
+    /// A queue that the app consumes.
+    Queue {
+        name: String,
+        delay_secs: u32,
+    },
+    Store {
+        key: String,
+        store: Store,
+    },
+}
+
+/// A store on the volume of another app.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub(crate) enum Store {
+    Database {
+        name: String,
+    },
+    Bucket {
+        name: String,
+    },
+    Queue {
+        name: String,
+    },
+    /// Receives the batches of a queue.
+    Consumer {
+        queue: String,
+        settings: Consumer,
+    },
 }
 
 pub(crate) fn embedded_file(index: usize) -> String {
@@ -340,11 +371,8 @@ impl<'a> Builder<'a> {
                 self.route(Route::D1 { binding: name.to_owned() })
             ),
             Binding::R2 { bucket } => format!("r2Bucket = {}", self.route(Route::R2 { bucket })),
-            Binding::Queue { queue, delay_secs, consumer_app: None } => {
+            Binding::Queue { queue, delay_secs, .. } => {
                 format!("queue = {}", self.route(Route::Queue { queue, delay_secs }))
-            }
-            Binding::Queue { queue, delay_secs, consumer_app: Some(app) } => {
-                format!("queue = {}", self.peer(&app, Target::Queue { name: queue, delay_secs }))
             }
             Binding::DurableObject { class } => format!("durableObjectNamespace = (className = {})", quote(&class)),
             Binding::Service { app: None, entrypoint } => {
@@ -404,7 +432,7 @@ impl<'a> Builder<'a> {
         // A header without a value is removed.
         let mut removed = vec![smartnode_bindings::cache::NAMESPACE_HEADER.to_string()];
         if self.input.is_direct {
-            removed.extend(ADDRESS_HEADERS.map(str::to_owned));
+            removed.extend(edge_headers::all().map(str::to_owned));
         }
         let removed = list(removed.iter().map(|name| format!("(name = {})", quote(name))));
         let options = format!("forwardedProtoHeader = \"X-Forwarded-Proto\", injectRequestHeaders = {removed}");
@@ -414,6 +442,14 @@ impl<'a> Builder<'a> {
         ];
         if self.input.has_events {
             sockets.push(socket(EVENTS_SOCKET, PRIVATE_ADDRESS, "", "\"events\""));
+        }
+        if self.input.main == background::MAIN_MODULE {
+            sockets.push(socket(
+                background::SOCKET,
+                PRIVATE_ADDRESS,
+                "",
+                &own_entrypoint(Some(background::ENTRYPOINT)),
+            ));
         }
         if self.input.accepts_calls {
             let named = self.input.manifest.entrypoints.iter().filter(|name| *name != "default");

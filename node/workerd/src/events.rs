@@ -37,7 +37,11 @@ impl Events {
     }
 
     pub(crate) async fn queue(&self, batch: Batch) -> Outcome {
-        match self.send("/queue", serde_json::to_string(&batch).unwrap_or_default()).await {
+        self.queue_json(serde_json::to_string(&batch).unwrap_or_default()).await
+    }
+
+    pub(crate) async fn queue_json(&self, batch: String) -> Outcome {
+        match self.send("/queue", batch).await {
             Ok(outcome) => outcome,
             Err(EventError::NotRunning) => Outcome::undelivered(),
             Err(_) => Outcome::failed(),

@@ -6,6 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
 
 mod app;
+mod background;
 mod check;
 mod config;
 mod error;
@@ -17,8 +18,11 @@ mod peers;
 mod port;
 mod process;
 mod procfs;
+mod remote;
 mod server;
 mod services;
+mod shutdown;
+mod store_server;
 mod supervisor;
 mod upstream;
 mod watchdog;
@@ -27,4 +31,5 @@ pub use crate::app::{Bundle, PACKED_FILE, Peers, Settings};
 pub use crate::check::{Checked, check, guess_entrypoints};
 pub use crate::error::{Error, EventError, StartError};
 pub use crate::server::Listener;
+pub use crate::store_server::serve_stores;
 pub use crate::supervisor::{Endpoint, run_once, serve};

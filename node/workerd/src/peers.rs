@@ -1,4 +1,4 @@
-//! Service bindings and queues between apps.
+//! Connections between apps, for service bindings and stores.
 //!
 //! The caller's supervisor connects to the target's, and sends a [`Target`] as one line of JSON. The answer is a line
 //! with `ok` or an error message. After `ok`, both relay bytes, so HTTP, WebSockets and RPC pass unchanged.
@@ -14,7 +14,7 @@ use smartnode_platform::engine::Log;
 use smartnode_platform::server::Listen;
 use smartnode_retry::retry;
 use thiserror::Error;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::time::{Instant, timeout};
 
@@ -30,14 +30,16 @@ const ACCEPTED: &str = "ok";
 const LINE_BYTES_MAX: u64 = 4096;
 const PREAMBLE_TIMEOUT: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a call waits for a target that is restarting.
-const RETRY_PERIOD: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a call waits for a target that is being replaced. The ingress holds requests for as long.
+pub(crate) const HOLD_PERIOD: Duration = Duration::from_secs(15);
+/// How long a call waits for a target that is not expected to appear.
+pub(crate) const SHORT_HOLD_PERIOD: Duration = Duration::from_secs(2);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A connection to a dead node fails after this long, so that the next call finds the app's new instance.
 const DEAD_PEER_SECS: u32 = 10;
 
 #[derive(Debug, Error)]
-enum DialError {
+pub(crate) enum DialError {
     #[error("not found; deploy it on a network that both apps share")]
     NotFound,
     #[error("not running; start it with `smartnode app dev` in its directory")]
@@ -48,21 +50,35 @@ enum DialError {
     Io(#[from] io::Error),
 }
 
+impl DialError {
+    fn hold_period(&self) -> Duration {
+        match self {
+            DialError::NotFound | DialError::NotRunningLocally => SHORT_HOLD_PERIOD,
+            DialError::Rejected(reason) if *reason != Rejection::NotRunning.to_string() => Duration::ZERO,
+            DialError::Rejected(_) | DialError::Io(_) => HOLD_PERIOD,
+        }
+    }
+}
+
 fn local_socket(directory: &Path, app: &str) -> PathBuf {
     directory.join(format!("{}.sock", app.replace('/', "-")))
+}
+
+pub(crate) fn network_address() -> Listen {
+    Listen::Tcp((Ipv4Addr::UNSPECIFIED, PORT).into())
 }
 
 /// The address on which other apps reach this one.
 pub(crate) fn listen_address(peers: &Peers) -> Option<Listen> {
     match peers {
-        Peers::Network { accepts_calls } => accepts_calls.then(|| Listen::Tcp((Ipv4Addr::UNSPECIFIED, PORT).into())),
+        Peers::Network { accepts_calls } => accepts_calls.then(network_address),
         Peers::Local { directory, name } => Some(Listen::Unix(local_socket(directory, name))),
     }
 }
 
-async fn read_line(stream: &mut BufReader<Stream>) -> io::Result<String> {
+pub(crate) async fn read_line(stream: &mut (impl AsyncBufRead + Unpin), bytes_max: u64) -> io::Result<String> {
     let mut line = String::new();
-    timeout(PREAMBLE_TIMEOUT, stream.take(LINE_BYTES_MAX).read_line(&mut line)).await??;
+    stream.take(bytes_max).read_line(&mut line).await?;
     line.strip_suffix('\n').map(str::to_owned).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
@@ -85,10 +101,14 @@ async fn connect(peers: &Peers, app: &str) -> Result<Stream, DialError> {
     Err(failure)
 }
 
-async fn dial(peers: &Peers, peer: &Peer) -> Result<Stream, DialError> {
-    let mut stream = BufReader::new(connect(peers, &peer.app).await?);
-    stream.write_all(format!("{}\n", serde_json::to_string(&peer.target).unwrap_or_default()).as_bytes()).await?;
-    match read_line(&mut stream).await? {
+async fn read_preamble(stream: &mut BufReader<Stream>) -> io::Result<String> {
+    timeout(PREAMBLE_TIMEOUT, read_line(stream, LINE_BYTES_MAX)).await?
+}
+
+pub(crate) async fn dial(peers: &Peers, app: &str, target: &Target) -> Result<Stream, DialError> {
+    let mut stream = BufReader::new(connect(peers, app).await?);
+    stream.write_all(format!("{}\n", serde_json::to_string(target).unwrap_or_default()).as_bytes()).await?;
+    match read_preamble(&mut stream).await? {
         line if line == ACCEPTED => Ok(Box::new(stream)),
         line => Err(DialError::Rejected(line)),
     }
@@ -96,11 +116,9 @@ async fn dial(peers: &Peers, peer: &Peer) -> Result<Stream, DialError> {
 
 /// Connects one of workerd's connections to another app.
 pub(crate) async fn call(mut local: Stream, peers: Peers, peer: Peer, log: Log) {
-    let deadline = Instant::now() + RETRY_PERIOD;
-    let delay = |error: &DialError, _| {
-        (!matches!(error, DialError::Rejected(_)) && Instant::now() < deadline).then_some(RETRY_DELAY)
-    };
-    let error = match retry(|| dial(&peers, &peer), delay).await {
+    let started = Instant::now();
+    let delay = |error: &DialError, _| (started.elapsed() < error.hold_period()).then_some(RETRY_DELAY);
+    let error = match retry(|| dial(&peers, &peer.app, &peer.target), delay).await {
         Ok(remote) => return relay(local, remote).await,
         Err(error) => error,
     };
@@ -120,7 +138,6 @@ fn failure_response(is_rpc: bool, message: &str) -> Vec<u8> {
     if is_rpc {
         return [b"HTTP/1.1 200 OK\r\n\r\n".to_vec(), rpc_abort(&format!("jsg.Error: {message}"))].concat();
     }
-    // A failed send to a queue shows only the status text.
     let status: String = message.chars().filter(|character| matches!(character, ' '..='~')).collect();
     let length = message.len();
     format!("HTTP/1.1 503 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{message}").into_bytes()
@@ -157,7 +174,7 @@ enum Destination {
 }
 
 #[derive(Debug, Error)]
-enum Rejection {
+pub(crate) enum Rejection {
     #[error("it does not understand the request; deploy both apps on the same version of smartnode")]
     Protocol,
     #[error("it does not export the entrypoint {0:?}")]
@@ -166,40 +183,65 @@ enum Rejection {
     NoQueue(String),
     #[error("it is not running; see its logs")]
     NotRunning,
+    #[error("its instance has no volume, and its stores service is not running")]
+    NoStores,
+    #[error("its stores have another key, because it was created again; deploy this app again")]
+    Key,
+}
+
+/// Returns whether the connection continues.
+pub(crate) async fn answer(stream: &mut Stream, rejection: Option<&Rejection>) -> bool {
+    let line = rejection.map_or(ACCEPTED.to_owned(), Rejection::to_string) + "\n";
+    stream.write_all(line.as_bytes()).await.is_ok() && rejection.is_none()
+}
+
+/// Reads the start of a connection from another app. Rejects a malformed one.
+pub(crate) async fn read_target(stream: Stream) -> Option<(Target, Stream)> {
+    let mut stream = BufReader::new(stream);
+    let line = read_preamble(&mut stream).await.ok()?;
+    let (target, mut stream): (Option<Target>, Stream) = (serde_json::from_str(&line).ok(), Box::new(stream));
+    if target.is_none() {
+        answer(&mut stream, Some(&Rejection::Protocol)).await;
+    }
+    Some((target?, stream))
 }
 
 impl Exports {
     /// Serves a connection from another app.
     pub(crate) async fn accept(self: Arc<Self>, stream: Stream) {
-        let mut stream = BufReader::new(stream);
-        let Ok(line) = read_line(&mut stream).await else { return };
-        let destination = self.destination(&line).await;
-        let answer = destination.as_ref().map_or_else(Rejection::to_string, |_| ACCEPTED.to_owned());
-        match (stream.write_all(format!("{answer}\n").as_bytes()).await, destination) {
-            (Ok(()), Ok(Destination::Relay(local))) => relay(Box::new(stream), local).await,
-            (Ok(()), Ok(Destination::Http(handler))) => serve_http(Box::new(stream), never_closing(), handler).await,
-            _ => {}
+        let Some((target, mut stream)) = read_target(stream).await else { return };
+        let services = self.services.clone();
+        match target {
+            Target::Store { key, store } => services.volume.clone().accept(&key, store, stream).await,
+            Target::Queue { name, delay_secs } => {
+                let rejection = (!self.queues.contains(&name)).then(|| Rejection::NoQueue(name.clone()));
+                let handler: Handler = Arc::new(move |request| {
+                    let (services, route) = (services.clone(), Route::Queue { queue: name.clone(), delay_secs });
+                    Box::pin(async move { services.handle(&route, request).await })
+                });
+                if answer(&mut stream, rejection.as_ref()).await {
+                    self.services.volume.serve_requests(stream, handler).await;
+                }
+            }
+            Target::Entrypoint { name } => {
+                let destination = self.entrypoint(name).await;
+                match (answer(&mut stream, destination.as_ref().err()).await, destination) {
+                    (true, Ok(Destination::Relay(local))) => relay(stream, local).await,
+                    (true, Ok(Destination::Http(handler))) => serve_http(stream, never_closing(), handler).await,
+                    _ => {}
+                }
+            }
         }
     }
 
-    async fn destination(&self, line: &str) -> Result<Destination, Rejection> {
-        let services = self.services.clone();
-        match serde_json::from_str(line).map_err(|_| Rejection::Protocol)? {
-            Target::Queue { name, .. } if !self.queues.contains(&name) => Err(Rejection::NoQueue(name)),
-            Target::Queue { name, delay_secs } => Ok(Destination::Http(Arc::new(move |request| {
-                let (services, route) = (services.clone(), Route::Queue { queue: name.clone(), delay_secs });
-                Box::pin(async move { services.handle(&route, request).await })
-            }))),
-            Target::Entrypoint { name } => {
-                let name = name.filter(|name| name != "default");
-                let upstream = self.entrypoints.get(&name).cloned();
-                if name.is_none() && services.files.is_some() {
-                    return Ok(Destination::Http(Front { services, upstream, development: None }.into_handler()));
-                }
-                let upstream = upstream.ok_or_else(|| Rejection::NoEntrypoint(name.unwrap_or_default()))?;
-                Ok(Destination::Relay(Box::new(upstream.connect().await.map_err(|_| Rejection::NotRunning)?)))
-            }
+    async fn entrypoint(&self, name: Option<String>) -> Result<Destination, Rejection> {
+        let (services, name) = (self.services.clone(), name.filter(|name| name != "default"));
+        let upstream = self.entrypoints.get(&name).cloned();
+        if name.is_none() && services.files.is_some() {
+            return Ok(Destination::Http(Front { services, upstream, development: None }.into_handler()));
         }
+        let upstream = upstream.ok_or_else(|| Rejection::NoEntrypoint(name.unwrap_or_default()))?;
+        Ok(Destination::Relay(Box::new(upstream.connect().await.map_err(|_| Rejection::NotRunning)?)))
     }
 }
 
@@ -213,6 +255,8 @@ mod tests {
         assert_eq!(encode(Target::Entrypoint { name: Some("A".into()) }), r#"{"type":"entrypoint","name":"A"}"#);
         let queue = Target::Queue { name: "q".into(), delay_secs: 1 };
         assert_eq!(encode(queue), r#"{"type":"queue","name":"q","delay_secs":1}"#);
+        let store = Target::Store { key: "k".into(), store: crate::config::Store::Database { name: "DB".into() } };
+        assert_eq!(encode(store), r#"{"type":"store","key":"k","store":{"type":"database","name":"DB"}}"#);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Listeners and HTTP connections, shared by the public port, the bindings and calls between apps.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -67,24 +68,32 @@ impl Listener {
         })
     }
 
-    async fn accept(&self) -> io::Result<Stream> {
+    async fn accept(&self) -> io::Result<(Stream, Option<IpAddr>)> {
         match self {
             Listener::Tcp(listener) => {
-                let (stream, _) = listener.accept().await?;
+                let (stream, address) = listener.accept().await?;
                 stream.set_nodelay(true)?;
-                Ok(Box::new(stream))
+                Ok((Box::new(stream), Some(address.ip())))
             }
-            Listener::Unix(listener) => Ok(Box::new(listener.accept().await?.0)),
+            Listener::Unix(listener) => Ok((Box::new(listener.accept().await?.0), None)),
         }
     }
 
     /// Runs a task per connection. After `closing`, waits for those tasks. Dropping the future aborts them.
-    pub(crate) async fn serve(&self, mut closing: Closing, task: &(dyn Fn(Stream) -> BoxFuture<'static, ()> + Sync)) {
+    pub(crate) async fn serve(&self, closing: Closing, task: &(dyn Fn(Stream) -> BoxFuture<'static, ()> + Sync)) {
+        self.serve_from(closing, &|stream, _| task(stream)).await;
+    }
+
+    async fn serve_from(
+        &self,
+        mut closing: Closing,
+        task: &(dyn Fn(Stream, Option<IpAddr>) -> BoxFuture<'static, ()> + Sync),
+    ) {
         let mut tasks = JoinSet::new();
         while !*closing.borrow() {
             tokio::select! {
                 accepted = self.accept(), if tasks.len() < CONNECTIONS_MAX => match accepted {
-                    Ok(stream) => drop(tasks.spawn(task(stream))),
+                    Ok((stream, peer)) => drop(tasks.spawn(task(stream, peer))),
                     // The client already disconnected, or the host is out of resources.
                     Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
                 },
@@ -95,10 +104,17 @@ impl Listener {
         while tasks.join_next().await.is_some() {}
     }
 
+    /// Each request has the peer's address as an extension, of type `Option<IpAddr>`.
     pub(crate) async fn serve_http(&self, closing: Closing, handler: Handler) {
-        let task =
-            |stream| -> BoxFuture<'static, ()> { Box::pin(serve_http(stream, closing.clone(), handler.clone())) };
-        self.serve(closing.clone(), &task).await;
+        let task = |stream, peer: Option<IpAddr>| -> BoxFuture<'static, ()> {
+            let handler = handler.clone();
+            let with_peer: Handler = Arc::new(move |mut request| {
+                request.extensions_mut().insert(peer);
+                handler(request)
+            });
+            Box::pin(serve_http(stream, closing.clone(), with_peer))
+        };
+        self.serve_from(closing.clone(), &task).await;
     }
 }
 

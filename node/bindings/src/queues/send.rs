@@ -14,6 +14,8 @@ use super::schedule::{BATCH_MESSAGES_MAX, DELAY_SECS_MAX};
 use crate::http::{Body, text_response};
 use crate::local_db::DiskError;
 
+/// Overrides the default delay of a binding.
+pub const DELAY_HEADER: &str = "x-msg-delay-secs";
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
 const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Room for the largest batch in base64.
@@ -39,6 +41,8 @@ pub(super) enum SendError {
     BatchCount(usize),
     #[error("queue is full: it holds {count} messages with {bytes} bytes")]
     BacklogFull { count: i64, bytes: i64 },
+    #[error("{0}")]
+    Unavailable(String),
     #[error(transparent)]
     Disk(#[from] DiskError),
 }
@@ -63,6 +67,7 @@ impl SendError {
             SendError::BacklogFull { .. } | SendError::Disk(DiskError::Full) => {
                 (StatusCode::INSUFFICIENT_STORAGE, 10251)
             }
+            SendError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, 15000),
             SendError::Disk(_) => (StatusCode::INTERNAL_SERVER_ERROR, 15000),
         };
         let text = self.to_string().replace(|letter: char| letter.is_control(), " ");
@@ -118,7 +123,7 @@ pub(super) async fn read_body(mut body: Body) -> Result<Option<Vec<u8>>, SendErr
 }
 
 fn request_delay_secs(headers: &HeaderMap, default_secs: u32) -> Result<i64, SendError> {
-    match headers.get("x-msg-delay-secs") {
+    match headers.get(DELAY_HEADER) {
         None => Ok(default_secs.into()),
         Some(value) => value.to_str().ok().and_then(|text| text.parse().ok()).ok_or(SendError::Delay),
     }

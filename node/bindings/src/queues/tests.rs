@@ -1,5 +1,3 @@
-use std::future::pending;
-
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use rusqlite::Connection;

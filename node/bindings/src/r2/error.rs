@@ -48,6 +48,8 @@ pub(super) enum R2Error {
     S3Status { status: u16, message: String },
     #[error("S3 request failed: {0}")]
     S3Transport(String),
+    #[error("{0}")]
+    Unavailable(String),
     #[error("the S3 server refused the form of the condition, and nothing was stored; repeat the call")]
     S3Repeat,
     #[error("unexpected S3 response: {0}")]
@@ -87,9 +89,10 @@ impl R2Error {
             R2Error::UnevenParts => (StatusCode::BAD_REQUEST, 10048),
             R2Error::Argument(_) => (StatusCode::BAD_REQUEST, 10029),
             R2Error::S3Status { status: 401 | 403, .. } => (StatusCode::FORBIDDEN, 10003),
-            R2Error::S3Status { status: 429 | 500.., .. } | R2Error::S3Transport(_) | R2Error::S3Repeat => {
-                (StatusCode::SERVICE_UNAVAILABLE, 10043)
-            }
+            R2Error::S3Status { status: 429 | 500.., .. }
+            | R2Error::S3Transport(_)
+            | R2Error::Unavailable(_)
+            | R2Error::S3Repeat => (StatusCode::SERVICE_UNAVAILABLE, 10043),
             R2Error::Disk(DiskError::Full) => (StatusCode::INSUFFICIENT_STORAGE, 10001),
             R2Error::S3Status { .. } | R2Error::S3Response(_) | R2Error::Disk(_) => {
                 (StatusCode::INTERNAL_SERVER_ERROR, 10001)

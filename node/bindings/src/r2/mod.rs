@@ -75,12 +75,28 @@ impl Buckets {
         })
     }
 
+    pub fn is_on_s3(&self, bucket: &str) -> bool {
+        matches!(self.buckets.get(bucket), Some(Some(_)))
+    }
+
     /// `bucket` is the name of the bucket, not that of its binding.
     pub async fn handle(&self, bucket: &str, request: Request<Body>) -> Response<Body> {
+        self.respond(bucket, self.buckets.contains_key(bucket), request).await
+    }
+
+    /// Serves another process, which can also use buckets that this app does not bind.
+    pub async fn handle_any(&self, bucket: &str, request: Request<Body>) -> Response<Body> {
+        self.respond(bucket, true, request).await
+    }
+
+    async fn respond(&self, bucket: &str, exists: bool, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
         let length = number_header(&head.headers, CONTENT_LENGTH.as_str()).or(body.size_hint().exact());
         let mut reader = Reader::new(body, length.unwrap_or(0));
-        let result = self.serve(bucket, &head.headers, &mut reader).await;
+        let result = match exists {
+            true => self.serve(bucket, &head.headers, &mut reader).await,
+            false => Err(R2Error::NoBucket(bucket.to_owned())),
+        };
         reader.discard().await;
         result.unwrap_or_else(|error| error.response())
     }
@@ -95,11 +111,15 @@ impl Buckets {
         };
         call.lists_empty_metadata = self.follows_miniflare;
         match self.buckets.get(bucket) {
-            None => Err(R2Error::NoBucket(bucket.to_owned())),
-            Some(None) => serve_volume(&self.volume, bucket, &Arc::new(call), reader).await,
+            None | Some(None) => serve_volume(&self.volume, bucket, &Arc::new(call), reader).await,
             Some(Some(bucket)) => serve_s3(bucket, &call, reader).await,
         }
     }
+}
+
+/// The response that makes a call throw because its bucket cannot be reached.
+pub fn unavailable_response(message: String) -> Response<Body> {
+    R2Error::Unavailable(message).response()
 }
 
 async fn serve_volume(

@@ -59,7 +59,8 @@ pub fn needs_volume(manifest: &Manifest, is_set: impl Fn(&str) -> bool) -> bool 
     let mut bindings = manifest.bindings.clone();
     bindings.retain(|_, binding| !matches!(binding, Binding::R2 { bucket } if is_on_s3(bucket)));
     let (objects, consumers) = (manifest.objects.clone(), manifest.consumers.clone());
-    Manifest { bindings, objects, consumers, ..Manifest::default() }.needs_volume()
+    Manifest { bindings, objects, consumers, placement: manifest.placement.clone(), ..Manifest::default() }
+        .needs_volume()
 }
 
 fn parse_url(name: &str, text: &str, policy: EgressPolicy) -> Result<Url, SettingsError> {

@@ -56,10 +56,12 @@ fn bindings_lead_to_the_supervisor_to_peers_or_to_the_app_itself() {
         "A": { "type": "kv" },
         "B": { "type": "queue", "queue": "jobs", "delay_secs": 2, "consumer_app": "mailer" },
         "C": { "type": "service", "app": null, "entrypoint": "Admin" },
+        "D": { "type": "service", "app": "mailer", "entrypoint": null },
     });
     with_config(json!({ "bindings": bindings, "entrypoints": ["Admin"] }), &[], |config| {
-        assert_eq!(config.routes, [Route::Kv { binding: "A".into() }, Route::Cache]);
-        let target = Target::Queue { name: "jobs".into(), delay_secs: 2 };
+        let queue = Route::Queue { queue: "jobs".into(), delay_secs: 2 };
+        assert_eq!(config.routes, [Route::Kv { binding: "A".into() }, queue, Route::Cache]);
+        let target = Target::Entrypoint { name: None };
         assert_eq!(config.peers, [Peer { app: "mailer".into(), target }]);
         assert!(config.text.contains(r#"(name = "C", service = (name = "app", entrypoint = "Admin"))"#));
         assert_eq!(config.socket_count, 4);
