@@ -2,6 +2,8 @@
 //!
 //! Browsers encode them, but curl does not. The app sees the same URL either way, since URL parsing encodes them too.
 
+pub mod edge_headers;
+
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

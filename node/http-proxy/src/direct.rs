@@ -177,7 +177,8 @@ impl Session<'_> {
         let (prefix, targets) = vhost.plain_route(path)?;
         let target = choose(targets, &[], number_request(vhost, prefix, targets.len()))?;
         // During an update, a machine can have options that the route as a whole lacks.
-        rules::is_plain(&target.options).then_some(Route { vhost, prefix, target })
+        let is_plain = rules::is_plain(&target.options) && !(target.is_app && request.has_edge_header);
+        is_plain.then_some(Route { vhost, prefix, target })
     }
 
     fn describe(&self, request: &RequestHead) -> RequestInfo<'_> {

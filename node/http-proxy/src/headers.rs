@@ -7,6 +7,7 @@ use hyper::header::{
     AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue,
     PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
+use smartnode_http_escape::edge_headers;
 
 /// Hop-by-hop headers (RFC 9110, section 7.6.1), in addition to those listed in `Connection`.
 static HOP_BY_HOP: [HeaderName; 9] = [
@@ -130,6 +131,13 @@ pub(crate) fn is_valid_authority(authority: &str) -> bool {
 /// Removes the headers or trailers that only the ingress may set.
 pub(crate) fn remove_proxy_headers(fields: &mut HeaderMap) {
     for name in fields.keys().filter(|name| is_proxy_header(name.as_str())).cloned().collect::<Vec<_>>() {
+        fields.remove(name);
+    }
+}
+
+/// Removes the headers that apps expect only from Cloudflare's edge.
+pub(crate) fn remove_edge_headers(fields: &mut HeaderMap) {
+    for name in fields.keys().filter(|name| edge_headers::contains(name.as_str())).cloned().collect::<Vec<_>>() {
         fields.remove(name);
     }
 }

@@ -39,6 +39,9 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request waits for a ready machine. Longer than a typical move or failover.
 pub const READY_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a request waits for an app that was ready recently. Its next instance starts only after the old one has
+/// finished its requests, for up to 30 s.
+pub const APP_WAIT_TIMEOUT: Duration = Duration::from_secs(50);
 /// Polling interval while a request waits for a ready machine.
 pub const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Machines per domain that the ingress watches for readiness while requests wait.

@@ -60,6 +60,8 @@ pub struct VirtualHost {
     pub scaled_to_zero: BTreeMap<String, Vec<[u8; 2]>>,
     /// Path prefixes that only keep the access rules of a service without replicas.
     pub dormant: BTreeSet<String>,
+    /// Path prefixes of apps that were ready recently. Their requests wait longer for a machine.
+    pub recent_apps: BTreeSet<String>,
     /// Whether a route's application needs a primary at another site, which is unreachable.
     pub lacks_primary: bool,
     /// The domain's certificate, if it has one.

@@ -9,6 +9,7 @@ use fabric::{MachineId, NodeId};
 use raft_store::feed::{DORMANT_MACHINE, IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX};
 use raft_store::state::CertificateRecord;
 use smartnode_http_proxy::certificates::Certificate;
+use smartnode_http_proxy::limits::APP_WAIT_TIMEOUT;
 use smartnode_http_proxy::load::Load;
 use smartnode_http_proxy::metrics::IngressMetrics;
 use smartnode_http_proxy::rules;
@@ -19,6 +20,8 @@ use crate::site_routes::{REMOTE_NODE, options_text, routes_without_primary, site
 
 /// Bounds the hashes that one request can be checked against.
 const PASSWORD_LISTS_MAX: usize = 4;
+/// How long an app counts as recently ready. Covers its longest wait and the interval between two builds.
+const RECENT_APP_MS: u64 = APP_WAIT_TIMEOUT.as_millis() as u64 + 10_000;
 
 /// Builds routing tables, and keeps load counters and parsed certificates across rebuilds.
 #[derive(Default)]
@@ -27,6 +30,8 @@ pub(crate) struct TableBuilder {
     /// Parsed certificates by tenant and domain, with their record's revision. `None` if the certificate is unusable.
     certificates: BTreeMap<(Name, String), (u64, Option<Certificate>)>,
     coverage: Coverage,
+    /// When each app's route last had a ready machine, by host and path.
+    apps_ready_ms: BTreeMap<(String, String), u64>,
     /// Omits the redirects that 0.5 nodes do not send, and that routes cannot yet turn off.
     pub is_level_5: bool,
 }
@@ -56,11 +61,16 @@ impl TableBuilder {
                 vhost.dormant.insert(route.path.clone());
             }
             let Some(node) = route.node else { continue };
-            let from_network = !options.is_from_loopback();
+            // An app tells the ingress from the clients of its port by the loopback address.
+            let is_app = app_routes.contains(&at);
+            let from_network = !is_app && !options.is_from_loopback();
             let endpoint = MachinePort { machine: route.machine, node, port: route.port, from_network };
             let load = self.loads.entry(route.machine).or_default().clone();
             let is_ready = is_ready(node, route.machine);
-            let (is_app, options) = (app_routes.contains(&at), options.clone());
+            if is_app && is_ready {
+                self.apps_ready_ms.insert((route.host.clone(), route.path.clone()), now_ms);
+            }
+            let options = options.clone();
             targets.push(Target { endpoint, is_ready, is_app, rank: 0, share: route.share, load, options });
         }
         if !config.options.is_empty() {
@@ -73,16 +83,27 @@ impl TableBuilder {
             if let Some(targets) = targets.filter(|_| routed.insert(endpoint.machine)) {
                 let (load, options) = (self.loads.entry(endpoint.machine).or_default().clone(), options[at].clone());
                 let is_ready = is_ready(REMOTE_NODE, endpoint.machine);
-                targets.push(Target { endpoint, is_ready, is_app: false, rank, share: [0, 100], load, options });
+                let is_app = app_routes.contains(&(at as u32));
+                targets.push(Target { endpoint, is_ready, is_app, rank, share: [0, 100], load, options });
             }
         }
         for route in routes_without_primary(config) {
             hosts.entry(route.host.clone()).and_modify(|vhost| vhost.lacks_primary = true);
         }
+        self.mark_recent_apps(&mut hosts, now_ms);
         self.loads.retain(|machine, _| routed.contains(machine));
         metrics.retain(|host| hosts.contains_key(host));
         self.add_names_below_wildcards(&mut hosts, config, now_ms);
         Table { hosts, https_port: https, ..Table::default() }
+    }
+
+    fn mark_recent_apps(&mut self, hosts: &mut BTreeMap<String, VirtualHost>, now_ms: u64) {
+        self.apps_ready_ms.retain(|_, ready_ms| now_ms.abs_diff(*ready_ms) < RECENT_APP_MS);
+        for (host, path) in self.apps_ready_ms.keys() {
+            if let Some(vhost) = hosts.get_mut(host).filter(|vhost| !vhost.dormant.contains(path)) {
+                vhost.recent_apps.insert(path.clone());
+            }
+        }
     }
 
     fn virtual_host(
@@ -296,6 +317,24 @@ mod tests {
             let mut mixed = TableBuilder { is_level_5: true, ..TableBuilder::default() };
             let mixed = mixed.build(&config, &IngressMetrics::default(), (now_ms, None), |_, _| true);
             assert_eq!(mixed.hosts["a.c.test"].is_https_only(), has_key);
+        }
+    }
+
+    #[test]
+    fn app_is_reached_from_loopback_and_is_recent_for_a_minute() {
+        let text = format!("{ROUTE_APP_PREFIX}source=network");
+        let config = IngressView {
+            routes: vec![route(1, "a.example", "", Some(1))],
+            options: vec![raft_store::feed::RouteOptionsV1 { text, routes: vec![0] }],
+            ..IngressView::default()
+        };
+        let (mut builder, metrics) = (TableBuilder::default(), IngressMetrics::default());
+        for (now_ms, is_ready, is_recent) in
+            [(0, false, false), (1, true, true), (60_000, false, true), (60_001, false, false)]
+        {
+            let table = builder.build(&config, &metrics, (now_ms, None), |_, _| is_ready);
+            assert_eq!(table.hosts["a.example"].recent_apps.contains(""), is_recent, "{now_ms}");
+            assert!(table.endpoints().all(|endpoint| !endpoint.from_network));
         }
     }
 

@@ -160,7 +160,9 @@ impl Sites {
                     let domain =
                         route(&machine.spec.options.domains).filter(|_| !state.is_served_elsewhere(machine))?;
                     let port = domain.port.unwrap_or(EXPOSED_PORT);
-                    let from_network = state.route_source(machine, &domain) == RouteSource::Network;
+                    // An app trusts forwarding headers only from a loopback address.
+                    let from_network =
+                        !machine.spec.options.engine && state.route_source(machine, &domain) == RouteSource::Network;
                     Some(Backend {
                         node: serving_node(state, &health, machine)?,
                         machine: machine.id,
@@ -211,6 +213,8 @@ impl Sites {
         let health = self.health();
         let backends = self.read(|state| {
             let backend = |it: &MachineRecord| {
+                // An app would take a local client for the ingress.
+                let from_network = from_network || it.spec.options.engine;
                 Some(Backend { node: serving_node(state, &health, it)?, machine: it.id, port, from_network })
             };
             workload_machines(state, tenant, name).into_iter().filter_map(backend).collect()

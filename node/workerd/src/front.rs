@@ -1,27 +1,58 @@
 //! Serves static assets, and forwards other requests to workerd. Most deployed apps without assets do not need it.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use hyper::header::{HOST, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use smartnode_bindings::{Body, text_response};
+use smartnode_http_escape::edge_headers;
+use smartnode_platform::client_headers::{FORWARDED_FOR, REAL_IP, TrustedProxies};
 use smartnode_platform::engine::Log;
 use smartnode_platform::server::ScheduledEvent;
 use tokio::time::Instant;
 
-use crate::app::{ADDRESS_HEADERS, CLIENT_HEADER, TRUE_CLIENT_HEADER};
+use crate::app::Bundle;
 use crate::config::Route;
 use crate::error::Error;
 use crate::events::Events;
 use crate::server::Handler;
 use crate::services::Services;
+use crate::shutdown::may_stream;
 use crate::upstream::Upstream;
 
 /// In development, a request to either path triggers the `scheduled` handler. The second is wrangler's.
 const TRIGGER_PATHS: [&str; 2] = ["/__scheduled", "/cdn-cgi/handler/scheduled"];
+/// Holds the client's address, as on Cloudflare.
+const CLIENT_HEADER: &str = "cf-connecting-ip";
+/// Holds the same address, if a request has this header.
+const TRUE_CLIENT_HEADER: &str = "true-client-ip";
+
+/// Whether requests must pass through the supervisor. Connecting to workerd itself is faster, but workerd cannot tell
+/// proxies from other clients, or end streams before other requests.
+pub(crate) fn is_needed(bundle: &Bundle, has_volume: bool) -> bool {
+    bundle.manifest.assets.is_some()
+        || bundle.manifest.is_static
+        || (has_volume && may_stream(bundle))
+        || bundle.program.modules.values().any(|source| names_client_header(source))
+}
+
+/// Whether the source contains the name of a header that describes the client.
+fn names_client_header(source: &str) -> bool {
+    source.match_indices('-').any(|(dash, _)| {
+        let word_bytes =
+            source.as_bytes()[..dash].iter().rev().take(5).take_while(|it| it.is_ascii_alphabetic()).count();
+        let rest = &source.as_bytes()[dash - word_bytes..];
+        let starts_with =
+            |name: &str| rest.get(..name.len()).is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()));
+        ["cf-", "true-", "x-"].into_iter().any(starts_with)
+            && edge_headers::all().chain([FORWARDED_FOR, REAL_IP]).any(starts_with)
+    })
+}
 
 pub(crate) struct Front {
+    pub proxies: TrustedProxies,
     pub services: Arc<Services>,
     /// `None` for a static site.
     pub upstream: Option<Arc<Upstream>>,
@@ -62,6 +93,7 @@ impl Front {
             return self.services.handle(&Route::Assets, Request::from_parts(head, body)).await;
         };
         head.version = Version::HTTP_11;
+        self.proxies.sanitize(&mut head.headers, head.extensions.get::<Option<IpAddr>>().copied().flatten());
         set_client_headers(&mut head.headers, self.development.is_some());
         head.headers.entry(HOST).or_insert(HeaderValue::from_static("localhost"));
         upstream.forward(Request::from_parts(head, body)).await.unwrap_or_else(|_| {
@@ -73,7 +105,7 @@ impl Front {
 /// Replaces the client's address with the one in `X-Forwarded-For`. The ingress overwrites that header, and takes
 /// trusted proxies into account. Other proxies append to it, so only the last entry is reliable.
 fn set_client_headers(headers: &mut HeaderMap, is_development: bool) {
-    let forwarded = headers.get_all("x-forwarded-for").iter().next_back();
+    let forwarded = headers.get_all(FORWARDED_FOR).iter().next_back();
     let last = forwarded.and_then(|list| list.as_bytes().rsplit(|byte| *byte == b',').next());
     let Some(client) = last.and_then(|client| HeaderValue::from_bytes(client.trim_ascii()).ok()) else {
         if is_development {
@@ -82,7 +114,7 @@ fn set_client_headers(headers: &mut HeaderMap, is_development: bool) {
         return;
     };
     let has_true_client = headers.contains_key(TRUE_CLIENT_HEADER);
-    for name in ADDRESS_HEADERS {
+    for name in edge_headers::ADDRESS {
         headers.remove(name);
     }
     if has_true_client {
@@ -109,14 +141,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn header_names_are_found_in_any_case() {
+        for source in ["get('CF-IPCountry')", "true-client-ip", "é-`X-Real-IP`", "h[\"x-forwarded-for\"]"] {
+            assert!(names_client_header(source), "{source}");
+        }
+        assert!(!names_client_header("-x - 1; get('cf-turnstile-response'); 'cf-"));
+    }
+
+    #[test]
     fn addresses_from_the_client_are_replaced() {
         let mut headers = HeaderMap::new();
-        for name in ADDRESS_HEADERS.into_iter().chain([CLIENT_HEADER, "x-forwarded-for"]) {
+        for name in edge_headers::ADDRESS.into_iter().chain([CLIENT_HEADER, "x-forwarded-for"]) {
             headers.append(name, HeaderValue::from_static("192.0.2.9"));
         }
         headers.append("x-forwarded-for", HeaderValue::from_static("192.0.2.9, 198.51.100.7"));
         set_client_headers(&mut headers, false);
         let values = |name: &str| Vec::from_iter(headers.get_all(name).iter().map(|value| value.to_str().unwrap()));
-        assert_eq!(ADDRESS_HEADERS.map(values), [vec!["198.51.100.7"], vec!["198.51.100.7"], vec![], vec![]]);
+        assert_eq!(edge_headers::ADDRESS.map(values), [vec!["198.51.100.7"], vec!["198.51.100.7"], vec![], vec![]]);
     }
 }

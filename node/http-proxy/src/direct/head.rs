@@ -62,6 +62,8 @@ pub(super) struct RequestHead {
     pub path: Range<usize>,
     /// Position of the first `User-Agent` value in the rewritten request.
     pub user_agent: Range<usize>,
+    /// Such a request must not reach an app unchanged.
+    pub has_edge_header: bool,
     pub is_head: bool,
     pub can_retry: bool,
     /// The client does not reuse the connection.
@@ -137,6 +139,7 @@ pub(super) fn rewrite_request(
     output.clear();
     push(output, &[method.as_bytes(), b" ", target.as_bytes(), b" HTTP/1.1\r\n"]);
     let (mut authority, mut length, mut cookie, mut user_agent, mut closes) = (None, None, None, None, false);
+    let mut has_edge_header = false;
     for header in &*request.headers {
         match classify(header.name) {
             Field::Authorization => require(!headers::is_connection_login(header.value))?,
@@ -154,7 +157,8 @@ pub(super) fn rewrite_request(
             }
             Field::HopByHop => continue,
             Field::Other if headers::is_proxy_header(header.name) => continue,
-            Field::Other | Field::Date => {}
+            Field::Other => has_edge_header |= smartnode_http_escape::edge_headers::contains(header.name),
+            Field::Date => {}
         }
         push_header(output, header);
     }
@@ -170,6 +174,7 @@ pub(super) fn rewrite_request(
         bytes: head_bytes + length,
         path: path_start..path_start + target.find('?').unwrap_or(target.len()),
         user_agent: user_agent.unwrap_or_default(),
+        has_edge_header,
         is_head: method == "HEAD",
         can_retry: is_idempotent && length == 0,
         closes,

@@ -54,13 +54,22 @@ pub(super) struct RetryableRequest<'a> {
     pub interim: Option<Interim>,
     /// The client and its connections, if it uses a login that is bound to a connection.
     pub private: Option<(IpAddr, PrivatePools)>,
+    pub is_from_trusted_proxy: bool,
     pub attempt: &'a mut Attempt,
 }
 
 impl<'a> RetryableRequest<'a> {
     pub(super) fn new(parts: Parts, body: RequestBody, attempt: &'a mut Attempt) -> Self {
         let can_retry = parts.method.is_idempotent() && body.is_end_stream();
-        RetryableRequest { parts, body: Some(body), can_retry, interim: None, private: None, attempt }
+        RetryableRequest {
+            parts,
+            body: Some(body),
+            can_retry,
+            interim: None,
+            private: None,
+            is_from_trusted_proxy: false,
+            attempt,
+        }
     }
 
     fn next_attempt(&mut self, hop: Hop<'_>) -> (Request<RequestBody>, Arc<UploadProgress>) {
@@ -73,6 +82,9 @@ impl<'a> RetryableRequest<'a> {
         }
         if hop.target.options.compress {
             compress::restore_tags(&mut parts.headers);
+        }
+        if hop.target.is_app && !self.is_from_trusted_proxy {
+            headers::remove_edge_headers(&mut parts.headers);
         }
         rules::set_request_headers(&hop.target.options, &mut parts.headers);
         access::set_verified_headers(&mut parts);

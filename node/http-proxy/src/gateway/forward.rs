@@ -116,7 +116,9 @@ impl Gateway {
         let private = parts.extensions.remove::<PrivatePools>().map(|pools| (route.origin.client, pools));
         let result = match self.prepare_body(route, &mut parts, body).await {
             Ok(body) => {
-                let message = RetryableRequest { interim, private, ..RetryableRequest::new(parts, body, attempt) };
+                let (is_from_trusted_proxy, message) =
+                    (route.is_from_trusted_proxy, RetryableRequest::new(parts, body, attempt));
+                let message = RetryableRequest { interim, private, is_from_trusted_proxy, ..message };
                 self.fetch_response(route, message, client).await
             }
             Err(failure) => Err(failure),
@@ -198,7 +200,7 @@ impl Gateway {
     ) -> Result<(UpstreamResponse, Target), Failure> {
         let (mut tables, mut became_ready) = (self.tables.clone(), self.became_ready.subscribe());
         let earlier = message.parts.extensions.remove::<FailedAttempt>();
-        let deadline = earlier.map_or_else(Instant::now, |attempt| attempt.start) + READY_WAIT_TIMEOUT;
+        let start = earlier.map_or_else(Instant::now, |attempt| attempt.start);
         let mut failed = Vec::from_iter(earlier.map(|attempt| attempt.endpoint));
         let mut lost_connections = usize::from(earlier.is_some_and(|attempt| attempt.was_sent));
         let untried = Failure::new(StatusCode::SERVICE_UNAVAILABLE, Cause::NoReadyMachine);
@@ -218,7 +220,8 @@ impl Gateway {
             let request_number = number_request(vhost, prefix, if pinned.is_some() { 1 } else { targets.len() });
             self.wake(vhost, prefix, request_number);
             let Some(target) = pinned.or_else(|| choose(targets, &failed, request_number)) else {
-                if Instant::now() >= deadline {
+                let limit = if vhost.recent_apps.contains(prefix) { APP_WAIT_TIMEOUT } else { READY_WAIT_TIMEOUT };
+                if start.elapsed() >= limit {
                     let status = if lost_connections > 0 { StatusCode::BAD_GATEWAY } else { last.status };
                     return Err(Failure { status, ..last });
                 }

@@ -47,6 +47,36 @@ async fn clients_of_one_proxy_connection_do_not_share_a_login() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn apps_receive_edge_headers_only_from_trusted_proxies() {
+    for path in PATHS {
+        for (mut ingress, is_kept) in [
+            (Scripted::with_machine(true), false),
+            (Scripted::with_machine(true).behind_proxy(), true),
+            (Scripted::with_machine(false), true),
+        ] {
+            let _client = ingress.send(path, "GET /", "CF-IPCountry: DE\r\nCF-Access-Client-Id: a\r\n").await;
+            let request = ingress.accept_request().await.1;
+            assert!(request.contains("cf-ipcountry") == is_kept && request.contains("client-id"), "{request}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_wait_longer_for_an_app_that_was_ready_recently() {
+    for (is_recent, limit) in [(false, READY_WAIT_TIMEOUT), (true, APP_WAIT_TIMEOUT)] {
+        let ingress = Scripted::with_machine(true);
+        let mut vhost = ingress.vhost.clone();
+        vhost.paths.insert(String::new(), Vec::new());
+        vhost.recent_apps.extend(is_recent.then(String::new));
+        ingress.tables.send_replace(Table { hosts: [("a".to_owned(), vhost)].into(), ..Table::default() }.into());
+        let mut client = ingress.send(Path::Direct, "GET /", "").await;
+        assert!(timeout(limit - RETRY_DELAY, client.read(&mut [0])).await.is_err());
+        tokio::time::sleep(3 * RETRY_DELAY).await;
+        assert!(receive(&mut client).await.text().starts_with("http/1.1 503"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn upgrade_to_http_never_becomes_a_tunnel() {
     let switched = b"HTTP/1.1 101 Switching\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n";
     for path in PATHS {

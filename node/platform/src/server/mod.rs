@@ -9,7 +9,7 @@ mod tests;
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,6 +31,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_tungstenite::tungstenite::protocol::Role;
 use url::{Url, form_urlencoded};
 
+use crate::client_headers::TrustedProxies;
 use crate::egress::{flatten_headers, unflatten_headers, with_causes};
 use crate::engine::{AppRequest, AppResponse, Engine, Fault, ResponseBody, Settings};
 use crate::limits::{CONNECTIONS_MAX, HEADER_TIMEOUT};
@@ -113,6 +114,7 @@ struct EngineSlot {
 
 struct App {
     options: Options,
+    proxies: TrustedProxies,
     slot: Mutex<EngineSlot>,
     /// Signals connections to close after their current response.
     shutdown: watch::Sender<bool>,
@@ -124,7 +126,8 @@ struct App {
 /// See [`ServeError`]. With [`Source::Folder`], an app that fails to start is not an error: the server waits for the
 /// sources to be fixed.
 pub async fn serve(options: Options, due: mpsc::Receiver<ScheduledEvent>) -> Result<(), ServeError> {
-    let app = Arc::new(App { options, slot: Mutex::default(), shutdown: watch::Sender::new(false) });
+    let proxies = TrustedProxies::from_variables(&options.settings.variables, &options.settings.log);
+    let app = Arc::new(App { options, proxies, slot: Mutex::default(), shutdown: watch::Sender::new(false) });
     let is_watched = matches!(app.options.source, Source::Folder(_));
     match app.load().await {
         Err(error) if !is_watched => return Err(error),
@@ -162,13 +165,13 @@ async fn accept_loop(app: &Arc<App>, permits: &Arc<Semaphore>) -> Result<(), Ser
             app.log(&format!("listening on http://{}", listener.local_addr()?));
             loop {
                 let Ok(place) = permits.clone().acquire_owned().await else { return Ok(()) };
-                let Ok((stream, _)) = listener.accept().await else {
+                let Ok((stream, peer)) = listener.accept().await else {
                     // The client already disconnected, or the host is out of resources.
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 };
                 let _ = stream.set_nodelay(true);
-                spawn_connection(app.clone(), stream, place);
+                spawn_connection(app.clone(), stream, Some(peer.ip()), place);
             }
         }
         Listen::Unix(path) => {
@@ -181,7 +184,7 @@ async fn accept_loop(app: &Arc<App>, permits: &Arc<Semaphore>) -> Result<(), Ser
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 };
-                spawn_connection(app.clone(), stream, place);
+                spawn_connection(app.clone(), stream, None, place);
             }
         }
     }
@@ -190,12 +193,14 @@ async fn accept_loop(app: &Arc<App>, permits: &Arc<Semaphore>) -> Result<(), Ser
 fn spawn_connection(
     app: Arc<App>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    peer: Option<IpAddr>,
     permit: OwnedSemaphorePermit,
 ) {
     tokio::spawn(async move {
         let _permit = permit;
         let mut shutdown = app.shutdown.subscribe();
-        let service = service_fn(move |request| {
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            app.proxies.sanitize(request.headers_mut(), peer);
             let app = app.clone();
             async move { Ok::<_, Infallible>(app.handle(request).await) }
         });
