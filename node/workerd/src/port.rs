@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{Backlog, Shutdown, SockaddrStorage, bind, listen, setsockopt, shutdown, sockopt};
@@ -29,12 +29,18 @@ impl PendingPort {
     }
 
     /// Opens the real port. The child is paused meanwhile, since `accept` fails on a socket that does not listen.
-    pub(crate) fn open(self, child: Pid) -> io::Result<SocketAddr> {
+    pub(crate) fn open(&self, child: Pid) -> io::Result<SocketAddr> {
         kill(child, Signal::SIGSTOP)?;
         crate::os::wait_until_stopped(child)?;
         self.rebind()?;
         kill(child, Signal::SIGCONT)?;
         self.socket.local_addr()
+    }
+
+    /// Refuses new clients. A stopping workerd keeps listening without accepting them, so they would be reset at its
+    /// exit, when the ingress can no longer retry their requests.
+    pub(crate) fn close(&self) -> nix::Result<()> {
+        crate::os::refuse_connections(self.socket.as_fd())
     }
 
     /// Linux releases a port that it chose itself when the socket stops listening, and then allows another `bind`.
@@ -60,5 +66,7 @@ mod tests {
         port.rebind().unwrap();
         let client = TcpStream::connect(address).unwrap();
         assert_eq!(inherited.accept().unwrap().1, client.local_addr().unwrap());
+        port.close().unwrap();
+        assert_eq!(TcpStream::connect(address).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
     }
 }

@@ -20,15 +20,17 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
-use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 
 use crate::app::{Bundle, Settings};
+use crate::background::{self, Watch};
 use crate::config::{self, Config, Content};
 use crate::error::{Error, StartError};
 use crate::logs::{self, Line, Parser};
 use crate::os::{CA_BUNDLES, exit_with_parent};
 use crate::port::PendingPort;
 use crate::procfs;
+use crate::shutdown::{self, STREAM_GRACE};
 use crate::watchdog::{SAMPLE_INTERVAL, Violation, Watchdog};
 
 const CONFIG_FILE: &str = "config.capnp";
@@ -37,6 +39,8 @@ const LINE_BYTES_MAX: usize = 256 << 10;
 const IDLE_SAMPLES: u32 = 25;
 /// A process that uses less CPU time between two samples is idle.
 const IDLE_CPU: Duration = Duration::from_millis(10);
+/// How long workerd may take to answer the supervisor after its start.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// workerd's TCP ports by socket name.
 pub(crate) type Ports = BTreeMap<String, u16>;
@@ -112,6 +116,8 @@ pub(crate) struct Process<'a> {
     output: Output,
     ticks: Interval,
     ports: Ports,
+    /// The app's port, if workerd accepts on it directly.
+    public_port: Option<PendingPort>,
     is_heap_exhausted: bool,
     /// Parsed on first use, since most apps never log a stack trace.
     source_maps: OnceCell<Vec<LocationMap>>,
@@ -191,11 +197,18 @@ impl<'a> Process<'a> {
             output: Output { reader: BufReader::new(reader), line: vec![], parser: Parser::default() },
             ticks,
             ports: Ports::new(),
+            public_port: port,
             is_heap_exhausted: false,
             source_maps: OnceCell::new(),
         };
         process.wait_until_loaded().await?;
-        if let Some(port) = port {
+        if let Some(port) = process.ports.get(background::SOCKET) {
+            let started = timeout(CONTROL_TIMEOUT, background::start_tracking(*port)).await;
+            if let Err(error) = started.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                (launch.settings.log)(true, &format!("failed to track waitUntil work: {error}"));
+            }
+        }
+        if let Some(port) = &process.public_port {
             process.ports.insert(config::HTTP_SOCKET.to_owned(), port.open(pid).map_err(listen_error)?.port());
         }
         Ok(process)
@@ -268,7 +281,33 @@ impl<'a> Process<'a> {
             let _ = timeout(grace, self.log_remaining()).await;
         }
         let _ = self.child.kill().await;
+        self.public_port = None;
         let _ = timeout(SAMPLE_INTERVAL, self.log_remaining()).await;
+    }
+
+    /// Lets requests and `waitUntil` work finish for at most `grace`, and other connections for at most
+    /// [`STREAM_GRACE`]. Then kills the process.
+    pub(crate) async fn drain(&mut self, grace: Duration) {
+        let (started, pid) = (Instant::now(), self.pid);
+        if let Some(Err(error)) = self.public_port.as_ref().map(PendingPort::close) {
+            (self.launch.settings.log)(true, &format!("failed to close the app's port: {error}"));
+        }
+        let [clients, control] = [config::HTTP_SOCKET, background::SOCKET].map(|name| self.ports.get(name).copied());
+        if let Some(clients) = clients.filter(|_| self.child.id().is_some()) {
+            let finish = async {
+                let work = OptionFuture::from(control.map(Watch::open)).await.and_then(Result::ok);
+                let _ = kill(pid, Signal::SIGTERM);
+                shutdown::wait_until_idle(clients, work).await;
+            };
+            tokio::select! {
+                _ = timeout(grace, finish) => {}
+                () = self.log_remaining() => {}
+            }
+            // workerd needs a moment to exit by itself.
+            let remaining = STREAM_GRACE.min(grace).saturating_sub(started.elapsed()).max(SAMPLE_INTERVAL);
+            let _ = timeout(remaining, self.log_remaining()).await;
+        }
+        self.stop(Duration::ZERO).await;
     }
 
     async fn log_remaining(&mut self) {
@@ -279,6 +318,8 @@ impl<'a> Process<'a> {
 
     async fn wait(&mut self) -> Exit {
         let status = self.child.wait().await.unwrap_or_default();
+        // The next process binds the same port.
+        self.public_port = None;
         match status.signal() {
             _ if self.is_heap_exhausted => Exit::HeapExhausted,
             Some(signal) if signal == Signal::SIGKILL as i32 => Exit::OutOfMemory,

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use smartnode_platform::client_headers::TrustedProxies;
 use smartnode_platform::compatibility;
 use smartnode_platform::server::{Listen, ScheduledEvent};
 use tokio::sync::{mpsc, watch};
@@ -15,21 +17,21 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::app::{Bundle, Settings, add_default_bindings};
+use crate::background;
 use crate::config::{self, Config, Input};
 use crate::error::{Error, EventError};
 use crate::events::Events;
-use crate::front::{Development, Front};
+use crate::front::{self, Development, Front};
 use crate::peers::{self, Exports};
 use crate::process::{Launch, Ports, Process, RunDir};
 use crate::server::{Listener, never_closing};
 use crate::services::Services;
+use crate::shutdown::{EXCLUSIVE_STREAM_GRACE, REQUEST_GRACE, STREAM_GRACE, may_stream};
 use crate::upstream::{Running, Upstream};
 use crate::watchdog::Restarts;
 
-/// Time for requests to finish at shutdown. Shorter than a machine's stop timeout.
-const GRACE: Duration = Duration::from_secs(9);
-/// Time for the WebSockets of an app with Durable Objects. They never finish, and the next version has to wait.
-const OBJECTS_GRACE: Duration = Duration::from_secs(2);
+/// Time for workerd to exit after a job's only event.
+const JOB_GRACE: Duration = Duration::from_secs(2);
 const DEVELOPMENT_GRACE: Duration = Duration::from_millis(300);
 /// Time to record the result of the last queue batch, which would otherwise be delivered again.
 const SETTLE_DELAY: Duration = Duration::from_millis(100);
@@ -60,11 +62,15 @@ pub async fn serve(
     due: Option<mpsc::Receiver<ScheduledEvent>>,
     mut stop: BoxFuture<'_, ()>,
 ) -> Result<(), Error> {
-    let instance = Instance::open(bundle, settings).await?;
+    let mut instance = Instance::open(bundle, settings).await?;
+    let is_direct = !front::is_needed(&instance.bundle, settings.data_dir.is_some());
+    if !settings.is_development {
+        background::instrument(&mut instance.bundle);
+    }
     let manifest = &instance.bundle.manifest;
     let has_events = due.is_some() || settings.is_development || !manifest.consumers.is_empty();
     let address = match endpoint {
-        Endpoint::Address(Listen::Tcp(address)) if instance.bundle.is_served_directly() => Some(*address),
+        Endpoint::Address(Listen::Tcp(address)) if is_direct => Some(*address),
         _ => None,
     };
     let accepts_calls = peers::listen_address(&settings.peers).is_some();
@@ -97,10 +103,13 @@ pub async fn serve(
             grace = instance.serve_clients(listener, &running, stop) => grace,
         };
         ports.send_replace(None);
-        if let Some(process) = &mut process {
-            process.stop(grace).await;
+        match &mut process {
+            Some(process) if settings.is_development => process.stop(grace).await,
+            Some(process) => process.drain(grace).await,
+            None => {}
         }
         sleep(if manifest.consumers.is_empty() { Duration::ZERO } else { SETTLE_DELAY }).await;
+        instance.services.close().await;
         Ok(())
     };
     tokio::select! {
@@ -128,14 +137,8 @@ pub async fn run_once(bundle: Bundle, settings: &Settings, event: ScheduledEvent
             Err(EventError::Interrupted)
         }
     };
-    process.stop(OBJECTS_GRACE).await;
+    process.stop(JOB_GRACE).await;
     result.map_err(Error::Scheduled)
-}
-
-/// The part of the `remaining` grace period that workerd gets. It waits for requests and WebSockets alike.
-fn engine_grace(bundle: &Bundle, remaining: Duration) -> Duration {
-    let has_object_sockets = !bundle.manifest.objects.is_empty() && bundle.mentions("WebSocketPair");
-    if has_object_sockets { remaining.min(OBJECTS_GRACE) } else { remaining }
 }
 
 async fn bind(address: Option<&Listen>) -> Result<Option<Listener>, Error> {
@@ -188,9 +191,11 @@ impl<'a> Instance<'a> {
     }
 
     fn input(&self, has_events: bool, accepts_calls: bool) -> Input<'_> {
+        let program = &self.bundle.program;
+        let is_instrumented = program.modules.contains_key(background::MAIN_MODULE);
         Input {
-            program: &self.bundle.program,
-            main: &self.bundle.program.main,
+            program,
+            main: if is_instrumented { background::MAIN_MODULE } else { &program.main },
             manifest: &self.bundle.manifest,
             variables: &self.settings.variables,
             egress_policy: self.settings.egress_policy,
@@ -222,14 +227,16 @@ impl<'a> Instance<'a> {
 
     /// Serves the listener until `stop`, and lets its requests finish. Returns the rest of the grace period.
     async fn serve_clients(&self, listener: Option<&Listener>, running: &Running, stop: BoxFuture<'_, ()>) -> Duration {
-        let Settings { is_development, log, .. } = self.settings;
-        let grace = if *is_development { DEVELOPMENT_GRACE } else { GRACE };
+        let Settings { is_development, log, variables, data_dir, .. } = self.settings;
+        let grace = if *is_development { DEVELOPMENT_GRACE } else { REQUEST_GRACE };
         let Some(listener) = listener else {
             stop.await;
-            return engine_grace(&self.bundle, grace);
+            // workerd waits for streams and other requests alike.
+            return if may_stream(&self.bundle) { STREAM_GRACE } else { grace };
         };
         let upstream = Upstream::new(running.clone(), config::HTTP_SOCKET);
         let front = Front {
+            proxies: TrustedProxies::from_variables(variables, log),
             services: self.services.clone(),
             upstream: Some(upstream.clone()).filter(|_| !self.bundle.manifest.is_static),
             development: is_development.then(|| Development { events: Events::new(running.clone()), log: log.clone() }),
@@ -242,9 +249,14 @@ impl<'a> Instance<'a> {
             () = stop => {}
         }
         let started = Instant::now();
+        // `app dev` keeps its port for the next version. Elsewhere, refused clients wait for the next instance.
+        if let (Listener::Tcp(listener), false) = (listener, is_development) {
+            let _ = crate::os::refuse_connections(listener.as_fd());
+        }
+        upstream.end_streams(if data_dir.is_some() { EXCLUSIVE_STREAM_GRACE } else { STREAM_GRACE });
         close.send_replace(true);
         let _ = timeout(grace, connections).await;
-        engine_grace(&self.bundle, grace.saturating_sub(started.elapsed()))
+        grace.saturating_sub(started.elapsed())
     }
 
     /// Never returns.
@@ -274,35 +286,6 @@ impl<'a> Instance<'a> {
                 }
             }
         };
-        tokio::join!(schedules, self.services.queues.run(|batch| events.queue(batch)));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-    use smartnode_platform::program::Program;
-    use smartnode_platform::worker::{BLOBS_FILE, Blobs};
-
-    use super::*;
-
-    #[test]
-    fn only_websockets_of_durable_objects_shorten_the_grace_period() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join(BLOBS_FILE), "").unwrap();
-        let objects = json!({ "objects": { "Room": { "key": "Room", "has_sql": true } } });
-        for (manifest, source, expected) in [
-            (objects.clone(), "new Response()", GRACE),
-            (objects, "new WebSocketPair()", OBJECTS_GRACE),
-            (json!({}), "new WebSocketPair()", GRACE),
-        ] {
-            let modules = [("main.js".to_owned(), source.to_owned())].into();
-            let bundle = Bundle {
-                program: Arc::new(Program { main: "main.js".into(), modules, map: None }),
-                manifest: serde_json::from_value(manifest).unwrap(),
-                blobs: Arc::new(Blobs::open(folder.path()).unwrap()),
-            };
-            assert_eq!(engine_grace(&bundle, GRACE), expected, "{source}");
-        }
+        tokio::join!(schedules, self.services.consume(&events));
     }
 }

@@ -5,15 +5,17 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream;
+use http_body_util::{BodyExt, StreamBody};
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::UPGRADE;
+use hyper::header::{CONTENT_TYPE, HeaderValue, UPGRADE};
 use hyper::{Method, Request, Response, StatusCode, upgrade};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use smartnode_bindings::Body;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::process::Ports;
 use crate::server::boxed;
@@ -31,11 +33,24 @@ pub(crate) struct Upstream {
     running: Running,
     socket: String,
     idle: Mutex<Vec<(Instant, SendRequest<Body>)>>,
+    /// When WebSockets and event streams are closed.
+    streams_end: watch::Sender<Option<Instant>>,
 }
 
 impl Upstream {
     pub(crate) fn new(running: Running, socket: &str) -> Arc<Self> {
-        Arc::new(Upstream { running, socket: socket.to_owned(), idle: Mutex::default() })
+        let (idle, streams_end) = Default::default();
+        Arc::new(Upstream { running, socket: socket.to_owned(), idle, streams_end })
+    }
+
+    /// Closes the WebSockets and event streams after `delay`. Their clients reconnect.
+    pub(crate) fn end_streams(&self, delay: Duration) {
+        self.streams_end.send_replace(Some(Instant::now() + delay));
+    }
+
+    async fn streams_ended(self: Arc<Self>) {
+        let end = self.streams_end.subscribe().wait_for(Option::is_some).await.ok().and_then(|end| *end);
+        sleep_until(end.unwrap_or_else(Instant::now)).await;
     }
 
     pub(crate) async fn connect(&self) -> io::Result<TcpStream> {
@@ -67,7 +82,7 @@ impl Upstream {
 
     /// Forwards a request, with streamed bodies. After an upgrade or a `CONNECT`, relays bytes in both directions.
     pub(crate) async fn forward(self: &Arc<Self>, mut request: Request<Body>) -> io::Result<Response<Body>> {
-        let is_connect = request.method() == Method::CONNECT;
+        let (is_connect, is_get) = (request.method() == Method::CONNECT, request.method() == Method::GET);
         let client = (is_connect || request.headers().contains_key(UPGRADE)).then(|| upgrade::on(&mut request));
         let (mut response, sender) = loop {
             let pooled = self.idle.lock().pop();
@@ -87,8 +102,13 @@ impl Upstream {
         };
         let status = response.status();
         match client.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS || (is_connect && status.is_success())) {
-            Some(client) => drop(tokio::spawn(relay(client, upgrade::on(&mut response)))),
+            Some(client) => drop(tokio::spawn(relay(client, upgrade::on(&mut response), self.clone().streams_ended()))),
             None => drop(tokio::spawn(self.clone().reuse(sender))),
+        }
+        // The stream that answers another method, such as generated text, has an end and cannot be resumed.
+        let is_event_stream = |value: &HeaderValue| value.as_bytes().starts_with(b"text/event-stream");
+        if is_get && response.headers().get(CONTENT_TYPE).is_some_and(is_event_stream) {
+            return Ok(response.map(|body| abort_after(boxed(body), self.clone().streams_ended())));
         }
         Ok(response.map(boxed))
     }
@@ -109,8 +129,24 @@ impl Upstream {
     }
 }
 
-async fn relay(client: upgrade::OnUpgrade, server: upgrade::OnUpgrade) {
+async fn relay(client: upgrade::OnUpgrade, server: upgrade::OnUpgrade, end: impl Future<Output = ()>) {
     if let (Ok(client), Ok(server)) = tokio::join!(client, server) {
-        crate::server::relay(Box::new(TokioIo::new(client)), Box::new(TokioIo::new(server))).await;
+        tokio::select! {
+            () = crate::server::relay(Box::new(TokioIo::new(client)), Box::new(TokioIo::new(server))) => {}
+            () = end => {}
+        }
     }
+}
+
+/// Makes a body fail once `end` completes.
+fn abort_after(body: Body, end: impl Future<Output = ()> + Send + 'static) -> Body {
+    let frames = stream::unfold(Some((body, Box::pin(end))), |state| async move {
+        let (mut body, mut end) = state?;
+        let frame = tokio::select! {
+            frame = body.frame() => frame?,
+            () = &mut end => return Some((Err(io::ErrorKind::ConnectionAborted.into()), None)),
+        };
+        Some((frame, Some((body, end))))
+    });
+    StreamBody::new(frames).boxed_unsync()
 }

@@ -1,5 +1,6 @@
 //! On macOS, workerd runs only for `app dev` and test starts. The watchdog measures neither CPU time nor memory.
 
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use nix::errno::Errno;
@@ -20,6 +21,11 @@ pub(crate) fn cpu_time(_: Pid) -> nix::Result<Duration> {
 
 /// Needed only in a machine, where workerd accepts on the app's port itself.
 pub(crate) fn wait_until_stopped(_: Pid) -> nix::Result<()> {
+    Err(Errno::ENOTSUP)
+}
+
+/// Needed only in a machine.
+pub(crate) fn refuse_connections(_: BorrowedFd<'_>) -> nix::Result<()> {
     Err(Errno::ENOTSUP)
 }
 
