@@ -2,6 +2,7 @@
 //!
 //! If enough other replicas are ready, the replica is withdrawn from traffic, moves with its disk, and holds its share
 //! of the budget until it is ready again. Otherwise a replacement starts first. If neither is possible, the move waits.
+//! The exception is an app with a volume, which stops for a move as it does for each update.
 //!
 //! Evictions are recorded in the service's ledger record, so operations on different nodes share one budget.
 
@@ -20,6 +21,7 @@ use raft_store::command::ServiceStep;
 use raft_store::limits::EVICTION_LEVEL;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api_types::types::is_app_command;
 use smartnode_settings::ALIASES_LABEL;
 
 /// A replica must stay ready for at least this long, so that gossip has reported it to every node.
@@ -132,8 +134,23 @@ fn is_replaceable(service: &ServiceRecord, machine: &MachineRecord) -> bool {
     may_overlap && options.volumes.is_empty() && !options.is_vm() && !may_be_one_shot(&machine.spec)
 }
 
-/// Whether moving the machine exceeds its service's budget even while all replicas are ready.
+/// Whether a drain may stop the service's only replica. An app with a volume cannot have another, and the ingress holds
+/// its requests. A budget of 0 forbids that too.
+fn may_restart(service: &ServiceRecord, max_unavailable: Option<u32>) -> bool {
+    let machine = &service.spec.machine;
+    let is_app_with_volume =
+        machine.options.engine && is_app_command(&machine.command) && !machine.options.volumes.is_empty();
+    is_app_with_volume && service.replicas() == 1 && max_unavailable.unwrap_or(service.spec.max_unavailable()) > 0
+}
+
+/// Whether a drain moves the machine only with `--force`.
 pub(crate) fn needs_force(state: &State, machine: &MachineRecord, max_unavailable: Option<u32>) -> bool {
+    exceeds_budget(state, machine, max_unavailable)
+        && !state.service_of(machine.id).is_some_and(|service| may_restart(service, max_unavailable))
+}
+
+/// Whether moving the machine exceeds its service's budget even while all replicas are ready.
+fn exceeds_budget(state: &State, machine: &MachineRecord, max_unavailable: Option<u32>) -> bool {
     let Some(service) = state.service_of(machine.id) else { return false };
     if !should_run(machine) || !has_budget(state, service) || is_replaceable(service, machine) {
         return false;
@@ -144,7 +161,7 @@ pub(crate) fn needs_force(state: &State, machine: &MachineRecord, max_unavailabl
 
 /// Whether optional moves must leave the machine where it is.
 pub(crate) fn is_protected(state: &State, machine: &MachineRecord) -> bool {
-    is_running_job(state, machine) || needs_force(state, machine, None)
+    is_running_job(state, machine) || exceeds_budget(state, machine, None)
 }
 
 pub(crate) fn decide(facts: &Facts<'_>) -> Decision {
@@ -264,7 +281,7 @@ impl Facts<'_> {
         let Some(cause) = shortfall else { return self.withdraw(false) };
         match self.replace(to) {
             Some(decision) => decision,
-            None if force => self.withdraw(true),
+            None if force || may_restart(service, self.request.max_unavailable) => self.withdraw(true),
             None => {
                 self.blocked(&format!("{cause} and cannot start a replacement (drain with --force to accept that)"))
             }

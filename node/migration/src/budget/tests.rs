@@ -114,6 +114,19 @@ fn last_replica_without_a_status_needs_force() {
 }
 
 #[test]
+fn app_with_a_volume_moves_without_force_unless_its_budget_is_zero() {
+    for (is_app, budget, is_blocked) in [(true, 1, false), (true, 0, true), (false, 1, true)] {
+        let mut world = World::new(1, UpdateOrder::StopFirst, budget);
+        let machine = &mut world.service.spec.machine;
+        machine.command = vec!["app-server".into(), "--packed".into()];
+        (machine.options.engine, machine.options.volumes) = (is_app, vec!["shop-db:/data".into()]);
+        assert_eq!(world.is_blocked(0), is_blocked);
+        assert_eq!(world.advance(0, StageV1::Prepare) == Proceed, !is_blocked);
+        assert!(world.service.options.evictions.iter().all(|it| !it.is_withdrawn), "it serves during the transfer");
+    }
+}
+
+#[test]
 fn single_replica_retires_after_its_replacement_is_ready() {
     let mut world = World::new(1, UpdateOrder::StartFirst, 1);
     world.request.settled_ms = 5_000;
