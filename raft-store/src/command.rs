@@ -632,6 +632,7 @@ impl CommandV1 {
             }
             CommandV1::Image(_) => IMAGE_RETENTION_LEVEL,
             CommandV1::Policy(request) if request.is_credit() => policy::CREDIT_LEVEL,
+            CommandV1::Policy(request) if request.is_staged_secret() => crate::limits::RELEASE_LEVEL,
             CommandV1::Policy(request) if request.is_protection() => crate::limits::PROTECTION_LEVEL,
             CommandV1::Policy(request) if site::needs_safety_level(request) => SITE_SAFETY_LEVEL,
             CommandV1::Policy(request) if request.key().is_some_and(|key| key.kind.is_site()) => SITES_LEVEL,

@@ -106,6 +106,10 @@ pub trait OperationBackend: Send + Sync {
     async fn operation(&self, id: OperationId) -> Result<OperationView>;
     /// The running and recent operations of all nodes.
     async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>>;
+    /// The app that an operation deploys or monitors.
+    fn app_of(&self, _id: OperationId) -> Option<Name> {
+        None
+    }
     /// Records and monitors a project version, if the changed service belongs to a project.
     async fn monitor_service_change(&self, write: &Write, before: &ServiceView, after: &ServiceView);
     /// Completes a direct update of a project's service with the update policy that `up` would give it.

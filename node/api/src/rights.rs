@@ -117,8 +117,8 @@ pub(crate) fn check_tenant(auth: &dyn AuthBackend, caller: &Caller, tenant: &Nam
     }
 }
 
-/// Checks one resource of an already authorized tenant. A service-scoped token may access only its services, their
-/// machines, and images.
+/// Checks one resource of an already authorized tenant. A service-scoped token may access only its services and
+/// apps, their machines, and images.
 ///
 /// # Errors
 /// `not-found`, as if the resource did not exist.
@@ -131,7 +131,7 @@ pub(crate) fn check_resource(
     let is_own = match kind {
         _ if caller.services.is_empty() => true,
         "image" => true,
-        "service" => caller.services.contains(name),
+        "service" | "app" => caller.services.contains(name),
         "machine" => auth.service_of(tenant, name).is_some_and(|service| caller.services.contains(&service)),
         _ => false,
     };

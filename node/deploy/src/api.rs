@@ -68,7 +68,7 @@ fn check_primary(state: &State, key: &DeploymentKey) -> Result<()> {
     )))
 }
 
-fn read_job<'a>(context: &'a NodeDeployContext<'_>) -> DeployJob<'a> {
+pub(crate) fn read_job<'a>(context: &'a NodeDeployContext<'_>) -> DeployJob<'a> {
     DeployJob { context, timeout: DEPLOY_TIMEOUT }
 }
 
@@ -82,6 +82,7 @@ async fn prepare_deployment(
     match change {
         Change::Project(change) => project::prepare(job, name, existing, change.clone(), dry_run).await,
         Change::App(change) => {
+            app::scope::check(job, name, change).await?;
             app::prepare(job, name, existing.and_then(DeploymentRecord::running), change.clone(), dry_run).await
         }
     }
@@ -92,7 +93,7 @@ impl Deployer {
         self.cluster.ledger().read(|state| state.deployments.get(key).cloned())
     }
 
-    async fn deploy_context(&self, read: &Read, tenant: &Name) -> Result<NodeDeployContext<'_>> {
+    pub(crate) async fn deploy_context(&self, read: &Read, tenant: &Name) -> Result<NodeDeployContext<'_>> {
         self.requests.prepare_read(read).await?;
         NodeDeployContext::new(self, &read.caller, tenant, None)
     }
@@ -110,6 +111,7 @@ impl Deployer {
             // to do.
             let ctx =
                 self.deploy_context(&Read { caller: write.caller.clone(), linearizable: true }, &key.tenant).await?;
+            let ctx = if key.kind == DeploymentKind::App { ctx.for_app() } else { ctx };
             self.requests.check_tenant(&key.tenant)?;
             if let Some(id) = self.deployment_operation_id(write, &key)
                 && let Some(repeated) = self.deployment_operation(id).await
@@ -148,7 +150,7 @@ impl Deployer {
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
-    vec![
+    let mut routes = vec![
         bind_method(ops::ListProjects, handle, Deployer::list_projects),
         bind_method(ops::GetProject, handle, Deployer::get_project),
         bind_method(ops::GetProjectVersion, handle, Deployer::get_project_version),
@@ -175,7 +177,9 @@ pub fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
         bind_method(ops::ListMissingChunks, handle, Deployer::list_missing_chunks),
         bind_method(ops::PutChunk, handle, Deployer::put_chunk),
         bind_method(ops::ImportImageChunks, handle, Deployer::import_image_chunks),
-    ]
+    ];
+    routes.extend(crate::app_api::routes(handle));
+    routes
 }
 
 fn lifecycle(action: LifecycleAction) -> ProjectChange {
@@ -372,7 +376,9 @@ impl Deployer {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         let ctx = self.deploy_context(&read, tenant).await?;
         let apps = app::list(&read_job(&ctx), |labels| query.matches_labels(labels)).await?;
-        let page = self.requests.paginate(&query, apps.into_iter().map(|app| (app.name.clone(), app)));
+        let page = self
+            .requests
+            .paginate(&query, apps.into_iter().map(|app| (app.name.clone(), self.with_lost_writes(tenant, app))));
         Ok(Json(List::from_page(page, |app| app.name.clone())))
     }
 
@@ -383,8 +389,9 @@ impl Deployer {
         path: ResourcePath,
     ) -> Result<Json<ItemResponse<App>>> {
         let (tenant, name) = &api.authorize_resource(&read.caller, "app", &path)?;
-        let ctx = self.deploy_context(&read, tenant).await?;
-        let one = self.requests.single_item(app::inspect(&read_job(&ctx), name.as_str()).await?);
+        let ctx = self.deploy_context(&read, tenant).await?.for_app();
+        let app = app::inspect(&read_job(&ctx), name.as_str()).await?;
+        let one = self.requests.single_item(self.with_lost_writes(tenant, app));
         Ok(Json(ItemResponse::from_one(one)))
     }
 
@@ -396,6 +403,13 @@ impl Deployer {
         path: ResourcePath,
         change: AppChange,
     ) -> Result<DeployResponse> {
+        let Caller { services, subject, .. } = &write.caller;
+        // To a client, `not-found` would mean that the deployment creates the app.
+        if !services.is_empty() && services.iter().all(|service| service.as_str() != path.1) {
+            api.authorize_tenant(&write.caller, &path.0)?;
+            let message = format!("{subject} is limited to specific services and may not change other apps");
+            return Err(Failure::denied(message).hint("use a token that was created with --service for this app"));
+        }
         let (tenant, name) = api.authorize_resource(&write.caller, "app", &path)?;
         let key = DeploymentKey { tenant, kind: DeploymentKind::App, name: name.to_string() };
         self.change_deployment(&write, key, Change::App(change), params.deploy_timeout()?).await.map(DeployResponse)

@@ -3,6 +3,8 @@
 
 use async_trait::async_trait;
 use fabric::OperationId;
+use fabric::model::Name;
+use raft_store::command::DeploymentKind;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::types::ServiceView;
 use smartnode_cluster::{ClusterOperations, find_operation};
@@ -34,6 +36,11 @@ impl OperationBackend for Deployer {
         let page =
             self.requests.paginate(query, all.into_iter().map(|operation| (operation.id.to_string(), operation)));
         Ok(Page { unreachable, staleness_ms: page.staleness_ms.max(read_at.elapsed().as_millis() as u64), ..page })
+    }
+
+    fn app_of(&self, id: OperationId) -> Option<Name> {
+        let key = self.cluster.ledger().read(|state| Some(state.deployment_request(id)?.0.key.clone()))?;
+        key.name.parse().ok().filter(|_| key.kind == DeploymentKind::App)
     }
 
     async fn monitor_service_change(&self, write: &Write, before: &ServiceView, after: &ServiceView) {

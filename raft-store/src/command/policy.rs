@@ -63,6 +63,8 @@ pub enum PolicyKindV1 {
     SiteUnit,
     /// A credit on a bill. The name is its id. Cluster-wide, so that it outlasts its tenant as the usage does.
     Credit,
+    /// A secret that waits for an app's first deployment. The name is `APP/KEY`.
+    StagedSecret,
 }
 pub type PolicyKind = PolicyKindV1;
 
@@ -277,6 +279,7 @@ pub enum PolicyV1 {
     Drill(String),
     SiteUnit(Box<SiteUnitV1>),
     Credit(Box<CreditV1>),
+    StagedSecret,
 }
 pub type Policy = PolicyV1;
 
@@ -305,6 +308,7 @@ impl PolicyV1 {
             Policy::Drill(_) => PolicyKind::Drill,
             Policy::SiteUnit(_) => PolicyKind::SiteUnit,
             Policy::Credit(_) => PolicyKind::Credit,
+            Policy::StagedSecret => PolicyKind::StagedSecret,
         }
     }
 }
@@ -407,6 +411,8 @@ impl PolicyCommandV1 {
             (PolicyCommand::Delete(_), Some(PolicyKind::NamedTarget)) => "delete-backup-target",
             (PolicyCommand::Delete(_), Some(PolicyKind::Drill)) => "end-drill",
             (PolicyCommand::Delete(_), Some(PolicyKind::Credit)) => "delete-credit",
+            (PolicyCommand::Delete(_), Some(PolicyKind::StagedSecret)) => "unstage-secret",
+            (_, Some(PolicyKind::StagedSecret)) => "stage-secret",
             (_, Some(PolicyKind::Credit)) => "add-credit",
             (_, Some(PolicyKind::Protection)) => "set-protection",
             (_, Some(PolicyKind::NamedTarget)) => "put-backup-target",
@@ -449,6 +455,11 @@ impl PolicyCommandV1 {
     pub(super) fn is_credit(&self) -> bool {
         matches!(self, PolicyCommand::Put { policy: Policy::Credit(_), .. })
             || self.key().is_some_and(|key| key.kind == PolicyKind::Credit)
+    }
+
+    pub(super) fn is_staged_secret(&self) -> bool {
+        matches!(self, PolicyCommand::Put { policy: Policy::StagedSecret, .. })
+            || self.key().is_some_and(|key| key.kind == PolicyKind::StagedSecret)
     }
 
     pub(super) fn is_protection(&self) -> bool {

@@ -14,6 +14,7 @@ pub mod protection;
 pub mod registries;
 pub mod sinks;
 pub mod sites;
+pub mod staged_secrets;
 pub mod units;
 
 use fabric::model::Name;

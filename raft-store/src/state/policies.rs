@@ -85,6 +85,7 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::Protection => ("protection".into(), 2_000),
         PolicyKind::NamedTarget => ("backup target".into(), 64),
         PolicyKind::Drill => ("drill".into(), 32),
+        PolicyKind::StagedSecret => ("staged secret".into(), 1_000),
         PolicyKind::Floating => ("floating address".into(), 64),
         PolicyKind::Routes => (reason!(RouteListNoun), NETWORKS_PER_TENANT_MAX),
         PolicyKind::Lan => (reason!(LanNoun), NETWORKS_PER_TENANT_MAX),

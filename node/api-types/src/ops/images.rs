@@ -10,13 +10,13 @@ operations! {
 
     /// List which of the given chunks are missing on this node. Those that are present have their expiry reset to one day.
     ListMissingChunks(tenant: &str) = POST "/v1/tenants/{tenant}/chunks" {
-        id: "missing", tag: "chunks", permission: allow("send", "chunk", DEPLOY), options: [WriteOptions],
+        id: "missing", tag: "chunks", permission: allow_scoped("send", "chunk", DEPLOY), options: [WriteOptions],
         request: Json<types::Chunks>, response: 200 Json<types::Chunks>,
     }
 
     /// Upload a chunk of at most 2 MiB under its blake3 digest.
     PutChunk(tenant: &str, digest: &str) = PUT "/v1/tenants/{tenant}/chunks/{digest}" {
-        id: "put", tag: "chunks", permission: allow("send", "chunk", DEPLOY), options: [WriteOptions],
+        id: "put", tag: "chunks", permission: allow_scoped("send", "chunk", DEPLOY), options: [WriteOptions],
         request: Binary, response: 204 Empty = "The chunk was stored; it expires one day after its last use",
     }
 

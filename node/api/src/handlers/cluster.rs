@@ -115,8 +115,10 @@ fn parse_operation_id(text: &str) -> Result<OperationId> {
 
 fn check_visible(api: &ApiState, caller: &Caller, view: &OperationView) -> Result<()> {
     let is_own = |tenant| rights::check_tenant(&*api.backends.auth, caller, tenant).is_ok();
-    // Image pulls are the only operations that a service-scoped token can start.
-    let is_in_scope = caller.services.is_empty() || view.kind == "pull";
+    // A service-scoped token can start only image pulls and the deployments of its apps.
+    let is_in_scope = caller.services.is_empty()
+        || view.kind == "pull"
+        || api.backends.operation.app_of(view.id).is_some_and(|app| caller.services.contains(&app));
     match &caller.rights {
         Rights::Tenant(_) if is_in_scope && view.tenant.as_ref().is_some_and(is_own) => Ok(()),
         Rights::Tenant(_) => Err(Failure::not_found("operation", view.id)),

@@ -107,7 +107,23 @@ async fn pull(
     JsonBody(pull): JsonBody<PullImage>,
 ) -> ApiResult<Accepted> {
     let (tenant, name) = api.authorize_resource(&write.caller, "image", &path)?;
+    if !write.caller.services.is_empty() && belongs_to_apps(&api, &write, &tenant, name.as_str()).await? {
+        let message =
+            format!("{} is limited to specific services and may not replace image {name}", write.caller.subject);
+        return Err(Failure::denied(message).hint("choose another name: apps use this one").into());
+    }
     Ok(Accepted(api.backends.image.pull_image(&write, &tenant, &name, pull).await?.into()))
+}
+
+/// Whether an image of this name would be an engine, or a version of an existing app.
+async fn belongs_to_apps(api: &ApiState, write: &Write, tenant: &Name, image: &str) -> Result<bool, Failure> {
+    let app = image.strip_prefix("app-").and_then(|rest| rest.rsplit_once('-')?.0.parse::<Name>().ok());
+    let Some(app) = app else { return Ok(image.starts_with("engine-workerd-")) };
+    let read = Read { caller: write.caller.clone(), linearizable: true };
+    match api.backends.service.service(&read, tenant, &app).await {
+        Err(failure) if failure.class == crate::failure::Class::NotFound => Ok(false),
+        service => Ok(service?.item.record.spec.machine.options.engine),
+    }
 }
 
 async fn check(

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use fabric::human;
 use fabric::model::SECRET_BYTES_MAX;
+use fabric::{codes, human};
 use serde_json::Value;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{APP_SECRETS_MAX, SetSecret, UpdateAppSecrets};
+use smartnode_api_types::types::{APP_SECRETS_MAX, App, SetSecret, UpdateAppSecrets};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_wrangler::Project;
 
 use super::args::SecretsCommand;
 use super::change::submit_change;
@@ -60,16 +61,62 @@ pub(super) fn read_file(path: &Path) -> Result<UpdateAppSecrets> {
     parse(&name, &content.map_err(|error| CliError::new(Exit::Usage, format!("failed to read {name}: {error}")))?)
 }
 
-async fn set(session: &mut Session, app: &str, key: Option<String>, file: Option<&Path>) -> Result<()> {
-    let found = get_app(session, app).await.map_err(|error| match error.exit {
-        Exit::NotFound => {
-            error.hint("set a new app's secrets with its deployment: smartnode app deploy --secrets-file FILE")
+/// The secrets that wait for the first deployment of `name`. A failure counts as none, since older nodes have none.
+pub(super) async fn staged_for(session: &mut Session, name: &str, app: Option<&App>) -> Vec<String> {
+    if app.is_some() {
+        return Vec::new();
+    }
+    session.client.call(ops::GetStagedAppSecrets::at(session.tenant(), name)).await.unwrap_or_default().names
+}
+
+/// Whether the wrangler file in the current directory names this app.
+fn is_current_project(app: &str) -> bool {
+    let environment = std::env::var("CLOUDFLARE_ENV").ok();
+    let project = Project::find(Path::new("."), environment.as_deref());
+    project.ok().flatten().is_some_and(|project| project.name() == Some(app))
+}
+
+/// Returns the staged secrets after the change.
+async fn stage(session: &mut Session, app: &str, change: &UpdateAppSecrets) -> Result<Vec<String>> {
+    let call = ops::StageAppSecrets::at(session.tenant(), app).dry_run(session.global.dry_run).body(change);
+    match session.client.call(call).await {
+        Err(failure) if failure.refusal.code == "no-such-path" => Err(CliError::new(
+            Exit::Conflict,
+            "secrets before the first deployment require smartnode 0.6 on every node",
+        )
+        .hint("smartnode node list")),
+        Err(failure) if failure.refusal.code == codes::INVALID => Err(CliError { exit: Exit::Usage, ..failure.into() }),
+        staged => Ok(staged?.names),
+    }
+}
+
+fn read_value(key: &str) -> Result<SetSecret> {
+    Ok(SetSecret { value: stdin::read_secret(&format!("Value of {key}"))?, hex: false })
+}
+
+async fn set_for_new_app(session: &mut Session, app: &str, key: Option<String>, file: Option<&Path>) -> Result<()> {
+    let change = match (file, key.unwrap_or_default()) {
+        (Some(file), _) => read_file(file)?,
+        (None, key) => UpdateAppSecrets { set: [(key.clone(), read_value(&key)?)].into(), delete: Vec::new() },
+    };
+    let names = stage(session, app, &change).await?;
+    session.report_done(&format!("app {app} does not exist yet; its first deployment gets: {}", names.join(", ")))
+}
+
+async fn set(session: &mut Session, app: &str, key: Option<String>, file: Option<&Path>, is_new: bool) -> Result<()> {
+    let found = match get_app(session, app).await {
+        Err(error) if error.exit == Exit::NotFound => {
+            // Without a sign that the name is intended, it is probably mistyped.
+            if is_new || is_current_project(app) || !staged_for(session, app, None).await.is_empty() {
+                return set_for_new_app(session, app, key, file).await;
+            }
+            return Err(error.hint("to store the secret for the app's first deployment, pass --new"));
         }
-        _ => error,
-    })?;
+        found => found?,
+    };
     let Some(file) = file else {
         let key = key.unwrap_or_default();
-        let value = SetSecret { value: stdin::read_secret(&format!("Value of {key}"))?, hex: false };
+        let value = read_value(&key)?;
         submit_change(session, app, ops::SetAppSecret::at(session.tenant(), app, &key).body(&value)).await?;
         return session.report_done(&format!("secret {key} set for app {app}"));
     };
@@ -85,17 +132,51 @@ async fn set(session: &mut Session, app: &str, key: Option<String>, file: Option
     session.report_done(&format!("{} set{deleted} for app {app}", human::count(secrets.set.len(), "secret")))
 }
 
+/// The names of an app's secrets, and whether they only wait for its first deployment.
+async fn list(session: &mut Session, app: &str) -> Result<(Vec<String>, bool)> {
+    match get_app(session, app).await {
+        Err(error) if error.exit == Exit::NotFound => match staged_for(session, app, None).await {
+            names if names.is_empty() => Err(error),
+            names => Ok((names, true)),
+        },
+        found => Ok((found?.secrets, false)),
+    }
+}
+
+async fn delete(session: &mut Session, app: &str, key: &str) -> Result<()> {
+    match list(session, app).await? {
+        (_, false) => drop(submit_change(session, app, ops::DeleteAppSecret::at(session.tenant(), app, key)).await?),
+        (names, true) if names.iter().any(|name| name == key) => {
+            stage(session, app, &UpdateAppSecrets { delete: vec![key.to_owned()], ..Default::default() }).await?;
+        }
+        _ => {
+            return Err(CliError::new(Exit::NotFound, format!("secret {key} not found in app {app}"))
+                .hint(format!("smartnode app secrets list {app}")));
+        }
+    }
+    session.report_done(&format!("secret {key} deleted from app {app}"))
+}
+
+/// Reports the secrets that were deleted with their app, whose data stays.
+pub(super) fn report_deleted(session: &Session, app: &App) {
+    if !app.secrets.is_empty() {
+        session.info(&format!("deleted the app's secrets, which a new app must set again: {}", app.secrets.join(", ")));
+    }
+}
+
 pub(super) async fn run(session: &mut Session, command: SecretsCommand) -> Result<()> {
     match command {
-        SecretsCommand::Set { app, key, secrets_file } => set(session, &app, key, secrets_file.as_deref()).await,
+        SecretsCommand::Set { app, key, secrets_file, new } => {
+            set(session, &app, key, secrets_file.as_deref(), new).await
+        }
         SecretsCommand::List { app } => {
-            let names = get_app(session, &app).await?.secrets;
+            let (names, is_staged) = list(session, &app).await?;
+            if is_staged {
+                session.info(&format!("app {app} does not exist yet; its first deployment gets these secrets"));
+            }
             output::print_names(session.global.output, &names, &names)
         }
-        SecretsCommand::Delete { app, key } => {
-            submit_change(session, &app, ops::DeleteAppSecret::at(session.tenant(), &app, &key)).await?;
-            session.report_done(&format!("secret {key} deleted from app {app}"))
-        }
+        SecretsCommand::Delete { app, key } => delete(session, &app, &key).await,
     }
 }
 

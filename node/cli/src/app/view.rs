@@ -1,5 +1,7 @@
 //! The output of `app list`, `app inspect` and `app logs`.
 
+use std::time::Duration;
+
 use clap::Args;
 use fabric::human;
 use smartnode_api_types::client::Address;
@@ -37,6 +39,7 @@ impl Row for App {
             wanted => format!("{}/{wanted}", self.ready),
         };
         let ready = self.waiting.as_ref().map_or(ready.clone(), |why| format!("{ready} ({why})"));
+        let ready = if self.lost_writes.is_empty() { ready } else { format!("{ready} (writes lost)") };
         vec![
             self.name.clone(),
             with_urls(self.clone(), UNKNOWN_HOST).url,
@@ -89,16 +92,48 @@ pub(crate) async fn get_app_with_urls(session: &mut Session, name: &str) -> Resu
     Ok(with_urls(app, &node_host(session).await?))
 }
 
+/// Describes the failovers that may have discarded writes, each by its last safe time.
+fn loss_warning(tenant: &str, app: &App) -> Option<String> {
+    let describe = |loss: &ops::AppWriteLoss| {
+        let span = Duration::from_secs(loss.until_ms.saturating_sub(loss.synced_ms).div_ceil(1000));
+        let synced = jiff::Timestamp::from_second((loss.synced_ms / 1000) as i64).unwrap_or_default();
+        format!("up to {} after {synced}", human::duration(span))
+    };
+    let volume = app.volume.as_ref().filter(|_| !app.lost_writes.is_empty())?;
+    Some(format!(
+        "warning: app {} may have lost acknowledged writes in a failover of volume {volume}: {}; to clear this warning, \
+         run `smartnode alert ack volume/{tenant}/{volume}:writes-lost`",
+        app.name,
+        Vec::from_iter(app.lost_writes.iter().map(describe)).join(", and ")
+    ))
+}
+
+fn report_lost_writes(session: &Session, app: &App) {
+    if let Some(warning) = loss_warning(session.tenant(), app) {
+        session.info(&warning);
+    }
+}
+
+pub(crate) async fn inspect(session: &mut Session, name: &str) -> Result<()> {
+    let app = get_app_with_urls(session, name).await?;
+    output::print_details(session.global.output, &app, &app.name)?;
+    report_lost_writes(session, &app);
+    Ok(())
+}
+
 pub(crate) async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
     let mut apps = list_all(session, ops::ListApps::at(session.tenant()).full_page().labels(&args.labels)).await?;
     let host = node_host(session).await?;
     apps.items = apps.items.into_iter().map(|app| with_urls(app, &host)).collect();
-    output::print_list(session.global.output, &apps)
+    output::print_list(session.global.output, &apps)?;
+    apps.items.iter().for_each(|app| report_lost_writes(session, app));
+    Ok(())
 }
 
 /// `app logs`: the merged output of all machines of an app, of its schedules and of its previews.
 pub(crate) async fn logs(session: &mut Session, AppLogsArgs { name, follow, tail }: AppLogsArgs) -> Result<()> {
-    get_app(session, &name).await?;
+    let app = get_app(session, &name).await?;
+    report_lost_writes(session, &app);
     let labels = [format!("{APP_LABEL}={name}")];
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
         let machines =

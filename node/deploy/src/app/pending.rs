@@ -99,7 +99,7 @@ impl Pending {
 
     async fn revert(&self, job: &DeployJob<'_>, name: &str, good: &GoodVersion) -> Result<()> {
         let (app, number) = (require_app(job, name).await?, good.number);
-        if database::is_enabled(&app) {
+        if database::has_volume(&app) {
             job.note(format!(
                 "app {name} was not rolled back, because the new version may have changed its database; \
                  if version {number} can read it, run `smartnode app rollback {name} --to {number}`"

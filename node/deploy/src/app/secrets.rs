@@ -13,6 +13,7 @@ use smartnode_compose::plan::names::{fnv1a, sanitize};
 use super::rollout::replace_instances;
 use super::schedules::sync_jobs;
 use super::service::Service;
+use super::staged;
 use crate::client::{DeployJob, Kind};
 
 /// Folder of the secrets in the app's machines.
@@ -76,20 +77,18 @@ fn check_key(key: &str) -> Result<()> {
     Err(Refusal::new(codes::INVALID, message).field("key", key).into())
 }
 
-/// Like [`set`], for several secrets of an app that need not exist yet. Stores no value unless all are valid.
-pub(crate) async fn update(
+/// Validates a change to the `current` keys of an app. Returns the keys that it would then have.
+pub(super) async fn check_update(
     job: &DeployJob<'_>,
     name: &str,
-    app: Option<&Service>,
+    current: impl Iterator<Item = String>,
     UpdateAppSecrets { set, delete }: &UpdateAppSecrets,
-    dry_run: bool,
-) -> Result<Versions> {
+) -> Result<BTreeSet<String>> {
     if job.context.feature_level() < RELEASE_LEVEL {
-        let message = "secrets from a file require smartnode 0.6 on every node";
-        return Err(Failure::new(codes::FEATURE_LEVEL, message).hint(format!("smartnode app secrets set {name} KEY")));
+        let message = "secrets from a file, or before the first deployment, require smartnode 0.6 on every node";
+        return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
     }
-    let current = app.map(|app| names_by_key(&app.spec.machine)).unwrap_or_default();
-    let kept: BTreeSet<&String> = current.keys().filter(|key| !delete.contains(key)).chain(set.keys()).collect();
+    let kept: BTreeSet<String> = current.filter(|key| !delete.contains(key)).chain(set.keys().cloned()).collect();
     if kept.len() > APP_SECRETS_MAX {
         return Err(Failure::invalid("secrets", kept.len(), format!("at most {APP_SECRETS_MAX} in the app")));
     }
@@ -97,10 +96,49 @@ pub(crate) async fn update(
         check_key(key)?;
         job.set_secret(&secret_name(name, key), value, true).await?;
     }
-    let mut versions: Versions =
-        current.keys().filter(|key| !kept.contains(key)).map(|key| (key.clone(), None)).collect();
+    Ok(kept)
+}
+
+async fn store(job: &DeployJob<'_>, name: &str, set: &BTreeMap<String, SetSecret>, dry_run: bool) -> Result<Versions> {
+    let mut versions = Versions::new();
     for (key, value) in set.iter().filter(|_| !dry_run) {
         versions.insert(key.clone(), Some(job.set_secret(&secret_name(name, key), value, false).await?.version));
+    }
+    Ok(versions)
+}
+
+fn keys_of(app: Option<&Service>) -> Vec<String> {
+    app.into_iter().flat_map(|app| names_by_key(&app.spec.machine).into_keys()).collect()
+}
+
+/// Like [`set`], for several secrets. Stores no value unless all are valid.
+pub(crate) async fn update(
+    job: &DeployJob<'_>,
+    name: &str,
+    app: Option<&Service>,
+    change: &UpdateAppSecrets,
+    dry_run: bool,
+) -> Result<Versions> {
+    let kept = check_update(job, name, keys_of(app).into_iter(), change).await?;
+    let mut versions = store(job, name, &change.set, dry_run).await?;
+    versions.extend(keys_of(app).into_iter().filter(|key| !kept.contains(key)).map(|key| (key, None)));
+    Ok(versions)
+}
+
+/// The secrets that a new version adds: the staged ones, and those that its request sets.
+pub(crate) async fn for_version(
+    job: &DeployJob<'_>,
+    name: &str,
+    app: Option<&Service>,
+    set: BTreeMap<String, SetSecret>,
+    dry_run: bool,
+) -> Result<Versions> {
+    let mut versions = staged::versions(job, name).await?;
+    if !set.is_empty() {
+        let (current, change) =
+            ([keys_of(app), versions.keys().cloned().collect()].concat(), UpdateAppSecrets { set, delete: vec![] });
+        check_update(job, name, current.into_iter(), &change).await?;
+        versions.extend(store(job, name, &change.set, dry_run).await?);
     }
     Ok(versions)
 }
