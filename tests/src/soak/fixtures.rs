@@ -35,10 +35,20 @@ pub(super) fn write(directory: &Path, monitor: IpAddr) -> anyhow::Result<()> {
         let services = json!({"db": service("data:/v/shop-data"), "upload": service("./upload:/upload:ro")});
         json!({"name": "shop", "services": services, "volumes": {"data": {"x-size": "16MiB"}}}).to_string()
     };
+    let dump = |word: &str| {
+        format!(
+            "DROP TABLE IF EXISTS notes;\nCREATE TABLE notes (text);\nINSERT INTO notes VALUES ('the {word} dump');\n"
+        )
+    };
+    let keys = |word: &str| json!([{"key": "imported", "value": word}]).to_string();
     let certificate = rcgen::generate_simple_self_signed(["a.test".to_owned()])?;
     for (name, content) in [
         ("app/index.js", APP.to_owned()),
         ("app/migrations/0001_rows.sql", "CREATE TABLE rows (number);".to_owned()),
+        ("first.sql", dump("first")),
+        ("second.sql", dump("second")),
+        ("first.json", keys("first")),
+        ("second.json", keys("second")),
         ("upload/file", UPLOAD.to_owned()),
         ("v1.yaml", project("1")),
         ("v2.yaml", project("2")),

@@ -9,6 +9,7 @@ mod any_node;
 mod api_tokens;
 mod app_data;
 mod app_deployments;
+mod app_operations;
 mod apps;
 mod backup_drills;
 mod backup_files;
