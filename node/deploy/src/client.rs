@@ -200,6 +200,12 @@ impl DeployJob<'_> {
         Ok(not_found_as_none(self.call_only(kind.delete(self.tenant_name(), name)).await)?.is_some())
     }
 
+    pub(crate) async fn has_keys(&self, store: &str) -> Result<bool> {
+        let page: List<IgnoredAny> =
+            self.call_as(ops::ListKeys::at(self.tenant_name(), store).with(ops::ListKeysQuery::LIMIT, 1)).await?;
+        Ok(!page.items.is_empty() || page.next_cursor.is_some())
+    }
+
     pub(crate) async fn tenant(&self) -> Result<Tenant> {
         Ok(self.call(ops::GetTenant::at(self.tenant_name())).await?.item)
     }

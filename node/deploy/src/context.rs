@@ -62,6 +62,11 @@ pub(crate) trait DeployContext: DeployImages + DeployVersions + DeployVolumes {
     fn check_permission(&self, verb: &str, kind: &str) -> Result<()>;
     /// This context, in which a deployer has the role member. Only for resources that are part of an existing app.
     fn as_member(&self) -> Box<dyn DeployContext + '_>;
+    /// Whether the caller's token is limited to specific services. Requests of this context do not have that limit.
+    fn is_service_scoped(&self) -> bool;
+    /// The keys of the secrets that wait for an app's first deployment.
+    fn staged_secrets(&self, app: &str) -> Vec<String>;
+    async fn set_staged_secret(&self, app: &str, key: &str, is_staged: bool) -> Result<()>;
     /// Sends an admin API request and returns the response body.
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes>;
     /// Whether an interrupted attempt at this deployment already made a write, identified by its audit log verb and
@@ -71,6 +76,8 @@ pub(crate) trait DeployContext: DeployImages + DeployVersions + DeployVolumes {
     fn note(&self, message: String);
     /// Sets the operation's current phase.
     fn set_phase(&self, message: &str);
+    /// An unguessable key, in hexadecimal.
+    fn random_key(&self) -> String;
     /// The current time, in Unix milliseconds.
     fn now_ms(&self) -> u64;
 }

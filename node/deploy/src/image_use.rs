@@ -71,6 +71,7 @@ impl DeployedImages for Deployer {
             let is_alias = name.contains("-from-") && named.contains(&image.digest.to_string());
             if is_just_packed
                 || is_app_version
+                || crate::app::record_owner(name).is_some()
                 || is_engine
                 || is_alias
                 || named.contains(name)

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use fabric::model::{AccessRole, Name, ServiceSpec};
 use fabric::{Digest, codes, random_bytes};
 use raft_store::command::{Command, OriginChange, SetOrigin, VolumeCommand};
+use raft_store::policies::staged_secrets::set_staged;
 use raft_store::state::step_name;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
@@ -40,6 +41,7 @@ pub(crate) struct NodeDeployContext<'a> {
     deployer: &'a Deployer,
     api: Arc<dyn LocalApi>,
     caller: Caller,
+    is_service_scoped: bool,
     tenant: Name,
     /// The operation's progress handle, and the steps completed by previous executors. `None` while a request is only
     /// being validated.
@@ -57,9 +59,16 @@ impl<'a> NodeDeployContext<'a> {
             deployer,
             api: deployer.api()?,
             caller: caller.clone(),
+            is_service_scoped: false,
             tenant: tenant.clone(),
             execution,
         })
+    }
+
+    /// Lifts the limit of a service-scoped token, which has been authorized for one app. See [`crate::app::scope`].
+    pub(crate) fn for_app(mut self) -> Self {
+        self.is_service_scoped = !std::mem::take(&mut self.caller.services).is_empty();
+        self
     }
 
     fn write_options(&self) -> Write {
@@ -174,7 +183,21 @@ impl DeployContext for NodeDeployContext<'_> {
     fn as_member(&self) -> Box<dyn DeployContext + '_> {
         let role = if self.caller.role == AccessRole::Deployer { AccessRole::Member } else { self.caller.role };
         let (api, tenant, caller) = (self.api.clone(), self.tenant.clone(), Caller { role, ..self.caller.clone() });
-        Box::new(NodeDeployContext { deployer: self.deployer, api, caller, tenant, execution: self.execution })
+        Box::new(NodeDeployContext { api, caller, tenant, ..*self })
+    }
+
+    fn is_service_scoped(&self) -> bool {
+        self.is_service_scoped
+    }
+
+    fn staged_secrets(&self, app: &str) -> Vec<String> {
+        self.deployer.cluster.ledger().read(|state| state.staged_secrets(&self.tenant, app))
+    }
+
+    async fn set_staged_secret(&self, app: &str, key: &str, is_staged: bool) -> Result<()> {
+        // The ledger accepts no such step of a deployment, and repeating the write is harmless.
+        let write = Write { caller: Caller { fence: None, ..self.caller.clone() }, ..self.write_options() };
+        self.deployer.requests.set_policy(&write, set_staged(&self.tenant, app, key, is_staged)).await
     }
 
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
@@ -208,6 +231,10 @@ impl DeployContext for NodeDeployContext<'_> {
 
     fn set_phase(&self, message: &str) {
         self.execution.into_iter().for_each(|(progress, _)| progress.set_phase(message, 0));
+    }
+
+    fn random_key(&self) -> String {
+        Digest(random_bytes(&*self.deployer.cluster.seams().entropy)).to_string()
     }
 
     fn now_ms(&self) -> u64 {

@@ -12,6 +12,8 @@ pub const APP_LABEL: &str = "app";
 pub const APP_PORT: u16 = 8080;
 /// Prefix of the machine environment variables that hold an app's variables.
 pub const APP_VARIABLE_PREFIX: &str = "APP_VAR_";
+/// The machine environment variable that holds the key to the stores on an app's volume.
+pub const APP_STORES_KEY_VARIABLE: &str = "SMARTNODE_STORES_KEY";
 
 /// The tenant whose engine is available to all tenants. It must have no parent, so only operators can create it.
 pub const SHARED_ENGINES_TENANT: &str = "smartnode-engines";
@@ -26,6 +28,11 @@ pub const APP_SECRETS_MAX: usize = 48;
 /// on ordinary services. In version 0.3, the path of the binary came first.
 pub fn is_app_command(command: &[String]) -> bool {
     command.iter().take(2).any(|word| word == "app-server") && command.iter().any(|word| word.starts_with("--packed"))
+}
+
+/// The name of the service that serves the stores of an app whose instances have no volume.
+pub fn app_stores_service(app: &str) -> String {
+    format!("{app}-stores")
 }
 
 /// The code of an app.
@@ -173,9 +180,15 @@ pub struct AppBinding {
     /// The bucket, queue, class or module; for a database, its last migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// The other app that serves the binding.
+    /// The other app that serves the binding or holds its data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub app: Option<String>,
+    /// The id of a KV namespace, database or bucket in the wrangler file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// The name of the store in the app that holds it, if that is not the binding's name. Absent for a bucket on S3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<String>,
 }
 
 /// Runtime settings of an app. Omitted fields keep their current values, except an uploaded `engine`.
@@ -191,7 +204,7 @@ pub struct AppSettings {
     pub domains: Vec<String>,
     /// Attached networks. The app needs one to call `fetch`.
     pub networks: Vec<Attachment>,
-    /// Instance count.
+    /// Instance count. For several, the stores on the app's volume move to the service `NAME-stores`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instances: Option<AppInstances>,
     /// Whether the app has a database, `env.DB`.
@@ -216,6 +229,12 @@ pub struct AppSettings {
     /// Requires feature level 6.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub clear: Vec<String>,
+    /// Bindings and Durable Object classes whose data this version may leave unbound. Requires feature level 6.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unbind: Vec<String>,
+    /// Whether the app's new stores stay separate from those of other apps with the same ids. Requires feature level 6.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub private_stores: Option<bool>,
     /// The JavaScript engine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub engine: Option<AppEngine>,
@@ -400,6 +419,12 @@ pub struct App {
     /// The volume that stores the app's databases, objects and queues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
+    /// The service that mounts the volume, if the app's instances do not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stores_service: Option<String>,
+    /// Failovers that may have discarded acknowledged writes to the volume, until their alert is acknowledged.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_writes: Vec<crate::ops::AppWriteLoss>,
     /// Resource limits. Absent before version 0.6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<AppLimits>,

@@ -1,7 +1,7 @@
 //! An app's SQLite database, stored on its own volume with a copy on another node.
 //!
-//! Only one process may write to the database. An app with a database therefore has a single instance, which also runs
-//! the app's `scheduled` handler instead of separate cron jobs.
+//! Only one process may write to the database: the app's companion service, or else its single instance, which then
+//! also runs the app's `scheduled` handler instead of separate cron jobs.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use fabric::human;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{CreateVolume, MachineSpec, UpdateVolume, Volume, VolumeReplication};
 
+use super::companion;
 use super::object_keys::ObjectKeys;
 use super::service::Service;
 use crate::client::DeployJob;
@@ -30,13 +31,26 @@ pub(crate) fn mount_entry(app: &str) -> String {
     format!("{}:{MOUNT_POINT}", volume_name(app))
 }
 
+/// Whether the app's instance mounts the volume.
 pub(crate) fn is_enabled(app: &Service) -> bool {
     app.spec.machine.volumes.contains(&mount_entry(&app.name))
 }
 
+/// Whether the app's instance or its companion mounts the volume.
+pub(crate) fn has_volume(app: &Service) -> bool {
+    is_enabled(app) || companion::is_used(app)
+}
+
+/// Removes the flags that locate the volume's data, and the schedule flags after them.
+pub(crate) fn without_flags(mut command: Vec<String>) -> Vec<String> {
+    let is_first = |word: &String| word == "--db" || word == companion::HOME_FLAG;
+    command.truncate(command.iter().position(is_first).unwrap_or(command.len()));
+    command
+}
+
 /// Replaces the database and schedule flags in an app's command line.
-pub(crate) fn with_flags(mut command: Vec<String>, schedules: &[String]) -> Vec<String> {
-    command.truncate(command.iter().position(|word| word == "--db").unwrap_or(command.len()));
+pub(crate) fn with_flags(command: Vec<String>, schedules: &[String]) -> Vec<String> {
+    let mut command = without_flags(command);
     command.extend(["--db".to_owned(), format!("{MOUNT_POINT}/app.sqlite")]);
     command.extend(schedules.iter().flat_map(|schedule| [CRON_FLAG.to_owned(), schedule.clone()]));
     command

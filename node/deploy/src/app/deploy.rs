@@ -8,10 +8,12 @@ use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
-    APP_CLEARABLE_SETTINGS, APP_LABEL, APP_PORT, APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings,
-    Attachment, MachineSpec, Publish, PutApp, ServiceSpec, Share, UpdateAppSecrets, create_merge_patch, parse_chunks,
+    APP_CLEARABLE_SETTINGS, APP_LABEL, APP_PORT, APP_STORES_KEY_VARIABLE, APP_VARIABLE_PREFIX, AppCode, AppInstances,
+    AppLimits, AppSettings, Attachment, MachineSpec, Publish, PutApp, ServiceSpec, Share, create_merge_patch,
+    parse_chunks,
 };
 
+use super::companion::{self, Hosting};
 use super::rollout::{
     ScalingPatch, ServicePatch, create_service, find_free_port, is_rollout_started, patch_service, update_patch,
     wait_ready,
@@ -19,8 +21,8 @@ use super::rollout::{
 use super::service::{Service, find_app, image_name, require_app, versions};
 use super::uploaded::{self, EXTERNAL_ENGINE_BYTES, EXTERNAL_ENGINES};
 use super::worker::{QUICKJS, Target, Worker};
-use super::{database, health, links, previews, schedules, secrets, version};
-use crate::client::{DeployJob, to_json};
+use super::{database, health, hosting, links, previews, schedules, scope, secrets, staged, stores, version};
+use crate::client::{DeployJob, Kind, to_json};
 use crate::context::{DEPLOY_LEVEL, ImageFile, WORKERS_LEVEL};
 use crate::route_changes::{warn_missing_auth, warn_removed_rules};
 
@@ -31,8 +33,13 @@ const TARGET_CPU_PERCENT: u32 = 500;
 /// Maximum length of an app name. Leaves space for the derived names of images, schedules and previews.
 const NAME_BYTES_MAX: usize = 40;
 const RETAINED_VERSIONS: usize = 10;
+/// The limits on the bindings of a wrangler file.
+const UNBIND_MAX: usize = 1000;
+const UNBIND_BYTES_MAX: usize = 255;
 /// From this feature level on, every node can resume a deployment that removes settings.
 const REMOVAL_LEVEL: u32 = 6;
+/// workerd lets requests and `waitUntil` work finish for 30 s.
+const WORKERD_STOP_TIMEOUT_MS: u64 = 32_000;
 /// The engine's limit on the total size of all modules.
 const MODULES_BYTES_MAX: usize = 8 << 20;
 
@@ -51,9 +58,12 @@ pub(crate) struct Deploy {
     worker: Option<Worker>,
     #[serde(default, skip_serializing_if = "secrets::Versions::is_empty")]
     secrets: secrets::Versions,
+    /// `None` if no other process can use the stores on the app's volume, or it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    hosting: Option<Hosting>,
 }
 
-fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
+pub(super) fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
     Refusal::new(codes::INVALID, message).field(field, value).hint(hint).into()
 }
 
@@ -97,11 +107,7 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, is_stati
     if let Some(engine) = settings.engine.as_ref().filter(|engine| !EXTERNAL_ENGINES.contains(&engine.name.as_str())) {
         return Err(Failure::invalid("engine", &engine.name, format!("{QUICKJS}, {}", EXTERNAL_ENGINES.join(", "))));
     }
-    if settings.db || before.is_some_and(database::is_enabled) {
-        if let Some(instances) = settings.instances.filter(|instances| (instances.min, instances.max) != (1, 1)) {
-            let message = "an app with a database is limited to one instance";
-            return Err(invalid_field("instances", instances.max, message, "omit --instances"));
-        }
+    if settings.db || before.is_some_and(database::has_volume) {
         if let Some(engine) = &settings.engine {
             return Err(invalid_field(
                 "engine",
@@ -125,6 +131,14 @@ fn check_new_settings(settings: &AppSettings, feature_level: u32) -> Result<()> 
     if feature_level < RELEASE_LEVEL && settings.replication.is_some() {
         return Err(Failure::new(codes::FEATURE_LEVEL, "--replication requires smartnode 0.6 on every node")
             .hint("smartnode node list"));
+    }
+    if feature_level < RELEASE_LEVEL && (settings.private_stores.is_some() || !settings.unbind.is_empty()) {
+        let message = "--unbind and --private-stores require smartnode 0.6 on every node";
+        return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+    }
+    if settings.unbind.len() > UNBIND_MAX || settings.unbind.iter().any(|name| name.len() > UNBIND_BYTES_MAX) {
+        let expected = format!("at most {UNBIND_MAX} names of up to {UNBIND_BYTES_MAX} bytes");
+        return Err(Failure::invalid("unbind", settings.unbind.len(), expected));
     }
     if let Some(unknown) = settings.clear.iter().find(|it| !APP_CLEARABLE_SETTINGS.contains(&it.as_str())) {
         return Err(Failure::invalid("clear", unknown, APP_CLEARABLE_SETTINGS.join(", ")));
@@ -183,12 +197,14 @@ impl Deploy {
         let worker = Worker::prepare(job, &target, &mut request).await?;
         let info = worker.as_ref().map(|worker| &worker.info);
         validate_app(name, &request, before.as_ref(), info.is_some_and(|info| info.is_static))?;
-        if let Some(app) = before.as_ref().filter(|_| request.preview) {
-            previews::check_supported(app, info.is_some_and(|info| info.needs_volume))?;
-        }
-        let is_called = worker.as_ref().is_some_and(|worker| worker.is_called);
-        if is_called && request.settings.instances.is_some_and(|instances| instances.min == 0) {
-            let message = format!("app {name} cannot scale to zero, because another app has a service binding to it");
+        let hosting = match before.as_ref().filter(|_| request.preview) {
+            Some(app) => previews::check_supported(job, app, info).await.map(|()| None)?,
+            None => hosting::choose(job, name, before.as_ref(), worker.as_ref(), &mut request.settings).await?,
+        };
+        if let Some(reason) = worker.as_ref().and_then(Worker::reason_to_run)
+            && request.settings.instances.is_some_and(|instances| instances.min == 0)
+        {
+            let message = format!("app {name} cannot scale to zero, because {reason}");
             return Err(invalid_field("instances", 0, message, "use a range that starts at 1, such as 1..10"));
         }
         let PutApp { code, mut settings, preview, secrets: set, .. } = request;
@@ -209,27 +225,39 @@ impl Deploy {
         } else {
             job.context.store_chunks(serde_json::to_vec(&code).unwrap_or_default()).await?
         };
-        let mut deploy =
-            Deploy { number, code, settings, preview, calls_fetch, worker, secrets: secrets::Versions::new() };
+        let secrets = secrets::Versions::new();
+        let mut deploy = Deploy { number, code, settings, preview, calls_fetch, worker, secrets, hosting };
         if !preview {
             deploy.check_resources(job, name, before.as_ref()).await?;
-        }
-        if !set.is_empty() {
-            let change = UpdateAppSecrets { set, delete: vec![] };
-            deploy.secrets = secrets::update(job, name, before.as_ref(), &change, dry_run).await?;
+            deploy.secrets = secrets::for_version(job, name, before.as_ref(), set, dry_run).await?;
         }
         Ok((deploy, before.is_some()))
     }
 
     /// Checks the changes to the app's volume and jobs, so that the deployment does not fail halfway.
-    async fn check_resources(&self, job: &DeployJob<'_>, name: &str, before: Option<&Service>) -> Result<()> {
-        if self.settings.db || before.is_some_and(database::is_enabled) {
+    async fn check_resources(&mut self, job: &DeployJob<'_>, name: &str, before: Option<&Service>) -> Result<()> {
+        if self.settings.db {
+            if !before.is_some_and(database::has_volume) {
+                scope::forbid(job, "add a volume")?;
+            }
             database::check_volume(job, name, self.settings.replication).await?;
+        }
+        // The schedules move from the instance's command line to jobs.
+        if let Some(app) =
+            before.filter(|app| database::is_enabled(app) && self.has_companion() && self.keeps_schedules())
+        {
+            self.settings.schedules = schedules::list(job, app).await?;
+        }
+        if self.settings.db && !self.has_companion() {
             schedules::check_rights(job, name, &[]).await?;
         } else if !self.keeps_schedules() {
             schedules::check_rights(job, name, &self.settings.schedules).await?;
         }
         Ok(())
+    }
+
+    fn has_companion(&self) -> bool {
+        self.hosting.as_ref().is_some_and(|hosting| hosting.has_companion)
     }
 
     /// Warnings from planning the deployment.
@@ -257,10 +285,16 @@ impl Deploy {
             true => None,
             false => self.pack(job, &image, &modules).await?,
         };
-        let result = match before.as_ref().filter(|_| self.preview) {
-            Some(app) => previews::deploy_preview(job, app, self.number, None, Share { from: 0, to: 0 }).await,
-            None => self.roll_out(job, name, self.command(binary, modules), before.as_ref()).await,
+        let result = async {
+            if let Some(worker) = self.worker.as_ref().filter(|_| !is_rollout_started(job, name)) {
+                worker.claim.confirm(job, name).await?;
+            }
+            match before.as_ref().filter(|_| self.preview) {
+                Some(app) => previews::deploy_preview(job, app, self.number, None, Share { from: 0, to: 0 }).await,
+                None => self.replace_version(job, name, self.command(binary, modules), before.as_ref()).await,
+            }
         };
+        let result = result.await;
         // Delete the image of a failed version, so that it cannot become a rollback target. Keep it after a timeout or
         // a lost connection, since the update may still succeed.
         if result.as_ref().is_err_and(|failure| !matches!(failure.class, Class::Timeout | Class::Unreachable)) {
@@ -279,8 +313,14 @@ impl Deploy {
                 // The version has the keys now.
                 database::retain_keys(job, name, &Default::default()).await?;
             }
-            if database::is_enabled(&app) {
+            if database::has_volume(&app) {
                 database::report_guarantee(job, name).await;
+            }
+            staged::release(job, &app).await;
+            // The version has the record of the stores now.
+            let (record, has_record) = (stores::record_image(name), self.worker_is(|it| it.info.stores.is_some()));
+            if has_record && !self.has_companion() && job.exists(Kind::Image, &record).await? {
+                let _ = job.context.delete_image(&record).await;
             }
             if self.calls_fetch && app.spec.machine.networks.is_empty() {
                 job.note(
@@ -328,15 +368,68 @@ impl Deploy {
     fn instance_range(&self, before: Option<&Service>) -> Option<AppInstances> {
         let AppSettings { networks, db, port, domains, instances, .. } = &self.settings;
         let loses_domains = domains.is_empty() && self.settings.clears("domains");
-        let must_run = port.is_some() || loses_domains || self.worker_is(|worker| worker.is_called);
+        let must_run = port.is_some() || loses_domains || self.worker_is(|it| it.reason_to_run().is_some());
         let default = match before {
-            // A static IP address or a database cannot be shared, so either one limits the app to one instance.
-            _ if *db || networks.iter().any(|network| !network.addresses.is_empty()) => Some((1, 1)),
+            // A static IP address or a volume cannot be shared, so either one limits the app to one instance.
+            _ if (*db && (before.is_none() || !self.has_companion()))
+                || networks.iter().any(|network| !network.addresses.is_empty()) =>
+            {
+                Some((1, 1))
+            }
             // An app may scale to zero only behind the ingress, which starts an instance on the next request.
             Some(app) => app.spec.scaling.as_ref().filter(|old| old.min == 0 && must_run).map(|old| (1, old.max)),
             None => Some((u32::from(domains.is_empty() || must_run), DEFAULT_INSTANCES_MAX)),
         };
         instances.or(default.map(|(min, max)| AppInstances { min, max }))
+    }
+
+    /// Runs the version, with the companion service that it needs.
+    async fn replace_version(
+        &self,
+        job: &DeployJob<'_>,
+        name: &str,
+        command: Vec<String>,
+        before: Option<&Service>,
+    ) -> Result<()> {
+        let result = self.roll_out(job, name, command, before).await;
+        if result.is_err() && before.is_none() && self.settings.db {
+            // Without a record, the next attempt would take the volume for one that has data under each binding's name.
+            for record in self.worker.iter().filter_map(|worker| worker.info.stores.as_ref()) {
+                let _ = stores::retain(job, name, record).await;
+            }
+        }
+        match &self.hosting {
+            // After a timeout, the update may still succeed.
+            Some(hosting) if !result.as_ref().is_err_and(|failure| failure.class == Class::Timeout) => {
+                let settled = hosting.settle(job, name).await;
+                result.and(settled)
+            }
+            _ => result,
+        }
+    }
+
+    /// Creates the volume, and lets the instance or the companion have it. Returns the instance's command line.
+    async fn attach_volume(
+        &self,
+        job: &DeployJob<'_>,
+        name: &str,
+        command: Vec<String>,
+        before: Option<&Service>,
+    ) -> Result<Vec<String>> {
+        database::ensure_volume(job, name, self.settings.replication, self.worker_is(|it| it.adds_volume)).await?;
+        if let Some(hosting) = self.hosting.as_ref().filter(|hosting| hosting.has_companion) {
+            let kept = before.map(|app| &app.spec.machine.networks).filter(|_| self.settings.networks.is_empty());
+            hosting.start(job, name, kept.unwrap_or(&self.settings.networks)).await?;
+            if !before.is_some_and(database::is_enabled) {
+                companion::wait(job, name).await?;
+            }
+            return Ok(companion::with_home(command, name));
+        }
+        companion::remove(job, name).await?;
+        Ok(match before.filter(|_| self.keeps_schedules()) {
+            Some(app) => database::with_flags(command, &schedules::list(job, app).await?),
+            None => database::with_flags(command, &self.settings.schedules),
+        })
     }
 
     /// Creates the service or replaces its machines, and waits until they are ready.
@@ -350,13 +443,8 @@ impl Deploy {
         if is_rollout_started(job, name) {
             return wait_ready(job, name).await;
         }
-        if self.settings.db || before.is_some_and(database::is_enabled) {
-            database::ensure_volume(job, name, self.settings.replication, self.worker_is(|worker| worker.adds_volume))
-                .await?;
-            command = match before.filter(|_| self.keeps_schedules()) {
-                Some(app) => database::with_flags(command, &schedules::list(job, app).await?),
-                None => database::with_flags(command, &self.settings.schedules),
-            };
+        if self.settings.db || before.is_some_and(database::has_volume) {
+            command = self.attach_volume(job, name, command, before).await?;
         }
         let mut machine = self.machine_spec(job, name, command, before.is_some()).await?;
         secrets::mount(&mut machine, name, &self.secrets);
@@ -412,17 +500,25 @@ impl Deploy {
             &limits.unwrap_or_default(),
             self.worker_is(|worker| worker.info.workerd.is_some()),
         );
+        let key = self.hosting.as_ref().map(|hosting| (APP_STORES_KEY_VARIABLE.to_owned(), hosting.key.clone()));
+        let has_grace = job.context.feature_level() >= RELEASE_LEVEL && self.worker_is(|it| it.info.workerd.is_some());
         Ok(MachineSpec {
             command,
             engine: job.context.feature_level() >= DEPLOY_LEVEL,
-            env: env.iter().map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value.clone())).collect(),
+            env: env
+                .iter()
+                .map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value.clone()))
+                .chain(key)
+                .collect(),
             burst_memory_bytes: Some(memory.saturating_add(engine.as_ref().map_or(0, |_| EXTERNAL_ENGINE_BYTES))),
             publish: host_port.map(|host_port| Publish::new(host_port, APP_PORT)).into_iter().collect(),
             domains: domains.iter().map(|domain| with_app_port(domain)).collect(),
             networks: networks.clone(),
             labels: [(APP_LABEL.to_owned(), name.to_owned())].into(),
-            volumes: db.then(|| database::mount_entry(name)).into_iter().collect(),
+            volumes: (*db && !self.has_companion()).then(|| database::mount_entry(name)).into_iter().collect(),
             kv: name.to_owned(),
+            kv_links: self.worker.iter().flat_map(|worker| worker.info.record().kv_links(name)).collect(),
+            stop_timeout_ms: has_grace.then_some(WORKERD_STOP_TIMEOUT_MS),
             // The ingress of older nodes would wait for the check when it wakes the app.
             health: if job.context.feature_level() >= WORKERS_LEVEL {
                 health::requested(&self.settings).unwrap_or_else(health::start_check)
@@ -436,6 +532,8 @@ impl Deploy {
     /// The merge patch for an existing app's machines: only the fields that the request sets.
     fn requested_fields_patch(&self, machine: &MachineSpec, app: &Service) -> Value {
         let AppSettings { port, domains, networks, db, .. } = &self.settings;
+        let links = create_merge_patch(&to_json(&app.spec.machine.kv_links), &to_json(&machine.kv_links));
+        let links = (app.spec.machine.kv_links != machine.kv_links).then_some(links);
         let mut machine = to_json(machine);
         if let Some(fields) = machine.as_object_mut() {
             fields.retain(|field, _| match field.as_str() {
@@ -444,8 +542,10 @@ impl Deploy {
                 "networks" => !networks.is_empty(),
                 "secrets" => !self.secrets.is_empty(),
                 "health" => app.spec.machine.health.is_default(),
+                "stop_timeout_ms" => app.spec.machine.stop_timeout_ms.is_none(),
                 field => matches!(field, "image" | "command" | "engine" | "env" | "burst_memory_bytes" | "kv"),
             });
+            fields.extend(links.map(|links| ("kv_links".to_owned(), links)));
             for (setting, field) in [("port", "publish"), ("domains", "domains"), ("networks", "networks")] {
                 if self.settings.clears(setting) {
                     fields.entry(field).or_insert(Value::Null);
@@ -455,9 +555,10 @@ impl Deploy {
         if let Some(check) = health::requested(&self.settings) {
             machine["health"] = create_merge_patch(&to_json(&app.spec.machine.health), &to_json(&check));
         }
-        if *db && !database::is_enabled(app) {
-            machine["volumes"] =
-                app.spec.machine.volumes.iter().cloned().chain([database::mount_entry(&app.name)]).collect();
+        let (mount, is_mounted) = (database::mount_entry(&app.name), *db && !self.has_companion());
+        if *db && is_mounted != database::is_enabled(app) {
+            let others = app.spec.machine.volumes.iter().filter(|it| **it != mount);
+            machine["volumes"] = others.chain(is_mounted.then_some(&mount)).cloned().collect();
         }
         for key in self.settings.remove_env.iter().filter(|key| !self.settings.env.contains_key(*key)) {
             machine["env"][format!("{APP_VARIABLE_PREFIX}{key}")] = Value::Null;
@@ -517,7 +618,6 @@ mod tests {
             (json!({ "replication": "sync" }), "replication"),
             (json!({ "domains": ["a.example basic-auth=ann:plain"] }), "domains"),
             (json!({ "engine": { "name": "../sh", "chunks": [] } }), "engine"),
-            (json!({ "db": true, "instances": { "min": 1, "max": 2 } }), "instances"),
         ] {
             assert_eq!(field("shop", "main.js", settings).unwrap(), expected);
         }

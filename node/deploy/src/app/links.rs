@@ -1,16 +1,20 @@
-//! Links between a tenant's apps: service bindings, and queues that one app sends to and another consumes.
+//! Links between a tenant's apps: service bindings, and stores that one app holds and another binds.
 //!
-//! Both connect directly over a shared network. They bypass the ingress, so they cannot wake an app that has scaled to
-//! zero.
+//! Except for KV, they connect directly over a shared network. They bypass the ingress, so they cannot wake an app that
+//! has scaled to zero.
+
+use std::collections::BTreeSet;
 
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_LABEL, AppBinding};
 
-use super::manifest::{Manifest, QUEUE, QUEUE_CONSUMER, SERVICE};
+use super::manifest::{QUEUE, QUEUE_CONSUMER, SERVICE};
 use super::rollout::{ScalingPatch, ServicePatch, patch_service};
-use super::service::Service;
+use super::service::{Service, parse_version};
+use super::stores::Kind;
 use super::version::{self, WorkerInfo};
+use super::{companion, scope};
 use crate::client::DeployJob;
 
 /// The bindings of another app.
@@ -47,8 +51,62 @@ pub(crate) fn caller_of<'a>(peers: &'a [Peer], app: &str) -> Option<&'a str> {
     peers.iter().find(|peer| peer.bindings.iter().any(calls)).map(|peer| peer.name.as_str())
 }
 
-fn consumes(bindings: &[AppBinding], queue: &str) -> bool {
-    bindings.iter().any(|binding| binding.kind == QUEUE_CONSUMER && binding.name == queue)
+/// The other apps whose running versions depend on an app.
+#[derive(Default)]
+pub(crate) struct Dependants {
+    pub callers: Vec<String>,
+    /// They bind databases, buckets or queues on its volume.
+    pub of_volume: Vec<String>,
+    pub of_kv: Vec<String>,
+}
+
+pub(crate) async fn dependants(job: &DeployJob<'_>, app: &str) -> Result<Dependants> {
+    let mut found = Dependants::default();
+    for service in job.list::<Service>(Some(APP_LABEL)).await? {
+        let machine = &service.spec.machine;
+        let Some(name) = machine.labels.get(APP_LABEL).filter(|name| *name != app) else { continue };
+        let Some(number) = parse_version(name, &machine.image) else { continue };
+        let Some((_, info)) = version::read(job, name, number).await.ok().flatten() else { continue };
+        for binding in info.bindings.iter().filter(|binding| binding.app.as_deref() == Some(app)) {
+            let apps = match Kind::of(binding) {
+                None => &mut found.callers,
+                Some(Kind::Kv) => &mut found.of_kv,
+                Some(_) => &mut found.of_volume,
+            };
+            if !apps.contains(name) {
+                apps.push(name.clone());
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Refuses a link that the `current` version lacks, if the caller's token is limited to this app.
+pub(crate) fn check_scope(job: &DeployJob<'_>, current: Option<&WorkerInfo>, new: &WorkerInfo) -> Result<()> {
+    let links = |info: &WorkerInfo| -> BTreeSet<String> {
+        let services = info.bindings.iter().filter(|binding| binding.kind == SERVICE);
+        let calls = services.filter_map(|binding| Some(format!("call app {}", binding.app.as_ref()?)));
+        let record = info.record();
+        let stores = record.bound().filter_map(|store| {
+            let verb = if store.is_consumed { "consume" } else { "bind" };
+            Some(format!("{verb} the {} {} of app {}", store.kind.noun(), store.name, store.home.as_ref()?))
+        });
+        calls.chain(stores).collect()
+    };
+    links(new).difference(&current.map(links).unwrap_or_default()).try_for_each(|link| scope::forbid(job, link))
+}
+
+impl Peer {
+    /// The home of a queue that the app consumes.
+    fn consumed_home(&self, queue: &str) -> Option<&str> {
+        let binding = self.bindings.iter().find(|it| it.kind == QUEUE_CONSUMER && it.name == queue)?;
+        Some(binding.app.as_deref().unwrap_or(&self.name))
+    }
+
+    /// The apps whose volumes have the queues that this app consumes.
+    fn consumed_homes(&self) -> impl Iterator<Item = &str> {
+        self.bindings.iter().filter_map(|binding| self.consumed_home(&binding.name))
+    }
 }
 
 /// Describes each dead-letter queue of `source` that `consumer` waits for in vain.
@@ -56,44 +114,40 @@ fn undelivered_dead_letters(source: &Peer, consumer: &Peer) -> Vec<String> {
     let describe = |queue: &String| {
         format!(
             "app {} will not receive the failed messages of app {1}, because dead-letter queue {queue} stays on the \
-             volume of {1}; move the consumer of {queue} to {1}",
+             volume that has their queue; move the consumer of {queue} to {1}",
             consumer.name, source.name
         )
     };
-    let mut notes: Vec<String> =
-        source.dead_letter_queues.iter().filter(|queue| consumes(&consumer.bindings, queue)).map(describe).collect();
+    let is_elsewhere = |queue: &&String| {
+        consumer.consumed_home(queue).is_some_and(|home| source.consumed_homes().all(|it| it != home))
+    };
+    let mut notes: Vec<String> = source.dead_letter_queues.iter().filter(is_elsewhere).map(describe).collect();
     notes.dedup();
     notes
 }
 
-/// Points each queue binding at the queue's consumer. Returns notes for the user.
-pub(crate) fn connect_queues(app: &str, manifest: &mut Manifest, peers: &[Peer]) -> Result<Vec<String>> {
-    let (own, mut notes) = (manifest.bindings(), Vec::new());
-    for binding in own.iter().filter(|binding| [QUEUE, QUEUE_CONSUMER].contains(&binding.kind.as_str())) {
-        let queue = binding.target.as_ref().unwrap_or(&binding.name);
-        let others = peers.iter().filter(|peer| consumes(&peer.bindings, queue)).map(|peer| peer.name.as_str());
-        let consumers: Vec<&str> = others.chain(consumes(&own, queue).then_some(app)).collect();
+/// Checks that each queue of a new version has at most one consumer. Returns notes for the user.
+pub(crate) fn check_queues(app: &str, info: &WorkerInfo, peers: &[Peer]) -> Result<Vec<String>> {
+    let (bindings, dead_letter_queues) = (info.bindings.clone(), info.dead_letter_queues.clone());
+    let (own, mut notes) = (Peer { name: app.to_owned(), bindings, dead_letter_queues }, Vec::new());
+    for binding in own.bindings.iter().filter(|binding| Kind::of(binding) == Some(Kind::Queue)) {
+        let (queue, home) = (binding.target.as_ref().unwrap_or(&binding.name), binding.app.as_deref().unwrap_or(app));
+        let consumers = peers.iter().chain([&own]).filter(|peer| peer.consumed_home(queue).is_some());
+        let consumers: Vec<&str> = consumers.map(|peer| peer.name.as_str()).collect();
         if let [first, second, ..] = consumers[..] {
             let message = format!("apps {first} and {second} both consume queue {queue}, which can have one consumer");
             return Err(Failure::new("conflict", message).hint("remove queues.consumers from one of them"));
         }
-        if binding.kind == QUEUE {
-            manifest.set_consumer(&binding.name, consumers.first().copied().filter(|consumer| *consumer != app));
-            notes.extend(consumers.is_empty().then(|| {
-                format!(
-                    "no app consumes queue {queue}, so its messages stay on the volume of {app}; to send new ones to \
-                     another app, deploy the consumer and then {app} again"
-                )
-            }));
-            continue;
+        if consumers.is_empty() {
+            notes.push(format!("no app consumes queue {queue} yet, so its messages stay on the volume of {home}"));
         }
-        let sends_elsewhere =
-            |it: &AppBinding| it.kind == QUEUE && it.target.as_ref() == Some(queue) && it.app.as_deref() != Some(app);
-        for Peer { name, .. } in peers.iter().filter(|peer| peer.bindings.iter().any(sends_elsewhere)) {
-            notes.push(format!("app {name} does not send queue {queue} to {app} yet; deploy {name} again"));
+        for Peer { name, bindings, .. } in peers.iter().filter(|_| binding.kind == QUEUE_CONSUMER) {
+            let mut sending = bindings.iter().filter(|it| it.kind == QUEUE && it.target.as_ref() == Some(queue));
+            if sending.any(|it| it.app.as_ref().unwrap_or(name) != home) {
+                notes.push(format!("app {name} does not send queue {queue} to {app} yet; deploy {name} again"));
+            }
         }
     }
-    let own = Peer { name: app.to_owned(), bindings: own, dead_letter_queues: manifest.dead_letter_queues() };
     for peer in peers {
         notes.extend(undelivered_dead_letters(peer, &own));
         notes.extend(undelivered_dead_letters(&own, peer));
@@ -103,15 +157,18 @@ pub(crate) fn connect_queues(app: &str, manifest: &mut Manifest, peers: &[Peer])
 
 /// Reports the links of a deployed app that cannot work, and keeps their targets from scaling to zero.
 pub(crate) async fn check_targets(job: &DeployJob<'_>, app: &Service, info: &WorkerInfo) -> Result<()> {
-    for binding in &info.bindings {
+    for binding in info.bindings.iter().filter(|binding| Kind::of(binding) != Some(Kind::Kv)) {
         let Some(name) = binding.app.as_ref().filter(|name| **name != app.name) else { continue };
         let report = |problem: String| job.note(format!("env.{} will fail: app {name} {problem}", binding.name));
-        let Some(target) = job.find::<Service>(name).await?.filter(Service::is_app) else {
+        let companion = if binding.kind == SERVICE { None } else { companion::find(job, name).await? };
+        let Some(target) = companion.or(job.find::<Service>(name).await?.filter(Service::is_app)) else {
             report("does not exist; deploy it under that name".to_owned());
             continue;
         };
         let networks = &app.spec.machine.networks;
-        if version::current(job, &target).await.is_none_or(|it| it.workerd.is_none() && !it.is_static) {
+        if target.is_app()
+            && version::current(job, &target).await.is_none_or(|it| it.workerd.is_none() && !it.is_static)
+        {
             report("does not run on workerd; deploy it with --engine workerd".to_owned());
         } else if !target.spec.machine.networks.iter().any(|it| networks.iter().any(|own| own.network == it.network)) {
             report(format!("shares no network with {}; deploy both with --network default", app.name));
@@ -131,41 +188,43 @@ mod tests {
 
     use super::*;
 
-    fn manifest(manifest: &Value) -> Manifest {
-        Manifest::parse(manifest.to_string().as_bytes()).unwrap()
-    }
-
-    /// Deploys `own` as the app `shop`, and returns the consumer of its first binding with the notes.
-    fn connect(own: &Value, others: &[(&str, &Value)]) -> Result<(Option<String>, String)> {
+    /// Deploys `own` as the app `shop`, and returns the notes.
+    fn check(own: &Value, others: &[(&str, &Value)]) -> Result<String> {
+        let parse = |info: &Value| serde_json::from_value::<WorkerInfo>(info.clone()).unwrap();
         let peer = |(name, it): &(&str, &Value)| Peer {
             name: (*name).to_owned(),
-            bindings: manifest(it).bindings(),
-            dead_letter_queues: manifest(it).dead_letter_queues(),
+            bindings: parse(it).bindings,
+            dead_letter_queues: parse(it).dead_letter_queues,
         };
-        let mut own = manifest(own);
-        let notes = connect_queues("shop", &mut own, &others.iter().map(peer).collect::<Vec<_>>())?;
-        Ok((own.bindings().remove(0).app, notes.join("\n")))
+        Ok(check_queues("shop", &parse(own), &others.iter().map(peer).collect::<Vec<_>>())?.join("\n"))
+    }
+
+    fn producer(home: Option<&str>) -> Value {
+        json!({ "bindings": [{ "name": "Q", "kind": QUEUE, "target": "jobs", "app": home }] })
+    }
+
+    fn consumer(queue: &str, home: Option<&str>) -> Value {
+        json!({ "bindings": [{ "name": queue, "kind": QUEUE_CONSUMER, "app": home }] })
     }
 
     #[test]
-    fn queue_is_connected_to_its_only_consumer() {
-        let producer = json!({ "bindings": { "Q": { "type": "queue", "queue": "jobs" } } });
-        let consumer = json!({ "consumers": { "jobs": {} } });
-        let both = json!({ "bindings": producer["bindings"], "consumers": consumer["consumers"] });
-        assert_eq!(connect(&producer, &[("mailer", &consumer)]).unwrap(), (Some("mailer".into()), String::new()));
-        assert_eq!(connect(&both, &[]).unwrap(), (None, String::new()));
-        assert!(connect(&producer, &[]).unwrap().1.starts_with("no app consumes queue jobs"));
-        assert!(connect(&consumer, &[("web", &producer)]).unwrap().1.ends_with("deploy web again"));
-        assert!(connect(&consumer, &[("mailer", &consumer)]).is_err());
-        assert!(connect(&producer, &[("a", &consumer), ("b", &consumer)]).is_err());
+    fn queue_has_one_consumer_at_the_home_of_its_producers() {
+        let own = consumer("jobs", None);
+        assert_eq!(check(&producer(Some("mailer")), &[("mailer", &own)]).unwrap(), "");
+        assert_eq!(check(&consumer("jobs", Some("web")), &[("web", &producer(None))]).unwrap(), "");
+        assert!(check(&producer(None), &[]).unwrap().starts_with("no app consumes queue jobs"));
+        assert!(check(&own, &[("web", &producer(None))]).unwrap().ends_with("deploy web again"));
+        assert!(check(&own, &[("mailer", &own)]).is_err());
+        assert!(check(&producer(None), &[("a", &own), ("b", &own)]).is_err());
     }
 
     #[test]
-    fn consumer_of_a_foreign_dead_letter_queue_is_reported_in_either_order() {
-        let source = json!({ "consumers": { "jobs": { "dead_letter_queue": "dead" } } });
-        let consumer = json!({ "consumers": { "dead": { "dead_letter_queue": null } } });
-        assert!(connect(&consumer, &[("mailer", &source)]).unwrap().1.ends_with("consumer of dead to mailer"));
-        assert!(connect(&source, &[("audit", &consumer)]).unwrap().1.ends_with("consumer of dead to shop"));
-        assert_eq!(connect(&source, &[]).unwrap().1, "");
+    fn consumer_of_a_dead_letter_queue_on_another_volume_is_reported_in_either_order() {
+        let source = json!({ "bindings": consumer("jobs", None)["bindings"], "dead_letter_queues": ["dead"] });
+        let own = consumer("dead", None);
+        assert!(check(&own, &[("mailer", &source)]).unwrap().ends_with("consumer of dead to mailer"));
+        assert!(check(&source, &[("audit", &own)]).unwrap().ends_with("consumer of dead to shop"));
+        assert_eq!(check(&consumer("dead", Some("mailer")), &[("mailer", &source)]).unwrap(), "");
+        assert_eq!(check(&source, &[]).unwrap(), "");
     }
 }

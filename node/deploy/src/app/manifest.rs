@@ -3,18 +3,19 @@
 //! The app's own process interprets the manifest (`smartnode_platform::worker`). Other fields pass through unparsed, so
 //! that a list of assets costs no more memory than its text.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::codes;
 use raft_store::limits::RELEASE_LEVEL;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Value, json};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_MANIFEST_BYTES_MAX, AppBinding};
 
 use super::object_keys::{self, ObjectKeys};
+use super::stores::{Identity, Kind, Record, Store};
 
 pub(crate) const QUEUE: &str = "queue";
 pub(crate) const QUEUE_CONSUMER: &str = "queue-consumer";
@@ -32,6 +33,9 @@ pub(crate) struct Manifest {
     bindings: Objects,
     consumers: Objects,
     objects: Objects,
+    store_ids: BTreeMap<String, Identity>,
+    /// The names and storage keys of the classes that the project's migrations delete.
+    pub deleted_classes: Vec<String>,
     pub is_static: bool,
 }
 
@@ -60,12 +64,14 @@ impl Manifest {
             bindings: parse_field(&fields, "bindings")?,
             consumers: parse_field(&fields, "consumers")?,
             objects: parse_field(&fields, "objects")?,
+            store_ids: parse_field(&fields, "store_ids")?,
+            deleted_classes: parse_field(&fields, "deleted_classes")?,
             is_static: parse_field(&fields, "is_static")?,
             fields,
         })
     }
 
-    /// The bindings, followed by the consumed queues.
+    /// The bindings, followed by the consumed queues. Their stores have no home yet.
     pub(crate) fn bindings(&self) -> Vec<AppBinding> {
         let binding = |(name, fields): (&String, &serde_json::Map<String, Value>)| {
             let text = |keys: &[&str]| keys.iter().find_map(|key| fields.get(*key)?.as_str()).map(str::to_owned);
@@ -74,7 +80,8 @@ impl Manifest {
                 name: name.clone(),
                 kind: text(&["type"]).unwrap_or_default(),
                 target: text(&["bucket", "queue", "class", "entrypoint", "module"]).or_else(migration),
-                app: text(&["app", "consumer_app"]),
+                app: text(&["app"]),
+                ..AppBinding::default()
             }
         };
         let consumer =
@@ -82,34 +89,80 @@ impl Manifest {
         self.bindings.iter().map(binding).chain(self.consumers.keys().map(consumer)).collect()
     }
 
-    /// The queues that receive the failed messages of this app's consumers.
-    pub(crate) fn dead_letter_queues(&self) -> Vec<String> {
-        self.consumers.values().filter_map(|fields| Some(fields.get("dead_letter_queue")?.as_str()?.into())).collect()
+    /// Each consumed queue that has a dead-letter queue, with that queue.
+    pub(crate) fn dead_letters(&self) -> Vec<(String, String)> {
+        let target = |fields: &serde_json::Map<_, _>| Some(fields.get("dead_letter_queue")?.as_str()?.to_owned());
+        self.consumers.iter().filter_map(|(queue, fields)| Some((queue.clone(), target(fields)?))).collect()
+    }
+
+    pub(crate) fn class_keys(&self) -> ObjectKeys {
+        let key = |fields: &serde_json::Map<_, _>| Some(fields.get("key")?.as_str()?.to_owned());
+        self.objects.iter().filter_map(|(class, fields)| Some((class.clone(), key(fields)?))).collect()
+    }
+
+    pub(crate) fn variable_names(&self) -> impl Iterator<Item = String> + use<> {
+        let parse = |raw: &RawValue| serde_json::from_str::<BTreeMap<String, IgnoredAny>>(raw.get()).ok();
+        self.fields.get("vars").and_then(|raw| parse(raw)).unwrap_or_default().into_keys()
+    }
+
+    /// One store for each binding and consumer. `variables` can place a bucket on S3.
+    pub(crate) fn declared_stores(&self, variables: &BTreeSet<String>, with_ids: bool) -> Vec<Store> {
+        let declare = |binding: &AppBinding| {
+            let mut store = Store::of(binding)?;
+            if let Some(identity) = self.store_ids.get(&binding.name).filter(|_| with_ids && store.kind != Kind::Queue)
+            {
+                store.identity = identity.clone();
+            }
+            store.is_on_s3 = store.kind == Kind::R2 && variables.contains(&format!("R2_{}_S3_URL", binding.name));
+            Some(store)
+        };
+        self.bindings().iter().filter_map(declare).collect()
     }
 
     /// Follows `smartnode_platform::worker::Manifest::needs_volume`.
-    pub(crate) fn needs_volume(&self) -> bool {
-        let is_stored = |it: &AppBinding| match it.kind.as_str() {
-            QUEUE => it.app.is_none(),
-            kind => matches!(kind, "d1" | "r2" | QUEUE_CONSUMER),
-        };
-        !self.objects.is_empty() || self.bindings().iter().any(is_stored)
+    pub(crate) fn needs_volume(&self, record: &Record) -> bool {
+        !self.objects.is_empty() || record.bound().any(|store| store.kind != Kind::Kv && store.home.is_none())
     }
 
-    /// Sets the app that stores and consumes the queue of a binding. `None` is this app.
-    pub(crate) fn set_consumer(&mut self, binding: &str, app: Option<&str>) {
-        if let Some(fields) = self.bindings.get_mut(binding) {
-            fields.insert("consumer_app".to_owned(), app.into());
+    /// Sets `smartnode_platform::placement::Placement`, whatever the client has sent. Returns the located bindings.
+    pub(crate) fn place(&mut self, record: &Record, keys: &BTreeMap<String, String>) -> Vec<AppBinding> {
+        let (mut placement, mut bindings) = (json!({}), self.bindings());
+        for binding in &mut bindings {
+            let Some(Store { kind, home, name, identity, is_on_s3, .. }) = record.find(binding) else { continue };
+            binding.app.clone_from(home);
+            if *kind != Kind::Queue {
+                binding.id = identity.text().map(str::to_owned);
+                binding.store =
+                    Some(name.clone()).filter(|name| !is_on_s3 && (*kind == Kind::R2 || *name != binding.name));
+            }
+            let mut set = |field: &str, key: &str, value: &Option<String>| {
+                if let Some(value) = value {
+                    placement[field][key] = value.as_str().into();
+                }
+            };
+            match (kind, self.bindings.get_mut(&binding.name).filter(|_| binding.kind == QUEUE)) {
+                (Kind::Kv, _) => {}
+                (Kind::D1, _) => {
+                    set("database_names", &binding.name, &binding.store);
+                    set("database_homes", &binding.name, home);
+                }
+                (Kind::R2, _) => set("bucket_homes", name, home),
+                (Kind::Queue, None) => set("queue_homes", name, home),
+                (Kind::Queue, Some(fields)) => _ = fields.insert("consumer_app".to_owned(), json!(home)),
+            }
         }
+        if !keys.is_empty() {
+            placement["keys"] = json!(keys);
+        }
+        self.fields.remove("placement");
+        let raw = to_raw_value(&placement).ok().filter(|_| placement != json!({}));
+        self.fields.extend(raw.map(|raw| ("placement".to_owned(), raw)));
+        bindings
     }
 
     /// Keeps the storage of the running version's `renamed` classes, and returns the renamed classes of this version.
     pub(crate) fn keep_object_keys(&mut self, renamed: &ObjectKeys) -> ObjectKeys {
-        let declared = self
-            .objects
-            .iter()
-            .filter_map(|(class, fields)| Some((class.clone(), fields.get("key")?.as_str()?.into())));
-        let mut keys = object_keys::resolve(declared.collect(), renamed);
+        let mut keys = object_keys::resolve(self.class_keys(), renamed);
         for (class, fields) in &mut self.objects {
             fields.extend(keys.get(class).map(|key| ("key".to_owned(), key.as_str().into())));
         }
@@ -158,8 +211,6 @@ impl Manifest {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn parse(manifest: &Value) -> Manifest {
@@ -173,22 +224,28 @@ mod tests {
             (json!({}), false),
             (binding(json!({ "type": "kv" })), false),
             (binding(json!({ "type": "service", "app": "auth" })), false),
-            (binding(json!({ "type": "queue", "queue": "jobs", "consumer_app": "worker" })), false),
             (binding(json!({ "type": "queue", "queue": "jobs", "consumer_app": null })), true),
             (binding(json!({ "type": "d1" })), true),
             (binding(json!({ "type": "r2", "bucket": "files" })), true),
             (json!({ "objects": { "Room": {} } }), true),
             (json!({ "consumers": { "jobs": {} } }), true),
         ] {
-            assert_eq!(parse(&manifest).needs_volume(), expected, "{manifest}");
+            let parsed = parse(&manifest);
+            let mut record = Record::of_bindings(&parsed.bindings());
+            assert_eq!(parsed.needs_volume(&record), expected, "{manifest}");
+            record.stores.iter_mut().for_each(|store| store.home = Some("other".to_owned()));
+            assert_eq!(parsed.needs_volume(&record), manifest["objects"].is_object(), "{manifest}");
         }
     }
 
     #[test]
     fn changes_keep_unknown_fields() {
         let queue = json!({ "type": "queue", "queue": "jobs", "later": 1 });
-        let mut manifest = parse(&json!({ "bindings": { "Q": queue }, "source_maps": {}, "later": [1] }));
-        manifest.set_consumer("Q", Some("worker"));
+        let mut manifest =
+            parse(&json!({ "bindings": { "Q": queue }, "source_maps": {}, "later": [1], "placement": {} }));
+        let mut record = Record::of_bindings(&manifest.bindings());
+        record.stores[0].home = Some("worker".to_owned());
+        manifest.place(&record, &BTreeMap::new());
         manifest.remove_source_maps();
         let queue = json!({ "type": "queue", "queue": "jobs", "later": 1, "consumer_app": "worker" });
         let written: Value = serde_json::from_slice(&manifest.into_bytes()).unwrap();

@@ -5,9 +5,12 @@
 //! does not contain the built-in engine, so upgrading the nodes upgrades it for every app. The image of a Workers project
 //! also has a manifest, the project's files and, unless it runs on the built-in engine, workerd.
 
+mod companion;
 mod database;
+mod deletion;
 mod deploy;
 mod health;
+mod hosting;
 mod links;
 mod manifest;
 mod object_keys;
@@ -15,8 +18,11 @@ mod pending;
 mod previews;
 mod rollout;
 mod schedules;
+pub(crate) mod scope;
 mod secrets;
 mod service;
+pub(crate) mod staged;
+mod stores;
 mod uploaded;
 mod version;
 mod view;
@@ -28,17 +34,17 @@ use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
-    APP_LABEL, AppChange, AppTrafficShare, DeploymentPlan, Machine, MachineSpec, PlannedAction, PlannedChange,
-    is_app_command,
+    AppChange, AppTrafficShare, DeploymentPlan, MachineSpec, PlannedAction, PlannedChange,
 };
 
 use self::deploy::Deploy;
 use self::pending::Pending;
 pub use self::secrets::secret_name;
 pub(crate) use self::service::parse_version;
-use self::service::{Service, auxiliary_services, image_name, require_app, versions};
+use self::service::{Service, image_name, require_app, versions};
+pub(crate) use self::stores::record_owner;
 pub(crate) use self::view::{inspect, list};
-use crate::client::{DeployJob, Kind};
+use crate::client::DeployJob;
 use crate::monitor::check_period;
 use crate::request::{DeploymentRequest, PreparedDeployment};
 
@@ -108,7 +114,8 @@ pub(crate) async fn prepare(
             ("rollback", number, Change::RollBack(number))
         }
         AppChange::Traffic(request) => {
-            previews::check_split(&require_app(job, name).await?, &request.parts, &version_numbers(job, name).await?)?;
+            let app = require_app(job, name).await?;
+            previews::check_split(job, &app, &request.parts, &version_numbers(job, name).await?).await?;
             ("traffic", 0, Change::Traffic(request.parts))
         }
         AppChange::Schedules(request) => {
@@ -126,7 +133,9 @@ pub(crate) async fn prepare(
             ("secret", 0, Change::Secrets(secrets::update(job, name, Some(&app), &request, dry_run).await?))
         }
         AppChange::Delete => {
-            let secrets = secrets::names_by_key(&require_app(job, name).await?.spec.machine).into_values().collect();
+            let app = require_app(job, name).await?;
+            let secrets = secrets::names_by_key(&app.spec.machine).into_values().collect();
+            notes = deletion::notes(job, &app).await?;
             changes[0].action = PlannedAction::Delete;
             let images = version_numbers(job, name).await?.into_iter().map(|number| image_name(name, number));
             changes.extend(images.map(|image| PlannedChange::new(PlannedAction::Delete, "image", image)));
@@ -190,7 +199,7 @@ impl Change {
         match self {
             Change::Deploy(deploy) => return deploy.run(job, name, good_version).await,
             Change::Monitor(pending) | Change::Monitored { pending, .. } => return pending.run(job, name).await,
-            Change::Delete(secrets) => return delete(job, name, secrets).await,
+            Change::Delete(secrets) => return deletion::run(job, name, secrets).await,
             Change::RollBack(number) => {
                 let app = app().await?;
                 rollout::replace_instances(job, &app, &version::machine_for(job, &app, *number).await?).await?;
@@ -211,30 +220,4 @@ impl Change {
         }
         schedules::sync_jobs(job, name).await
     }
-}
-
-async fn delete(job: &DeployJob<'_>, name: &str, secrets: &[String]) -> Result<()> {
-    if let Some(app) = job.find::<Service>(name).await?.filter(database::is_enabled)
-        && let Some(info) = version::current(job, &app).await.filter(|info| !info.renamed_classes.is_empty())
-        && let Err(failure) = database::retain_keys(job, name, &info.renamed_classes).await
-    {
-        job.note(format!("warning: a new app {name} must list its renamed classes again: {failure}"));
-    }
-    for service in auxiliary_services(job, name).await?.iter().map(|other| other.name.as_str()).chain([name]) {
-        job.delete(Kind::Service, service).await?;
-    }
-    // Wait for the machines first, since they use the secrets and images.
-    let machines = job.list::<Machine>(Some(&format!("{APP_LABEL}={name}"))).await?;
-    for machine in machines.iter().filter(|machine| is_app_command(&machine.spec.command)) {
-        job.wait_gone(&machine.name)
-            .await
-            .map_err(|failure| failure.hint("delete the app's images later; find them with `smartnode image list`"))?;
-    }
-    for secret in secrets {
-        secrets::delete_if_unused(job, secret).await?;
-    }
-    for version in versions(job, name).await? {
-        job.context.delete_image(&image_name(name, version.number)).await?;
-    }
-    Ok(())
 }

@@ -16,8 +16,12 @@ use super::rollout::{
     wait_ready,
 };
 use super::service::{Service, auxiliary_services, require_app};
-use super::{database, version};
+use super::version::WorkerInfo;
+use super::{companion, database, version};
 use crate::client::{DeployJob, Kind};
+
+/// The `app-server` flag that leaves the app's queues to its main version.
+const PREVIEW_FLAG: &str = "--preview";
 
 fn service_name(app: &str, version: u32) -> String {
     format!("{app}-v{version}")
@@ -45,6 +49,19 @@ pub(crate) async fn list(job: &DeployJob<'_>, app: &str) -> Result<Vec<AppPrevie
     Ok(list_services(job, app).await?.into_iter().map(to_preview).collect())
 }
 
+/// A preview has no volume. It uses the stores of the main version.
+async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32) -> Result<MachineSpec> {
+    let info = version::read(job, &app.name, number).await?.map(|(_, info)| info);
+    check_supported(job, app, info.as_ref()).await?;
+    let mut machine = version::machine_for(job, app, number).await?;
+    if database::has_volume(app) {
+        machine.volumes.retain(|mount| *mount != database::mount_entry(&app.name));
+        machine.command = companion::with_home(machine.command, &app.name);
+    }
+    machine.command.extend(info.is_some_and(|info| info.consumes_queues()).then(|| PREVIEW_FLAG.to_owned()));
+    Ok(machine)
+}
+
 /// Runs `version` as a preview that receives `share` of the traffic, and waits until it is ready. `old` is the
 /// preview's existing service, if any.
 pub(crate) async fn deploy_preview(
@@ -55,7 +72,7 @@ pub(crate) async fn deploy_preview(
     share: Share,
 ) -> Result<()> {
     let name = service_name(&app.name, version);
-    let template = version::machine_for(job, app, version).await?;
+    let template = machine_for(job, app, version).await?;
     let machine = |publish| {
         let mut machine = MachineSpec { publish, ..template.clone() };
         // Drop the label copied from the main service. The ledger sets it to the new service's name.
@@ -110,14 +127,21 @@ async fn is_restricted(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
     Ok(domains.any(|domain| routes.iter().any(|route| route.login && route.domain == domain.host)))
 }
 
-/// Rejects an app that cannot run two versions at once.
-pub(crate) fn check_supported(app: &Service, adds_volume: bool) -> Result<()> {
-    if !adds_volume && !database::is_enabled(app) {
+/// Rejects a version that cannot run beside the app's current one.
+pub(crate) async fn check_supported(job: &DeployJob<'_>, app: &Service, info: Option<&WorkerInfo>) -> Result<()> {
+    if !database::has_volume(app) && !info.is_some_and(|info| info.needs_volume) {
         return Ok(());
     }
-    let message = format!("app {} has a database and can run only one version at a time", app.name);
+    let is_served = companion::key_of(app).is_some() && !app.spec.machine.networks.is_empty();
+    let current = version::current(job, app).await.filter(|current| is_served && current.workerd.is_some());
+    let reason = match version::volume_reason(info) {
+        Some(reason) => format!("the preview {reason}"),
+        None if current.is_some() => return Ok(()),
+        None => "the current version does not serve its stores to a preview".to_owned(),
+    };
+    let message = format!("app {} has a database and can run only one version at a time: {reason}", app.name);
     Err(Failure::new("conflict", message)
-        .hint("test the version with `smartnode app dev`, or deploy it under another --name"))
+        .hint("test the version with `smartnode app dev`, or deploy it under another --name with --private-stores"))
 }
 
 /// Returns the version that the main service should run, and each version's traffic share. Returns `None` if the
@@ -146,19 +170,23 @@ fn try_plan_shares(app: &Service, parts: &[AppTrafficShare]) -> Result<(u32, Vec
 }
 
 /// Validates a traffic split against the app and its versions.
-pub(crate) fn check_split(app: &Service, parts: &[AppTrafficShare], versions: &[u32]) -> Result<()> {
-    let name = &app.name;
-    try_plan_shares(app, parts)?;
+pub(crate) async fn check_split(
+    job: &DeployJob<'_>,
+    app: &Service,
+    parts: &[AppTrafficShare],
+    versions: &[u32],
+) -> Result<()> {
+    let (name, (main, _)) = (&app.name, try_plan_shares(app, parts)?);
     if let Some(missing) = parts.iter().find(|part| !versions.contains(&part.version)) {
         let message = format!("version {} of app {name} not found", missing.version);
         return Err(Failure::new(codes::NOT_FOUND, message).hint(format!("smartnode app inspect {name}")));
     }
-    if parts.len() > 1 {
-        check_supported(app, false)?;
-        if app.spec.machine.domains.is_empty() {
-            let message = format!("traffic splitting requires a domain, but app {name} has none");
-            return Err(Failure::new("conflict", message).hint("smartnode app deploy --domain HOST"));
-        }
+    for part in parts.iter().filter(|part| part.version != main) {
+        machine_for(job, app, part.version).await?;
+    }
+    if parts.len() > 1 && app.spec.machine.domains.is_empty() {
+        let message = format!("traffic splitting requires a domain, but app {name} has none");
+        return Err(Failure::new("conflict", message).hint("smartnode app deploy --domain HOST"));
     }
     Ok(())
 }

@@ -9,7 +9,8 @@ use smartnode_api_types::types::{AppBinding, AppLimits, MachineSpec};
 
 use super::object_keys::ObjectKeys;
 use super::service::{Service, image_name};
-use super::{database, uploaded};
+use super::stores::Record;
+use super::{companion, database, links, uploaded};
 use crate::client::DeployJob;
 
 const VARIABLE: &str = "SMARTNODE_WORKER";
@@ -41,9 +42,38 @@ pub(crate) struct WorkerInfo {
     pub renamed_classes: ObjectKeys,
     /// Whether the app was created after bindings began to behave as in Miniflare. Later versions inherit this.
     pub follows_miniflare: bool,
+    /// The Durable Object classes, if there is a record of `stores`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub classes: Vec<String>,
+    /// `None` for a version from before apps could share stores.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stores: Option<Record>,
 }
 
 impl WorkerInfo {
+    pub(crate) fn record(&self) -> Record {
+        self.stores.clone().unwrap_or_else(|| Record::of_bindings(&self.bindings))
+    }
+
+    /// The storage keys of the Durable Object classes. An older version lists only those that it binds or has renamed.
+    pub(crate) fn class_keys(&self) -> ObjectKeys {
+        let bound = self.bindings.iter().filter(|it| it.kind == "durable-object").filter_map(|it| it.target.as_ref());
+        let named = bound.chain(&self.classes).map(|class| (class.clone(), class.clone()));
+        named.chain(self.renamed_classes.clone()).collect()
+    }
+
+    pub(crate) fn consumes_queues(&self) -> bool {
+        self.bindings.iter().any(|binding| binding.kind == super::manifest::QUEUE_CONSUMER)
+    }
+
+    /// The reason why the version must run in the process that has the app's volume.
+    pub(crate) fn volume_reason(&self) -> Option<&'static str> {
+        if self.workerd.is_none() && !self.is_static {
+            return Some("does not run on workerd");
+        }
+        (!self.class_keys().is_empty()).then_some("has Durable Objects")
+    }
+
     /// The image variable that stores this.
     pub(crate) fn to_variable(&self) -> Result<(String, String)> {
         let text = serde_json::to_string(self).unwrap_or_default();
@@ -56,7 +86,11 @@ impl WorkerInfo {
 
 /// The image and description of a version. `None` for a version without a manifest.
 pub(crate) async fn read(job: &DeployJob<'_>, app: &str, number: u32) -> Result<Option<(Digest, WorkerInfo)>> {
-    let Some((digest, variables)) = job.context.image_variables(&image_name(app, number)).await? else {
+    read_image(job, &image_name(app, number)).await
+}
+
+pub(crate) async fn read_image(job: &DeployJob<'_>, image: &str) -> Result<Option<(Digest, WorkerInfo)>> {
+    let Some((digest, variables)) = job.context.image_variables(image).await? else {
         return Ok(None);
     };
     let text = variables.iter().find(|(name, _)| name == VARIABLE);
@@ -66,6 +100,11 @@ pub(crate) async fn read(job: &DeployJob<'_>, app: &str, number: u32) -> Result<
 /// The description of an app's current version, if it has a manifest and its image is available.
 pub(crate) async fn current(job: &DeployJob<'_>, app: &Service) -> Option<WorkerInfo> {
     Some(read(job, &app.name, app.version()).await.ok()??.1)
+}
+
+/// [`WorkerInfo::volume_reason`], also for a version without a manifest.
+pub(crate) fn volume_reason(info: Option<&WorkerInfo>) -> Option<&'static str> {
+    info.unwrap_or(&WorkerInfo::default()).volume_reason()
 }
 
 /// The memory limit of an app's machines.
@@ -92,7 +131,13 @@ pub(crate) fn limits_of(command: &[String]) -> AppLimits {
 /// The app's machine spec for another version. Fails if the version would lack its volume.
 pub(crate) async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32) -> Result<MachineSpec> {
     let mut machine = app.with_version(number, job.context.feature_level());
-    let Some((_, info)) = read(job, &app.name, number).await? else {
+    let info = read(job, &app.name, number).await?.map(|(_, info)| info);
+    if let Some(reason) = volume_reason(info.as_ref()).filter(|_| companion::is_used(app)) {
+        let message = format!("version {number} of app {} {reason}, so it needs the volume in its instance", app.name);
+        return Err(Failure::new("conflict", message).hint("first run: smartnode app deploy --instances 1"));
+    }
+    machine.kv_links = info.iter().flat_map(|info| info.record().kv_links(&app.name)).collect();
+    let Some(info) = info else {
         // An uploaded engine cannot serve `env.DB` or run schedules in the instance.
         if !database::is_enabled(app) && number != app.version() {
             let engine = uploaded::find(job, &machine.image).await?;
@@ -101,7 +146,8 @@ pub(crate) async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32)
         return Ok(machine);
     };
     uploaded::select(&mut machine, None);
-    if info.needs_volume && !database::is_enabled(app) {
+    links::check_scope(job, current(job, app).await.as_ref(), &info)?;
+    if info.needs_volume && !database::has_volume(app) {
         let message = format!("version {number} of app {} stores data on a volume, which the app lacks", app.name);
         return Err(Failure::new("conflict", message).hint("deploy that version's source again: smartnode app deploy"));
     }

@@ -1,15 +1,18 @@
 //! Plans the Workers part of a new version: its engine, manifest and files.
 
+use std::collections::BTreeSet;
+
 use fabric::{Digest, codes};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{AppEngine, AppLimits, AppWorker, PutApp, parse_chunks};
+use smartnode_api_types::types::{APP_VARIABLE_PREFIX, AppEngine, AppLimits, AppWorker, PutApp, parse_chunks};
 
 use super::manifest::Manifest;
 use super::service::Service;
+use super::stores::{Claim, Current, Kind, Placed};
 use super::version::{self, WorkerInfo};
-use super::{database, links, schedules};
+use super::{database, links, schedules, secrets};
 use crate::client::DeployJob;
 use crate::context::{AppImage, BorrowedFile, ImageFile};
 use crate::engines::{self, WORKERD, WORKERD_PATH};
@@ -21,6 +24,8 @@ const BLOBS_FILE: &str = "worker.bin";
 const FILE_CHUNKS_MAX: usize = 8_192;
 /// From this feature level on, every node can give bindings Miniflare's behaviour.
 const MINIFLARE_LEVEL: u32 = 6;
+/// Follows `smartnode_platform::compatibility`.
+const COMPATIBILITY_VARIABLE: &str = "SMARTNODE_COMPATIBILITY";
 
 /// The Workers part of a deployment request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -38,6 +43,11 @@ pub(crate) struct Worker {
     /// Whether this is the first version that stores data on the volume.
     pub adds_volume: bool,
     pub notes: Vec<String>,
+    #[serde(default)]
+    pub claim: Claim,
+    /// Whether the version's bindings follow Miniflare on an unused volume.
+    #[serde(default)]
+    pub marks_volume: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -70,6 +80,14 @@ fn select(engine: Option<&AppEngine>, has_manifest: bool, dry_run: bool) -> Sele
     }
 }
 
+/// The embedded engine opens only the databases on its own volume.
+fn check_engine(info: &WorkerInfo) -> Result<()> {
+    let mut databases = info.bindings.iter().filter(|it| info.workerd.is_none() && Kind::of(it) == Some(Kind::D1));
+    let Some((binding, home)) = databases.find_map(|it| Some((&it.name, it.app.as_ref()?))) else { return Ok(()) };
+    let message = format!("env.{binding} is a database of app {home}, which only workerd can reach");
+    Err(Failure::new("conflict", message).hint("pass --engine workerd, or --private-stores for an empty database"))
+}
+
 /// The path of a file in the directory of the packed modules.
 fn beside(modules: &str, name: &str) -> String {
     format!("{}/{name}", modules.rsplit_once('/').map_or("", |(directory, _)| directory))
@@ -82,6 +100,26 @@ pub(crate) struct Target<'a> {
     /// The path of the packed modules.
     pub modules: &'a str,
     pub dry_run: bool,
+}
+
+impl Target<'_> {
+    fn stores<'a>(&'a self, info: Option<&'a WorkerInfo>, request: &'a PutApp) -> Current<'a> {
+        Current { name: self.name, service: self.before, info, settings: &request.settings }
+    }
+
+    /// The names of the variables and secrets that the new version has.
+    fn variables(&self, request: &PutApp, manifest: &Manifest) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        if let Some(machine) = self.before.map(|app| &app.spec.machine) {
+            names.extend(machine.env.keys().filter_map(|key| key.strip_prefix(APP_VARIABLE_PREFIX)).map(str::to_owned));
+            names.retain(|name| !request.settings.remove_env.contains(name));
+            names.extend(secrets::names_by_key(machine).into_keys());
+        }
+        names.extend(
+            request.settings.env.keys().chain(request.secrets.keys()).cloned().chain(manifest.variable_names()),
+        );
+        names
+    }
 }
 
 /// The manifest and files of a request, or those of the current version.
@@ -153,10 +191,13 @@ impl Worker {
                 let failure = Failure::new(codes::INVALID, "the installed workerd requires a manifest");
                 return Err(failure.hint("set compatibility_date in worker.manifest"));
             }
-            (None, ..) => return Ok(None),
+            (None, ..) => {
+                let info = current.as_ref().map(|(_, info)| info);
+                return target.stores(info, request).check_plain(job).await.map(|()| None);
+            }
         };
         engines::require_level(job.context.feature_level())?;
-        let worker = Worker::plan(job, target, source, selection, current).await?;
+        let worker = Worker::plan(job, target, request, source, selection, current).await?;
         request.settings.db |= worker.info.needs_volume;
         Ok(Some(worker))
     }
@@ -164,6 +205,7 @@ impl Worker {
     async fn plan(
         job: &DeployJob<'_>,
         target: &Target<'_>,
+        request: &PutApp,
         Source { project, mut manifest, files, has_crons }: Source,
         selection: Selection,
         current: Option<(Digest, WorkerInfo)>,
@@ -180,41 +222,56 @@ impl Worker {
             Selection::Unchanged => running,
             Selection::QuickJs | Selection::Uploaded => None,
         };
-        let peers = links::peers(job, target.name).await?;
-        let notes = links::connect_queues(target.name, &mut manifest, &peers)?;
         let (engine, workerd) = engine.unzip();
-        let (is_static, needs_volume) = (manifest.is_static, manifest.needs_volume());
+        let current = current.map(|(_, info)| info);
         let deleted =
             || WorkerInfo { renamed_classes: database::retained_keys(job, target.name), ..WorkerInfo::default() };
-        let before = current.map_or_else(deleted, |(_, info)| info);
-        let (bindings, renamed_classes) = (manifest.bindings(), manifest.keep_object_keys(&before.renamed_classes));
-        let dead_letter_queues = manifest.dead_letter_queues();
-        let is_new = target.before.is_none() && job.context.feature_level() >= MINIFLARE_LEVEL;
-        let follows_miniflare = before.follows_miniflare || (is_new && project.is_some());
+        let before = current.clone().unwrap_or_else(deleted);
+        let renamed_classes = manifest.keep_object_keys(&before.renamed_classes);
+        let variables = target.variables(request, &manifest);
+        let Placed { record, keys, claim, mut notes } =
+            target.stores(current.as_ref(), request).place(job, &manifest, &variables).await?;
+        let has_level = job.context.feature_level() >= MINIFLARE_LEVEL;
+        let follows_miniflare = before.follows_miniflare || (target.before.is_none() && has_level && project.is_some());
         // Without a wrangler file, an app cannot declare `env.KV`.
-        manifest.set_follows_miniflare(follows_miniflare && project.is_some());
+        let applies_miniflare = follows_miniflare && project.is_some();
+        manifest.set_follows_miniflare(applies_miniflare);
         let info = WorkerInfo {
             project,
             workerd,
-            is_static,
-            needs_volume,
+            is_static: manifest.is_static,
+            needs_volume: manifest.needs_volume(&record),
             has_crons,
-            bindings,
-            dead_letter_queues,
+            bindings: manifest.place(&record, &keys),
+            dead_letter_queues: manifest.dead_letters().into_iter().map(|(_, target)| target).collect(),
             renamed_classes,
             follows_miniflare,
+            classes: manifest.class_keys().into_keys().collect(),
+            stores: has_level.then_some(record),
         };
         info.to_variable()?;
+        links::check_scope(job, current.as_ref(), &info)?;
+        check_engine(&info)?;
+        let peers = links::peers(job, target.name).await?;
+        notes.extend(links::check_queues(target.name, &info, &peers)?);
         Ok(Worker {
             manifest: if target.dry_run { vec![] } else { job.context.store_chunks(manifest.into_bytes()).await? },
             clears_schedules: before.has_crons && !has_crons,
             is_called: links::caller_of(&peers, target.name).is_some(),
-            adds_volume: needs_volume && !before.needs_volume,
+            adds_volume: info.needs_volume && !before.needs_volume,
+            marks_volume: applies_miniflare && !variables.contains(COMPATIBILITY_VARIABLE),
             info,
             files,
             engine,
             notes,
+            claim,
         })
+    }
+
+    /// Why the app needs an instance while the ingress has no request for it.
+    pub(crate) fn reason_to_run(&self) -> Option<&'static str> {
+        let consumes = self.info.consumes_queues().then_some("it consumes a queue");
+        self.is_called.then_some("another app has a service binding to it").or(consumes)
     }
 
     /// The version's image, given the file of its packed modules.

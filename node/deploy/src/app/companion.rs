@@ -1,0 +1,135 @@
+//! The companion service `APP-stores`, which serves the stores on an app's volume and runs none of its code.
+//!
+//! An app with one instance mounts its volume, and serves the stores itself. With a companion, the instances are
+//! stateless, so there can be any number of them. A companion also remains for the apps that use a deleted app's stores.
+
+use fabric::codes;
+use fabric::model::DEFAULT_NETWORK;
+use serde::{Deserialize, Serialize};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{
+    APP_LABEL, APP_STORES_KEY_VARIABLE, Attachment, HealthCheck, MachineSpec, ServiceSpec, app_stores_service,
+};
+
+use super::rollout::{create_service, machine_patch, patch_service, wait_ready};
+use super::service::{Service, find_app};
+use super::stores::{self, RECORD_FILE};
+use super::{database, health, links};
+use crate::client::{DeployJob, Kind};
+
+/// The port on which apps call each other.
+const PEER_PORT: &str = "8081";
+const SERVE_FLAG: &str = "--serve-stores";
+/// The `app-server` flag of an instance without the volume. Its value is the app's name.
+pub(crate) const HOME_FLAG: &str = "--home";
+/// Enough for several requests of the largest size.
+const MEMORY_BYTES: u64 = 512 << 20;
+
+/// How a deployment serves the stores on the app's volume.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Hosting {
+    /// Other processes present this key to use the stores.
+    pub key: String,
+    pub has_companion: bool,
+    /// Whether an unused volume starts with Miniflare's behaviour.
+    pub follows_miniflare: bool,
+}
+
+pub(crate) fn is_of(service: &Service, app: &str) -> bool {
+    let machine = &service.spec.machine;
+    service.name == app_stores_service(app)
+        && machine.labels.get(APP_LABEL).is_some_and(|label| label == app)
+        && machine.command.iter().any(|word| word == SERVE_FLAG)
+}
+
+/// Whether the app's instances use a companion.
+pub(crate) fn is_used(app: &Service) -> bool {
+    app.spec.machine.command.iter().any(|word| word == HOME_FLAG)
+}
+
+pub(crate) fn key_of(service: &Service) -> Option<String> {
+    service.spec.machine.env.get(APP_STORES_KEY_VARIABLE).cloned()
+}
+
+/// Makes an app's command line use the stores of its volume over the network.
+pub(crate) fn with_home(command: Vec<String>, app: &str) -> Vec<String> {
+    database::without_flags(command).into_iter().chain([HOME_FLAG, app].map(str::to_owned)).collect()
+}
+
+pub(crate) async fn find(job: &DeployJob<'_>, app: &str) -> Result<Option<Service>> {
+    Ok(job.find::<Service>(&app_stores_service(app)).await?.filter(|service| is_of(service, app)))
+}
+
+pub(crate) async fn is_name_taken(job: &DeployJob<'_>, app: &str) -> Result<bool> {
+    Ok(job.find::<Service>(&app_stores_service(app)).await?.is_some_and(|service| !is_of(service, app)))
+}
+
+fn machine(app: &str, hosting: &Hosting, networks: &[Attachment]) -> MachineSpec {
+    let flags = ["app-server", "--packed", RECORD_FILE, SERVE_FLAG].into_iter();
+    let command = flags.chain(hosting.follows_miniflare.then_some("--follows-miniflare")).map(str::to_owned);
+    let names = networks.iter().map(|it| it.network.as_str()).chain(networks.is_empty().then_some(DEFAULT_NETWORK));
+    MachineSpec {
+        command: database::with_flags(command.collect(), &[]),
+        engine: true,
+        env: [(APP_STORES_KEY_VARIABLE.to_owned(), hosting.key.clone())].into(),
+        burst_memory_bytes: Some(MEMORY_BYTES),
+        networks: names.map(|name| Attachment { network: name.to_owned(), addresses: vec![] }).collect(),
+        labels: [(APP_LABEL.to_owned(), app.to_owned())].into(),
+        volumes: vec![database::mount_entry(app)],
+        health: HealthCheck { test: ["TCP", PEER_PORT].map(str::to_owned).into(), ..health::start_check() },
+        ..MachineSpec::with_image(stores::record_image(app))
+    }
+}
+
+impl Hosting {
+    /// Creates the companion, or moves it to the app's `networks`. It starts serving once no instance has the volume.
+    /// A deployer may do this, since the companion has only what the app had.
+    pub(crate) async fn start(&self, job: &DeployJob<'_>, app: &str, networks: &[Attachment]) -> Result<()> {
+        let member = job.context.as_member();
+        let job = &DeployJob { context: &*member, timeout: job.timeout };
+        let (name, machine) = (app_stores_service(app), machine(app, self, networks));
+        match find(job, app).await?.map(|service| service.spec.machine) {
+            Some(old) if old.networks == machine.networks => Ok(()),
+            Some(old) => {
+                let new = MachineSpec { networks: machine.networks, ..old.clone() };
+                patch_service(job, &name, machine_patch(&old, &new)).await
+            }
+            None if is_name_taken(job, app).await? => {
+                Err(Failure::new(codes::EXISTS, format!("service {name} exists, and is not part of app {app}")))
+            }
+            None => {
+                stores::retain(job, app, &stores::latest(job, app).await?.unwrap_or_default()).await?;
+                create_service(job, &name, ServiceSpec::new(machine), true).await
+            }
+        }
+    }
+
+    /// Starts or removes the companion, as the app's instances need it. A failed update restores the earlier ones.
+    pub(crate) async fn settle(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+        match find_app(job, name).await? {
+            Some(app) if is_used(&app) => {
+                self.start(job, name, &app.spec.machine.networks).await?;
+                wait(job, name).await
+            }
+            None if !links::dependants(job, name).await?.of_volume.is_empty() => Ok(()),
+            _ => remove(job, name).await,
+        }
+    }
+}
+
+pub(crate) async fn wait(job: &DeployJob<'_>, app: &str) -> Result<()> {
+    wait_ready(job, &app_stores_service(app)).await
+}
+
+/// Deletes the companion, and waits until it has closed the stores.
+pub(crate) async fn remove(job: &DeployJob<'_>, app: &str) -> Result<()> {
+    let member = job.context.as_member();
+    let job = &DeployJob { context: &*member, timeout: job.timeout };
+    let Some(service) = find(job, app).await? else { return Ok(()) };
+    job.delete(Kind::Service, &service.name).await?;
+    for machine in &service.machines {
+        job.wait_gone(&machine.name).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,105 @@
+//! Decides which process serves the stores on an app's volume: its one instance, or a companion service.
+
+use raft_store::limits::RELEASE_LEVEL;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{AppInstances, AppSettings, app_stores_service};
+
+use super::companion::{self, Hosting};
+use super::deploy::invalid_field;
+use super::service::Service;
+use super::stores::Kind;
+use super::version::{self, WorkerInfo};
+use super::worker::Worker;
+use super::{database, links};
+use crate::client::DeployJob;
+
+/// Whether the volume has only queues to which the app itself does not send. A companion then slows nothing down, and
+/// accepts messages while the consumer is down.
+fn has_only_incoming_queues(info: &WorkerInfo) -> bool {
+    let record = info.record();
+    let mut own = record.bound().filter(|store| store.home.is_none() && store.kind != Kind::Kv);
+    info.needs_volume && own.all(|store| store.kind == Kind::Queue && store.bindings.is_empty())
+}
+
+/// Whether the app gets a companion. It cannot if there is an `obstacle`.
+fn needs_companion(instances: Option<AppInstances>, is_preferred: bool, obstacle: Option<&str>) -> Result<bool> {
+    match (instances.filter(|range| (range.min, range.max) != (1, 1)), obstacle) {
+        (Some(range), Some(reason)) => {
+            let message = format!("an app with a database is limited to one instance if it {reason}");
+            Err(invalid_field("instances", range.max, message, "omit --instances"))
+        }
+        (range, _) => Ok(range.is_some() || (is_preferred && obstacle.is_none())),
+    }
+}
+
+/// Refuses a version on the embedded engine while other apps use the app's volume.
+async fn check_dependants(job: &DeployJob<'_>, name: &str, info: Option<&WorkerInfo>) -> Result<()> {
+    if info.is_some_and(|info| info.workerd.is_some() || info.is_static) {
+        return Ok(());
+    }
+    let users = links::dependants(job, name).await?.of_volume;
+    if users.is_empty() {
+        return Ok(());
+    }
+    let message = format!("only workerd can serve the stores of app {name} to these apps: {}", users.join(", "));
+    Err(Failure::new("conflict", message).hint("pass --engine workerd"))
+}
+
+/// Sets `settings.db` for an app that keeps its volume. Returns `None` if no other process can use its stores.
+pub(super) async fn choose(
+    job: &DeployJob<'_>,
+    name: &str,
+    before: Option<&Service>,
+    worker: Option<&Worker>,
+    settings: &mut AppSettings,
+) -> Result<Option<Hosting>> {
+    let (info, existing) = (worker.map(|worker| &worker.info), companion::find(job, name).await?);
+    settings.db |= before.is_some_and(database::has_volume) || existing.is_some();
+    if !settings.db {
+        return Ok(None);
+    }
+    let has_level = job.context.feature_level() >= RELEASE_LEVEL;
+    let keeps_network = !settings.clears("networks") && before.is_none_or(|app| !app.spec.machine.networks.is_empty());
+    let taken = format!("cannot have the service name {}", app_stores_service(name));
+    let obstacle = match version::volume_reason(info) {
+        None if !has_level => Some("runs in a cluster with nodes before smartnode 0.6"),
+        None if settings.networks.is_empty() && !keeps_network => Some("has no network"),
+        None if companion::is_name_taken(job, name).await? => Some(taken.as_str()),
+        reason => reason,
+    };
+    let is_preferred = match before {
+        Some(app) if settings.instances.is_none() => companion::is_used(app),
+        _ => before.is_none_or(companion::is_used) && info.is_some_and(has_only_incoming_queues),
+    };
+    let has_companion = needs_companion(settings.instances, is_preferred, obstacle)?;
+    let key = existing.as_ref().or(before).and_then(companion::key_of);
+    if key.is_some() {
+        check_dependants(job, name, info).await?;
+    }
+    Ok(has_level.then(|| Hosting {
+        key: key.unwrap_or_else(|| job.context.random_key()),
+        has_companion,
+        follows_miniflare: worker.is_some_and(|worker| worker.marks_volume),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn several_instances_need_a_companion() {
+        let range = |min, max| Some(AppInstances { min, max });
+        for (instances, is_preferred, obstacle, expected) in [
+            (None, false, None, Ok(false)),
+            (range(1, 1), false, None, Ok(false)),
+            (range(0, 1), false, None, Ok(true)),
+            (None, true, None, Ok(true)),
+            (None, true, Some("has Durable Objects"), Ok(false)),
+            (range(1, 2), true, Some("has Durable Objects"), Err(Some("instances".to_owned()))),
+        ] {
+            assert_eq!(needs_companion(instances, is_preferred, obstacle).map_err(|it| it.refusal.field), expected);
+        }
+    }
+}
