@@ -191,8 +191,8 @@ pub struct DeployArgs {
     /// [default: unchanged]
     #[arg(long = "cron", value_name = "SCHEDULE", value_parser = |text: &str| or_none(text, parse_schedule))]
     pub(super) schedules: Vec<OrNone<String>>,
-    /// Add a database (env.DB) on a volume with one copy on another node; limits the app to one instance [default:
-    /// unchanged]
+    /// Add a database (env.DB) on a volume with one copy on another node; on quickjs, limits the app to one instance
+    /// [default: unchanged]
     #[arg(long)]
     pub db: bool,
     /// Copy the app's volume at an interval (async) or before each write is acknowledged (sync); strict also blocks
@@ -211,6 +211,13 @@ pub struct DeployArgs {
     /// Deploy without this binding of the wrangler file, such as an optional one that is unsupported (repeatable)
     #[arg(long = "without-binding", value_name = "NAME")]
     pub omitted_bindings: Vec<String>,
+    /// Deploy although the data of this binding or Durable Object class is no longer bound; it is not deleted (repeatable)
+    #[arg(long, value_name = "NAME")]
+    pub unbind: Vec<String>,
+    /// Keep the app's new KV namespaces, databases and buckets separate from those of other apps with the same ids
+    /// [default: unchanged, or false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub private_stores: Option<bool>,
     /// Deploy the new code beside the current version, at its own URL and with the same settings
     #[arg(
         long,
@@ -287,6 +294,9 @@ pub enum SecretsCommand {
         /// secret; - reads standard input
         #[arg(long, value_name = "FILE", value_parser = text::path_parser(), conflicts_with = "key")]
         secrets_file: Option<PathBuf>,
+        /// Store the secrets for the first deployment, if the app does not exist yet
+        #[arg(long)]
+        new: bool,
     },
     /// List an app's secrets, without their values
     #[command(visible_alias = "ls")]
@@ -407,6 +417,18 @@ pub struct AppServerArgs {
     /// Database file of the app
     #[arg(long, value_name = "FILE")]
     pub db: Option<PathBuf>,
+    /// Use the stores on this app's volume over the network
+    #[arg(long, value_name = "APP", conflicts_with = "db")]
+    pub home: Option<String>,
+    /// Consume no queues
+    #[arg(long)]
+    pub preview: bool,
+    /// Serve the stores beside the database file, and run no code
+    #[arg(long, requires = "db")]
+    pub serve_stores: bool,
+    /// With --serve-stores, give an unused directory Miniflare's behaviour
+    #[arg(long)]
+    pub follows_miniflare: bool,
     /// Call the scheduled() handler on this cron schedule (repeatable)
     #[arg(long = "cron", value_name = "SCHEDULE", conflicts_with = "once")]
     pub schedules: Vec<String>,

@@ -1,6 +1,6 @@
 //! `app db`: runs SQL, migrations, imports and exports on an app's databases.
 //!
-//! Only the app's instance can open the files. The command therefore starts the node's binary inside the instance,
+//! Only the machine with the volume can open the files. The command therefore starts the node's binary inside it,
 //! and exchanges one JSON request and response with it (`remote`, `request`), or streams data (`transfer`).
 
 mod objects;
@@ -16,7 +16,8 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_platform::database::{MigrationReport, Migrations, SqlValue, StatementResult};
+use smartnode_api_types::types::App;
+use smartnode_platform::database::{DEFAULT_BINDING, MigrationReport, Migrations, SqlValue, StatementResult};
 use smartnode_platform::worker::{Blobs, Manifest};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -29,6 +30,7 @@ pub(super) use self::transfer::Transfer;
 use super::data_files;
 use super::errors::app_error;
 use super::local_data::LocalData;
+use super::view::get_app;
 use crate::flags::Global;
 use crate::output;
 use crate::session::Session;
@@ -68,6 +70,9 @@ pub enum DbCommand {
         /// Directory of the secrets
         #[arg(long)]
         secrets: Option<PathBuf>,
+        /// Name of the database or bucket on the volume, in place of a binding
+        #[arg(long)]
+        store: Option<String>,
     },
 }
 
@@ -135,6 +140,10 @@ pub struct ExportArgs {
 }
 
 impl TargetArgs {
+    async fn find(&self, session: &mut Session, app: Option<&str>) -> Result<Instance> {
+        Instance::find(session, app.unwrap_or_default(), self.database.as_deref()).await
+    }
+
     fn open_local(&self) -> Result<LocalData> {
         LocalData::open(self.local.as_deref().unwrap_or(Path::new(".")))
     }
@@ -221,27 +230,44 @@ impl MigrateArgs {
     fn request(&self) -> Request {
         Request::Migrate { database: self.target.database.clone(), baseline: self.baseline.clone() }
     }
+
+    async fn run(&self, session: &mut Session) -> Result<Outcome> {
+        let instance = self.target.find(session, self.app.as_deref()).await?;
+        if !instance.is_at_home {
+            return instance.send(session, &self.request()).await;
+        }
+        let app = get_app(session, self.app.as_deref().unwrap_or_default()).await?;
+        let read = Request::ReadMigrations { database: self.target.database.clone() };
+        match Instance::of(session, &app).await?.send(session, &read).await? {
+            Outcome::Migrations(read) => {
+                let migrations = Migrations { baseline: self.baseline.clone(), is_requested: true, ..read };
+                instance.send(session, &Request::Apply(vec![migrations])).await
+            }
+            failure => Ok(failure),
+        }
+    }
 }
 
 pub(crate) async fn run(session: &mut Session, command: DbCommand) -> Result<()> {
-    let (app, request) = match &command {
-        DbCommand::Exec(args) => (&args.app, args.request(session.global.dry_run)?),
+    let outcome = match &command {
+        DbCommand::Exec(args) => {
+            let request = args.request(session.global.dry_run)?;
+            args.target.find(session, args.app.as_deref()).await?.send(session, &request).await?
+        }
         DbCommand::Migrate(_) if session.global.dry_run => {
             return Err(CliError::new(Exit::Usage, "app db migrate does not support --dry-run"));
         }
-        DbCommand::Migrate(args) => (&args.app, args.request()),
+        DbCommand::Migrate(args) => args.run(session).await?,
         DbCommand::Import(args) => {
-            let instance = Instance::find(session, args.app.as_deref().unwrap_or_default()).await?;
+            let instance = args.target.find(session, args.app.as_deref()).await?;
             return args.run(&session.global.clone(), Target::Cluster(session, instance)).await;
         }
         DbCommand::Export(args) => {
-            let instance = Instance::find(session, args.app.as_deref().unwrap_or_default()).await?;
+            let instance = args.target.find(session, args.app.as_deref()).await?;
             return args.run(&session.global.clone(), Target::Cluster(session, instance)).await;
         }
         DbCommand::Serve { .. } => return Ok(()),
     };
-    let instance = Instance::find(session, app.as_deref().unwrap_or_default()).await?;
-    let outcome = instance.send(session, &request).await?;
     print_outcome(&session.global, outcome)?;
     if session.global.dry_run {
         session.info("dry run: the transaction was rolled back; nothing was changed");
@@ -260,8 +286,8 @@ pub(crate) async fn run_local(
         DbCommand::Migrate(args) => (&args.target, args.request()),
         DbCommand::Import(args) => return args.run(global, Target::Local(&args.target.open_local()?)).await,
         DbCommand::Export(args) => return args.run(global, Target::Local(&args.target.open_local()?)).await,
-        DbCommand::Serve { data_dir, bundle_dir, stream, secrets } => {
-            let location = Location { data_dir, bundle_dir };
+        DbCommand::Serve { data_dir, bundle_dir, stream, secrets, store } => {
+            let location = Location { data_dir, bundle_dir, store: store.as_deref() };
             return if *stream {
                 transfer::serve(location, || load_variables(secrets.as_deref())).await
             } else {
@@ -272,23 +298,41 @@ pub(crate) async fn run_local(
     print_outcome(global, request.execute(Location::of(&target.open_local()?)).await)
 }
 
-/// Applies a new version's migrations inside the running instance. An update stops that instance first, so a migration
-/// that failed only then would interrupt the app.
+/// The running version's binding for the database that a new version has as `binding`. Only the cluster can locate any
+/// other database.
+fn running_binding<'a>(app: &'a App, manifest: &Manifest, binding: &str) -> Option<&'a str> {
+    let ids = manifest.store_ids.get(binding).map_or([&None, &None], |it| [&it.id, &it.label]);
+    let mut databases = app.bindings.iter().filter(|it| it.kind == "d1");
+    let by_id =
+        databases.clone().filter(|it| it.id.is_some() && ids.contains(&&it.id)).min_by_key(|it| it.name != binding);
+    let by_name = databases.find(|it| it.name == binding && it.id.is_none());
+    let default = (app.bindings.is_empty() && binding == DEFAULT_BINDING).then_some(DEFAULT_BINDING);
+    by_name.or(by_id).map(|it| it.name.as_str()).or(default)
+}
+
+/// Applies a new version's migrations to the databases of the running one. An update may stop that version first, so a
+/// migration that failed only then would interrupt the app.
 ///
 /// # Errors
 /// Only if a migration fails. Without a usable instance, the new version applies its migrations when it starts.
 pub(crate) async fn migrate_running(
     session: &mut Session,
-    app: &str,
+    app: &App,
     manifest: &Manifest,
     blobs: &Blobs,
 ) -> Result<()> {
-    let migrations = Migrations::read_all(manifest, blobs).map_err(app_error)?;
-    if migrations.is_empty() || session.global.dry_run {
-        return Ok(());
+    for migrations in Migrations::read_all(manifest, blobs).map_err(app_error)? {
+        if let Some(binding) = running_binding(app, manifest, &migrations.binding)
+            && let Ok(instance) = Instance::find(session, &app.name, Some(binding)).await
+        {
+            apply(session, &app.name, instance, Migrations { binding: binding.to_owned(), ..migrations }).await?;
+        }
     }
-    let Ok(instance) = Instance::find(session, app).await else { return Ok(()) };
-    match instance.send(session, &Request::Apply(migrations)).await {
+    Ok(())
+}
+
+async fn apply(session: &mut Session, app: &str, instance: Instance, migrations: Migrations) -> Result<()> {
+    match instance.send(session, &Request::Apply(vec![migrations])).await {
         Ok(Outcome::Migrated(report)) => {
             report
                 .messages()

@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use fabric::model::{Name, Schedule};
-use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     APP_MANIFEST_BYTES_MAX, App, AppEngine, AppInstances, AppLimits, AppSettings, AppWorker, PutApp, PutSiteDeployment,
@@ -106,7 +105,12 @@ fn stays_private(args: &DeployArgs, build: Option<&Build>) -> bool {
     build.is_some_and(|build| build.is_private) && args.port.is_none() && values(&args.domains).is_empty()
 }
 
-fn settings(args: &DeployArgs, app: Option<&App>, build: Option<&Build>, engine: Option<AppEngine>) -> AppSettings {
+pub(super) fn settings(
+    args: &DeployArgs,
+    app: Option<&App>,
+    build: Option<&Build>,
+    engine: Option<AppEngine>,
+) -> AppSettings {
     let is_workerd = build.is_some_and(|build| !build.manifest.is_static)
         && engine.as_ref().is_some_and(|engine| engine.name == Engine::Workerd.name());
     let current = choice::limits(app, is_workerd);
@@ -131,6 +135,8 @@ fn settings(args: &DeployArgs, app: Option<&App>, build: Option<&Build>, engine:
         networks: values(&args.networks),
         schedules: values(&args.schedules),
         health_path: args.health_path.clone().and_then(|path| path.0),
+        unbind: args.unbind.clone(),
+        private_stores: args.private_stores,
         engine,
     }
 }
@@ -173,6 +179,8 @@ async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) 
     let flags = [
         ("--stable-for", request.stable_ms.is_some()),
         ("--secrets-file", !request.secrets.is_empty()),
+        ("--unbind", !request.settings.unbind.is_empty()),
+        ("--private-stores", request.settings.private_stores.is_some()),
         ("--replication", request.settings.replication.is_some()),
         ("an app without a port or domain", request.settings.clears("port") && request.settings.domains.is_empty()),
     ];
@@ -205,17 +213,14 @@ async fn check_sites(session: &mut Session, rollout: &Rollout, name: &str, build
     })
 }
 
-/// Fails if the caller may not create the app, before the build and the upload of an engine. The cluster checks that
-/// before it validates the request.
-async fn check_may_create(session: &Session, name: &str) -> Result<()> {
-    match crate::deployment::fetch_plan(session, ops::PutApp::at(session.tenant(), name).body(&PutApp::default())).await
-    {
-        Err(failure) if failure.class == Class::Denied => Err(failure.into()),
-        _ => Ok(()),
-    }
-}
-
-fn report_notes(session: &Session, args: &DeployArgs, request: &PutApp, Target { name, app }: &Target, build: &Build) {
+fn report_notes(
+    session: &Session,
+    args: &DeployArgs,
+    request: &PutApp,
+    Target { name, app }: &Target,
+    build: &Build,
+    staged: &[String],
+) {
     build.notes.iter().for_each(|note| session.info(note));
     if app.is_none() && stays_private(args, Some(build)) {
         session.info("the app is not published, because workers_dev is false; to publish it, pass --port or --domain");
@@ -225,7 +230,7 @@ fn report_notes(session: &Session, args: &DeployArgs, request: &PutApp, Target {
             .info(&format!("warning: workers_dev is false, but port {port} is public; to close it, pass --port none"));
     }
     let is_set = |key: &String| {
-        let mut stored = app.iter().flat_map(|app| app.secrets.iter().chain(&app.variables));
+        let mut stored = app.iter().flat_map(|app| app.secrets.iter().chain(&app.variables)).chain(staged);
         stored.any(|it| it == key) || request.settings.env.contains_key(key) || request.secrets.contains_key(key)
     };
     for key in build.required_secrets.iter().filter(|key| !is_set(key)) {
@@ -237,12 +242,13 @@ fn report_notes(session: &Session, args: &DeployArgs, request: &PutApp, Target {
 async fn migrate(session: &mut Session, app: &App, request: &PutApp, build: &Build, out: &Path) -> Result<()> {
     let has_migrations =
         |binding: &Binding| matches!(binding, Binding::D1 { migrations, .. } if !migrations.is_empty());
-    if app.volume.is_none() || !build.manifest.bindings.values().any(has_migrations) {
+    // With --unbind, a binding may leave the database that it has now.
+    if !request.settings.unbind.is_empty() || !build.manifest.bindings.values().any(has_migrations) {
         return Ok(());
     }
     // A migration cannot be undone, so the cluster validates the version first.
     check_change(session, ops::PutApp::at(session.tenant(), &app.name).body(request)).await?;
-    let migrated = db::migrate_running(session, &app.name, &build.manifest, &Blobs::open(out)?).await;
+    let migrated = db::migrate_running(session, app, &build.manifest, &Blobs::open(out)?).await;
     migrated.map_err(|error| match choice::is_plain(app) {
         true => error.hint("if the app created its tables itself, use CREATE TABLE IF NOT EXISTS in the migrations"),
         false => error,
@@ -256,9 +262,8 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     if args.preview && app.is_none() {
         get_app(session, name).await?;
     }
-    if app.is_none() {
-        check_may_create(session, name).await?;
-    }
+    let staged = secrets::staged_for(session, name, app).await;
+    super::rights::check(session, &args, (name, app), &secrets, None).await?;
     let sites = PutSiteDeployment { shared_kv: args.shared_kv, ..args.sites.request() };
     let rollout = Rollout::check(session, (SiteDeploymentKind::App, name), sites).await?;
     if project.is_none() && app.is_some_and(|app| app.project.is_some()) {
@@ -266,12 +271,14 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
             .info("warning: there is no wrangler file, so this version lacks the app's earlier variables and bindings");
     }
     let out = Scratch::within(&std::env::temp_dir())?;
-    let version = Builder { session, args: &args, name, app, project, secrets: &secrets, out: &out.0 }.run().await?;
+    let version = Builder { session, args: &args, name, app, project, secrets: &secrets, staged: &staged, out: &out.0 }
+        .run()
+        .await?;
     let mut request = PutApp { secrets, ..request_for(session, &args, app, &version)? };
     adapt_to_old_node(session, name, &mut request).await?;
     if let Some(build) = &version.build {
         check_sites(session, &rollout, name, build).await?;
-        report_notes(session, &args, &request, &target, build);
+        report_notes(session, &args, &request, &target, build, &staged);
         if let Some(worker) = request.worker.as_mut().filter(|_| !session.global.dry_run) {
             worker.files = upload(session, "files", std::fs::File::open(out.0.join(BLOBS_FILE))?).await?;
         }

@@ -18,6 +18,7 @@ mod local;
 mod local_data;
 mod process;
 mod r2;
+mod rights;
 mod secrets;
 mod server;
 mod store;
@@ -31,7 +32,7 @@ use smartnode_api_types::types::{AppTraffic, AppTrafficShare, RollBackApp};
 use smartnode_settings::error::Result;
 
 pub(crate) use self::args::{AppCommand, AppServerArgs, parse_server_args};
-use self::change::submit_change;
+use self::change::{check_change, submit_change};
 pub(crate) use self::server::serve;
 use super::flags::Global;
 use super::output;
@@ -79,10 +80,7 @@ pub(crate) async fn run(session: &mut Session, command: AppCommand) -> Result<()
     match command {
         AppCommand::Deploy(args) => deploy::run(session, *args).await,
         AppCommand::List(args) => view::list(session, &args).await,
-        AppCommand::Inspect(args) => {
-            let app = view::get_app_with_urls(session, &args.name).await?;
-            output::print_details(session.global.output, &app, &app.name)
-        }
+        AppCommand::Inspect(args) => view::inspect(session, &args.name).await,
         AppCommand::Logs(args) => view::logs(session, args).await,
         AppCommand::Rollback { name, to } => roll_back(session, &name, to).await,
         AppCommand::Traffic { name, parts } => split_traffic(session, &name, &parts).await,
@@ -115,6 +113,10 @@ async fn split_traffic(session: &mut Session, name: &str, shares: &[(u32, u8)]) 
 
 async fn delete(session: &mut Session, name: &str) -> Result<()> {
     let app = view::get_app(session, name).await?;
+    if !session.global.yes && !session.global.dry_run {
+        let plan = check_change(session, ops::DeleteApp::at(session.tenant(), name)).await?;
+        plan.notes.iter().for_each(|note| session.info(note));
+    }
     session.confirm(&format!("Delete app {name} and all its versions from tenant {}", session.global.tenant()))?;
     if submit_change(session, name, ops::DeleteApp::at(session.tenant(), name)).await?.is_none() {
         return Ok(());
@@ -122,6 +124,7 @@ async fn delete(session: &mut Session, name: &str) -> Result<()> {
     if let Some(volume) = &app.volume {
         session.info(&format!("kept volume {volume}; to delete it, run `smartnode volume delete {volume}`"));
     }
+    secrets::report_deleted(session, &app);
     kv::report_kept_stores(session, &app).await;
     session.report_done(&format!("app {name} deleted"))
 }

@@ -125,7 +125,9 @@ impl R2Command {
     }
 
     pub(super) async fn run_in_cluster(&self, session: &mut Session) -> Result<()> {
-        let instance = Instance::find_with_buckets(session, self.bucket().app.as_deref().unwrap_or_default()).await?;
+        let BucketArgs { app, binding, .. } = self.bucket();
+        let instance =
+            Instance::find_with_bucket(session, app.as_deref().unwrap_or_default(), binding.as_deref()).await?;
         self.run(&session.global.clone(), Target::Cluster(session, instance)).await
     }
 

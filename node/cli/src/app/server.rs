@@ -2,14 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-use smartnode_api_types::types::APP_PORT;
+use smartnode_api_types::types::{APP_PORT, APP_STORES_KEY_VARIABLE};
 use smartnode_bindings::embedded;
+use smartnode_platform::compatibility;
 use smartnode_platform::database::Database;
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::engine::{Bindings, Settings, unsupported_features};
 use smartnode_platform::server::{self, Listen, Options, Source};
 use smartnode_platform::worker::{MANIFEST_FILE, Manifest};
-use smartnode_settings::error::Result;
+use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_workerd::{Bundle, Endpoint, Peers};
 
 use super::args::{AppServerArgs, Engine};
@@ -23,6 +24,11 @@ const WORKERD_IN_IMAGE: &str = "/opt/engine/workerd";
 
 /// The image decides which engine runs, since a rollback does not change the command line.
 pub(crate) async fn serve(args: AppServerArgs) -> Result<()> {
+    if args.serve_stores {
+        let (settings, key) = (workerd_settings(&args, None)?, stores_key()?);
+        let served = smartnode_workerd::serve_stores(&settings, key, args.follows_miniflare, stop_signal()?).await;
+        return served.map_err(workerd_error);
+    }
     let packed = args.packed.as_deref().filter(|packed| packed.with_file_name(MANIFEST_FILE).exists());
     let Some(packed) = packed else {
         return match args.engine.filter(|engine| *engine != Engine::Quickjs && args.once.is_none()) {
@@ -45,20 +51,38 @@ fn data_dir(args: &AppServerArgs) -> Option<&Path> {
     args.db.as_deref()?.parent().map(|parent| if parent == Path::new("") { Path::new(".") } else { parent })
 }
 
-async fn supervise(args: AppServerArgs, bundle: Bundle, binary: Option<PathBuf>) -> Result<()> {
+fn stores_key() -> Result<String> {
+    let missing = |_| CliError::new(Exit::Usage, format!("{APP_STORES_KEY_VARIABLE} is not set"));
+    std::env::var(APP_STORES_KEY_VARIABLE).map_err(missing)
+}
+
+fn workerd_settings(args: &AppServerArgs, binary: Option<PathBuf>) -> Result<smartnode_workerd::Settings> {
     let is_in_machine =
         matches!(args.listen.listen, Listen::Tcp(it) if it.ip().is_unspecified() && it.port() == APP_PORT);
-    let settings = smartnode_workerd::Settings {
+    Ok(smartnode_workerd::Settings {
         binary,
         limits: args.limits.limits(),
         egress_policy: EgressPolicy { allow_loopback: args.loopback },
         variables: load_variables(args.secrets.as_deref())?,
-        data_dir: data_dir(&args).map(Path::to_owned),
-        kv_socket: args.kv,
+        data_dir: data_dir(args).map(Path::to_owned),
+        kv_socket: args.kv.clone(),
         peers: Peers::Network { accepts_calls: is_in_machine },
         is_development: false,
         log: console_logger(),
-    };
+    })
+}
+
+async fn supervise(args: AppServerArgs, mut bundle: Bundle, binary: Option<PathBuf>) -> Result<()> {
+    let (settings, manifest) = (workerd_settings(&args, binary)?, &mut bundle.manifest);
+    if args.preview {
+        manifest.consumers.clear();
+    }
+    if let Some(home) = &args.home {
+        compatibility::select(manifest, &settings.variables, None).map_err(app_error)?;
+        manifest.use_stores_of(home, stores_key()?);
+    } else if args.db.is_some() {
+        manifest.placement.own_key = stores_key().ok();
+    }
     let triggers = &bundle.manifest.cron_triggers;
     if let Some(cron) = args.once {
         let event = latest_event(cron, triggers);

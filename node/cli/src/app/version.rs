@@ -11,7 +11,7 @@ use std::sync::Arc;
 use fabric::codes;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{App, AppEngine, AppEngines, PutApp, SetSecret};
+use smartnode_api_types::types::{App, AppBinding, AppEngine, AppEngines, PutApp, SetSecret};
 use smartnode_platform::program::Program;
 use smartnode_platform::worker::Binding;
 use smartnode_platform::{engine, export};
@@ -43,6 +43,8 @@ pub(crate) struct Builder<'a> {
     pub project: Option<Project>,
     /// The secrets that the deployment sets.
     pub secrets: &'a BTreeMap<String, SetSecret>,
+    /// The names of the secrets that were stored before the first deployment.
+    pub staged: &'a [String],
     /// The directory for the version's files.
     pub out: &'a Path,
 }
@@ -108,8 +110,8 @@ impl Builder<'_> {
 
     /// Whether the app has `env.DB` without a binding in a wrangler file.
     fn has_database(&self) -> bool {
-        let has_default =
-            |app: &App| choice::is_plain(app) || app.bindings.iter().any(|it| it.name == "DB" && it.kind == "d1");
+        let is_default = |it: &AppBinding| it.name == "DB" && it.kind == "d1" && it.id.is_none();
+        let has_default = |app: &App| choice::is_plain(app) || app.bindings.iter().any(is_default);
         self.args.db || self.app.is_some_and(|app| app.volume.is_some() && has_default(app))
     }
 
@@ -203,7 +205,12 @@ impl Builder<'_> {
                 self.warn(&format!("the app lacks {}; --db adds databases, with one instance", removed.join(", ")));
             }
         }
+        self.check_rights(&build).await?;
         Ok(Version { program, build: Some(build), engine: named(Engine::Quickjs) })
+    }
+
+    async fn check_rights(&self, build: &Build) -> Result<()> {
+        super::rights::check(self.session, self.args, (self.name, self.app), self.secrets, Some(build)).await
     }
 
     fn warn_unsupported(&self, unsupported: &[Unsupported]) {
@@ -227,7 +234,9 @@ impl Builder<'_> {
     /// Refuses a new app whose Hyperdrive binding would be null. A deployed app gets a warning for the missing secret.
     fn require_connection_strings(&self, build: &Build) -> Result<()> {
         let is_set = |name: &String| {
-            self.secrets.contains_key(name) || self.args.source.environment.iter().any(|(key, _)| key == name)
+            self.secrets.contains_key(name)
+                || self.staged.contains(name)
+                || self.args.source.environment.iter().any(|(key, _)| key == name)
         };
         let missing = build.manifest.hyperdrive_secrets().find(|name| self.app.is_none() && !is_set(name));
         let Some(secret) = missing else { return Ok(()) };
@@ -270,9 +279,13 @@ impl Builder<'_> {
         }
         self.refuse_unsupported(&build.unsupported).await?;
         self.require_connection_strings(&build)?;
+        self.check_rights(&build).await?;
         let (dry_run, mut engine) = (self.session.global.dry_run, named(Engine::Workerd));
         if !build.manifest.is_static {
             let is_missing = engines.items.is_empty() && self.app.is_none_or(|app| app.engine_version.is_none());
+            if is_missing {
+                super::rights::check_install(self.session).await?;
+            }
             let download = async {
                 let release = Release::pinned(installed::default_architecture(engines))?;
                 Package::download(release, self.folder(), self.session.global.quiet).await

@@ -3,16 +3,16 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
-use smartnode_api_types::failure::Failure;
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::Exec;
+use smartnode_api_types::types::{APP_LABEL, App, AppBinding, Exec, Service, app_stores_service};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::images::service::OWN_BINARY_LINK;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use super::request::{MESSAGE_BYTES_MAX, Outcome, Request};
+use super::request::{MESSAGE_BYTES_MAX, Outcome, Request, select};
 use super::transfer::{Transfer, encode_chunk};
 use crate::app::errors::app_error;
 use crate::app::view::get_app;
@@ -24,13 +24,22 @@ const STDERR_BYTES_MAX: usize = 64 << 10;
 const USAGE_ERROR: i32 = 2;
 /// The exit code of an exec whose binary does not exist.
 const COMMAND_NOT_FOUND: i32 = 127;
+/// The data directory of an instance without a volume. Nothing can be created in it.
+const NO_DATA_DIR: &str = "/dev/null";
 
-/// The instance that has an app's databases.
+/// The machine that has one of an app's stores.
 pub(in crate::app) struct Instance {
     machine: String,
     data_dir: String,
     secrets_dir: Option<String>,
     argv: Vec<String>,
+    /// The machine knows the store by its name on the volume, and does not have the app's migrations.
+    pub(super) is_at_home: bool,
+}
+
+fn not_ready(kind: &str, name: &str) -> CliError {
+    CliError::new(Exit::Conflict, format!("{kind} {name} has no ready instance"))
+        .hint(format!("show its state: smartnode {kind} inspect {name}"))
 }
 
 fn value_of<'a>(command: &'a [String], flag: &str) -> Option<&'a String> {
@@ -43,32 +52,80 @@ fn directory_of(command: &[String], flag: &str) -> Option<String> {
 }
 
 impl Instance {
-    pub(in crate::app) async fn find(session: &mut Session, app: &str) -> Result<Self> {
-        let missing = CliError::new(Exit::NotFound, format!("app {app} has no database"))
-            .hint(format!("add one: smartnode app deploy --name {app} --db"));
-        Instance::find_with_volume(session, app).await?.ok_or(missing)
+    /// The process that has the database of a binding, or the app's default database.
+    pub(in crate::app) async fn find(session: &mut Session, app: &str, binding: Option<&str>) -> Result<Self> {
+        let app = get_app(session, app).await?;
+        let declared: Vec<&str> = app.bindings.iter().filter(|it| it.kind == "d1").map(|it| it.name.as_str()).collect();
+        let name = match select(&declared, binding.map(str::to_owned)) {
+            Ok(name) => name,
+            Err(error) => return Outcome::from(error).into_result().and(Err(failed("no such database"))),
+        };
+        let binding = app.bindings.iter().find(|it| it.kind == "d1" && it.name == name);
+        let (home, store) = binding.map_or((None, None), |it| (it.app.as_deref(), it.store.clone()));
+        if home.is_some() || app.stores_service.is_some() {
+            return Instance::at_home(session, home.unwrap_or(&app.name), store.unwrap_or(name)).await;
+        }
+        if app.volume.is_none() {
+            return Err(CliError::new(Exit::NotFound, format!("app {} has no database", app.name))
+                .hint(format!("add one: smartnode app deploy --name {} --db", app.name)));
+        }
+        Instance::of(session, &app).await
     }
 
-    pub(in crate::app) async fn find_with_buckets(session: &mut Session, app: &str) -> Result<Self> {
-        let missing = CliError::new(Exit::NotFound, format!("app {app} has no volume for R2 buckets"));
-        Instance::find_with_volume(session, app).await?.ok_or(missing)
+    /// The process that has the bucket of a binding, or the app's only bucket.
+    pub(in crate::app) async fn find_with_bucket(
+        session: &mut Session,
+        app: &str,
+        binding: Option<&str>,
+    ) -> Result<Self> {
+        let app = get_app(session, app).await?;
+        let is_selected = |it: &&AppBinding| it.kind == "r2" && binding.is_none_or(|name| it.name == name);
+        let is_on_s3 = |it: &AppBinding| app.secrets.contains(&format!("R2_{}_S3_URL", it.name));
+        if let [it] = app.bindings.iter().filter(is_selected).collect::<Vec<_>>()[..]
+            && let Some(store) = it.store.clone().filter(|_| !is_on_s3(it))
+            && (it.app.is_some() || app.stores_service.is_some())
+        {
+            return Instance::at_home(session, it.app.as_deref().unwrap_or(&app.name), store).await;
+        }
+        Instance::of(session, &app).await
     }
 
-    async fn find_with_volume(session: &mut Session, app: &str) -> Result<Option<Self>> {
-        let instances = get_app(session, app).await?.instances;
-        let Some(instance) = instances.iter().find(|instance| instance.ready) else {
-            return Err(CliError::new(Exit::Conflict, format!("app {app} has no ready instance"))
-                .hint(format!("show its state: smartnode app inspect {app}")));
+    /// The companion service of an app, which may have been deleted, or else its instance.
+    async fn at_home(session: &mut Session, home: &str, store: String) -> Result<Self> {
+        let service = match session.client.call(ops::GetService::at(session.tenant(), &app_stores_service(home))).await
+        {
+            Err(failure) if failure.class == Class::NotFound => None,
+            service => Some(service?.item),
         };
-        let command =
-            session.client.call(ops::GetMachine::at(session.tenant(), &instance.name)).await?.item.spec.command;
-        let (Some(data_dir), Some(bundle_dir)) = (directory_of(&command, "--db"), directory_of(&command, "--packed"))
-        else {
-            return Ok(None);
+        let is_companion = |it: &Service| it.spec.machine.labels.get(APP_LABEL).is_some_and(|app| app == home);
+        let mut instance = match service.filter(is_companion) {
+            Some(service) => {
+                let ready = service.machines.iter().find(|machine| machine.ready);
+                let ready = ready.ok_or_else(|| not_ready("service", &service.name))?;
+                Instance::in_machine(session, &ready.name).await?
+            }
+            None => {
+                let app = get_app(session, home).await?;
+                Instance::of(session, &app).await?
+            }
         };
+        instance.argv.push(format!("--store={store}"));
+        Ok(Instance { is_at_home: true, ..instance })
+    }
+
+    /// A ready instance of the app itself.
+    pub(super) async fn of(session: &mut Session, app: &App) -> Result<Self> {
+        let ready = app.instances.iter().find(|instance| instance.ready);
+        Instance::in_machine(session, &ready.ok_or_else(|| not_ready("app", &app.name))?.name).await
+    }
+
+    async fn in_machine(session: &mut Session, machine: &str) -> Result<Self> {
+        let command = session.client.call(ops::GetMachine::at(session.tenant(), machine)).await?.item.spec.command;
+        let bundle_dir = directory_of(&command, "--packed").ok_or_else(|| failed("it does not run an app"))?;
+        let data_dir = directory_of(&command, "--db").unwrap_or_else(|| NO_DATA_DIR.to_owned());
         let argv = [OWN_BINARY_LINK, "app", "db", "serve", &data_dir, &bundle_dir].map(str::to_owned).into();
         let secrets_dir = value_of(&command, "--secrets").cloned();
-        Ok(Some(Instance { machine: instance.name.clone(), data_dir, secrets_dir, argv }))
+        Ok(Instance { machine: machine.to_owned(), data_dir, secrets_dir, argv, is_at_home: false })
     }
 
     async fn start(&self, session: &mut Session, flags: &[&str]) -> Result<impl AsyncRead + AsyncWrite + use<>> {

@@ -3,7 +3,7 @@
 //! The command line and the instance may run different versions: add fields with defaults, and never rename one.
 
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use smartnode_platform::database::{
@@ -33,6 +33,10 @@ pub(super) enum Request {
         database: Option<String>,
         baseline: Option<String>,
     },
+    /// Reads the migrations of the running version, for a database in another machine.
+    ReadMigrations {
+        database: Option<String>,
+    },
     /// Applies the migrations of the next version.
     Apply(Vec<Migrations>),
 }
@@ -42,6 +46,7 @@ pub(super) enum Request {
 pub(super) enum Outcome {
     Results(Vec<StatementResult>),
     Migrated(MigrationReport),
+    Migrations(Migrations),
     NotFound(String),
     Ambiguous(String),
     Failed(String),
@@ -98,15 +103,44 @@ pub(super) struct Location<'a> {
     pub data_dir: &'a Path,
     /// Holds the manifest, if the app has one.
     pub bundle_dir: &'a Path,
+    /// The name of a store on the volume, which replaces the binding in a request.
+    pub store: Option<&'a str>,
 }
 
 impl<'a> Location<'a> {
     pub(super) fn of(data: &'a LocalData) -> Self {
-        Location { data_dir: &data.data_dir, bundle_dir: data.store.temp_dir() }
+        Location { data_dir: &data.data_dir, bundle_dir: data.store.temp_dir(), store: None }
     }
 
-    fn open(&self, binding: &str) -> io::Result<Database> {
-        Database::open(self.data_dir.join(file_name(binding)))
+    /// The binding for a request's `database`. Empty if the app does not bind the named store.
+    pub(super) fn binding(
+        &self,
+        manifest: &Manifest,
+        database: Option<String>,
+    ) -> std::result::Result<String, RequestError> {
+        let declared = declared_databases(manifest);
+        let Some(store) = self.store else { return select(&declared, database) };
+        let is_own = |binding: &&str| !manifest.placement.database_homes.contains_key(*binding);
+        let found =
+            declared.into_iter().filter(is_own).find(|binding| manifest.placement.database_name(binding) == store);
+        Ok(found.unwrap_or_default().to_owned())
+    }
+
+    pub(super) fn database_file(&self, manifest: &Manifest, binding: &str) -> PathBuf {
+        self.data_dir.join(file_name(self.store.unwrap_or(manifest.placement.database_name(binding))))
+    }
+
+    fn migrations(
+        &self,
+        manifest: &Manifest,
+        database: Option<String>,
+    ) -> std::result::Result<Migrations, RequestError> {
+        let binding = self.binding(manifest, database)?;
+        let all = match declared_databases(manifest).is_empty() {
+            true => Vec::new(),
+            false => Migrations::read_all(manifest, &Blobs::open(self.bundle_dir)?)?,
+        };
+        all.into_iter().find(|migrations| migrations.binding == binding).ok_or(RequestError::NoMigrations(binding))
     }
 }
 
@@ -129,26 +163,23 @@ impl Request {
 
     async fn try_execute(self, location: Location<'_>) -> std::result::Result<Outcome, RequestError> {
         let manifest = Manifest::read(location.bundle_dir)?.unwrap_or_default();
-        let declared = declared_databases(&manifest);
+        let open = |binding: &str| Database::open(location.database_file(&manifest, binding));
         let all = match self {
             Request::Exec { database, sql, is_dry_run } => {
-                let database = location.open(&select(&declared, database)?)?;
+                let database = open(&location.binding(&manifest, database)?)?;
                 return Ok(Outcome::Results(database.run_script(sql, is_dry_run).await?));
             }
             Request::Migrate { database, baseline } => {
-                let binding = select(&declared, database)?;
-                let all = match declared.is_empty() {
-                    true => Vec::new(),
-                    false => Migrations::read_all(&manifest, &Blobs::open(location.bundle_dir)?)?,
-                };
-                let found = all.into_iter().find(|migrations| migrations.binding == binding);
-                vec![Migrations { baseline, is_requested: true, ..found.ok_or(RequestError::NoMigrations(binding))? }]
+                vec![Migrations { baseline, is_requested: true, ..location.migrations(&manifest, database)? }]
+            }
+            Request::ReadMigrations { database } => {
+                return location.migrations(&manifest, database).map(Outcome::Migrations);
             }
             Request::Apply(all) => all,
         };
         let mut report = MigrationReport::default();
         for migrations in all {
-            report.extend(location.open(&migrations.binding)?.migrate(migrations).await?);
+            report.extend(open(&migrations.binding)?.migrate(migrations).await?);
         }
         Ok(Outcome::Migrated(report))
     }
@@ -183,7 +214,7 @@ mod tests {
     #[tokio::test]
     async fn app_without_a_manifest_has_the_default_database() {
         let folder = tempfile::tempdir().unwrap();
-        let location = Location { data_dir: folder.path(), bundle_dir: folder.path() };
+        let location = Location { data_dir: folder.path(), bundle_dir: folder.path(), store: None };
         let exec = Request::Exec { database: None, sql: "CREATE TABLE t (a)".into(), is_dry_run: false };
         assert!(matches!(exec.execute(location).await, Outcome::Results(_)));
         assert!(folder.path().join("app.sqlite").exists());

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 
 use serde::{Deserialize, Serialize};
-use smartnode_platform::database::{self, ImportError, ImportOptions, declared_databases, file_name};
+use smartnode_platform::database::{self, ImportError, ImportOptions};
 use smartnode_platform::egress::policy::EgressPolicy;
-use smartnode_platform::worker::Manifest;
+use smartnode_platform::worker::{Binding, Manifest};
 use smartnode_settings::error::Result;
 
 use super::objects::{ObjectRequest, open_buckets};
-use super::request::{Location, Outcome, RequestError, select};
+use super::request::{Location, Outcome, RequestError};
 use crate::app::errors::app_error;
 use crate::output;
 
@@ -56,17 +56,21 @@ impl Transfer {
         input: impl BufRead,
         output: impl Write,
     ) -> std::result::Result<Outcome, RequestError> {
-        let manifest = Manifest::read(location.bundle_dir)?.unwrap_or_default();
-        let declared = declared_databases(&manifest);
+        let mut manifest = Manifest::read(location.bundle_dir)?.unwrap_or_default();
         match self {
             Transfer::Import { database, should_replace, is_dry_run } => {
-                let binding = select(&declared, database)?;
+                let binding = location.binding(&manifest, database)?;
                 let migrations_table = database::migrations_table(&manifest, &binding).to_owned();
                 let options = ImportOptions { should_replace, is_dry_run, migrations_table };
-                let result = database::import(&location.data_dir.join(file_name(&binding)), input, &options);
+                let result = database::import(&location.database_file(&manifest, &binding), input, &options);
                 Ok(result.map_or_else(|error| import_failure(&error, should_replace), Outcome::Transferred))
             }
-            Transfer::Objects { bucket, request } => {
+            Transfer::Objects { mut bucket, request } => {
+                if let Some(store) = location.store {
+                    // No project has a binding with an empty name.
+                    manifest.bindings.insert(String::new(), Binding::R2 { bucket: store.to_owned() });
+                    bucket = Some(String::new());
+                }
                 let result = match open_buckets(location.data_dir, &manifest, &variables.values, variables.policy) {
                     Ok(buckets) => request.execute(&buckets, &manifest, bucket.as_deref(), input, output).await,
                     Err(failure) => Err(failure),
@@ -74,7 +78,7 @@ impl Transfer {
                 Ok(result.map_or_else(|failure| failure, Outcome::Transferred))
             }
             Transfer::Export { database } => {
-                let path = location.data_dir.join(file_name(&select(&declared, database)?));
+                let path = location.database_file(&manifest, &location.binding(&manifest, database)?);
                 let failed = |error| Outcome::Failed(format!("failed to export the database: {error}"));
                 Ok(database::dump(&path, output).map_or_else(failed, Outcome::Transferred))
             }
