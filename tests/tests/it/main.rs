@@ -10,6 +10,7 @@ mod api_tokens;
 mod app_data;
 mod app_deployments;
 mod app_operations;
+mod app_stores;
 mod apps;
 mod backup_drills;
 mod backup_files;
