@@ -66,6 +66,8 @@ fn deployer_updates_schedules_but_adds_none(cluster: &Cluster) {
     as_deployer("--cron @yearly").expect(4, &["`create` permission"]);
     as_deployer("--cron none").expect(4, &["`delete` permission"]);
     as_deployer("--db").expect(4, &["volume"]);
+    as_deployer("--preview").expect(4, &["is not granted"]);
+    cluster.run_ok("tenant update default --ports 8180-8189");
     as_deployer("--preview").ok();
     let app = inspect(cluster, "report");
     assert!(app["version"] == 2 && app["previews"][0]["version"] == 3, "{app}");
