@@ -54,6 +54,7 @@ impl Build {
         let mut config = Config::default();
         config.manifest.compatibility_date = DEFAULT_COMPATIBILITY_DATE.to_owned();
         config.manifest.compatibility_flags = vec!["nodejs_compat".to_owned()];
+        config.manifest.bindings.insert("KV".to_owned(), Binding::Kv);
         config.databases.extend(has_database.then(|| ("DB".to_owned(), Database::new(app_folder(path)))));
         let mut modules = Modules::default();
         modules.program = program.link()?;
@@ -62,10 +63,7 @@ impl Build {
     }
 
     /// Reads the files that the configuration names, and writes all blobs to `out_dir`.
-    pub(crate) fn assemble(mut config: Config, mut modules: Modules, project: &Path, out_dir: &Path) -> Result<Self> {
-        if !config.has_binding("KV") && !config.manifest.is_static {
-            config.manifest.bindings.insert("KV".to_owned(), Binding::Kv);
-        }
+    pub(crate) fn assemble(config: Config, mut modules: Modules, project: &Path, out_dir: &Path) -> Result<Self> {
         let Config { mut manifest, mut notes, .. } = config;
         let mut blobs = BlobWriter::create(out_dir)?;
         // Assets come first, so that a change to the code leaves the start of the file as it was uploaded.

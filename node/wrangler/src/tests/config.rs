@@ -86,7 +86,7 @@ fn environments_inherit_settings_but_not_bindings() {
     let staging = fixture.build_for(Some("staging")).unwrap();
     assert_eq!((staging.name.as_deref(), staging.crons.len(), staging.cpu_ms), (Some("shop-staging"), 1, Some(50)));
     assert_eq!(json!(staging.manifest.vars), json!({ "B": "staging" }));
-    assert_eq!(bindings(&staging), json!({ "KV": { "type": "kv" } }));
+    assert_eq!(bindings(&staging), json!({}));
     assert_eq!(staging.notes, ["wrangler.toml: the environment does not inherit these top-level keys: kv_namespaces"]);
     let live = fixture.build_for(Some("live")).unwrap();
     assert_eq!((live.name.as_deref(), live.crons.len()), (Some("live-shop"), 0));
@@ -247,7 +247,7 @@ fn version_metadata_is_bound_in_both_forms() {
     build.reject_bindings(Binding::is_new_in_0_6, "too new");
     let unsupported: Vec<String> = build.unsupported.iter().map(ToString::to_string).collect();
     assert_eq!(unsupported, ["C (other)", "A (too new)", "B (too new)"]);
-    assert_eq!(bindings(&build), json!({ "KV": { "type": "kv" } }));
+    assert_eq!(bindings(&build), json!({}));
 }
 
 #[test]
