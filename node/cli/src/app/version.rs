@@ -192,7 +192,6 @@ impl Builder<'_> {
         };
         let program = started.map_err(suggest)?;
         build.manifest.is_static = false;
-        build.manifest.bindings.entry("KV".to_owned()).or_insert(Binding::Kv);
         self.warn_unsupported(&build.unsupported);
         let removed = choice::remove_workerd_bindings(&mut build.manifest);
         if !removed.is_empty() {

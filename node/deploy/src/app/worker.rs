@@ -228,14 +228,15 @@ impl Worker {
             || WorkerInfo { renamed_classes: database::retained_keys(job, target.name), ..WorkerInfo::default() };
         let before = current.clone().unwrap_or_else(deleted);
         let renamed_classes = manifest.keep_object_keys(&before.renamed_classes);
-        let variables = target.variables(request, &manifest);
-        let Placed { record, keys, claim, mut notes } =
-            target.stores(current.as_ref(), request).place(job, &manifest, &variables).await?;
         let has_level = job.context.feature_level() >= MINIFLARE_LEVEL;
         let follows_miniflare = before.follows_miniflare || (target.before.is_none() && has_level && project.is_some());
         // Without a wrangler file, an app cannot declare `env.KV`.
         let applies_miniflare = follows_miniflare && project.is_some();
         manifest.set_follows_miniflare(applies_miniflare);
+        let variables = target.variables(request, &manifest);
+        let marks_volume = applies_miniflare && !variables.contains(COMPATIBILITY_VARIABLE);
+        let Placed { record, keys, claim, mut notes } =
+            target.stores(current.as_ref(), request).place(job, &manifest, &variables, !marks_volume).await?;
         let info = WorkerInfo {
             project,
             workerd,
@@ -259,7 +260,7 @@ impl Worker {
             clears_schedules: before.has_crons && !has_crons,
             is_called: links::caller_of(&peers, target.name).is_some(),
             adds_volume: info.needs_volume && !before.needs_volume,
-            marks_volume: applies_miniflare && !variables.contains(COMPATIBILITY_VARIABLE),
+            marks_volume,
             info,
             files,
             engine,

@@ -210,16 +210,18 @@ impl Current<'_> {
         record.add_defaults(true, false);
         let unbind = &self.settings.unbind;
         let input = Input { app: self.name, declared: &[], dead_letters: &[], others: &others, unbind };
-        let stores = plan::unbound(&input, &running, &Plan { record, created: vec![], notes: vec![] });
+        let stores = plan::unbound(&input, &running, &Plan { record, created: vec![], notes: vec![] }, true);
         self.check_unbound(job, stores, self.unbound_classes(&ObjectKeys::new(), &[])).await
     }
 
-    /// Locates the stores of a manifest. `variables` has the names of the version's variables and secrets.
+    /// Locates the stores of a manifest. `variables` has the names of the version's variables and secrets. With
+    /// `has_default_kv`, the app has `env.KV` without a binding.
     pub(crate) async fn place(
         &self,
         job: &DeployJob<'_>,
         manifest: &Manifest,
         variables: &BTreeSet<String>,
+        has_default_kv: bool,
     ) -> Result<Placed> {
         let can_share = job.context.feature_level() >= RELEASE_LEVEL;
         let (declared, running) = (manifest.declared_stores(variables, can_share), self.running());
@@ -233,7 +235,7 @@ impl Current<'_> {
         let plan = plan::plan(&input, earlier)?;
         if can_share {
             let classes = self.unbound_classes(&manifest.class_keys(), &manifest.deleted_classes);
-            self.check_unbound(job, plan::unbound(&input, &running, &plan), classes).await?;
+            self.check_unbound(job, plan::unbound(&input, &running, &plan, has_default_kv), classes).await?;
         }
         let Plan { record, mut created, notes } = plan;
         if record.kv_links(self.name).len() > KV_LINKS_MAX {

@@ -261,7 +261,7 @@ pub(crate) fn plan(input: &Input<'_>, earlier: Record) -> Result<Plan> {
 
 /// The stores that the `running` version binds, and that no app would bind afterwards. Queues are left out, since
 /// their messages expire.
-pub(crate) fn unbound<'a>(input: &Input<'_>, running: &'a Record, plan: &Plan) -> Vec<&'a Store> {
+pub(crate) fn unbound<'a>(input: &Input<'_>, running: &'a Record, plan: &Plan, has_default_kv: bool) -> Vec<&'a Store> {
     // `env.KV` and `env.DB` remain after their binding is renamed. Without earlier ids, a new store is the only sign.
     let has_no_ids = running.stores.iter().all(|it| it.kind == Kind::Queue || it.identity.text().is_none());
     let may_be_renamed = |store: &Store| {
@@ -269,7 +269,11 @@ pub(crate) fn unbound<'a>(input: &Input<'_>, running: &'a Record, plan: &Plan) -
         let has_new = plan.record.bound().any(|it| is_new(it) && !running.stores.iter().any(|old| old.is_at(it)));
         has_no_ids && has_new && store.identity.text().is_none() && DEFAULTS.contains(&(store.kind, &store.name))
     };
-    let stays = |store: &Store| plan.record.bound().any(|it| it.is_at(store) && !may_be_renamed(it));
+    let is_default = |it: &Store| has_default_kv && it.home.is_none() && (it.kind, it.name.as_str()) == DEFAULTS[0];
+    let stays = |store: &Store| match plan.record.bound().find(|it| it.is_at(store)) {
+        Some(bound) => !may_be_renamed(bound),
+        None => is_default(store) && !may_be_renamed(store),
+    };
     let is_named = |store: &Store| store.bindings.iter().any(|binding| input.unbind.contains(binding));
     let left = running.bound().filter(|store| store.kind != Kind::Queue && !store.is_on_s3);
     left.filter(|store| !stays(store) && !is_named(store) && input.users(store).is_empty()).collect()

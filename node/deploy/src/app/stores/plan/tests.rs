@@ -38,7 +38,7 @@ impl Tenant {
             let store = plan.record.bound().find(is_match).unwrap();
             format!("{}/{}", store.home.as_deref().unwrap_or(app), store.name)
         };
-        let left = unbound(&input, &earlier, &plan).into_iter().map(|store| format!("-{}", store.name));
+        let left = unbound(&input, &earlier, &plan, true).into_iter().map(|store| format!("-{}", store.name));
         let result = Vec::from_iter(declared.iter().map(place).chain(left)).join(" ");
         let own =
             Other { app: app.into(), record: plan.record, is_deployed: true, key: Some("key".into()), revision: 0 };
@@ -101,6 +101,10 @@ fn rename_before_the_first_id_is_reported_despite_the_default_binding() {
     let mut tenant = Tenant::default();
     tenant.deploy("a", "d1:DB kv:KV");
     assert_eq!(tenant.deploy("a", "d1:MAIN=x d1:DB kv:KV=k kv:NEW=n"), "a/MAIN a/DB a/KV a/NEW -DB");
+    for (app, expected) in [("b", "b/DB"), ("c", "c/CACHE -KV")] {
+        tenant.deploy(app, "kv:KV");
+        assert_eq!(tenant.deploy(app, if app == "b" { "d1:DB" } else { "kv:CACHE=c" }), expected);
+    }
 }
 
 #[test]
