@@ -26,6 +26,7 @@ use fabric::model::{Desired, Labels, MachineRecord, Name, ServiceChange, Service
 use fabric::{NodeId, OperationId, TokenId};
 use futures_util::stream::BoxStream;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
+use smartnode_kv::{Account, Reservation};
 
 use super::types::{
     Certificate, CopyFiles, DeniedRequest, Disk, Domain, Exec, LeaveCluster, LogLine, MachineChange, MoveMachine,
@@ -317,10 +318,28 @@ pub trait RecoveryBackend: Send + Sync {
 
 #[async_trait]
 pub trait KvBackend: Send + Sync {
+    /// The tenant's share of this node's memory for large values.
+    fn kv_account(&self, tenant: &Name) -> Account;
     /// Reads or writes a key-value store of a tenant.
-    async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1>;
+    async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1> {
+        self.kv_request_within((tenant, name), request, &self.kv_account(tenant).reservation()).await
+    }
+    /// Like [`KvBackend::kv_request`], and extends the caller's reservation to the value.
+    async fn kv_request_within(
+        &self,
+        store: (&Name, &Name),
+        request: KvRequestV1,
+        reservation: &Reservation,
+    ) -> Result<KvResponseV1>;
     /// Reads a store. Also returns the age of the data in milliseconds, and notes if it may be partial.
-    async fn kv_read(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<(KvResponseV1, u64)>;
+    async fn kv_read(
+        &self,
+        store: (&Name, &Name),
+        request: KvRequestV1,
+        reservation: &Reservation,
+    ) -> Result<(KvResponseV1, u64)>;
+    /// Sets all keys of an import or none, and returns their number.
+    async fn kv_import(&self, store: (&Name, &Name), input: Archive, is_dry_run: bool) -> Result<u64>;
     /// The names of the nodes with a replica that this node cannot reach. They may have writes that a read lacks.
     fn unreachable_replicas(&self) -> Vec<String>;
 }

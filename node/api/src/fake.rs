@@ -24,6 +24,7 @@ use fabric::{ClusterId, Digest, IdempotencyKey, MachineId, NodeId, OperationId, 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use smartnode_kv::request::{KvRequestV1, KvResponseV1, PageV1};
+use smartnode_kv::{Account, Reservation};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -495,14 +496,31 @@ impl VolumeBackend for Fake {
 
 #[async_trait]
 impl KvBackend for Fake {
-    async fn kv_request(&self, _: &Name, _: &Name, request: KvRequestV1) -> Result<KvResponseV1> {
+    fn kv_account(&self, _: &Name) -> Account {
+        Account::standalone()
+    }
+    async fn kv_import(&self, _: (&Name, &Name), mut input: crate::backend::Archive, _: bool) -> Result<u64> {
+        let read = tokio::io::copy(&mut input, &mut tokio::io::sink()).await;
+        read.map(|_| 0).map_err(|error| Failure::internal(error.to_string()))
+    }
+    async fn kv_request_within(
+        &self,
+        _: (&Name, &Name),
+        request: KvRequestV1,
+        _: &Reservation,
+    ) -> Result<KvResponseV1> {
         Ok(match request {
             KvRequestV1::Get { .. } => KvResponseV1::Value(None),
             KvRequestV1::List { .. } => KvResponseV1::Page(PageV1::default()),
             KvRequestV1::Put { .. } | KvRequestV1::Delete { .. } => KvResponseV1::Done,
         })
     }
-    async fn kv_read(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<(KvResponseV1, u64)> {
+    async fn kv_read(
+        &self,
+        (tenant, name): (&Name, &Name),
+        request: KvRequestV1,
+        _: &Reservation,
+    ) -> Result<(KvResponseV1, u64)> {
         Ok((self.kv_request(tenant, name, request).await?, 4))
     }
     fn unreachable_replicas(&self) -> Vec<String> {

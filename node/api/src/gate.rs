@@ -20,7 +20,7 @@ use hyper::body::{Body as _, Incoming};
 use netvirt::budget::Account;
 use serde_json::Value;
 use smartnode_api_types::freshness::STALENESS_HEADER;
-use smartnode_kv::limits::VALUE_BYTES_MAX;
+use smartnode_kv::limits::{LARGE_REQUEST_TIMEOUT, SMALL_VALUE_BYTES_MAX};
 use tokio::time::Instant;
 use tower::ServiceExt;
 
@@ -60,7 +60,7 @@ enum RequestKind {
     Public,
     /// Packs an image.
     PackImage,
-    /// Sends an archive or the content of a volume as its body.
+    /// Sends an archive, keys or the content of a volume as its body.
     Import,
     /// Writes its body as a value to a key-value store.
     KvValue,
@@ -82,12 +82,14 @@ impl RequestKind {
             }
             _ => false,
         };
+        let is_store = matches!(segments[..], ["kv", _, _]);
         match parts.uri.path().rsplit('/').next() {
             _ if operations::is_public(parts.uri.path()) => RequestKind::Public,
             _ if is_bulk => RequestKind::Bulk,
             Some("images") if parts.method == Method::POST => RequestKind::PackImage,
             Some("archives" | "content") if parts.method == Method::POST => RequestKind::Import,
-            Some("value") if parts.method == Method::PUT => RequestKind::KvValue,
+            Some("import") if parts.method == Method::POST && is_store => RequestKind::Import,
+            Some("value") if parts.method == Method::PUT && is_store => RequestKind::KvValue,
             _ => RequestKind::Standard,
         }
     }
@@ -95,16 +97,23 @@ impl RequestKind {
     /// Maximum time until the response starts.
     fn timeout(self) -> Duration {
         match self {
-            RequestKind::Standard | RequestKind::Public | RequestKind::KvValue => API_REQUEST_TIMEOUT,
+            RequestKind::Standard | RequestKind::Public => API_REQUEST_TIMEOUT,
+            RequestKind::KvValue => LARGE_REQUEST_TIMEOUT,
             RequestKind::PackImage | RequestKind::Bulk => API_PACK_TIMEOUT,
             RequestKind::Import => API_IMPORT_TIMEOUT,
         }
     }
 
+    /// Whether the handler reads the body. It must reserve memory for a value that may be large.
+    fn is_streamed(self, body: &Incoming) -> bool {
+        let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= SMALL_VALUE_BYTES_MAX as u64);
+        self == RequestKind::Import || (self == RequestKind::KvValue && !is_small)
+    }
+
     fn body_bytes_max(self) -> usize {
         match self {
             RequestKind::Public => API_UNAUTHENTICATED_BODY_BYTES_MAX,
-            RequestKind::KvValue => VALUE_BYTES_MAX,
+            RequestKind::KvValue => SMALL_VALUE_BYTES_MAX,
             _ => API_BODY_BYTES_MAX,
         }
     }
@@ -549,8 +558,7 @@ impl Gate {
         };
         let body = match parts.method {
             Method::GET | Method::HEAD => Body::empty(),
-            // The handler streams the body.
-            _ if kind == RequestKind::Import => Body::new(body),
+            _ if kind.is_streamed(&body) => Body::new(body),
             _ if kind == RequestKind::Bulk => Body::from(read_body(body, API_BULK_BYTES_MAX, API_BULK_TIMEOUT).await?),
             _ => Body::from(read_body(body, kind.body_bytes_max(), API_BODY_TIMEOUT).await?),
         };

@@ -80,6 +80,8 @@ pub(crate) fn needs_keys(method: &Method, path: &str) -> bool {
         ["tenants", _, kind, ref rest @ ..] => match (kind, rest) {
             ("drills" | "survival" | "unit-backups" | "units" | "vpn-clients", _) => true,
             ("protection" | "registries" | "site-deployments" | "standbys", _) => is_write,
+            // An import is staged in the node's own replica.
+            ("kv", [_, "import"]) => true,
             // A move to another site sends the machine's secrets.
             ("machines", [_, "move"]) | ("volumes", [_, "schedule"]) => is_write,
             // Outside Raft, only a volume's primary may fetch the credentials of its schedule.
@@ -92,7 +94,7 @@ pub(crate) fn needs_keys(method: &Method, path: &str) -> bool {
     }
 }
 
-/// Sends one request, whose body has been read, on a stream from [`Relay::open_forwarded`].
+/// Sends one request on a stream from [`Relay::open_forwarded`].
 pub(crate) async fn forward(stream: Duplex, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
     let lost = |error: hyper::Error| {
         Failure::new("unreachable-connection-lost", format!("lost the connection to a voter: {error}"))

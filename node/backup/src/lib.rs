@@ -28,7 +28,8 @@ use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
 use raft_store::snapshot::{Reader, SnapshotEnd, SnapshotError};
 use raft_store::state::{Settings, State};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_kv::{PushV1, parse_store_id};
+use smartnode_kv::limits::VALUE_BYTES_MAX;
+use smartnode_kv::{PushV1, ValuePartV1, parse_store_id};
 use smartnode_settings::VERSION;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::images::manifest::ImageManifestV1;
@@ -230,7 +231,7 @@ pub fn read<E: From<BackupError>>(
     let header = read_header(&frames.read_and_hash()?)?;
     let state = frames.read_state()?;
     let (mut chunks, mut images) = (BTreeSet::new(), BTreeSet::new());
-    let (mut stores, mut stores_problem) = (BTreeSet::new(), None);
+    let (mut stores, mut stores_problem, mut large_value) = (BTreeSet::new(), None, Vec::new());
     loop {
         let frame = frames.read_frame()?;
         match wire::verify(&frame).map_err(BackupError::from)?.0.kind {
@@ -251,8 +252,17 @@ pub fn read<E: From<BackupError>>(
                 images.insert(Digest::of(&frame));
                 on_part(BackupPart::Image(Box::new(image)))?;
             }
+            ValuePartV1::TYPE => {
+                large_value.extend(wire::decode::<ValuePartV1>(&frame).map_err(BackupError::from)?.bytes);
+                if large_value.len() > VALUE_BYTES_MAX {
+                    return Err(BackupError::Incomplete("a key-value entry is too large").into());
+                }
+            }
             PushV1::TYPE => {
-                let part: PushV1 = wire::decode(&frame).map_err(BackupError::from)?;
+                let mut part: PushV1 = wire::decode(&frame).map_err(BackupError::from)?;
+                if !part.set_large_value(std::mem::take(&mut large_value)) {
+                    return Err(BackupError::Incomplete("a part of a key-value entry is missing").into());
+                }
                 stores.insert(part.store.clone());
                 on_part(BackupPart::Store(part))?;
             }

@@ -3,10 +3,11 @@
 //! A header names the binding. The node derives the store from it and from the socket's app.
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 use hyper::ext::ReasonPhrase;
 use hyper::header::{HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
@@ -22,7 +23,7 @@ use crate::http::{Body, full, text_response};
 const NAMESPACE_HEADER: &str = "smartnode-namespace";
 const METADATA_HEADER: &str = "cf-kv-metadata";
 /// The node's limit for a value. Checked here too, since the body is buffered so that it can be sent again.
-const BODY_BYTES_MAX: usize = 1 << 20;
+const BODY_BYTES_MAX: usize = 25 << 20;
 const BULK_KEYS_MAX: usize = 100;
 const BULK_BYTES_MAX: usize = 25 << 20;
 /// Concurrent reads of one bulk request.
@@ -123,6 +124,22 @@ fn replace_lone_surrogates(metadata: &HeaderValue) -> HeaderValue {
     HeaderValue::from_bytes(&json).unwrap_or_else(|_| metadata.clone())
 }
 
+async fn read_body(mut body: Body) -> Result<Vec<u8>, Failure> {
+    let mut content = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| Failure::invalid(format!("failed to read the value: {error}")))?;
+        let data = frame.into_data().unwrap_or_default();
+        if content.len() + data.len() > BODY_BYTES_MAX {
+            drop(content);
+            // workerd reads the response only after it has sent the whole value.
+            while let Some(Ok(_)) = body.frame().await {}
+            return Err(Failure::too_large("the value", BODY_BYTES_MAX));
+        }
+        content.extend_from_slice(&data);
+    }
+    Ok(content)
+}
+
 /// The KV namespaces of an app. They share one pool of connections.
 pub struct Namespaces {
     store: Store,
@@ -140,16 +157,8 @@ impl Namespaces {
     }
 
     async fn forward(&self, binding: &str, request: Request<Body>) -> Result<Response<Body>, Failure> {
-        let (head, mut body) = request.into_parts();
-        let body = match Limited::new(&mut body, BODY_BYTES_MAX).collect().await {
-            Ok(body) => body.to_bytes(),
-            Err(error) if error.is::<LengthLimitError>() => {
-                // workerd reads the response only after it has sent the whole value.
-                while let Some(Ok(_)) = body.frame().await {}
-                return Err(Failure::too_large("the value", BODY_BYTES_MAX));
-            }
-            Err(error) => return Err(Failure::invalid(format!("failed to read the value: {error}"))),
-        };
+        let (head, body) = request.into_parts();
+        let body = read_body(body).await?;
         if head.method == Method::POST && head.uri.path() == "/bulk/get" {
             return Ok(Response::new(full(self.bulk_get(binding, &BulkRequest::parse(&body)?).await?)));
         }
@@ -160,7 +169,7 @@ impl Namespaces {
         let headers = flatten_headers(&headers);
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let (method, url) = (head.method.to_string(), format!("http://kv{path}"));
-        let reply = self.send(binding, AppRequest { method, url, headers, body: body.into() }).await?;
+        let reply = self.send(binding, AppRequest { method, url, headers, body }, None).await?;
         let mut response = Response::new(full(reply.body));
         *response.status_mut() = reply.status;
         if let Some(metadata) = reply.metadata {
@@ -169,12 +178,22 @@ impl Namespaces {
         Ok(response)
     }
 
-    async fn send(&self, binding: &str, mut request: AppRequest) -> Result<Reply, Failure> {
+    /// `bulk_bytes` counts the values of a bulk read, so that those beyond its limit are never loaded.
+    async fn send(
+        &self,
+        binding: &str,
+        mut request: AppRequest,
+        bulk_bytes: Option<&AtomicU64>,
+    ) -> Result<Reply, Failure> {
         let binding = utf8_percent_encode(binding, NON_ALPHANUMERIC).to_string();
         request.headers.extend([NAMESPACE_HEADER.to_owned(), binding]);
         let is_read = request.method == Method::GET.as_str();
         let (response, _permit) = self.store.send(request).await.map_err(|error| Failure::unavailable(&error))?;
         let (status, metadata) = (response.status(), response.headers().get(METADATA_HEADER).cloned());
+        let length = response.content_length().unwrap_or(0);
+        if bulk_bytes.is_some_and(|total| total.fetch_add(length, Ordering::Relaxed) + length > BULK_BYTES_MAX as u64) {
+            return Err(Failure::too_large("the response", BULK_BYTES_MAX));
+        }
         let body = response.bytes().await.map_err(|error| Failure::unavailable(&error))?;
         match status.is_success() || (is_read && status == StatusCode::NOT_FOUND) {
             true => Ok(Reply { status, metadata, body }),
@@ -182,17 +201,23 @@ impl Namespaces {
         }
     }
 
-    async fn get(&self, binding: &str, key: &str) -> Result<Reply, Failure> {
+    async fn get(&self, binding: &str, key: &str, bulk_bytes: &AtomicU64) -> Result<Reply, Failure> {
         // As a path, each of these would request a listing.
         if matches!(key, "" | "." | "..") {
             return Err(Failure::invalid(format!("invalid key {key:?}: must not be empty, \".\" or \"..\"")));
         }
         let url = format!("http://kv/{}", utf8_percent_encode(key, NON_ALPHANUMERIC));
-        self.send(binding, AppRequest { method: Method::GET.to_string(), url, ..AppRequest::default() }).await
+        self.send(
+            binding,
+            AppRequest { method: Method::GET.to_string(), url, ..AppRequest::default() },
+            Some(bulk_bytes),
+        )
+        .await
     }
 
     async fn bulk_get(&self, binding: &str, request: &BulkRequest) -> Result<String, Failure> {
-        let reads: Vec<_> = request.keys.iter().map(|key| self.get(binding, key)).collect();
+        let loaded = AtomicU64::new(0);
+        let reads: Vec<_> = request.keys.iter().map(|key| self.get(binding, key, &loaded)).collect();
         let mut replies = stream::iter(reads).buffered(BULK_CONCURRENCY);
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while let Some(reply) = replies.next().await {

@@ -74,6 +74,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(PassedConnectionV1, ForwardedRequestV1, EvictionRequestV1, EvictionStatusV1);
     feed!(EstimateRequestV1, EstimateResponseV1, OperationRequestV1, OperationResponseV1);
     feed!(StoreRequestV1, ReadResponseV1, smartnode_kv::request::KvResponseV1);
+    feed!(LargeRequestV1, ReplicaCallV1, smartnode_kv::FetchV1, smartnode_kv::ValuePartV1);
     feed!(HandoverRequestV1, HandoverResponseV1, ChunkListV1, HostNeedV1, HostCheckResponseV1);
     feed!(
         VolumeMoveRequestV1,

@@ -12,11 +12,13 @@ mod last_copy;
 mod replica;
 mod service;
 mod sockets;
+mod streams;
 mod tasks;
 
 pub use service::{KvService, register};
 
 #[doc(hidden)]
 pub mod messages {
-    pub use crate::service::{ReadResponseV1, StoreRequestV1};
+    pub use crate::replica::ReplicaCallV1;
+    pub use crate::service::{LargeRequestV1, ReadResponseV1, StoreRequestV1};
 }

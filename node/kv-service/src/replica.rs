@@ -3,12 +3,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fabric::model::Name;
-use fabric::{NodeId, Refusal};
+use async_trait::async_trait;
+use fabric::model::{KvLink, MachineOptions, Name};
+use fabric::{NodeId, Refusal, RpcKind, records};
+use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::State;
+use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, DiskSpaceState};
+use smartnode_kv::namespace::{is_namespace_of, store_name};
 use smartnode_kv::{Replica, ReplicaEnv, parse_store_id};
 use tokio::sync::watch;
+
+use crate::streams;
+
+/// Carries a message between replicas that may exceed a frame.
+pub(crate) const REPLICA_STREAM: RpcKind = 1415;
+
+/// Header of `REPLICA_STREAM`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaCallV1 {
+    pub kind: RpcKind,
+    /// The size of the message.
+    pub bytes: u32,
+}
+
+records!(ReplicaCallV1 = (1414, 1));
 
 /// Gives the replica access to the cluster's time and membership, and to this node's disk state.
 struct NodeEnvironment {
@@ -16,6 +35,7 @@ struct NodeEnvironment {
     disk_space: watch::Receiver<DiskSpaceState>,
 }
 
+#[async_trait]
 impl ReplicaEnv for NodeEnvironment {
     fn node(&self) -> NodeId {
         self.cluster.me()
@@ -46,6 +66,17 @@ impl ReplicaEnv for NodeEnvironment {
     fn store_exists(&self, store: &str) -> bool {
         self.cluster.ledger().read(|state| tenant_exists(state, store))
     }
+    fn has_large_values(&self) -> bool {
+        self.cluster.ledger().read(|state| state.settings.feature_level) >= RELEASE_LEVEL
+    }
+    fn root_tenant(&self, tenant: &str) -> String {
+        let Ok(name) = tenant.parse() else { return tenant.to_owned() };
+        self.cluster.ledger().read(|state| state.root_tenant(&name)).into()
+    }
+    async fn call_large(&self, node: NodeId, kind: RpcKind, message: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let header = ReplicaCallV1 { kind, bytes: message.len() as u32 };
+        streams::call(&self.cluster, (node, REPLICA_STREAM), &header, message).await
+    }
 }
 
 /// This node's replica. Its file is created at the first request.
@@ -60,12 +91,28 @@ pub(crate) fn store_id(state: &State, tenant: &Name, name: &str) -> Option<Strin
     state.tenants.get(tenant).map(|tenant| format!("{}.{}/{name}", tenant.name, tenant.created_ms))
 }
 
+fn linked_stores(options: &MachineOptions) -> impl Iterator<Item = Name> + '_ {
+    KvLink::all(&options.kv_links).filter_map(|link| store_name(&link.home, &link.binding).ok())
+}
+
+/// Whether a machine with these options can reach a store of its tenant.
+pub(crate) fn uses_store(options: &MachineOptions, store: &Name) -> bool {
+    let app = options.kv.as_str();
+    app == store.as_str()
+        || (!app.is_empty() && is_namespace_of(store.as_str(), app))
+        || linked_stores(options).any(|linked| linked == *store)
+}
+
 /// The ids of the stores that machines and services are configured to use.
 pub(crate) fn declared_stores(state: &State) -> BTreeSet<String> {
-    let machines = state.machines.values().map(|it| (&it.tenant, &it.spec.options.kv));
-    let services = state.services.values().map(|it| (&it.tenant, &it.spec.machine.options.kv));
-    let names = machines.chain(services).filter(|(_, name)| !name.is_empty());
-    names.filter_map(|(tenant, name)| store_id(state, tenant, name)).collect()
+    let machines = state.machines.values().map(|it| (&it.tenant, &it.spec.options));
+    let services = state.services.values().map(|it| (&it.tenant, &it.spec.machine.options));
+    let mut ids = BTreeSet::new();
+    for (tenant, options) in machines.chain(services) {
+        let names = linked_stores(options).chain(options.kv.parse().ok());
+        ids.extend(names.filter_map(|name| store_id(state, tenant, name.as_str())));
+    }
+    ids
 }
 
 /// Whether the store's tenant still exists.
@@ -90,6 +137,16 @@ mod tests {
     use fabric::model::{Quota, TenantRecord};
 
     use super::*;
+
+    #[test]
+    fn a_link_grants_only_the_linked_store() {
+        let kv_links = [("USERS".to_owned(), "api/ACCOUNTS".to_owned())].into();
+        let options = MachineOptions { kv: "cron".to_owned(), kv_links, ..MachineOptions::default() };
+        let is_used =
+            |(app, binding): (&str, &str)| uses_store(&options, &store_name(&app.parse().unwrap(), binding).unwrap());
+        assert_eq!([("cron", "KV"), ("cron", "ANY"), ("api", "ACCOUNTS")].map(is_used), [true; 3]);
+        assert_eq!([("api", "KV"), ("api", "USERS"), ("blog", "ACCOUNTS")].map(is_used), [false; 3]);
+    }
 
     #[test]
     fn recreated_tenant_gets_new_stores() {

@@ -1,7 +1,7 @@
 //! The sockets through which processes in machines reach their key-value stores.
 //!
 //! Each machine that uses a store has its own socket, in a directory that no other machine sees. The socket therefore
-//! identifies the app: a process needs no secret for its own stores and cannot reach another app's.
+//! identifies the app: a process needs no secret for its own and its linked stores, and cannot reach any other.
 #![expect(clippy::disallowed_methods, reason = "machine sockets are not simulated")]
 
 use std::collections::BTreeMap;
@@ -12,9 +12,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::MachineId;
-use fabric::model::{KV_SOCKET, Name};
+use fabric::model::{KV_SOCKET, KvLink, Name};
+use fabric::{MachineId, Refusal, codes};
 use raft_store::state::Topic;
+use smartnode_api_types::backend::KvBackend;
 use smartnode_kv::http::{KvHandler, serve};
 use smartnode_kv::namespace::store_name;
 use tokio::net::UnixListener;
@@ -22,8 +23,21 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::service::{KvService, execute};
 
-/// Tenant and name of a store.
-type Store = (Name, Name);
+/// The stores that a machine can reach: its tenant, and the `kv` and `kv_links` fields of its spec.
+#[derive(Clone, PartialEq, Eq)]
+struct Store {
+    tenant: Name,
+    app: String,
+    links: BTreeMap<String, String>,
+}
+
+impl Store {
+    fn name_of(&self, binding: &str) -> Result<Name, Refusal> {
+        let invalid = || Refusal::new(codes::INVALID, "the machine has an invalid key-value store");
+        let link = KvLink::resolve(&self.app, &self.links, binding).ok_or_else(invalid)?;
+        store_name(&link.home, &link.binding)
+    }
+}
 
 /// A socket in a machine, served until this is dropped.
 struct Socket {
@@ -37,18 +51,19 @@ struct Socket {
 fn stores_by_machine(service: &KvService) -> BTreeMap<MachineId, Store> {
     let me = service.cluster.me();
     service.cluster.ledger().read(|state| {
-        let named = state.machines_on(me).filter_map(|machine| {
-            let name = machine.spec.options.kv.parse().ok()?;
-            Some((machine.id, (machine.tenant.clone(), name)))
+        let users = state.machines_on(me).filter(|machine| !machine.spec.options.kv.is_empty());
+        let stores = users.map(|machine| {
+            let (app, links) = (machine.spec.options.kv.clone(), machine.spec.options.kv_links.clone());
+            (machine.id, Store { tenant: machine.tenant.clone(), app, links })
         });
-        named.collect()
+        stores.collect()
     })
 }
 
-fn handler(service: Arc<KvService>, (tenant, name): Store) -> KvHandler {
-    Arc::new(move |binding, message| {
-        let (service, tenant, name) = (service.clone(), tenant.clone(), name.clone());
-        Box::pin(async move { execute(&service, &tenant, &store_name(&name, &binding)?, message).await })
+fn handler(service: Arc<KvService>, store: Store) -> KvHandler {
+    Arc::new(move |binding, request, reservation| {
+        let (service, tenant, name) = (service.clone(), store.tenant.clone(), store.name_of(&binding));
+        Box::pin(async move { execute(&service, (&tenant, &name?), request, &reservation).await })
     })
 }
 
@@ -64,7 +79,8 @@ fn bind_socket(service: &Arc<KvService>, dir: &Path, store: Store) -> io::Result
     fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     let inode = fs::metadata(&path)?.ino();
-    let serving = tokio::spawn(serve(listener, handler(service.clone(), store.clone())));
+    let serving =
+        tokio::spawn(serve(listener, handler(service.clone(), store.clone()), service.kv_account(&store.tenant)));
     Ok(Socket { store, path, inode, _serving: AbortOnDropHandle::new(serving) })
 }
 

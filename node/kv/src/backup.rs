@@ -11,12 +11,14 @@ use redb::Error;
 
 use crate::clock::HybridClock;
 use crate::entry::EntryV1;
+use crate::limits::STORE_BYTES_MAX;
 use crate::messages::{
     COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PushV1,
     decode_message,
 };
 use crate::replica::{NOT_READY, Replica};
 use crate::storage::{Storage, Write, WriteOrigin};
+use crate::sync::Counterpart;
 
 /// The export is split into parts, and a part ends once it reaches this size. A part also ends after any key whose hash
 /// starts with a zero byte. These boundaries are stable, so a changed key affects only one part and the rest match the
@@ -79,15 +81,14 @@ impl Replica {
 }
 
 impl KvExport<'_> {
-    /// Returns the next part, or `None` at the end.
+    /// Returns the next part, or `None` at the end. Only its last entry can have a large value.
     pub async fn next_part(&mut self) -> Result<Option<PushV1>, Refusal> {
         let now_ms = self.replica.env().now_ms();
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while let Some(store) = self.stores.front().cloned() {
             while let Some(entry) = self.page.pop_front() {
-                if !entry.head.is_live(now_ms) {
-                    continue;
-                }
+                let entry = self.with_value(&store, entry).await?;
+                let Some(entry) = entry.filter(|entry| entry.head.is_live(now_ms)) else { continue };
                 bytes += entry.head.charged_bytes(&entry.key);
                 let ends_part = is_boundary(&entry) || bytes >= PART_BYTES;
                 entries.push(entry);
@@ -104,6 +105,16 @@ impl KvExport<'_> {
             }
         }
         Ok(None)
+    }
+
+    /// Fetches an entry again if it was listed without its large value.
+    async fn with_value(&self, store: &str, listed: EntryV1) -> Result<Option<EntryV1>, Refusal> {
+        let mut fetched = match self.source {
+            _ if !listed.head.is_large() => return Ok(Some(listed)),
+            source if source == self.replica.env().node() => self.replica.load_large(store, &listed.key)?,
+            source => self.replica.fetch_large(Counterpart::Node(source), store, listed.key).await?,
+        };
+        Ok(fetched.entries.pop())
     }
 
     /// Reads the next page of a store; false at its end.
@@ -136,7 +147,8 @@ impl KvRestore {
     }
 
     pub fn add(&self, part: PushV1) -> Result<(), Error> {
-        let origin = WriteOrigin { node: 0, now_ms: self.now_ms, confirmed_ms: self.now_ms };
+        let now_ms = self.now_ms;
+        let origin = WriteOrigin { node: 0, now_ms, confirmed_ms: now_ms, store_bytes_max: STORE_BYTES_MAX };
         self.storage.write(vec![Write::Replicated(part)], origin, &mut HybridClock::default())?;
         Ok(())
     }

@@ -6,7 +6,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::clock::StampV1;
-use crate::limits::{KEY_OVERHEAD_BYTES, TOMBSTONE_RETENTION};
+use crate::limits::{KEY_OVERHEAD_BYTES, SMALL_VALUE_BYTES_MAX, TOMBSTONE_RETENTION};
 
 /// An entry's stamp, size, expiry and metadata.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct EntryHeaderV1 {
 pub struct EntryV1 {
     pub key: String,
     pub head: EntryHeaderV1,
-    /// `None` if deleted or expired.
+    /// `None` if deleted or expired, and in ordinary messages if the value is large.
     pub value: Option<Vec<u8>>,
 }
 
@@ -36,6 +36,11 @@ impl EntryHeaderV1 {
     /// When the value expires, in Unix milliseconds. 0 for a tombstone, and `u64::MAX` for a value that never expires.
     pub fn lives_until_ms(&self) -> u64 {
         self.length.map_or(0, |_| self.expires_ms.unwrap_or(u64::MAX))
+    }
+
+    /// Whether the value is too large for an ordinary message.
+    pub fn is_large(&self) -> bool {
+        self.length.is_some_and(|length| length as usize > SMALL_VALUE_BYTES_MAX)
     }
 
     /// Whether the entry has a value that has not expired.

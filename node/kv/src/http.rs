@@ -9,14 +9,13 @@
 //! ```
 //!
 //! These are the requests that workerd sends for a KV binding, so workerd could use this socket without changes. The
-//! header `Smartnode-Namespace` selects another store of the same app by its percent-encoded binding name.
+//! header `Smartnode-Namespace` selects another of the app's stores by its percent-encoded binding name.
 
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 
 use fabric::{BoxFuture, Refusal, codes};
-use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::server::conn::http1;
@@ -29,20 +28,24 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use url::form_urlencoded;
 
-use crate::limits::{ACCEPT_RETRY_DELAY, CONNECTIONS_MAX, HEADER_TIMEOUT, LIST_MAX, VALUE_BYTES_MAX};
+use crate::body::{ValueBody, read_value};
+use crate::budget::{Account, Reservation};
+use crate::limits::{ACCEPT_RETRY_DELAY, CONNECTIONS_MAX, HEADER_TIMEOUT, LARGE_TRANSFER_TIMEOUT, LIST_MAX};
 use crate::namespace::DEFAULT_BINDING;
 use crate::replica::NOT_READY;
 use crate::request::{ExpiryV1, KeyV1, KvRequestV1, KvResponseV1, PageV1};
 
-/// Handles requests for the stores of one app. The first argument is the binding name.
-pub type KvHandler = Arc<dyn Fn(String, KvRequestV1) -> BoxFuture<Result<KvResponseV1, Refusal>> + Send + Sync>;
+/// Handles requests for the stores of one app. The first argument is the binding name. The reservation lasts until
+/// the response is sent.
+pub type KvHandler =
+    Arc<dyn Fn(String, KvRequestV1, Reservation) -> BoxFuture<Result<KvResponseV1, Refusal>> + Send + Sync>;
 
 /// The header with a key's metadata, as JSON.
 const METADATA_HEADER: &str = "cf-kv-metadata";
 const NAMESPACE_HEADER: &str = "smartnode-namespace";
 
 /// Serves a store for as long as this is polled.
-pub async fn serve(listener: UnixListener, handler: KvHandler) {
+pub async fn serve(listener: UnixListener, handler: KvHandler, account: Account) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let at_capacity = watch::Sender::new(());
     let mut connections = JoinSet::new();
@@ -58,20 +61,25 @@ pub async fn serve(listener: UnixListener, handler: KvHandler) {
         }
         // The semaphore is never closed.
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
-        let (handler, at_capacity) = (handler.clone(), at_capacity.subscribe());
+        let (handler, account, at_capacity) = (handler.clone(), account.clone(), at_capacity.subscribe());
         connections.spawn(async move {
             let _slot = slot;
-            handle_connection(stream, handler, at_capacity).await;
+            handle_connection(stream, handler, account, at_capacity).await;
         });
     }
 }
 
 /// Serves one connection. When `at_capacity` signals that another connection needs a slot, closes this one: immediately
 /// if it is idle, otherwise after the current response.
-async fn handle_connection(stream: UnixStream, handler: KvHandler, mut at_capacity: watch::Receiver<()>) {
+async fn handle_connection(
+    stream: UnixStream,
+    handler: KvHandler,
+    account: Account,
+    mut at_capacity: watch::Receiver<()>,
+) {
     let service = service_fn(move |request| {
-        let handler = handler.clone();
-        async move { Ok::<_, Infallible>(respond(request, &handler).await) }
+        let (handler, reservation) = (handler.clone(), account.reservation());
+        async move { Ok::<_, Infallible>(respond(request, &handler, reservation).await) }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
@@ -85,30 +93,15 @@ async fn handle_connection(stream: UnixStream, handler: KvHandler, mut at_capaci
     let _ = connection.await;
 }
 
-async fn respond(request: Request<Incoming>, handler: &KvHandler) -> Response<Full<Bytes>> {
+async fn respond(request: Request<Incoming>, handler: &KvHandler, reservation: Reservation) -> Response<ValueBody> {
     let result = async {
         let (head, body) = request.into_parts();
-        let request = parse_request(&head.method, &head.uri, &head.headers, read_value(body).await?)?;
-        handler(parse_binding(&head.headers)?, request).await
+        let value = read_value(body, &reservation, LARGE_TRANSFER_TIMEOUT).await?;
+        let request = parse_request(&head.method, &head.uri, &head.headers, value)?;
+        handler(parse_binding(&head.headers)?, request, reservation.clone()).await
     };
-    result.await.map_or_else(|refusal| error_response(&refusal), to_http_response)
-}
-
-/// Reads the request body into a single buffer. Collecting the frames instead would use many times their size in memory
-/// if they are tiny.
-async fn read_value(mut body: Incoming) -> Result<Vec<u8>, Refusal> {
-    let mut value = Vec::new();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| Refusal::new(codes::INVALID, format!("failed to read the value: {error}")));
-        let data = frame?.into_data().unwrap_or_default();
-        let bytes = value.len() + data.len();
-        if bytes > VALUE_BYTES_MAX {
-            let message = format!("the value has at least {bytes} bytes; the limit is {VALUE_BYTES_MAX} bytes");
-            return Err(Refusal::new("too-large", message));
-        }
-        value.extend_from_slice(&data);
-    }
-    Ok(value)
+    let result = result.await;
+    result.map_or_else(|refusal| error_response(&refusal), |response| to_http_response(response, reservation))
 }
 
 /// Decodes percent escapes such as `%2F`. Returns `None` for a malformed escape or invalid UTF-8.
@@ -181,18 +174,18 @@ fn page_json(page: PageV1) -> Value {
     }
 }
 
-fn plain_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(body.into()));
+fn plain_response(status: StatusCode, body: impl Into<Bytes>) -> Response<ValueBody> {
+    let mut response = Response::new(ValueBody::whole(body));
     *response.status_mut() = status;
     response
 }
 
-fn to_http_response(result: KvResponseV1) -> Response<Full<Bytes>> {
+fn to_http_response(result: KvResponseV1, reservation: Reservation) -> Response<ValueBody> {
     match result {
         KvResponseV1::Done => plain_response(StatusCode::OK, ""),
         KvResponseV1::Value(None) => plain_response(StatusCode::NOT_FOUND, ""),
         KvResponseV1::Value(Some(value)) => {
-            let mut response = plain_response(StatusCode::OK, value.bytes);
+            let mut response = Response::new(ValueBody::new(value.bytes, reservation));
             let metadata = value.metadata.and_then(|metadata| HeaderValue::from_bytes(metadata.as_bytes()).ok());
             if let Some(metadata) = metadata {
                 response.headers_mut().insert(METADATA_HEADER, metadata);
@@ -207,10 +200,11 @@ fn to_http_response(result: KvResponseV1) -> Response<Full<Bytes>> {
     }
 }
 
-fn error_response(refusal: &Refusal) -> Response<Full<Bytes>> {
+fn error_response(refusal: &Refusal) -> Response<ValueBody> {
     let status = match refusal.code.as_str() {
         codes::INVALID => StatusCode::BAD_REQUEST,
         "too-large" => StatusCode::PAYLOAD_TOO_LARGE,
+        "slow-request" => StatusCode::REQUEST_TIMEOUT,
         codes::LIMIT => StatusCode::INSUFFICIENT_STORAGE,
         NOT_READY | "unreachable" | "timeout" => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
@@ -280,8 +274,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("kv.sock");
         let listener = UnixListener::bind(&path).unwrap();
-        let handler: KvHandler = Arc::new(|_, _| Box::pin(async { Ok(KvResponseV1::Value(None)) }));
-        tokio::spawn(serve(listener, handler));
+        let handler: KvHandler = Arc::new(|_, _, _| Box::pin(async { Ok(KvResponseV1::Value(None)) }));
+        tokio::spawn(serve(listener, handler, Account::standalone()));
         let mut open = Vec::new();
         for _ in 0..2 * CONNECTIONS_MAX {
             let mut stream = UnixStream::connect(&path).await.unwrap();

@@ -1,17 +1,22 @@
 //! Replicated key-value stores with last-writer-wins semantics, ordered by a hybrid logical clock.
 //!
 //! A partitioned node keeps serving reads and writes. When the partition heals, writes are merged key by key (`entry`).
-//! Replicas find differences by comparing checksums of key ranges (`digest`).
+//! Replicas find differences by comparing checksums of key ranges (`digest`). Values above 1 MiB travel in messages of
+//! their own (`transfer`), within a memory budget (`budget`).
 //!
 //! This package does not depend on the ledger or on machines: the caller supplies the nodes that hold replicas.
 
 mod age;
 mod backup;
+pub mod body;
+mod budget;
 mod clock;
 mod digest;
 mod entry;
 mod history;
 pub mod http;
+mod import;
+pub mod import_format;
 pub mod limits;
 mod messages;
 mod mirror;
@@ -25,13 +30,15 @@ mod storage;
 mod sync;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 pub use age::ReplicaAge;
 pub use backup::{KvExport, KvRestore};
-pub use messages::{PushV1, parse_store_id};
+pub use budget::{Account, Purpose, Reservation};
+pub use messages::{FetchV1, PushV1, ValuePartV1, attach_value, detach_value, is_large_kind, parse_store_id};
 pub use mirror::OwnWrites;
 pub use replica::{NOT_READY, Replica, ReplicaEnv};
 pub use snapshot::{KvSnapshot, SnapshotEntry, SnapshotPage};
 pub use standalone::standalone;
 pub use storage::DB_FILE;
-pub use sync::{SiteCall, register};
+pub use sync::{SiteCall, register, require_voter};

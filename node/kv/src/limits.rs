@@ -6,11 +6,18 @@ use std::time::Duration;
 pub const KEY_BYTES_MAX: usize = 512;
 /// Maximum size of a key's JSON metadata.
 pub const METADATA_BYTES_MAX: usize = 1024;
-/// Maximum value size. Values share connections with Raft and membership traffic, so they may be no larger than a Raft
-/// snapshot chunk.
-pub const VALUE_BYTES_MAX: usize = 1 << 20;
-/// Maximum store size: keys, metadata and values, plus [`KEY_OVERHEAD_BYTES`] per key.
-pub const STORE_BYTES_MAX: u64 = 1 << 30;
+/// Maximum value size.
+pub const VALUE_BYTES_MAX: usize = 25 << 20;
+/// Maximum size of a value in an ordinary message, which shares its connection with Raft and membership traffic. Values
+/// above this size are *large*, and require feature level 6.
+pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a message with one large value.
+pub const LARGE_MESSAGE_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
+/// Maximum store size: keys, metadata and values, plus [`KEY_OVERHEAD_BYTES`] per key. Half of the tenant's limit, since
+/// an import, a restore or a drill needs space for a second copy.
+pub const STORE_BYTES_MAX: u64 = TENANT_BYTES_MAX / 2;
+/// Maximum store size at feature level 5 or earlier.
+pub const STORE_BYTES_MAX_LEVEL_5: u64 = 1 << 30;
 /// Maximum total size of a tenant's stores.
 pub const TENANT_BYTES_MAX: u64 = 4 << 30;
 /// Maximum stores per tenant.
@@ -44,6 +51,12 @@ pub const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 pub const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a message of a sync that carries entries. Allows for the largest one on a slow link.
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for sending a large value to or from a client or another node.
+pub const LARGE_TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for an API request with a large value, which may wait for memory and then be sent twice.
+pub const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum concurrent imports per node. A tenant may use half of those that other tenants leave free.
+pub const IMPORTS_MAX: usize = 4;
 /// How many nodes receive the stores when the last replica departs.
 pub const SUCCESSORS_MAX: usize = 3;
 /// Maximum concurrent replication pushes.

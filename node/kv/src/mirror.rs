@@ -9,10 +9,14 @@ use std::time::Duration;
 
 use fabric::{BoxFuture, NodeId, Refusal, RpcKind, wire};
 
+use crate::budget::Purpose;
 use crate::clock::StampV1;
 use crate::digest::key_hash;
 use crate::entry::{EntryHeaderV1, EntryV1};
-use crate::messages::{EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PUSH, PushV1, decode_message};
+use crate::limits::{MESSAGE_TARGET_BYTES, VALUE_BYTES_MAX};
+use crate::messages::{
+    EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, FETCH_LARGE, PUSH, PUSH_LARGE, PushV1, decode_message,
+};
 use crate::replica::{NOT_READY, Replica};
 use crate::sites::local_id;
 use crate::storage::Storage;
@@ -117,48 +121,74 @@ impl Replica {
         app: &str,
         own: &OwnWrites,
         kind: RpcKind,
-        body: &[u8],
+        body: Vec<u8>,
     ) -> Result<Vec<u8>, Refusal> {
         self.wait_until_synced().await?;
-        let (now_ms, mut replacement) = (self.env().now_ms(), Replacement::default());
-        let (store, response) = match kind {
-            PUSH => {
-                let PushV1 { store, entries } = decode_message(body)?;
-                let store = local_id(app, &store);
-                for new in entries {
-                    let key = std::slice::from_ref(&new.key);
-                    match self.with_storage(|storage| storage.read_entries(&store, key))?.pop() {
-                        Some(old) => replacement.add(old, Some(new), own, now_ms),
-                        None => replacement.entries.push(new),
-                    }
-                }
-                (store, Vec::new())
+        match kind {
+            PUSH | PUSH_LARGE => {
+                let push = if kind == PUSH { decode_message(&body)? } else { PushV1::decode_large(body)? };
+                let changes = push.entries.into_iter().map(|new| (new.key.clone(), Some(new))).collect();
+                self.replace_entries(app, &local_id(app, &push.store), own, changes).await.map(|()| Vec::new())
             }
             EXCHANGE => {
-                let request: ExchangeRequestV1 = decode_message(body)?;
+                let request: ExchangeRequestV1 = decode_message(&body)?;
                 let request = ExchangeRequestV1 { store: local_id(app, &request.store), ..request };
                 let mut response = self.with_storage(|storage| storage.exchange(&request))?;
+                let mut changes = Vec::new();
                 for old in std::mem::take(&mut response.entries) {
                     match request.versions.iter().find(|version| version.key == old.key) {
                         Some(version) if old.head.stamp.node == key_hash(&old.key, version.stamp) => {}
                         Some(_) => response.wanted.push(old.key),
-                        None if old.head.is_live(now_ms) => replacement.add(old, None, own, now_ms),
+                        None if old.head.is_live(self.env().now_ms()) => changes.push((old.key, None)),
                         None => {}
                     }
                 }
-                (request.store, wire::encode(&response))
+                self.replace_entries(app, &request.store, own, changes).await.map(|()| wire::encode(&response))
             }
-            _ => return self.serve_site(app, kind, body).await,
-        };
+            FETCH_LARGE => Err(Refusal::new("denied", "a primary cannot read the values of its standby")),
+            _ => self.serve_site(app, kind, body).await,
+        }
+    }
+
+    /// Gives each key the primary's entry, or deletes it if the primary has none.
+    async fn replace_entries(
+        &self,
+        app: &str,
+        store: &str,
+        own: &OwnWrites,
+        changes: Vec<(String, Option<EntryV1>)>,
+    ) -> Result<(), Refusal> {
+        let (now_ms, mut replacement, mut loaded_bytes) = (self.env().now_ms(), Replacement::default(), 0);
+        for (key, new) in changes {
+            let mut old = self.with_storage(|storage| storage.read_entries(store, std::slice::from_ref(&key)))?.pop();
+            let mut reservation = None;
+            if old.as_ref().is_some_and(|old| old.head.is_large()) {
+                reservation = Some(self.account(Purpose::Replication, store).reserve(VALUE_BYTES_MAX).await);
+                old = self.load_large(store, &key)?.entries.pop();
+            }
+            loaded_bytes += old.as_ref().map_or(0, |old| old.head.charged_bytes(&key));
+            match old {
+                Some(old) => replacement.add(old, new, own, now_ms),
+                None => replacement.entries.extend(new),
+            }
+            if reservation.is_some() || loaded_bytes >= MESSAGE_TARGET_BYTES {
+                self.write_replacement(app, store, std::mem::take(&mut replacement)).await?;
+                loaded_bytes = 0;
+            }
+        }
+        self.write_replacement(app, store, replacement).await
+    }
+
+    async fn write_replacement(&self, app: &str, store: &str, replacement: Replacement) -> Result<(), Refusal> {
         if !replacement.retained.is_empty() {
-            let (retained, keys) = (retained_id(app, &store), replacement.retained.len());
+            let (retained, keys) = (retained_id(app, store), replacement.retained.len());
             self.merge_foreign(&retained, replacement.retained).await?;
             tracing::warn!(%store, %retained, keys, "retained key-value entries that the primary's site lacks");
         }
         if !replacement.entries.is_empty() {
-            self.merge_foreign(&store, replacement.entries).await?;
+            self.merge_foreign(store, replacement.entries).await?;
         }
-        Ok(response)
+        Ok(())
     }
 
     /// The names of the stores that retain values of an app's stores.

@@ -5,12 +5,11 @@
 //! This is a stored format.
 
 use fabric::limits::NAME_BYTES_MAX;
-use fabric::model::Name;
+use fabric::model::{KV_BINDING_BYTES_MAX as BINDING_BYTES_MAX, Name};
 use fabric::{Refusal, codes};
 
 /// The binding of an app's default store.
 pub const DEFAULT_BINDING: &str = "KV";
-const BINDING_BYTES_MAX: usize = 255;
 /// Length of the suffix that identifies the app.
 const OWNER_DIGITS: usize = 16;
 /// Maximum length of the readable prefix. At least 16 digits remain for the hash of the binding.

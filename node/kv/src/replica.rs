@@ -2,26 +2,33 @@
 //!
 //! The first request creates the database file. Concurrent writes share a transaction.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use fabric::{Disk, NodeId, Refusal, Rpc, codes, wire};
+use async_trait::async_trait;
+use fabric::{Disk, NodeId, Refusal, Rpc, RpcKind, Share, Shares, codes, wire};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::age::SyncPass;
+use crate::budget::{Account, Budget, Purpose};
 use crate::clock::HybridClock;
 use crate::entry::EntryV1;
-use crate::limits::{INITIAL_SYNC_TIMEOUT, PUSH_TIMEOUT, PUSHES_MAX, TOMBSTONE_RETENTION};
+use crate::limits::{
+    IMPORTS_MAX, INITIAL_SYNC_TIMEOUT, PUSH_TIMEOUT, PUSHES_MAX, SMALL_VALUE_BYTES_MAX, STORE_BYTES_MAX,
+    STORE_BYTES_MAX_LEVEL_5, TOMBSTONE_RETENTION, VALUE_BYTES_MAX,
+};
 use crate::messages::{PUSH, PushV1};
-use crate::request::{KvRequestV1, KvResponseV1, ValueV1};
+use crate::request::{KvRequestV1, KvResponseV1, ValueV1, too_large, unreserved};
 use crate::storage::{Change, DB_FILE, Storage, Write, WriteOrigin, WriteResult};
 
 /// Error code that means the request can be retried on another replica.
 pub const NOT_READY: &str = "not-ready";
 
 /// The node and cluster state that a replica depends on.
+#[async_trait]
 pub trait ReplicaEnv: Send + Sync {
     fn node(&self) -> NodeId;
     /// The cluster's time, Unix milliseconds.
@@ -44,6 +51,14 @@ pub trait ReplicaEnv: Send + Sync {
     fn has_disk_space(&self) -> bool;
     /// Whether a store still exists. Deleted stores are not synced, and their data is eventually removed.
     fn store_exists(&self, store: &str) -> bool;
+    /// Whether the cluster's feature level allows large values, larger stores and imports.
+    fn has_large_values(&self) -> bool;
+    /// The tenant whose share of this node's memory a tenant uses.
+    fn root_tenant(&self, tenant: &str) -> String {
+        tenant.to_owned()
+    }
+    /// Sends a message that may exceed a frame to [`Replica::serve_large`] on another node.
+    async fn call_large(&self, node: NodeId, kind: RpcKind, message: &[u8]) -> Result<Vec<u8>, Refusal>;
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -72,6 +87,10 @@ struct Shared {
     sync_state: watch::Sender<SyncState>,
     last_pass: watch::Sender<Option<SyncPass>>,
     sync_signal: Notify,
+    /// In the order of [`Purpose::ALL`].
+    budgets: [Budget; Purpose::ALL.len()],
+    import_slots: Arc<Shares<String>>,
+    claimed_stagings: Mutex<BTreeSet<String>>,
 }
 
 /// A node's replica of all stores. Clones share it.
@@ -118,6 +137,9 @@ impl Replica {
             sync_state: watch::Sender::default(),
             last_pass: watch::Sender::default(),
             sync_signal: Notify::new(),
+            budgets: Purpose::ALL.map(Budget::new),
+            import_slots: Shares::new(IMPORTS_MAX, IMPORTS_MAX),
+            claimed_stagings: Mutex::default(),
         };
         Replica { shared: Arc::new(shared) }
     }
@@ -128,6 +150,41 @@ impl Replica {
 
     pub(crate) fn rpc(&self) -> &dyn Rpc {
         &*self.shared.rpc
+    }
+
+    /// `owner` is a tenant's name, or the id of one of its stores.
+    fn root_tenant(&self, owner: &str) -> String {
+        self.env().root_tenant(owner.split(['.', '/']).next().unwrap_or_default())
+    }
+
+    /// A tenant's share of this node's memory for large values. `owner` is its name, or the id of one of its stores.
+    pub fn account(&self, purpose: Purpose, owner: &str) -> Account {
+        self.shared.budgets[purpose as usize].account(self.root_tenant(owner))
+    }
+
+    pub(crate) fn import_slot(&self, store: &str) -> Option<Share<String>> {
+        self.shared.import_slots.try_acquire(&self.root_tenant(store))
+    }
+
+    /// The staging stores that a task is filling or settling.
+    pub(crate) fn claimed_stagings(&self) -> &Mutex<BTreeSet<String>> {
+        &self.shared.claimed_stagings
+    }
+
+    pub(crate) fn store_bytes_max(&self) -> u64 {
+        if self.env().has_large_values() { STORE_BYTES_MAX } else { STORE_BYTES_MAX_LEVEL_5 }
+    }
+
+    pub(crate) fn check_disk_space(&self) -> Result<(), Refusal> {
+        match self.env().has_disk_space() {
+            true => Ok(()),
+            false => Err(Refusal::new(codes::LIMIT, "this node's disk is full").hint("free up disk space on the node")),
+        }
+    }
+
+    /// Whether the database opens. Creates it if necessary.
+    pub fn is_usable(&self) -> bool {
+        self.open_storage().is_ok()
     }
 
     /// The other live nodes with a replica.
@@ -234,15 +291,40 @@ impl Replica {
     /// # Errors
     /// Fails if the request is invalid. [`NOT_READY`] means that it should be retried on another replica.
     pub async fn handle(&self, store: &str, request: KvRequestV1) -> Result<KvResponseV1, Refusal> {
+        self.handle_up_to(store, request, VALUE_BYTES_MAX).await
+    }
+
+    /// Fails if a write has a large value, which the cluster cannot replicate yet.
+    pub fn check_level(&self, request: &KvRequestV1) -> Result<(), Refusal> {
+        if request.value_bytes() <= SMALL_VALUE_BYTES_MAX || self.env().has_large_values() {
+            return Ok(());
+        }
+        let refusal = too_large("value", request.value_bytes(), SMALL_VALUE_BYTES_MAX);
+        Err(refusal.hint("values of up to 25 MiB require feature level 6; finish the upgrade to version 0.6"))
+    }
+
+    /// Like [`Replica::handle`], but refuses to read a value that exceeds `bytes_max`: see
+    /// [`bytes_to_reserve`](crate::request::bytes_to_reserve).
+    pub async fn handle_up_to(
+        &self,
+        store: &str,
+        request: KvRequestV1,
+        bytes_max: usize,
+    ) -> Result<KvResponseV1, Refusal> {
         let now_ms = self.env().now_ms();
         request.check(now_ms)?;
+        self.check_level(&request)?;
         let store = store.to_owned();
         let change = match request {
             KvRequestV1::Get { key } => {
                 self.wait_until_synced().await?;
-                let found = self.with_storage(|storage| storage.get(&store, &key, now_ms))?;
-                let value = |entry: EntryV1| Some(ValueV1 { bytes: entry.value?, metadata: entry.head.metadata });
-                return Ok(KvResponseV1::Value(found.and_then(value)));
+                return match self.with_storage(|storage| storage.get(&store, &key, now_ms, bytes_max))? {
+                    Some(EntryV1 { head, value: Some(bytes), .. }) => {
+                        Ok(KvResponseV1::Value(Some(ValueV1 { bytes, metadata: head.metadata })))
+                    }
+                    Some(entry) if entry.head.is_large() => Err(unreserved(entry.head.length.unwrap_or(0))),
+                    _ => Ok(KvResponseV1::Value(None)),
+                };
             }
             KvRequestV1::List { prefix, after, limit } => {
                 self.wait_until_synced().await?;
@@ -250,11 +332,7 @@ impl Replica {
                 return self.with_storage(list).map(KvResponseV1::Page);
             }
             KvRequestV1::Put { key, value, metadata, expiry } => {
-                if !self.env().has_disk_space() {
-                    return Err(
-                        Refusal::new(codes::LIMIT, "this node's disk is full").hint("free up disk space on the node")
-                    );
-                }
+                self.check_disk_space()?;
                 let expires_ms = expiry.map(|expiry| expiry.to_unix_ms(now_ms));
                 Change { store, key, value: Some(value), metadata, expires_ms }
             }
@@ -286,12 +364,26 @@ impl Replica {
         written.await.unwrap_or_else(|_| Err(storage_error(&StorageError::WriteLost)))
     }
 
-    fn write_batch(&self, waiting: Vec<QueuedWrite>, clock: &mut HybridClock) {
-        let (writes, reply_to): (Vec<Write>, Vec<_>) = waiting.into_iter().map(|one| (one.write, one.reply)).unzip();
+    fn origin(&self) -> WriteOrigin {
         let mut first = [0; 8];
         first.copy_from_slice(&self.env().node().0[..8]);
         let (now_ms, confirmed_ms) = (self.env().now_ms(), self.env().confirmed_ms());
-        let origin = WriteOrigin { node: u64::from_be_bytes(first), now_ms, confirmed_ms };
+        WriteOrigin { node: u64::from_be_bytes(first), now_ms, confirmed_ms, store_bytes_max: self.store_bytes_max() }
+    }
+
+    /// Runs a transaction of a long task, after the writes that are already waiting.
+    pub(crate) async fn with_write_lock<T>(
+        &self,
+        work: impl FnOnce(&Storage, WriteOrigin, &mut HybridClock) -> Result<T, redb::Error>,
+    ) -> Result<T, Refusal> {
+        let mut clock = self.shared.clock.lock().await;
+        let origin = self.origin();
+        self.with_storage(|storage| work(storage, origin, &mut clock))
+    }
+
+    fn write_batch(&self, waiting: Vec<QueuedWrite>, clock: &mut HybridClock) {
+        let (writes, reply_to): (Vec<Write>, Vec<_>) = waiting.into_iter().map(|one| (one.write, one.reply)).unzip();
+        let origin = self.origin();
         let written = match self.with_storage(|storage| storage.write(writes, origin, clock)) {
             Ok(written) => written,
             Err(refusal) => reply_to.iter().map(|_| Err(refusal.clone())).collect(),
@@ -306,6 +398,9 @@ impl Replica {
     /// Returns whether one has.
     async fn replicate(&self, store: String, entry: EntryV1) -> bool {
         let others = self.live_peers();
+        if entry.head.is_large() {
+            return self.replicate_large(others, PushV1 { store, entries: vec![entry] }).await;
+        }
         let frame = wire::encode(&PushV1 { store, entries: vec![entry] });
         let (ack_tx, mut ack_rx) = mpsc::channel(others.len().max(1));
         for other in others {

@@ -7,6 +7,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::limits::{KEY_BYTES_MAX, LIST_MAX, METADATA_BYTES_MAX, TTL_MIN, VALUE_BYTES_MAX};
 
+const UNRESERVED: &str = "large-value";
+
 /// When a value expires.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpiryV1 {
@@ -91,7 +93,7 @@ impl ExpiryV1 {
     }
 }
 
-fn too_large(what: &str, bytes: usize, max: usize) -> Refusal {
+pub(crate) fn too_large(what: &str, bytes: usize, max: usize) -> Refusal {
     Refusal::new("too-large", format!("{what} of {bytes} bytes exceeds the limit of {max} bytes")).field(what, bytes)
 }
 
@@ -126,29 +128,54 @@ impl KvRequestV1 {
                 }
             }
             KvRequestV1::Put { key, value, metadata, expiry } => {
-                check_key(key)?;
-                if value.len() > VALUE_BYTES_MAX {
-                    return Err(too_large("value", value.len(), VALUE_BYTES_MAX));
-                }
-                if let Some(metadata) = metadata {
-                    if metadata.len() > METADATA_BYTES_MAX {
-                        return Err(too_large("metadata", metadata.len(), METADATA_BYTES_MAX));
-                    }
-                    serde_json::from_str::<serde_json::Value>(metadata)
-                        .map_err(|error| invalid("metadata", metadata, &format!("JSON ({error})")))?;
-                }
-                match *expiry {
-                    Some(ExpiryV1::After(seconds)) if seconds < TTL_MIN.as_secs() => {
-                        Err(invalid("expiration_ttl", seconds, "at least 60 seconds"))
-                    }
-                    Some(ExpiryV1::At(seconds)) if seconds.saturating_mul(1_000) <= now_ms => {
-                        Err(invalid("expiration", seconds, "a future Unix timestamp in seconds"))
-                    }
-                    _ => Ok(()),
-                }
+                check_put(key, value, metadata.as_deref(), *expiry, now_ms)
             }
         }
     }
+
+    /// The size of the value that the request writes.
+    pub fn value_bytes(&self) -> usize {
+        if let KvRequestV1::Put { value, .. } = self { value.len() } else { 0 }
+    }
+}
+
+pub(crate) fn check_put(
+    key: &str,
+    value: &[u8],
+    metadata: Option<&str>,
+    expiry: Option<ExpiryV1>,
+    now_ms: u64,
+) -> Result<(), Refusal> {
+    check_key(key)?;
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(too_large("value", value.len(), VALUE_BYTES_MAX));
+    }
+    if let Some(metadata) = metadata {
+        if metadata.len() > METADATA_BYTES_MAX {
+            return Err(too_large("metadata", metadata.len(), METADATA_BYTES_MAX));
+        }
+        serde_json::from_str::<serde_json::Value>(metadata)
+            .map_err(|error| invalid("metadata", metadata, &format!("JSON ({error})")))?;
+    }
+    match expiry {
+        Some(ExpiryV1::After(seconds)) if seconds < TTL_MIN.as_secs() => {
+            Err(invalid("expiration_ttl", seconds, "at least 60 seconds"))
+        }
+        Some(ExpiryV1::At(seconds)) if seconds.saturating_mul(1_000) <= now_ms => {
+            Err(invalid("expiration", seconds, "a future Unix timestamp in seconds"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The error for a read whose reservation does not cover the value.
+pub(crate) fn unreserved(bytes: u32) -> Refusal {
+    Refusal::new(UNRESERVED, format!("reading a value of {bytes} bytes requires version 0.6")).field("bytes", bytes)
+}
+
+/// The size that a refused read must reserve before it is repeated.
+pub fn bytes_to_reserve(refusal: &Refusal) -> Option<usize> {
+    refusal.value.as_ref().filter(|_| refusal.code == UNRESERVED)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 
 use fabric::limits::CLOCK_SKEW_MAX;
-use fabric::{Refusal, RpcKind, wire};
+use fabric::{Refusal, RpcKind, codes, wire};
 
 use crate::entry::EntryV1;
 use crate::limits::{KEY_BYTES_MAX, METADATA_BYTES_MAX, TENANT_STORES_MAX, VALUE_BYTES_MAX};
 use crate::messages::{
-    COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, PUSH, PushV1, StoreSumV1, decode_message,
+    COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, FETCH_LARGE, FetchV1, OFFER_LARGE, PUSH,
+    PUSH_LARGE, PushV1, StoreSumV1, decode_message,
 };
 use crate::namespace::is_namespace_of;
 use crate::replica::Replica;
@@ -55,26 +56,29 @@ impl Replica {
         let CompareResponseV1::Stores { differing, .. } = self.call_counterpart(other, COMPARE, &request).await? else {
             return Err(unexpected_response());
         };
-        for name in differing.iter().take(TENANT_STORES_MAX as usize) {
-            self.sync_store(other, &local_id(store, name)).await?;
-        }
-        Ok(())
+        let stores = differing.iter().take(TENANT_STORES_MAX as usize).map(|name| local_id(store, name)).collect();
+        self.sync_stores(other, stores).await
     }
 
     /// Serves one message of [`Replica::merge_with_site`].
-    pub async fn serve_site(&self, store: &str, kind: RpcKind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+    pub async fn serve_site(&self, store: &str, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
         self.wait_until_synced().await?;
         match kind {
-            PUSH => {
-                let push: PushV1 = decode_message(body)?;
+            // Merging an offer only checks the limits, since it has no value.
+            PUSH | PUSH_LARGE | OFFER_LARGE => {
+                let push = if kind == PUSH_LARGE { PushV1::decode_large(body)? } else { decode_message(&body)? };
                 self.merge_foreign(&local_id(store, &push.store), push.entries).await.map(|()| Vec::new())
             }
+            FETCH_LARGE => {
+                let request: FetchV1 = decode_message(&body)?;
+                Ok(self.load_large(&local_id(store, &request.store), &request.key)?.encode_large())
+            }
             EXCHANGE => {
-                let request: ExchangeRequestV1 = decode_message(body)?;
+                let request: ExchangeRequestV1 = decode_message(&body)?;
                 let request = ExchangeRequestV1 { store: local_id(store, &request.store), ..request };
                 Ok(wire::encode(&self.with_storage(|storage| storage.exchange(&request))?))
             }
-            _ => Ok(wire::encode(&match decode_message(body)? {
+            _ => Ok(wire::encode(&match decode_message(&body)? {
                 CompareRequestV1::Stores { sums, .. } => {
                     CompareResponseV1::Stores { differing: self.differing_stores(store, sums)?, is_complete: true }
                 }
@@ -96,10 +100,14 @@ impl Replica {
         let is_oversized = |entry: &EntryV1| {
             entry.key.len() > KEY_BYTES_MAX
                 || entry.head.metadata.as_ref().is_some_and(|metadata| metadata.len() > METADATA_BYTES_MAX)
-                || entry.value.as_ref().is_some_and(|value| value.len() > VALUE_BYTES_MAX)
+                || entry.head.length.is_some_and(|length| length as usize > VALUE_BYTES_MAX)
         };
         if entries.iter().any(is_oversized) {
-            return Err(Refusal::new(fabric::codes::LIMIT, "the other site sent an oversized key-value entry"));
+            return Err(Refusal::new(codes::LIMIT, "the other site sent an oversized key-value entry"));
+        }
+        if entries.iter().any(|entry| entry.head.is_large()) && !self.env().has_large_values() {
+            let message = "both sites need feature level 6 to sync key-value entries above 1 MiB";
+            return Err(Refusal::new(codes::FEATURE_LEVEL, message).hint("finish the upgrade to version 0.6"));
         }
         if !self.env().has_disk_space() {
             return Err(Refusal::new("disk-full", "not enough disk space to merge the key-value store"));

@@ -4,6 +4,7 @@ use std::ops::Bound;
 
 use fabric::Refusal;
 
+use crate::budget::Reservation;
 use crate::limits::{LIST_SCAN_MAX, MESSAGE_TARGET_BYTES};
 use crate::replica::Replica;
 use crate::storage::{ReadTables, Storage};
@@ -41,20 +42,31 @@ impl Replica {
 }
 
 impl KvSnapshot<'_> {
-    pub fn page(&self, store: &str, after: Option<&str>) -> Result<SnapshotPage, Refusal> {
+    /// Extends `reservation` if the page has a large value.
+    pub async fn page(
+        &self,
+        store: &str,
+        after: Option<&str>,
+        reservation: &Reservation,
+    ) -> Result<SnapshotPage, Refusal> {
+        let (mut page, mut live, mut scanned, mut bytes) = (SnapshotPage::default(), Vec::new(), 0, 0);
+        let mut largest = 0;
         self.replica.with_storage(|_| {
-            let (mut page, mut live, mut scanned, mut bytes) = (SnapshotPage::default(), Vec::new(), 0, 0);
             self.tables.scan(store, (after.map_or(Bound::Unbounded, Bound::Excluded), None), |key, head| {
                 scanned += 1;
                 if head.is_live(self.now_ms) {
                     bytes += head.charged_bytes(key);
+                    largest = largest.max(head.length.unwrap_or(0) as usize);
                     live.push(key.to_owned());
                 }
                 page.next = (scanned >= LIST_SCAN_MAX || bytes >= MESSAGE_TARGET_BYTES).then(|| key.to_owned());
                 page.next.is_none()
-            })?;
+            })
+        })?;
+        reservation.ensure(largest).await;
+        self.replica.with_storage(|_| {
             for key in live {
-                let Some(entry) = self.tables.entry(store, &key)? else { continue };
+                let Some(entry) = self.tables.entry_up_to(store, &key, largest)? else { continue };
                 let (metadata, expires_ms) = (entry.head.metadata, entry.head.expires_ms);
                 page.entries.extend(entry.value.map(|value| SnapshotEntry { key, value, metadata, expires_ms }));
             }

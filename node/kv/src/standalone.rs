@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::{CallError, Clock, Disk, NodeId, Rpc, RpcKind};
+use fabric::{CallError, Clock, Disk, NodeId, Refusal, Rpc, RpcKind};
 
 use crate::replica::{Replica, ReplicaEnv};
 
@@ -14,6 +14,7 @@ struct SingleNode {
     clock: Arc<dyn Clock>,
 }
 
+#[async_trait]
 impl ReplicaEnv for SingleNode {
     fn node(&self) -> NodeId {
         ME
@@ -32,6 +33,12 @@ impl ReplicaEnv for SingleNode {
     }
     fn store_exists(&self, _: &str) -> bool {
         true
+    }
+    fn has_large_values(&self) -> bool {
+        true
+    }
+    async fn call_large(&self, _: NodeId, _: RpcKind, _: &[u8]) -> Result<Vec<u8>, Refusal> {
+        Err(Refusal::new("unreachable", "there are no other nodes"))
     }
 }
 

@@ -4,6 +4,9 @@
 //! A write updates the checksum in the same transaction. After a crash a replica may lack some writes, but its
 //! checksums are always correct.
 
+mod staging;
+mod values;
+
 use std::ops::Bound;
 
 use fabric::{Disk, Refusal, codes, human, open_database, wire};
@@ -12,12 +15,14 @@ use redb::{
     WriteTransaction,
 };
 
+pub(crate) use self::staging::{is_staging, staging_id};
+use self::values::{PARTS, ReadValues, VALUES, WriteValues};
 use crate::clock::{HybridClock, StampV1};
 use crate::digest::{Difference, KeyVersionV1, RangeBuilder, RangeSums, RangeV1, differences, key_hash};
 use crate::entry::{EntryHeaderV1, EntryV1};
 use crate::limits::{
     CACHE_BYTES, EXCHANGE_KEYS_MAX, LIST_SCAN_MAX, MESSAGE_TARGET_BYTES, RANGES_MAX, REMOVALS_PER_TXN_MAX,
-    STORE_BYTES_MAX, STORES_MAX, TENANT_BYTES_MAX, TENANT_STORES_MAX,
+    SMALL_VALUE_BYTES_MAX, STORES_MAX, TENANT_BYTES_MAX, TENANT_STORES_MAX,
 };
 use crate::messages::{ExchangeRequestV1, ExchangeResponseV1, PushV1, StoreSumV1};
 use crate::request::{KeyV1, PageV1};
@@ -31,7 +36,6 @@ const FORMAT_VERSION: u64 = 1;
 type EntryKey<'a> = (&'a str, &'a str);
 
 const HEADERS: TableDefinition<(&str, &str), &[u8]> = TableDefinition::new("heads");
-const VALUES: TableDefinition<(&str, &str), &[u8]> = TableDefinition::new("values");
 /// Keys by the time when their value expires or their tombstone can be purged, in Unix milliseconds. See
 /// [`EntryHeaderV1::next_change_ms`].
 const EXPIRY_INDEX: TableDefinition<(u64, &str, &str), ()> = TableDefinition::new("due");
@@ -80,6 +84,7 @@ pub(crate) struct WriteOrigin {
     pub now_ms: u64,
     /// The time against which replicated entries are checked for expiry.
     pub confirmed_ms: u64,
+    pub store_bytes_max: u64,
 }
 
 pub(crate) struct Storage {
@@ -90,10 +95,19 @@ fn decode_header(frame: &[u8]) -> Result<EntryHeaderV1> {
     wire::decode(frame).map_err(|error| Error::Corrupted(error.to_string()))
 }
 
+fn limit_reached(message: &str, bytes_max: u64) -> Refusal {
+    Refusal::new(codes::LIMIT, format!("{message} (limit: {})", human::bytes(bytes_max)))
+        .hint("delete unused keys; the names of deleted keys count toward the limit for another 7 days")
+}
+
+fn store_full(bytes_max: u64) -> Refusal {
+    limit_reached("the key-value store is full", bytes_max)
+}
+
 /// The tables in a write transaction.
 struct Tables<'t> {
     headers: Table<'t, EntryKey<'static>, &'static [u8]>,
-    values: Table<'t, EntryKey<'static>, &'static [u8]>,
+    values: WriteValues<'t>,
     expiry_index: Table<'t, (u64, &'static str, &'static str), ()>,
     stores: Table<'t, &'static str, (u64, u64, u64)>,
 }
@@ -102,7 +116,7 @@ impl<'t> Tables<'t> {
     fn open(transaction: &'t WriteTransaction) -> Result<Self> {
         Ok(Tables {
             headers: transaction.open_table(HEADERS)?,
-            values: transaction.open_table(VALUES)?,
+            values: WriteValues::open(transaction)?,
             expiry_index: transaction.open_table(EXPIRY_INDEX)?,
             stores: transaction.open_table(STORES)?,
         })
@@ -153,14 +167,6 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    fn set_value(&mut self, store: &str, key: &str, value: Option<&[u8]>) -> Result<()> {
-        match value {
-            Some(value) => drop(self.values.insert((store, key), value)?),
-            None => drop(self.values.remove((store, key))?),
-        }
-        Ok(())
-    }
-
     /// Merges an entry from another replica.
     fn merge(&mut self, store: &str, entry: &EntryV1, now_ms: u64) -> Result<()> {
         let (key, length) = (entry.key.as_str(), entry.value.as_ref().map(|value| value.len() as u32));
@@ -173,7 +179,7 @@ impl<'t> Tables<'t> {
         }
         self.set_header(store, key, old.as_ref(), Some(&merged))?;
         if old.is_none_or(|old| old.stamp < new.stamp) {
-            self.set_value(store, key, entry.value.as_deref().filter(|_| merged.length.is_some()))?;
+            self.values.set(store, key, entry.value.as_deref().filter(|_| merged.length.is_some()))?;
         }
         Ok(())
     }
@@ -181,7 +187,8 @@ impl<'t> Tables<'t> {
     fn merge_foreign(&mut self, push: &PushV1, origin: WriteOrigin, clock: &mut HybridClock) -> Result<WriteResult> {
         for entry in &push.entries {
             let old = self.header(&push.store, &entry.key)?;
-            if let Some(refusal) = self.check_limits(&push.store, &entry.key, old.as_ref(), &entry.head)? {
+            let (key, bytes_max) = (entry.key.as_str(), origin.store_bytes_max);
+            if let Some(refusal) = self.check_limits(&push.store, key, old.as_ref(), &entry.head, bytes_max)? {
                 return Ok(Err(refusal));
             }
             clock.observe(entry.head.stamp.time);
@@ -201,11 +208,11 @@ impl<'t> Tables<'t> {
         let stamp = StampV1 { time, node: origin.node };
         let new = EntryHeaderV1 { stamp, length, expires_ms, metadata, replaced_expiry_ms: covers_ms };
         let new = old.as_ref().map_or_else(|| new.clone(), |old| old.merged(&new));
-        if let Some(refusal) = self.check_limits(&store, &key, old.as_ref(), &new)? {
+        if let Some(refusal) = self.check_limits(&store, &key, old.as_ref(), &new, origin.store_bytes_max)? {
             return Ok(Err(refusal));
         }
         self.set_header(&store, &key, old.as_ref(), Some(&new))?;
-        self.set_value(&store, &key, value.as_deref())?;
+        self.values.set(&store, &key, value.as_deref())?;
         Ok(Ok(Some(EntryV1 { key, head: new, value })))
     }
 
@@ -230,6 +237,7 @@ impl<'t> Tables<'t> {
         key: &str,
         old: Option<&EntryHeaderV1>,
         new: &EntryHeaderV1,
+        store_bytes_max: u64,
     ) -> Result<Option<Refusal>> {
         let (keys, bytes, _) = self.totals(store)?;
         let (before, after) = (old.map_or(0, |old| old.charged_bytes(key)), new.charged_bytes(key));
@@ -237,16 +245,11 @@ impl<'t> Tables<'t> {
             return Ok(None);
         }
         let (stores, all_bytes) = self.tenant_totals(store)?;
-        let full = [
-            (bytes, STORE_BYTES_MAX, "the key-value store is full"),
-            (all_bytes, TENANT_BYTES_MAX, "the tenant's key-value storage is full"),
-        ];
-        if let Some((_, max, message)) =
-            full.into_iter().find(|(bytes, max, _)| bytes.saturating_sub(before) + after > *max)
-        {
-            let hint = "delete unused keys; the names of deleted keys count toward the limit for another 7 days";
-            let message = format!("{message} (limit: {})", human::bytes(max));
-            return Ok(Some(Refusal::new(codes::LIMIT, message).hint(hint)));
+        if bytes.saturating_sub(before) + after > store_bytes_max {
+            return Ok(Some(store_full(store_bytes_max)));
+        }
+        if all_bytes.saturating_sub(before) + after > TENANT_BYTES_MAX {
+            return Ok(Some(limit_reached("the tenant's key-value storage is full", TENANT_BYTES_MAX)));
         }
         if keys == 0 && stores >= TENANT_STORES_MAX {
             let message = format!("this tenant has reached the limit of {TENANT_STORES_MAX} key-value stores");
@@ -267,14 +270,26 @@ impl<'t> Tables<'t> {
 /// The tables in a read transaction.
 pub(crate) struct ReadTables {
     headers: ReadOnlyTable<EntryKey<'static>, &'static [u8]>,
-    values: ReadOnlyTable<EntryKey<'static>, &'static [u8]>,
+    values: ReadValues,
 }
 
 impl ReadTables {
-    pub(crate) fn entry(&self, store: &str, key: &str) -> Result<Option<EntryV1>> {
-        let head = self.headers.get((store, key))?.map(|frame| decode_header(frame.value())).transpose()?;
-        let Some(head) = head else { return Ok(None) };
-        let value = self.values.get((store, key))?.map(|value| value.value().to_vec());
+    fn header(&self, store: &str, key: &str) -> Result<Option<EntryHeaderV1>> {
+        self.headers.get((store, key))?.map(|frame| decode_header(frame.value())).transpose()
+    }
+
+    /// Reads an entry for an ordinary message, without a large value.
+    fn entry(&self, store: &str, key: &str) -> Result<Option<EntryV1>> {
+        self.entry_up_to(store, key, SMALL_VALUE_BYTES_MAX)
+    }
+
+    /// Reads an entry, without its value if that exceeds `bytes_max`.
+    pub(crate) fn entry_up_to(&self, store: &str, key: &str, bytes_max: usize) -> Result<Option<EntryV1>> {
+        let Some(head) = self.header(store, key)? else { return Ok(None) };
+        let value = match head.length {
+            Some(length) if length as usize <= bytes_max => self.values.get(store, key, length as usize)?,
+            _ => None,
+        };
         Ok(Some(EntryV1 { key: key.to_owned(), head, value }))
     }
 
@@ -325,6 +340,7 @@ fn init_schema(database: &Database) -> Result<()> {
     // the process.
     transaction.open_table(HEADERS)?;
     transaction.open_table(VALUES)?;
+    transaction.open_table(PARTS)?;
     transaction.open_table(EXPIRY_INDEX)?;
     transaction.open_table(STORES)?;
     if let Some(newer) = format.filter(|format| *format > FORMAT_VERSION) {
@@ -351,15 +367,15 @@ impl Storage {
 
     pub(crate) fn read_tables(&self) -> Result<ReadTables> {
         let read = self.database.begin_read()?;
-        Ok(ReadTables { headers: read.open_table(HEADERS)?, values: read.open_table(VALUES)? })
+        Ok(ReadTables { headers: read.open_table(HEADERS)?, values: ReadValues::open(&read)? })
     }
 
-    /// Reads a key. `None` if it is missing, deleted or expired.
-    pub(crate) fn get(&self, store: &str, key: &str, now_ms: u64) -> Result<Option<EntryV1>> {
-        Ok(self.read_tables()?.entry(store, key)?.filter(|entry| entry.head.is_live(now_ms)))
+    /// Reads a key. `None` if it is missing, deleted or expired. Omits a value that exceeds `bytes_max`.
+    pub(crate) fn get(&self, store: &str, key: &str, now_ms: u64, bytes_max: usize) -> Result<Option<EntryV1>> {
+        Ok(self.read_tables()?.entry_up_to(store, key, bytes_max)?.filter(|entry| entry.head.is_live(now_ms)))
     }
 
-    /// Reads as many of the given keys as fit in one message.
+    /// Reads as many of the given keys as fit in one message. Omits large values.
     pub(crate) fn read_entries(&self, store: &str, keys: &[String]) -> Result<Vec<EntryV1>> {
         let read_tables = self.read_tables()?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -408,6 +424,7 @@ impl Storage {
         Ok(page)
     }
 
+    /// The checksums of all stores except staging stores.
     pub(crate) fn store_checksums(&self) -> Result<Vec<StoreSumV1>> {
         let stores = self.database.begin_read()?.open_table(STORES)?;
         let mut sums = Vec::new();
@@ -415,6 +432,7 @@ impl Storage {
             let (store, totals) = item?;
             sums.push(StoreSumV1 { store: store.value().to_owned(), sum: totals.value().2 });
         }
+        sums.retain(|one| !is_staging(&one.store));
         Ok(sums)
     }
 
@@ -537,7 +555,7 @@ impl Storage {
                 let remaining = old.state_at(now_ms);
                 tables.set_header(store, key, Some(&old), remaining.as_ref())?;
                 if remaining.is_none_or(|remaining| remaining.length.is_none()) {
-                    tables.set_value(store, key, None)?;
+                    tables.values.set(store, key, None)?;
                 }
             }
             drop(tables);
@@ -568,7 +586,7 @@ impl Storage {
                 // The key may have been written again meanwhile.
                 let Some(old) = tables.header(store, key)?.filter(|old| should_drop(store, old)) else { continue };
                 tables.set_header(store, key, Some(&old), None)?;
-                tables.set_value(store, key, None)?;
+                tables.values.set(store, key, None)?;
             }
             drop(tables);
             transaction.commit()?;
@@ -615,6 +633,16 @@ mod tests {
 
     use super::*;
 
+    impl Storage {
+        /// Adds a header without its value.
+        pub(crate) fn charge(&self, store: &str, bytes: u32) -> Result<()> {
+            let (transaction, length) = (self.database.begin_write()?, Some(bytes));
+            let head = EntryHeaderV1 { length, ..EntryHeaderV1::default() };
+            Tables::open(&transaction)?.set_header(store, "charge", None, Some(&head))?;
+            Ok(transaction.commit()?)
+        }
+    }
+
     #[test]
     #[expect(clippy::disallowed_methods, reason = "damages the database file")]
     fn a_damaged_page_is_never_served() {
@@ -622,7 +650,7 @@ mod tests {
         let (disk, path) = (HostDirectory::open(directory.path()).unwrap(), directory.path().join(DB_FILE));
         let storage = Storage::open(&disk).unwrap();
         let transaction = storage.database.begin_write().unwrap();
-        Tables::open(&transaction).unwrap().set_value("acme.5/a", "key", Some(&[7; 3000])).unwrap();
+        Tables::open(&transaction).unwrap().values.set("acme.5/a", "key", Some(&[7; 3000])).unwrap();
         transaction.commit().unwrap();
         drop(storage);
         let good = std::fs::read(&path).unwrap();
@@ -637,8 +665,8 @@ mod tests {
                     rejected += 1;
                     continue;
                 };
-                let value = storage.read_tables().unwrap().values.get(("acme.5/a", "key")).unwrap();
-                assert!(value.is_none_or(|value| value.value() == [7; 3000]), "page {page}, offset {offset}");
+                let value = storage.read_tables().unwrap().values.get("acme.5/a", "key", 3000).unwrap();
+                assert!(value.is_none_or(|value| value == [7; 3000]), "page {page}, offset {offset}");
                 storage.set_last_synced_ms(1).unwrap();
             }
         }
@@ -655,7 +683,7 @@ mod tests {
         for store in ["acme.5/a", "acme.5/b", "acme.5/c", "acme.5/d"] {
             tables.set_header(store, "key", None, Some(&head(1022))).unwrap();
         }
-        let refusal = |store: &str, mib| tables.check_limits(store, "other", None, &head(mib)).unwrap();
+        let refusal = |store: &str, mib| tables.check_limits(store, "other", None, &head(mib), 1 << 30).unwrap();
         assert_eq!(refusal("acme.5/a", 1), None);
         assert!(refusal("acme.5/a", 2).unwrap().message.contains("store is full (limit: 1 GiB)"));
         assert!(refusal("acme.5/e", 8).unwrap().message.contains("storage is full (limit: 4 GiB)"));

@@ -11,6 +11,7 @@ use fabric::{BoxFuture, NodeId, Peer, Refusal, RpcKind, RpcRouter};
 use tokio::time::{Instant, sleep};
 
 use crate::age::SyncPass;
+use crate::entry::EntryV1;
 use crate::limits::{
     CHECKPOINT_INTERVAL, EXCHANGE_KEYS_MAX, SUCCESSORS_MAX, SYNC_COOLDOWN, SYNC_INTERVAL, TRANSFER_TIMEOUT,
 };
@@ -19,7 +20,7 @@ use crate::messages::{
     PushV1, StoreSumV1, decode_message,
 };
 use crate::replica::{NOT_READY, Replica, SyncState};
-use crate::storage::{Storage, Write};
+use crate::storage::{Storage, Write, is_staging};
 
 /// Sends a message to another site, and returns its response.
 pub type SiteCall<'a> = &'a (dyn Fn(RpcKind, Vec<u8>) -> BoxFuture<Result<Vec<u8>, Refusal>> + Sync);
@@ -31,8 +32,15 @@ pub(crate) enum Counterpart<'a> {
     Site(SiteCall<'a>),
 }
 
+/// One sync of some stores.
+struct Session<'a> {
+    other: Counterpart<'a>,
+    /// Why a large value was not transferred. The session then skips the other large values, but still syncs small ones.
+    failure: Option<Refusal>,
+}
+
 /// Only voters have replicas, so a worker's requests are refused.
-fn require_voter(peer: Peer) -> Result<(), Refusal> {
+pub fn require_voter(peer: Peer) -> Result<(), Refusal> {
     match peer.role {
         Role::Voter => Ok(()),
         Role::Worker | Role::Witness => Err(Refusal::new("denied", "only voters can replicate key-value stores")),
@@ -93,6 +101,7 @@ impl Replica {
     /// that was synced before keeps serving the entries that it has.
     pub(crate) async fn sync_once(&self) -> Result<(), Refusal> {
         let (me, now_ms, started_at) = (self.env().node(), self.env().now_ms(), Instant::now());
+        self.settle_imports().await?;
         self.with_storage(|storage| storage.purge_expired(self.env().confirmed_ms()))?;
         let holders = self.env().replica_nodes();
         let (mut sources, mut is_complete) = (Vec::new(), false);
@@ -127,6 +136,7 @@ impl Replica {
     /// # Errors
     /// Fails unless one of them has all entries afterwards.
     pub async fn hand_over(&self, successors: &[NodeId]) -> Result<(), Refusal> {
+        self.settle_imports().await?;
         if !self.is_created() || self.store_checksums()?.is_empty() {
             return Ok(());
         }
@@ -140,6 +150,15 @@ impl Replica {
             result = result.or(self.sync_with(peer).await.map(drop));
         }
         result
+    }
+
+    /// Syncs with each reachable peer, and returns whether one succeeded.
+    pub(crate) async fn sync_with_peers(&self) -> bool {
+        let mut is_synced = false;
+        for peer in self.live_peers() {
+            is_synced |= self.sync_with(peer).await.is_ok();
+        }
+        is_synced
     }
 
     /// The stores of a node's replica, and whether it has all their entries. `None` if the node does not respond.
@@ -185,7 +204,8 @@ impl Replica {
     /// Removes the stores of deleted tenants.
     pub fn remove_orphans(&self) {
         // A failure does no harm: the caller tries again later.
-        let _ = self.with_storage(|storage| storage.drop_where(|store, _| !self.env().store_exists(store)));
+        let is_orphan = |store: &str| !is_staging(store) && !self.env().store_exists(store);
+        let _ = self.with_storage(|storage| storage.drop_where(|store, _| is_orphan(store)));
     }
 
     /// Syncs with one peer in both directions. Returns whether the peer's replica had all entries.
@@ -200,9 +220,7 @@ impl Replica {
                 self.reset(other).await?;
                 continue;
             }
-            for store in differing {
-                self.sync_store(Counterpart::Node(other), &store).await?;
-            }
+            self.sync_stores(Counterpart::Node(other), differing).await?;
             return Ok(is_complete);
         }
     }
@@ -233,7 +251,31 @@ impl Replica {
         decode_message(&self.send(other, kind, wire::encode(request), timeout).await?)
     }
 
-    pub(crate) async fn sync_store(&self, other: Counterpart<'_>, store: &str) -> Result<(), Refusal> {
+    pub(crate) async fn sync_stores(&self, other: Counterpart<'_>, stores: Vec<String>) -> Result<(), Refusal> {
+        let mut session = Session { other, failure: None };
+        for store in stores {
+            self.sync_store(&mut session, &store).await?;
+        }
+        session.failure.map_or(Ok(()), Err)
+    }
+
+    pub(crate) async fn merge_from(
+        &self,
+        other: Counterpart<'_>,
+        store: &str,
+        entries: Vec<EntryV1>,
+    ) -> Result<(), Refusal> {
+        match other {
+            _ if entries.is_empty() => Ok(()),
+            Counterpart::Node(_) => {
+                self.commit(Write::Replicated(PushV1 { store: store.to_owned(), entries })).await.map(drop)
+            }
+            Counterpart::Site(_) => self.merge_foreign(store, entries).await,
+        }
+    }
+
+    async fn sync_store(&self, session: &mut Session<'_>, store: &str) -> Result<(), Refusal> {
+        let other = session.other;
         let ranges = self.with_storage(|storage| storage.range_checksums(store))?;
         let request = CompareRequestV1::Ranges { store: store.to_owned(), ranges: ranges.clone() };
         let CompareResponseV1::Ranges(differing) = self.call_counterpart(other, COMPARE, &request).await? else {
@@ -242,7 +284,7 @@ impl Replica {
         for index in differing.into_iter().map(|index| index as usize) {
             let Some(range) = ranges.get(index) else { return Err(unexpected_response()) };
             let before = index.checked_sub(1).and_then(|before| ranges[before].until.clone());
-            self.sync_range(other, store, before, range.until.clone()).await?;
+            self.sync_range(session, store, before, range.until.clone()).await?;
         }
         Ok(())
     }
@@ -250,11 +292,12 @@ impl Replica {
     /// Compares the keys in `(after, until]` one by one.
     async fn sync_range(
         &self,
-        other: Counterpart<'_>,
+        session: &mut Session<'_>,
         store: &str,
         mut after: Option<String>,
         until: Option<String>,
     ) -> Result<(), Refusal> {
+        let other = session.other;
         loop {
             let key_versions =
                 self.with_storage(|storage| storage.key_versions(store, after.as_deref(), until.as_deref()))?;
@@ -271,15 +314,14 @@ impl Replica {
             };
             let ExchangeResponseV1 { entries, wanted, cursor: reached } =
                 self.call_counterpart(other, EXCHANGE, &request).await?;
-            if !entries.is_empty() {
-                match other {
-                    Counterpart::Node(_) => {
-                        drop(self.commit(Write::Replicated(PushV1 { store: store.to_owned(), entries })).await?)
-                    }
-                    Counterpart::Site(_) => self.merge_foreign(store, entries).await?,
+            let (large, small): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.head.is_large());
+            self.merge_from(other, store, small).await?;
+            for listed in large {
+                if session.failure.is_none() {
+                    session.failure = Box::pin(self.pull_large(other, store, listed)).await.err();
                 }
             }
-            self.push_missing(other, store, &wanted).await?;
+            self.push_missing(session, store, &wanted).await?;
             let reached = reached.or(batch_end);
             // Stop at the end of the range, or if the cursor did not advance. `None` means no upper bound in `until`,
             // and no lower bound in `after`.
@@ -290,13 +332,21 @@ impl Replica {
         }
     }
 
-    async fn push_missing(&self, other: Counterpart<'_>, store: &str, mut wanted: &[String]) -> Result<(), Refusal> {
+    async fn push_missing(&self, session: &mut Session<'_>, store: &str, mut wanted: &[String]) -> Result<(), Refusal> {
         while !wanted.is_empty() {
             let entries = self.with_storage(|storage| storage.read_entries(store, wanted))?;
             // No entries means that all remaining keys were removed in the meantime.
             let Some(last) = entries.last().map(|entry| entry.key.clone()) else { return Ok(()) };
-            let push = PushV1 { store: store.to_owned(), entries };
-            self.send(other, PUSH, wire::encode(&push), TRANSFER_TIMEOUT).await?;
+            let (large, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.head.is_large());
+            if !entries.is_empty() {
+                let push = PushV1 { store: store.to_owned(), entries };
+                self.send(session.other, PUSH, wire::encode(&push), TRANSFER_TIMEOUT).await?;
+            }
+            for listed in large {
+                if session.failure.is_none() {
+                    session.failure = Box::pin(self.push_large(session.other, store, listed)).await.err();
+                }
+            }
             let sent = wanted.iter().position(|key| *key == last).map_or(wanted.len(), |at| at + 1);
             wanted = &wanted[sent..];
         }

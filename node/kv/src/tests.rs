@@ -1,9 +1,12 @@
 //! Replicas that call each other in memory, with partitions and simulated time.
 
+mod imports;
+mod large_values;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -30,6 +33,10 @@ struct Net {
     /// The store of a deleted tenant.
     deleted_store: Mutex<String>,
     now_ms: AtomicU64,
+    /// The feature level is below 6.
+    is_held: AtomicBool,
+    /// Only ordinary messages arrive.
+    drops_large: AtomicBool,
 }
 
 struct TestNode {
@@ -37,6 +44,7 @@ struct TestNode {
     me: NodeId,
 }
 
+#[async_trait]
 impl ReplicaEnv for TestNode {
     fn node(&self) -> NodeId {
         self.me
@@ -60,6 +68,16 @@ impl ReplicaEnv for TestNode {
     }
     fn store_exists(&self, store: &str) -> bool {
         *self.net.deleted_store.lock() != store
+    }
+    fn has_large_values(&self) -> bool {
+        !self.net.is_held.load(Ordering::Relaxed)
+    }
+    async fn call_large(&self, node: NodeId, kind: RpcKind, message: &[u8]) -> Result<Vec<u8>, Refusal> {
+        if !self.is_alive(node) || self.net.drops_large.load(Ordering::Relaxed) {
+            return Err(Refusal::new("unreachable", "it is cut off"));
+        }
+        let other = self.net.replicas.lock()[&node].clone();
+        other.serve_large(kind, message.to_vec()).await
     }
 }
 
@@ -138,7 +156,7 @@ async fn a_snapshot_ignores_later_writes() {
     delete(&replica, "a").await;
     put(&replica, "b", "new", None).await;
     put(&replica, "c", "new", None).await;
-    let page = snapshot.page(STORE, None).unwrap();
+    let page = snapshot.page(STORE, None, &crate::Account::standalone().reservation()).await.unwrap();
     let entries: Vec<_> = page.entries.iter().map(|it| (it.key.as_str(), it.value.as_slice())).collect();
     assert_eq!(entries, [("a", &b"old"[..]), ("b", &b"old"[..])]);
     assert_eq!(page.next, None);
@@ -169,7 +187,7 @@ async fn the_last_writer_wins_on_both_sides_of_a_partition() {
     put(&all[0], "both", "first", None).await;
     put(&all[0], "gone", "first", None).await;
     let has_it =
-        |replica: &&Replica| replica.with_storage(|storage| storage.get(STORE, "both", 1_000)).unwrap().is_some();
+        |replica: &&Replica| replica.with_storage(|storage| storage.get(STORE, "both", 1_000, 100)).unwrap().is_some();
     assert!(all.iter().filter(has_it).count() >= 2, "a write is on two disks when it is acknowledged");
     sync_all(&all).await;
     assert_eq!(get(&all[2], "both").await.as_deref(), Some("first"));
@@ -364,7 +382,7 @@ async fn sites_merge_the_namespaces_of_one_app_in_both_directions() {
     sync_all(&[here.clone(), there.clone()]).await;
     let call = |kind: RpcKind, body: Vec<u8>| -> fabric::BoxFuture<_> {
         let there = there.clone();
-        Box::pin(async move { there.serve_site("acme.2/shop", kind, &body).await })
+        Box::pin(async move { there.serve_site("acme.2/shop", kind, body).await })
     };
     here.merge_with_site("acme.1/shop", &call).await.unwrap();
     let stores = |replica: &Replica| -> BTreeSet<String> {

@@ -6,7 +6,7 @@ import { Response, drain } from "smartnode:http";
 import { answered } from "smartnode:fetch";
 
 const KEY_BYTES_MAX = 512;
-const VALUE_BYTES_MAX = 1 << 20;
+const VALUE_BYTES_MAX = 25 << 20;
 const KEYS_MAX = 100;
 const METADATA = "cf-kv-metadata";
 const NAMESPACE = "smartnode-namespace";

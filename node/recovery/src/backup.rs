@@ -195,7 +195,11 @@ async fn put_stores(out: &mut FrameSink, kv: &Replica) -> Option<Result<(), Refu
     };
     loop {
         match contents.next_part().await {
-            Ok(Some(part)) => out.put(wire::encode(&part)).await?,
+            Ok(Some(part)) => {
+                for frame in part.into_frames() {
+                    out.put(frame).await?;
+                }
+            }
             Ok(None) => return Some(Ok(())),
             Err(refusal) => return Some(Err(refusal)),
         }

@@ -40,14 +40,15 @@ pub(crate) fn truncate(text: &str) -> String {
 }
 
 pub(crate) async fn send_bytes(pipe: &mut Pipe, bytes: &[u8]) -> Result<()> {
-    let message = [&(bytes.len() as u32).to_le_bytes(), bytes].concat();
-    pipe.writer.write_all(&message).await.map_err(lost)
+    let (head, rest) = bytes.split_at(bytes.len().min(BUFFER_BYTES));
+    pipe.writer.write_all(&[&(bytes.len() as u32).to_le_bytes(), head].concat()).await.map_err(lost)?;
+    pipe.writer.write_all(rest).await.map_err(lost)
 }
 
 /// Memory grows only as the message arrives, whatever length it declares.
 pub(crate) async fn receive_bytes(pipe: &mut Pipe, limit: usize) -> Result<Vec<u8>> {
     let (length, mut bytes) = (pipe.reader.read_u32_le().await.map_err(lost)? as usize, Vec::new());
-    if length > limit.min(MESSAGE_BYTES_MAX) {
+    if length > limit {
         return Err(Failure::new("too-large", format!("a message of {length} bytes exceeds the limit of site links")));
     }
     (&mut pipe.reader).take(length as u64).read_to_end(&mut bytes).await.map_err(lost)?;

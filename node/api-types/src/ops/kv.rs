@@ -1,6 +1,6 @@
 //! Operations on key-value stores.
 
-use super::content::{Binary, Download, Empty, Page};
+use super::content::{Binary, Download, Empty, Json, Page};
 use super::options::{DryRun, Paginated};
 use super::permission::{READ, USE, allow};
 use crate::types;
@@ -23,7 +23,15 @@ operations! {
     /// Write a value. The last writer wins.
     PutKey(tenant: &str, name: &str) = PUT "/v1/tenants/{tenant}/kv/{name}/value" {
         id: "put", permission: allow("set", "key", USE), query: PutKeyQuery,
-        request: Binary = "The value, at most 1 MiB", response: 204 Empty = "Written",
+        request: Binary = "The value, at most 25 MiB", response: 204 Empty = "Written",
+    }
+
+    /// Write many values, either all or none.
+    ImportKeys(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/kv/{name}/import" {
+        id: "import", permission: allow("set", "key", USE), query: ImportKeysQuery,
+        request: Binary = "For each key, a line of JSON with `key`, `bytes`, and optionally `metadata` (JSON text) and \
+            `expiration` or `expiration_ttl`, followed by that many bytes. An empty line ends the body",
+        response: 200 Json<types::ImportedKeys>,
     }
 
     /// Delete a key if it exists.
@@ -62,6 +70,12 @@ parameters! {
         Optional DRY_RUN: bool = "dry_run";
     }
 
+    /// Parameters of [`ImportKeys`].
+    pub struct ImportKeysQuery {
+        /// Validate the request without changing anything
+        Optional DRY_RUN: bool = "dry_run";
+    }
+
     /// Parameters of [`DeleteKey`].
     pub struct DeleteKeyQuery {
         /// The key
@@ -73,4 +87,5 @@ parameters! {
 
 impl Paginated for ListKeys {}
 impl DryRun for PutKey {}
+impl DryRun for ImportKeys {}
 impl DryRun for DeleteKey {}

@@ -19,6 +19,13 @@ pub struct StoredKey {
     pub metadata: Option<Value>,
 }
 
+/// The result of an import.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ImportedKeys {
+    /// Number of keys written, without those that had expired.
+    pub keys: u64,
+}
+
 impl From<KeyV1> for StoredKey {
     fn from(key: KeyV1) -> Self {
         let metadata = key.metadata.and_then(|metadata| serde_json::from_str(&metadata).ok());

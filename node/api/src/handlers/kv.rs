@@ -1,41 +1,59 @@
 //! Access to the key-value stores of apps, for users and tools. Apps use a separate socket.
 
-use axum::body::Bytes;
+use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use smartnode_api_types::freshness::{note_data_age, note_partial};
+use smartnode_kv::Reservation;
+use smartnode_kv::body::{ValueBody, read_value};
 use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1};
 
+use super::images::stream_body;
 use super::*;
-use crate::types::{List, StoredKey};
+use crate::limits::API_BODY_TIMEOUT;
+use crate::types::{ImportedKeys, List, StoredKey};
 
 pub(crate) fn routes() -> Vec<Route> {
-    vec![bind(ops::ListKeys, list), bind(ops::GetKey, get), bind(ops::PutKey, put), bind(ops::DeleteKey, delete)]
+    vec![
+        bind(ops::ListKeys, list),
+        bind(ops::GetKey, get),
+        bind(ops::PutKey, put),
+        bind(ops::ImportKeys, import),
+        bind(ops::DeleteKey, delete),
+    ]
 }
 
-/// Returns the store's response and its age in milliseconds.
-async fn read_from_store(
-    api: &ApiState,
-    caller: &Caller,
-    path: ResourcePath,
-    request: KvRequestV1,
-) -> Result<(KvResponseV1, u64)> {
-    let (tenant, name) = api.authorize_resource(caller, "store", &path)?;
-    let (response, age_ms) = api.backends.kv.kv_read(&tenant, &name, request).await?;
-    note_data_age(age_ms);
-    Ok((response, age_ms))
+/// A store that the caller may use, and the memory for one of its values.
+struct Access {
+    tenant: Name,
+    name: Name,
+    reservation: Reservation,
 }
 
-/// Sends a write to the store. A dry run only validates it.
-async fn write_to_store(api: &ApiState, write: &Write, path: ResourcePath, change: KvRequestV1) -> Result<StatusCode> {
-    let (tenant, name) = api.authorize_resource(&write.caller, "store", &path)?;
-    if write.dry_run {
-        change.check(0)?;
-    } else {
-        api.backends.kv.kv_request(&tenant, &name, change).await?;
+impl Access {
+    fn authorize(api: &ApiState, caller: &Caller, path: &ResourcePath) -> Result<Self> {
+        let (tenant, name) = api.authorize_resource(caller, "store", path)?;
+        Ok(Access { reservation: api.backends.kv.kv_account(&tenant).reservation(), tenant, name })
     }
-    Ok(StatusCode::NO_CONTENT)
+
+    /// Returns the store's response and its age in milliseconds.
+    async fn read(&self, api: &ApiState, request: KvRequestV1) -> Result<(KvResponseV1, u64)> {
+        let (response, age_ms) =
+            api.backends.kv.kv_read((&self.tenant, &self.name), request, &self.reservation).await?;
+        note_data_age(age_ms);
+        Ok((response, age_ms))
+    }
+
+    /// Sends a write to the store. A dry run only validates it.
+    async fn write(&self, api: &ApiState, write: &Write, change: KvRequestV1) -> Result<StatusCode> {
+        if write.dry_run {
+            change.check(0)?;
+        } else {
+            api.backends.kv.kv_request_within((&self.tenant, &self.name), change, &self.reservation).await?;
+        }
+        Ok(StatusCode::NO_CONTENT)
+    }
 }
 
 async fn list(
@@ -49,7 +67,8 @@ async fn list(
         after: params.get(ops::ListKeysQuery::CURSOR, "a cursor")?,
         limit: params.get(ops::ListKeysQuery::LIMIT, "1 to 1000")?.unwrap_or(LIST_MAX),
     };
-    let (KvResponseV1::Page(page), staleness_ms) = read_from_store(&api, &read.caller, path, request).await? else {
+    let access = Access::authorize(&api, &read.caller, &path)?;
+    let (KvResponseV1::Page(page), staleness_ms) = access.read(&api, request).await? else {
         return Err(Failure::internal("unexpected response to a list request").into());
     };
     let items = page.keys.into_iter().map(Into::into).collect();
@@ -60,13 +79,15 @@ async fn list(
 async fn get(api: ApiState, read: Read, params: Params<ops::GetKey>, path: ResourcePath) -> ApiResult<Response> {
     let key: String = params.get(ops::GetKeyQuery::KEY, "a key")?.unwrap_or_default();
     let list_hint = format!("smartnode app kv list {}", path.1);
-    let (response, _) = read_from_store(&api, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await?;
+    let access = Access::authorize(&api, &read.caller, &path)?;
+    let (response, _) = access.read(&api, KvRequestV1::Get { key: key.clone() }).await?;
     if !api.backends.kv.unreachable_replicas().is_empty() {
         note_partial();
     }
     match response {
         KvResponseV1::Value(Some(value)) => {
-            Ok(([(CONTENT_TYPE, "application/octet-stream")], value.bytes).into_response())
+            let body = Body::new(ValueBody::new(value.bytes, access.reservation));
+            Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())
         }
         // Override the default hint, which suggests a lowercase name although keys may contain uppercase letters.
         _ => Err(Failure::not_found("key", key).hint(list_hint).into()),
@@ -78,12 +99,22 @@ async fn put(
     write: Write,
     params: Params<ops::PutKey>,
     path: ResourcePath,
-    body: Bytes,
+    body: Body,
 ) -> ApiResult<StatusCode> {
     let expiry = params.get(ops::PutKeyQuery::TTL, "seconds")?.map(ExpiryV1::After);
     let metadata = params.get(ops::PutKeyQuery::METADATA, "JSON")?;
     let key = params.get(ops::PutKeyQuery::KEY, "a key")?.unwrap_or_default();
-    Ok(write_to_store(&api, &write, path, KvRequestV1::Put { key, value: body.into(), metadata, expiry }).await?)
+    let access = Access::authorize(&api, &write.caller, &path)?;
+    let value = read_value(body, &access.reservation, API_BODY_TIMEOUT).await.map_err(Failure::from)?;
+    Ok(access.write(&api, &write, KvRequestV1::Put { key, value, metadata, expiry }).await?)
+}
+
+async fn import(api: ApiState, write: Write, path: ResourcePath, body: Body) -> ApiResult<Json<ImportedKeys>> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "store", &path)?;
+    let slot = api.stream_slot(&write.caller)?;
+    let consume = |input| slot.run_until_revoked(api.backends.kv.kv_import((&tenant, &name), input, write.dry_run));
+    // The store's limit bounds the data that is kept.
+    Ok(Json(ImportedKeys { keys: stream_body(body, u64::MAX, consume).await? }))
 }
 
 async fn delete(
@@ -93,7 +124,7 @@ async fn delete(
     path: ResourcePath,
 ) -> ApiResult<StatusCode> {
     let key = params.get(ops::DeleteKeyQuery::KEY, "a key")?.unwrap_or_default();
-    Ok(write_to_store(&api, &write, path, KvRequestV1::Delete { key }).await?)
+    Ok(Access::authorize(&api, &write.caller, &path)?.write(&api, &write, KvRequestV1::Delete { key }).await?)
 }
 
 #[cfg(test)]
@@ -109,7 +140,7 @@ mod tests {
         let server = TestServer::new().await;
         let mut tenant = server.tcp_client(Some(TENANT_TOKEN));
         let path = "/v1/tenants/acme/kv/shop/value?key=a%2Fb";
-        tenant.send_bytes(Method::PUT, &format!("{path}&ttl=60"), vec![255; 1 << 20]).await.unwrap();
+        tenant.send_bytes(Method::PUT, &format!("{path}&ttl=60"), vec![255; 25 << 20]).await.unwrap();
         assert_eq!(tenant.get_bytes(path).await.unwrap_err().class, Class::NotFound, "the fake node keeps nothing");
         let list: List<StoredKey> = tenant.get("/v1/tenants/acme/kv/shop?prefix=a&limit=7").await.unwrap();
         assert!(list.items.is_empty());

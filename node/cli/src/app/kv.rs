@@ -3,6 +3,7 @@
 mod bulk;
 mod bulk_file;
 mod connection;
+mod import;
 mod namespaces;
 mod restore;
 
@@ -14,11 +15,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use fabric::human;
+use fabric::model::KvLink;
 use serde_json::json;
 use smartnode_api_types::ops::content::Binary;
 use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::StoredKey;
-use smartnode_kv::limits::{LIST_MAX, VALUE_BYTES_MAX};
+use smartnode_kv::limits::{LARGE_REQUEST_TIMEOUT, LIST_MAX, VALUE_BYTES_MAX};
 use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
@@ -93,22 +95,34 @@ pub struct StoreArgs {
     /// Binding name of the KV namespace
     #[arg(long, value_name = "BINDING", default_value = DEFAULT_BINDING)]
     namespace: String,
+    /// The store that the binding refers to, if that has another name or app.
+    #[arg(skip)]
+    link: Option<KvLink>,
 }
 
 impl StoreArgs {
+    fn new(app: &str, namespace: &str) -> Self {
+        StoreArgs { app: app.to_owned(), namespace: namespace.to_owned(), link: None }
+    }
+
     /// The store's name in the API and in backups.
     fn name(&self) -> Result<String> {
         // The node reports an invalid app name.
         let Ok(app) = self.app.parse() else { return Ok(self.app.clone()) };
-        store_name(&app, &self.namespace).map(String::from).map_err(|error| CliError::new(Exit::Usage, error.message))
+        let (home, binding) = self.link.as_ref().map_or((&app, &self.namespace), |link| (&link.home, &link.binding));
+        store_name(home, binding).map(String::from).map_err(|error| CliError::new(Exit::Usage, error.message))
     }
 }
 
 impl fmt::Display for StoreArgs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.namespace.as_str() {
-            DEFAULT_BINDING => formatter.write_str(&self.app),
-            namespace => write!(formatter, "namespace {namespace} of {}", self.app),
+            DEFAULT_BINDING => formatter.write_str(&self.app)?,
+            namespace => write!(formatter, "namespace {namespace} of {}", self.app)?,
+        }
+        match self.link.as_ref().filter(|link| link.home.as_str() != self.app) {
+            Some(link) => write!(formatter, " (shared with app {})", link.home),
+            None => Ok(()),
         }
     }
 }
@@ -176,15 +190,18 @@ fn delete_key(session: &Session, store: &str, key: &str) -> Call<ops::DeleteKey>
 }
 
 pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
+    if matches!(command, KvCommand::Get { .. } | KvCommand::Put(_) | KvCommand::Bulk(_) | KvCommand::Restore(_)) {
+        session.client.timeout = session.client.timeout.max(LARGE_REQUEST_TIMEOUT);
+    }
     match command {
         KvCommand::List { store, prefix } => {
+            let store = namespaces::resolve(session, store).await?;
             namespaces::check_app(session, &store).await?;
-            namespaces::check(session, &store).await?;
             let call = list_keys(session, &store.name()?).with(ops::ListKeysQuery::PREFIX, &prefix);
             print_all(session, call).await
         }
         KvCommand::Get { store, key } => {
-            namespaces::check(session, &store).await?;
+            let store = namespaces::resolve(session, store).await?;
             let call = ops::GetKey::at(session.tenant(), &store.name()?).with(ops::GetKeyQuery::KEY, &key);
             let value = session.client.call_bytes(call).await?;
             print_value(session.global.output, &key, &value)
@@ -192,23 +209,23 @@ pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()>
         KvCommand::Put(args) => put(session, args).await,
         KvCommand::Bulk(command) => {
             let target = command.target();
-            let store = StoreArgs { app: target.app.clone().unwrap_or_default(), namespace: target.namespace.clone() };
+            let store = StoreArgs::new(target.app.as_deref().unwrap_or_default(), &target.namespace);
+            let store = namespaces::resolve(session, store).await?;
             match command {
                 BulkCommand::Import { .. } => get_app(session, &store.app).await.map(drop)?,
                 BulkCommand::Export { .. } => namespaces::check_app(session, &store).await?,
             }
-            namespaces::check(session, &store).await?;
             command.run_in_cluster(session, &store.name()?).await
         }
         KvCommand::Restore(args) => restore::run(session, args).await,
-        KvCommand::Delete { store, keys, prefix } => delete(session, &store, keys, prefix).await,
+        KvCommand::Delete { store, keys, prefix } => delete(session, store, keys, prefix).await,
     }
 }
 
-async fn put(session: &mut Session, args: PutArgs) -> Result<()> {
+async fn put(session: &mut Session, mut args: PutArgs) -> Result<()> {
     // The app must exist: a value under a mistyped name would never be read.
     get_app(session, &args.store.app).await?;
-    namespaces::check(session, &args.store).await?;
+    args.store = namespaces::resolve(session, args.store).await?;
     let value = match args.value {
         Some(value) => value.into_bytes(),
         None => {
@@ -227,8 +244,8 @@ async fn put(session: &mut Session, args: PutArgs) -> Result<()> {
     session.report_done(&format!("{}: key {} set", args.store, args.key))
 }
 
-async fn delete(session: &mut Session, store: &StoreArgs, mut keys: Vec<String>, prefix: Option<String>) -> Result<()> {
-    namespaces::check(session, store).await?;
+async fn delete(session: &mut Session, store: StoreArgs, mut keys: Vec<String>, prefix: Option<String>) -> Result<()> {
+    let store = namespaces::resolve(session, store).await?;
     let name = store.name()?;
     if let Some(prefix) = prefix {
         let call = list_keys(session, &name).with(ops::ListKeysQuery::PREFIX, &prefix);

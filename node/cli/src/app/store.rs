@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fabric::model::{KV_SOCKET, Name};
-use fabric::{HostDirectory, KernelClock, KernelEntropy, random_bytes};
+use fabric::{HostDirectory, KernelClock, KernelEntropy, Refusal, codes, random_bytes};
 use smartnode_kv::http::{KvHandler, serve};
 use smartnode_kv::namespace::store_name;
+use smartnode_kv::{Account, Replica};
 use tokio::net::UnixListener;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -26,7 +27,7 @@ pub(crate) struct LocalStore {
     /// The directory of the socket. It is not in the app's folder, since the path of a socket must be short.
     temp_dir: PathBuf,
     database: PathBuf,
-    handler: KvHandler,
+    replica: Replica,
     _server: AbortOnDropHandle<()>,
 }
 
@@ -58,21 +59,25 @@ impl LocalStore {
         let (disk, database) = (HostDirectory::open(data_dir)?, data_dir.join(DATABASE_FILE));
         let listener = UnixListener::bind(temp_dir.join(KV_SOCKET))?;
         let replica = smartnode_kv::standalone(Arc::new(disk), Arc::new(KernelClock));
-        let (shared, app) = (replica.clone(), STORE_NAME.parse::<Name>().map_err(io::Error::other)?);
-        let handler: KvHandler = Arc::new(move |binding, request| {
-            let shared = shared.clone();
-            let store = store_name(&app, &binding);
+        let (shared, running) = (replica.clone(), replica.clone());
+        let handler: KvHandler = Arc::new(move |binding, request, _| {
+            let (shared, store) = (shared.clone(), LocalStore::store_id(&binding));
             Box::pin(async move { shared.handle(store?.as_str(), request).await })
         });
-        let served = handler.clone();
         let server = tokio::spawn(async move {
-            tokio::join!(replica.run(), serve(listener, served));
+            tokio::join!(running.run(), serve(listener, handler, Account::standalone()));
         });
-        Ok(LocalStore { temp_dir, database, handler, _server: AbortOnDropHandle::new(server) })
+        Ok(LocalStore { temp_dir, database, replica, _server: AbortOnDropHandle::new(server) })
     }
 
-    pub(crate) fn handler(&self) -> &KvHandler {
-        &self.handler
+    pub(crate) fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// The id of a binding's store in the replica.
+    pub(crate) fn store_id(binding: &str) -> Result<Name, Refusal> {
+        let app = STORE_NAME.parse::<Name>().map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        store_name(&app, binding)
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
@@ -141,7 +146,11 @@ mod tests {
                return [await words(() => env.KV.put("x", "", { expirationTtl: 59 })), await words(() => env.KV.get("k".repeat(513)))];"#,
             r#"["KV PUT failed: 400 invalid expiration_ttl \"59\": expected at least 60 seconds","KV GET failed: 414 key length of 513 bytes exceeds the limit of 512"]"#,
         ),
-        ("await env.KV.put('large', 'x'.repeat(1 << 20)); return (await env.KV.get('large')).length;", "1048576"),
+        (
+            r#"await env.KV.put("large", new Uint8Array(25 << 20).fill(7, -1));
+               const value = new Uint8Array(await env.KV.get("large", "arrayBuffer")); return [value.length, value.at(-1)];"#,
+            "[26214400,7]",
+        ),
         (
             // Sends more concurrent requests than there are connections, and opens all streams before reading any.
             r#"const names = Array.from({ length: 200 }, (_, at) => `many:${at}`);

@@ -119,7 +119,7 @@ pub(crate) struct VolumeDefinition {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StoreDefinition {
     pub name: String,
-    /// The `kv` field of the machines that use the store.
+    /// The `kv` field of the machines that use the store, or the home in their link to it.
     pub owner: String,
     /// `None` if the app's current version has no binding for the store.
     pub binding: Option<String>,

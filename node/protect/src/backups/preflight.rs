@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::model::{self, Name, SecretRef, ServiceChange, ServiceSpecUpdate};
+use fabric::model::{self, KvLink, MachineOptions, Name, SecretRef, ServiceChange, ServiceSpecUpdate};
 use fabric::{Digest, MachineId, VolumeId, codes};
 use raft_store::command::{Actor, Command, Envelope, ImageAction, ImageCommand, ImageContent, ServiceCommand};
 use raft_store::policies::units::{Unit, UnitKind};
@@ -10,13 +10,14 @@ use raft_store::state::{EntryContext, State};
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{CreateMachine, CreateNetwork, Desired, parse_name};
+use smartnode_kv::namespace::store_name;
 use smartnode_secrets::decrypt_secret;
 use smartnode_volumes::has_data;
 
 use super::capture::deployment_key;
 use super::catalog::OpenBackup;
 use super::create::running_deployment;
-use super::definition::{Definition, ImageDefinition, SecretDefinition, app_version, stem};
+use super::definition::{Definition, ImageDefinition, SecretDefinition, StoreDefinition, app_version, stem};
 use super::placement::{GroupNodes, pinned_node};
 use super::volumes::{restore_command, restore_request};
 
@@ -181,14 +182,34 @@ fn alias_secrets(state: &State, definition: &mut Definition, notes: &mut Vec<Str
     definition.rename_secrets(|name| aliases.get(name).cloned());
 }
 
-/// Whether a workload of another unit uses the stores of `owner`.
-fn is_shared_store(state: &State, unit: &Unit, owner: &str) -> bool {
-    let services = state.services_of(&unit.tenant).filter(|it| it.spec.machine.options.kv == owner);
-    let machines = state.machines_of(&unit.tenant).filter(|it| it.spec.options.kv == owner);
-    let mut users =
+/// The other units with a workload that uses a store.
+fn other_users(state: &State, unit: &Unit, store: &StoreDefinition) -> BTreeSet<String> {
+    let is_user = |options: &MachineOptions| {
+        let is_store = |link: KvLink| store_name(&link.home, &link.binding).is_ok_and(|it| it.as_str() == store.name);
+        options.kv == store.owner || KvLink::all(&options.kv_links).any(is_store)
+    };
+    let services = state.services_of(&unit.tenant).filter(|it| is_user(&it.spec.machine.options));
+    let machines = state.machines_of(&unit.tenant).filter(|it| is_user(&it.spec.options));
+    let users =
         services.filter_map(|it| state.unit_of_service(it)).chain(machines.filter_map(|it| state.unit_of_machine(it)));
-    let is_named_after_unit = unit.kind == UnitKind::App && unit.name == owner;
-    !is_named_after_unit && users.any(|user| user != *unit)
+    users.filter(|user| user != unit).map(|user| user.to_string()).collect()
+}
+
+/// Skips the stores that other units use, unless they belong to this app.
+fn skip_shared_stores(state: &State, definition: &mut Definition, notes: &mut Vec<String>) {
+    let unit = &definition.unit;
+    definition.stores.retain(|store| {
+        let users = Vec::from_iter(other_users(state, unit, store)).join(", ");
+        let is_own = unit.kind == UnitKind::App && unit.name == store.owner;
+        match (users.is_empty(), is_own) {
+            (true, _) => {}
+            (false, true) => notes.push(format!("warning: key-value store {} is also used by {users}", store.name)),
+            (false, false) => {
+                notes.push(format!("warning: key-value store {} is skipped, because others use it", store.name));
+            }
+        }
+        users.is_empty() || is_own
+    });
 }
 
 /// Removes or renames what cannot be restored as it was, and explains that in `notes`.
@@ -209,13 +230,7 @@ pub(super) fn adapt(state: &State, caller: &Caller, definition: &mut Definition,
         notes.extend(runs_once.then(|| format!("job {} is skipped, because it would run again", service.name)));
         !runs_once
     });
-    definition.stores.retain(|store| {
-        let is_shared = is_shared_store(state, &unit, &store.owner);
-        notes.extend(
-            is_shared.then(|| format!("warning: key-value store {} is skipped, because others use it", store.name)),
-        );
-        !is_shared
-    });
+    skip_shared_stores(state, definition, notes);
     for service in members.services.iter().filter(|_| unit.kind == UnitKind::Project) {
         if definition.workloads().all(|(name, _)| name != service.name.as_str()) {
             notes.push(format!("service {} is not in the backup, and is left stopped", service.name));

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::model::{SERVICE_LABEL, VolumeMount};
+use fabric::model::{KvLink, SERVICE_LABEL, VolumeMount};
 use raft_store::command::{DeploymentKind, SITE_ORIGIN_LABEL};
 use raft_store::policies::protection::Protection;
 use raft_store::policies::units::UnitKind;
@@ -70,6 +70,9 @@ impl Renaming {
     }
 
     fn image(&self, name: &str) -> Option<String> {
+        if self.kind == UnitKind::App && name == format!("app-{}-stores", self.from) {
+            return Some(format!("app-{}-stores", self.to));
+        }
         let version = app_version(&self.from, name).filter(|_| self.kind == UnitKind::App)?;
         Some(format!("app-{}-{version}", self.to))
     }
@@ -88,6 +91,17 @@ impl Renaming {
         }
         if !spec.kv.is_empty() {
             spec.kv = self.name(&spec.kv);
+        }
+        for text in spec.kv_links.values_mut() {
+            if let Some(link) = KvLink::parse(text) {
+                *text = format!("{}/{}", self.name(link.home.as_str()), link.binding);
+            }
+        }
+        // The instances of an app name the app whose service holds their databases.
+        if let Some(at) = spec.command.iter().position(|word| word == "--home").filter(|_| self.kind == UnitKind::App)
+            && let Some(home) = spec.command.get_mut(at + 1)
+        {
+            home.clone_from(&self.to);
         }
         for attachment in &mut spec.networks {
             match self.network(&attachment.network) {
@@ -237,6 +251,7 @@ mod tests {
         let old = app_secret_name("blog", "TOKEN");
         let machine = json!({
             "image": "app-blog-3", "kv": "blog", "labels": { "app": "blog" }, "volumes": ["blog-db:/data"],
+            "kv_links": { "NEW": "blog/OLD", "USERS": "api/USERS" }, "command": ["--home", "blog"],
             "secrets": { "/run/secrets/app/TOKEN:ro": format!("{old}@2") },
         });
         let mut blog = fixtures::unit(UnitKind::App, "blog");
@@ -245,6 +260,8 @@ mod tests {
         let copy = blog.renamed("old").unwrap();
         let spec = &copy.services[0].spec.machine;
         assert_eq!([&copy.services[0].name, &spec.image, &spec.kv], ["old", "app-old-3", "old"]);
+        assert_eq!(Vec::from_iter(spec.kv_links.values()), ["old/OLD", "old-api/USERS"]);
+        assert_eq!(spec.command, ["--home", "old"]);
         assert_eq!(
             (&spec.volumes[0], &copy.secrets[0].name),
             (&"old-db:/data".into(), &app_secret_name("old", "TOKEN"))

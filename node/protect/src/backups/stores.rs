@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::Digest;
-use fabric::model::Name;
+use fabric::model::{KvLink, Name};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Caller, KvBackend, Result};
@@ -12,10 +12,10 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::parse_name;
 use smartnode_cluster::Progress;
 use smartnode_deploy::base64_bytes;
-use smartnode_kv::SnapshotEntry;
-use smartnode_kv::limits::LIST_MAX;
+use smartnode_kv::limits::{LIST_MAX, VALUE_BYTES_MAX};
 use smartnode_kv::namespace::{DEFAULT_BINDING, is_namespace_of, store_name};
 use smartnode_kv::request::{ExpiryV1, KeyV1, KvRequestV1, KvResponseV1, PageV1};
+use smartnode_kv::{Purpose, Reservation, SnapshotEntry};
 use smartnode_storage::repository::RecordWriter;
 
 use super::catalog::OpenBackup;
@@ -25,6 +25,8 @@ use crate::handle::Protect;
 
 /// A part ends at this size, and after about every 256th key. A changed key therefore changes only one part.
 const PART_BYTES: usize = 512 << 10;
+/// A part with more blocks, each of 1 MiB, may have a large value.
+const SMALL_PART_BLOCKS_MAX: usize = 3;
 /// Concurrent writes, which a replica commits together.
 const WRITES_MAX: usize = 32;
 const DAY_MS: u64 = 86_400_000;
@@ -91,6 +93,7 @@ impl Store<'_> {
 
     /// Moves a key to `retained`, unless it has the content in `wanted`. Returns whether it did.
     async fn retain(self, key: KeyV1, wanted: Option<Digest>, retained: Store<'_>) -> Result<bool> {
+        let _reservation = self.protect.reserve_value(self.tenant, key.bytes as usize).await;
         let Some(entry) = self.get(key).await?.filter(|entry| Some(checksum(entry)) != wanted) else {
             return Ok(false);
         };
@@ -104,51 +107,74 @@ fn checksum(entry: &Entry) -> Digest {
     Digest::of(&[&Digest::of(&entry.value).0, entry.metadata.as_deref().unwrap_or_default().as_bytes()].concat())
 }
 
-async fn read_part(backup: &OpenBackup, blocks: &[Digest]) -> Result<Vec<Entry>> {
-    let json = backup.reader.read(blocks).await.map_err(repository_failure)?;
-    serde_json::from_slice(&json)
-        .map_err(|error| Failure::internal(format!("failed to read a key-value store: {error}")))
-}
-
 async fn write_part(record: &mut RecordWriter, entries: Vec<Entry>) -> Result<Vec<Digest>> {
     let json = serde_json::to_vec(&entries).map_err(|error| Failure::internal(error.to_string()))?;
     record.add(&json).await.map_err(repository_failure)
 }
 
 impl Protect {
-    /// The stores of a unit's workloads, without their content.
+    /// The stores of a unit's workloads, without their content. This includes linked stores, whose own app may have no
+    /// backups or no longer exist.
     pub(super) async fn find_stores(&self, definition: &Definition) -> Result<Vec<StoreDefinition>> {
         let tenant = &definition.unit.tenant;
         let owners: BTreeSet<Name> = definition.workloads().filter_map(|(_, spec)| spec.kv.parse().ok()).collect();
         let mut stores = Vec::new();
-        for owner in owners {
-            let store = |name: String, binding: Option<String>| StoreDefinition {
-                name,
-                owner: owner.to_string(),
-                binding,
-                parts: Vec::new(),
-            };
-            stores.push(store(owner.to_string(), Some(DEFAULT_BINDING.to_owned())));
-            // A read waits until this replica has all stores.
-            Store { protect: self, tenant, name: &owner }.page(None).await?;
-            let id = self.parts.kv.store_of(tenant, &owner)?;
-            let prefix = id.strip_suffix(owner.as_str()).unwrap_or(&id);
-            let ids = self.parts.kv.replica().store_sizes()?.into_iter().map(|(id, _)| id);
-            let names = ids.filter_map(|id| id.strip_prefix(prefix).map(str::to_owned));
-            let namespaces: Vec<String> = names.filter(|name| is_namespace_of(name, owner.as_str())).collect();
-            if namespaces.is_empty() {
-                continue;
-            }
-            let app =
-                self.call(&self.controller_caller(tenant), ops::GetApp::at(tenant.as_str(), owner.as_str())).await;
-            let bindings = app.map(|app| app.item.bindings).unwrap_or_default();
-            for name in namespaces {
-                let is_match = |binding: &str| store_name(&owner, binding).is_ok_and(|it| it.as_str() == name);
-                let binding = bindings.iter().map(|it| it.name.clone()).find(|binding| is_match(binding));
-                stores.push(store(name, binding));
-            }
+        for owner in &owners {
+            stores.extend(self.find_own_stores(tenant, owner).await?);
+        }
+        let links: BTreeSet<KvLink> =
+            definition.workloads().flat_map(|(_, spec)| KvLink::all(&spec.kv_links)).collect();
+        for KvLink { home, binding } in links.into_iter().filter(|link| !owners.contains(&link.home)) {
+            let name = store_name(&home, &binding)?.to_string();
+            stores.push(StoreDefinition { name, owner: home.to_string(), binding: Some(binding), parts: Vec::new() });
         }
         Ok(stores)
+    }
+
+    async fn find_own_stores(&self, tenant: &Name, owner: &Name) -> Result<Vec<StoreDefinition>> {
+        let store = |name: String, binding: Option<String>| StoreDefinition {
+            name,
+            owner: owner.to_string(),
+            binding,
+            parts: Vec::new(),
+        };
+        let mut stores = vec![store(owner.to_string(), Some(DEFAULT_BINDING.to_owned()))];
+        // A read waits until this replica has all stores.
+        Store { protect: self, tenant, name: owner }.page(None).await?;
+        let id = self.parts.kv.store_of(tenant, owner)?;
+        let prefix = id.strip_suffix(owner.as_str()).unwrap_or(&id);
+        let ids = self.parts.kv.replica().store_sizes()?.into_iter().map(|(id, _)| id);
+        let names = ids.filter_map(|id| id.strip_prefix(prefix).map(str::to_owned));
+        let namespaces: Vec<String> = names.filter(|name| is_namespace_of(name, owner.as_str())).collect();
+        if namespaces.is_empty() {
+            return Ok(stores);
+        }
+        let app = self.call(&self.controller_caller(tenant), ops::GetApp::at(tenant.as_str(), owner.as_str())).await;
+        let mut bindings: Vec<String> = self.read(|state| {
+            let links = state.services_of(tenant).flat_map(|it| KvLink::all(&it.spec.machine.options.kv_links));
+            links.filter(|link| link.home == *owner).map(|link| link.binding).collect()
+        });
+        bindings.extend(app.map(|app| app.item.bindings).unwrap_or_default().into_iter().map(|it| it.name));
+        for name in namespaces {
+            let binding =
+                bindings.iter().find(|binding| store_name(owner, binding).is_ok_and(|it| it.as_str() == name));
+            stores.push(store(name, binding.cloned()));
+        }
+        Ok(stores)
+    }
+
+    /// Waits until a value that a backup, restore or drill copies fits in memory.
+    pub(crate) async fn reserve_value(&self, tenant: &Name, bytes: usize) -> Reservation {
+        self.parts.kv.replica().account(Purpose::Background, tenant.as_str()).reserve(bytes).await
+    }
+
+    async fn read_part(&self, backup: &OpenBackup, blocks: &[Digest]) -> Result<(Vec<Entry>, Reservation)> {
+        let bytes = if blocks.len() > SMALL_PART_BLOCKS_MAX { VALUE_BYTES_MAX } else { 0 };
+        let reservation = self.reserve_value(&backup.definition.unit.tenant, bytes).await;
+        let json = backup.reader.read(blocks).await.map_err(repository_failure)?;
+        let entries = serde_json::from_slice(&json)
+            .map_err(|error| Failure::internal(format!("failed to read a key-value store: {error}")))?;
+        Ok((entries, reservation))
     }
 
     pub(super) async fn back_up_stores(
@@ -166,7 +192,8 @@ impl Protect {
             let id = self.parts.kv.store_of(&definition.unit.tenant, &parse_name("kv", &stored.name)?)?;
             let (mut after, mut entries, mut bytes) = (None::<String>, Vec::new(), 0);
             loop {
-                let page = snapshot.page(&id, after.as_deref())?;
+                let reservation = self.reserve_value(&definition.unit.tenant, 0).await;
+                let page = snapshot.page(&id, after.as_deref(), &reservation).await?;
                 for SnapshotEntry { key, value, metadata, expires_ms } in page.entries {
                     bytes += key.len() + value.len();
                     let ends_part = bytes >= PART_BYTES || Digest::of(key.as_bytes()).0[0] == 0;
@@ -206,7 +233,8 @@ impl Protect {
         self.api()?.check_permission(caller, "set", "key")?;
         let store = Store { protect: self, tenant: &backup.definition.unit.tenant, name };
         for blocks in &stored.parts {
-            store.put_all(read_part(backup, blocks).await?, Some(DAY_MS)).await?;
+            let (entries, _reservation) = self.read_part(backup, blocks).await?;
+            store.put_all(entries, Some(DAY_MS)).await?;
         }
         Ok(())
     }
@@ -224,7 +252,7 @@ impl Protect {
             (Store { protect: self, tenant, name: &name }, Store { protect: self, tenant, name: retained });
         let mut wanted = BTreeMap::new();
         for blocks in &stored.parts {
-            let entries = read_part(backup, blocks).await?;
+            let (entries, _reservation) = self.read_part(backup, blocks).await?;
             wanted.extend(entries.iter().map(|entry| (Digest::of(entry.key.as_bytes()), checksum(entry))));
         }
         let (mut after, mut replaced) = (None, 0);
@@ -243,7 +271,8 @@ impl Protect {
             }
         }
         for blocks in &stored.parts {
-            store.put_all(read_part(backup, blocks).await?, None).await?;
+            let (entries, _reservation) = self.read_part(backup, blocks).await?;
+            store.put_all(entries, None).await?;
         }
         Ok(replaced)
     }

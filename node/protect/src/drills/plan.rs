@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::limits::{LABEL_VALUE_BYTES_MAX, NAME_BYTES_MAX};
-use fabric::model::{Name, ONE_SHOT_LABEL, VolumeMount};
+use fabric::model::{KvLink, Name, ONE_SHOT_LABEL, VolumeMount};
 use fabric::{Digest, codes};
 use raft_store::policies::drills::DrillResources;
 use raft_store::policies::units::DRILL_LABEL;
@@ -65,7 +65,7 @@ pub(super) struct Plan {
     /// The clone's names, by secret reference.
     pub secrets: BTreeMap<String, Name>,
     pub images: BTreeMap<Digest, Name>,
-    /// The clone's names, by the `kv` field of the original.
+    /// The clone's names, by the `kv` field of the original and the homes of its links.
     pub stores: BTreeMap<String, Name>,
     /// The ways in which the clone tests less than the original does.
     pub notes: BTreeSet<String>,
@@ -226,6 +226,12 @@ impl Plan {
             let name = self.name_for(&spec.kv)?;
             self.stores.insert(std::mem::replace(&mut spec.kv, name.to_string()), name);
         }
+        for text in spec.kv_links.values_mut() {
+            let Some(KvLink { home, binding }) = KvLink::parse(text) else { continue };
+            let name = self.name_for(home.as_str())?;
+            *text = format!("{name}/{binding}");
+            self.stores.insert(home.to_string(), name);
+        }
         Ok(())
     }
 
@@ -287,12 +293,14 @@ mod tests {
             "publish": [{ "host_port": 80, "machine_port": 80 }], "domains": ["shop.example.org"],
             "firewall": ["allow out any to any"], "devices": ["/dev/fuse"], "cap_add": ["NET_ADMIN"], "node": "n1",
             "volumes": ["data:/data:ro:subpath=a", "nas:/nas"], "secrets": { "/a": "key@2", "/b": "key@2" }, "kv": "shop",
+            "kv_links": { "USERS": "api/ACCOUNTS" },
         });
         let plan = plan(vec![workload("shop-db", json!({ "machine": machine, "replicas": 3 }))], &["data"]).unwrap();
         let expected = json!({
             "image": format!("{ID}-{}", Digest::of(b"app").short()),
             "labels": { "drill": ID, "aliases": "db,shop-db,shop-db-1" }, "hostname": "shop-db-1",
             "networks": [{ "network": ID }], "kv": format!("{ID}-shop"),
+            "kv_links": { "USERS": format!("{ID}-api/ACCOUNTS") },
             "volumes": [format!("{ID}-data:/data:ro:subpath=a"), format!("{ID}-nas:/nas")],
             "secrets": { "/a": format!("{ID}-secret-1"), "/b": format!("{ID}-secret-1") },
         });

@@ -13,7 +13,7 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{CloneStandby, RestoreUnit, ServiceSpec, Standby, UnitStandby, parse_name};
 use smartnode_cluster::Progress;
 use smartnode_kv::limits::LIST_MAX;
-use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1, PageV1};
+use smartnode_kv::request::{ExpiryV1, KeyV1, KvRequestV1, KvResponseV1, PageV1};
 
 use super::plan::{Original, Plan, Workload};
 use crate::backups::{Definition, OpenBackup, step_of};
@@ -271,7 +271,7 @@ impl Protect {
         let mut after = None;
         loop {
             let page = self.list_keys(tenant, from, after).await?;
-            let copies = stream::iter(page.keys).map(|key| self.copy_key(tenant, (from, to), key.name));
+            let copies = stream::iter(page.keys).map(|key| self.copy_key(tenant, (from, to), key));
             copies.buffer_unordered(KV_CONCURRENCY).try_collect::<()>().await?;
             after = page.next;
             if after.is_none() {
@@ -280,7 +280,8 @@ impl Protect {
         }
     }
 
-    async fn copy_key(&self, tenant: &Name, (from, to): (&Name, &Name), key: String) -> Result<()> {
+    async fn copy_key(&self, tenant: &Name, (from, to): (&Name, &Name), key: KeyV1) -> Result<()> {
+        let (_reservation, key) = (self.reserve_value(tenant, key.bytes as usize).await, key.name);
         let found = self.parts.kv.kv_request(tenant, from, KvRequestV1::Get { key: key.clone() }).await?;
         let KvResponseV1::Value(Some(value)) = found else { return Ok(()) };
         let expiry = Some(ExpiryV1::After(KEY_TTL_SECONDS));

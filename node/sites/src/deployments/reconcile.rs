@@ -178,6 +178,6 @@ impl Sites {
             let failure = self.merge_store(target.site.as_str(), (&deployment.tenant, &store)).await.err();
             problem = problem.or(failure.filter(|it| !is_transient(it)).map(|failure| failure.refusal.message));
         }
-        problem
+        problem.or_else(|| self.read(|state| crate::kv::unshared_link(state, &deployment.tenant, &store)))
     }
 }

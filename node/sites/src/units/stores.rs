@@ -18,11 +18,13 @@ use crate::groups::record::Group;
 use crate::handle::Sites;
 use crate::protocol::Request;
 
-/// The store that a workload uses, unless `--shared-kv` merges it between sites.
-fn mirrored_store(state: &State, tenant: &Name, spec: &MachineSpec) -> Option<Name> {
-    let store: Name = spec.options.kv.parse().ok()?;
-    let deployment = state.site_deployment(&deployment_key(tenant, "app", store.as_str()));
-    deployment.is_none_or(|it| !it.value.shares_kv).then_some(store)
+/// The apps whose stores a workload uses, except those that `--shared-kv` merges between sites.
+fn mirrored_stores(state: &State, tenant: &Name, spec: &MachineSpec) -> BTreeSet<Name> {
+    let mut homes = spec.options.kv_homes();
+    homes.retain(|home| {
+        state.site_deployment(&deployment_key(tenant, "app", home.as_str())).is_none_or(|it| !it.value.shares_kv)
+    });
+    homes
 }
 
 fn group_stores(state: &State, group: &Group) -> BTreeSet<Name> {
@@ -31,12 +33,12 @@ fn group_stores(state: &State, group: &Group) -> BTreeSet<Name> {
         Some(service) => Some(&service.spec.machine),
         None => state.machine_by_name(tenant, name).map(|machine| &machine.spec),
     });
-    specs.filter_map(|spec| mirrored_store(state, tenant, spec)).collect()
+    specs.flat_map(|spec| mirrored_stores(state, tenant, spec)).collect()
 }
 
 pub(super) fn unit_stores(state: &State, shared: &SharedUnit) -> BTreeSet<Name> {
     let specs = workload_specs(state, &shared.unit).into_iter();
-    specs.filter_map(|(_, spec)| mirrored_store(state, shared.tenant(), spec)).collect()
+    specs.flat_map(|(_, spec)| mirrored_stores(state, shared.tenant(), spec)).collect()
 }
 
 /// Checks that only standbys of the sending site use a store, and that the sender is their current primary.
@@ -46,7 +48,7 @@ fn check_standby_store(state: &State, granted: &Granted, store: &Name, generatio
     let machines = state.machines_of(tenant).filter(|it| it.desired != Desired::Deleted);
     let standalone = machines.filter(|it| state.service_of(it.id).is_none()).map(|it| (&it.name, &it.spec, None));
     let mut is_current = false;
-    for (name, _, unit) in services.chain(standalone).filter(|(_, spec, _)| spec.options.kv == store.as_str()) {
+    for (name, _, unit) in services.chain(standalone).filter(|(_, spec, _)| spec.options.kv_homes().contains(store)) {
         let group = state.site_group_containing(tenant, name).map(|it| (&it.value.site, it.value.ownership));
         match group.or(unit.map(|unit| (&unit.site, unit.ownership))) {
             Some((site, own)) if site.as_str() == granted.site() && !own.phase.is_owner() => {
@@ -88,7 +90,9 @@ impl Sites {
             let (sites, site) = (sites.clone(), site.to_owned());
             let request =
                 Request::Mirror { tenant: tenant.clone(), store: store.clone(), generation, kind, restored_ms };
-            Box::pin(async move { sites.call_kv(&site, &request, &body).await.map_err(|failure| *failure.refusal) })
+            Box::pin(
+                async move { sites.call_kv(&site, &request, kind, &body).await.map_err(|failure| *failure.refusal) },
+            )
         };
         let (replica, start_ms) = (self.parts.kv.replica(), self.cluster.now_ms());
         if own.phase == Phase::Stopping {
@@ -123,7 +127,7 @@ impl Sites {
         &self,
         (tenant, store): (&Name, &Name),
         (kind, peer_restored_ms): (RpcKind, u64),
-        body: &[u8],
+        body: Vec<u8>,
     ) -> Result<Vec<u8>> {
         let sent_ms = self.stored_entry(&sent_key(tenant, store)).await.map_or(0, |entry| entry.version);
         let own =

@@ -7,11 +7,13 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::types::StoredKey;
-use smartnode_kv::request::{ExpiryV1, KvRequestV1};
+use smartnode_kv::import_format::KeyWrite;
+use smartnode_kv::limits::VALUE_BYTES_MAX;
+use smartnode_kv::request::ExpiryV1;
 use thiserror::Error;
 
-/// Maximum JSON of one entry. Far above the limit of a value, so that the error for a large value can name its key.
-const ENTRY_BYTES_MAX: u64 = 64 << 20;
+/// Maximum JSON of one entry. Allows for the largest value with every byte escaped as `\u0000`.
+const ENTRY_BYTES_MAX: u64 = 6 * VALUE_BYTES_MAX as u64 + (2 << 20);
 const KEY_CHARS_SHOWN: usize = 512;
 
 #[derive(Debug, Error)]
@@ -45,25 +47,6 @@ impl Entry {
         };
         let expiration = stored.expires_ms.map(|ms| ms.div_ceil(1_000).into());
         Entry { key: stored.key, value, base64, expiration, expiration_ttl: None, metadata: stored.metadata }
-    }
-}
-
-/// A valid entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct KeyWrite {
-    pub key: String,
-    pub value: Vec<u8>,
-    pub metadata: Option<String>,
-    pub expiry: Option<ExpiryV1>,
-}
-
-impl KeyWrite {
-    pub(super) fn has_expired(&self, now_ms: u64) -> bool {
-        self.expiry.is_some_and(|expiry| expiry.to_unix_ms(now_ms) <= now_ms)
-    }
-
-    pub(super) fn into_request(self) -> KvRequestV1 {
-        KvRequestV1::Put { key: self.key, value: self.value, metadata: self.metadata, expiry: self.expiry }
     }
 }
 
@@ -152,8 +135,7 @@ fn validate(entry: Entry, line: usize) -> Result<KeyWrite, BulkFileError> {
     let seconds = |number: Option<serde_json::Number>| number?.as_f64().filter(|it| *it != 0.0).map(|it| it as u64);
     let expiry = seconds(entry.expiration_ttl).map(ExpiryV1::After).or(seconds(entry.expiration).map(ExpiryV1::At));
     let write = KeyWrite { key: entry.key, value, metadata: entry.metadata.map(|json| json.to_string()), expiry };
-    // At time 0, a key that has expired since its export is valid. The import skips it.
-    write.clone().into_request().check(0).map_err(|refusal| invalid(&refusal.message))?;
+    write.check().map_err(|refusal| invalid(&refusal.message))?;
     Ok(write)
 }
 
@@ -182,9 +164,9 @@ mod tests {
 
     #[test]
     fn invalid_entry_names_its_line() {
-        let large = format!(r#",{{"key":"big","value":"{}"}}]"#, "x".repeat((1 << 20) + 1));
+        let large = format!(r#",{{"key":"big","value":"{}"}}]"#, "x".repeat(VALUE_BYTES_MAX + 1));
         for (rest, expected) in [
-            (large.as_str(), r#"key "big": value of 1048577 bytes exceeds the limit of 1048576 bytes"#),
+            (large.as_str(), r#"key "big": value of 26214401 bytes exceeds the limit of 26214400 bytes"#),
             (r#",{"key":"b","value":"*","base64":true}]"#, r#"key "b": the value is not valid base64"#),
             (r#",{"key":"b"}]"#, "missing field `value`"),
             ("", "expected a comma or ]"),

@@ -1,25 +1,44 @@
 //! One connection to a key-value store, in a cluster or of `app dev`.
 
-use smartnode_api_types::client::Client;
-use smartnode_api_types::failure::Class;
+use fabric::Refusal;
+use smartnode_api_types::client::{Body, Client};
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::StoredKey;
-use smartnode_kv::limits::{LIST_MAX, TTL_MIN};
+use smartnode_kv::NOT_READY;
+use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::io::DuplexStream;
+use tokio_util::io::ReaderStream;
 
-use super::bulk_file::KeyWrite;
 use crate::app::store::LocalStore;
-use crate::output;
+
+const CHUNK_BYTES: usize = 128 << 10;
 
 pub(super) enum Connection<'a> {
     Cluster { client: Box<Client>, tenant: &'a str, store: &'a str },
     Local { store: &'a LocalStore, binding: &'a str },
 }
 
+fn explain_local(refusal: Refusal) -> CliError {
+    match refusal.code == NOT_READY {
+        true => CliError::from(refusal).hint("if app dev is running in this directory, stop it first"),
+        false => refusal.into(),
+    }
+}
+
+fn explain_import(failure: Failure) -> CliError {
+    let error = CliError::from(failure);
+    match error.exit {
+        Exit::NotFound => error.hint("importing keys requires version 0.6 on all nodes"),
+        Exit::Timeout | Exit::Unreachable => error.hint("the store gets all keys or none; run the import again"),
+        _ => error,
+    }
+}
+
 async fn send_local(store: &LocalStore, binding: &str, request: KvRequestV1) -> Result<KvResponseV1> {
-    let response = (store.handler())(binding.to_owned(), request).await;
-    response.map_err(|refusal| CliError::from(refusal).hint("if app dev is running in this directory, stop it first"))
+    store.replica().handle(LocalStore::store_id(binding)?.as_str(), request).await.map_err(explain_local)
 }
 
 impl Connection<'_> {
@@ -61,20 +80,18 @@ impl Connection<'_> {
         }
     }
 
-    /// Skips a key that has expired.
-    pub(super) async fn put(&mut self, write: KeyWrite) -> Result<()> {
-        let now_ms = output::now_ms();
+    /// Sets all keys of an import or none, and returns their number.
+    pub(super) async fn import(&mut self, input: DuplexStream, is_dry_run: bool) -> Result<u64> {
         match self {
-            _ if write.has_expired(now_ms) => Ok(()),
             Connection::Cluster { client, tenant, store } => {
-                let left_secs = write.expiry.map(|expiry| (expiry.to_unix_ms(now_ms) - now_ms) / 1_000);
-                let call = ops::PutKey::at(tenant, store)
-                    .with(ops::PutKeyQuery::KEY, write.key.as_str())
-                    .with_each(ops::PutKeyQuery::TTL, left_secs.map(|secs| secs.max(TTL_MIN.as_secs())))
-                    .with_each(ops::PutKeyQuery::METADATA, write.metadata.as_deref());
-                Ok(client.call_only(call.bytes(write.value)).await?)
+                let call = ops::ImportKeys::at(tenant, store).dry_run(is_dry_run);
+                let body = Body::from_stream(ReaderStream::with_capacity(input, CHUNK_BYTES));
+                Ok(client.call_upload(call, body).await.map_err(explain_import)?.keys)
             }
-            Connection::Local { store, binding } => send_local(store, binding, write.into_request()).await.map(drop),
+            Connection::Local { store, binding } => {
+                let id = LocalStore::store_id(binding)?;
+                store.replica().import(id.as_str(), input, is_dry_run).await.map_err(explain_local)
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use smartnode_api_types::ops::{self, Call};
 use smartnode_backup as backup;
 use smartnode_backup::BackupPart;
-use smartnode_kv::limits::TTL_MIN;
+use smartnode_kv::limits::{SMALL_VALUE_BYTES_MAX, TTL_MIN};
 use smartnode_kv::{PushV1, parse_store_id};
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -24,7 +24,10 @@ use crate::session::Session;
 const CONCURRENCY: usize = 32;
 
 /// A request that writes one key.
-type KeyWrite = Call<ops::PutKey>;
+struct KeyWrite {
+    call: Call<ops::PutKey>,
+    is_large: bool,
+}
 
 /// Builds the requests that write the entries of `part` to `store`, and adds their names to `keys`. Skips keys that have
 /// expired since the backup.
@@ -33,7 +36,8 @@ fn key_writes(session: &Session, store: &str, part: PushV1, now_ms: u64, keys: &
     for entry in part.entries {
         let (Some(value), true) = (entry.value, entry.head.is_live(now_ms)) else { continue };
         let ttl_secs = entry.head.expires_ms.map(|at_ms| (at_ms.saturating_sub(now_ms) / 1_000).max(TTL_MIN.as_secs()));
-        writes.push(put_key(session, (store, &entry.key), ttl_secs, entry.head.metadata.as_deref()).bytes(value));
+        let call = put_key(session, (store, &entry.key), ttl_secs, entry.head.metadata.as_deref());
+        writes.push(KeyWrite { is_large: value.len() > SMALL_VALUE_BYTES_MAX, call: call.bytes(value) });
         keys.insert(entry.key);
     }
     writes
@@ -59,14 +63,19 @@ fn suggest_stores(stores: &[String], bound: &[(&str, String)]) -> String {
 pub(crate) async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> {
     let RestoreArgs { store, source, of, replace } = args;
     let target = get_app(session, &store.app).await?;
+    let store = StoreArgs { link: namespaces::link_of(&target, &store.namespace), ..store };
+    // The links of another source app are unknown.
+    let links_apply = of.is_none();
     let of = of.unwrap_or_else(|| store.app.clone());
     let (tenant, app) = of.split_once('/').unwrap_or((session.global.tenant(), &of));
-    let original = StoreArgs { app: app.to_owned(), namespace: store.namespace.clone() };
+    let source_store = |namespace: &str| StoreArgs {
+        link: namespaces::link_of(&target, namespace).filter(|_| links_apply),
+        ..StoreArgs::new(app, namespace)
+    };
+    let original = source_store(&store.namespace);
     let (name, of) = (store.name()?, format!("{tenant}/{}", original.name()?));
     let missing = format!("the backup contains no key-value data for {original} in tenant {tenant}");
-    let in_backup = |namespace: &str| {
-        Some(format!("{tenant}/{}", StoreArgs { app: app.to_owned(), namespace: namespace.to_owned() }.name().ok()?))
-    };
+    let in_backup = |namespace: &str| Some(format!("{tenant}/{}", source_store(namespace).name().ok()?));
     let bound: Vec<_> = namespaces::bound(&target).into_iter().filter_map(|it| Some((it, in_backup(it)?))).collect();
     let source = source.open(session.global.quiet).await?;
     // The whole backup must be verified before any of it is used.
@@ -113,8 +122,10 @@ async fn restore_keys(
     let writes = &writes;
     let lanes = (0..CONCURRENCY).map(|lane| async move {
         let mut client = session.client.duplicate();
-        for write in writes.iter().skip(lane).step_by(CONCURRENCY) {
-            client.call_only(write.clone()).await?;
+        // Large values share one lane, since a node receives only a few at a time.
+        let lane_of = |at: usize, write: &KeyWrite| if write.is_large { 0 } else { at % CONCURRENCY };
+        for (_, write) in writes.iter().enumerate().filter(|(at, write)| lane_of(*at, write) == lane) {
+            client.call_only(write.call.clone()).await?;
         }
         Ok::<_, CliError>(())
     });
