@@ -12,6 +12,7 @@
 
 mod api;
 mod app;
+mod app_api;
 mod cancel;
 mod chunks;
 mod client;

@@ -164,7 +164,7 @@ fn modules_path(name: &str, before: Option<&Service>) -> String {
 }
 
 /// Routes a domain without a port to the app's port.
-fn with_app_port(text: &str) -> String {
+pub(super) fn with_app_port(text: &str) -> String {
     match Domain::parse(text) {
         Some(domain) => Domain { port: domain.port.or(Some(APP_PORT)), ..domain }.to_string(),
         None => text.to_owned(),
