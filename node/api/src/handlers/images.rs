@@ -116,7 +116,7 @@ async fn pull(
 }
 
 /// Whether an image of this name would be an engine, or a version of an existing app.
-async fn belongs_to_apps(api: &ApiState, write: &Write, tenant: &Name, image: &str) -> Result<bool, Failure> {
+async fn belongs_to_apps(api: &ApiState, write: &Write, tenant: &Name, image: &str) -> Result<bool> {
     let app = image.strip_prefix("app-").and_then(|rest| rest.rsplit_once('-')?.0.parse::<Name>().ok());
     let Some(app) = app else { return Ok(image.starts_with("engine-workerd-")) };
     let read = Read { caller: write.caller.clone(), linearizable: true };

@@ -71,12 +71,17 @@ impl Fixture {
         };
         let options =
             Options { source: Source::Folder(folder.path().to_owned()), listen: Listen::Tcp(address), settings };
-        let app = Arc::new(App { options, slot: Mutex::default(), shutdown: watch::Sender::new(false) });
+        let app = Arc::new(App {
+            options,
+            proxies: Default::default(),
+            slot: Mutex::default(),
+            shutdown: watch::Sender::new(false),
+        });
         app.load().await.unwrap();
         let (server, permits) = (app.clone(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
         tokio::spawn(async move {
             while let (Ok(permit), Ok((stream, _))) = (permits.clone().acquire_owned().await, listener.accept().await) {
-                spawn_connection(server.clone(), stream, permit);
+                spawn_connection(server.clone(), stream, None, permit);
             }
         });
         Fixture { app, address, lines }
