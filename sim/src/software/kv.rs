@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use smartnode_cluster::DEFAULT_TENANT;
 use smartnode_daemon::Node;
 use smartnode_kv::Replica;
-use smartnode_kv::limits::LIST_MAX;
+use smartnode_kv::limits::{LIST_MAX, SMALL_VALUE_BYTES_MAX};
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use tokio::time::sleep;
 
@@ -21,6 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Writes per boot before the node is sealed, and again afterwards.
 const WRITES_MAX: usize = 5;
+/// The number of the write that has a large value.
+const LARGE_WRITE: usize = 2;
 
 /// Clones share state.
 #[derive(Clone, Default)]
@@ -61,10 +63,14 @@ impl KvWorkload {
             if roster.is_leaving(boot.host) && writes < limit {
                 writes += 1;
                 let key = self.checker().begin_write();
-                let put = KvRequestV1::Put { key: key.to_string(), value: Vec::new(), metadata: None, expiry: None };
+                let value = vec![0; if writes == LARGE_WRITE { SMALL_VALUE_BYTES_MAX + 1 } else { 0 }];
+                let put = KvRequestV1::Put { key: key.to_string(), value, metadata: None, expiry: None };
                 if node.backends().kv.kv_request(&name, &name, put).await.is_ok() {
                     self.checker().acknowledge(key);
                     roster.record_coverage("kv-written-while-leaving");
+                    if writes == LARGE_WRITE {
+                        roster.record_coverage("kv-large-value-written");
+                    }
                 }
             }
             sleep(POLL_INTERVAL).await;

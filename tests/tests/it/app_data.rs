@@ -55,10 +55,11 @@ fn keys_move_in_and_out(project: &Project) {
     let entry = |at| format!(r#"{{"key":"k{at:02}","value":"AP8=","base64":true,"metadata":{{"at":{at}}}}}"#);
     let keys = format!("[\n  {}\n]\n", (0..70).map(entry).collect::<Vec<_>>().join(",\n  "));
     project.write("keys.json", &keys);
-    project.write("large.json", &format!(r#"[{},{{"key":"big","value":"{}"}}]"#, entry(99), "x".repeat(2 << 20)));
+    project
+        .write("large.json", &format!(r#"[{},{{"key":"big","value":"{}"}}]"#, entry(99), "x".repeat((25 << 20) + 1)));
     for target in ["--local .", "shop"] {
         let run = |command: &str| project.run(&format!("app kv {command} {target} --namespace CARTS"));
-        run("import --file large.json").expect(2, &["\"big\"", "1048576"]);
+        run("import --file large.json").expect(2, &["\"big\"", "26214400"]);
         run("import --file keys.json").expect(0, &["imported 70 keys"]);
         assert_eq!(run("export").ok().stdout, keys);
     }

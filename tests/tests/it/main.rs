@@ -63,6 +63,7 @@ mod input_memory;
 mod isolation;
 mod joining;
 mod kept_settings;
+mod kv_values;
 mod lan;
 mod large_volumes;
 mod leaders;

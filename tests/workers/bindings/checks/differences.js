@@ -92,11 +92,6 @@ const DIFFERENCES = {
     miniflare: "use the state.storage",
   },
 
-  kvValueOf3MiB: {
-    observe: ({ KV }) => outcome(KV.put("large", new Uint8Array(3 << 20)), /413 .*limit of 1048576/),
-    smartnode: "413 the value exceeds the limit of 1048576",
-    miniflare: "ok",
-  },
   kvLoneSurrogateInMetadata: {
     async observe({ KV }) {
       const key = unique();

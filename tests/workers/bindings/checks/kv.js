@@ -40,6 +40,15 @@ export async function namespacesAreSeparate({ KV, OTHER_KV }) {
   assert.deepEqual((await KV.list({ prefix: key })).keys, []);
 }
 
+export async function valuesReach25MiB({ KV }) {
+  const [key, limit] = [crypto.randomUUID(), 25 << 20];
+  await KV.put(key, new Uint8Array(limit).fill(7, -1));
+  await assert.rejects(KV.put(key, new Uint8Array(limit + 1)), /413 .*26214400/);
+  const value = new Uint8Array(await KV.get(key, "arrayBuffer"));
+  assert.deepEqual([value.length, value.at(-2), value.at(-1)], [limit, 0, 7]);
+  await KV.delete(key);
+}
+
 export async function errorsNameTheLimit({ KV }) {
   await assert.rejects(KV.put("large", "", { metadata: "x".repeat(1024) }), /413 .*1024/);
   await assert.rejects(KV.put("brief", "", { expirationTtl: 59 }), /400 .*at least 60/);
