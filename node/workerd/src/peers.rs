@@ -238,13 +238,7 @@ impl Exports {
         let (services, name) = (self.services.clone(), name.filter(|name| name != "default"));
         let upstream = self.entrypoints.get(&name).cloned();
         if name.is_none() && services.files.is_some() {
-            let front = Front {
-                proxies: Default::default(),
-                proxies: Default::default(),
-                services,
-                upstream,
-                development: None,
-            };
+            let front = Front { proxies: Default::default(), services, upstream, development: None };
             return Ok(Destination::Http(front.into_handler()));
         }
         let upstream = upstream.ok_or_else(|| Rejection::NoEntrypoint(name.unwrap_or_default()))?;

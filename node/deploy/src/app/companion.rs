@@ -62,7 +62,7 @@ pub(crate) async fn find(job: &DeployJob<'_>, app: &str) -> Result<Option<Servic
 }
 
 pub(crate) async fn is_name_taken(job: &DeployJob<'_>, app: &str) -> Result<bool> {
-    Ok(job.find::<Service>(&app_stores_service(app)).await?.is_some_and(|service| !is_of(service, app)))
+    Ok(job.find::<Service>(&app_stores_service(app)).await?.is_some_and(|service| !is_of(&service, app)))
 }
 
 fn machine(app: &str, hosting: &Hosting, networks: &[Attachment]) -> MachineSpec {

@@ -392,11 +392,10 @@ impl Deploy {
         before: Option<&Service>,
     ) -> Result<()> {
         let result = self.roll_out(job, name, command, before).await;
-        if result.is_err() && before.is_none() && self.settings.db {
-            // Without a record, the next attempt would take the volume for one that has data under each binding's name.
-            for record in self.worker.iter().filter_map(|worker| worker.info.stores.as_ref()) {
-                let _ = stores::retain(job, name, record).await;
-            }
+        let record = self.worker.as_ref().and_then(|worker| worker.info.stores.as_ref());
+        if let Some(record) = record.filter(|_| result.is_err() && before.is_none() && self.settings.db) {
+            // Without a record, the next attempt would assume data under each binding's name on the volume.
+            let _ = stores::retain(job, name, record).await;
         }
         match &self.hosting {
             // After a timeout, the update may still succeed.
