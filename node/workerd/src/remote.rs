@@ -87,12 +87,15 @@ impl Home {
     }
 }
 
+/// A connection, with the time of its last response.
+type IdleConnection = (Instant, SendRequest<Body>);
+
 /// One store, with its idle connections.
 struct Remote {
     home: Arc<Home>,
     store: Store,
     /// Oldest first.
-    idle: Arc<Mutex<Vec<(Instant, SendRequest<Body>)>>>,
+    idle: Arc<Mutex<Vec<IdleConnection>>>,
     /// The migrations that this process has not seen succeed yet.
     migrations: Mutex<Option<Arc<Migrations>>>,
 }
