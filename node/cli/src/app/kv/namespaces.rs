@@ -1,5 +1,7 @@
 //! Relates an app's key-value stores to its bindings. The node accepts any store name, and stores outlive their app.
 
+use std::collections::BTreeMap;
+
 use fabric::model::KvLink;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::App;
@@ -33,25 +35,30 @@ fn require_bound(app: &App, namespace: &str) -> Result<()> {
     Err(CliError::new(Exit::NotFound, message).hint("to add one, list it under kv_namespaces and deploy the app"))
 }
 
-/// The store of a binding, if the app has renamed the binding or shares another app's store.
-pub(super) fn link_of(app: &App, namespace: &str) -> Option<KvLink> {
-    let binding = app.bindings.iter().find(|binding| binding.kind == "kv" && binding.name == namespace)?;
-    let home = binding.app.as_ref().unwrap_or(&app.name).parse().ok()?;
-    Some(KvLink { home, binding: binding.store.clone().unwrap_or_else(|| namespace.to_owned()) })
+/// The stores of the bindings that an app has renamed or shares with another app. They come from its service, since an
+/// app lists no bindings while its image is unavailable.
+pub(super) async fn links(session: &mut Session, app: &str) -> Result<BTreeMap<String, KvLink>> {
+    let service = match session.client.call(ops::GetService::at(session.tenant(), app)).await.map_err(CliError::from) {
+        // Not every store belongs to an app, and a worker may not know the service.
+        Err(error) if matches!(error.exit, Exit::NotFound | Exit::Usage | Exit::Denied) => return Ok(BTreeMap::new()),
+        service => service?.item,
+    };
+    let machine = service.spec.machine;
+    let links = machine.kv_links.into_iter().filter(|_| machine.kv == app);
+    Ok(links.filter_map(|(binding, link)| Some((binding, KvLink::parse(&link)?))).collect())
 }
 
 /// Finds the store of a namespace. Refuses one that the app does not bind, unless an earlier version has left keys in it.
 pub(super) async fn resolve(session: &mut Session, store: StoreArgs) -> Result<StoreArgs> {
-    let app = match get_app(session, &store.app).await {
-        // Not every store belongs to an app.
-        Err(error) if matches!(error.exit, Exit::NotFound | Exit::Usage) => return Ok(store),
-        app => app?,
-    };
-    let store = StoreArgs { link: link_of(&app, &store.namespace), ..store };
-    match require_bound(&app, &store.namespace) {
-        Err(error) if !has_keys(session, &store).await? => Err(error),
-        _ => Ok(store),
+    let store = StoreArgs { link: links(session, &store.app).await?.remove(&store.namespace), ..store };
+    if store.link.is_some() || store.namespace == DEFAULT_BINDING {
+        return Ok(store);
     }
+    let checked = match get_app(session, &store.app).await {
+        Err(error) if error.exit == Exit::NotFound => return Ok(store),
+        app => require_bound(&app?, &store.namespace),
+    };
+    if checked.is_err() && has_keys(session, &store).await? { Ok(store) } else { checked.map(|()| store) }
 }
 
 /// Refuses an app that does not exist, unless it has left keys in the store.
@@ -65,12 +72,13 @@ pub(super) async fn check_app(session: &mut Session, store: &StoreArgs) -> Resul
 /// Names the stores of a deleted app that still have keys, since no command lists them afterwards.
 pub(in crate::app) async fn report_kept_stores(session: &mut Session, app: &App) {
     for namespace in bound(app) {
+        let binding = app.bindings.iter().find(|binding| binding.kind == "kv" && binding.name == namespace);
+        if binding.is_some_and(|binding| binding.app.as_ref().is_some_and(|home| *home != app.name)) {
+            continue;
+        }
         // Without the app, a store is found only by its original name.
-        let name = match link_of(app, namespace) {
-            Some(link) if link.home.as_str() != app.name => continue,
-            link => link.map_or_else(|| namespace.to_owned(), |link| link.binding),
-        };
-        if has_keys(session, &StoreArgs::new(&app.name, &name)).await.unwrap_or(false) {
+        let name = binding.and_then(|binding| binding.store.as_deref()).unwrap_or(namespace);
+        if has_keys(session, &StoreArgs::new(&app.name, name)).await.unwrap_or(false) {
             let flag = if name == DEFAULT_BINDING { String::new() } else { format!(" --namespace {name}") };
             let command = format!("smartnode app kv delete {}{flag} --prefix ''", app.name);
             session.info(&format!("kept the keys of env.{namespace}; to delete them, run `{command}`"));

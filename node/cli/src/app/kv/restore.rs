@@ -63,13 +63,14 @@ fn suggest_stores(stores: &[String], bound: &[(&str, String)]) -> String {
 pub(crate) async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> {
     let RestoreArgs { store, source, of, replace } = args;
     let target = get_app(session, &store.app).await?;
-    let store = StoreArgs { link: namespaces::link_of(&target, &store.namespace), ..store };
+    let links = namespaces::links(session, &store.app).await?;
+    let store = StoreArgs { link: links.get(&store.namespace).cloned(), ..store };
     // The links of another source app are unknown.
     let links_apply = of.is_none();
     let of = of.unwrap_or_else(|| store.app.clone());
     let (tenant, app) = of.split_once('/').unwrap_or((session.global.tenant(), &of));
     let source_store = |namespace: &str| StoreArgs {
-        link: namespaces::link_of(&target, namespace).filter(|_| links_apply),
+        link: links.get(namespace).filter(|_| links_apply).cloned(),
         ..StoreArgs::new(app, namespace)
     };
     let original = source_store(&store.namespace);
