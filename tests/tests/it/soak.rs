@@ -33,11 +33,12 @@ fn short_seed_is_clean() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn imports_of_an_app_show_in_its_exports() {
-    let list = "fra default: app secrets set sql KEY --new < short.txt => shows KEY in app secrets list sql
-        fra default: app deploy app --name sql --engine quickjs --db --timeout 5m => has app/sql
-        fra default: app db import sql --file first.sql => shows first in app db export sql
-        fra default: app db import sql --file second.sql => shows second in app db export sql
-        fra default: app kv import sql --file first.json => shows first in app kv export sql; shows first in app kv get sql imported";
+    let list = "fra -: tenant create acme --ports 8000-8999
+        fra acme: app secrets set sql KEY --new < short.txt => shows KEY in app secrets list sql
+        fra acme: app deploy app --name sql --engine quickjs --db --timeout 5m => has app/sql
+        fra acme: app db import sql --file first.sql => shows first in app db export sql
+        fra acme: app db import sql --file second.sql => shows second in app db export sql
+        fra acme: app kv import sql --file first.json => shows first in app kv export sql; shows first in app kv get sql imported";
     let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
     let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/imports"));
     assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");

@@ -204,6 +204,8 @@ impl Builder<'_> {
                 self.warn(&format!("the app lacks {}; --db adds databases, with one instance", removed.join(", ")));
             }
         }
+        // The description has no code, and the schedules depend on its handlers.
+        build.program = program.clone();
         self.check_rights(&build).await?;
         Ok(Version { program, build: Some(build), engine: named(Engine::Quickjs) })
     }
