@@ -235,6 +235,28 @@ impl Manifest {
         bindings.map(|(name, _)| hyperdrive_secret(name))
     }
 
+    /// Makes an instance without a volume use the app's own stores like those of another app, named `home`.
+    pub fn use_stores_of(&mut self, home: &str, key: String) {
+        if !self.follows_miniflare && !self.is_service_worker && !self.vars.contains_key("DB") {
+            let database = Binding::D1 { migrations: Vec::new(), migrations_table: String::new() };
+            self.bindings.entry("DB".to_owned()).or_insert(database);
+        }
+        let Placement { database_homes, bucket_homes, queue_homes, keys, .. } = &mut self.placement;
+        let add = |homes: &mut BTreeMap<String, String>, name: &String| {
+            homes.entry(name.clone()).or_insert_with(|| home.to_owned());
+        };
+        for (name, binding) in &mut self.bindings {
+            match binding {
+                Binding::D1 { .. } => add(database_homes, name),
+                Binding::R2 { bucket } => add(bucket_homes, bucket),
+                Binding::Queue { consumer_app: app @ None, .. } => *app = Some(home.to_owned()),
+                _ => {}
+            }
+        }
+        self.consumers.keys().for_each(|queue| add(queue_homes, queue));
+        keys.insert(home.to_owned(), key);
+    }
+
     /// Whether the app stores data on its volume, and so runs as one exclusive instance.
     pub fn needs_volume(&self) -> bool {
         let Placement { database_homes, bucket_homes, queue_homes, .. } = &self.placement;
@@ -267,5 +289,27 @@ impl Blobs {
         let mut content = vec![0; blob.bytes as usize];
         self.0.read_exact_at(&mut content, blob.offset)?;
         Ok(content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn instance_without_a_volume_keeps_the_homes_of_other_apps() {
+        let database = json!({ "type": "d1", "migrations": [], "migrations_table": "" });
+        let bindings = json!({
+            "OWN": database, "OTHER": database, "FILES": { "type": "r2", "bucket": "files" },
+            "JOBS": { "type": "queue", "queue": "jobs", "delay_secs": 0, "consumer_app": null },
+        });
+        let manifest = json!({ "bindings": bindings, "placement": { "database_homes": { "OTHER": "api" } } });
+        let mut manifest: Manifest = serde_json::from_value(manifest).unwrap();
+        assert!(manifest.needs_volume());
+        manifest.use_stores_of("shop", "key".to_owned());
+        assert!(!manifest.needs_volume());
+        assert_eq!(json!(manifest.placement.database_homes), json!({ "DB": "shop", "OTHER": "api", "OWN": "shop" }));
     }
 }

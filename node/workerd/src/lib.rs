@@ -11,6 +11,7 @@ mod check;
 mod config;
 mod error;
 mod events;
+mod exports;
 mod front;
 mod logs;
 mod os;

@@ -3,11 +3,9 @@
 //! The caller's supervisor connects to the target's, and sends a [`Target`] as one line of JSON. The answer is a line
 //! with `ok` or an error message. After `ok`, both relay bytes, so HTTP, WebSockets and RPC pass unchanged.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use smartnode_platform::engine::Log;
@@ -19,11 +17,8 @@ use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::time::{Instant, timeout};
 
 use crate::app::Peers;
-use crate::config::{Peer, Route, Target};
-use crate::front::Front;
-use crate::server::{Handler, Stream, never_closing, relay, serve_http};
-use crate::services::Services;
-use crate::upstream::Upstream;
+use crate::config::{Peer, Target};
+use crate::server::{Stream, relay};
 
 const PORT: u16 = 8081;
 const ACCEPTED: &str = "ok";
@@ -51,6 +46,11 @@ pub(crate) enum DialError {
 }
 
 impl DialError {
+    /// Whether the app runs, while its volume passes between an instance and the companion service.
+    pub(crate) fn is_handover(&self) -> bool {
+        matches!(self, DialError::Rejected(reason) if *reason == Rejection::NoStores.to_string())
+    }
+
     fn hold_period(&self) -> Duration {
         match self {
             DialError::NotFound | DialError::NotRunningLocally => SHORT_HOLD_PERIOD,
@@ -160,19 +160,6 @@ fn rpc_abort(reason: &str) -> Vec<u8> {
     bytes
 }
 
-/// What other apps can call.
-pub(crate) struct Exports {
-    pub services: Arc<Services>,
-    /// `None` is the default entrypoint. Empty for a static site.
-    pub entrypoints: BTreeMap<Option<String>, Arc<Upstream>>,
-    pub queues: BTreeSet<String>,
-}
-
-enum Destination {
-    Relay(Stream),
-    Http(Handler),
-}
-
 #[derive(Debug, Error)]
 pub(crate) enum Rejection {
     #[error("it does not understand the request; deploy both apps on the same version of smartnode")]
@@ -204,46 +191,6 @@ pub(crate) async fn read_target(stream: Stream) -> Option<(Target, Stream)> {
         answer(&mut stream, Some(&Rejection::Protocol)).await;
     }
     Some((target?, stream))
-}
-
-impl Exports {
-    /// Serves a connection from another app.
-    pub(crate) async fn accept(self: Arc<Self>, stream: Stream) {
-        let Some((target, mut stream)) = read_target(stream).await else { return };
-        let services = self.services.clone();
-        match target {
-            Target::Store { key, store } => services.volume.clone().accept(&key, store, stream).await,
-            Target::Queue { name, delay_secs } => {
-                let rejection = (!self.queues.contains(&name)).then(|| Rejection::NoQueue(name.clone()));
-                let handler: Handler = Arc::new(move |request| {
-                    let (services, route) = (services.clone(), Route::Queue { queue: name.clone(), delay_secs });
-                    Box::pin(async move { services.handle(&route, request).await })
-                });
-                if answer(&mut stream, rejection.as_ref()).await {
-                    self.services.volume.serve_requests(stream, handler).await;
-                }
-            }
-            Target::Entrypoint { name } => {
-                let destination = self.entrypoint(name).await;
-                match (answer(&mut stream, destination.as_ref().err()).await, destination) {
-                    (true, Ok(Destination::Relay(local))) => relay(stream, local).await,
-                    (true, Ok(Destination::Http(handler))) => serve_http(stream, never_closing(), handler).await,
-                    _ => {}
-                }
-            }
-        }
-    }
-
-    async fn entrypoint(&self, name: Option<String>) -> Result<Destination, Rejection> {
-        let (services, name) = (self.services.clone(), name.filter(|name| name != "default"));
-        let upstream = self.entrypoints.get(&name).cloned();
-        if name.is_none() && services.files.is_some() {
-            let front = Front { proxies: Default::default(), services, upstream, development: None };
-            return Ok(Destination::Http(front.into_handler()));
-        }
-        let upstream = upstream.ok_or_else(|| Rejection::NoEntrypoint(name.unwrap_or_default()))?;
-        Ok(Destination::Relay(Box::new(upstream.connect().await.map_err(|_| Rejection::NotRunning)?)))
-    }
 }
 
 #[cfg(test)]

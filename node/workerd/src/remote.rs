@@ -36,6 +36,8 @@ use crate::store_server::{HEARTBEAT_INTERVAL, LINE_BYTES_MAX, MIGRATE_PATH, REUS
 
 /// Follows the app's name in the name of its companion service.
 const COMPANION_SUFFIX: &str = "-stores";
+/// A handover of the volume also waits for the previous machine to drain. Below the ingress's request timeout.
+const HANDOVER_HOLD_PERIOD: Duration = Duration::from_secs(50);
 
 #[derive(Debug, Error)]
 enum RemoteError {
@@ -76,13 +78,18 @@ impl Home {
                 self.has_companion.store(!first, Ordering::Relaxed);
                 Ok(stream)
             }
-            Err(other) => Err(if matches!(error, DialError::NotFound) { other } else { error }),
+            Err(other) => Err(if matches!(error, DialError::NotFound) || other.is_handover() { other } else { error }),
         }
     }
 
     async fn connect(&self, store: &Store, hold: Duration) -> Result<Stream, RemoteError> {
-        let started = Instant::now();
-        let delay = |_: &DialError, _| (started.elapsed() < hold).then_some(RETRY_DELAY);
+        let (started, mut limit) = (Instant::now(), hold);
+        let delay = move |error: &DialError, _| {
+            if error.is_handover() && hold == HOLD_PERIOD {
+                limit = HANDOVER_HOLD_PERIOD;
+            }
+            (started.elapsed() < limit).then_some(RETRY_DELAY)
+        };
         retry(|| self.dial(store), delay).await.map_err(|error| RemoteError::Unreachable(self.app.clone(), error))
     }
 }

@@ -12,6 +12,7 @@ use smartnode_api_types::types::{
     APP_LABEL, APP_STORES_KEY_VARIABLE, Attachment, HealthCheck, MachineSpec, ServiceSpec, app_stores_service,
 };
 
+use super::home::{HOME_FLAG, SERVE_FLAG, find_companion, has_companion, is_companion};
 use super::rollout::{create_service, machine_patch, patch_service, wait_ready};
 use super::service::{Service, find_app};
 use super::stores::{self, RECORD_FILE};
@@ -20,9 +21,6 @@ use crate::client::{DeployJob, Kind};
 
 /// The port on which apps call each other.
 const PEER_PORT: &str = "8081";
-const SERVE_FLAG: &str = "--serve-stores";
-/// The `app-server` flag of an instance without the volume. Its value is the app's name.
-pub(crate) const HOME_FLAG: &str = "--home";
 /// Enough for several requests of the largest size.
 const MEMORY_BYTES: u64 = 512 << 20;
 
@@ -36,33 +34,13 @@ pub(crate) struct Hosting {
     pub follows_miniflare: bool,
 }
 
-pub(crate) fn is_of(service: &Service, app: &str) -> bool {
-    let machine = &service.spec.machine;
-    service.name == app_stores_service(app)
-        && machine.labels.get(APP_LABEL).is_some_and(|label| label == app)
-        && machine.command.iter().any(|word| word == SERVE_FLAG)
-}
-
-/// Whether the app's instances use a companion.
-pub(crate) fn is_used(app: &Service) -> bool {
-    app.spec.machine.command.iter().any(|word| word == HOME_FLAG)
-}
-
-pub(crate) fn key_of(service: &Service) -> Option<String> {
-    service.spec.machine.env.get(APP_STORES_KEY_VARIABLE).cloned()
-}
-
 /// Makes an app's command line use the stores of its volume over the network.
 pub(crate) fn with_home(command: Vec<String>, app: &str) -> Vec<String> {
     database::without_flags(command).into_iter().chain([HOME_FLAG, app].map(str::to_owned)).collect()
 }
 
-pub(crate) async fn find(job: &DeployJob<'_>, app: &str) -> Result<Option<Service>> {
-    Ok(job.find::<Service>(&app_stores_service(app)).await?.filter(|service| is_of(service, app)))
-}
-
 pub(crate) async fn is_name_taken(job: &DeployJob<'_>, app: &str) -> Result<bool> {
-    Ok(job.find::<Service>(&app_stores_service(app)).await?.is_some_and(|service| !is_of(&service, app)))
+    Ok(job.find::<Service>(&app_stores_service(app)).await?.is_some_and(|service| !is_companion(&service, app)))
 }
 
 fn machine(app: &str, hosting: &Hosting, networks: &[Attachment]) -> MachineSpec {
@@ -89,7 +67,7 @@ impl Hosting {
         let member = job.context.as_member();
         let job = &DeployJob { context: &*member, timeout: job.timeout };
         let (name, machine) = (app_stores_service(app), machine(app, self, networks));
-        match find(job, app).await?.map(|service| service.spec.machine) {
+        match find_companion(job, app).await?.map(|service| service.spec.machine) {
             Some(old) if old.networks == machine.networks => Ok(()),
             Some(old) => {
                 let new = MachineSpec { networks: machine.networks, ..old.clone() };
@@ -108,7 +86,7 @@ impl Hosting {
     /// Starts or removes the companion, as the app's instances need it. A failed update restores the earlier ones.
     pub(crate) async fn settle(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         match find_app(job, name).await? {
-            Some(app) if is_used(&app) => {
+            Some(app) if has_companion(&app) => {
                 self.start(job, name, &app.spec.machine.networks).await?;
                 wait(job, name).await
             }
@@ -126,7 +104,7 @@ pub(crate) async fn wait(job: &DeployJob<'_>, app: &str) -> Result<()> {
 pub(crate) async fn remove(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let member = job.context.as_member();
     let job = &DeployJob { context: &*member, timeout: job.timeout };
-    let Some(service) = find(job, app).await? else { return Ok(()) };
+    let Some(service) = find_companion(job, app).await? else { return Ok(()) };
     job.delete(Kind::Service, &service.name).await?;
     for machine in &service.machines {
         job.wait_gone(&machine.name).await?;

@@ -9,7 +9,7 @@ use fabric::human;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{CreateVolume, MachineSpec, UpdateVolume, Volume, VolumeReplication};
 
-use super::companion;
+use super::home;
 use super::object_keys::ObjectKeys;
 use super::service::Service;
 use crate::client::DeployJob;
@@ -38,12 +38,12 @@ pub(crate) fn is_enabled(app: &Service) -> bool {
 
 /// Whether the app's instance or its companion mounts the volume.
 pub(crate) fn has_volume(app: &Service) -> bool {
-    is_enabled(app) || companion::is_used(app)
+    is_enabled(app) || home::has_companion(app)
 }
 
 /// Removes the flags that locate the volume's data, and the schedule flags after them.
 pub(crate) fn without_flags(mut command: Vec<String>) -> Vec<String> {
-    let is_first = |word: &String| word == "--db" || word == companion::HOME_FLAG;
+    let is_first = |word: &String| word == "--db" || word == home::HOME_FLAG;
     command.truncate(command.iter().position(is_first).unwrap_or(command.len()));
     command
 }

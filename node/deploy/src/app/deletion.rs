@@ -7,13 +7,14 @@ use smartnode_api_types::types::{APP_LABEL, Machine, app_stores_service, is_app_
 use super::companion::{self, Hosting};
 use super::links::{self, Dependants};
 use super::service::{Service, auxiliary_services, image_name, versions};
-use super::{database, secrets, stores, version};
+use super::store_record::Record;
+use super::{database, home, secrets, stores, version};
 use crate::client::{DeployJob, Kind};
 
 /// The key with which a companion can keep serving the app's stores.
 async fn serving_key(job: &DeployJob<'_>, name: &str, app: Option<&Service>) -> Result<Option<String>> {
-    let companion = companion::find(job, name).await?;
-    Ok(companion.as_ref().or(app.filter(|app| database::is_enabled(app))).and_then(companion::key_of))
+    let companion = home::find_companion(job, name).await?;
+    Ok(companion.as_ref().or(app.filter(|app| database::is_enabled(app))).and_then(home::key_of))
 }
 
 /// Describes the effect of the deletion on other apps.
@@ -50,7 +51,7 @@ async fn retain(job: &DeployJob<'_>, name: &str, app: Option<&Service>) -> Resul
         job.note(format!("warning: a new app {name} must list its renamed classes again: {failure}"));
     }
     let keep_record = async {
-        let has_ids = |record: &stores::Record| record.stores.iter().any(|store| store.identity.text().is_some());
+        let has_ids = |record: &Record| record.stores.iter().any(|store| store.identity.text().is_some());
         match stores::latest(job, name).await?.filter(has_ids) {
             Some(record) => stores::retain(job, name, &record).await,
             None => Ok(()),

@@ -1,6 +1,6 @@
 //! Deploys an app version: packs its modules into an image, and runs that image as a service.
 
-use fabric::model::{DEFAULT_NETWORK, Domain, KV_SOCKET, NODE_SOCKETS_DIR, normalize_route};
+use fabric::model::{DEFAULT_NETWORK, KV_SOCKET, NODE_SOCKETS_DIR, normalize_route};
 use fabric::{Digest, Refusal, codes, human};
 use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use super::rollout::{
     ScalingPatch, ServicePatch, create_service, find_free_port, is_rollout_started, patch_service, update_patch,
     wait_ready,
 };
-use super::service::{Service, find_app, image_name, require_app, versions};
+use super::service::{Service, find_app, image_name, require_app, versions, with_app_port};
 use super::uploaded::{self, EXTERNAL_ENGINE_BYTES, EXTERNAL_ENGINES};
 use super::worker::{QUICKJS, Target, Worker};
 use super::{database, health, hosting, links, previews, schedules, scope, secrets, staged, stores, version};
@@ -63,7 +63,7 @@ pub(crate) struct Deploy {
     hosting: Option<Hosting>,
 }
 
-pub(super) fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
+fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
     Refusal::new(codes::INVALID, message).field(field, value).hint(hint).into()
 }
 
@@ -161,14 +161,6 @@ fn modules_path(name: &str, before: Option<&Service>) -> String {
     let command = before.map_or(&[][..], |app| &app.spec.machine.command);
     let current = command.windows(2).find(|pair| pair[0] == "--packed").map(|pair| pair[1].clone());
     current.unwrap_or_else(|| format!("/var/cache/smartnode/apps/{name}/app.json"))
-}
-
-/// Routes a domain without a port to the app's port.
-pub(super) fn with_app_port(text: &str) -> String {
-    match Domain::parse(text) {
-        Some(domain) => Domain { port: domain.port.or(Some(APP_PORT)), ..domain }.to_string(),
-        None => text.to_owned(),
-    }
 }
 
 /// The initial replica count, and the autoscaling range unless the count is fixed.

@@ -1,17 +1,17 @@
 //! Decides which process serves the stores on an app's volume: its one instance, or a companion service.
 
+use fabric::{Refusal, codes};
 use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{AppInstances, AppSettings, app_stores_service};
 
 use super::companion::{self, Hosting};
-use super::deploy::invalid_field;
 use super::service::Service;
-use super::stores::Kind;
+use super::store_record::Kind;
 use super::version::{self, WorkerInfo};
 use super::worker::Worker;
-use super::{database, links};
+use super::{database, home, links};
 use crate::client::DeployJob;
 
 /// Whether the volume has only queues to which the app itself does not send. A companion then slows nothing down, and
@@ -27,7 +27,7 @@ fn needs_companion(instances: Option<AppInstances>, is_preferred: bool, obstacle
     match (instances.filter(|range| (range.min, range.max) != (1, 1)), obstacle) {
         (Some(range), Some(reason)) => {
             let message = format!("an app with a database is limited to one instance if it {reason}");
-            Err(invalid_field("instances", range.max, message, "omit --instances"))
+            Err(Refusal::new(codes::INVALID, message).field("instances", range.max).hint("omit --instances").into())
         }
         (range, _) => Ok(range.is_some() || (is_preferred && obstacle.is_none())),
     }
@@ -54,7 +54,7 @@ pub(super) async fn choose(
     worker: Option<&Worker>,
     settings: &mut AppSettings,
 ) -> Result<Option<Hosting>> {
-    let (info, existing) = (worker.map(|worker| &worker.info), companion::find(job, name).await?);
+    let (info, existing) = (worker.map(|worker| &worker.info), home::find_companion(job, name).await?);
     settings.db |= before.is_some_and(database::has_volume) || existing.is_some();
     if !settings.db {
         return Ok(None);
@@ -69,11 +69,11 @@ pub(super) async fn choose(
         reason => reason,
     };
     let is_preferred = match before {
-        Some(app) if settings.instances.is_none() => companion::is_used(app),
-        _ => before.is_none_or(companion::is_used) && info.is_some_and(has_only_incoming_queues),
+        Some(app) if settings.instances.is_none() => home::has_companion(app),
+        _ => before.is_none_or(home::has_companion) && info.is_some_and(has_only_incoming_queues),
     };
     let has_companion = needs_companion(settings.instances, is_preferred, obstacle)?;
-    let key = existing.as_ref().or(before).and_then(companion::key_of);
+    let key = existing.as_ref().or(before).and_then(home::key_of);
     if key.is_some() {
         check_dependants(job, name, info).await?;
     }

@@ -12,9 +12,9 @@ use smartnode_api_types::types::{APP_LABEL, AppBinding};
 use super::manifest::{QUEUE, QUEUE_CONSUMER, SERVICE};
 use super::rollout::{ScalingPatch, ServicePatch, patch_service};
 use super::service::{Service, parse_version};
-use super::stores::Kind;
+use super::store_record::Kind;
 use super::version::{self, WorkerInfo};
-use super::{companion, scope};
+use super::{home, scope};
 use crate::client::DeployJob;
 
 /// The bindings of another app.
@@ -160,7 +160,7 @@ pub(crate) async fn check_targets(job: &DeployJob<'_>, app: &Service, info: &Wor
     for binding in info.bindings.iter().filter(|binding| Kind::of(binding) != Some(Kind::Kv)) {
         let Some(name) = binding.app.as_ref().filter(|name| **name != app.name) else { continue };
         let report = |problem: String| job.note(format!("env.{} will fail: app {name} {problem}", binding.name));
-        let companion = if binding.kind == SERVICE { None } else { companion::find(job, name).await? };
+        let companion = if binding.kind == SERVICE { None } else { home::find_companion(job, name).await? };
         let Some(target) = companion.or(job.find::<Service>(name).await?.filter(Service::is_app)) else {
             report("does not exist; deploy it under that name".to_owned());
             continue;

@@ -15,7 +15,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_MANIFEST_BYTES_MAX, AppBinding};
 
 use super::object_keys::{self, ObjectKeys};
-use super::stores::{Identity, Kind, Record, Store};
+use super::store_record::{Identity, Kind, Record, Store};
 
 pub(crate) const QUEUE: &str = "queue";
 pub(crate) const QUEUE_CONSUMER: &str = "queue-consumer";

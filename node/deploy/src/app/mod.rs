@@ -10,6 +10,7 @@ mod database;
 mod deletion;
 mod deploy;
 mod health;
+mod home;
 mod hosting;
 mod links;
 mod manifest;
@@ -22,6 +23,7 @@ pub(crate) mod scope;
 mod secrets;
 mod service;
 pub(crate) mod staged;
+mod store_record;
 mod stores;
 mod uploaded;
 mod version;
@@ -88,8 +90,7 @@ pub(crate) async fn prepare(
     change: AppChange,
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
-    let mut changes = vec![PlannedChange::new(PlannedAction::Update, "service", name)];
-    let mut notes = Vec::new();
+    let (mut changes, mut notes) = (vec![PlannedChange::new(PlannedAction::Update, "service", name)], Vec::new());
     let (mut pending, mut waits) = (running.and_then(pending_version), false);
     let (kind, version, change) = match change {
         AppChange::Deploy(request) => {
@@ -114,8 +115,7 @@ pub(crate) async fn prepare(
             ("rollback", number, Change::RollBack(number))
         }
         AppChange::Traffic(request) => {
-            let app = require_app(job, name).await?;
-            previews::check_split(job, &app, &request.parts, &version_numbers(job, name).await?).await?;
+            previews::check_split(job, name, &request.parts, &version_numbers(job, name).await?).await?;
             ("traffic", 0, Change::Traffic(request.parts))
         }
         AppChange::Schedules(request) => {

@@ -17,7 +17,7 @@ use super::rollout::{
 };
 use super::service::{Service, auxiliary_services, require_app};
 use super::version::WorkerInfo;
-use super::{companion, database, version};
+use super::{companion, database, home, version};
 use crate::client::{DeployJob, Kind};
 
 /// The `app-server` flag that leaves the app's queues to its main version.
@@ -132,7 +132,7 @@ pub(crate) async fn check_supported(job: &DeployJob<'_>, app: &Service, info: Op
     if !database::has_volume(app) && !info.is_some_and(|info| info.needs_volume) {
         return Ok(());
     }
-    let is_served = companion::key_of(app).is_some() && !app.spec.machine.networks.is_empty();
+    let is_served = home::key_of(app).is_some() && !app.spec.machine.networks.is_empty();
     let current = version::current(job, app).await.filter(|current| is_served && current.workerd.is_some());
     let reason = match version::volume_reason(info) {
         Some(reason) => format!("the preview {reason}"),
@@ -172,11 +172,12 @@ fn try_plan_shares(app: &Service, parts: &[AppTrafficShare]) -> Result<(u32, Vec
 /// Validates a traffic split against the app and its versions.
 pub(crate) async fn check_split(
     job: &DeployJob<'_>,
-    app: &Service,
+    name: &str,
     parts: &[AppTrafficShare],
     versions: &[u32],
 ) -> Result<()> {
-    let (name, (main, _)) = (&app.name, try_plan_shares(app, parts)?);
+    let app = &require_app(job, name).await?;
+    let (main, _) = try_plan_shares(app, parts)?;
     if let Some(missing) = parts.iter().find(|part| !versions.contains(&part.version)) {
         let message = format!("version {} of app {name} not found", missing.version);
         return Err(Failure::new(codes::NOT_FOUND, message).hint(format!("smartnode app inspect {name}")));

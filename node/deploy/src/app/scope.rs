@@ -9,8 +9,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{AppChange, AppSettings, MachineSpec};
 
 use super::database;
-use super::deploy::with_app_port;
-use super::service::find_app;
+use super::service::{find_app, with_app_port};
 use crate::client::DeployJob;
 
 /// Fails if the caller is limited to specific services. `action` completes "may not".

@@ -1,11 +1,12 @@
 //! An app in the cluster: its service, and its versions, each of which is an image.
 
 use fabric::codes;
+use fabric::model::Domain;
 use serde::Deserialize;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
-    APP_LABEL, AppVersion, Image, MachineSpec, Rollout, Scaling, ServiceMachine, Share, is_app_command,
+    APP_LABEL, APP_PORT, AppVersion, Image, MachineSpec, Rollout, Scaling, ServiceMachine, Share, is_app_command,
 };
 
 use crate::client::{DeployJob, Kind, Resource};
@@ -70,6 +71,14 @@ impl Service {
             machine.command.remove(0);
         }
         machine
+    }
+}
+
+/// Routes a domain without a port to the app's port.
+pub(super) fn with_app_port(text: &str) -> String {
+    match Domain::parse(text) {
+        Some(domain) => Domain { port: domain.port.or(Some(APP_PORT)), ..domain }.to_string(),
+        None => text.to_owned(),
     }
 }
 

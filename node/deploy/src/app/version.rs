@@ -9,8 +9,8 @@ use smartnode_api_types::types::{AppBinding, AppLimits, MachineSpec};
 
 use super::object_keys::ObjectKeys;
 use super::service::{Service, image_name};
-use super::stores::Record;
-use super::{companion, database, links, uploaded};
+use super::store_record::Record;
+use super::{database, home, links, uploaded};
 use crate::client::DeployJob;
 
 const VARIABLE: &str = "SMARTNODE_WORKER";
@@ -132,7 +132,7 @@ pub(crate) fn limits_of(command: &[String]) -> AppLimits {
 pub(crate) async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32) -> Result<MachineSpec> {
     let mut machine = app.with_version(number, job.context.feature_level());
     let info = read(job, &app.name, number).await?.map(|(_, info)| info);
-    if let Some(reason) = volume_reason(info.as_ref()).filter(|_| companion::is_used(app)) {
+    if let Some(reason) = volume_reason(info.as_ref()).filter(|_| home::has_companion(app)) {
         let message = format!("version {number} of app {} {reason}, so it needs the volume in its instance", app.name);
         return Err(Failure::new("conflict", message).hint("first run: smartnode app deploy --instances 1"));
     }

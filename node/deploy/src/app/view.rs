@@ -9,7 +9,7 @@ use smartnode_api_types::types::{self, APP_LABEL, APP_VARIABLE_PREFIX, App, AppI
 
 use super::service::{Service, require_app, versions};
 use super::worker::QUICKJS;
-use super::{companion, database, previews, schedules, secrets, version};
+use super::{database, home, previews, schedules, secrets, version};
 use crate::client::DeployJob;
 use crate::engines::WORKERD;
 
@@ -41,7 +41,7 @@ fn to_app(service: Service, https_hosts: &[String]) -> App {
         variables: variables.map(str::to_owned).collect(),
         secrets: secrets::names_by_key(machine).into_keys().collect(),
         volume: database::has_volume(&service).then(|| database::volume_name(&service.name)),
-        stores_service: companion::is_used(&service).then(|| types::app_stores_service(&service.name)),
+        stores_service: home::has_companion(&service).then(|| types::app_stores_service(&service.name)),
         name: service.name,
         ready: service.ready,
         wanted: service.wanted,

@@ -10,7 +10,8 @@ use smartnode_api_types::types::{APP_VARIABLE_PREFIX, AppEngine, AppLimits, AppW
 
 use super::manifest::Manifest;
 use super::service::Service;
-use super::stores::{Claim, Current, Kind, Placed};
+use super::store_record::Kind;
+use super::stores::{Claim, Current, Placed};
 use super::version::{self, WorkerInfo};
 use super::{database, links, schedules, secrets};
 use crate::client::DeployJob;

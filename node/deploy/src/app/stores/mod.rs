@@ -4,7 +4,6 @@
 //! image `app-NAME-stores` keeps it after the app is deleted. This module reads the records, and `plan` decides.
 
 mod plan;
-mod record;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,12 +15,12 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_LABEL, AppSettings, Image, parse_name};
 
 use self::plan::{Input, Other, Plan};
-pub(crate) use self::record::{Identity, Kind, Record, Store};
 use super::manifest::Manifest;
 use super::object_keys::ObjectKeys;
 use super::service::{Service, image_name, versions};
+use super::store_record::{Identity, Kind, Record, Store};
 use super::version::{self, WorkerInfo};
-use super::{companion, database};
+use super::{database, home};
 use crate::client::{self, DeployJob};
 use crate::context::{AppImage, ImageFile};
 
@@ -78,8 +77,8 @@ async fn read_others(job: &DeployJob<'_>, own: &str) -> Result<Vec<Other>> {
         }
         let main = services.iter().find(|service| service.name == app && service.is_app());
         let serves = |service: &&Service| database::is_enabled(service) && (info.workerd.is_some() || info.is_static);
-        let server = services.iter().find(|service| companion::is_of(service, app)).or(main.filter(serves));
-        let (key, is_deployed) = (server.and_then(companion::key_of), main.is_some());
+        let server = services.iter().find(|service| home::is_companion(service, app)).or(main.filter(serves));
+        let (key, is_deployed) = (server.and_then(home::key_of), main.is_some());
         others.push(Other { app: app.to_owned(), record, is_deployed, key, revision: image.revision });
     }
     Ok(others)

@@ -6,7 +6,7 @@ mod tests;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 
-use super::record::{DEFAULTS, Identity, Kind, Record, Store};
+use crate::app::store_record::{DEFAULTS, Identity, Kind, Record, Store};
 
 /// Another app of the tenant, which may have been deleted.
 #[derive(Debug, Clone, Default)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::types::AppBinding;
 
-use crate::app::manifest::{QUEUE, QUEUE_CONSUMER};
+use super::manifest::{QUEUE, QUEUE_CONSUMER};
 
 /// The bindings that an app can have without declaring them.
 pub(super) const DEFAULTS: [(Kind, &str); 2] = [(Kind::Kv, "KV"), (Kind::D1, "DB")];
