@@ -138,7 +138,7 @@ fn large_values_survive_imports_backups_and_restores() {
     run(cluster, 0, "app kv export notes --to @keys.json").expect(0, &["exported 2 keys"]);
     protect(cluster, "notes");
     fs::create_dir(cluster.path("cluster")).unwrap();
-    run(cluster, 0, "backup --to @cluster --key @key --no-images").ok();
+    run(cluster, 0, "backup --to @cluster --key @key --images=none").ok();
     for restore in [
         "app kv import notes --file @keys.json",
         "app kv restore notes --from @cluster --key @key --replace --yes",
@@ -168,9 +168,8 @@ fn sites_merge_large_values_in_both_directions() {
 #[ignore = "needs root and namespaces"]
 fn a_shared_store_is_in_each_backup_and_a_restored_copy_has_its_own() {
     let cluster = &Cluster::new(1, "kvshared");
-    wrangler::install_engine(cluster);
-    deploy(cluster, "api", "USERS", "--port 8284");
-    deploy(cluster, "cron", "ACCOUNTS", "--port 8285");
+    deploy(cluster, "api", "USERS", "--port 8284 --engine quickjs");
+    deploy(cluster, "cron", "ACCOUNTS", "--port 8285 --engine quickjs");
     poll::until_true("api writes", || request(cluster, 8284, "ann", Some("backed up")) == "stored");
     poll::until_true("cron reads", || request(cluster, 8285, "ann", None) == "backed up");
     assert_eq!(run(cluster, 0, "app kv get cron ann --namespace ACCOUNTS").ok().stdout, "backed up");
