@@ -8,6 +8,8 @@ use smartnode_cluster::decode_message;
 use smartnode_cluster::messages::*;
 use smartnode_deploy::messages::*;
 use smartnode_ingress::messages::*;
+use smartnode_kv::request::KvResponseV1;
+use smartnode_kv::{FetchV1, ValuePartV1};
 use smartnode_kv_service::messages::*;
 use smartnode_migration::messages::*;
 use smartnode_network::messages::*;
@@ -73,8 +75,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(ProbeRequestV1, UpstreamRequestV1, SessionRequestV1, LogRequestV1, smartnode_runtime::log::LogChunkV1);
     feed!(PassedConnectionV1, ForwardedRequestV1, EvictionRequestV1, EvictionStatusV1);
     feed!(EstimateRequestV1, EstimateResponseV1, OperationRequestV1, OperationResponseV1);
-    feed!(StoreRequestV1, ReadResponseV1, smartnode_kv::request::KvResponseV1);
-    feed!(LargeRequestV1, ReplicaCallV1, smartnode_kv::FetchV1, smartnode_kv::ValuePartV1);
+    feed!(StoreRequestV1, ReadResponseV1, KvResponseV1, LargeRequestV1, ReplicaCallV1, FetchV1, ValuePartV1);
     feed!(HandoverRequestV1, HandoverResponseV1, ChunkListV1, HostNeedV1, HostCheckResponseV1);
     feed!(
         VolumeMoveRequestV1,
