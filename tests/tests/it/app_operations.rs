@@ -111,6 +111,7 @@ fn limited_token_deploys_only_its_app(cluster: &Cluster, shop: &Path) {
         CommandOutput::from_output(&command.output().unwrap())
     };
     run(shop, "app deploy --port 8090 --wait --stable-for 1s").ok();
+    cluster.run_ok("tenant update default --ports 8180-8189");
     run(shop, "app deploy --preview").ok();
     run(shop, "app rollback shop --to 1").ok();
     run(shop, "app traffic shop 1=100").ok();
