@@ -87,7 +87,7 @@ pub enum AppCommand {
     Secrets(SecretsCommand),
     /// Read and write an app's key-value store (env.KV)
     #[command(subcommand)]
-    Kv(KvCommand),
+    Kv(Box<KvCommand>),
     /// Query, import and export an app's database (env.DB)
     #[command(subcommand)]
     Db(DbCommand),

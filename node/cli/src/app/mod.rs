@@ -50,7 +50,10 @@ pub(crate) async fn run_local(global: &Global, command: AppCommand) -> Result<()
             output::print_text(global.output, "message", &local::export(&source, &to)?)
         }
         AppCommand::Db(command) => db::run_local(global, command, process::load_variables).await,
-        AppCommand::Kv(kv::KvCommand::Bulk(command)) => command.run_local(global).await,
+        AppCommand::Kv(command) => match *command {
+            kv::KvCommand::Bulk(command) => command.run_local(global).await,
+            _ => Ok(()),
+        },
         AppCommand::R2(command) => {
             let wrangler_env = std::env::var("CLOUDFLARE_ENV").ok();
             let variables =
@@ -70,7 +73,10 @@ pub(crate) fn local_command_name(command: &AppCommand) -> Option<&'static str> {
         AppCommand::Export { .. } => Some("app export"),
         AppCommand::Db(command) => command.local_name(),
         AppCommand::R2(command) => command.local_name(),
-        AppCommand::Kv(kv::KvCommand::Bulk(command)) => command.local_name(),
+        AppCommand::Kv(command) => match &**command {
+            kv::KvCommand::Bulk(command) => command.local_name(),
+            _ => None,
+        },
         _ => None,
     }
 }
@@ -86,7 +92,7 @@ pub(crate) async fn run(session: &mut Session, command: AppCommand) -> Result<()
         AppCommand::Traffic { name, parts } => split_traffic(session, &name, &parts).await,
         AppCommand::Secrets(command) => secrets::run(session, command).await,
         AppCommand::Db(command) => db::run(session, command).await,
-        AppCommand::Kv(command) => kv::run(session, command).await,
+        AppCommand::Kv(command) => kv::run(session, *command).await,
         AppCommand::R2(command) => command.run_in_cluster(session).await,
         AppCommand::Engine(command) => installed::run(session, command).await,
         AppCommand::Delete(args) => delete(session, &args.name).await,
