@@ -71,7 +71,7 @@ pub struct LargeRequestV1 {
 
 records!(LargeRequestV1 = (1415, 1));
 
-/// What the caller of a request can receive.
+/// The responses that the caller of a request can receive.
 #[derive(Clone, Copy)]
 struct Scope {
     wants_age: bool,

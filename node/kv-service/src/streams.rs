@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 const RESPONSE: u8 = 0;
 const REFUSAL: u8 = 1;
-/// What a message may hold besides the reserved value.
+/// The allowance for a message besides the reserved value.
 const OVERHEAD_BYTES: usize = LARGE_MESSAGE_BYTES_MAX - VALUE_BYTES_MAX;
 
 async fn write_message(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {

@@ -97,7 +97,7 @@ fn route_groups<'a>(
             *options = allowed(&route.tenant, &route.host, std::mem::take(options));
             let machine = state.machines.get(&route.machine);
             state.add_route_sites((&route.tenant, &route.host), machine, owner, options);
-            // Without a machine, the route may lead to the app at another site.
+            // Without a machine, the route may target the app at another site.
             let template = owner.filter(|_| state.settings.feature_level >= RELEASE_LEVEL).map(|it| &it.spec.machine);
             let is_app = machine.map(|it| &it.spec).or(template).is_some_and(|spec| spec.options.engine);
             if state.settings.feature_level >= APP_ROUTE_LEVEL && is_app {

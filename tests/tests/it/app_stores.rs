@@ -92,7 +92,7 @@ impl Account {
         poll::until_or(|| (self.get(app, path) == expected).then_some(()), describe);
     }
 
-    /// Sends a request once, after the app has begun to respond.
+    /// Sends a request once, after the app has started to respond.
     fn expect(&self, app: &str, path: &str, expected: &str) {
         poll::until_true("the app responds", || self.get(app, "").starts_with("failed"));
         assert_eq!(self.get(app, path), expected, "{app}/{path}");
