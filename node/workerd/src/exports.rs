@@ -8,6 +8,7 @@ use crate::front::Front;
 use crate::peers::{Rejection, answer, read_target};
 use crate::server::{Handler, Stream, never_closing, relay, serve_http};
 use crate::services::Services;
+use crate::store_server::serve_requests;
 use crate::upstream::Upstream;
 
 /// What other apps can call.
@@ -32,13 +33,9 @@ impl Exports {
             Target::Store { key, store } => services.volume.clone().accept(&key, store, stream).await,
             Target::Queue { name, delay_secs } => {
                 let rejection = (!self.queues.contains(&name)).then(|| Rejection::NoQueue(name.clone()));
-                let handler: Handler = Arc::new(move |request| {
-                    let (services, route) = (services.clone(), Route::Queue { queue: name.clone(), delay_secs });
-                    Box::pin(async move { services.handle(&route, request).await })
-                });
-                if answer(&mut stream, rejection.as_ref()).await {
-                    self.services.volume.serve_requests(stream, handler).await;
-                }
+                let Some(closing) = services.volume.admit(&mut stream, rejection).await else { return };
+                let route = Route::Queue { queue: name, delay_secs };
+                serve_requests(stream, closing, |request| services.handle(&route, request)).await;
             }
             Target::Entrypoint { name } => {
                 let destination = self.entrypoint(name).await;

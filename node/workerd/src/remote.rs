@@ -32,12 +32,14 @@ use crate::config::{Route, Store, Target};
 use crate::error::Error;
 use crate::peers::{self, DialError, HOLD_PERIOD, RETRY_DELAY, SHORT_HOLD_PERIOD};
 use crate::server::{Stream, boxed};
-use crate::store_server::{HEARTBEAT_INTERVAL, LINE_BYTES_MAX, MIGRATE_PATH, REUSE_PERIOD};
+use crate::store_server::{HEARTBEAT_INTERVAL, LINE_BYTES_MAX, MIGRATE_PATH};
 
 /// Follows the app's name in the name of its companion service.
 const COMPANION_SUFFIX: &str = "-stores";
 /// A handover of the volume also waits for the previous machine to drain. Below the ingress's request timeout.
 const HANDOVER_HOLD_PERIOD: Duration = Duration::from_secs(50);
+/// An idle connection is closed after this long. A home that stops waits for that.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Error)]
 enum RemoteError {
@@ -115,9 +117,19 @@ async fn discard(request: Request<Body>) {
 
 impl Remote {
     fn take_idle(&self) -> Option<SendRequest<Body>> {
-        let mut idle = self.idle.lock();
-        idle.retain(|(since, _)| since.elapsed() < REUSE_PERIOD);
-        idle.pop().map(|(_, sender)| sender)
+        self.idle.lock().pop().filter(|(since, _)| since.elapsed() < IDLE_TIMEOUT).map(|(_, sender)| sender)
+    }
+
+    /// Offers the connection for reuse once its response has ended.
+    fn keep(&self, mut sender: SendRequest<Body>) {
+        let idle = self.idle.clone();
+        tokio::spawn(async move {
+            if sender.ready().await.is_ok() {
+                idle.lock().push((Instant::now(), sender));
+                sleep(IDLE_TIMEOUT).await;
+                idle.lock().retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+            }
+        });
     }
 
     async fn handshake(&self, hold: Duration) -> Result<SendRequest<Body>, RemoteError> {
@@ -145,12 +157,7 @@ impl Remote {
             };
             match sender.try_send_request(request).await {
                 Ok(mut response) => {
-                    let idle = self.idle.clone();
-                    tokio::spawn(async move {
-                        if sender.ready().await.is_ok() {
-                            idle.lock().push((Instant::now(), sender));
-                        }
-                    });
+                    self.keep(sender);
                     response.headers_mut().remove(CONNECTION);
                     return Ok(response.map(boxed));
                 }

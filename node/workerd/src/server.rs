@@ -127,14 +127,19 @@ pub(crate) fn boxed(body: Incoming) -> Body {
     body.map_err(io::Error::other).boxed_unsync()
 }
 
+pub(crate) fn http_server() -> http1::Builder {
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    http
+}
+
 pub(crate) async fn serve_http(stream: Stream, mut closing: Closing, handler: Handler) {
     let service = service_fn(move |request: Request<Incoming>| {
         let response = handler(request.map(boxed));
         async move { Ok::<_, Infallible>(response.await) }
     });
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    let mut connection = pin!(http.serve_connection(TokioIo::new(EscapedStream::new(stream)), service).with_upgrades());
+    let stream = TokioIo::new(EscapedStream::new(stream));
+    let mut connection = pin!(http_server().serve_connection(stream, service).with_upgrades());
     // Clients may disconnect at any time, so errors are ignored.
     tokio::select! {
         _ = connection.as_mut() => return,

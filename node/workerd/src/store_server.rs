@@ -2,17 +2,20 @@
 //!
 //! An app with one instance serves them from its supervisor. Otherwise, a companion service runs [`serve_stores`].
 
+use std::convert::Infallible;
 use std::fs::{self, File, TryLockError};
 use std::future::pending;
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
+use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
 use smartnode_bindings::d1::{Databases, Migrations};
 use smartnode_bindings::queues::{Batch, Outcome, Queues};
 use smartnode_bindings::r2::Buckets;
@@ -22,26 +25,24 @@ use smartnode_platform::worker::{Consumer, Manifest};
 use smartnode_retry::retry;
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::app::Settings;
 use crate::config::{Store, Target};
 use crate::error::Error;
 use crate::peers::{self, Rejection};
-use crate::server::{Handler, Listener, Stream, never_closing, serve_http};
+use crate::server::{Closing, Listener, Stream, boxed, http_server, never_closing};
 
 /// Applies the [`Migrations`] in the request's body.
 pub(crate) const MIGRATE_PATH: &str = "/smartnode/migrate";
-/// Clients do not reuse a connection that has been idle for this long.
-pub(crate) const REUSE_PERIOD: Duration = Duration::from_millis(400);
 /// A consumer sends an empty line at this interval.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum size of a batch or its outcome, as JSON.
 pub(crate) const LINE_BYTES_MAX: u64 = 8 << 20;
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 const MIGRATIONS_BYTES_MAX: usize = 64 << 20;
-/// Time for the requests of other processes to finish at shutdown.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for other processes to finish their requests and disconnect at shutdown. New calls wait for longer than this.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 pub(crate) struct Volume {
@@ -104,49 +105,20 @@ impl Volume {
     pub(crate) async fn accept(self: Arc<Self>, key: &str, store: Store, mut stream: Stream) {
         let rejection = match &self.key {
             None => Some(Rejection::NoStores),
-            Some(own) if !is_same_key(own, key) => Some(Rejection::Key),
-            Some(_) => self.closing.borrow().then_some(Rejection::NotRunning),
+            Some(own) => (!is_same_key(own, key)).then_some(Rejection::Key),
         };
-        if !peers::answer(&mut stream, rejection.as_ref()).await {
-            return;
-        }
+        let Some(closing) = self.admit(&mut stream, rejection).await else { return };
         if let Store::Consumer { queue, settings } = &store {
-            return self.serve_consumer(queue, settings, stream).await;
+            return self.serve_consumer(queue, settings, stream, closing).await;
         }
-        let volume = self.clone();
-        let handler: Handler = Arc::new(move |request| {
-            let (volume, store) = (volume.clone(), store.clone());
-            Box::pin(async move { volume.handle(&store, request).await })
-        });
-        self.serve_requests(stream, handler).await;
+        serve_requests(stream, closing, |request| self.handle(&store, request)).await;
     }
 
-    /// At shutdown, closes the connection only after a response, or when the client no longer reuses it. A request
-    /// that crossed the closing could not be repeated, since the client cannot tell whether it took effect.
-    pub(crate) async fn serve_requests(&self, stream: Stream, handler: Handler) {
-        let (mut closing, (close, closed)) = (self.closing.subscribe(), watch::channel(false));
-        let is_closing = closing.clone();
-        let handler: Handler = Arc::new(move |request| {
-            let (response, is_closing) = (handler(request), is_closing.clone());
-            Box::pin(async move {
-                let mut response = response.await;
-                if *is_closing.borrow() {
-                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-                }
-                response
-            })
-        });
-        let mut connection = pin!(serve_http(stream, closed, handler));
-        let expired = async {
-            let _ = closing.wait_for(|is_closing| *is_closing).await;
-            sleep(2 * REUSE_PERIOD).await;
-        };
-        tokio::select! {
-            () = &mut connection => return,
-            () = expired => {}
-        }
-        close.send_replace(true);
-        connection.await;
+    /// Answers a new connection. If it is accepted, [`Volume::close`] waits until the result is dropped.
+    pub(crate) async fn admit(&self, stream: &mut Stream, rejection: Option<Rejection>) -> Option<Closing> {
+        let closing = self.closing.subscribe();
+        let rejection = rejection.or_else(|| closing.borrow().then_some(Rejection::NotRunning));
+        peers::answer(stream, rejection.as_ref()).await.then_some(closing)
     }
 
     async fn handle(&self, store: &Store, request: Request<Body>) -> Response<Body> {
@@ -173,7 +145,7 @@ impl Volume {
     }
 
     /// Writes each batch as a line, and reads its outcome as a line.
-    async fn serve_consumer(&self, queue: &str, settings: &Consumer, stream: Stream) {
+    async fn serve_consumer(&self, queue: &str, settings: &Consumer, stream: Stream, mut closing: Closing) {
         let (reader, writer) = tokio::io::split(stream);
         let ((sender, outcomes), (is_connected, disconnected)) = (mpsc::channel(1), oneshot::channel::<()>());
         let receive = async move {
@@ -203,7 +175,6 @@ impl Volume {
             *link.lock().await = Some((writer, outcomes));
             outcome
         };
-        let mut closing = self.closing.subscribe();
         let left = async {
             tokio::select! {
                 _ = disconnected => {}
@@ -214,6 +185,27 @@ impl Volume {
             () = receive => {}
             () = self.queues.consume(queue, settings, deliver, left) => {}
         }
+    }
+}
+
+/// Serves requests until the client closes the connection, which it is asked to do after `closing`.
+///
+/// A request that crossed a closing by this side could not be repeated, since the client cannot tell whether it took
+/// effect. The client's closing also confirms that the last response has arrived, before this machine leaves its network.
+pub(crate) async fn serve_requests<F: Future<Output = Response<Body>>>(
+    mut stream: Stream,
+    closing: Closing,
+    handler: impl Fn(Request<Body>) -> F,
+) {
+    let service = service_fn(|request: Request<Incoming>| async {
+        let mut response = handler(request.map(boxed)).await;
+        if *closing.borrow() {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok::<_, Infallible>(response)
+    });
+    if http_server().serve_connection(TokioIo::new(&mut stream), service).await.is_ok() {
+        let _ = timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
     }
 }
 

@@ -3,6 +3,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use smartnode_bindings::queues::Status;
 use smartnode_platform::worker::BLOBS_FILE;
+use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 
 use super::*;
@@ -64,6 +65,35 @@ async fn query_waits_for_its_home_and_each_migration_runs_once() {
         };
         with_home(folder.path(), work).await;
     }
+}
+
+#[tokio::test]
+async fn stopping_home_answers_a_late_request_and_waits_until_the_client_disconnects() {
+    let folder = tempfile::tempdir().unwrap();
+    let (client, settings) = (client(folder.path(), "key"), settings(folder.path(), "shop-stores"));
+    let (stop, stopped) = oneshot::channel::<()>();
+    let mut home =
+        Box::pin(crate::serve_stores(&settings, "key".to_owned(), true, Box::pin(async { _ = stopped.await })));
+    let late_request = async {
+        let Remote { home, store, .. } = &client.queues["jobs"];
+        let mut stream = home.connect(store, HOLD_PERIOD).await.unwrap();
+        drop(stop);
+        sleep(3 * IDLE_TIMEOUT).await;
+        assert!(home.dial(store).await.is_err(), "a stopping home accepted a connection");
+        let request = "POST /message HTTP/1.1\r\nHost: a\r\nX-Msg-Fmt: json\r\nContent-Length: 1\r\n\r\n1";
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("connection: close"), "{response}");
+        stream
+    };
+    let stream = tokio::select! {
+        biased;
+        result = &mut home => panic!("the home stopped before its client: {result:?}"),
+        stream = late_request => stream,
+    };
+    drop(stream);
+    home.await.unwrap();
 }
 
 #[tokio::test]
