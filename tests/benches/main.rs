@@ -6,6 +6,7 @@
 //! cannot be measured is an error. `--check [BINARY]` runs `make bench-check` instead.
 #![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "measures real processes and prints a table")]
 
+mod app_databases;
 mod apps;
 mod console;
 mod disks;
@@ -100,6 +101,9 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("remote-ports", remote_ports::bench_remote_ports),
     ("app", apps::bench_runtimes),
     ("app-workerd", workerd::bench),
+    ("app-lone", workerd::bench_lone_app),
+    ("app-d1", app_databases::bench_queries),
+    ("app-d1-import", app_databases::bench_imports),
     ("app-many", apps::bench_idle_apps),
     ("deploy", tenants::bench_deployments),
     ("token", tenants::bench_tokens),

@@ -15,7 +15,7 @@ use crate::load;
 use crate::nodes::{ms_since, until_image_everywhere};
 
 /// Release 0.5. `baseline` in scripts/setup builds the same commit.
-const PREVIOUS_RELEASE: &str = "987965bc";
+pub(crate) const PREVIOUS_RELEASE: &str = "987965bc";
 const ROUNDS: usize = 9;
 const ROUND_DURATION: Duration = Duration::from_millis(400);
 const WRITERS: usize = 64;

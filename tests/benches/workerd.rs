@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::runtimes::{self, Runtime};
-use smartnode_tests::{Cluster, wrangler};
+use smartnode_tests::{Cluster, poll, wrangler};
 
 use crate::ProgressLog;
 use crate::idle::pause;
@@ -63,19 +63,42 @@ fn measure_handler(cluster: &Cluster, handler: &'static str) -> Result<(Vec<f64>
     (0..ROUNDS).map(|_| Ok((rate(&ingress)?, rate(&nginx)?))).collect()
 }
 
-fn measure_cold_starts(cluster: &Cluster, project: &Path) -> Result<Vec<f64>> {
+/// Deploys the app `cold`, and copies of it that are scaled to zero.
+fn deploy_cold_apps(cluster: &Cluster, project: &Path) {
     wrangler::deploy(cluster, project, &["--name", "cold", "--domain", "cold.example.org"]).ok();
     runtimes::deploy_clones(cluster, "cold", (0..COLD_STARTS).map(|number| format!("cold{number}")));
-    let first_request = |number| {
-        pause("the node is idle", Duration::from_secs(2));
-        cluster.in_network(Some(0), || {
-            let start = Instant::now();
-            let response = crate::apps::get(80, &format!("cold{number}.example.org"))?;
-            ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
-            Ok(ms_since(start))
-        })
-    };
-    (0..COLD_STARTS).map(first_request).collect()
+}
+
+fn first_request_ms(cluster: &Cluster, number: usize) -> Result<f64> {
+    pause("the node is idle", Duration::from_secs(2));
+    cluster.in_network(Some(0), || {
+        let start = Instant::now();
+        let response = crate::apps::get(80, &format!("cold{number}.example.org"))?;
+        ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
+        Ok(ms_since(start))
+    })
+}
+
+/// The first request to an app on a node that runs no machine, and so has to set up the network first.
+pub(crate) fn bench_lone_app(log: &ProgressLog) -> Result<Vec<Row>> {
+    let cluster = Cluster::with_ingress(1, "blone");
+    let project = wrangler::copy_project("handlers", &cluster.path(""));
+    wrangler::install_engine(&cluster);
+    deploy_cold_apps(&cluster, &project);
+    let title = "First-request latency of a workerd app scaled to zero, on a node without other machines";
+    let mut row = Row::new("app-lone", title, "ms", &[Goal::at_most(Statistic::Median, 150.0)]);
+    row.add_note(
+        "The node has the app's image, and the engine is in the page cache. The node first sets up the network",
+    );
+    let mut running = "cold".to_owned();
+    for number in 0..COLD_STARTS {
+        cluster.cli(0, &["service", "delete", &running, "--yes"]).ok();
+        poll::until_true("no machine is left", || cluster.run_ok("machine list -o name").stdout.is_empty());
+        row.ours.push(first_request_ms(&cluster, number)?);
+        running = format!("cold{number}");
+    }
+    log.info(&format!("lone: {:.0?} ms", row.ours));
+    Ok(vec![row])
 }
 
 pub(crate) fn bench(log: &ProgressLog) -> Result<Vec<Row>> {
@@ -101,7 +124,8 @@ pub(crate) fn bench(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "First-request latency of a workerd app scaled to zero, through the ingress";
     let mut cold = Row::new("app-workerd-cold", title, "ms", &[Goal::at_most(Statistic::Median, 150.0)]);
     cold.add_note("The node has the app's image and network, and the engine is in the page cache");
-    cold.ours = measure_cold_starts(&cluster, &project)?;
+    deploy_cold_apps(&cluster, &project);
+    cold.ours = (0..COLD_STARTS).map(|number| first_request_ms(&cluster, number)).collect::<Result<_>>()?;
     log.info(&format!("cold: {:.0?} ms", cold.ours));
     rows.push(cold);
     Ok(rows)
