@@ -32,7 +32,7 @@ export default {
       ctx.waitUntil(scheduler.wait(19000).then(() => notes.add('context')));
       waitUntil(scheduler.wait(20000).then(() => notes.add('imported')));
       await notes.addLater('object', 21000);
-      await notes.add('begun');
+      await notes.add('started');
       await scheduler.wait(18000);
     } else if (path) {
       await notes.add(path);
@@ -186,14 +186,14 @@ fn slow_work_outlasts_an_update(cluster: &Cluster, name: &str, has_socket: bool)
         ];
         let socket = has_socket.then(|| scope.spawn(move || get("socket", &upgrade)));
         let slow = scope.spawn(move || (get("slow", &[]), socket.is_none_or(|socket| socket.is_finished())));
-        wait_for(if has_socket { "accepted begun" } else { "begun" }, || get("", &[]));
+        wait_for(if has_socket { "accepted started" } else { "started" }, || get("", &[]));
         // Unlike a deployment, this update has no build before it.
         let update = || drop(cluster.run_ok(&format!("service update {name} -e APP_VAR_VERSION=new --wait")));
         while_serving(update, || get("", &[]));
         let (response, was_socket_closed) = slow.join().unwrap();
         assert!(response.starts_with("old:") && was_socket_closed, "{response}");
     });
-    assert!(wait_for("new:", || get("", &[])).ends_with("begun context imported object"), "{}", get("", &[]));
+    assert!(wait_for("new:", || get("", &[])).ends_with("started context imported object"), "{}", get("", &[]));
 }
 
 #[test]
@@ -222,11 +222,11 @@ fn drain_holds_requests(cluster: &Cluster) {
     assert!(!format!("{plan:?}").contains("--force"), "{plan:?}");
     thread::scope(|scope| {
         let slow = scope.spawn(|| get("slow"));
-        wait_for("begun", || get(""));
+        wait_for("started", || get(""));
         while_serving(|| drop(cluster.run_ok(&format!("node drain {name} --wait --timeout 3m"))), || get(""));
-        assert!(slow.join().unwrap().contains("added begun"));
+        assert!(slow.join().unwrap().contains("added started"));
     });
-    assert!(node_of_notes(cluster) != source && get("").ends_with("added begun context imported object"));
+    assert!(node_of_notes(cluster) != source && get("").ends_with("added started context imported object"));
     cluster.run_ok(&format!("node uncordon {name}"));
 }
 
