@@ -188,11 +188,11 @@ impl Planner<'_> {
 
     fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
-        for store in self.bound.iter().filter(|store| store.kind != Kind::Queue && !store.is_on_s3) {
+        for store in self.bound.iter().filter(|store| !store.is_on_s3) {
             let (subject, users) = (store.describe(), self.input.users(store).join(", "));
             let shared = self.input.shared(store).filter(|(other, _)| other.is_deployed && !self.earlier.is_private);
             let own = self.bound.iter().filter(|it| is_same(it, store)).cloned();
-            let twin = shared.map(|(_, it)| it).chain(own).find(|it| !it.is_at(store));
+            let twin = shared.map(|(_, it)| it).chain(own).find(|it| it.kind != Kind::Queue && !it.is_at(store));
             notes.extend(match (&store.home, users.is_empty()) {
                 (Some(home), _) => Some(format!("{subject} is shared: its data is in app {home}")),
                 (None, false) => Some(format!("{subject} is shared with {users}")),

@@ -85,6 +85,17 @@ fn apps_share_stores_with_an_identity() {
 }
 
 #[test]
+fn shared_queues_are_reported() {
+    let mut tenant = Tenant::default();
+    tenant.deploy("a", "consumer:jobs=jobs");
+    assert_eq!(tenant.notes, "");
+    tenant.deploy("b", "queue:JOBS=jobs");
+    assert_eq!(tenant.notes, "queue jobs (env.JOBS) is shared: its data is in app a");
+    tenant.deploy("a", "consumer:jobs=jobs");
+    assert_eq!(tenant.notes, "queue jobs is shared with b");
+}
+
+#[test]
 fn existing_stores_adopt_their_id_and_are_not_merged() {
     let mut tenant = Tenant::default();
     tenant.deploy("a", "d1:DB kv:B kv:C");
