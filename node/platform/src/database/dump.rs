@@ -163,7 +163,7 @@ fn write_large_row(start: &str, values: &[ValueRef<'_>], output: &mut impl Write
     writeln!(output, ");\nDROP TABLE {PARTS_TABLE};")
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(super) fn hex(bytes: &[u8]) -> String {
     let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }

@@ -48,6 +48,12 @@ impl DatabaseError {
         }
     }
 
+    /// Whether a statement failed because its table, index or row exists.
+    pub fn is_duplicate(&self) -> bool {
+        let text = self.to_string();
+        text.contains("already exists") || text.starts_with("UNIQUE constraint failed")
+    }
+
     pub(super) fn with_extended_code(self) -> Self {
         match self {
             DatabaseError::AtLine { line, error } => {

@@ -12,6 +12,7 @@ use thiserror::Error;
 use super::connection::connect;
 use super::error::DatabaseError;
 use super::rules::{Author, authorize, quote_name};
+use super::shell_dump::VirtualTables;
 use super::splitter::{SplitError, Splitter, strip_keyword};
 use crate::limits::ROW_BYTES_MAX;
 
@@ -22,6 +23,8 @@ const BEGIN: &str = "PRAGMA foreign_keys = OFF; PRAGMA cache_size = -32768; BEGI
 /// A dump without a schema inserts a second counter for each table.
 const MERGE_COUNTERS: &str = "DELETE FROM sqlite_sequence
     WHERE rowid NOT IN (SELECT id FROM (SELECT rowid AS id, max(seq) FROM sqlite_sequence GROUP BY name))";
+/// A dump of wrangler's local file has these. D1 reserves their names, and would refuse a later export.
+const DROP_RESERVED_TABLES: &str = "DROP TABLE IF EXISTS _cf_METADATA; DROP TABLE IF EXISTS _cf_KV";
 const TABLES: &str =
     "SELECT name, type FROM pragma_table_list WHERE schema = 'main' AND type <> 'shadow' AND name NOT GLOB 'sqlite_*'";
 /// Triggers that maintain a full-text index stay active, since wrangler exports no virtual tables.
@@ -79,6 +82,9 @@ fn free_bytes(path: &Path) -> io::Result<u64> {
 pub fn import(path: &Path, input: impl BufRead, options: &ImportOptions) -> Result<u64> {
     let mut connection = connect(path)?;
     let free_bytes = free_bytes(path)?;
+    connection.execute_batch(BEGIN)?;
+    // If the import fills the volume, the log can be truncated only if it holds no earlier writes.
+    let _ = connect(path)?.execute_batch("PRAGMA wal_checkpoint(PASSIVE)");
     let result = load(&mut connection, input, options).and_then(|count| {
         // The commit only completes the log. Without space for the checkpoint, the volume would stay full.
         let size = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
@@ -104,12 +110,14 @@ pub fn import(path: &Path, input: impl BufRead, options: &ImportOptions) -> Resu
     })
 }
 
-/// Leaves the transaction open.
+/// Runs in an open transaction.
 fn load(connection: &mut Connection, input: impl BufRead, options: &ImportOptions) -> Result<u64> {
-    connection.execute_batch(BEGIN)?;
-    let result = run_statements(connection, Splitter::new(input), options);
+    let mut virtual_tables = VirtualTables::default();
+    let result = run_statements(connection, Splitter::new(input), options, &mut virtual_tables);
     allow_all(connection)?;
     let (count, suspended_triggers) = result?;
+    virtual_tables.declare(connection)?;
+    connection.execute_batch(DROP_RESERVED_TABLES)?;
     suspended_triggers.iter().try_for_each(|sql| connection.execute_batch(sql))?;
     connection.execute_batch(MERGE_COUNTERS)?;
     check_foreign_keys(connection)?;
@@ -121,21 +129,25 @@ fn run_statements(
     connection: &mut Connection,
     mut splitter: Splitter<impl BufRead>,
     options: &ImportOptions,
+    virtual_tables: &mut VirtualTables,
 ) -> Result<(u64, Vec<String>)> {
     let (mut count, mut suspended_triggers, mut begin_line) = (0, None, None);
     restrict(connection, None)?;
     while let Some((line, sql)) = splitter.next_statement()? {
         let starts_with = |keywords: &[&str]| strip_keyword(sql.as_bytes(), keywords).is_some();
-        if starts_with(&["BEGIN", "COMMIT", "END"]) {
+        let failed = |error: rusqlite::Error| match error.sqlite_error_code() {
+            Some(ErrorCode::TooBig) => ImportError::RowTooLarge(line),
+            _ => ImportError::Statement { line, error: error.into() },
+        };
+        count += 1;
+        if virtual_tables.intercept(connection, &sql).map_err(failed)? {
+            continue;
+        } else if starts_with(&["BEGIN", "COMMIT", "END"]) {
             begin_line = starts_with(&["BEGIN"]).then_some(line);
         } else if suspended_triggers.is_none() && sql != ";" && !starts_with(&["PRAGMA"]) {
             suspended_triggers = Some(prepare(connection, starts_with(&["CREATE", "DROP"]), options)?);
         }
-        connection.execute_batch(sql).map_err(|error| match error.sqlite_error_code() {
-            Some(ErrorCode::TooBig) => ImportError::RowTooLarge(line),
-            _ => ImportError::Statement { line, error: error.into() },
-        })?;
-        count += 1;
+        connection.execute_batch(&sql).map_err(failed)?;
     }
     match begin_line {
         Some(line) => Err(ImportError::Uncommitted(line)),

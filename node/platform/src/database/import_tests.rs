@@ -82,6 +82,61 @@ fn export_without_a_schema_keeps_the_history_and_fires_no_triggers() {
     }
 }
 
+#[test]
+fn shell_dump_restores_a_full_text_index() {
+    let source = Fixture::new("CREATE VIRTUAL TABLE search USING fts5(body); INSERT INTO search VALUES ('hello')");
+    let mut sql = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\nPRAGMA writable_schema=ON;
+        INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)VALUES('table','search','search',0,
+            'CREATE VIRTUAL TABLE search USING fts5(body)');
+        CREATE TABLE _cf_METADATA (key); ANALYZE sqlite_schema; INSERT INTO sqlite_stat1 VALUES('search_data',NULL,'3');"
+        .to_owned();
+    for (table, columns) in [
+        ("data", "id||','||quote(block)"),
+        ("idx", "segid||','||quote(term)||','||pgno"),
+        ("content", "id||','||quote(c0)"),
+        ("docsize", "id||','||quote(sz)"),
+        ("config", "quote(k)||','||v"),
+    ] {
+        sql += &source.text(&format!("SELECT sql || ';' FROM sqlite_schema WHERE name = 'search_{table}'"));
+        let insert = format!("'INSERT INTO search_{table} VALUES('||{columns}||');'");
+        sql += &source.text(&format!("SELECT group_concat({insert}, '') FROM search_{table}"));
+    }
+    sql += "PRAGMA writable_schema=OFF;\nCOMMIT;";
+    let target = Fixture::new("CREATE VIRTUAL TABLE search USING fts5(other); SELECT * FROM search");
+    let before = target.dump();
+    for (from, to) in [("USING fts5", "USING missing"), ("VIRTUAL TABLE search USING fts5", "TABLE search")] {
+        assert!(target.import(sql.replace(from, to).as_bytes(), true).is_err(), "{to}");
+        assert_eq!(target.dump(), before, "{to}");
+    }
+    target.import(sql.as_bytes(), true).unwrap();
+    assert_eq!(target.dump(), source.dump());
+    target.app.execute_batch("INSERT INTO search VALUES ('hello again')").unwrap();
+    assert_eq!(target.text("SELECT group_concat(body) FROM search('hello')"), "hello,hello again");
+}
+
+#[test]
+fn string_keeps_its_nul_characters() {
+    let database = Fixture::new("");
+    database
+        .import("CREATE TABLE t (a); INSERT INTO t VALUES(replace('a\0\\nb','\\n',char(10)));".as_bytes(), false)
+        .unwrap();
+    assert_eq!(database.text("SELECT a FROM t"), "a\0\nb");
+}
+
+#[test]
+fn earlier_writes_leave_the_log_before_an_import_can_fill_the_volume() {
+    struct Input(PathBuf);
+    impl Read for Input {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            assert!(self.0.metadata()?.len() > 100_000);
+            Ok(0)
+        }
+    }
+    let database = Fixture::new("CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(100000))");
+    assert!(database.path.metadata().unwrap().len() < 100_000);
+    assert!(matches!(database.import(Input(database.path.clone()), true), Err(ImportError::Empty)));
+}
+
 struct Broken;
 
 impl Read for Broken {

@@ -15,6 +15,7 @@ mod math;
 mod migrations;
 mod rules;
 mod set;
+mod shell_dump;
 mod splitter;
 #[cfg(test)]
 mod tests;

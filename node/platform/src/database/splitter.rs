@@ -1,9 +1,11 @@
 //! Splits a stream of SQL into statements, holding one at a time.
 
+use std::borrow::Cow;
 use std::io::{self, BufRead};
 
 use thiserror::Error;
 
+use super::dump::hex;
 use crate::limits::STATEMENT_BYTES_MAX;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -14,8 +16,12 @@ pub enum SplitError {
     TooLong(usize),
     #[error("line {0}: the input ends inside this statement; expected a semicolon")]
     Unterminated(usize),
-    #[error("line {0}: expected UTF-8 text without NUL characters")]
+    #[error("line {0}: expected UTF-8 text, with NUL characters only in strings")]
     NotText(usize),
+    #[error("the input is a SQLite database; convert it to SQL with `sqlite3 FILE .dump`")]
+    DatabaseFile,
+    #[error("the input is compressed; unpack it with gunzip")]
+    Compressed,
     #[error("failed to read the input: {0}")]
     Read(#[from] io::Error),
 }
@@ -130,6 +136,25 @@ impl Pending {
     }
 }
 
+/// Rewrites the strings that contain a NUL, at which SQLite would end the statement. Wrangler exports them unescaped.
+fn escape_nuls(sql: &str) -> String {
+    const STRING: Mode = Mode::Quoted(b'\'');
+    let (mut scanner, mut start, mut copied, mut output) = (Pending::default(), None, 0, String::new());
+    for (at, byte) in sql.bytes().enumerate() {
+        scanner.push(byte);
+        if scanner.mode == STRING {
+            start.get_or_insert(at);
+        } else if let Some(start) = start.take_if(|_| !sql[at + 1..].starts_with('\''))
+            && sql[start..at].contains('\0')
+        {
+            let text = sql[start + 1..at].replace("''", "'");
+            output += &format!("{} CAST(X'{}' AS TEXT)", &sql[copied..start], hex(text.as_bytes()));
+            copied = at + 1;
+        }
+    }
+    output + &sql[copied..]
+}
+
 pub(super) struct Splitter<R> {
     input: R,
     pending: Pending,
@@ -143,7 +168,7 @@ impl<R: BufRead> Splitter<R> {
     }
 
     /// Returns the next statement, without the comments before it, and its first line.
-    pub(super) fn next_statement(&mut self) -> Result<Option<(usize, &str)>, SplitError> {
+    pub(super) fn next_statement(&mut self) -> Result<Option<(usize, Cow<'_, str>)>, SplitError> {
         self.line += count_line_ends(&self.pending.text);
         self.pending.text.clear();
         let mut is_complete = false;
@@ -160,14 +185,17 @@ impl<R: BufRead> Splitter<R> {
         let text = &self.pending.text;
         let statement = skip_blank(text);
         let line = self.line + count_line_ends(&text[..text.len() - statement.len()]);
-        if text.len() > STATEMENT_BYTES_MAX {
-            return Err(SplitError::TooLong(line));
-        }
-        match str::from_utf8(statement).ok().filter(|sql| !sql.contains('\0')) {
-            None => Err(SplitError::NotText(line)),
-            Some("") => Ok(None),
-            Some(sql) if is_complete => Ok(Some((line, sql))),
-            Some(_) => Err(SplitError::Unterminated(line)),
+        let sql = match text.as_slice() {
+            text if text.starts_with(b"SQLite format 3\0") => return Err(SplitError::DatabaseFile),
+            [0x1f, 0x8b, ..] => return Err(SplitError::Compressed),
+            text if text.len() > STATEMENT_BYTES_MAX => return Err(SplitError::TooLong(line)),
+            _ => str::from_utf8(statement).map_err(|_| SplitError::NotText(line))?,
+        };
+        match if sql.contains('\0') { Cow::Owned(escape_nuls(sql)) } else { Cow::Borrowed(sql) } {
+            Cow::Owned(sql) if sql.contains('\0') => Err(SplitError::NotText(line)),
+            sql if sql.is_empty() => Ok(None),
+            sql if is_complete => Ok(Some((line, sql))),
+            _ => Err(SplitError::Unterminated(line)),
         }
     }
 }
@@ -197,11 +225,20 @@ mod tests {
     }
 
     #[test]
+    fn only_strings_with_a_nul_are_rewritten() {
+        let sql = "SELECT 'a''', \"it's\",'ü''\0', '';";
+        assert_eq!(split(sql.as_bytes(), 7).unwrap(), ["1 SELECT 'a''', \"it's\", CAST(X'c3bc2700' AS TEXT), '';"]);
+    }
+
+    #[test]
     fn malformed_input_names_its_line() {
         let error = |text: &[u8]| split(text, 4096).unwrap_err();
         assert!(error(b"SELECT 1;\nDELETE FROM t").starts_with("line 2: the input ends inside"));
         assert!(error(b"SELECT 1;\n\n/* SELECT 2;").starts_with("line 3: the input ends inside"));
         assert!(error(b"\xff\xfeS\0;\0").starts_with("line 1: expected UTF-8"));
+        assert!(error(b"SELECT \0 'a';").starts_with("line 1: expected UTF-8"));
+        assert!(error(b"SQLite format 3\0\x10;").starts_with("the input is a SQLite database"));
+        assert!(error(b"\x1f\x8b\x08\0").starts_with("the input is compressed"));
         let long = format!("\nSELECT '{}';", "x".repeat(STATEMENT_BYTES_MAX));
         assert_eq!(error(long.as_bytes()), "line 2: the statement exceeds the limit of 16 MiB");
     }
