@@ -77,6 +77,12 @@ fn objects_move_in_and_out(project: &Project) {
     project.run("app r2 sync shop --from copy --prefix p/").expect(0, &["uploaded 1 object", "2 unchanged"]);
     assert_eq!(project.run("app r2 list shop -o name").ok().stdout, "p/config\np/empty\np/sub/large.txt\n");
     assert!(project.run("app r2 get shop p/sub/large.txt").ok().stdout == large);
+    for key in ["p/sub", "p/folder/"] {
+        project.run(&format!("app r2 put shop {key} --file wrangler.toml")).ok();
+    }
+    let download = project.run("app r2 sync shop --to back --prefix p/");
+    download.expect(1, &["downloaded 3 objects", "skipped 2 objects", r#""p/folder/", "p/sub""#]);
+    assert!(project.read("back/sub/large.txt") == large && project.read("back/empty").is_empty());
     project.run("app r2 get shop none --to wrangler.toml").expect(3, &["not found"]);
     assert_eq!(project.read("wrangler.toml"), CONFIG);
 }

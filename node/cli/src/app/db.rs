@@ -3,6 +3,7 @@
 //! Only the machine with the volume can open the files. The command therefore starts the node's binary inside it,
 //! and exchanges one JSON request and response with it (`remote`, `request`), or streams data (`transfer`).
 
+mod chunks;
 mod objects;
 mod remote;
 mod request;
@@ -22,7 +23,8 @@ use smartnode_platform::worker::{Blobs, Manifest};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-pub(super) use self::objects::ObjectRequest;
+pub(super) use self::chunks::take_chunk;
+pub(super) use self::objects::{DOWNLOAD_KEYS_MAX, ObjectRequest};
 pub(super) use self::remote::Instance;
 use self::request::{Location, Outcome, Request};
 pub(super) use self::target::Target;
@@ -161,7 +163,11 @@ impl ImportArgs {
         let database = self.target.database.clone();
         let transfer = Transfer::Import { database, should_replace: self.replace, is_dry_run: global.dry_run };
         let mut input = data_files::open_input(global, self.file.as_deref())?;
-        let statements = human::count(target.transfer(transfer, &mut input, &mut io::sink()).await?, "statement");
+        let result = target.transfer(transfer, &mut input, &mut io::sink()).await.map_err(|error| match error.exit {
+            Exit::Unreachable => error.hint("the import took effect completely or not at all; check with app db exec"),
+            _ => error,
+        });
+        let statements = human::count(result?, "statement");
         drop(input);
         let message = match global.dry_run {
             true => format!("dry run: ran {statements} and rolled back; nothing was changed"),

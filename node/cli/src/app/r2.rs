@@ -12,14 +12,16 @@ use smartnode_bindings::r2::transfer::{ListedObject, NewObject};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use self::folder::{FileUpload, UploadStream};
+use self::folder::{DownloadStream, FileUpload, UploadStream};
 use super::data_files::{self, Metered};
-use super::db::{Instance, ObjectRequest, Target, Transfer};
+use super::db::{DOWNLOAD_KEYS_MAX, Instance, ObjectRequest, Target, Transfer};
 use super::errors::app_error;
 use super::local_data::LocalData;
 use crate::flags::Global;
 use crate::output::{self, Row};
 use crate::session::Session;
+
+const KEYS_SHOWN: usize = 10;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -224,33 +226,26 @@ impl Bucket<'_, '_> {
     }
 
     async fn sync_to(&mut self, directory: &Path, prefix: &str) -> Result<String> {
-        let (mut changed, mut unchanged) = (Vec::new(), 0);
-        for object in self.list(prefix).await? {
-            // Some clients create an empty object for each directory.
-            if object.bytes == 0 && object.key.ends_with('/') {
-                continue;
-            }
-            let Some(path) = object.key.strip_prefix(prefix).and_then(|key| folder::path_of(directory, key)) else {
-                let message = format!("key {:?} is not a relative path below the prefix {prefix:?}", object.key);
-                return Err(CliError::new(Exit::Failed, message).hint("end --prefix with a slash, or use app r2 get"));
-            };
-            if folder::has_content(&path, &object) {
-                unchanged += 1;
-            } else {
-                changed.push((path, object));
-            }
-        }
+        let (mut changed, unnamed) = folder::assign_files(directory, prefix, self.list(prefix).await?);
+        let total = changed.len();
+        changed.retain(|(path, object)| !folder::has_content(path, object));
         let bytes = changed.iter().map(|(_, object)| object.bytes).sum();
-        let summary = self.summarize("download", changed.len(), bytes);
-        if self.global.dry_run {
-            changed.clear();
+        let summary =
+            format!("{}; {} unchanged", self.summarize("download", changed.len(), bytes), total - changed.len());
+        for batch in changed.chunks(DOWNLOAD_KEYS_MAX).filter(|_| !self.global.dry_run) {
+            let keys: Vec<&String> = batch.iter().map(|(_, object)| &object.key).collect();
+            let (keys, request) = (serde_json::to_vec(&keys).map_err(app_error)?, self.request(ObjectRequest::GetMany));
+            let files = DownloadStream::new(batch.iter().map(|(path, _)| path.clone()).collect());
+            let bytes = batch.iter().map(|(_, object)| object.bytes).sum();
+            let mut output = Metered::new(self.global, "downloading", Some(bytes), files);
+            self.target.transfer(request, &mut keys.as_slice(), &mut output).await?;
         }
-        for (path, object) in changed {
-            let (guard, file) = folder::create_file(&path)?;
-            self.download(&object.key, &mut Metered::new(self.global, "downloading", Some(object.bytes), &file))
-                .await?;
-            guard.commit(&file)?;
+        if unnamed.is_empty() {
+            return Ok(summary);
         }
-        Ok(format!("{summary}; {unchanged} unchanged"))
+        let shown: Vec<String> = unnamed.iter().take(KEYS_SHOWN).map(|key| format!("{key:?}")).collect();
+        let count = human::count(unnamed.len(), "object");
+        let message = format!("{summary}; skipped {count} without a valid file name, such as {}", shown.join(", "));
+        Err(CliError::new(Exit::Failed, message).hint("download those with app r2 get, or end --prefix with a slash"))
     }
 }

@@ -11,9 +11,13 @@ use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::engine::Log;
 use smartnode_platform::worker::{Binding, Manifest};
 
+use super::chunks::ChunkWriter;
 use super::request::Outcome;
 
 const HEADER_BYTES_MAX: u64 = 64 << 10;
+pub(in crate::app) const DOWNLOAD_KEYS_MAX: usize = 2_000;
+/// Allows for keys of 1 KiB with every byte escaped.
+const KEY_LIST_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -24,6 +28,8 @@ pub(in crate::app) enum ObjectRequest {
     Get {
         key: String,
     },
+    /// The input is a JSON array of up to [`DOWNLOAD_KEYS_MAX`] keys. The output has each object in chunks.
+    GetMany,
     /// The input has a line with each [`NewObject`], followed by its content.
     Put,
 }
@@ -77,14 +83,34 @@ impl ObjectRequest {
                 Ok(()) => Ok(0),
                 Err(error) => Err(Outcome::Failed(format!("failed to list the objects: {error}"))),
             },
-            ObjectRequest::Get { key } => match buckets.download(bucket, &key, output).await {
-                Ok(()) => Ok(1),
-                Err(TransferError::NotFound) => Err(Outcome::NotFound(format!("object {key:?} not found"))),
-                Err(error) => Err(Outcome::Failed(format!("failed to download {key:?}: {error}"))),
-            },
+            ObjectRequest::Get { key } => download(buckets, bucket, &key, output).await.map(|()| 1),
+            ObjectRequest::GetMany => download_all(buckets, bucket, input, output).await,
             ObjectRequest::Put => upload_all(buckets, bucket, input).await,
         }
     }
+}
+
+async fn download(buckets: &Buckets, bucket: &str, key: &str, output: impl Write) -> Result<(), Outcome> {
+    buckets.download(bucket, key, output).await.map_err(|error| match error {
+        TransferError::NotFound => Outcome::NotFound(format!("object {key:?} not found")),
+        error => Outcome::Failed(format!("failed to download {key:?}: {error}")),
+    })
+}
+
+async fn download_all(
+    buckets: &Buckets,
+    bucket: &str,
+    input: impl BufRead,
+    output: impl Write,
+) -> Result<u64, Outcome> {
+    let keys: Vec<String> = serde_json::from_reader(input.take(KEY_LIST_BYTES_MAX))
+        .map_err(|error| Outcome::Failed(format!("failed to read the input: {error}")))?;
+    let mut output = ChunkWriter(output);
+    for key in &keys {
+        download(buckets, bucket, key, &mut output).await?;
+        output.end().map_err(|error| Outcome::Failed(format!("failed to download {key:?}: {error}")))?;
+    }
+    Ok(keys.len() as u64)
 }
 
 fn read_header(input: impl BufRead) -> io::Result<Option<NewObject>> {

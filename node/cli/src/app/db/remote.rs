@@ -12,8 +12,9 @@ use smartnode_storage::images::service::OWN_BINARY_LINK;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
+use super::chunks::encode_chunk;
 use super::request::{MESSAGE_BYTES_MAX, Outcome, Request, select};
-use super::transfer::{Transfer, encode_chunk};
+use super::transfer::Transfer;
 use crate::app::errors::app_error;
 use crate::app::view::get_app;
 use crate::session::Session;

@@ -12,6 +12,7 @@ use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::worker::{Binding, Manifest};
 use smartnode_settings::error::Result;
 
+use super::chunks::Chunks;
 use super::objects::{ObjectRequest, open_buckets};
 use super::request::{Location, Outcome, RequestError};
 use crate::app::errors::app_error;
@@ -90,42 +91,15 @@ fn import_failure(error: &ImportError, should_replace: bool) -> Outcome {
     let message = format!("the import failed and was rolled back: {error}");
     let hint = match error {
         ImportError::Full { .. } => "an import needs twice its size in free space; free some, or enlarge the volume",
-        ImportError::Statement { .. } if !should_replace => {
+        ImportError::Statement { error, .. } if error.to_string().starts_with("no such table") => {
+            "a dump of only rows needs its tables; create them first, for example with `smartnode app db migrate`"
+        }
+        ImportError::Statement { error, .. } if !should_replace && error.is_duplicate() => {
             "if the database already has these tables or rows, pass --replace"
         }
         _ => return Outcome::Failed(message),
     };
     Outcome::Rejected { message, hint: hint.to_owned() }
-}
-
-/// Adds the length to a chunk of input. An empty chunk ends the input.
-pub(super) fn encode_chunk(bytes: &[u8]) -> Vec<u8> {
-    [&(bytes.len() as u32).to_be_bytes()[..], bytes].concat()
-}
-
-/// Decodes chunks. A lost connection also closes standard input, so only the empty chunk proves that the data is whole.
-struct Chunks<R> {
-    input: R,
-    remaining: u64,
-    has_ended: bool,
-}
-
-impl<R: Read> Read for Chunks<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let interrupted = || io::Error::other("the transfer was interrupted");
-        if self.remaining == 0 && !self.has_ended {
-            let mut length = [0; 4];
-            self.input.read_exact(&mut length).map_err(|_| interrupted())?;
-            self.remaining = u32::from_be_bytes(length).into();
-            self.has_ended = self.remaining == 0;
-        }
-        if self.has_ended || buffer.is_empty() {
-            return Ok(0);
-        }
-        let bytes = self.input.by_ref().take(self.remaining).read(buffer)?;
-        self.remaining -= bytes as u64;
-        if bytes == 0 { Err(interrupted()) } else { Ok(bytes) }
-    }
 }
 
 pub(super) async fn serve(
@@ -139,7 +113,7 @@ pub(super) async fn serve(
     if matches!(transfer, Transfer::Objects { .. }) {
         variables.values = load_variables()?;
     }
-    let mut chunks = Chunks { input, remaining: 0, has_ended: false };
+    let mut chunks = Chunks::new(input);
     output::mark_stdout_used();
     let outcome = transfer.execute(location, &variables, &mut chunks, &mut io::stdout()).await;
     io::stdout().flush()?;
@@ -147,17 +121,4 @@ pub(super) async fn serve(
     // An exit while the client is sending could reset the connection, and lose the outcome.
     let _ = io::copy(&mut chunks, &mut io::sink());
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn input_without_its_last_chunk_is_an_error() {
-        let encoded = [encode_chunk(b"ab"), encode_chunk(b"c"), encode_chunk(b"")].concat();
-        let decode = |input: &[u8]| io::read_to_string(Chunks { input, remaining: 0, has_ended: false });
-        assert_eq!(decode(&encoded).unwrap(), "abc");
-        assert!((0..encoded.len()).all(|length| decode(&encoded[..length]).is_err()));
-    }
 }

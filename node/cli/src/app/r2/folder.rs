@@ -1,13 +1,15 @@
 //! Relates the files of a folder to the objects of a bucket.
 #![expect(clippy::disallowed_methods, reason = "reads and writes the user's files, which no seam covers")]
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Cursor, Read};
+use std::io::{self, Cursor, Read, Write};
 use std::path::{Path, PathBuf};
 
 use smartnode_bindings::r2::transfer::{ListedObject, NewObject, etag};
 use smartnode_settings::error::{CliError, Exit, Result};
 
+use crate::app::db::take_chunk;
 use crate::files::{AtomicFile, file_error};
 use crate::output;
 
@@ -55,15 +57,76 @@ pub(super) fn has_content(path: &Path, object: &ListedObject) -> bool {
 }
 
 /// The file for a key without its prefix. `None` if the key could leave the folder, or share a file with another key.
-pub(super) fn path_of(folder: &Path, key: &str) -> Option<PathBuf> {
+fn path_of(folder: &Path, key: &str) -> Option<PathBuf> {
     key.split('/').all(|part| !matches!(part, "" | "." | "..") && !part.contains('\0')).then(|| folder.join(key))
 }
 
-pub(super) fn create_file(path: &Path) -> Result<(AtomicFile, File)> {
+/// Returns the objects with their files, and the keys that cannot have one.
+pub(super) fn assign_files(
+    folder: &Path,
+    prefix: &str,
+    mut objects: Vec<ListedObject>,
+) -> (Vec<(PathBuf, ListedObject)>, Vec<String>) {
+    // Some clients create an empty object for each directory.
+    objects.retain(|object| object.bytes > 0 || !object.key.ends_with('/'));
+    let path = |object: &ListedObject| path_of(folder, object.key.strip_prefix(prefix)?);
+    let parents = |path: PathBuf| path.ancestors().skip(1).map(Path::to_owned).collect::<Vec<_>>();
+    let directories: BTreeSet<PathBuf> = objects.iter().filter_map(path).flat_map(parents).collect();
+    let (mut files, mut unnamed) = (Vec::new(), Vec::new());
+    for object in objects {
+        match path(&object).filter(|path| !directories.contains(path)) {
+            Some(path) => files.push((path, object)),
+            None => unnamed.push(object.key),
+        }
+    }
+    (files, unnamed)
+}
+
+fn create_file(path: &Path) -> Result<(AtomicFile, File)> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(|error| file_error("create", parent, &error))?;
     }
     AtomicFile::create(path, 0o666)
+}
+
+/// The output of a request for many objects. Each file appears when it is complete.
+pub(super) struct DownloadStream {
+    paths: std::vec::IntoIter<PathBuf>,
+    current: Option<(AtomicFile, File)>,
+    received: Vec<u8>,
+}
+
+impl DownloadStream {
+    pub(super) fn new(paths: Vec<PathBuf>) -> Self {
+        DownloadStream { paths: paths.into_iter(), current: None, received: Vec::new() }
+    }
+
+    fn store(&mut self, chunk: &[u8]) -> Result<()> {
+        let (guard, mut file) = match self.current.take() {
+            Some(current) => current,
+            None => create_file(&self.paths.next().ok_or_else(|| io::Error::other("received too many objects"))?)?,
+        };
+        if chunk.is_empty() {
+            return guard.commit(&file);
+        }
+        file.write_all(chunk)?;
+        self.current = Some((guard, file));
+        Ok(())
+    }
+}
+
+impl Write for DownloadStream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.received.extend_from_slice(bytes);
+        while let Some(chunk) = take_chunk(&mut self.received) {
+            self.store(&chunk).map_err(|error| io::Error::other(error.cause))?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The input of a put request. Opens one file at a time.
@@ -109,6 +172,19 @@ mod tests {
     fn keys_cannot_leave_the_folder() {
         assert_eq!(path_of(Path::new("out"), "a/..b"), Some("out/a/..b".into()));
         assert!(["../a", "/a", "a//b", "a/", "a/./b", ""].iter().all(|key| path_of(Path::new("out"), key).is_none()));
+    }
+
+    #[test]
+    fn interrupted_download_leaves_only_complete_files() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = ["a", "empty", "partial"].map(|name| folder.path().join(name));
+        let mut stream = DownloadStream::new(paths.to_vec());
+        for byte in b"\0\0\0\x02ab\0\0\0\x01c\0\0\0\0\0\0\0\0\0\0\0\x01d" {
+            stream.write_all(&[*byte]).unwrap();
+        }
+        drop(stream);
+        assert_eq!(paths.map(|path| fs::read_to_string(path).ok()), [Some("abc".into()), Some(String::new()), None]);
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
     }
 
     #[test]
