@@ -15,7 +15,7 @@ use thiserror::Error;
 use crate::worker::Manifest;
 
 /// Set to [`OLD_RELEASE`], this variable gives a new app the behaviour of that release.
-const VARIABLE: &str = "SMARTNODE_COMPATIBILITY";
+pub const VARIABLE: &str = "SMARTNODE_COMPATIBILITY";
 const OLD_RELEASE: &str = "0.5";
 /// An empty file in a data directory that started with Miniflare's behaviour. This is a stored format.
 const MARKER_FILE: &str = "follows-miniflare";

@@ -153,6 +153,8 @@ fn commands_follow_a_binding_to_its_home(account: &Account) {
     account.0.run("app db migrate web").expect(0, &["no pending migrations"]);
     assert_eq!(run("app r2 get web key"), "from-api");
     assert_eq!(run("app kv get web key --namespace PAGES").trim(), "from-api");
+    assert!(run("app kv export web").contains("from-api"), "the only namespace is not the default");
+    account.0.run("app kv put mailer key value").expect(3, &["app mailer has no KV namespace"]);
 }
 
 fn queue_accepts_messages_while_its_consumer_is_down(account: &Account) {
@@ -179,9 +181,9 @@ fn home_changes_its_instance_count(account: &Account) {
 }
 
 fn stores_outlive_their_home(account: &Account) {
-    account
-        .without_interruption("delete", || account.0.run("app delete api --yes"))
-        .expect(0, &["will fail: web", "api-stores keeps serving", "mailer, web"]);
+    let deletion = account.without_interruption("delete", || account.0.run("app delete api --yes"));
+    deletion.expect(0, &["will fail: web", "api-stores keeps serving", "mailer, web"]);
+    assert!(!deletion.stderr.contains("to delete"), "it suggests deleting data that is in use: {deletion:?}");
     commands_follow_a_binding_to_its_home(account);
     account.deploy("api", &[&DATABASE.replace("'DB'", "'SHOP'"), &API.replace("CACHE", "OTHER")], "").ok();
     account.expect("api", "count/SHOP/first", "1");

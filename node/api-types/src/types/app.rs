@@ -229,9 +229,10 @@ pub struct AppSettings {
     /// Requires feature level 6.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub clear: Vec<String>,
-    /// Bindings and Durable Object classes whose data this version may leave unbound. Requires feature level 6.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub unbind: Vec<String>,
+    /// Bindings and Durable Object classes whose data this version may leave unbound. With this field, even if it is
+    /// empty, leaving other data unbound is refused; without it, that is a warning. Names require feature level 6.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unbind: Option<Vec<String>>,
     /// Whether the app's new stores stay separate from those of other apps with the same ids. Requires feature level 6.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub private_stores: Option<bool>,
@@ -416,6 +417,9 @@ pub struct App {
     /// The bindings of a Workers project; absent in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bindings: Vec<AppBinding>,
+    /// Whether the app has only the listed bindings, and no implicit `KV` or `DB`; absent in lists.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub declared_bindings_only: bool,
     /// The volume that stores the app's databases, objects and queues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,

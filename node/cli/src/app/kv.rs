@@ -92,9 +92,9 @@ pub enum KvCommand {
 pub struct StoreArgs {
     /// Name of the app.
     app: String,
-    /// Binding name of the KV namespace
-    #[arg(long, value_name = "BINDING", default_value = DEFAULT_BINDING)]
-    namespace: String,
+    /// Binding name of the KV namespace [default: KV, or the only one that the app has]
+    #[arg(long, value_name = "BINDING")]
+    namespace: Option<String>,
     /// The store that the binding refers to, if that has another name or app.
     #[arg(skip)]
     link: Option<KvLink>,
@@ -102,21 +102,25 @@ pub struct StoreArgs {
 
 impl StoreArgs {
     fn new(app: &str, namespace: &str) -> Self {
-        StoreArgs { app: app.to_owned(), namespace: namespace.to_owned(), link: None }
+        StoreArgs { app: app.to_owned(), namespace: Some(namespace.to_owned()), link: None }
+    }
+
+    fn binding(&self) -> &str {
+        self.namespace.as_deref().unwrap_or(DEFAULT_BINDING)
     }
 
     /// The store's name in the API and in backups.
     fn name(&self) -> Result<String> {
         // The node reports an invalid app name.
         let Ok(app) = self.app.parse() else { return Ok(self.app.clone()) };
-        let (home, binding) = self.link.as_ref().map_or((&app, &self.namespace), |link| (&link.home, &link.binding));
+        let (home, binding) = self.link.as_ref().map_or((&app, self.binding()), |link| (&link.home, &link.binding));
         store_name(home, binding).map(String::from).map_err(|error| CliError::new(Exit::Usage, error.message))
     }
 }
 
 impl fmt::Display for StoreArgs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.namespace.as_str() {
+        match self.binding() {
             DEFAULT_BINDING => formatter.write_str(&self.app)?,
             namespace => write!(formatter, "namespace {namespace} of {}", self.app)?,
         }
@@ -209,7 +213,11 @@ pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()>
         KvCommand::Put(args) => put(session, args).await,
         KvCommand::Bulk(command) => {
             let target = command.target();
-            let store = StoreArgs::new(target.app.as_deref().unwrap_or_default(), &target.namespace);
+            let store = StoreArgs {
+                app: target.app.clone().unwrap_or_default(),
+                namespace: target.namespace.clone(),
+                link: None,
+            };
             let store = namespaces::resolve(session, store).await?;
             match command {
                 BulkCommand::Import { .. } => get_app(session, &store.app).await.map(drop)?,
@@ -254,7 +262,8 @@ async fn delete(session: &mut Session, store: StoreArgs, mut keys: Vec<String>, 
         session.confirm(&format!("Delete {} from {store}", human::count(keys.len(), "key")))?;
     }
     for key in &keys {
-        session.write_no_response(delete_key(session, &name, key)).await?;
+        session.client.call_only(delete_key(session, &name, key).dry_run(session.global.dry_run)).await?;
     }
+    session.report_dry_run();
     session.report_done(&format!("deleted {} from {store}", human::count(keys.len(), "key")))
 }

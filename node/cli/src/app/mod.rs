@@ -28,7 +28,7 @@ mod watch;
 mod workerd;
 
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{AppTraffic, AppTrafficShare, RollBackApp};
+use smartnode_api_types::types::{AppTraffic, AppTrafficShare, RollBackApp, app_stores_service};
 use smartnode_settings::error::Result;
 
 pub(crate) use self::args::{AppCommand, AppServerArgs, parse_server_args};
@@ -127,8 +127,19 @@ async fn delete(session: &mut Session, name: &str) -> Result<()> {
     if submit_change(session, name, ops::DeleteApp::at(session.tenant(), name)).await?.is_none() {
         return Ok(());
     }
-    if let Some(volume) = &app.volume {
-        session.info(&format!("kept volume {volume}; to delete it, run `smartnode volume delete {volume}`"));
+    // A volume that other apps use stays with the stores service.
+    let stores = ops::GetService::at(session.tenant(), &app_stores_service(name));
+    if let Some(volume) = &app.volume
+        && session.client.call(stores).await.is_err()
+    {
+        let companion = smartnode_api_types::types::app_stores_service(name);
+        let service = session.client.duplicate().call(ops::GetService::at(session.tenant(), &companion)).await;
+        session.info(
+            &match service.is_ok_and(|it| it.item.spec.machine.volumes.iter().any(|it| it.starts_with(volume))) {
+                true => format!("kept volume {volume}, which has data of other apps"),
+                false => format!("kept volume {volume}; to delete it, run `smartnode volume delete {volume}`"),
+            },
+        );
     }
     secrets::report_deleted(session, &app);
     kv::report_kept_stores(session, &app).await;

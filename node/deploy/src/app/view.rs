@@ -73,6 +73,7 @@ pub(crate) async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
         previews: previews::list(job, name).await?,
         engine,
         engine_version: info.workerd,
+        declared_bindings_only: info.follows_miniflare && info.project.is_some(),
         project: info.project,
         bindings: info.bindings,
         ..to_app(service, &https_hosts)

@@ -14,7 +14,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::bulk_file::Entry;
 use super::connection::Connection;
-use super::import;
+use super::{import, namespaces};
 use crate::app::data_files;
 use crate::app::local_data::LocalData;
 use crate::flags::Global;
@@ -51,9 +51,9 @@ pub struct TargetArgs {
     /// Name of the app.
     #[arg(required_unless_present = "local", conflicts_with = "local")]
     pub(super) app: Option<String>,
-    /// Binding name of the KV namespace
-    #[arg(long, value_name = "BINDING", default_value = DEFAULT_BINDING)]
-    pub(super) namespace: String,
+    /// Binding name of the KV namespace [default: KV, or the only one that the app has]
+    #[arg(long, value_name = "BINDING")]
+    pub(super) namespace: Option<String>,
     /// Use the data that app dev keeps in this directory, and omit APP
     #[arg(long, value_name = "DIR", value_parser = text::path_parser())]
     local: Option<PathBuf>,
@@ -81,8 +81,13 @@ impl BulkCommand {
 
     pub(in crate::app) async fn run_local(&self, global: &Global) -> Result<()> {
         let data = LocalData::open(&self.target().local.clone().unwrap_or_default())?;
-        let binding = self.target().namespace.as_str();
-        if binding != DEFAULT_BINDING && !matches!(data.manifest.bindings.get(binding), Some(Binding::Kv)) {
+        let declared = data.manifest.bindings.iter().filter(|(_, binding)| matches!(binding, Binding::Kv));
+        let declared: Vec<&str> = declared.map(|(name, _)| name.as_str()).collect();
+        let binding = match self.target().namespace.as_deref() {
+            None if data.manifest.follows_miniflare => namespaces::choose("the project", &declared)?,
+            namespace => namespace.unwrap_or(DEFAULT_BINDING),
+        };
+        if binding != DEFAULT_BINDING && !declared.contains(&binding) {
             return Err(CliError::new(Exit::NotFound, format!("the project has no KV namespace {binding:?}")));
         }
         let connect = |_| Connection::Local { store: &data.store, binding };

@@ -33,7 +33,7 @@ pub(super) struct Entry {
     /// Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     expiration: Option<serde_json::Number>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(alias = "expirationTtl", skip_serializing_if = "Option::is_none")]
     expiration_ttl: Option<serde_json::Number>,
     #[serde(skip_serializing_if = "Option::is_none")]
     metadata: Option<Value>,

@@ -64,7 +64,8 @@ pub(crate) async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> 
     let RestoreArgs { store, source, of, replace } = args;
     let target = get_app(session, &store.app).await?;
     let links = namespaces::links(session, &store.app).await?;
-    let store = StoreArgs { link: links.get(&store.namespace).cloned(), ..store };
+    let store = namespaces::with_default(session, store).await?;
+    let store = StoreArgs { link: links.get(store.binding()).cloned(), ..store };
     // The links of another source app are unknown.
     let links_apply = of.is_none();
     let of = of.unwrap_or_else(|| store.app.clone());
@@ -73,7 +74,7 @@ pub(crate) async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> 
         link: links.get(namespace).filter(|_| links_apply).cloned(),
         ..StoreArgs::new(app, namespace)
     };
-    let original = source_store(&store.namespace);
+    let original = source_store(store.binding());
     let (name, of) = (store.name()?, format!("{tenant}/{}", original.name()?));
     let missing = format!("the backup contains no key-value data for {original} in tenant {tenant}");
     let in_backup = |namespace: &str| Some(format!("{tenant}/{}", source_store(namespace).name().ok()?));
