@@ -68,18 +68,29 @@ impl TrustedProxies {
         TrustedProxies(subnets)
     }
 
-    /// Unless `peer` is trusted, replaces its claims with its address. `None` is a Unix socket, which is local.
+    /// Unless `peer` is trusted, replaces its claims with its address. A trusted peer that names no client is itself
+    /// the client. `None` is a Unix socket, which is local.
     pub fn sanitize(&self, headers: &mut HeaderMap, peer: Option<IpAddr>) {
-        let is_trusted = |peer: &IpAddr| peer.is_loopback() || self.0.iter().any(|subnet| subnet.contains(*peer));
-        let Some(peer) = peer.map(|peer| peer.to_canonical()).filter(|peer| !is_trusted(peer)) else { return };
-        let forged: Vec<_> = headers.keys().filter(|name| edge_headers::contains(name.as_str())).cloned().collect();
-        for name in forged.into_iter().chain([FORWARDED]) {
-            headers.remove(name);
+        let Some(peer) = peer.map(|peer| peer.to_canonical()) else { return };
+        if !peer.is_loopback() && !self.0.iter().any(|subnet| subnet.contains(peer)) {
+            let forged: Vec<_> = headers.keys().filter(|name| edge_headers::contains(name.as_str())).cloned().collect();
+            for name in forged.into_iter().chain([FORWARDED]) {
+                headers.remove(name);
+            }
+        } else if names_client(headers) {
+            return;
         }
         let address = HeaderValue::try_from(peer.to_string()).expect("an IP address is a valid header value");
         headers.insert(REAL_IP, address.clone());
         headers.insert(FORWARDED_FOR, address);
     }
+}
+
+fn names_client(headers: &HeaderMap) -> bool {
+    [FORWARDED_FOR, REAL_IP, "forwarded"]
+        .into_iter()
+        .chain(edge_headers::ADDRESS)
+        .any(|name| headers.contains_key(name))
 }
 
 #[cfg(test)]
@@ -89,6 +100,23 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
+
+    #[test]
+    fn trusted_peer_that_names_no_client_is_the_client() {
+        let received = |name: &'static str, peer: Option<&str>| {
+            let mut headers = HeaderMap::new();
+            headers.insert(name, HeaderValue::from_static("sent"));
+            TrustedProxies::default().sanitize(&mut headers, peer.map(|peer| peer.parse().unwrap()));
+            assert_eq!(headers[name], "sent");
+            headers
+        };
+        let headers = received("cf-ipcountry", Some("::ffff:127.0.0.1"));
+        assert!(headers[FORWARDED_FOR] == "127.0.0.1" && headers[REAL_IP] == "127.0.0.1", "{headers:?}");
+        assert_eq!(received("accept", None).len(), 1);
+        for name in [FORWARDED_FOR, REAL_IP, "forwarded", "cf-connecting-ip"] {
+            assert_eq!(received(name, Some("127.0.0.1")).len(), 1, "{name}");
+        }
+    }
 
     #[test]
     fn only_local_and_listed_peers_can_describe_the_client() {

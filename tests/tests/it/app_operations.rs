@@ -154,6 +154,8 @@ fn clients_cannot_describe_themselves(cluster: &Cluster, engine: &str, port: u16
     let client = through_ingress.split(' ').next().unwrap();
     assert!(!["192.", "127.", "169."].iter().any(|prefix| client.starts_with(prefix)), "{client}");
     assert_eq!([&through_ingress, &wait_for(" null", || seen(port))], [&format!("{client} {client} null"); 2]);
+    let local = format!("http://127.0.0.1:{port}/");
+    wait_for("127.0.0.1 127.0.0.1 null", || cluster.run_on(0, "curl", &["-s", "--noproxy", "*", &local]).stdout);
 
     deploy(cluster, &project, &format!("-e SMARTNODE_TRUSTED_PROXIES={client}")).ok();
     wait_for("192.0.2.9 192.0.2.9 DE", || seen(port));
