@@ -177,6 +177,9 @@ pub struct Assets {
     pub headers: String,
     /// The text of `_redirects`.
     pub redirects: String,
+    /// The files are the output of a Cloudflare Pages project.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_pages: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,6 +236,15 @@ impl Manifest {
     pub fn hyperdrive_secrets(&self) -> impl Iterator<Item = String> + '_ {
         let bindings = self.bindings.iter().filter(|(_, binding)| **binding == Binding::Hyperdrive);
         bindings.map(|(name, _)| hyperdrive_secret(name))
+    }
+
+    /// Removes the migrations of all databases.
+    pub fn remove_migrations(&mut self) {
+        for binding in self.bindings.values_mut() {
+            if let Binding::D1 { migrations, .. } = binding {
+                migrations.clear();
+            }
+        }
     }
 
     /// Makes an instance without a volume use the app's own stores like those of another app, named `home`.

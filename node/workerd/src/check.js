@@ -13,5 +13,6 @@ function isEntrypoint(value) {
 }
 
 const entrypoints = Object.keys(app).filter((name) => name !== "default" && isEntrypoint(app[name]));
+const constants = Object.keys(app).filter((name) => name !== "default" && Object(app[name]) !== app[name]);
 const handler = app.default?.scheduled ?? app.default?.prototype?.scheduled;
-log(`smartnode-exports ${JSON.stringify({ entrypoints, has_scheduled: typeof handler === "function" })}`);
+log(`smartnode-exports ${JSON.stringify({ entrypoints, constants, has_scheduled: typeof handler === "function" })}`);

@@ -1,7 +1,7 @@
 //! The test start of an app, before it is deployed or replaces a running version.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use smartnode_bindings::d1::Databases;
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::limits::Limits;
 use smartnode_platform::program::Program;
+use smartnode_platform::worker::Manifest;
 
 use crate::app::{Bundle, PACKED_FILE, Peers, Settings, add_default_bindings};
 use crate::config::{self, Input};
@@ -18,6 +19,8 @@ use crate::process::{Launch, Process, RunDir};
 use crate::services::migrate;
 
 const WRAPPER_MODULE: &str = "smartnode-check.js";
+/// Becomes the main module of an app that exports [`Checked::constants`].
+const EXPORTS_MODULE: &str = "smartnode-exports.js";
 /// Starts the line that `check.js` logs.
 const REPORT_PREFIX: &str = "smartnode-exports ";
 
@@ -25,11 +28,41 @@ const REPORT_PREFIX: &str = "smartnode-exports ";
 pub struct Checked {
     /// Named exports that other apps can bind to.
     pub entrypoints: Vec<String>,
+    /// Named exports that are neither functions nor objects, with which workerd refuses to start.
+    pub constants: Vec<String>,
     pub has_scheduled: bool,
     /// Set if top-level code threw an exception that a missing secret may have caused. The other fields are then
     /// guessed from the source text.
     #[serde(skip)]
     pub inconclusive: Option<StartError>,
+}
+
+impl Checked {
+    /// Prepares the checked app to run.
+    pub fn apply(&self, program: &mut Program, manifest: &mut Manifest) {
+        manifest.entrypoints.clone_from(&self.entrypoints);
+        box_constants(program, &self.constants);
+    }
+}
+
+/// Adds a main module that exports these values as objects. The app's own modules still import the original values.
+fn box_constants(program: &mut Program, names: &[String]) {
+    if names.is_empty() {
+        return;
+    }
+    let app = quote(&format!("./{}", program.main));
+    let mut source =
+        format!("import * as app from {app};\nexport * from {app};\nexport default app.default ?? {{}};\n");
+    for (index, name) in names.iter().map(|name| quote(name)).enumerate() {
+        source += &format!("const value{index} = Object(app[{name}]);\nexport {{ value{index} as {name} }};\n");
+    }
+    program.modules.insert(EXPORTS_MODULE.to_owned(), source);
+    // The manifest has the same source map under the name of its module.
+    (program.main, program.map) = (EXPORTS_MODULE.to_owned(), None);
+}
+
+fn quote(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
 }
 
 /// Applies the migrations of the app in `bundle_dir` to empty databases, and loads it in workerd. The app's output is
@@ -44,16 +77,16 @@ pub async fn check(
     if bundle.manifest.is_static {
         return Ok(Checked::default());
     }
-    let (run_dir, report) = (RunDir::new()?, Arc::new(OnceLock::new()));
+    let report = Arc::new(OnceLock::<Checked>::new());
     let reported = report.clone();
     let settings = Settings {
         binary: Some(binary.to_owned()),
         limits,
         egress_policy: EgressPolicy::default(),
         variables: variables.clone(),
-        // Top-level code cannot use bindings, so nothing serves them.
-        kv_socket: Some(run_dir.path().to_owned()),
-        data_dir: Some(run_dir.path().join("data")),
+        // These only add the default bindings. Top-level code cannot use bindings, so nothing serves them.
+        kv_socket: Some(PathBuf::new()),
+        data_dir: Some(PathBuf::new()),
         peers: Peers::Network { accepts_calls: false },
         is_development: false,
         log: Arc::new(move |_, line| {
@@ -64,10 +97,12 @@ pub async fn check(
     add_default_bindings(&mut bundle.manifest, &settings);
     let guessed = guess_exports(&bundle);
     let reads_secrets_early = may_read_secrets_at_start(&bundle);
-    if !bundle.manifest.is_service_worker {
-        wrap(Arc::make_mut(&mut bundle.program));
+    let mut started = start(bundle.clone(), &settings).await;
+    if let Some(reported) = report.get().filter(|reported| !reported.constants.is_empty()) {
+        box_constants(Arc::make_mut(&mut bundle.program), &reported.constants);
+        started = start(bundle, &settings).await;
     }
-    match start(&bundle, &settings, &run_dir).await {
+    match started {
         Ok(()) => Ok(report.get().cloned().unwrap_or(guessed)),
         Err(Error::Start(error @ StartError::Exception(_))) if reads_secrets_early => {
             Ok(Checked { inconclusive: Some(error), ..guessed })
@@ -76,8 +111,12 @@ pub async fn check(
     }
 }
 
-async fn start(bundle: &Bundle, settings: &Settings, run_dir: &RunDir) -> Result<(), Error> {
-    let data_dir = settings.data_dir.as_deref().ok_or(Error::NoDataDirectory)?;
+async fn start(mut bundle: Bundle, settings: &Settings) -> Result<(), Error> {
+    if !bundle.manifest.is_service_worker {
+        wrap(Arc::make_mut(&mut bundle.program));
+    }
+    let (bundle, run_dir) = (&bundle, &RunDir::new()?);
+    let data_dir = &run_dir.path().join("data");
     std::fs::create_dir(data_dir).map_err(Error::file(data_dir))?;
     let databases = Databases::open(data_dir, &bundle.manifest).map_err(Error::file(data_dir))?;
     migrate(&databases, bundle, &settings.log).await?;
@@ -100,7 +139,7 @@ async fn start(bundle: &Bundle, settings: &Settings, run_dir: &RunDir) -> Result
 }
 
 fn wrap(program: &mut Program) {
-    let specifier = serde_json::Value::from(format!("./{}", program.main)).to_string();
+    let specifier = quote(&format!("./{}", program.main));
     program.modules.insert(WRAPPER_MODULE.to_owned(), include_str!("check.js").replace("\"./MAIN\"", &specifier));
     program.modules.insert("smartnode-log.js".to_owned(), "export default console.log.bind(console);".to_owned());
 }
@@ -120,7 +159,7 @@ fn may_read_secrets_at_start(bundle: &Bundle) -> bool {
 
 fn guess_exports(bundle: &Bundle) -> Checked {
     let main = bundle.program.modules.get(&bundle.program.main).map_or("", String::as_str);
-    Checked { entrypoints: guess_entrypoints(main), has_scheduled: bundle.mentions("scheduled"), inconclusive: None }
+    Checked { entrypoints: guess_entrypoints(main), has_scheduled: bundle.mentions("scheduled"), ..Checked::default() }
 }
 
 /// Finds exported classes that extend `WorkerEntrypoint`, as people and esbuild write them.

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use smartnode_platform::database::MigrationError;
 use smartnode_platform::program::{ProgramError, SyntaxError};
 use thiserror::Error;
 
@@ -52,6 +53,8 @@ pub enum StartError {
          Raspberry Pi OS often has 39 bits"
     )]
     AddressSpace,
+    #[error("the app failed to start: {0}")]
+    InvalidExport(String),
     /// Top-level code threw an exception.
     #[error("the app failed to start: {0}")]
     Exception(String),
@@ -88,6 +91,12 @@ impl Error {
             }
             Error::Start(StartError::MissingClass(_)) => {
                 Some("export the class, or correct class_name under durable_objects in the wrangler file")
+            }
+            Error::Start(StartError::InvalidExport(_)) => {
+                Some("export only handlers and classes from the main module; move other values to another module")
+            }
+            Error::Storage(error) if matches!(error.downcast_ref(), Some(MigrationError::Failed { .. })) => {
+                Some("fix the migration, or pass --skip-migrations and run the SQL with `smartnode app db exec`")
             }
             Error::NoDataDirectory => Some("deploy the app again, so that it gets a volume"),
             _ => None,

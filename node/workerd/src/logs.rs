@@ -130,6 +130,9 @@ pub(crate) fn start_error(is_error: bool, text: &str) -> Option<StartError> {
     let text = text.strip_prefix("service app: ").unwrap_or(text);
     let quoted = |index: usize| text.split('"').nth(2 * index + 1).unwrap_or_default().to_owned();
     if let Some(exception) = text.strip_prefix("Uncaught ") {
+        if exception.starts_with("TypeError") && exception.contains(" ExportedHandler") {
+            return Some(StartError::InvalidExport(exception.into()));
+        }
         let is_static = exception.starts_with("SyntaxError") || exception.starts_with("Error: No such module");
         return Some(if is_static {
             StartError::Other(exception.into())
@@ -220,6 +223,9 @@ mod tests {
         assert_eq!(start_error(false, class), Some(StartError::MissingClass("Room".into())));
         let thrown = start_error(true, "service app: Uncaught Error: no key");
         assert_eq!(thrown, Some(StartError::Exception("Error: no key".into())));
+        let export =
+            "TypeError: Cannot initialize ExportedHandler with required members from an undefined or null value.";
+        assert_eq!(start_error(true, &format!("Uncaught {export}")), Some(StartError::InvalidExport(export.into())));
         assert_eq!(start_error(false, "a harmless warning"), None);
         let abort = "7 tcmalloc/system-alloc.cc:769] MmapAligned() failed - unable to allocate with tag";
         let Some(Line::Engine { is_error, text }) = Parser::default().parse(abort) else { panic!("ignored") };

@@ -47,6 +47,7 @@ impl Services {
         let files = manifest.assets.clone().map(|assets| {
             Files::new(assets, bundle.blobs.clone())
                 .with_compatibility(&manifest.compatibility_date, &manifest.compatibility_flags)
+                .following_miniflare(manifest.follows_miniflare)
         });
         files.iter().flat_map(Files::warnings).for_each(|warning| (settings.log)(true, &format!("warning: {warning}")));
         let volume = Volume::open(manifest, settings, data_dir, lock)?;

@@ -29,5 +29,6 @@ mod vars;
 pub use config::Unsupported;
 pub use error::{Error, Result};
 pub use output::{Build, has_migrations};
+pub use pages::{FUNCTIONS_HINT, pages_hint};
 pub use project::Project;
 pub use vars::parse_variables;

@@ -6,15 +6,44 @@ use std::path::Path;
 
 use smartnode_platform::worker::{Assets, Binding, NotFoundHandling, WorkerFirst};
 
-use crate::config::{Config, Unsupported};
+use crate::config::{Config, DEFAULT_COMPATIBILITY_DATE, Unsupported, app_name};
 use crate::document::Document;
 use crate::error::{Result, write_error};
 use crate::files;
 use crate::modules::Modules;
+use crate::project::config_files;
 use crate::tools::Tools;
 
 const ROUTES_FILE: &str = "_routes.json";
 const ROUTES_BYTES_MAX: u64 = 1 << 20;
+/// The usual output directories of a site. The project's own is last, since its `index.html` may be a build's input.
+const OUTPUT_DIRECTORIES: [&str; 5] = ["dist", "build", "out", "public", "."];
+pub const FUNCTIONS_HINT: &str = "to compile the Pages Functions, run `npm install --save-dev wrangler`";
+
+/// The steps that make a directory without a main module a Pages project. `None` if it does not resemble one.
+pub fn pages_hint(folder: &Path) -> Option<String> {
+    let contains = |directory: &str, name: &str| folder.join(directory).join(name).exists();
+    let output = OUTPUT_DIRECTORIES.into_iter().find(|it| contains(it, "index.html") || contains(it, "_worker.js"));
+    let has_functions = folder.join("functions").is_dir();
+    let output = output.or(has_functions.then_some("OUTPUT_DIRECTORY"))?;
+    let mut hint = match config_files(folder).first() {
+        Some(file) => format!(
+            "for a Pages project, set pages_build_output_dir in {} to the directory to publish, such as {output:?}",
+            files::relative(folder, file)
+        ),
+        None => format!(
+            "for a Pages project, create wrangler.json with {{\"name\": {:?}, \"compatibility_date\": \
+             {DEFAULT_COMPATIBILITY_DATE:?}, \"pages_build_output_dir\": {output:?}}}, and add the bindings and \
+             variables from Cloudflare's dashboard",
+            app_name(&folder.file_name().unwrap_or_default().to_string_lossy())
+        ),
+    };
+    let tools = Tools { folder, environment: None };
+    if has_functions && !contains(output, "_worker.js") && tools.find_wrangler().is_none() {
+        hint += &format!("; {FUNCTIONS_HINT}");
+    }
+    Some(hint)
+}
 
 /// The patterns for a rule of `_routes.json`, in which a final slash is optional, also before a star.
 fn patterns(rule: &str) -> Vec<String> {
@@ -68,7 +97,7 @@ pub(crate) fn compile(config: &mut Config, tools: &Tools<'_>, functions: &Path, 
 
 /// Derives the settings that Pages takes from the files in its output directory.
 pub(crate) fn configure(config: &mut Config, tools: &Tools<'_>, output: &Path) -> Result<()> {
-    let mut assets = Assets::default();
+    let mut assets = Assets { is_pages: true, ..Assets::default() };
     let has_404_page = output.join("404.html").is_file();
     assets.not_found_handling =
         if has_404_page { NotFoundHandling::NotFoundPage } else { NotFoundHandling::SinglePageApplication };

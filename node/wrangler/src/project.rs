@@ -37,6 +37,9 @@ pub struct Project {
     config: Config,
     package: Package,
     has_default_database: bool,
+    uses_production: bool,
+    /// Notes about the other wrangler files in the directory.
+    file_notes: Vec<String>,
     omitted_bindings: BTreeSet<String>,
 }
 
@@ -53,7 +56,7 @@ fn read_document(folder: &Path, path: &Path) -> Result<Document> {
 }
 
 /// The wrangler file that `path` names, or those in that directory in order of precedence.
-fn config_files(path: &Path) -> Vec<PathBuf> {
+pub(crate) fn config_files(path: &Path) -> Vec<PathBuf> {
     let is_config = |end: &OsStr| ["toml", "json", "jsonc"].iter().any(|known| end.eq_ignore_ascii_case(known));
     if path.extension().is_some_and(is_config) && path.is_file() {
         return vec![path.to_owned()];
@@ -92,9 +95,9 @@ impl Project {
         let file = folder.join(file.file_name().unwrap_or_default());
         let environment = environment.filter(|name| !name.is_empty());
         let mut config = Config::read(&read_document(&folder, &file)?, &file, environment)?;
-        for other in others {
-            config.notes.push(format!("{} is ignored: {} takes precedence", file_name(other), file_name(&file)));
-        }
+        let note = |other: &PathBuf| format!("{} is ignored: {} takes precedence", file_name(other), file_name(&file));
+        let file_notes: Vec<String> = others.iter().map(note).collect();
+        config.notes.extend(file_notes.clone());
         if script.is_some() && script != config.script.main {
             (config.script.main, config.script.is_main_replaced) = (script, true);
         }
@@ -105,6 +108,8 @@ impl Project {
             config,
             package,
             has_default_database: false,
+            uses_production: false,
+            file_notes,
             omitted_bindings: BTreeSet::new(),
         }))
     }
@@ -137,6 +142,20 @@ impl Project {
     /// `main` of the wrangler file, relative to the project's directory.
     pub fn main(&self) -> Option<String> {
         self.config.script.main.as_ref().map(|main| files::relative(&self.folder, main))
+    }
+
+    /// Whether this is a Pages project with `env.production`, and no environment is selected.
+    pub fn has_unused_production(&self) -> bool {
+        self.config.has_unused_production && !self.config.script.is_main_replaced
+    }
+
+    /// Selects the `env.production` of a Pages project. The name stays the same.
+    pub fn select_production(&mut self) -> Result<()> {
+        self.config = Config::read_production(&read_document(&self.folder, self.file())?, self.file())?;
+        self.config.notes.extend(self.file_notes.clone());
+        self.config.notes.push("using env.production; for the top-level settings, pass --wrangler-env ''".to_owned());
+        self.uses_production = true;
+        Ok(())
     }
 
     /// Adds `env.DB` with `migrations/*.sql`, unless the wrangler file uses that name.
@@ -180,7 +199,10 @@ impl Project {
         }
         let document = read_document(&self.folder, &file)?;
         let environment = document.root().get("targetEnvironment")?.text()?.filter(|name| !name.is_empty());
-        let mut config = Config::read(&document, &file, None)?;
+        let mut config = match self.uses_production {
+            true => Config::read_production(&document, &file)?,
+            false => Config::read(&document, &file, None)?,
+        };
         // The user can only act on notes about their own file. Generators also copy migration paths unchanged.
         config.notes.clone_from(&self.config.notes);
         for (name, database) in &mut config.databases {

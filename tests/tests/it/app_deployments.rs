@@ -135,6 +135,42 @@ fn renamed_class_keeps_its_data_in_a_new_app(cluster: &Cluster, project: &Path) 
     assert!(count_with(cluster, "pa$word") > before + 1);
 }
 
+fn wait_for_body(cluster: &Cluster, port: u16, body: &str) {
+    let url = format!("http://{}:{port}/", cluster.lab.host(0).address);
+    let response = || cluster.run_on(0, "curl", &["-s", "--noproxy", "*", &url]).stdout;
+    poll::until_or(|| (response() == body).then_some(()), response);
+}
+
+fn project_with_constants_and_a_failing_migration_deploys(cluster: &Cluster) {
+    let main = "export const LIMIT = 7, UNSET = undefined;
+        export default { async fetch(_, { DB }, ctx) {
+          ctx.waitUntil(Promise.resolve());
+          return new Response(`${typeof LIMIT} ${await DB.prepare('SELECT count(*) n FROM links').first('n')}`);
+        } };";
+    let project = write_project(cluster, "links", "d1_databases = [{ binding = 'DB', database_name = 'links' }]", main);
+    let first = project.join("migrations/0001.sql");
+    fs::create_dir(project.join("migrations")).unwrap();
+    fs::write(&first, "CREATE TABLE links (clicks); INSERT INTO links VALUES (0);").unwrap();
+    fs::write(project.join("migrations/0002.sql"), "ALTER TABLE links ADD clicks;").unwrap();
+    deploy(cluster, &project, "--port 8094").expect(1, &["0002.sql", "pass --skip-migrations"]);
+    deploy(cluster, &project, "--port 8094 --skip-migrations").ok();
+    cluster.run_ok(&format!("app db exec links --file {}", first.display()));
+    deploy(cluster, &project, "--skip-migrations").ok();
+    wait_for_body(cluster, 8094, "number 1");
+}
+
+fn pages_project_gets_its_production_settings(cluster: &Cluster) {
+    let project = cluster.path("site");
+    fs::create_dir(&project).unwrap();
+    let toml = "name = 'site'\npages_build_output_dir = '.'\nvars.STAGE = 'local'\nenv.production.vars.STAGE = 'live'";
+    fs::write(project.join("wrangler.toml"), toml).unwrap();
+    fs::write(project.join("_worker.js"), "export default { fetch: (_, env) => new Response(env.STAGE) };").unwrap();
+    for (flags, stage) in [("--port 8095", "live"), ("--wrangler-env=", "local"), ("", "live")] {
+        deploy(cluster, &project, flags).ok();
+        wait_for_body(cluster, 8095, stage);
+    }
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn deployments_are_complete_or_refused() {
@@ -145,4 +181,6 @@ fn deployments_are_complete_or_refused() {
     wrangler::install_engine(&cluster);
     let project = private_worker_starts_with_its_secrets(&cluster);
     renamed_class_keeps_its_data_in_a_new_app(&cluster, &project);
+    project_with_constants_and_a_failing_migration_deploys(&cluster);
+    pages_project_gets_its_production_settings(&cluster);
 }

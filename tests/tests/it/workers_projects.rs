@@ -118,6 +118,7 @@ fn projects_of_each_shape_run_in_app_dev() {
     DevServer::start(&service_worker).expect("/?a=\"b\"", 200, "Hello from a service worker");
 
     fs::write(wasm.join("add.wasm"), ADD_WASM).unwrap();
+    replace_in_file(&wasm.join("main.js"), "export default", "export const NAME = 'add';\nexport default");
     DevServer::start(&wasm).expect("/", 200, "2 + 3 = 5");
 
     fs::create_dir_all(framework.join(".wrangler/deploy")).unwrap();
@@ -128,6 +129,11 @@ fn projects_of_each_shape_run_in_app_dev() {
     server.expect("/settings", 200, r#"<div id="root"></div>"#);
 
     DevServer::start(&site).expect("/", 200, "<h1>Static</h1>");
+    let pages = folder.path().join("pages");
+    fs::create_dir(&pages).unwrap();
+    fs::write(pages.join("wrangler.toml"), "pages_build_output_dir = '.'").unwrap();
+    fs::write(pages.join("index.html"), "").unwrap();
+    assert_eq!(DevServer::start(&pages).get("/index.html").status, 308);
 }
 
 /// Sends a request from the current network namespace, and returns the status and the body.

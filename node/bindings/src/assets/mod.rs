@@ -17,7 +17,8 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use hyper::header::{
-    ACCEPT_RANGES, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, ETAG, HOST, HeaderMap, HeaderValue, LOCATION,
+    ACCEPT_RANGES, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, ETAG, HOST,
+    HeaderMap, HeaderValue, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
@@ -40,6 +41,8 @@ pub struct Files {
     headers: HeaderRules,
     blobs: Arc<Blobs>,
     navigation_prefers_files: bool,
+    /// Responses follow Cloudflare Pages where that differs from Workers.
+    is_pages: bool,
     warnings: Vec<String>,
 }
 
@@ -50,7 +53,7 @@ impl Files {
         warnings.extend(header_warnings);
         let pages = Pages::new(assets.files, assets.html_handling, assets.not_found_handling);
         let router = Router { pages, redirects, script_first: ScriptFirst::new(&assets.run_worker_first) };
-        Files { router, headers, blobs, navigation_prefers_files: true, warnings }
+        Files { router, headers, blobs, navigation_prefers_files: true, is_pages: assets.is_pages, warnings }
     }
 
     /// Applies the project's compatibility settings. The default is the newest behaviour.
@@ -59,6 +62,11 @@ impl Files {
         let navigation_prefers_files = has_flag("assets_navigation_prefers_asset_serving")
             || (date >= NAVIGATION_DATE && !has_flag("assets_navigation_has_no_effect"));
         Files { navigation_prefers_files, ..self }
+    }
+
+    /// Without `follows`, the output of a Pages project is served like other assets, as in smartnode 0.5.
+    pub fn following_miniflare(self, follows: bool) -> Self {
+        Files { is_pages: self.is_pages && follows, ..self }
     }
 
     /// One message for each line of `_redirects` and `_headers` that is ignored.
@@ -81,10 +89,16 @@ impl Files {
         let (file, status) = match self.router.route(path) {
             Route::File(file) => (file, StatusCode::OK),
             Route::Moved(_) if !is_read(&request) => return self.empty(&request, StatusCode::METHOD_NOT_ALLOWED),
+            Route::Moved(path) if self.is_pages => {
+                return self.redirect(&request, StatusCode::PERMANENT_REDIRECT, &path);
+            }
             Route::Moved(path) => return self.redirect(&request, StatusCode::TEMPORARY_REDIRECT, &path),
             Route::Redirect(Redirect { status, destination }) => return self.redirect(&request, status, &destination),
-            Route::Missing(path) | Route::BrokenRewrite(path) => match self.router.pages.fallback(&path) {
+            Route::Missing(path) | Route::BrokenRewrite(path) => match self.fallback(&path) {
                 Some((file, is_error)) => (file, if is_error { StatusCode::NOT_FOUND } else { StatusCode::OK }),
+                None if self.is_pages && !is_read(&request) => {
+                    return self.empty(&request, StatusCode::METHOD_NOT_ALLOWED);
+                }
                 None => return self.empty(&request, StatusCode::NOT_FOUND),
             },
         };
@@ -96,13 +110,18 @@ impl Files {
         })
     }
 
+    fn fallback(&self, path: &str) -> Option<(File<'_>, bool)> {
+        let pages = &self.router.pages;
+        self.is_pages.then(|| pages.error_page(path)).flatten().or_else(|| pages.fallback(path))
+    }
+
     fn empty(&self, request: &Parts, status: StatusCode) -> Response<Body> {
         let mut response = Response::new(full(""));
         *response.status_mut() = status;
         if status == StatusCode::METHOD_NOT_ALLOWED {
             response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         }
-        self.apply_header_rules(request, response.headers_mut());
+        self.add_headers(request, status, response.headers_mut());
         response
     }
 
@@ -113,9 +132,20 @@ impl Files {
         response
     }
 
-    fn apply_header_rules(&self, request: &Parts, headers: &mut HeaderMap) {
+    /// Adds the default headers of Pages, and applies `_headers`.
+    fn add_headers(&self, request: &Parts, status: StatusCode, headers: &mut HeaderMap) {
+        if self.is_pages {
+            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
+            headers.insert(REFERRER_POLICY, HeaderValue::from_static("strict-origin-when-cross-origin"));
+            if headers.contains_key(CONTENT_TYPE) {
+                headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+            }
+        }
         let host = request.uri.host().or_else(|| header_text(&request.headers, &HOST)?.split(':').next());
         self.headers.apply(host.unwrap_or_default(), request.uri.path(), headers);
+        if self.is_pages && status == StatusCode::NOT_FOUND {
+            headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        }
     }
 
     fn send(&self, request: &Parts, File { name, asset }: File<'_>, status: StatusCode) -> io::Result<Response<Body>> {
@@ -129,7 +159,7 @@ impl Files {
         if !request.headers.contains_key(AUTHORIZATION) {
             headers.insert(CACHE_CONTROL, HeaderValue::from_static("public, max-age=0, must-revalidate"));
         }
-        self.apply_header_rules(request, &mut headers);
+        self.add_headers(request, status, &mut headers);
         let conditional::Selection { status, range } =
             conditional::select(&request.headers, status, &mut headers, asset.content.bytes);
         let content = Blob { offset: asset.content.offset.saturating_add(range.start), bytes: range.end - range.start };

@@ -80,10 +80,13 @@ impl Pages {
         match self.not_found {
             NotFoundHandling::None => None,
             NotFoundHandling::SinglePageApplication => Some((self.file(INDEX)?, false)),
-            NotFoundHandling::NotFoundPage => {
-                let nearest = self.error_directories.iter().rfind(|directory| path.starts_with(*directory))?;
-                Some((self.file(&format!("{nearest}404.html"))?, true))
-            }
+            NotFoundHandling::NotFoundPage => self.error_page(path),
         }
+    }
+
+    /// The nearest `404.html`, in the form of [`Pages::fallback`].
+    pub(super) fn error_page(&self, path: &str) -> Option<(File<'_>, bool)> {
+        let nearest = self.error_directories.iter().rfind(|directory| path.starts_with(*directory))?;
+        Some((self.file(&format!("{nearest}404.html"))?, true))
     }
 }

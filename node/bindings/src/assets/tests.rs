@@ -82,6 +82,36 @@ async fn missing_files_get_the_index_or_the_nearest_error_page() {
 }
 
 #[tokio::test]
+async fn pages_output_gets_the_responses_of_pages() {
+    let assets = Assets {
+        is_pages: true,
+        not_found_handling: NotFoundHandling::SinglePageApplication,
+        headers: "/app.js\n ! Access-Control-Allow-Origin\n Referrer-Policy: no-referrer\n/*\n Cache-Control: a".into(),
+        ..Assets::default()
+    };
+    let site = || {
+        let names = ["/index.html", "/file.html", "/app.js", "/docs/404.html"];
+        with_contents(assets.clone(), names.map(|name| (name, name.into())).into())
+    };
+    let (pages, of_0_5) = (site().following_miniflare(true), site().following_miniflare(false));
+    for (files, url, expected) in [
+        (&pages, "/file", "200 * strict-origin-when-cross-origin nosniff a"),
+        (&pages, "/file.html", "308 * strict-origin-when-cross-origin - a"),
+        (&pages, "/app.js", "200 - no-referrer nosniff a"),
+        (&pages, "/none", "200 * strict-origin-when-cross-origin nosniff a"),
+        (&pages, "/docs/none", "404 * strict-origin-when-cross-origin nosniff no-store"),
+        (&of_0_5, "/file.html", "307 - - - a"),
+        (&of_0_5, "/docs/none", "200 - - - a"),
+    ] {
+        let response = files.handle(request("GET", url, "")).await;
+        let names = [ACCESS_CONTROL_ALLOW_ORIGIN, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, CACHE_CONTROL];
+        let values = names.map(|name| header_text(response.headers(), &name).unwrap_or("-"));
+        assert_eq!(format!("{} {}", response.status().as_u16(), values.join(" ")), expected, "{url}");
+    }
+    assert_eq!(with_contents(assets.clone(), vec![]).handle(request("POST", "/", "")).await.status(), 405);
+}
+
+#[tokio::test]
 async fn other_spellings_of_a_path_are_redirected_within_the_site() {
     let long = format!("/{}", "a".repeat(PATH_BYTES_MAX));
     let cases = [

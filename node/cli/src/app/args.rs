@@ -152,6 +152,9 @@ pub struct DevArgs {
     /// workerd if the app has a wrangler file, otherwise quickjs]
     #[arg(long, value_name = "ENGINE")]
     pub engine: Option<Engine>,
+    /// Run without the project's database migrations
+    #[arg(long)]
+    pub skip_migrations: bool,
     #[command(flatten)]
     pub limits: LimitArgs,
 }
@@ -211,11 +214,14 @@ pub struct DeployArgs {
     /// Deploy without this binding of the wrangler file, such as an optional one that is unsupported (repeatable)
     #[arg(long = "without-binding", value_name = "NAME")]
     pub omitted_bindings: Vec<String>,
+    /// Deploy this version without the project's database migrations
+    #[arg(long)]
+    pub skip_migrations: bool,
     /// Deploy although the data of this binding or Durable Object class is no longer bound; it is not deleted (repeatable)
     #[arg(long, value_name = "NAME")]
     pub unbind: Vec<String>,
     /// Keep the app's new KV namespaces, databases and buckets separate from those of other apps with the same ids
-    /// [default: unchanged, or false]
+    /// [default: unchanged; true for a second app of one project]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub private_stores: Option<bool>,
     /// Deploy the new code beside the current version, at its own URL and with the same settings
@@ -423,6 +429,9 @@ pub struct AppServerArgs {
     /// Consume no queues
     #[arg(long)]
     pub preview: bool,
+    /// Consume only the queues on the app's own volume
+    #[arg(long)]
+    pub copy: bool,
     /// Serve the stores beside the database file, and run no code
     #[arg(long, requires = "db")]
     pub serve_stores: bool,

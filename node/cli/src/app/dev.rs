@@ -17,7 +17,7 @@ use smartnode_workerd::{Bundle, Endpoint, Listener, PACKED_FILE, Peers, Settings
 use smartnode_wrangler::Build;
 
 use super::args::{DevArgs, Engine};
-use super::errors::{app_error, build_error, workerd_error};
+use super::errors::{app_error, build_error, program_error, workerd_error};
 use super::process::{app_folder, console_logger, dev_variables, find_project};
 use super::store::LocalStore;
 use super::watch::Watcher;
@@ -138,7 +138,7 @@ impl Builder<'_> {
             if let Some(error) = checked.inconclusive {
                 return Err(workerd_error(error.into()).into());
             }
-            bundle.manifest.entrypoints = checked.entrypoints;
+            checked.apply(std::sync::Arc::make_mut(&mut bundle.program), &mut bundle.manifest);
         }
         let folder_name =
             || Some(std::path::absolute(&self.args.source.folder).ok()?.file_name()?.to_str()?.to_owned());
@@ -160,13 +160,18 @@ impl Builder<'_> {
     async fn run_tools(&self, directory: &Path) -> Result<Build> {
         let (project, app, directory) =
             (find_project(&self.args.source)?, self.args.source.folder.clone(), directory.to_owned());
+        let skips_migrations = self.args.skip_migrations;
         let build = move || {
             fs::create_dir_all(&directory)?;
-            let build = match project {
+            let built = match project {
                 Some(project) => project.build(&directory),
-                None => Build::without_config(&app, &Program::load(&app).map_err(app_error)?, true, &directory),
+                None => Build::without_config(&app, &Program::load(&app).map_err(program_error)?, true, &directory),
             };
-            build.and_then(|build| build.write(&directory).map(|()| build)).map_err(build_error)
+            let mut build = built.map_err(build_error)?;
+            if skips_migrations {
+                build.manifest.remove_migrations();
+            }
+            build.write(&directory).map(|()| build).map_err(build_error)
         };
         tokio::task::spawn_blocking(build).await.map_err(app_error)?
     }

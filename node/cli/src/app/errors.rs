@@ -2,10 +2,7 @@
 
 use smartnode_platform::program::{Program, ProgramError};
 use smartnode_settings::error::{CliError, Exit};
-use smartnode_wrangler::Unsupported;
-
-const PAGES_HINT: &str = "Pages Functions need wrangler to compile them: run `npm install --save-dev wrangler`, and \
-                          set pages_build_output_dir to the site's output directory in the wrangler file";
+use smartnode_wrangler::{FUNCTIONS_HINT, Unsupported, pages_hint};
 
 /// Wraps an error from the app's sources or its server.
 pub(crate) fn app_error(error: impl std::error::Error) -> CliError {
@@ -18,8 +15,8 @@ pub(crate) fn workerd_error(error: smartnode_workerd::Error) -> CliError {
 
 /// Like [`app_error`], with a hint for a Pages project, which has no main module.
 pub(crate) fn program_error(error: ProgramError) -> CliError {
-    let is_pages = matches!(&error, ProgramError::NoMain(folder) if folder.join("functions").is_dir());
-    CliError { hint: is_pages.then(|| PAGES_HINT.to_owned()), ..app_error(error) }
+    let hint = if let ProgramError::NoMain(folder) = &error { pages_hint(folder) } else { None };
+    CliError { hint, ..app_error(error) }
 }
 
 pub(crate) fn build_error(error: smartnode_wrangler::Error) -> CliError {
@@ -44,7 +41,7 @@ pub(crate) fn unsupported_error(unsupported: &[Unsupported]) -> CliError {
     let error =
         CliError::new(Exit::Failed, format!("unsupported bindings: {}; nothing was deployed", names.join(", ")));
     if unsupported.iter().any(Unsupported::is_pages_functions) {
-        return error.hint(PAGES_HINT);
+        return error.hint(FUNCTIONS_HINT);
     }
     if unsupported.iter().all(Unsupported::is_binding) {
         let flags: Vec<String> = unsupported.iter().map(|it| format!("--without-binding {}", it.name)).collect();
@@ -64,10 +61,10 @@ mod tests {
         let load = || program_error(Program::load(folder.path()).unwrap_err()).hint;
         assert_eq!(load(), None);
         std::fs::create_dir(folder.path().join("functions")).unwrap();
-        assert_eq!(load().as_deref(), Some(PAGES_HINT));
+        assert!(load().unwrap().contains("pages_build_output_dir"));
 
         let refuse = |name: &str, kind: &str| unsupported_error(&[Unsupported::new(name, kind)]).hint.unwrap();
-        assert_eq!(refuse("functions/", "Pages Functions"), PAGES_HINT);
+        assert_eq!(refuse("functions/", "Pages Functions"), FUNCTIONS_HINT);
         assert!(refuse("AI", "ai").ends_with("pass --without-binding AI"));
         assert!(refuse("access", "access").starts_with("remove them"));
 

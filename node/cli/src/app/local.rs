@@ -14,7 +14,7 @@ use smartnode_bindings::embedded;
 use smartnode_platform::database::Database;
 use smartnode_platform::engine::{Log, Settings};
 use smartnode_platform::limits::Limits;
-use smartnode_platform::program::{Program, imports};
+use smartnode_platform::program::{Program, imports, locate_main};
 use smartnode_platform::testing::{self, TestCounts};
 use smartnode_platform::worker::{BLOBS_FILE, Manifest};
 use smartnode_platform::{export, template};
@@ -22,7 +22,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_wrangler::{Build, has_migrations};
 
 use super::args::{DevArgs, Engine, SourceArgs};
-use super::errors::app_error;
+use super::errors::{app_error, program_error};
 use super::process::{app_folder, console_logger, dev_settings, dev_variables};
 use super::process::{entry_path, find_project, spawn_app_server, stop_signal};
 use super::store::LocalStore;
@@ -59,21 +59,25 @@ pub(crate) fn init(folder: &Path, example: &str) -> Result<String> {
 
 /// Writes the manifest that the embedded engine uses to `directory`. An app has one if it has a wrangler file or
 /// migrations.
-fn write_manifest(source: &SourceArgs, directory: &Path) -> Result<Option<Manifest>> {
+fn write_manifest(source: &SourceArgs, skips_migrations: bool, directory: &Path) -> Result<Option<Manifest>> {
     let project = find_project(source)?;
     if project.is_none() && !has_migrations(&source.folder) {
         return Ok(None);
     }
     // A running app keeps reading the blobs that it has opened.
     let _ = fs::remove_file(directory.join(BLOBS_FILE));
-    let build = match project {
+    let built = match project {
         Some(project) => project.describe(directory).map(|mut build| {
             build.manifest.follows_miniflare = true;
             build
         }),
         None => Build::without_config(&source.folder, &Program::default(), true, directory),
     };
-    build.and_then(|build| build.write(directory).map(|()| Some(build.manifest))).map_err(app_error)
+    let mut build = built.map_err(app_error)?;
+    if skips_migrations {
+        build.manifest.remove_migrations();
+    }
+    build.write(directory).map(|()| Some(build.manifest)).map_err(app_error)
 }
 
 /// Refuses tests for vitest, which most Workers projects have, instead of failing on their imports.
@@ -107,7 +111,7 @@ pub(crate) async fn test(format: Output, source: SourceArgs) -> Result<()> {
         let mut settings =
             Settings { store: Some(store.socket()), log: log.clone(), ..dev_settings(limits, &variables) };
         let directory = store.temp_dir();
-        match write_manifest(&source, directory)? {
+        match write_manifest(&source, false, directory)? {
             Some(manifest) => {
                 embedded::configure(&mut settings, &manifest, directory, Some(directory)).await.map_err(app_error)?;
             }
@@ -158,6 +162,13 @@ pub(crate) async fn dev(global: &Global, args: DevArgs) -> Result<()> {
     }
     let mut stop = stop_signal()?;
     let has_project = find_project(&args.source)?.is_some();
+    // The embedded engine reports a missing main module itself, and waits for one.
+    if let Some(hint) = locate_main(&args.source.folder).err().and_then(|error| program_error(error).hint)
+        && !has_project
+        && args.engine.is_none()
+    {
+        output::print_diagnostic(&format!("hint: {hint}"));
+    }
     let store = LocalStore::for_app(app_folder(&args.source.folder))?;
     match args.engine.unwrap_or(if has_project { Engine::Workerd } else { Engine::Quickjs }) {
         Engine::Quickjs => {}
@@ -187,11 +198,11 @@ pub(crate) async fn dev(global: &Global, args: DevArgs) -> Result<()> {
 }
 
 /// Waits until the manifest differs from `current`, and returns the new one.
-async fn next_manifest(source: &SourceArgs, directory: &Path, current: Option<&Manifest>) -> Option<Manifest> {
-    let mut watcher = Watcher::new(source);
+async fn next_manifest(args: &DevArgs, directory: &Path, current: Option<&Manifest>) -> Option<Manifest> {
+    let mut watcher = Watcher::new(&args.source);
     loop {
         watcher.changed().await;
-        match write_manifest(source, directory) {
+        match write_manifest(&args.source, args.skip_migrations, directory) {
             Ok(manifest) if manifest.as_ref() != current => return manifest,
             Ok(_) => {}
             Err(error) => dev::print_error(&error),
@@ -202,7 +213,7 @@ async fn next_manifest(source: &SourceArgs, directory: &Path, current: Option<&M
 /// Runs the app in a child process, so that it can be restarted after a crash. The child reloads the code itself.
 async fn dev_embedded(global: &Global, args: &DevArgs, store: &LocalStore, mut stop: Stop<'_>) -> Result<()> {
     let directory = store.temp_dir();
-    let mut manifest = write_manifest(&args.source, directory)?;
+    let mut manifest = write_manifest(&args.source, args.skip_migrations, directory)?;
     loop {
         let flags: Vec<String> = manifest.iter().map(|_| format!("--manifest-dir={}", directory.display())).collect();
         let app = entry_path(&args.source, find_project(&args.source)?.as_ref());
@@ -211,7 +222,7 @@ async fn dev_embedded(global: &Global, args: &DevArgs, store: &LocalStore, mut s
             biased;
             () = &mut stop => None,
             status = child.wait() => Some(status?),
-            next = next_manifest(&args.source, directory, manifest.as_ref()) => {
+            next = next_manifest(args, directory, manifest.as_ref()) => {
                 manifest = next;
                 child.kill().await?;
                 continue;

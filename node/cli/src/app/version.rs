@@ -71,6 +71,12 @@ fn cached_binary(engines: &AppEngines) -> Option<PathBuf> {
 
 impl Builder<'_> {
     pub(crate) async fn run(mut self) -> Result<Version> {
+        let uses_production = self.uses_production().await?;
+        self.project
+            .iter_mut()
+            .filter(|_| uses_production)
+            .try_for_each(Project::select_production)
+            .map_err(app_error)?;
         match &mut self.project {
             Some(project) => project.omit_bindings(&self.args.omitted_bindings),
             None if self.args.omitted_bindings.is_empty() => {}
@@ -97,6 +103,19 @@ impl Builder<'_> {
         match engine {
             Engine::Workerd => self.on_workerd(&engines).await,
             _ => self.on_quickjs().await,
+        }
+    }
+
+    /// Whether to deploy the `env.production` of a Pages project, as wrangler does. Only the apps that the cluster
+    /// marks as new get it, so that no app changes its settings between deployments.
+    async fn uses_production(&self) -> Result<bool> {
+        let is_candidate = |project: &Project| project.has_unused_production() && project.name().is_some();
+        if self.args.source.wrangler_env.is_some() || !self.project.as_ref().is_some_and(is_candidate) {
+            return Ok(false);
+        }
+        match self.app {
+            Some(app) => Ok(app.declared_bindings_only),
+            None => Ok(!self.has_old_nodes().await?),
         }
     }
 
@@ -182,8 +201,10 @@ impl Builder<'_> {
             }
         }
         .map_err(app_error)?;
+        self.select_migrations(&mut build);
         if let (Some(project), true, Err(_)) = (&self.project, build.manifest.is_static, &started) {
-            let build = project.build(self.out).map_err(app_error)?;
+            let mut build = project.build(self.out).map_err(app_error)?;
+            self.select_migrations(&mut build);
             return Ok(Version { program: build.program.clone(), build: Some(build), engine: named(Engine::Quickjs) });
         }
         let suggest = |error: CliError| match error.hint {
@@ -208,6 +229,12 @@ impl Builder<'_> {
         build.program = program.clone();
         self.check_rights(&build).await?;
         Ok(Version { program, build: Some(build), engine: named(Engine::Quickjs) })
+    }
+
+    fn select_migrations(&self, build: &mut Build) {
+        if self.args.skip_migrations {
+            build.manifest.remove_migrations();
+        }
     }
 
     async fn check_rights(&self, build: &Build) -> Result<()> {
@@ -275,6 +302,7 @@ impl Builder<'_> {
             Err(error @ smartnode_wrangler::Error::CommandFailed { .. }) => return Err(app_error(error)),
             Err(error) => return self.fall_back(build_error(error)).await,
         };
+        self.select_migrations(&mut build);
         if build.manifest.bindings.values().any(Binding::is_new_in_0_6) && self.has_old_nodes().await? {
             build.reject_bindings(Binding::is_new_in_0_6, "requires smartnode 0.6 on every node");
         }
@@ -383,10 +411,10 @@ impl Builder<'_> {
         let limits = self.args.limits.limits_over(choice::limits(self.app, true));
         let checked = smartnode_workerd::check(self.out, &binary, limits, &variables).await;
         let checked = checked.map_err(workerd_error)?;
-        if let Some(error) = checked.inconclusive {
+        if let Some(error) = &checked.inconclusive {
             self.warn(&format!("the test start failed, possibly for lack of a secret (see --secrets-file): {error}"));
         }
-        build.manifest.entrypoints = checked.entrypoints;
+        checked.apply(&mut build.program, &mut build.manifest);
         if !checked.has_scheduled && !std::mem::take(&mut build.crons).is_empty() {
             self.warn("the cron triggers are ignored, because the app has no `scheduled` handler");
         }

@@ -78,6 +78,8 @@ pub(crate) struct Config {
     pub(crate) assets_directory: Option<PathBuf>,
     /// `assets_directory` is the output of a Cloudflare Pages project.
     pub(crate) is_pages: bool,
+    /// A Pages project has `env.production`, but no environment is selected.
+    pub(crate) has_unused_production: bool,
     /// The directory of Pages Functions, if they are the script and wrangler is installed to compile them.
     pub(crate) functions: Option<PathBuf>,
     pub(crate) is_private: bool,
@@ -91,7 +93,7 @@ pub(crate) struct Config {
 }
 
 /// Converts a Worker's name, which can contain capitals and underscores.
-fn app_name(name: &str) -> String {
+pub(crate) fn app_name(name: &str) -> String {
     let name = name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     name.trim_matches('-').to_owned()
 }
@@ -152,10 +154,21 @@ impl Config {
         config.script = Script::read(&scope, &config.directory, &config.manifest.compatibility_flags)?;
         config.read_bindings(&scope)?;
         config.read_assets(&scope)?;
-        if config.is_pages && environment.is_none() && !scope.top.get("env")?.get("production")?.is_empty() {
+        config.has_unused_production =
+            config.is_pages && environment.is_none() && !scope.top.get("env")?.get("production")?.is_empty();
+        if config.has_unused_production {
             config.notes.push(format!("{file}: env.production is not used; to use it, pass --wrangler-env production"));
         }
         Ok(config)
+    }
+
+    /// Reads the settings that `wrangler pages deploy` uses: those of `env.production`, under the top-level name.
+    pub(crate) fn read_production(document: &Document, path: &Path) -> Result<Self> {
+        let top = Config::read(document, path, None)?;
+        if !top.has_unused_production {
+            return Ok(top);
+        }
+        Ok(Config { name: top.name, ..Config::read(document, path, Some("production"))? })
     }
 
     fn read_compatibility(&mut self, scope: &Scope<'_>, file: &str) -> Result<()> {

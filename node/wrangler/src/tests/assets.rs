@@ -60,7 +60,8 @@ fn pages_output_becomes_a_worker_with_assets() {
     let fixture = Fixture::new(&[toml, ("dist/index.html", ""), ("functions/api.js", "")]);
     let build = fixture.build();
     assert_eq!(build.unsupported[0].to_string(), "functions/ (Pages Functions)");
-    assert_eq!(build.manifest.assets.unwrap().not_found_handling, NotFoundHandling::SinglePageApplication);
+    let assets = build.manifest.assets.unwrap();
+    assert!(assets.is_pages && assets.not_found_handling == NotFoundHandling::SinglePageApplication);
 
     fixture.write("dist/_worker.js/index.js", b"export default {};");
     fixture.write("dist/_routes.json", br#"{"include": ["/*"], "exclude": ["/img/*"]}"#);
@@ -69,6 +70,26 @@ fn pages_output_becomes_a_worker_with_assets() {
     assert!(build.unsupported.is_empty() && build.manifest.bindings.contains_key("ASSETS"));
     let patterns = WorkerFirst::Patterns(vec!["/*".into(), "!/img/*".into(), "!/img".into()]);
     assert_eq!(build.manifest.assets.unwrap().run_worker_first, patterns);
+}
+
+#[test]
+fn pages_hint_names_only_the_missing_steps() {
+    let fixture = Fixture::new(&[("README.md", "")]);
+    let hint = || crate::pages_hint(&fixture.path(""));
+    assert_eq!(hint(), None);
+    fixture.write("public/index.html", b"");
+    let for_site = hint().unwrap();
+    fixture.write("functions/api.js", b"");
+    assert_eq!(hint().unwrap(), format!("{for_site}; {}", crate::FUNCTIONS_HINT));
+    fixture.install("wrangler", "");
+    assert_eq!(hint().unwrap(), for_site);
+
+    fixture.write("wrangler.toml", b"name = 'site'");
+    assert!(hint().unwrap().ends_with("in wrangler.toml to the directory to publish, such as \"public\""));
+
+    let suggested = &for_site[for_site.find('{').unwrap()..=for_site.find('}').unwrap()];
+    let build = Fixture::new(&[("wrangler.json", suggested), ("public/index.html", "")]).build();
+    assert!(published(&build) == ["/index.html"] && build.notes.is_empty(), "{build:?}");
 }
 
 #[test]
@@ -108,6 +129,22 @@ fn pages_functions_are_not_published_and_unused_settings_are_reported() {
     let build = Fixture::new(&[("wrangler.toml", toml), ("index.html", ""), ("functions/api.js", "")]).build();
     assert_eq!(published(&build), ["/index.html"]);
     assert!(build.notes[0].ends_with("pass --wrangler-env production"));
+}
+
+#[test]
+fn production_settings_of_pages_keep_the_name() {
+    let toml = "name = 'site'\npages_build_output_dir = '.'\nvars.STAGE = 'local'\nenv.production.vars.STAGE = 'live'";
+    let fixture = Fixture::new(&[("wrangler.toml", toml)]);
+    let find = |environment| Project::find(&fixture.path(""), environment).unwrap().unwrap();
+    let mut project = find(None);
+    assert!(project.has_unused_production() && !find(Some("production")).has_unused_production());
+    project.select_production().unwrap();
+    let build = project.build(&fixture.out()).unwrap();
+    assert!(build.name.as_deref() == Some("site") && build.manifest.vars["STAGE"] == "live", "{build:?}");
+
+    fixture.write(".wrangler/deploy/config.json", br#"{"configPath": "../../generated.toml"}"#);
+    fixture.write("generated.toml", toml.replace("live", "generated").as_bytes());
+    assert_eq!(project.build(&fixture.out()).unwrap().manifest.vars["STAGE"], "generated");
 }
 
 #[test]

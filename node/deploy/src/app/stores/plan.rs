@@ -12,6 +12,8 @@ use crate::app::store_record::{DEFAULTS, Identity, Kind, Record, Store};
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Other {
     pub app: String,
+    /// The name in its wrangler file.
+    pub project: Option<String>,
     pub record: Record,
     pub is_deployed: bool,
     /// The key to the stores on its volume. `None` if nothing serves them.
@@ -121,6 +123,14 @@ impl Planner<'_> {
                 (store.identity, store.bindings) = Default::default();
             }
         }
+    }
+
+    /// Lets a binding that the user names leave another app's store, if the app's stores are private.
+    fn leave_shared(&mut self, declared: &Store) -> bool {
+        let is_named = declared.bindings.iter().any(|binding| self.input.unbind.contains(binding));
+        let (count, leaves) = (self.earlier.stores.len(), is_named && self.earlier.is_private);
+        self.earlier.stores.retain(|store| !(leaves && store.home.is_some() && is_same(store, declared)));
+        self.earlier.stores.len() < count
     }
 
     /// Keeps the store that the binding had, unless its identity changed. A store without an identity adopts it.
@@ -241,13 +251,45 @@ fn check_available(input: &Input<'_>, other: &Other, store: &Store, declared: &S
     Err(Failure::new("conflict", format!("{subject} {problem}")).hint(hint))
 }
 
+/// Keeps two apps of one `project` from sharing their stores, since one of them is usually a test copy. Applies to the
+/// app's first version with ids, and returns a note. The app that has the project's name stays open to other apps.
+pub(crate) fn separate_namesakes(
+    (app, project): (&str, &str),
+    declared: &[Store],
+    earlier: &mut Record,
+    others: &mut [Other],
+) -> Option<String> {
+    let has_id = |store: &&Store| store.kind != Kind::Queue && store.identity.text().is_some();
+    if earlier.is_private || earlier.stores.iter().any(|store| has_id(&store)) {
+        return None;
+    }
+    let is_declared = |store: &Store| declared.iter().any(|it| is_same(store, it));
+    let mut names = Vec::new();
+    for other in others.iter_mut().filter(|other| other.is_deployed && other.project.as_deref() == Some(project)) {
+        if !other.record.is_private && other.record.bound().filter(has_id).any(is_declared) {
+            other.record.is_private = true;
+            names.push(other.app.clone());
+        }
+    }
+    let other = names.first()?;
+    earlier.is_private = app != project;
+    Some(format!(
+        "app {other} is from the same project, so the two apps have separate stores; to share one, pass \
+         --private-stores=false --unbind BINDING"
+    ))
+}
+
 /// Plans the record of a new version from the app's `earlier` one.
 pub(crate) fn plan(input: &Input<'_>, earlier: Record) -> Result<Plan> {
     let mut planner = Planner { input, earlier, bound: Vec::new(), created: Vec::new() };
     let (mut queues, stores): (Vec<&Store>, Vec<&Store>) = input.declared.iter().partition(|it| it.kind == Kind::Queue);
     let (mut identified, anonymous): (Vec<&Store>, Vec<&Store>) =
         stores.into_iter().partition(|it| it.identity.text().is_some());
-    identified.iter().for_each(|declared| planner.release(declared));
+    for declared in input.declared {
+        if !planner.leave_shared(declared) && declared.kind != Kind::Queue && declared.identity.text().is_some() {
+            planner.release(declared);
+        }
+    }
     identified.retain(|declared| !planner.keep(declared));
     identified.into_iter().try_for_each(|declared| planner.place_identified(declared))?;
     anonymous.into_iter().for_each(|declared| planner.place_anonymous(declared));

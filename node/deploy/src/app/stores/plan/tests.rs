@@ -40,8 +40,13 @@ impl Tenant {
         };
         let left = unbound(&input, &earlier, &plan, true).into_iter().map(|store| format!("-{}", store.name));
         let result = Vec::from_iter(declared.iter().map(place).chain(left)).join(" ");
-        let own =
-            Other { app: app.into(), record: plan.record, is_deployed: true, key: Some("key".into()), revision: 0 };
+        let own = Other {
+            app: app.into(),
+            record: plan.record,
+            is_deployed: true,
+            key: Some("key".into()),
+            ..Other::default()
+        };
         (self.apps, self.notes) = ([others, vec![own]].concat(), plan.notes.join("\n"));
         Ok(result)
     }
@@ -108,6 +113,19 @@ fn existing_stores_adopt_their_id_and_are_not_merged() {
 }
 
 #[test]
+fn deployment_after_a_rollback_keeps_the_running_stores() {
+    let mut tenant = Tenant::default();
+    tenant.deploy("a", "d1:DB=x");
+    tenant.deploy("b", "d1:DB");
+    let running = tenant.app("b").record.clone();
+    tenant.unbind = vec!["DB".into()];
+    assert_eq!(tenant.deploy("b", "d1:DB=x"), "a/DB");
+    tenant.unbind.clear();
+    tenant.app("b").record.follow(&running);
+    assert_eq!(tenant.deploy("b", "d1:DB=x"), "b/DB");
+}
+
+#[test]
 fn rename_before_the_first_id_is_reported_despite_the_default_binding() {
     let mut tenant = Tenant::default();
     tenant.deploy("a", "d1:DB kv:KV");
@@ -126,6 +144,29 @@ fn private_stores_are_not_shared_in_either_direction() {
     tenant.app("test").record.is_private = true;
     assert_eq!(tenant.deploy("test", "d1:DB=x kv:C=k"), "test/DB test/C");
     assert_eq!((tenant.deploy("a", "d1:DB=x kv:C=k").as_str(), tenant.notes.as_str()), ("a/DB a/C", ""));
+}
+
+#[test]
+fn private_app_leaves_the_shared_stores_that_it_names() {
+    let (mut tenant, bindings) = (Tenant::default(), "d1:DB=x r2:F=files queue:Q=jobs");
+    tenant.deploy("a", bindings);
+    tenant.deploy("b", bindings);
+    tenant.unbind = vec!["DB".into(), "Q".into()];
+    assert_eq!(tenant.deploy("b", bindings), "a/DB a/files a/jobs");
+    tenant.app("b").record.is_private = true;
+    assert_eq!(tenant.deploy("b", bindings), "b/DB a/files b/jobs");
+}
+
+#[test]
+fn apps_of_one_project_are_separate_in_either_order() {
+    for (first, second, is_private) in [("shop", "test", true), ("test", "shop", false)] {
+        let (mut tenant, declared, mut earlier) = (Tenant::default(), declare("d1:DB=x"), Record::default());
+        tenant.deploy(first, "d1:DB=x");
+        tenant.app(first).project = Some("shop".into());
+        assert_eq!(separate_namesakes((second, "blog"), &declared, &mut earlier, &mut tenant.apps), None);
+        assert!(separate_namesakes((second, "shop"), &declared, &mut earlier, &mut tenant.apps).is_some());
+        assert_eq!((earlier.is_private, tenant.deploy(second, "d1:DB=x")), (is_private, format!("{second}/DB")));
+    }
 }
 
 #[test]
