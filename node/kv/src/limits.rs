@@ -57,6 +57,8 @@ pub const LARGE_TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 pub const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum concurrent imports per node. A tenant may use half of those that other tenants leave free.
 pub const IMPORTS_MAX: usize = 4;
+/// How long a replica keeps its copy of an import after the last message about it.
+pub const IMPORT_HOLD: Duration = Duration::from_secs(60);
 /// How many nodes receive the stores when the last replica departs.
 pub const SUCCESSORS_MAX: usize = 3;
 /// Maximum concurrent replication pushes.

@@ -23,6 +23,8 @@ pub(crate) const PUSH_LARGE: RpcKind = 1412;
 pub(crate) const FETCH_LARGE: RpcKind = 1413;
 /// Checks whether another site would accept a [`PUSH_LARGE`]. The request is a [`PushV1`] without the value.
 pub(crate) const OFFER_LARGE: RpcKind = 1414;
+/// Controls a peer's copy of an import; the response is empty.
+pub(crate) const IMPORT_COPY: RpcKind = 1417;
 
 /// Whether a message of this kind, or its response, may exceed a frame.
 pub fn is_large_kind(kind: RpcKind) -> bool {
@@ -41,6 +43,24 @@ pub struct PushV1 {
 pub struct FetchV1 {
     pub store: String,
     pub key: String,
+}
+
+/// The request of `IMPORT_COPY`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ImportCopyV1 {
+    pub staging: String,
+    pub step: ImportStepV1,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ImportStepV1 {
+    /// Keeps the staged keys that pushes deliver from now on.
+    Begin,
+    Renew,
+    /// Has the time of the import's stamps.
+    Commit(u64),
+    /// Applies a committed copy, or discards any other.
+    Finish,
 }
 
 /// In a backup, a part of the large value of the next [`PushV1`].
@@ -199,6 +219,7 @@ records!(
     HistoryStartV1 = (962, 1),
     FetchV1 = (1412, 1),
     ValuePartV1 = (1413, 1),
+    ImportCopyV1 = (1416, 1),
 );
 
 /// Decodes a peer's message.

@@ -2,7 +2,7 @@
 //!
 //! The first request creates the database file. Concurrent writes share a transaction.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use crate::age::SyncPass;
 use crate::budget::{Account, Budget, Purpose};
 use crate::clock::HybridClock;
 use crate::entry::EntryV1;
+use crate::import::Holder;
 use crate::limits::{
     IMPORTS_MAX, INITIAL_SYNC_TIMEOUT, PUSH_TIMEOUT, PUSHES_MAX, SMALL_VALUE_BYTES_MAX, STORE_BYTES_MAX,
     STORE_BYTES_MAX_LEVEL_5, TOMBSTONE_RETENTION, VALUE_BYTES_MAX,
@@ -90,7 +91,7 @@ struct Shared {
     /// In the order of [`Purpose::ALL`].
     budgets: [Budget; Purpose::ALL.len()],
     import_slots: Arc<Shares<String>>,
-    claimed_stagings: Mutex<BTreeSet<String>>,
+    claimed_stagings: Mutex<BTreeMap<String, Holder>>,
 }
 
 /// A node's replica of all stores. Clones share it.
@@ -166,8 +167,8 @@ impl Replica {
         self.shared.import_slots.try_acquire(&self.root_tenant(store))
     }
 
-    /// The staging stores that a task is filling or settling.
-    pub(crate) fn claimed_stagings(&self) -> &Mutex<BTreeSet<String>> {
+    /// The staging stores that are being filled or settled.
+    pub(crate) fn claimed_stagings(&self) -> &Mutex<BTreeMap<String, Holder>> {
         &self.shared.claimed_stagings
     }
 

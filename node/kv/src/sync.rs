@@ -16,8 +16,8 @@ use crate::limits::{
     CHECKPOINT_INTERVAL, EXCHANGE_KEYS_MAX, SUCCESSORS_MAX, SYNC_COOLDOWN, SYNC_INTERVAL, TRANSFER_TIMEOUT,
 };
 use crate::messages::{
-    COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, HISTORY_START, PUSH,
-    PushV1, StoreSumV1, decode_message,
+    COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, HISTORY_START,
+    IMPORT_COPY, PUSH, PushV1, StoreSumV1, decode_message,
 };
 use crate::replica::{NOT_READY, Replica, SyncState};
 use crate::storage::{Storage, Write, is_staging};
@@ -52,7 +52,7 @@ pub fn register(
     router: &mut RpcRouter,
     replica: impl Fn() -> Result<Replica, Refusal> + Clone + Send + Sync + 'static,
 ) {
-    for kind in [PUSH, COMPARE, EXCHANGE, HISTORY_START] {
+    for kind in [PUSH, COMPARE, EXCHANGE, HISTORY_START, IMPORT_COPY] {
         let replica = replica.clone();
         router.on(kind, move |peer, body| {
             let replica = require_voter(peer).and_then(|()| replica());
@@ -332,6 +332,20 @@ impl Replica {
         }
     }
 
+    /// Sends all entries of a store to a peer.
+    pub(crate) async fn push_all(&self, peer: NodeId, store: &str) -> Result<(), Refusal> {
+        let (mut session, mut after) = (Session { other: Counterpart::Node(peer), failure: None }, None::<String>);
+        loop {
+            let versions = self.with_storage(|storage| storage.key_versions(store, after.as_deref(), None))?;
+            let mut keys: Vec<String> = versions.into_iter().map(|version| version.key).collect();
+            self.push_missing(&mut session, store, &keys).await?;
+            after = keys.pop();
+            if after.is_none() || session.failure.is_some() {
+                return session.failure.map_or(Ok(()), Err);
+            }
+        }
+    }
+
     async fn push_missing(&self, session: &mut Session<'_>, store: &str, mut wanted: &[String]) -> Result<(), Refusal> {
         while !wanted.is_empty() {
             let entries = self.with_storage(|storage| storage.read_entries(store, wanted))?;
@@ -361,6 +375,7 @@ impl Replica {
                 Ok(Vec::new())
             }
             COMPARE => Ok(wire::encode(&self.compare(decode_message(body)?)?)),
+            IMPORT_COPY => self.serve_import_copy(decode_message(body)?).await.map(|()| Vec::new()),
             HISTORY_START => Ok(wire::encode(&self.history_start()?)),
             _ => {
                 let request: ExchangeRequestV1 = decode_message(body)?;

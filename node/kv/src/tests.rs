@@ -37,6 +37,8 @@ struct Net {
     is_held: AtomicBool,
     /// Only ordinary messages arrive.
     drops_large: AtomicBool,
+    /// The number of ordinary messages after which their sender is cut off.
+    messages_left: Mutex<Option<u32>>,
 }
 
 struct TestNode {
@@ -88,7 +90,15 @@ impl Rpc for TestNode {
             return Err(CallError::Unreachable { node, cause: "it is cut off".to_owned() });
         }
         let other = self.net.replicas.lock()[&node].clone();
-        other.serve(kind, &body).await.map_err(CallError::Refused)
+        let response = other.serve(kind, &body).await.map_err(CallError::Refused);
+        let mut left = self.net.messages_left.lock();
+        if *left == Some(0) {
+            *left = None;
+            self.net.cut_off.lock().insert(self.me);
+            return Err(CallError::ConnectionLost { node, cause: "it is cut off".to_owned() });
+        }
+        *left = left.map(|count| count - 1);
+        response
     }
 }
 

@@ -1,4 +1,4 @@
-//! The staging stores of imports. Such a store counts towards its tenant's limit, but is never read or replicated.
+//! The staging stores of imports. Such a store counts towards its tenant's limit, but is never read or synced.
 //!
 //! One write *commits* an import, by recording the time of its stamps. The keys of a committed import move to the target
 //! store, and those of any other are removed. Both happen in batches, which resume after a crash.
@@ -78,7 +78,7 @@ impl Storage {
         let batch = tables.staged_batch(staging)?;
         for (key, staged) in &batch {
             if let Some(length) = staged.length.filter(|_| time != 0 && staged.is_live(origin.confirmed_ms)) {
-                let stamp = StampV1 { time, node: origin.node };
+                let stamp = StampV1 { time, node: staged.stamp.node };
                 let head = EntryHeaderV1 { stamp, replaced_expiry_ms: 0, ..staged.clone() };
                 let value = tables.values.get(staging, key, length as usize)?;
                 // Merging keeps a write that was made after the commit.

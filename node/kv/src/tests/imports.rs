@@ -5,7 +5,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::*;
 use crate::import_format::{END, KeyWrite};
-use crate::limits::TENANT_BYTES_MAX;
+use crate::limits::{IMPORT_HOLD, TENANT_BYTES_MAX};
 use crate::storage::{is_staging, staging_id};
 
 fn entry(key: &str, value: &str) -> Vec<u8> {
@@ -118,6 +118,48 @@ async fn staged_keys_are_invisible_and_removed_after_a_disconnect() {
     sync_all(&all).await;
     assert!(!has_staging(&all[0]));
     assert_unchanged(&all).await;
+}
+
+#[tokio::test]
+async fn the_loss_of_the_importing_node_leaves_all_keys_or_none() {
+    let parts = ["a", "b", "c"].map(|key| entry(key, &"x".repeat(1 << 20))).concat();
+    let (input, mut outcomes) = ([parts, entries(), END.into()].concat(), BTreeSet::new());
+    for messages in 0.. {
+        let data = tempfile::tempdir().unwrap();
+        let (net, [lost, survivor]) = cluster(data.path()).await;
+        *net.messages_left.lock() = Some(messages);
+        let result = lost.import(STORE, &input[..], false).await;
+        let is_uninterrupted = net.messages_left.lock().take().is_some();
+        net.cut_off(1);
+        net.advance(IMPORT_HOLD.as_millis() as u64);
+        survivor.sync_once().await.unwrap();
+        let is_imported = get(&survivor, "old").await.as_deref() == Some("imported");
+        for key in ["a", "b", "c", "added", "large"] {
+            assert_eq!(get(&survivor, key).await.is_some(), is_imported, "{key} after {messages} messages");
+        }
+        let is_unwritten = result.as_ref().is_err_and(|it| it.message.ends_with("nothing was written"));
+        assert!(is_imported != is_unwritten && !has_staging(&survivor), "{result:?} after {messages} messages");
+        outcomes.insert((result.is_ok(), is_imported));
+        if is_uninterrupted {
+            break;
+        }
+    }
+    assert_eq!(outcomes, [(false, false), (false, true), (true, true)].into());
+}
+
+#[tokio::test]
+async fn an_import_needs_a_second_voter_if_there_is_one() {
+    let data = tempfile::tempdir().unwrap();
+    let (net, all) = cluster(data.path()).await;
+    let input = [entries(), END.into()].concat();
+    net.drops_large.store(true, Ordering::Relaxed);
+    for _ in 0..2 {
+        let message = all[0].import(STORE, &input[..], false).await.unwrap_err().message;
+        assert!(message.contains("another voter") && message.ends_with("nothing was written"), "{message}");
+        assert!(!all.iter().any(has_staging));
+        assert_unchanged(&all).await;
+        net.cut_off(2);
+    }
 }
 
 #[tokio::test]
