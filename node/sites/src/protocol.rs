@@ -228,6 +228,10 @@ pub(crate) enum Request {
         reference: String,
         digest: Digest,
     },
+    /// Returns the receiver's feature level.
+    FeatureLevel {
+        tenant: Name,
+    },
     /// Fails if a service's names collide with the receiver's own.
     CheckNames {
         tenant: Name,
@@ -298,6 +302,7 @@ impl Request {
             | Request::Image { tenant, .. }
             | Request::ImageVariant { tenant, .. }
             | Request::HasSecret { tenant, .. }
+            | Request::FeatureLevel { tenant }
             | Request::CheckNames { tenant, .. }
             | Request::Ingress { tenant, .. }
             | Request::Import { tenant, .. }

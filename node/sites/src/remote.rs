@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 
 use fabric::model::{FolderMount, Name, SecretRef};
 use fabric::{Digest, codes};
+use raft_store::limits::RELEASE_LEVEL;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::content::JsonContent;
 use smartnode_api_types::ops::{self, Accepts, Any, Call};
-use smartnode_api_types::types::{ImageArchitectures, MachineSpec, SetSecret, parse_name};
+use smartnode_api_types::types::{ImageArchitectures, MachineSpec, SetSecret, is_app_command, parse_name};
 use smartnode_storage::stream::{IDLE_TIMEOUT, StreamError, check_not_refused, read_frame};
 
 use self::aliases::candidates;
@@ -121,6 +122,7 @@ impl Remote<'_> {
         image: Digest,
         existing: Option<&Value>,
     ) -> Result<()> {
+        self.check_app(spec, image).await?;
         let (is_new, existing) = (existing.is_none(), existing.unwrap_or(&Value::Null));
         let current = existing["spec"].get("machine").unwrap_or(&existing["spec"]);
         let in_use: Option<Name> = current["image"].as_str().and_then(|text| text.parse().ok());
@@ -145,6 +147,26 @@ impl Remote<'_> {
         }
         spec.node = None;
         Ok(())
+    }
+
+    /// Refuses an app that the site would accept, although its nodes cannot serve the app's bindings.
+    async fn check_app(&self, spec: &MachineSpec, image: Digest) -> Result<()> {
+        if !is_app_command(&spec.command) {
+            return Ok(());
+        }
+        let (sites, site) = (self.sites, self.site);
+        let level: u32 = match sites.call(site, &Request::FeatureLevel { tenant: self.tenant.clone() }).await {
+            Err(failure) if failure.refusal.code == "unknown-request" => 0,
+            level => level?,
+        };
+        if level >= RELEASE_LEVEL {
+            return Ok(());
+        }
+        let manifest = sites.parts.images.store().manifest(image, sites.cluster.image_sources(image)).await?;
+        let variables = manifest.map(|manifest| manifest.env).unwrap_or_default();
+        let Some(feature) = smartnode_deploy::app_feature_of_0_6(&spec.command, &variables) else { return Ok(()) };
+        Err(Failure::new(codes::FEATURE_LEVEL, format!("site {site} needs version 0.6 on all nodes for {feature}"))
+            .hint("upgrade that site"))
     }
 
     /// Sends the images of the folders that the site's `current` spec lacks. Any name for them serves.

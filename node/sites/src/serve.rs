@@ -153,6 +153,7 @@ impl Sites {
                     |it: SecretRef| self.read(|state| smartnode_secrets::decrypt_secret(state, tenant, &it)).ok();
                 reply(SecretRef::parse(&reference).and_then(decrypt).is_some_and(|value| Digest::of(&value) == digest))
             }
+            Request::FeatureLevel { .. } => reply(self.read(|state| state.settings.feature_level)),
             Request::CheckNames { needs, .. } => self.read(|state| check_needs(state, granted, &needs)).map(reply)?,
             Request::Group(group, request) => self.serve_group(granted, &group, request).await?,
             Request::Ingress { host, path, protections, .. } => {
