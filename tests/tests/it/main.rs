@@ -7,6 +7,7 @@ mod alert_outages;
 mod alerts;
 mod any_node;
 mod api_tokens;
+mod app_compatibility;
 mod app_data;
 mod app_deployments;
 mod app_operations;

@@ -135,7 +135,7 @@ pub(super) fn settings(
         networks: values(&args.networks),
         schedules: values(&args.schedules),
         health_path: args.health_path.clone().and_then(|path| path.0),
-        unbind: args.unbind.clone(),
+        unbind: Some(args.unbind.clone()).filter(|names| !names.is_empty()),
         private_stores: args.private_stores,
         engine,
     }
@@ -179,15 +179,12 @@ async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) 
     let flags = [
         ("--stable-for", request.stable_ms.is_some()),
         ("--secrets-file", !request.secrets.is_empty()),
-        ("--unbind", !request.settings.unbind.is_empty()),
+        ("--unbind", request.settings.unbind.is_some()),
         ("--private-stores", request.settings.private_stores.is_some()),
         ("--replication", request.settings.replication.is_some()),
         ("an app without a port or domain", request.settings.clears("port") && request.settings.domains.is_empty()),
     ];
     let new_flag = flags.into_iter().find_map(|(flag, is_used)| is_used.then_some(flag));
-    if !request.wait && new_flag.is_none() {
-        return Ok(());
-    }
     let probe = PutApp { wait: true, ..PutApp::default() };
     let plan = crate::deployment::fetch_plan(session, ops::PutApp::at(session.tenant(), name).body(&probe)).await;
     if plan.is_err_and(|failure| failure.refusal.code == "unknown-field") {
@@ -195,8 +192,12 @@ async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) 
             return Err(CliError::new(Exit::Conflict, format!("{flag} requires smartnode 0.6 on every node"))
                 .hint("smartnode node list"));
         }
-        session.info("warning: monitoring the new version requires smartnode 0.6 on every node");
-        request.wait = false;
+        if std::mem::take(&mut request.wait) {
+            session.info("warning: monitoring the new version requires smartnode 0.6 on every node");
+        }
+    } else {
+        // Without the field, data that the version leaves unbound is only a warning.
+        request.settings.unbind.get_or_insert_default();
     }
     Ok(())
 }
@@ -243,7 +244,9 @@ async fn migrate(session: &mut Session, app: &App, request: &PutApp, build: &Bui
     let has_migrations =
         |binding: &Binding| matches!(binding, Binding::D1 { migrations, .. } if !migrations.is_empty());
     // With --unbind, a binding may leave the database that it has now.
-    if !request.settings.unbind.is_empty() || !build.manifest.bindings.values().any(has_migrations) {
+    if request.settings.unbind.iter().flatten().next().is_some()
+        || !build.manifest.bindings.values().any(has_migrations)
+    {
         return Ok(());
     }
     // A migration cannot be undone, so the cluster validates the version first.

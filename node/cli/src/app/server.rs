@@ -77,6 +77,9 @@ async fn supervise(args: AppServerArgs, mut bundle: Bundle, binary: Option<PathB
     if args.preview {
         manifest.consumers.clear();
     }
+    if args.copy {
+        manifest.consumers.retain(|queue, _| !manifest.placement.queue_homes.contains_key(queue));
+    }
     if let Some(home) = &args.home {
         compatibility::select(manifest, &settings.variables, None).map_err(app_error)?;
         manifest.use_stores_of(home, stores_key()?);

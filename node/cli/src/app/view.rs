@@ -114,10 +114,23 @@ fn report_lost_writes(session: &Session, app: &App) {
     }
 }
 
+/// Also reports the other apps whose volumes have stores of this one, if the caller can read them.
+async fn report_all_lost_writes(session: &mut Session, app: &App) {
+    report_lost_writes(session, app);
+    let stored = app.bindings.iter().filter(|it| ["d1", "r2", "queue", "queue-consumer"].contains(&it.kind.as_str()));
+    for name in std::collections::BTreeSet::from_iter(stored.filter_map(|binding| binding.app.as_deref())) {
+        let Ok(home) = get_app(session, name).await else { continue };
+        if !home.lost_writes.is_empty() {
+            session.info(&format!("warning: app {} has stores in app {name}", app.name));
+            report_lost_writes(session, &home);
+        }
+    }
+}
+
 pub(crate) async fn inspect(session: &mut Session, name: &str) -> Result<()> {
     let app = get_app_with_urls(session, name).await?;
     output::print_details(session.global.output, &app, &app.name)?;
-    report_lost_writes(session, &app);
+    report_all_lost_writes(session, &app).await;
     Ok(())
 }
 
@@ -133,7 +146,7 @@ pub(crate) async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
 /// `app logs`: the merged output of all machines of an app, of its schedules and of its previews.
 pub(crate) async fn logs(session: &mut Session, AppLogsArgs { name, follow, tail }: AppLogsArgs) -> Result<()> {
     let app = get_app(session, &name).await?;
-    report_lost_writes(session, &app);
+    report_all_lost_writes(session, &app).await;
     let labels = [format!("{APP_LABEL}={name}")];
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
         let machines =

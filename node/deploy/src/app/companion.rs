@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
-    APP_LABEL, APP_STORES_KEY_VARIABLE, Attachment, HealthCheck, MachineSpec, ServiceSpec, app_stores_service,
+    APP_LABEL, APP_STORES_KEY_VARIABLE, Attachment, HealthCheck, LifecycleAction, MachineSpec, ServiceSpec,
+    app_stores_service,
 };
 
 use super::home::{HOME_FLAG, SERVE_FLAG, find_companion, has_companion, is_companion};
@@ -98,6 +99,17 @@ impl Hosting {
 
 pub(crate) async fn wait(job: &DeployJob<'_>, app: &str) -> Result<()> {
     wait_ready(job, &app_stores_service(app)).await
+}
+
+/// Restarts the companion if its volume waits for that to change its replication mode.
+pub(crate) async fn apply_replication(job: &DeployJob<'_>, app: &str) -> Result<()> {
+    if job.current_volume(&database::volume_name(app)).await?.pending_replication_note().is_none() {
+        return Ok(());
+    }
+    let member = job.context.as_member();
+    let job = &DeployJob { context: &*member, timeout: job.timeout };
+    job.switch_service(&app_stores_service(app), LifecycleAction::Restart, false).await?;
+    wait(job, app).await
 }
 
 /// Deletes the companion, and waits until it has closed the stores.

@@ -150,6 +150,13 @@ pub(crate) async fn report_guarantee(job: &DeployJob<'_>, app: &str) {
     }
 }
 
+/// Likewise for the stores that an app has at `home`. Skips a volume that the caller cannot read.
+pub(crate) async fn report_home_guarantee(job: &DeployJob<'_>, home: &str) {
+    if let Ok(volume) = job.current_volume(&volume_name(home)).await {
+        job.note(format!("for the stores in app {home}, {}", guarantee(&volume, job.context.node_count())));
+    }
+}
+
 /// The storage keys of a deleted app's renamed classes. The ledger keeps them with the volume, in place of the file list
 /// that a project's volume has.
 pub(crate) fn retained_keys(job: &DeployJob<'_>, app: &str) -> ObjectKeys {

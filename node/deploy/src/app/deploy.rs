@@ -20,8 +20,9 @@ use super::rollout::{
 };
 use super::service::{Service, find_app, image_name, require_app, versions, with_app_port};
 use super::uploaded::{self, EXTERNAL_ENGINE_BYTES, EXTERNAL_ENGINES};
+use super::version::WorkerInfo;
 use super::worker::{QUICKJS, Target, Worker};
-use super::{database, health, hosting, links, previews, schedules, scope, secrets, staged, stores, version};
+use super::{copies, database, health, hosting, links, previews, schedules, scope, secrets, staged, stores, version};
 use crate::client::{DeployJob, Kind, to_json};
 use crate::context::{DEPLOY_LEVEL, ImageFile, WORKERS_LEVEL};
 use crate::route_changes::{warn_missing_auth, warn_removed_rules};
@@ -61,6 +62,9 @@ pub(crate) struct Deploy {
     /// `None` if no other process can use the stores on the app's volume, or it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     hosting: Option<Hosting>,
+    /// In addition to those of `worker`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
 }
 
 fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
@@ -68,7 +72,7 @@ fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, 
 }
 
 /// Rejects an app that could not run.
-fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, is_static: bool) -> Result<()> {
+fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, info: Option<&WorkerInfo>) -> Result<()> {
     let PutApp { code, settings, .. } = request;
     if name.len() > NAME_BYTES_MAX {
         let rule =
@@ -84,7 +88,7 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, is_stati
         return Err(invalid_field("secrets", "", "a preview shares the app's secrets", "omit --secrets-file"));
     }
     let AppCode { main, modules, .. } = code;
-    if !is_static && !modules.contains_key(main) {
+    if !info.is_some_and(|info| info.is_static) && !modules.contains_key(main) {
         return Err(Failure::invalid("main", main, "the name of one of the modules"));
     }
     let bytes: usize = modules.values().map(String::len).sum();
@@ -117,12 +121,11 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, is_stati
             ));
         }
     } else if let Some(mode) = settings.replication {
-        return Err(invalid_field(
-            "replication",
-            mode,
-            "the app has no volume to replicate",
-            "omit --replication, or add --db",
-        ));
+        let hint = match Vec::from_iter(info.into_iter().flat_map(WorkerInfo::homes)).join(", ") {
+            homes if homes.is_empty() => "omit --replication, or add --db".to_owned(),
+            homes => format!("pass --replication to the apps that have its stores: {homes}"),
+        };
+        return Err(invalid_field("replication", mode, "the app has no volume to replicate", &hint));
     }
     Ok(())
 }
@@ -132,13 +135,14 @@ fn check_new_settings(settings: &AppSettings, feature_level: u32) -> Result<()> 
         return Err(Failure::new(codes::FEATURE_LEVEL, "--replication requires smartnode 0.6 on every node")
             .hint("smartnode node list"));
     }
-    if feature_level < RELEASE_LEVEL && (settings.private_stores.is_some() || !settings.unbind.is_empty()) {
+    let unbind = settings.unbind.as_deref().unwrap_or_default();
+    if feature_level < RELEASE_LEVEL && (settings.private_stores.is_some() || !unbind.is_empty()) {
         let message = "--unbind and --private-stores require smartnode 0.6 on every node";
         return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
     }
-    if settings.unbind.len() > UNBIND_MAX || settings.unbind.iter().any(|name| name.len() > UNBIND_BYTES_MAX) {
+    if unbind.len() > UNBIND_MAX || unbind.iter().any(|name| name.len() > UNBIND_BYTES_MAX) {
         let expected = format!("at most {UNBIND_MAX} names of up to {UNBIND_BYTES_MAX} bytes");
-        return Err(Failure::invalid("unbind", settings.unbind.len(), expected));
+        return Err(Failure::invalid("unbind", unbind.len(), expected));
     }
     if let Some(unknown) = settings.clear.iter().find(|it| !APP_CLEARABLE_SETTINGS.contains(&it.as_str())) {
         return Err(Failure::invalid("clear", unknown, APP_CLEARABLE_SETTINGS.join(", ")));
@@ -186,12 +190,15 @@ impl Deploy {
             job.context.check_permission("create", "service").map_err(|failure| failure.hint(hint))?;
         }
         let target = Target { name, before: before.as_ref(), modules: &modules_path(name, before.as_ref()), dry_run };
-        let worker = Worker::prepare(job, &target, &mut request).await?;
+        let mut notes = Vec::new();
+        let worker = Worker::prepare(job, &target, &mut request, &mut notes).await?;
         let info = worker.as_ref().map(|worker| &worker.info);
-        validate_app(name, &request, before.as_ref(), info.is_some_and(|info| info.is_static))?;
+        validate_app(name, &request, before.as_ref(), info)?;
         let hosting = match before.as_ref().filter(|_| request.preview) {
             Some(app) => previews::check_supported(job, app, info).await.map(|()| None)?,
-            None => hosting::choose(job, name, before.as_ref(), worker.as_ref(), &mut request.settings).await?,
+            None => {
+                hosting::choose(job, name, before.as_ref(), worker.as_ref(), &mut request.settings, &mut notes).await?
+            }
         };
         if let Some(reason) = worker.as_ref().and_then(Worker::reason_to_run)
             && request.settings.instances.is_some_and(|instances| instances.min == 0)
@@ -200,6 +207,8 @@ impl Deploy {
             return Err(invalid_field("instances", 0, message, "use a range that starts at 1, such as 1..10"));
         }
         let PutApp { code, mut settings, preview, secrets: set, .. } = request;
+        // Only the plan needs this field, and a node of version 0.5 could not resume a request that has it.
+        settings.unbind = None;
         settings.limits.get_or_insert_with(|| match &before {
             Some(app) => version::limits_of(&app.spec.machine.command),
             None => AppLimits::for_engine(info.is_some_and(|info| info.workerd.is_some())),
@@ -218,7 +227,7 @@ impl Deploy {
             job.context.store_chunks(serde_json::to_vec(&code).unwrap_or_default()).await?
         };
         let secrets = secrets::Versions::new();
-        let mut deploy = Deploy { number, code, settings, preview, calls_fetch, worker, secrets, hosting };
+        let mut deploy = Deploy { number, code, settings, preview, calls_fetch, worker, secrets, hosting, notes };
         if !preview {
             deploy.check_resources(job, name, before.as_ref()).await?;
             deploy.secrets = secrets::for_version(job, name, before.as_ref(), set, dry_run).await?;
@@ -253,8 +262,8 @@ impl Deploy {
     }
 
     /// Warnings from planning the deployment.
-    pub(crate) fn notes(&self) -> &[String] {
-        self.worker.as_ref().map_or(&[], |worker| &worker.notes)
+    pub(crate) fn notes(&self) -> Vec<String> {
+        self.worker.iter().flat_map(|worker| &worker.notes).chain(&self.notes).cloned().collect()
     }
 
     fn worker_is(&self, test: fn(&Worker) -> bool) -> bool {
@@ -283,7 +292,10 @@ impl Deploy {
             }
             match before.as_ref().filter(|_| self.preview) {
                 Some(app) => previews::deploy_preview(job, app, self.number, None, Share { from: 0, to: 0 }).await,
-                None => self.replace_version(job, name, self.command(binary, modules), before.as_ref()).await,
+                None => {
+                    let command = self.command(binary, modules, before.as_ref());
+                    self.replace_version(job, name, command, before.as_ref()).await
+                }
             }
         };
         let result = result.await;
@@ -323,6 +335,9 @@ impl Deploy {
         }
         if let Some(worker) = &self.worker {
             links::check_targets(job, &app, &worker.info).await?;
+            for home in worker.info.homes() {
+                database::report_home_guarantee(job, home).await;
+            }
         }
         prune_versions(job, &app, good_version).await
     }
@@ -343,7 +358,7 @@ impl Deploy {
 
     /// Builds the app's command line. `binary` is the path of a smartnode binary inside the image, needed only while
     /// some nodes lack the built-in engine.
-    fn command(&self, binary: Option<String>, modules: String) -> Vec<String> {
+    fn command(&self, binary: Option<String>, modules: String, before: Option<&Service>) -> Vec<String> {
         let AppLimits { cpu_ms, memory_bytes, run_ms, body_bytes, subrequests } =
             self.settings.limits.unwrap_or_default();
         let flags = format!(
@@ -353,7 +368,9 @@ impl Deploy {
         );
         let engine = self.settings.engine.iter().flat_map(|engine| uploaded::flags(&engine.name));
         let first = binary.into_iter().chain(["app-server".to_owned(), "--packed".to_owned(), modules]);
-        first.chain(flags.split(' ').map(str::to_owned)).chain(engine).collect()
+        let is_copy = before.is_some_and(copies::is_copy) && self.settings.private_stores != Some(false);
+        let flags = flags.split(' ').chain(is_copy.then_some(copies::COPY_FLAG));
+        first.chain(flags.map(str::to_owned)).chain(engine).collect()
     }
 
     /// The instance range, or `None` if it is unchanged.
@@ -413,6 +430,9 @@ impl Deploy {
             hosting.start(job, name, kept.unwrap_or(&self.settings.networks)).await?;
             if !before.is_some_and(database::is_enabled) {
                 companion::wait(job, name).await?;
+                if self.settings.replication.is_some() {
+                    companion::apply_replication(job, name).await?;
+                }
             }
             return Ok(companion::with_home(command, name));
         }
@@ -597,7 +617,7 @@ mod tests {
     fn invalid_app_error_names_the_field() {
         let field = |name: &str, main: &str, settings: Value| {
             let request = json!({ "code": { "main": main, "modules": { "main.js": "" } }, "settings": settings });
-            validate_app(name, &serde_json::from_value(request).unwrap(), None, false)
+            validate_app(name, &serde_json::from_value(request).unwrap(), None, None)
                 .err()
                 .and_then(|failure| failure.refusal.field)
         };

@@ -22,6 +22,25 @@ fn has_only_incoming_queues(info: &WorkerInfo) -> bool {
     info.needs_volume && own.all(|store| store.kind == Kind::Queue && store.bindings.is_empty())
 }
 
+/// Whether a running app can get a companion unasked: no query gets slower, and no schedule becomes a job. An app that
+/// does not follow Miniflare may query `env.DB` without a binding.
+fn can_add_companion(app: &Service, worker: &Worker, settings: &AppSettings) -> bool {
+    let record = worker.info.record();
+    worker.marks_volume
+        && record.bound().all(|store| store.home.is_some() || matches!(store.kind, Kind::Kv | Kind::Queue))
+        && settings.schedules.is_empty()
+        && database::schedules(&app.spec.machine).is_empty()
+}
+
+/// A queue on the app's volume to which another app sends.
+async fn incoming_queue(job: &DeployJob<'_>, name: &str, info: Option<&WorkerInfo>) -> Result<Option<String>> {
+    let record = info.map(WorkerInfo::record).unwrap_or_default();
+    if !record.stores.iter().any(|store| store.kind == Kind::Queue && store.home.is_none()) {
+        return Ok(None);
+    }
+    Ok(links::incoming_queue(&links::peers(job, name).await?, name))
+}
+
 /// Whether the app gets a companion. It cannot if there is an `obstacle`.
 fn needs_companion(instances: Option<AppInstances>, is_preferred: bool, obstacle: Option<&str>) -> Result<bool> {
     match (instances.filter(|range| (range.min, range.max) != (1, 1)), obstacle) {
@@ -33,16 +52,25 @@ fn needs_companion(instances: Option<AppInstances>, is_preferred: bool, obstacle
     }
 }
 
-/// Refuses a version on the embedded engine while other apps use the app's volume.
-async fn check_dependants(job: &DeployJob<'_>, name: &str, info: Option<&WorkerInfo>) -> Result<()> {
+/// Refuses a version on the embedded engine while other apps use the app's volume. Returns a warning instead if the
+/// request `is_lenient`.
+async fn check_dependants(
+    job: &DeployJob<'_>,
+    name: &str,
+    info: Option<&WorkerInfo>,
+    is_lenient: bool,
+) -> Result<Option<String>> {
     if info.is_some_and(|info| info.workerd.is_some() || info.is_static) {
-        return Ok(());
+        return Ok(None);
     }
     let users = links::dependants(job, name).await?.of_volume;
     if users.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     let message = format!("only workerd can serve the stores of app {name} to these apps: {}", users.join(", "));
+    if is_lenient {
+        return Ok(Some(format!("warning: {message}")));
+    }
     Err(Failure::new("conflict", message).hint("pass --engine workerd"))
 }
 
@@ -53,6 +81,7 @@ pub(super) async fn choose(
     before: Option<&Service>,
     worker: Option<&Worker>,
     settings: &mut AppSettings,
+    notes: &mut Vec<String>,
 ) -> Result<Option<Hosting>> {
     let (info, existing) = (worker.map(|worker| &worker.info), home::find_companion(job, name).await?);
     settings.db |= before.is_some_and(database::has_volume) || existing.is_some();
@@ -68,14 +97,27 @@ pub(super) async fn choose(
         None if companion::is_name_taken(job, name).await? => Some(taken.as_str()),
         reason => reason,
     };
+    // A client of version 0.5 expects no second machine, which the tenant's quota may not allow.
+    let (is_lenient, incoming) = (settings.unbind.is_none(), incoming_queue(job, name, info).await?);
     let is_preferred = match before {
-        Some(app) if settings.instances.is_none() => home::has_companion(app),
-        _ => before.is_none_or(home::has_companion) && info.is_some_and(has_only_incoming_queues),
+        Some(app) if settings.instances.is_none() => {
+            let is_free = worker.is_some_and(|worker| can_add_companion(app, worker, settings));
+            home::has_companion(app) || (incoming.is_some() && is_free && !is_lenient)
+        }
+        _ => before.map_or(!is_lenient, home::has_companion) && info.is_some_and(has_only_incoming_queues),
     };
     let has_companion = needs_companion(settings.instances, is_preferred, obstacle)?;
+    match incoming.filter(|_| has_level) {
+        Some(queue) if !has_companion => notes.push(links::queue_outage_note(name, &queue, obstacle)),
+        Some(queue) if existing.is_none() => {
+            let service = app_stores_service(name);
+            notes.push(format!("the new service {service} keeps queue {queue} available while the app is down"));
+        }
+        _ => {}
+    }
     let key = existing.as_ref().or(before).and_then(home::key_of);
     if key.is_some() {
-        check_dependants(job, name, info).await?;
+        notes.extend(check_dependants(job, name, info, is_lenient).await?);
     }
     Ok(has_level.then(|| Hosting {
         key: key.unwrap_or_else(|| job.context.random_key()),

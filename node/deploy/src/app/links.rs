@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{APP_LABEL, AppBinding};
+use smartnode_api_types::types::{APP_LABEL, AppBinding, app_stores_service};
 
 use super::manifest::{QUEUE, QUEUE_CONSUMER, SERVICE};
 use super::rollout::{ScalingPatch, ServicePatch, patch_service};
 use super::service::{Service, parse_version};
 use super::store_record::Kind;
 use super::version::{self, WorkerInfo};
-use super::{home, scope};
+use super::{copies, home, scope};
 use crate::client::DeployJob;
 
 /// The bindings of another app.
@@ -33,8 +33,12 @@ pub(crate) async fn peers(job: &DeployJob<'_>, app: &str) -> Result<Vec<Peer>> {
         if service.is_app()
             && service.name != app
             && can_link
-            && let Some(info) = version::current(job, &service).await
+            && let Some(mut info) = version::current(job, &service).await
         {
+            if copies::is_copy(&service) {
+                info.bindings.retain(|it| it.kind != QUEUE_CONSUMER && it.app.is_some());
+                info.dead_letter_queues.clear();
+            }
             peers.push(Peer {
                 name: service.name,
                 bindings: info.bindings,
@@ -49,6 +53,21 @@ pub(crate) async fn peers(job: &DeployJob<'_>, app: &str) -> Result<Vec<Peer>> {
 pub(crate) fn caller_of<'a>(peers: &'a [Peer], app: &str) -> Option<&'a str> {
     let calls = |binding: &AppBinding| binding.kind == SERVICE && binding.app.as_deref() == Some(app);
     peers.iter().find(|peer| peer.bindings.iter().any(calls)).map(|peer| peer.name.as_str())
+}
+
+/// The first queue on the volume of `app` to which another app sends.
+pub(crate) fn incoming_queue(peers: &[Peer], app: &str) -> Option<String> {
+    let mut bindings = peers.iter().flat_map(|peer| &peer.bindings);
+    bindings.find(|it| it.kind == QUEUE && it.app.as_deref() == Some(app))?.target.clone()
+}
+
+/// Describes a queue whose `home` has no companion. It cannot get one if there is an `obstacle`.
+pub(crate) fn queue_outage_note(home: &str, queue: &str, obstacle: Option<&str>) -> String {
+    let remedy = match obstacle {
+        Some(reason) => format!("it cannot have the service {}, because it {reason}", app_stores_service(home)),
+        None => format!("to change that, run in its directory: smartnode app deploy --name {home} --instances 1..2"),
+    };
+    format!("queue {queue} accepts no messages while app {home} is down; {remedy}")
 }
 
 /// The other apps whose running versions depend on an app.
@@ -166,9 +185,14 @@ pub(crate) async fn check_targets(job: &DeployJob<'_>, app: &Service, info: &Wor
             continue;
         };
         let networks = &app.spec.machine.networks;
-        if target.is_app()
-            && version::current(job, &target).await.is_none_or(|it| it.workerd.is_none() && !it.is_static)
+        let running = if target.is_app() { version::current(job, &target).await } else { None };
+        if let (Some(running), Some(queue)) = (&running, &binding.target)
+            && binding.kind == QUEUE
+            && home::key_of(&target).is_some()
         {
+            job.note(queue_outage_note(name, queue, running.volume_reason()));
+        }
+        if target.is_app() && running.is_none_or(|it| it.workerd.is_none() && !it.is_static) {
             report("does not run on workerd; deploy it with --engine workerd".to_owned());
         } else if !target.spec.machine.networks.iter().any(|it| networks.iter().any(|own| own.network == it.network)) {
             report(format!("shares no network with {}; deploy both with --network default", app.name));

@@ -6,6 +6,7 @@
 //! also has a manifest, the project's files and, unless it runs on the built-in engine, workerd.
 
 mod companion;
+mod copies;
 mod database;
 mod deletion;
 mod deploy;
@@ -39,12 +40,14 @@ use smartnode_api_types::types::{
     AppChange, AppTrafficShare, DeploymentPlan, MachineSpec, PlannedAction, PlannedChange,
 };
 
+pub use self::copies::COPY_FLAG;
 use self::deploy::Deploy;
 use self::pending::Pending;
 pub use self::secrets::secret_name;
 pub(crate) use self::service::parse_version;
 use self::service::{Service, image_name, require_app, versions};
 pub(crate) use self::stores::record_owner;
+pub use self::version::feature_of_0_6;
 pub(crate) use self::view::{inspect, list};
 use crate::client::DeployJob;
 use crate::monitor::check_period;
@@ -100,7 +103,7 @@ pub(crate) async fn prepare(
             let (deploy, exists) = Deploy::prepare(job, name, *request, reserved_version, dry_run).await?;
             changes[0].action = if exists { PlannedAction::Update } else { PlannedAction::Create };
             changes.insert(0, PlannedChange::new(PlannedAction::Create, "image", image_name(name, deploy.number)));
-            notes = deploy.notes().to_vec();
+            notes = deploy.notes();
             if can_monitor && !is_preview {
                 pending = Some(Pending::new(job, name, deploy.number, stable_ms, pending).await?);
                 waits = wait;

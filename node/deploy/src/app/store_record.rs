@@ -158,6 +158,18 @@ impl Record {
         }
     }
 
+    /// Gives each binding the store that it has in the `running` version, which differs after a rollback or a preview.
+    pub(super) fn follow(&mut self, running: &Record) {
+        for store in running.bound().filter(|store| store.kind != Kind::Queue) {
+            let known = self.stores.iter().position(|it| it.is_at(store)).map(|at| self.stores.remove(at));
+            let identity = known.map(|it| it.identity).filter(|it| it.text().is_some());
+            for other in self.stores.iter_mut().filter(|it| it.kind == store.kind) {
+                other.bindings.retain(|binding| !store.bindings.contains(binding));
+            }
+            self.stores.insert(0, Store { identity: identity.unwrap_or(store.identity.clone()), ..store.clone() });
+        }
+    }
+
     pub(crate) fn bound(&self) -> impl Iterator<Item = &Store> {
         self.stores.iter().filter(|store| !store.is_unbound)
     }

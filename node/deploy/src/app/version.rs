@@ -1,16 +1,19 @@
 //! The engine and bindings of an app's version. They are stored in a variable of the version's image, which any node
 //! can read without fetching the image's files.
 
+use std::collections::BTreeSet;
+
 use fabric::Digest;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{AppBinding, AppLimits, MachineSpec};
 
+use super::manifest::KINDS_NEW_IN_0_6;
 use super::object_keys::ObjectKeys;
 use super::service::{Service, image_name};
-use super::store_record::Record;
-use super::{database, home, links, uploaded};
+use super::store_record::{Kind, Record};
+use super::{copies, database, home, links, uploaded};
 use crate::client::DeployJob;
 
 const VARIABLE: &str = "SMARTNODE_WORKER";
@@ -62,6 +65,12 @@ impl WorkerInfo {
         named.chain(self.renamed_classes.clone()).collect()
     }
 
+    /// The other apps whose volumes have stores of this version.
+    pub(crate) fn homes(&self) -> BTreeSet<&str> {
+        let stored = self.bindings.iter().filter(|it| Kind::of(it).is_some_and(|kind| kind != Kind::Kv));
+        stored.filter_map(|binding| binding.app.as_deref()).collect()
+    }
+
     pub(crate) fn consumes_queues(&self) -> bool {
         self.bindings.iter().any(|binding| binding.kind == super::manifest::QUEUE_CONSUMER)
     }
@@ -93,8 +102,35 @@ pub(crate) async fn read_image(job: &DeployJob<'_>, image: &str) -> Result<Optio
     let Some((digest, variables)) = job.context.image_variables(image).await? else {
         return Ok(None);
     };
-    let text = variables.iter().find(|(name, _)| name == VARIABLE);
-    Ok(text.and_then(|(_, text)| serde_json::from_str(text).ok()).map(|info| (digest, info)))
+    Ok(parse(&variables).map(|info| (digest, info)))
+}
+
+fn parse(variables: &[(String, String)]) -> Option<WorkerInfo> {
+    serde_json::from_str(&variables.iter().find(|(name, _)| name == VARIABLE)?.1).ok()
+}
+
+/// A feature of an app's machine that smartnode 0.5 lacks. That version would fail to start it, or give it empty stores.
+pub fn feature_of_0_6(command: &[String], image_variables: &[(String, String)]) -> Option<String> {
+    let has_flag = |flag: &str| command.iter().any(|word| word == flag);
+    if has_flag(home::HOME_FLAG) || has_flag(home::SERVE_FLAG) {
+        return Some("stores in a separate service".to_owned());
+    }
+    if has_flag(copies::COPY_FLAG) {
+        return Some("a restored copy".to_owned());
+    }
+    let is_new = |binding: &AppBinding| match Kind::of(binding) {
+        Some(Kind::D1) => binding.app.is_some() || binding.store.is_some(),
+        Some(Kind::R2) => binding.app.is_some(),
+        Some(Kind::Queue) => binding.app.is_some() && binding.kind == super::manifest::QUEUE_CONSUMER,
+        Some(Kind::Kv) => false,
+        None => KINDS_NEW_IN_0_6.contains(&binding.kind.as_str()),
+    };
+    let binding = parse(image_variables)?.bindings.into_iter().find(is_new)?;
+    Some(match Kind::of(&binding) {
+        Some(kind) if binding.app.is_some() => format!("the shared {} {}", kind.noun(), binding.name),
+        Some(kind) => format!("the renamed {} {}", kind.noun(), binding.name),
+        None => format!("the {} binding {}", binding.kind, binding.name),
+    })
 }
 
 /// The description of an app's current version, if it has a manifest and its image is available.
@@ -136,7 +172,8 @@ pub(crate) async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32)
         let message = format!("version {number} of app {} {reason}, so it needs the volume in its instance", app.name);
         return Err(Failure::new("conflict", message).hint("first run: smartnode app deploy --instances 1"));
     }
-    machine.kv_links = info.iter().flat_map(|info| info.record().kv_links(&app.name)).collect();
+    let record = info.as_ref().map(WorkerInfo::record).unwrap_or_default();
+    machine.kv_links = copies::own_record(record, Some(app)).kv_links(&app.name);
     let Some(info) = info else {
         // An uploaded engine cannot serve `env.DB` or run schedules in the instance.
         if !database::is_enabled(app) && number != app.version() {
@@ -167,6 +204,24 @@ mod tests {
         let command = ["app-server", "--cpu-time=50ms", "--memory=1024", "--subrequests=7"].map(str::to_owned);
         let expected = AppLimits { cpu_ms: 50, memory_bytes: 1024, subrequests: 7, ..AppLimits::default() };
         assert_eq!(limits_of(&command), expected);
+    }
+
+    #[test]
+    fn shared_and_renamed_stores_need_0_6() {
+        let feature = |kind: &str, app: Option<&str>, store: Option<&str>| {
+            let (app, store) = (app.map(str::to_owned), store.map(str::to_owned));
+            let binding = AppBinding { name: "B".into(), kind: kind.into(), app, store, ..AppBinding::default() };
+            let info = WorkerInfo { bindings: vec![binding], ..WorkerInfo::default() };
+            feature_of_0_6(&[], &[info.to_variable().unwrap()]).unwrap_or_default()
+        };
+        assert_eq!(feature("d1", Some("api"), None), "the shared database B");
+        assert_eq!(feature("d1", None, Some("DB")), "the renamed database B");
+        assert_eq!(feature("r2", Some("api"), Some("files")), "the shared bucket B");
+        assert_eq!(feature("queue-consumer", Some("api"), None), "the shared queue B");
+        assert_eq!(feature("hyperdrive", None, None), "the hyperdrive binding B");
+        let old = [feature("d1", None, None), feature("r2", None, Some("files")), feature("queue", Some("api"), None)];
+        assert_eq!(old, ["", "", ""]);
+        assert!(feature_of_0_6(&[home::HOME_FLAG.to_owned()], &[]).is_some());
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::service::Service;
 use super::store_record::Kind;
 use super::stores::{Claim, Current, Placed};
 use super::version::{self, WorkerInfo};
-use super::{database, links, schedules, secrets};
+use super::{copies, database, links, schedules, secrets};
 use crate::client::DeployJob;
 use crate::context::{AppImage, BorrowedFile, ImageFile};
 use crate::engines::{self, WORKERD, WORKERD_PATH};
@@ -78,6 +78,22 @@ fn select(engine: Option<&AppEngine>, has_manifest: bool, dry_run: bool) -> Sele
             Selection::InstalledWorkerd
         }
         Some(_) => Selection::Uploaded,
+    }
+}
+
+/// The image that supplies workerd to a new version, and the version of workerd.
+fn find_workerd(
+    job: &DeployJob<'_>,
+    selection: Selection,
+    current: Option<&(Digest, WorkerInfo)>,
+) -> Result<Option<(Digest, String)>> {
+    let running = current.and_then(|(image, info)| Some((*image, info.workerd.clone()?)));
+    let installed = || job.context.active_engine().map(|engine| (engine.image, engine.version));
+    let missing = || Failure::new(codes::NOT_FOUND, "workerd is not installed").hint("smartnode app engine install");
+    match selection {
+        Selection::InstalledWorkerd => installed().or(running).map(Some).ok_or_else(missing),
+        Selection::Unchanged => Ok(running),
+        Selection::QuickJs | Selection::Uploaded => Ok(None),
     }
 }
 
@@ -160,11 +176,12 @@ impl Source {
 
 impl Worker {
     /// Returns `None` for a version without a manifest. Moves the project's crons and its need for a volume into the
-    /// request's settings, and leaves only an uploaded engine there.
+    /// request's settings, and leaves only an uploaded engine there. Adds the `warnings` of a version without a manifest.
     pub(crate) async fn prepare(
         job: &DeployJob<'_>,
         target: &Target<'_>,
         request: &mut PutApp,
+        warnings: &mut Vec<String>,
     ) -> Result<Option<Self>> {
         let current = match target.before {
             Some(app) => match version::read(job, target.name, app.version()).await {
@@ -194,7 +211,8 @@ impl Worker {
             }
             (None, ..) => {
                 let info = current.as_ref().map(|(_, info)| info);
-                return target.stores(info, request).check_plain(job).await.map(|()| None);
+                warnings.extend(target.stores(info, request).check_plain(job).await?);
+                return Ok(None);
             }
         };
         engines::require_level(job.context.feature_level())?;
@@ -213,16 +231,7 @@ impl Worker {
     ) -> Result<Self> {
         manifest.check_level(job.context.feature_level())?;
         manifest.set_created(job.context.now_ms());
-        let running = current.as_ref().and_then(|(image, info)| Some((*image, info.workerd.clone()?)));
-        let installed = || job.context.active_engine().map(|engine| (engine.image, engine.version));
-        let engine = match selection {
-            _ if manifest.is_static => None,
-            Selection::InstalledWorkerd => Some(installed().or(running).ok_or_else(|| {
-                Failure::new(codes::NOT_FOUND, "workerd is not installed").hint("smartnode app engine install")
-            })?),
-            Selection::Unchanged => running,
-            Selection::QuickJs | Selection::Uploaded => None,
-        };
+        let engine = if manifest.is_static { None } else { find_workerd(job, selection, current.as_ref())? };
         let (engine, workerd) = engine.unzip();
         let current = current.map(|(_, info)| info);
         let deleted =
@@ -236,8 +245,9 @@ impl Worker {
         manifest.set_follows_miniflare(applies_miniflare);
         let variables = target.variables(request, &manifest);
         let marks_volume = applies_miniflare && !variables.contains(COMPATIBILITY_VARIABLE);
+        let stores = target.stores(current.as_ref(), request);
         let Placed { record, keys, claim, mut notes } =
-            target.stores(current.as_ref(), request).place(job, &manifest, &variables, !marks_volume).await?;
+            stores.place(job, (&manifest, project.as_deref()), &variables, !marks_volume).await?;
         let info = WorkerInfo {
             project,
             workerd,
@@ -255,7 +265,10 @@ impl Worker {
         links::check_scope(job, current.as_ref(), &info)?;
         check_engine(&info)?;
         let peers = links::peers(job, target.name).await?;
-        notes.extend(links::check_queues(target.name, &info, &peers)?);
+        notes.extend(match stores.is_copy() {
+            true => copies::queue_notes(target.name, &info.record()),
+            false => links::check_queues(target.name, &info, &peers)?,
+        });
         Ok(Worker {
             manifest: if target.dry_run { vec![] } else { job.context.store_chunks(manifest.into_bytes()).await? },
             clears_schedules: before.has_crons && !has_crons,

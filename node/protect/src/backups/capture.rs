@@ -225,6 +225,7 @@ fn define(state: &State, unit: &Unit) -> Result<Definition> {
         protection: state.declared_protection(unit).map(|declared| declared.value),
         earlier_images: Vec::new(),
         earlier_secrets: Vec::new(),
+        links: None,
     };
     add_references(state, &mut definition, &needs)?;
     if let Some(record) = record.as_deref().filter(|_| unit.kind == UnitKind::Project) {
@@ -240,6 +241,9 @@ impl Protect {
         self.cluster.ledger().linearizable().await?;
         let mut definition = define(&self.read(State::clone), unit)?;
         definition.stores = self.find_stores(&definition).await?;
+        if unit.kind == UnitKind::App {
+            definition.links = self.links_of(&unit.tenant, &unit.name).await;
+        }
         Ok(definition)
     }
 }

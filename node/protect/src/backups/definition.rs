@@ -8,7 +8,7 @@ use fabric::{Digest, VolumeId};
 use raft_store::policies::protection::Protection;
 use raft_store::policies::units::Unit;
 use serde::{Deserialize, Serialize};
-use smartnode_api_types::types::{CreateNetwork, CreateVolume, MachineSpec, ServiceSpec, SetSecret};
+use smartnode_api_types::types::{AppBinding, CreateNetwork, CreateVolume, MachineSpec, ServiceSpec, SetSecret};
 use smartnode_deploy::{ExportedVersion, base64_bytes};
 use smartnode_kv::namespace::store_name;
 
@@ -42,6 +42,9 @@ pub(crate) struct Definition {
     /// Likewise for secrets.
     #[serde(default)]
     pub earlier_secrets: Vec<SecretDefinition>,
+    /// An app's bindings that other apps serve. `None` if they are unknown.
+    #[serde(default)]
+    pub links: Option<Vec<AppBinding>>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -214,6 +217,7 @@ pub(super) mod fixtures {
             protection: None,
             earlier_images: Vec::new(),
             earlier_secrets: Vec::new(),
+            links: None,
         }
     }
 

@@ -8,6 +8,7 @@
 //! | the steps of a restore, and its resumption | `restore`, `journal` |
 //! | the checks before any change | `preflight`, `placement`, `disk` |
 //! | a restore under a new name | `rename` |
+//! | stores that apps share | `links` |
 //! | each kind of content | `volumes`, `images`, `stores`, `install`, `declaration` |
 
 mod api;
@@ -20,6 +21,7 @@ mod disk;
 mod images;
 mod install;
 mod journal;
+mod links;
 mod placement;
 mod preflight;
 mod rename;

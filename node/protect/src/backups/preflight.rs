@@ -201,11 +201,12 @@ fn skip_shared_stores(state: &State, definition: &mut Definition, notes: &mut Ve
     definition.stores.retain(|store| {
         let users = Vec::from_iter(other_users(state, unit, store)).join(", ");
         let is_own = unit.kind == UnitKind::App && unit.name == store.owner;
+        let name = store.binding.as_ref().map_or(store.name.clone(), |binding| format!("{}/{binding}", store.owner));
         match (users.is_empty(), is_own) {
             (true, _) => {}
-            (false, true) => notes.push(format!("warning: key-value store {} is also used by {users}", store.name)),
+            (false, true) => notes.push(format!("warning: key-value store {name} is also used by {users}")),
             (false, false) => {
-                notes.push(format!("warning: key-value store {} is skipped, because others use it", store.name));
+                notes.push(format!("warning: key-value store {name} is skipped, because others use it"));
             }
         }
         users.is_empty() || is_own

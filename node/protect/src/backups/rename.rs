@@ -11,8 +11,8 @@ use raft_store::policies::units::UnitKind;
 use raft_store::state::is_deployment_name;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{APP_LABEL, MachineSpec, parse_name};
-use smartnode_deploy::{ProjectRename, app_secret_name};
+use smartnode_api_types::types::{APP_LABEL, MachineSpec, is_app_command, parse_name};
+use smartnode_deploy::{APP_COPY_FLAG, ProjectRename, app_secret_name};
 use smartnode_project::{COMPOSED_LABEL, PROJECT_LABEL, is_folder};
 
 use super::definition::{Definition, app_version, stem};
@@ -102,6 +102,11 @@ impl Renaming {
             && let Some(home) = spec.command.get_mut(at + 1)
         {
             home.clone_from(&self.to);
+        }
+        // An app from before version 0.4 has its own binary, which lacks the flag.
+        let takes_flag = self.kind == UnitKind::App && spec.engine && is_app_command(&spec.command);
+        if takes_flag && spec.command.iter().all(|word| word != APP_COPY_FLAG) {
+            spec.command.insert(1, APP_COPY_FLAG.to_owned());
         }
         for attachment in &mut spec.networks {
             match self.network(&attachment.network) {
@@ -251,7 +256,8 @@ mod tests {
         let old = app_secret_name("blog", "TOKEN");
         let machine = json!({
             "image": "app-blog-3", "kv": "blog", "labels": { "app": "blog" }, "volumes": ["blog-db:/data"],
-            "kv_links": { "NEW": "blog/OLD", "USERS": "api/USERS" }, "command": ["--home", "blog"],
+            "kv_links": { "NEW": "blog/OLD", "USERS": "api/USERS" }, "engine": true,
+            "command": ["app-server", "--packed", "/app.json", "--home", "blog"],
             "secrets": { "/run/secrets/app/TOKEN:ro": format!("{old}@2") },
         });
         let mut blog = fixtures::unit(UnitKind::App, "blog");
@@ -261,7 +267,7 @@ mod tests {
         let spec = &copy.services[0].spec.machine;
         assert_eq!([&copy.services[0].name, &spec.image, &spec.kv], ["old", "app-old-3", "old"]);
         assert_eq!(Vec::from_iter(spec.kv_links.values()), ["old/OLD", "old-api/USERS"]);
-        assert_eq!(spec.command, ["--home", "old"]);
+        assert_eq!(spec.command, ["app-server", "--copy", "--packed", "/app.json", "--home", "old"]);
         assert_eq!(
             (&spec.volumes[0], &copy.secrets[0].name),
             (&"old-db:/data".into(), &app_secret_name("old", "TOKEN"))

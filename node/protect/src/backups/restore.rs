@@ -89,6 +89,7 @@ fn describe(state: &State, backup: &OpenBackup, definition: &Definition, now_ms:
     }
     if unit != source {
         notes.push(format!("domains and published ports stay with {source}"));
+        notes.extend(definition.copy_notes());
         if declared.is_some_and(|it| it.standby.is_some() || it.drill.is_some()) {
             notes.push(format!("the standby and the drill schedule stay with {source}"));
         }
@@ -175,6 +176,9 @@ impl Protect {
             }
         }
         adapt(&state, caller, &mut definition, &mut notes);
+        if request.to.is_none() {
+            notes.extend(self.shared_store_notes(&definition).await);
+        }
         if interrupted.as_ref().is_some_and(|it| it.stage == Stage::Installed) {
             notes = vec![format!("{} is already restored from backup {}; waiting for it", definition.unit, backup.id)];
         }

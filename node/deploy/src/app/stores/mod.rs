@@ -20,7 +20,7 @@ use super::object_keys::ObjectKeys;
 use super::service::{Service, image_name, versions};
 use super::store_record::{Identity, Kind, Record, Store};
 use super::version::{self, WorkerInfo};
-use super::{database, home};
+use super::{copies, database, home};
 use crate::client::{self, DeployJob};
 use crate::context::{AppImage, ImageFile};
 
@@ -49,7 +49,7 @@ pub(crate) async fn latest(job: &DeployJob<'_>, app: &str) -> Result<Option<Reco
     let images = versions(job, app).await?.into_iter().rev().map(|version| image_name(app, version.number));
     for image in images.chain([record_image(app)]) {
         if let Some(record) = version::read_image(job, &image).await?.and_then(|(_, info)| info.stores) {
-            return Ok(Some(record));
+            return Ok(Some(copies::own_record(record, job.find::<Service>(app).await?.as_ref())));
         }
     }
     Ok(None)
@@ -71,15 +71,19 @@ async fn read_others(job: &DeployJob<'_>, own: &str) -> Result<Vec<Other>> {
     for (app, (number, image)) in newest {
         let unreadable = |failure: Failure| failure.hint(format!("app {app} may have stores that this app binds"));
         let Some((_, info)) = version::read_image(job, &image.name).await.map_err(unreadable)? else { continue };
-        let mut record = info.record();
+        let main = services.iter().find(|service| service.name == app && service.is_app());
+        let mut record = copies::own_record(info.record(), main);
+        if main.is_some_and(copies::is_copy) {
+            record.stores.iter_mut().for_each(|store| store.is_consumed = false);
+        }
         if number == 0 && !job.exists(client::Kind::Volume, &database::volume_name(app)).await? {
             record.stores.retain(|store| store.kind == Kind::Kv);
         }
-        let main = services.iter().find(|service| service.name == app && service.is_app());
         let serves = |service: &&Service| database::is_enabled(service) && (info.workerd.is_some() || info.is_static);
         let server = services.iter().find(|service| home::is_companion(service, app)).or(main.filter(serves));
         let (key, is_deployed) = (server.and_then(home::key_of), main.is_some());
-        others.push(Other { app: app.to_owned(), record, is_deployed, key, revision: image.revision });
+        let (app, project) = (app.to_owned(), info.project);
+        others.push(Other { app, project, record, is_deployed, key, revision: image.revision });
     }
     Ok(others)
 }
@@ -131,13 +135,27 @@ impl Claim {
 }
 
 impl Current<'_> {
+    fn unbind(&self) -> &[String] {
+        self.settings.unbind.as_deref().unwrap_or_default()
+    }
+
+    /// Whether the request may be from a client of version 0.5, which cannot respond to a refusal.
+    fn is_lenient(&self) -> bool {
+        self.settings.unbind.is_none()
+    }
+
+    /// Whether the app is a restored copy, also after the request.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.service.is_some_and(copies::is_copy) && self.settings.private_stores != Some(false)
+    }
+
     /// The stores that the running version binds.
     fn running(&self) -> Record {
         let mut record = self.info.map(WorkerInfo::record).unwrap_or_default();
         if let Some(service) = self.service.filter(|_| self.info.is_none_or(|info| info.stores.is_none())) {
             record.add_defaults(database::has_volume(service), self.info.is_some());
         }
-        record
+        copies::own_record(record, self.service)
     }
 
     /// The stores that the app has had. Without a record, any data under a binding's name is its own.
@@ -152,6 +170,9 @@ impl Current<'_> {
                 Record { stores, is_private: false }
             }
         };
+        if self.info.is_some() {
+            record.follow(&self.running());
+        }
         let mut kept = Vec::new();
         for store in record.stores {
             let gets_id = |it: &Store| it.identity.text().is_some() && store.bindings.contains(&it.name);
@@ -170,22 +191,34 @@ impl Current<'_> {
         Ok(record)
     }
 
-    /// Refuses a version after which no app would bind some data, unless the request names that data.
-    async fn check_unbound(&self, job: &DeployJob<'_>, stores: Vec<&Store>, classes: Vec<String>) -> Result<()> {
+    /// Refuses a version after which no app would bind some data, unless the request names that data. Returns a warning
+    /// instead if the request is lenient.
+    async fn check_unbound(
+        &self,
+        job: &DeployJob<'_>,
+        stores: Vec<&Store>,
+        classes: Vec<String>,
+    ) -> Result<Option<String>> {
+        let if_unknown = |failure: Failure| if self.is_lenient() { Ok(true) } else { Err(failure) };
         let mut left: Vec<(String, String)> = Vec::new();
         for store in stores {
-            if store.kind != Kind::Kv || has_keys(job, self.name, store).await? {
+            if store.kind != Kind::Kv || has_keys(job, self.name, store).await.or_else(if_unknown)? {
                 left.push((store.describe(), store.bindings.first().unwrap_or(&store.name).clone()));
             }
         }
         let advice = match (left.is_empty(), classes.is_empty()) {
-            (true, true) => return Ok(()),
+            (true, true) => return Ok(None),
             (true, false) => "add a migration with renamed_classes or deleted_classes",
             (false, _) => "restore the binding with its id; after that deployment, it can be renamed",
         };
         left.extend(classes.into_iter().map(|class| (format!("Durable Object class {class}"), class)));
         let (subjects, names): (Vec<String>, Vec<String>) = left.into_iter().unzip();
-        let message = format!("the new version would leave the data of {} unbound", subjects.join(", "));
+        let subjects = subjects.join(", ");
+        if self.is_lenient() {
+            let remedy = "it is not deleted, and a rollback binds it again";
+            return Ok(Some(format!("warning: the new version leaves the data of {subjects} unbound; {remedy}")));
+        }
+        let message = format!("the new version would leave the data of {subjects} unbound");
         let hint = format!("{advice}. To deploy without that data, pass --unbind {}", names.join(" --unbind "));
         Err(Failure::new("conflict", message).hint(hint))
     }
@@ -194,20 +227,24 @@ impl Current<'_> {
     fn unbound_classes(&self, keys: &ObjectKeys, deleted: &[String]) -> Vec<String> {
         let mut classes = self.info.map(WorkerInfo::class_keys).unwrap_or_default();
         classes.retain(|class, key| {
-            let is_named = deleted.contains(class) || deleted.contains(key) || self.settings.unbind.contains(class);
+            let is_named = deleted.contains(class) || deleted.contains(key) || self.unbind().contains(class);
             !is_named && !keys.values().any(|it| it == key)
         });
         classes.into_keys().collect()
     }
 
-    /// Checks a new version without a manifest, which has only `env.KV` and `env.DB`.
-    pub(crate) async fn check_plain(&self, job: &DeployJob<'_>) -> Result<()> {
+    /// Checks a new version without a manifest, which has only `env.KV` and `env.DB`. Returns a warning.
+    pub(crate) async fn check_plain(&self, job: &DeployJob<'_>) -> Result<Option<String>> {
         if self.info.is_none() || job.context.feature_level() < RELEASE_LEVEL {
-            return Ok(());
+            return Ok(None);
         }
-        let (running, others, mut record) = (self.running(), read_others(job, self.name).await?, Record::default());
+        let (running, mut record) = (self.running(), Record::default());
+        let others = match read_others(job, self.name).await {
+            Err(_) if self.is_lenient() => Vec::new(),
+            others => others?,
+        };
         record.add_defaults(true, false);
-        let unbind = &self.settings.unbind;
+        let unbind = self.unbind();
         let input = Input { app: self.name, declared: &[], dead_letters: &[], others: &others, unbind };
         let stores = plan::unbound(&input, &running, &Plan { record, created: vec![], notes: vec![] }, true);
         self.check_unbound(job, stores, self.unbound_classes(&ObjectKeys::new(), &[])).await
@@ -218,25 +255,35 @@ impl Current<'_> {
     pub(crate) async fn place(
         &self,
         job: &DeployJob<'_>,
-        manifest: &Manifest,
+        (manifest, project): (&Manifest, Option<&str>),
         variables: &BTreeSet<String>,
         has_default_kv: bool,
     ) -> Result<Placed> {
         let can_share = job.context.feature_level() >= RELEASE_LEVEL;
         let (declared, running) = (manifest.declared_stores(variables, can_share), self.running());
-        let earlier = if can_share { self.earlier(job, &declared).await? } else { Record::default() };
+        let mut earlier = if can_share { self.earlier(job, &declared).await? } else { Record::default() };
         // The records of other apps matter only for stores with an identity.
         let is_identified = |store: &Store| store.identity.text().is_some() || store.home.is_some();
         let needs_others = declared.iter().chain(&running.stores).chain(&earlier.stores).any(is_identified);
-        let others = if needs_others { read_others(job, self.name).await? } else { Vec::new() };
-        let (dead_letters, unbind) = (&manifest.dead_letters(), &self.settings.unbind);
+        let mut others = if needs_others { read_others(job, self.name).await? } else { Vec::new() };
+        let mut notes = Vec::new();
+        if let Some(project) = project.filter(|_| self.settings.private_stores.is_none()) {
+            notes.extend(plan::separate_namesakes((self.name, project), &declared, &mut earlier, &mut others));
+        }
+        if self.is_copy() {
+            // Its messages do not follow the original's consumer.
+            others.iter_mut().flat_map(|other| &mut other.record.stores).for_each(|store| store.is_consumed = false);
+        }
+        let (dead_letters, unbind) = (&manifest.dead_letters(), self.unbind());
         let input = Input { app: self.name, declared: &declared, dead_letters, others: &others, unbind };
         let plan = plan::plan(&input, earlier)?;
         if can_share {
             let classes = self.unbound_classes(&manifest.class_keys(), &manifest.deleted_classes);
-            self.check_unbound(job, plan::unbound(&input, &running, &plan, has_default_kv), classes).await?;
+            let stores = plan::unbound(&input, &running, &plan, has_default_kv);
+            notes.extend(self.check_unbound(job, stores, classes).await?);
         }
-        let Plan { record, mut created, notes } = plan;
+        let Plan { record, mut created, notes: planned } = plan;
+        notes.extend(planned);
         if record.kv_links(self.name).len() > KV_LINKS_MAX {
             let message = format!("shared and renamed KV bindings exceed the limit of {KV_LINKS_MAX}");
             return Err(Failure::new(codes::INVALID, message));
@@ -244,6 +291,8 @@ impl Current<'_> {
         let is_home = |app: &String| record.bound().any(|it| it.kind != Kind::Kv && it.home.as_ref() == Some(app));
         let keys = others.iter().filter(|it| is_home(&it.app)).filter_map(|it| Some((it.app.clone(), it.key.clone()?)));
         created.retain(|store| can_share && !record.is_private && store.identity.text().is_some());
+        // Version 0.5 let a queue's apps deploy at the same time. Each then has its own, and a note says so later.
+        created.retain(|store| store.kind != Kind::Queue || !self.is_lenient());
         let claim = Claim { stores: created, revision: others.iter().map(|other| other.revision).max().unwrap_or(0) };
         Ok(Placed { keys: keys.collect(), record, claim, notes })
     }
