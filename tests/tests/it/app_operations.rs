@@ -195,7 +195,7 @@ fn slow_work_outlasts_an_update(cluster: &Cluster, name: &str, has_socket: bool)
         let (response, was_socket_closed) = slow.join().unwrap();
         assert!(response.starts_with("old:") && was_socket_closed, "{response}");
     });
-    assert!(wait_for("new:", || get("", &[])).ends_with("started context imported object"), "{}", get("", &[]));
+    assert!(wait_for("new:", || get("", &[])).ends_with("context imported object started"), "{}", get("", &[]));
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn drain_holds_requests(cluster: &Cluster) {
         while_serving(|| drop(cluster.run_ok(&format!("node drain {name} --wait --timeout 3m"))), || get(""));
         assert!(slow.join().unwrap().contains("added started"));
     });
-    assert!(node_of_notes(cluster) != source && get("").ends_with("added started context imported object"));
+    assert!(node_of_notes(cluster) != source && get("").ends_with("added context imported object started"));
     cluster.run_ok(&format!("node uncordon {name}"));
 }
 
