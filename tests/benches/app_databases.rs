@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use smartnode_tests::report::{Goal, Row, Statistic};
-use smartnode_tests::{Cluster, external_files, wrangler};
+use smartnode_tests::{Cluster, external_files, poll, wrangler};
 
 use crate::ProgressLog;
 use crate::load::{self, Endpoint};
@@ -31,6 +31,7 @@ const ROUND_DURATION: Duration = Duration::from_millis(500);
 const IMPORT_ROUNDS: usize = 3;
 const SMALL_DUMP_BYTES: usize = 128 << 20;
 const LARGE_DUMP_BYTES: usize = 1 << 30;
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(900);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A cluster of one node, with one instance of the app.
@@ -72,10 +73,11 @@ impl Shop {
         let mut peak = before;
         let seconds = thread::scope(|scope| {
             let import = scope.spawn(|| (self.cluster.cli(0, &arguments).ok(), start.elapsed().as_secs_f64()).1);
-            while !import.is_finished() {
-                peak = peak.max(anonymous_mib()?);
-                thread::sleep(SAMPLE_INTERVAL);
-            }
+            let sample = || {
+                peak = peak.max(anonymous_mib().unwrap_or(f64::INFINITY));
+                import.is_finished().then_some(())
+            };
+            poll::until_every(SAMPLE_INTERVAL, IMPORT_TIMEOUT, sample, || "the import ends".to_owned());
             import.join().ok().context("the import failed")
         })?;
         let count = load::send(&self.endpoint, &("GET", "/count".into(), String::new()))?;

@@ -78,13 +78,14 @@ async fn stopping_home_answers_a_late_request_and_waits_until_the_client_disconn
         let Remote { home, store, .. } = &client.queues["jobs"];
         let mut stream = home.connect(store, HOLD_PERIOD).await.unwrap();
         drop(stop);
-        sleep(3 * IDLE_TIMEOUT).await;
-        assert!(home.dial(store).await.is_err(), "a stopping home accepted a connection");
+        // The home refuses new connections once it is stopping.
+        while home.dial(store).await.is_ok() {}
         let request = "POST /message HTTP/1.1\r\nHost: a\r\nX-Msg-Fmt: json\r\nContent-Length: 1\r\n\r\n1";
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
         assert!(response.starts_with("HTTP/1.1 200") && response.contains("connection: close"), "{response}");
+        assert!(matches!(home.dial(store).await, Err(DialError::Rejected(_))), "the home has exited");
         stream
     };
     let stream = tokio::select! {
