@@ -179,7 +179,8 @@ fn restored_copy_reports_its_shared_stores_and_takes_no_messages() {
     back_up(cluster, "web");
     restore(cluster, "mailer --dry-run").expect(0, &["database DB is not restored, because app web has it"]);
     restore(cluster, "web --dry-run").expect(0, &["also changes data of app mailer: database DB, queue jobs"]);
-    cluster.run("app delete web --yes").expect(0, &["kept volume web-db, which has data of other apps"]);
+    let deleted = cluster.run_ok("app delete web --yes").stderr;
+    assert!(deleted.contains("web-stores keeps serving") && !deleted.contains("volume delete"), "{deleted}");
 }
 
 #[test]

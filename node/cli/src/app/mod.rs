@@ -132,14 +132,7 @@ async fn delete(session: &mut Session, name: &str) -> Result<()> {
     if let Some(volume) = &app.volume
         && session.client.call(stores).await.is_err()
     {
-        let companion = smartnode_api_types::types::app_stores_service(name);
-        let service = session.client.duplicate().call(ops::GetService::at(session.tenant(), &companion)).await;
-        session.info(
-            &match service.is_ok_and(|it| it.item.spec.machine.volumes.iter().any(|it| it.starts_with(volume))) {
-                true => format!("kept volume {volume}, which has data of other apps"),
-                false => format!("kept volume {volume}; to delete it, run `smartnode volume delete {volume}`"),
-            },
-        );
+        session.info(&format!("kept volume {volume}; to delete it, run `smartnode volume delete {volume}`"));
     }
     secrets::report_deleted(session, &app);
     kv::report_kept_stores(session, &app).await;
