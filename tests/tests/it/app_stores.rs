@@ -17,6 +17,13 @@ const operations = {
   insert: (db, text) => db.prepare('INSERT INTO notes VALUES (?)').bind(text).run().then(() => 'ok'),
   count: (db, text) => db.prepare('SELECT count(*) AS n FROM notes WHERE text = ?').bind(text).first('n'),
   put: (store, text) => store.put('key', text).then(() => 'ok'),
+  async upload(bucket) {
+    const { readable, writable } = new FixedLengthStream(2);
+    const writer = writable.getWriter();
+    const byte = () => writer.write(new Uint8Array(1));
+    await Promise.all([bucket.put('slow', readable), byte().then(() => scheduler.wait(500)).then(byte).then(() => writer.close())]);
+    return 'ok';
+  },
   get: (store) => store.get('key').then((value) => value?.text?.() ?? value),
   send: (queue, text) => queue.send(text).then(() => 'ok'),
   call: (service, text) => service.echo(text),
@@ -114,6 +121,8 @@ impl Account {
             while !change.is_finished() {
                 assert_eq!(self.get("web", &format!("insert/MAIN/{tag}")), "ok");
                 assert_eq!(self.get("web", &format!("send/JOBS/{tag}-job")), "ok");
+                // Keeps a call open for most of the time.
+                assert_eq!(self.get("web", "upload/UPLOADS"), "ok");
                 if tag == "update" {
                     assert_eq!(self.get("web", "call/API/echo"), "echo");
                 }

@@ -3,6 +3,8 @@
 //! An app with one instance mounts its volume, and serves the stores itself. With a companion, the instances are
 //! stateless, so there can be any number of them. A companion also remains for the apps that use a deleted app's stores.
 
+use std::time::Duration;
+
 use fabric::codes;
 use fabric::model::DEFAULT_NETWORK;
 use serde::{Deserialize, Serialize};
@@ -24,6 +26,8 @@ use crate::client::{DeployJob, Kind};
 const PEER_PORT: &str = "8081";
 /// Enough for several requests of the largest size.
 const MEMORY_BYTES: u64 = 512 << 20;
+/// Longer than an instance takes to finish its requests.
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// How a deployment serves the stores on the app's volume.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -68,7 +72,12 @@ impl Hosting {
         let member = job.context.as_member();
         let job = &DeployJob { context: &*member, timeout: job.timeout };
         let (name, machine) = (app_stores_service(app), machine(app, self, networks));
-        match find_companion(job, app).await?.map(|service| service.spec.machine) {
+        let existing = find_companion(job, app).await?;
+        if existing.as_ref().is_some_and(|service| service.stopped) {
+            // Its removal was interrupted.
+            job.switch_service(&name, LifecycleAction::Start, false).await?;
+        }
+        match existing.map(|service| service.spec.machine) {
             Some(old) if old.networks == machine.networks => Ok(()),
             Some(old) => {
                 let new = MachineSpec { networks: machine.networks, ..old.clone() };
@@ -112,12 +121,27 @@ pub(crate) async fn apply_replication(job: &DeployJob<'_>, app: &str) -> Result<
     wait(job, app).await
 }
 
+/// Deletes a service that serves stores. A deletion alone would kill it during the calls of other apps.
+pub(crate) async fn stop_and_delete(job: &DeployJob<'_>, service: &str) -> Result<()> {
+    let was_running = job.find::<Service>(service).await?.is_some_and(|it| it.ready > 0)
+        && job.switch_service(service, LifecycleAction::Stop, false).await.is_ok();
+    if was_running {
+        // Its node may be down.
+        let _ = DeployJob { timeout: STOP_TIMEOUT, ..*job }.wait_stopped(service).await;
+    }
+    let result = job.delete(Kind::Service, service).await.map(drop);
+    if was_running && result.is_err() {
+        job.switch_service(service, LifecycleAction::Start, false).await?;
+    }
+    result
+}
+
 /// Deletes the companion, and waits until it has closed the stores.
 pub(crate) async fn remove(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let member = job.context.as_member();
     let job = &DeployJob { context: &*member, timeout: job.timeout };
     let Some(service) = find_companion(job, app).await? else { return Ok(()) };
-    job.delete(Kind::Service, &service.name).await?;
+    stop_and_delete(job, &service.name).await?;
     for machine in &service.machines {
         job.wait_gone(&machine.name).await?;
     }

@@ -69,7 +69,9 @@ pub(super) async fn run(job: &DeployJob<'_>, name: &str, secrets: &[String]) -> 
     let app = job.find::<Service>(name).await?;
     let kept = retain(job, name, app.as_ref()).await?.then(|| app_stores_service(name));
     for service in auxiliary_services(job, name).await?.iter().map(|other| other.name.as_str()).chain([name]) {
-        if Some(service) != kept.as_deref() {
+        if service == name && kept.is_some() {
+            companion::stop_and_delete(job, name).await?;
+        } else if Some(service) != kept.as_deref() {
             job.delete(Kind::Service, service).await?;
         }
     }

@@ -22,6 +22,8 @@ pub(crate) struct Service {
     pub wanted: u32,
     pub ready: u32,
     #[serde(default)]
+    pub stopped: bool,
+    #[serde(default)]
     pub machines: Vec<ServiceMachine>,
     #[serde(default)]
     pub waiting: Option<String>,
