@@ -284,6 +284,16 @@ impl Current<'_> {
         }
         let Plan { record, mut created, notes: planned } = plan;
         notes.extend(planned);
+        let has_ids = |kind| running.bound().any(|store| store.kind == kind && store.identity.text().is_some());
+        for store in created.iter().filter(|it| matches!(it.kind, Kind::Kv | Kind::D1) && self.is_lenient()) {
+            if store.identity.text().is_none() && has_ids(store.kind) {
+                let remedy = "if it was renamed, roll back, and deploy with smartnode 0.6";
+                notes.push(format!(
+                    "warning: {} starts empty, since this client sends no ids; {remedy}",
+                    store.describe()
+                ));
+            }
+        }
         if record.kv_links(self.name).len() > KV_LINKS_MAX {
             let message = format!("shared and renamed KV bindings exceed the limit of {KV_LINKS_MAX}");
             return Err(Failure::new(codes::INVALID, message));

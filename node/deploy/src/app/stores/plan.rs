@@ -133,9 +133,11 @@ impl Planner<'_> {
         self.earlier.stores.len() < count
     }
 
-    /// Keeps the store that the binding had, unless its identity changed. A store without an identity adopts it.
+    /// Keeps the store that the binding had, unless its identity changed. A store without an identity adopts it,
+    /// unless another of the app's own stores has it.
     fn keep(&mut self, declared: &Store) -> bool {
-        let adopts = |store: &Store| store.identity.text().is_none() && !store.bindings.is_empty();
+        let is_free = !self.earlier.stores.iter().any(|store| store.home.is_none() && is_same(store, declared));
+        let adopts = |store: &Store| is_free && store.identity.text().is_none() && !store.bindings.is_empty();
         let mut stores = self.earlier.stores.iter().filter(|store| was_bound_as(store, declared));
         let found = stores.find(|store| is_same(store, declared) || adopts(store)).cloned();
         found.map(|store| self.bind(store, declared)).is_some()

@@ -72,6 +72,14 @@ fn data_follows_the_id() {
 }
 
 #[test]
+fn id_finds_its_data_after_a_rename_by_a_client_without_ids() {
+    let mut tenant = Tenant::default();
+    tenant.deploy("a", "d1:DB=x");
+    assert_eq!(tenant.deploy("a", "d1:DB d1:MAIN"), "a/DB a/MAIN");
+    assert_eq!(tenant.deploy("a", "d1:MAIN=x"), "a/DB -MAIN");
+}
+
+#[test]
 fn database_name_identifies_until_there_is_an_id() {
     let mut tenant = Tenant::default();
     assert_eq!(tenant.deploy("a", "d1:DB=~shop"), "a/DB");
