@@ -35,7 +35,7 @@ const DEAD_PEER_SECS: u32 = 10;
 
 #[derive(Debug, Error)]
 pub(crate) enum DialError {
-    #[error("not found; deploy it on a network that both apps share")]
+    #[error("not found; it must be running, on a network that both apps share")]
     NotFound,
     #[error("not running; start it with `smartnode app dev` in its directory")]
     NotRunningLocally,

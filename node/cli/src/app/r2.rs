@@ -245,7 +245,10 @@ impl Bucket<'_, '_> {
         }
         let shown: Vec<String> = unnamed.iter().take(KEYS_SHOWN).map(|key| format!("{key:?}")).collect();
         let count = human::count(unnamed.len(), "object");
-        let message = format!("{summary}; skipped {count} without a valid file name, such as {}", shown.join(", "));
-        Err(CliError::new(Exit::Failed, message).hint("download those with app r2 get, or end --prefix with a slash"))
+        let message =
+            format!("{summary}; skipped {count} without a valid or unique file name, such as {}", shown.join(", "));
+        let is_partial_name = !prefix.is_empty() && !prefix.ends_with('/');
+        let hint = if is_partial_name { "end --prefix with a slash" } else { "download those with app r2 get" };
+        Err(CliError::new(Exit::Failed, message).hint(hint))
     }
 }
