@@ -257,9 +257,16 @@ async fn move_machine(
 ) -> Result<()> {
     let (from_name, to_name) = (cluster.node_name(from), cluster.node_name(to));
     cluster.progress.print(&format!("moving the machine from {from_name} to {to_name}"));
-    let started = Instant::now();
     let request = MoveMachine { to: Some(to_name.clone()), ..MoveMachine::default() };
-    let operation = cluster.client(from).call(ops::MoveMachine::at(TENANT, MACHINE).body(&request)).await?;
+    let start_move = async || {
+        let started = Instant::now();
+        match cluster.client(from).call(ops::MoveMachine::at(TENANT, MACHINE).body(&request)).await {
+            // A node that has just returned can be suspected again for a moment.
+            Err(failure) if failure.refusal.code == "no-node" => None,
+            result => Some(result.map(|operation| (started, operation))),
+        }
+    };
+    let (started, operation) = cluster.wait_for(&format!("{to_name} to accept the machine"), start_move).await??;
     cluster.wait_for_operation(from, &operation).await?;
     report.move_ms = Some(elapsed_ms(started));
     let moved = Instant::now();
