@@ -5,7 +5,7 @@ use std::fs;
 
 use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::slow_link::{Conditions, SlowLink};
-use smartnode_tests::{Cluster, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
 #[test]
 #[ignore = "needs root and namespaces"]
@@ -28,7 +28,10 @@ fn a_machine_waits_for_a_destination_that_is_cut_off_after_the_start() {
 
     // The delay keeps the destination's confirmation in flight until the cut.
     let _link = SlowLink::insert(&cluster, destination, Conditions::wan(400, 0.0));
-    cluster.cli(source, &["machine", "move", "db", "--to", &to]).ok();
+    // The sudden delay can make the destination miss a ping.
+    let start_move = || cluster.cli(source, &["machine", "move", "db", "--to", &to]);
+    let is_answered = |output: &CommandOutput| !output.stderr.contains("is unreachable");
+    poll::until("the destination is reachable", || Some(start_move()).filter(is_answered)).0.ok();
     let (marker, _) = poll::until("the machine has written at its destination", || {
         let bytes = fs::read(&image).ok()?;
         let block = bytes.chunks(4096).find(|block| block.starts_with(b"moved-"))?;
