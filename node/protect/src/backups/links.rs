@@ -47,7 +47,7 @@ impl Definition {
 }
 
 impl Protect {
-    /// An app's bindings that other apps serve. `None` if it is no app, or its image cannot be read.
+    /// An app's bindings that other apps serve. `None` if it is not an app, or its image cannot be read.
     pub(super) async fn links_of(&self, tenant: &Name, app: &str) -> Option<Vec<AppBinding>> {
         let app = self.call(&self.controller_caller(tenant), ops::GetApp::at(tenant.as_str(), app)).await.ok()?.item;
         app.engine.map(|_| app.bindings.into_iter().filter(|binding| binding.app.is_some()).collect())
