@@ -194,6 +194,12 @@ pub(crate) fn choose_locally(cluster: &Cluster, volume: &VolumeRecord, unfit: &B
     choose_nodes(&volumes, candidates(cluster, &volumes, unfit))
 }
 
+/// Whether the other nodes can hold all copies of a volume, if `node` gives up its own.
+pub async fn can_replace_copy(cluster: &Cluster, volume: &VolumeRecord, node: NodeId) -> bool {
+    let chosen = select_nodes(cluster, volume, BTreeSet::new()).await;
+    chosen.is_ok_and(|chosen| chosen.len() >= volume.desired_copies as usize && !chosen.contains(&node))
+}
+
 /// Whether a copy is on a node that is ineligible for failover. Such a copy should move now rather than at the next
 /// sync, which may be a day away.
 pub(crate) fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool {

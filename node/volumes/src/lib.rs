@@ -88,6 +88,7 @@ pub use backup::{
     BACKUP_POLL_INTERVAL, build_backup_plan, check_backup_target, next_backup_due_ms, open_backup_target,
     parse_write_key,
 };
+pub use copy_placement::can_replace_copy;
 pub use degraded::DegradedVolumes;
 pub use evacuation::Selection;
 pub use lookup::group_volumes;
