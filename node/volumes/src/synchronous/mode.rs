@@ -59,6 +59,13 @@ pub(super) async fn wait_verified(manager: &VolumeManager, id: VolumeId, timeout
     }
 }
 
+/// Logs only for a starting machine, since the loop retries every second.
+fn log_deferral(volume: &VolumeRecord, activated: &[VolumeId], reason: &str) {
+    if !activated.is_empty() {
+        tracing::info!(volume = %volume.name, reason, "starting a machine with the previous replication mode");
+    }
+}
+
 /// Switches the group of a volume if it is verified and is unmounted within `timeout`. Returns whether it did.
 ///
 /// # Errors
@@ -74,12 +81,14 @@ pub(super) async fn switch(
     }
     let (deadline, _switching) = (Instant::now() + timeout, manager.servers.mode_lock.lock().await);
     let volumes = pending_volumes(manager, id, activated);
-    if volumes.iter().any(|volume| is_verifying(manager, volume)) {
+    if let Some(volume) = volumes.iter().find(|volume| is_verifying(manager, volume)) {
+        log_deferral(volume, activated, "it is being verified");
         return Ok(false);
     }
     for volume in &volumes {
         while store(manager)?.is_busy(volume.id).await {
             if Instant::now() >= deadline {
+                log_deferral(volume, activated, "it is still mounted");
                 return Ok(false);
             }
             sleep(UNMOUNT_POLL_INTERVAL).await;

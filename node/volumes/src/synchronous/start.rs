@@ -19,8 +19,10 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(8);
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A volume whose verification takes longer stays synchronous, so that its machine can start.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A mount may briefly outlive its machine.
-const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A mount outlives its machine until the kernel has torn down its namespace, which is slow on a busy host.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Another machine probably has the volume mounted, so a longer wait would only delay the start.
+const SHARED_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Removes the store of a volume that is not synchronous, if it has one.
@@ -53,6 +55,11 @@ pub(crate) async fn prepare(manager: &VolumeManager, id: VolumeId) -> Result<(),
     Ok(())
 }
 
+fn unmount_timeout(manager: &VolumeManager, volumes: &[&VolumeRecord]) -> Duration {
+    let is_shared = manager.cluster.ledger().read(|state| volumes.iter().any(|it| state.users_of(it).len() > 1));
+    if is_shared { SHARED_UNMOUNT_TIMEOUT } else { UNMOUNT_TIMEOUT }
+}
+
 /// Gives a starting machine's activated volumes their configured mode, and waits until they can be mounted.
 pub(crate) async fn prepare_mounts(manager: &VolumeManager, volumes: &[&VolumeRecord]) -> Result<(), Refusal> {
     if manager.store.synchronous().is_none() {
@@ -61,7 +68,7 @@ pub(crate) async fn prepare_mounts(manager: &VolumeManager, volumes: &[&VolumeRe
     let (ids, mut has_switched) = (Vec::from_iter(volumes.iter().map(|volume| volume.id)), false);
     if let Some(volume) = volumes.iter().find(|volume| volume.is_switching_mode()) {
         mode::wait_verified(manager, volume.id, VERIFY_TIMEOUT).await;
-        let switched = mode::switch(manager, volume.id, &ids, UNMOUNT_TIMEOUT).await;
+        let switched = mode::switch(manager, volume.id, &ids, unmount_timeout(manager, volumes)).await;
         has_switched = switched.map_err(|refusal| not_ready(volume, &refusal.message))?;
     }
     for id in &ids {
