@@ -92,7 +92,7 @@ pub(crate) fn bench_lone_app(log: &ProgressLog) -> Result<Vec<Row>> {
     );
     let mut running = "cold".to_owned();
     for number in 0..COLD_STARTS {
-        cluster.cli(0, &["service", "delete", &running, "--yes"]).ok();
+        cluster.run_ok(&format!("service scale {running}=0"));
         poll::until_true("no machine is left", || cluster.run_ok("machine list -o name").stdout.is_empty());
         row.ours.push(first_request_ms(&cluster, number)?);
         running = format!("cold{number}");
