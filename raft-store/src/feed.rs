@@ -33,7 +33,8 @@ use crate::state::{RoleRecord, Settings, SettingsExtension, State, StateDelta, T
 pub(crate) use changes::{Changes, Checkpoint};
 pub(crate) use delta::{Update, encode_state_delta, update_state};
 pub use ingress::{
-    DORMANT_MACHINE, IngressRoute, IngressRouteV1, IngressView, LoginV1, ROUTE_APP_PREFIX, RouteOptionsV1,
+    DORMANT_MACHINE, IngressRoute, IngressRouteV1, IngressView, LoginV1, REGISTRY_MACHINE, ROUTE_APP_PREFIX,
+    RouteOptionsV1,
 };
 pub(crate) use ingress_table::{IngressDelta, IngressTable};
 pub(crate) use networks::DELTA_LEVEL;

@@ -199,6 +199,9 @@ pub struct ServiceOptions {
     /// the service record, never in a spec.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub loopback_routes: Vec<String>,
+    /// Whether a push has moved the tag that the service follows. Set in the service record, never in a spec.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub release_pending: bool,
     /// The image that an update selects, instead of resolving the image name. Set only in a request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_digest: Option<crate::Digest>,

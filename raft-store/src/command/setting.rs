@@ -10,6 +10,8 @@ use super::role::{ROLE_CHANGE_LEVEL, RoleCommand};
 
 /// The feature level that introduced node architectures, image variants and registry mirrors.
 pub const IMAGE_VARIANTS_LEVEL: u32 = 6;
+/// The feature level that introduced the cluster's own registry.
+pub const REGISTRY_LEVEL: u32 = 6;
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum VariantActionV1 {
@@ -90,6 +92,10 @@ pub enum SettingCommandV1 {
         registry: String,
         mirror: Option<Box<RegistryMirror>>,
     },
+    /// Enables the cluster's own registry at `HOST[:PORT]`, or disables it.
+    Registry {
+        address: Option<String>,
+    },
 }
 pub type SettingCommand = SettingCommandV1;
 
@@ -113,6 +119,8 @@ impl SettingCommandV1 {
             SettingCommandV1::Variant(_) => "add-image-variant",
             SettingCommandV1::Mirror { mirror: Some(_), .. } => "set-registry-mirror",
             SettingCommandV1::Mirror { mirror: None, .. } => "delete-registry-mirror",
+            SettingCommandV1::Registry { address: Some(_) } => "enable-registry",
+            SettingCommandV1::Registry { address: None } => "disable-registry",
         }
     }
 
@@ -137,6 +145,7 @@ impl SettingCommandV1 {
             SettingCommandV1::Architecture(report) => report.0.to_string(),
             SettingCommandV1::Variant(command) => command.image.short(),
             SettingCommandV1::Mirror { registry, .. } => registry.clone(),
+            SettingCommandV1::Registry { .. } => "the cluster".to_owned(),
         }
     }
 
@@ -150,6 +159,7 @@ impl SettingCommandV1 {
             SettingCommandV1::Architecture(_) | SettingCommandV1::Variant(_) | SettingCommandV1::Mirror { .. } => {
                 IMAGE_VARIANTS_LEVEL
             }
+            SettingCommandV1::Registry { .. } => REGISTRY_LEVEL,
             _ => 3,
         }
     }

@@ -11,6 +11,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::Frames;
 use crate::command::AcmeAccount;
 use crate::limits::{FEATURE_LEVEL, ROUTE_SOURCE_LEVEL};
+use crate::state::registry::registry_tenant;
 use crate::state::{AcmeDns, CertificateRecord, ROUTE_SITES_SEPARATOR, State};
 
 /// Routes a host name and path to a machine, or to a service that currently has no machine.
@@ -36,6 +37,18 @@ pub type IngressRoute = IngressRouteV1;
 
 /// The machine of a route that only keeps the access rules of a service without replicas.
 pub const DORMANT_MACHINE: MachineId = MachineId([0xff; 16]);
+
+/// The machine of the route to the cluster's registry. Its node id is all zero, so the proxy connects to its daemon.
+pub const REGISTRY_MACHINE: MachineId = MachineId([0xfe; 16]);
+/// The response to a manifest waits until the image is unpacked and copied.
+const REGISTRY_OPTIONS: &str = "timeout=1h";
+
+pub(super) fn registry_route(state: &State) -> Vec<(IngressRoute, String)> {
+    let route =
+        |host: &str| Domain { host: host.into(), path: String::new(), port: None, options: REGISTRY_OPTIONS.into() };
+    let routes = state.registry_host().map(route).into_iter().collect();
+    table_entries(routes, &registry_tenant(), REGISTRY_MACHINE, Some(NodeId([0; 32])), None)
+}
 
 /// One frame of routes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use super::changes::{Changes, policies_differ};
 use super::delta::encode_delta;
 use super::ingress::{
     IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX, group_options, is_dormant, level_frame, machine_routes,
-    placeholder_routes,
+    placeholder_routes, registry_route,
 };
 use super::sorted::{patch, reduce};
 use crate::command::{AcmeAccount, PolicyKind};
@@ -24,6 +24,8 @@ use crate::state::{CertificateRecord, State, Topic, changed_records};
 
 /// The first byte of a dormant service's key.
 const DORMANT_RANK: u8 = b'3';
+/// Sorts after the keys of machines, and before those of services.
+const REGISTRY_KEY: [u8; 1] = [1];
 
 /// The routes of a machine, or of a service that has no machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -113,6 +115,8 @@ fn route_groups<'a>(
         logins.dedup();
         groups.push(RouteGroupV1 { key, routes, logins });
     }
+    let registry = RouteGroupV1 { key: REGISTRY_KEY.into(), routes: registry_route(state), logins: Vec::new() };
+    groups.extend(Some(registry).filter(|group| !group.routes.is_empty()));
     groups.sort_by(group_order);
     groups
 }
@@ -176,7 +180,14 @@ impl IngressTable {
     }
 
     pub(crate) fn to_view(&self, at: (u64, u64)) -> IngressView {
-        let (routes, options) = group_options(effective_routes(&self.groups).into_iter().cloned());
+        let mut routes = effective_routes(&self.groups);
+        // An automatic rollback can restore a route at the registry's host, where it would receive API tokens.
+        if let Some((registry, _)) =
+            self.groups.iter().find(|it| it.key == REGISTRY_KEY).and_then(|it| it.routes.first())
+        {
+            routes.retain(|(route, _)| route.host != registry.host || route.machine == registry.machine);
+        }
+        let (routes, options) = group_options(routes.into_iter().cloned());
         let logins = self.groups.iter().flat_map(|group| &group.logins).map(|it| (it.0.clone(), it.1.clone()));
         let logins = logins.collect::<BTreeSet<_>>().into_iter().map(|(tenant, host)| LoginV1(tenant, host));
         IngressView { at, routes, options, logins: logins.collect(), ..self.tls.clone() }

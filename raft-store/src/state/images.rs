@@ -94,7 +94,9 @@ impl State {
         match action {
             ImageAction::Register { content, size_bytes, reference, resolved_digest } => {
                 let source = with_content(new_source(reference, resolved_digest)?, content);
-                self.put_image(tenant, name, (content.digest, *size_bytes), source, None)
+                let outcome = self.put_image(tenant, name, (content.digest, *size_bytes), source, None)?;
+                self.request_releases(tenant, name);
+                Ok(outcome)
             }
             ImageAction::Index(content) => {
                 let image = self.image_of(tenant, name)?.clone();
@@ -111,7 +113,8 @@ impl State {
             }
             ImageAction::Prune { checked_at } => {
                 let is_replaced = self.image_of(tenant, name)?.revision > *checked_at;
-                if is_replaced || self.deployments_of(tenant).any(|record| record.revision > *checked_at) {
+                let is_tagged = self.tagged_manifests(tenant).iter().any(|manifest| manifest.name == *name);
+                if is_replaced || is_tagged || self.deployments_of(tenant).any(|it| it.revision > *checked_at) {
                     return Err(image_changed(name));
                 }
                 let has_version = |service: &&ServiceRecord| service.history.iter().any(|it| it.machine.image == *name);
@@ -123,7 +126,8 @@ impl State {
         }
     }
 
-    /// The images of a tenant's machines, whether or not they run, and of all versions of its services.
+    /// The images of a tenant's machines, whether or not they run, and of all versions of its services. Includes the
+    /// manifests of its tags in the cluster's registry.
     pub fn images_in_use(&self, tenant: &Name) -> BTreeSet<Name> {
         let (mut names, folders) = (BTreeSet::new(), self.folder_images_of(tenant));
         for image in self.images_of(tenant).filter(|it| self.is_image_of_machine(it) || folders.contains(&it.digest)) {
@@ -134,6 +138,7 @@ impl State {
                 names.insert(spec.image.clone());
             }
         }
+        names.extend(self.tagged_manifests(tenant).into_iter().map(|manifest| manifest.name.clone()));
         names
     }
 

@@ -438,6 +438,11 @@ impl State {
                 .field("domains", host)
                 .hint(reason!(ChooseDomain)));
         }
+        if let Some(host) = self.registry_host().filter(|host| hosts_of(spec).any(|used| used == *host)) {
+            return Err(Refusal::new(codes::EXISTS, reason!(DomainOfRegistry, host))
+                .field("domains", host)
+                .hint(reason!(ChooseDomain)));
+        }
         self.check_wildcard_use(tenant, spec)?;
         let Some((port, other)) = self.find_port_conflict(id, tenant, spec) else { return Ok(()) };
         let by = match self.machines.get(&other).filter(|other| other.tenant == *tenant) {

@@ -56,6 +56,9 @@ pub struct SettingsExtension {
     /// Tenants whose machines are never scheduled on shared nodes.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub require_dedicated: BTreeSet<Name>,
+    /// Tenants that may run image builders, as may their descendants.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub allow_builds: BTreeSet<Name>,
     /// The latest corrections of cluster time, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub time_corrections: Vec<TimeCorrection>,
@@ -83,6 +86,9 @@ pub struct SettingsExtension {
     /// By registry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub registry_mirrors: BTreeMap<String, crate::command::RegistryMirror>,
+    /// `HOST[:PORT]` of the cluster's own image registry. `None` disables it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub registry_address: Option<String>,
 }
 
 /// A node's current role change and its last demotion.

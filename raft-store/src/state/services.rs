@@ -265,6 +265,7 @@ impl State {
             ServiceChange::Stop { .. } => self.with_stopped(service, true)?,
             ServiceChange::Start => self.with_stopped(service, false)?,
         };
+        changed.options.release_pending = super::registry::keeps_pending_release(service, &changed, change);
         issue_token_if_enabled(&mut changed, service.spec.machine.options.api, self.next_token_generation(), now_ms);
         // After an automatic rollback, resubmitting the restored spec changes nothing else, but still clears the
         // failure.

@@ -33,6 +33,7 @@ impl State {
             SettingCommand::Architecture(report) => self.set_architecture(report.0, &report.1),
             SettingCommand::Variant(command) => self.apply_variant(command),
             SettingCommand::Mirror { registry, mirror } => self.set_mirror(registry, mirror.as_deref()),
+            SettingCommand::Registry { address } => self.set_registry(address.as_deref()),
             SettingCommand::Balance { after_ms } => self.set_balancing(*after_ms),
             SettingCommand::Rebalance { machines, .. } => self.record_rebalance(machines),
             SettingCommand::BackUp { plan } => {

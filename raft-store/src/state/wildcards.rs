@@ -48,16 +48,18 @@ impl State {
             && !self.services_at(host).iter().any(|service| service.tenant == *tenant)
     }
 
-    /// Whether a machine or service of the tenant has a route at exactly `host`.
+    /// Whether a machine, service or registry of the tenant has a route at exactly `host`.
     pub fn has_route_at(&self, tenant: &Name, host: &str) -> bool {
         self.machines_at(host).any(|machine| machine.tenant == *tenant)
             || self.services_at(host).iter().any(|service| service.tenant == *tenant)
+            || self.registry_host_of(tenant) == Some(host)
     }
 
     /// Like [`State::has_route_at`], but a wildcard also finds the names that it matches.
     pub fn has_route_matching(&self, tenant: &Name, pattern: &str) -> bool {
         let matches = |spec: &MachineSpec| domain_hosts(&spec.options.domains).any(|host| host_matches(pattern, &host));
         self.has_route_at(tenant, pattern)
+            || self.registry_host_of(tenant).is_some_and(|host| host_matches(pattern, host))
             || self.tagged_services(Tag::MatchedBy(pattern)).any(|it| it.tenant == *tenant && matches(&it.spec.machine))
             || (is_wildcard(pattern)
                 && self.index.domains.keys().any(|host| host_matches(pattern, host) && self.has_route_at(tenant, host)))

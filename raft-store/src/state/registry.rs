@@ -1,0 +1,121 @@
+//! The cluster's own image registry: its address, its records among the images, and services that follow a tag.
+//!
+//! A pushed manifest is an image record whose reference starts with [`MANIFEST_SCHEME`]. A tag is an ordinary image
+//! record that was not pulled, and whose resolved digest is that of such a manifest.
+
+use std::collections::BTreeSet;
+
+use fabric::model::{ImageRecord, Name, ServiceChange, ServiceRecord, is_exact_host};
+use fabric::{Refusal, reason};
+
+use super::State;
+use crate::codes;
+use crate::command::{Outcome, REGISTRY_LEVEL};
+
+/// No valid image reference starts with it.
+pub const MANIFEST_SCHEME: &str = "manifest://";
+/// With the value `true`, a service is updated whenever a push moves its tag.
+pub const FOLLOW_TAG_LABEL: &str = "follow-tag";
+/// The tenant that holds the registry's certificate.
+const REGISTRY_TENANT: &str = "default";
+
+pub(crate) fn registry_tenant() -> Name {
+    REGISTRY_TENANT.parse().expect("a valid name")
+}
+
+/// The repository, as `TENANT/NAME`, if the image holds a pushed manifest.
+pub fn manifest_repository(image: &ImageRecord) -> Option<&str> {
+    Some(image.source.reference.strip_prefix(MANIFEST_SCHEME)?.split_once('@')?.0)
+}
+
+fn host_of(address: &str) -> &str {
+    address.split_once(':').map_or(address, |(host, _)| host)
+}
+
+/// Without a dot, clients would read the host as a Docker Hub account.
+fn is_valid_address(address: &str) -> bool {
+    let is_port = |text: &str| text.parse::<u16>().is_ok_and(|port| port > 0 && port.to_string() == text);
+    let host = host_of(address);
+    is_exact_host(host) && host.contains('.') && address.split_once(':').is_none_or(|(_, port)| is_port(port))
+}
+
+fn follows_tag(service: &ServiceRecord) -> bool {
+    service.spec.machine.labels.get(FOLLOW_TAG_LABEL).is_some_and(|value| value == "true")
+}
+
+/// Whether a service still has to release a pushed image after a change. A user's choice of an image overrides the push.
+pub(super) fn keeps_pending_release(before: &ServiceRecord, after: &ServiceRecord, change: &ServiceChange) -> bool {
+    let selects_image = match change {
+        ServiceChange::Spec(request) => {
+            request.pull || after.image != before.image || after.spec.machine.image != before.spec.machine.image
+        }
+        ServiceChange::RollBack(_) => true,
+        _ => false,
+    };
+    before.options.release_pending && follows_tag(after) && !selects_image
+}
+
+impl State {
+    /// `HOST[:PORT]`, if the registry is enabled.
+    pub fn registry_address(&self) -> Option<&str> {
+        self.settings.extension.registry_address.as_deref()
+    }
+
+    pub fn registry_host(&self) -> Option<&str> {
+        self.registry_address().map(host_of)
+    }
+
+    /// The registry's host, if `tenant` holds its certificate.
+    pub fn registry_host_of(&self, tenant: &Name) -> Option<&str> {
+        self.registry_host().filter(|_| tenant.as_str() == REGISTRY_TENANT)
+    }
+
+    pub(super) fn set_registry(&mut self, address: Option<&str>) -> Result<Outcome, Refusal> {
+        if let Some(address) = address {
+            if !is_valid_address(address) {
+                let shown = super::truncate(address, 255);
+                return Err(Refusal::new(codes::INVALID, reason!(InvalidDomain)).field("address", shown));
+            }
+            let (host, tenant) = (host_of(address), registry_tenant());
+            self.tenant_of(&tenant)?;
+            self.check_domain_owner(&tenant, host, false)?;
+            if self.machines_at(host).next().is_some() || !self.services_at(host).is_empty() {
+                let refusal = Refusal::new(codes::EXISTS, reason!(DomainHasRoutes, host));
+                return Err(refusal.field("address", address).hint(reason!(ChooseDomain)));
+            }
+        }
+        self.settings.extension.registry_address = address.map(str::to_owned);
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    /// A tenant's pushed manifests that another image, such as a tag, was resolved from.
+    pub(super) fn tagged_manifests(&self, tenant: &Name) -> Vec<&ImageRecord> {
+        if self.settings.feature_level < REGISTRY_LEVEL {
+            return Vec::new();
+        }
+        let (mut manifests, others): (Vec<_>, Vec<_>) =
+            self.images_of(tenant).partition(|image| manifest_repository(image).is_some());
+        let named: BTreeSet<&String> =
+            others.iter().filter(|it| !it.source.pulled).map(|it| &it.source.named).collect();
+        manifests.retain(|manifest| named.contains(&manifest.source.named));
+        manifests
+    }
+
+    /// Marks the services that follow an image, if the current entry has pushed it.
+    pub(super) fn request_releases(&mut self, tenant: &Name, name: &Name) {
+        let Ok(image) = self.image_of(tenant, name) else { return };
+        let is_pushed = || self.tagged_manifests(tenant).iter().any(|it| it.source.named == image.source.named);
+        if image.revision != self.revision() || image.source.pulled || !is_pushed() {
+            return;
+        }
+        // The tag of an artifact has the content of its manifest, which no machine can run.
+        let digest = image.digest;
+        let is_runnable = !self.images_of(tenant).any(|it| it.digest == digest && manifest_repository(it).is_some());
+        let followers = self.services_of(tenant).filter(|it| it.spec.machine.image == *name && follows_tag(it));
+        for name in followers.map(|service| service.name.clone()).collect::<Vec<_>>() {
+            if let Some(service) = self.services.get_mut(&(tenant.clone(), name)) {
+                service.options.release_pending = is_runnable && service.image != digest;
+            }
+        }
+    }
+}
