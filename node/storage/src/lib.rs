@@ -34,4 +34,5 @@ mod volumes {
 
 pub use oci::disk::{TOO_LARGE, TOO_LARGE_HINT, detect_format as disk_format, is_too_large};
 pub use oci::document::Document;
+pub use oci::pushed::{Part, PartKind, PushedManifest};
 pub use oci::tar_reader::TarReader;

@@ -34,6 +34,9 @@ use crate::oci::layer::LayerReadError;
 use crate::registry::{ImportError, RegistryError, Timeouts, pull, resolve_digest};
 use crate::stream::blocking;
 
+mod pushed;
+
+pub use self::pushed::{Blob, BlobWriter, Bundle};
 pub use super::Progress;
 pub use crate::oci::archive::ImportOptions;
 pub use crate::registry::{Credentials, Platform, ProgressFn, PullRequest, Reference, RegistryPolicy};
@@ -169,6 +172,10 @@ pub trait Images: Send + Sync + Debug {
     /// The error for image operations that this node does not support.
     fn unsupported_error(&self) -> Refusal {
         Refusal::internal("this node does not support pulling or importing images")
+    }
+    /// The store on disk, which the cluster's registry needs.
+    fn on_disk(&self) -> Result<&ImageStore, Refusal> {
+        Err(self.unsupported_error())
     }
     /// Digests of the complete local images.
     fn local_images(&self) -> Vec<Digest>;
@@ -677,6 +684,10 @@ impl Images for ImageStore {
         let result = self.fetcher.fetch_metadata(digest, &holders).await;
         let (image, config) = result.map_err(|error| unavailable(&error))?;
         Ok(ImageDetails::new(digest, &image, config))
+    }
+
+    fn on_disk(&self) -> Result<&ImageStore, Refusal> {
+        Ok(self)
     }
 
     fn local_images(&self) -> Vec<Digest> {

@@ -17,6 +17,7 @@ pub(crate) mod layer;
 pub(crate) mod limits;
 pub(crate) mod manifest;
 pub(crate) mod pax;
+pub(crate) mod pushed;
 pub(crate) mod sparse;
 pub(crate) mod tar_reader;
 mod xz;
