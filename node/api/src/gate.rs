@@ -436,7 +436,7 @@ impl Gate {
     }
 
     /// Counts a failed authentication, and throttles a host that has too many.
-    fn record_auth_failure(&self, transport: Transport, failure: Failure) -> Failure {
+    pub(crate) fn record_auth_failure(&self, transport: Transport, failure: Failure) -> Failure {
         let from =
             transport.rate_limit_key().filter(|from| failure.class == Class::Unauthenticated && !from.is_loopback());
         let Some(from) = from else { return failure };
@@ -453,7 +453,7 @@ impl Gate {
     }
 
     /// Acquires a request slot for the caller's tenant and waits for its rate limiter.
-    async fn acquire_tenant_slot(&self, caller: Option<&Caller>) -> Result<Option<Share<Name>>, Failure> {
+    pub(crate) async fn acquire_tenant_slot(&self, caller: Option<&Caller>) -> Result<Option<Share<Name>>, Failure> {
         let Some(Rights::Tenant(tenant)) = caller.map(|caller| &caller.rights) else { return Ok(None) };
         let LimitScope { name, per_second } = self.backends.tenant_policy.limit_scope(tenant);
         let busy = || Failure::new("busy", "too many requests from this tenant").hint("retry in a few seconds");
@@ -634,7 +634,7 @@ fn restricted_token_through_worker(failure: Failure) -> Failure {
         .hint("connect to another node")
 }
 
-fn too_many_requests() -> Failure {
+pub(crate) fn too_many_requests() -> Failure {
     let message = format!("this token has reached the limit of {API_REQUESTS_PER_TOKEN_MAX} concurrent requests");
     Failure::new("busy", message).hint("retry after some of them have finished")
 }

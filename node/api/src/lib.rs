@@ -27,6 +27,7 @@ mod openapi_generator;
 mod operations;
 mod port;
 mod referral;
+pub mod registry;
 mod relay;
 mod request_tenant;
 mod respond;

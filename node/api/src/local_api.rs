@@ -12,11 +12,12 @@ use tower::ServiceExt;
 use super::backend::{Caller, Duplex, LocalApi, Method, Result, TokenResolver};
 use super::client::IDEMPOTENCY_KEY;
 use super::failure::Failure;
-use super::gate::redact_response;
+use super::gate::{Gate, redact_response};
 use super::handlers::{ApiState, HandlerState};
 use super::types::Problem;
 use crate::backends::Backends;
 use crate::limits::CLIENT_RESPONSE_BYTES_MAX;
+use crate::registry::RegistryBackend;
 use crate::respond::render_for;
 
 /// Implements [`LocalApi`]. Backends must hold only weak references to this server, since it owns them.
@@ -25,12 +26,24 @@ pub struct LocalServer {
     /// Built on first use, since many nodes never send a local request.
     router: OnceLock<Router>,
     /// Separate from the admin port's, so that other sites cannot use up the slots of local clients.
-    site_gate: OnceLock<Arc<crate::gate::Gate>>,
+    site_gate: OnceLock<Arc<Gate>>,
+    /// Separate too, since transfers hold their slots for long.
+    registry_gate: OnceLock<Arc<Gate>>,
 }
 
 impl LocalServer {
     pub fn new(backends: Arc<Backends>) -> Arc<Self> {
-        Arc::new(LocalServer { backends, router: OnceLock::new(), site_gate: OnceLock::new() })
+        let (router, site_gate, registry_gate) = Default::default();
+        Arc::new(LocalServer { backends, router, site_gate, registry_gate })
+    }
+
+    fn new_gate(&self) -> Arc<Gate> {
+        Arc::new(Gate::new(HandlerState::new(self.backends(), Arc::default())))
+    }
+
+    /// Serves the registry API on one connection from an ingress, until it closes.
+    pub async fn serve_registry(&self, backend: &dyn RegistryBackend, stream: Duplex) {
+        crate::registry::serve(self.registry_gate.get_or_init(|| self.new_gate()), backend, stream).await;
     }
 
     pub fn backends(&self) -> Arc<Backends> {
@@ -50,8 +63,7 @@ impl LocalApi for LocalServer {
     }
 
     async fn serve_site(&self, caller: Caller, stream: Duplex) {
-        let new = || Arc::new(crate::gate::Gate::new(HandlerState::new(self.backends(), Arc::default())));
-        let (gate, transport) = (self.site_gate.get_or_init(new).clone(), crate::gate::Transport::Site);
+        let (gate, transport) = (self.site_gate.get_or_init(|| self.new_gate()).clone(), crate::gate::Transport::Site);
         crate::port::serve_connection(gate, Default::default(), stream, transport, Some(caller)).await;
     }
 

@@ -9,6 +9,7 @@ mod lookup;
 mod mirror;
 mod prune;
 mod pull;
+mod registry;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -73,6 +74,14 @@ pub enum ImageCommand {
         #[arg(required = true, num_args = 1.., value_name = "PATH")]
         paths: Vec<String>,
     },
+    /// Build an image from a Dockerfile in the cluster
+    ///
+    /// The build is cancelled after --timeout [default: 30m]. An operator must allow builds for the tenant.
+    Build(Box<crate::build::BuildArgs>),
+    /// Create the tenant's builder image from a node's buildah package
+    ///
+    /// Builds then use this image instead of buildah's official one.
+    CreateBuilder,
     /// Add a variant for another CPU architecture to an image
     ///
     /// Images from a registry get their variants automatically.
@@ -131,6 +140,9 @@ pub enum ImageCommand {
     /// Manage registry mirrors
     #[command(subcommand)]
     Mirror(mirror::MirrorCommand),
+    /// Manage the cluster's own registry
+    #[command(subcommand)]
+    Registry(registry::RegistryCommand),
     /// List the registry logins stored in the cluster
     Logins,
     /// Log in to a registry
@@ -196,8 +208,14 @@ pub(crate) async fn run(session: &mut Session, command: ImageCommand) -> Result<
             print_image(session, &image)
         }
         ImageCommand::FromHost { name, paths } => create_from_host(session, name, paths).await,
+        ImageCommand::Build(args) => crate::build::run(session, *args).await,
+        ImageCommand::CreateBuilder => {
+            let paths = crate::build::BUILDER_FILES.map(str::to_owned).into();
+            create_from_host(session, smartnode_api_types::types::BUILDER_IMAGE.to_owned(), paths).await
+        }
         ImageCommand::AddVariant { name, other } => add_variant(session, &name, &other).await,
         ImageCommand::Mirror(command) => mirror::run(session, command).await,
+        ImageCommand::Registry(command) => registry::run(session, command).await,
         ImageCommand::Export { name, file } => {
             let resolved = resolve_name(session, &name).await?;
             archive::export(session, &resolved, &file).await

@@ -252,6 +252,7 @@ impl Components {
         self.volumes.bind_mover(Arc::downgrade(&self.migrator) as _);
         self.services.bind_api(Arc::downgrade(api) as _);
         self.images.bind_deployments(Arc::downgrade(&self.deployer) as _);
+        self.images.bind_api(Arc::downgrade(api));
         self.deployer.bind_api(Arc::downgrade(api) as _);
         self.sites.bind_api(Arc::downgrade(api) as _);
         self.protect.bind_api(Arc::downgrade(api) as _);

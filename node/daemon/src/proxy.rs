@@ -65,6 +65,9 @@ struct DaemonBackend {
 impl Backend for DaemonBackend {
     async fn connect(&self, request: &ConnectV1, ticket: Option<Ticket>) -> io::Result<Box<dyn Duplex>> {
         let ConnectV1 { kind, node, machine, port, client, .. } = *request;
+        if machine == raft_store::feed::REGISTRY_MACHINE {
+            return Ok(Box::new(self.agent.images().connect_registry().await.map_err(io::Error::other)?));
+        }
         if node == smartnode_ingress::REMOTE_NODE {
             let route = self.routes.site_route(machine).ok_or(io::ErrorKind::NotFound)?;
             return Ok(Box::new(self.sites.connect_ingress(route).await.map_err(io::Error::other)?));

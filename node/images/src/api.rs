@@ -16,7 +16,7 @@ use fabric::{Digest, NodeId, Refusal, human};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use raft_store::command::{Actor, Command, IMAGE_RETENTION_LEVEL, ImageAction, ImageContent, Outcome, PulledImage};
-use raft_store::ledger::LedgerError;
+use raft_store::state::registry::manifest_repository;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -32,10 +32,10 @@ use smartnode_storage::images::service::{
 };
 use tokio::sync::watch;
 
-use crate::pruning::{image_command, is_limit};
+use crate::pruning::image_command;
 use crate::service::ImageService;
 use crate::variants::architectures_view;
-use crate::{distribution, logins, mirrors};
+use crate::{distribution, logins, mirrors, registry};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of nodes that prefetch an image at the same time.
@@ -133,7 +133,7 @@ fn inspect_view(view: ImageView, details: ImageDetails) -> InspectedImage {
 }
 
 impl ImageService {
-    fn tenant_created_ms(&self, tenant: &Name) -> u64 {
+    pub(crate) fn tenant_created_ms(&self, tenant: &Name) -> u64 {
         self.cluster.ledger().read(|state| state.tenants.get(tenant).map_or(0, |tenant| tenant.created_ms))
     }
 
@@ -178,7 +178,7 @@ impl ImageService {
         let policy = if caller.rights == Rights::Operator { RegistryPolicy::Any } else { self.tenant_egress(tenant) };
         let effective =
             if reference.api_url().starts_with("http://") { policy.for_plain_http() } else { policy.clone() };
-        if effective.allows(&reference.host()) {
+        if effective.allows(&reference.host()) || self.is_pushed_reference(tenant, reference) {
             return Ok(policy);
         }
         let message = format!("tenant {tenant} is not allowed to access registry {}", reference.registry());
@@ -246,6 +246,9 @@ impl ImageService {
     async fn pull_all_variants(&self, mut job: PullJob, report: &mirrors::PullReport) -> TaskResult<()> {
         // A login may have just been stored, or the image pruned, through another node.
         self.cluster.ledger().linearizable().await?;
+        if self.is_pushed_reference(&job.tenant, &job.pull.reference) {
+            return self.pull_pushed(&job.actor, &job.name, &job.pull).await;
+        }
         job.pull.credentials = self.credentials(&job.tenant, &job.pull.reference, job.pull.credentials.clone()).await?;
         let (image, index) = self.pull_and_register(&job, report).await?;
         let PullJob { actor, tenant, pull, .. } = &job;
@@ -290,19 +293,7 @@ impl ImageService {
         }
         let digest = content.digest;
         let command = self.register_command((tenant, name), &details, content);
-        self.free_space_for(actor, &command).await?;
-        let applied = loop {
-            match self.cluster.ledger().write(actor.clone(), None, command.clone()).await {
-                // A concurrent pull may have taken the freed space.
-                Err(LedgerError::Refused(refusal)) if is_limit(&refusal) => {
-                    if !self.free_space_for(actor, &command).await? {
-                        return Err(refusal);
-                    }
-                }
-                result => break result?,
-            }
-        };
-        self.cluster.catch_up(applied.index).await;
+        self.write_within_limits(actor, command).await?;
         Ok((digest, details.origin.unwrap_or_default().resolved_digest))
     }
 
@@ -490,11 +481,15 @@ impl ImageBackend for ImageService {
     async fn check_image(&self, read: &Read, tenant: &Name, name: &Name, login: RegistryLogin) -> Result<types::Image> {
         self.requests.prepare_read(read).await?;
         let record = self.image_record(tenant, name)?;
-        if record.source.named.is_empty() {
+        if record.source.named.is_empty() || manifest_repository(&record).is_some() {
             let message = format!("image {name} was not pulled from a registry");
             return Err(Refusal::new("conflict", message).hint("smartnode image pull").into());
         }
         let reference = parse_reference(&record.source.reference)?;
+        if self.is_pushed_reference(tenant, &reference) {
+            let has_update = self.resolve_pushed(&reference)? != record.source.named;
+            return Ok(types::Image { update_available: Some(has_update), ..record.into() });
+        }
         let policy = self.allowed_registries(&read.caller, tenant, &reference)?;
         let credentials = self.credentials(tenant, &reference, to_credentials(login)).await?;
         let pull = PullRequest {
@@ -568,6 +563,7 @@ pub fn routes(handle: &Weak<ImageService>) -> Vec<Route> {
         bind_method(ops::DeleteRegistryLogin, handle, ImageService::delete_registry_login),
     ];
     routes.extend(mirrors::routes(handle));
+    routes.extend(registry::routes(handle));
     routes
 }
 

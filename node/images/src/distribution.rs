@@ -32,6 +32,8 @@ pub(crate) const STORED_IMAGES_RPC: RpcKind = 315;
 /// Asks a node to download an image. The header is an `ImageRefsRequestV1`, of which only the first digest is used. The
 /// stream closes on success and carries the error on failure.
 pub(crate) const PREFETCH_STREAM: RpcKind = 358;
+/// Like [`PREFETCH_STREAM`], but the node fetches the image from the sender, and does not unpack it.
+pub(crate) const COPY_IMAGE_STREAM: RpcKind = 1441;
 /// Streams an image as an archive. The header is an `ImageRefsRequestV1`, of which only the first digest is used.
 pub(crate) const ARCHIVE_STREAM: RpcKind = 359;
 
@@ -53,7 +55,8 @@ pub(crate) type Archive = BoxStream<'static, io::Result<Bytes>>;
 /// Registers the image RPC handlers.
 pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
     router.on_with(STORED_IMAGES_RPC, starting, |handle, _, body| serve_stored(handle, body));
-    streams.on_with(PREFETCH_STREAM, starting, serve_prefetch);
+    streams.on_with(PREFETCH_STREAM, starting, |handle, request| serve_fetch(handle, request, PREFETCH_STREAM));
+    streams.on_with(COPY_IMAGE_STREAM, starting, |handle, request| serve_fetch(handle, request, COPY_IMAGE_STREAM));
     streams.on_with(ARCHIVE_STREAM, starting, serve_archive);
 }
 
@@ -82,16 +85,17 @@ async fn serve_stored(starting: Starting<ImageService>, body: Vec<u8>) -> Result
     Ok(wire::encode(&ImageRefsResponseV1 { images }))
 }
 
-async fn serve_prefetch(starting: Starting<ImageService>, request: StreamRequest) {
+async fn serve_fetch(starting: Starting<ImageService>, request: StreamRequest, kind: RpcKind) {
     let prepared = parse_request(&starting, request.peer, &request.header);
     let prepared = prepared.and_then(|(service, images)| Ok((service, first_image(&images)?)));
     let (service, digest) = match prepared {
         Ok(prepared) => prepared,
         Err(refusal) => return request.refuse(refusal).await,
     };
+    let source = request.peer.id;
     let Ok(mut stream) = request.accept().await else { return };
     // The fetch completes even if the peer stops waiting.
-    if let Err(refusal) = fetch_local(&service, digest).await {
+    if let Err(refusal) = fetch_local(&service, digest, (kind == COPY_IMAGE_STREAM).then_some(source)).await {
         let _ = write_record(&mut stream.writer, &refusal).await;
     }
     let _ = stream.writer.finish().await;
@@ -115,11 +119,15 @@ async fn serve_archive(starting: Starting<ImageService>, request: StreamRequest)
     }
 }
 
-/// Downloads an image to this node if it is missing. Fails if the disk is full.
-async fn fetch_local(service: &ImageService, digest: Digest) -> Result<(), Refusal> {
+/// Downloads an image to this node if it is missing, and unpacks it unless it is a copy. Fails if the disk is full.
+async fn fetch_local(service: &ImageService, digest: Digest, copy_from: Option<NodeId>) -> Result<(), Refusal> {
     let space = service.disk_space();
     if space.full {
         return Err(space.full_error(service.cluster.name()));
+    }
+    if let Some(source) = copy_from {
+        service.cluster.data_stores().check_unsealed()?;
+        return service.store.download(digest, vec![source]).await;
     }
     service.ensure_image(digest).await.map(drop)
 }
@@ -127,14 +135,17 @@ async fn fetch_local(service: &ImageService, digest: Digest) -> Result<(), Refus
 impl ImageService {
     /// Downloads an image to `node`, unless that node already has it.
     pub fn prefetch_on(&self, node: NodeId, digest: Digest) -> BoxFuture<'_, Result<(), Refusal>> {
+        self.fetch_on(node, digest, PREFETCH_STREAM)
+    }
+
+    pub(crate) fn fetch_on(&self, node: NodeId, digest: Digest, kind: RpcKind) -> BoxFuture<'_, Result<(), Refusal>> {
         Box::pin(async move {
             let cluster = &self.cluster;
             if node == cluster.me() {
-                return fetch_local(self, digest).await;
+                return fetch_local(self, digest, (kind == COPY_IMAGE_STREAM).then_some(node)).await;
             }
             let header = wire::encode(&ImageRefsRequestV1 { images: vec![digest] });
-            let mut stream =
-                cluster.open_stream(node, ConnectionClass::Bulk, PREFETCH_STREAM, header, OPEN_TIMEOUT).await?;
+            let mut stream = cluster.open_stream(node, ConnectionClass::Bulk, kind, header, OPEN_TIMEOUT).await?;
             match read_frame(&mut stream.reader, PREFETCH_TIMEOUT).await {
                 Ok(None) => Ok(()),
                 Ok(Some(frame)) => {

@@ -2,6 +2,7 @@
 //!
 //! The ledger maps image names to digests. The content is in each node's image store, which `smartnode-storage`
 //! implements. Start reading at [`ImageService::ensure_image`]; `replication` decides which nodes keep a copy.
+//! `registry` serves images to OCI clients, and receives their pushes.
 
 mod api;
 mod backfill;
@@ -12,6 +13,7 @@ mod logins;
 mod mirrors;
 mod pruning;
 mod references;
+mod registry;
 mod replication;
 mod retention;
 mod service;
@@ -37,6 +39,7 @@ pub mod messages {
 /// Registers the RPC and stream handlers for images.
 pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
     distribution::register(router, streams, starting);
+    streams.on_with(registry::REGISTRY_STREAM, starting, registry::serve_forwarded);
     router.on_with(IMAGE_REFS_RPC, starting, |handle, _, body| references::serve_image_refs(handle, body));
     router.on_with(logins::REGISTRY_PASSWORD_RPC, starting, logins::serve_password);
     streams.on_with(IMAGE_STREAM, starting, serving::serve_image);
@@ -45,8 +48,11 @@ pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &S
 impl ImageService {
     /// The background tasks, which run until shutdown.
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
-        let mut tasks: Vec<BoxFuture<()>> =
-            vec![Box::pin(replication::run(self.clone())), Box::pin(pruning::run(self.clone()))];
+        let mut tasks: Vec<BoxFuture<()>> = vec![
+            Box::pin(replication::run(self.clone())),
+            Box::pin(pruning::run(self.clone())),
+            Box::pin(registry::run(self.clone())),
+        ];
         if self.architecture().is_some() {
             tasks.push(Box::pin(backfill::run(self.clone())));
         }

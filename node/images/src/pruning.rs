@@ -10,6 +10,7 @@ use fabric::model::{ImageRecord, Name, folder_of_image};
 use fabric::{Refusal, codes};
 use raft_store::command::{Actor, Command, Envelope, IMAGE_RETENTION_LEVEL, ImageAction, ImageCommand, SettingCommand};
 use raft_store::ledger::LedgerError;
+use raft_store::state::registry::manifest_repository;
 use raft_store::state::{EntryContext, State, Topic};
 use smartnode_api_types::backend::Write;
 use smartnode_api_types::failure::Failure;
@@ -73,7 +74,7 @@ impl ImageService {
         }
     }
 
-    /// Removes a tenant's unused pulled images, and with `all` the other unused ones too.
+    /// Removes a tenant's unused pulled images and untagged manifests, and with `all` the other unused ones too.
     pub async fn prune(
         &self,
         write: &Write,
@@ -88,7 +89,7 @@ impl ImageService {
         state.check_level(&image_command(tenant, tenant, ImageAction::Prune { checked_at: 0 }))?;
         let (mut removed, mut more) = (BTreeSet::<Name>::new(), false);
         let (_, mut unused) = self.split_by_use(&state, tenant);
-        unused.retain(|image| all || image.source.pulled);
+        unused.retain(|image| all || image.source.pulled || manifest_repository(image).is_some());
         let (unused_count, now_ms) = (unused.len(), self.cluster.now_ms());
         unused.retain(|image| now_ms.saturating_sub(image.created_ms) >= min_age_ms.unwrap_or(DEFAULT_MIN_AGE_MS));
         let recent = (unused_count - unused.len()) as u64;
@@ -153,6 +154,33 @@ impl ImageService {
         Ok(has_removed)
     }
 
+    /// Registers an image, after removing retained ones if that is necessary.
+    pub(crate) async fn write_within_limits(&self, actor: &Actor, command: Command) -> Result<(), Refusal> {
+        self.free_space_for(actor, &command).await?;
+        let applied = loop {
+            match self.cluster.ledger().write(actor.clone(), None, command.clone()).await {
+                // A concurrent pull may have taken the freed space.
+                Err(LedgerError::Refused(refusal)) if is_limit(&refusal) => {
+                    if !self.free_space_for(actor, &command).await? {
+                        return Err(refusal);
+                    }
+                }
+                result => break result?,
+            }
+        };
+        self.cluster.catch_up(applied.index).await;
+        Ok(())
+    }
+
+    /// Fails if `command` exceeds a limit even without the retained images. Changes nothing.
+    pub(crate) fn check_limits(&self, actor: &Actor, command: &Command) -> Result<(), Refusal> {
+        let state = self.cluster.ledger().read(State::clone);
+        match simulate(&mut state.clone(), actor, command.clone()) {
+            Err(refusal) if is_limit(&refusal) && self.evictions(&state, actor, command).is_empty() => Err(refusal),
+            _ => Ok(()),
+        }
+    }
+
     /// Records the layers of local images that an earlier version registered, and whether they were pulled.
     async fn index_older_images(&self, state: &State) {
         let lacks_layers = |image: &ImageRecord| image.source.layers.is_empty() && !image.source.reference.is_empty();
@@ -197,8 +225,11 @@ pub(crate) async fn run(service: Arc<ImageService>) {
         }
         let (before, now_ms) = (std::mem::take(&mut unused_since), started.elapsed().as_millis() as u64);
         for tenant in state.tenants.keys() {
-            let may_expire =
-                |image: &ImageRecord| image.source.pulled || folder_of_image(image.name.as_str()).is_some();
+            let may_expire = |image: &ImageRecord| {
+                image.source.pulled
+                    || folder_of_image(image.name.as_str()).is_some()
+                    || manifest_repository(image).is_some()
+            };
             if !state.images_of(tenant).any(|image| may_expire(image) && !state.is_image_of_machine(image)) {
                 continue;
             }

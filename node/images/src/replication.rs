@@ -42,16 +42,25 @@ fn eligible_nodes<'a>(nodes: impl Iterator<Item = &'a NodeRecord>) -> BTreeSet<N
     nodes.filter(is_eligible).map(|node| node.id).collect()
 }
 
+/// The nodes that store replicas now, including those that have been down only briefly.
+pub(crate) fn replica_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
+    let mut nodes = cluster.ledger().read(|state| eligible_nodes(state.nodes.values()));
+    drop_lost_nodes(&mut nodes, |node| downtime(cluster, node));
+    nodes
+}
+
+/// The nodes with the lowest ranks store an image.
+pub(crate) fn rank(image: Digest, node: NodeId) -> ([u8; 32], NodeId) {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&image.0).update(&node.0);
+    (*hasher.finalize().as_bytes(), node)
+}
+
 /// Whether `me` should store a copy. Rendezvous hashing spreads the copies evenly and moves few of them when a node is
 /// lost.
 fn should_store(nodes: &BTreeSet<NodeId>, me: NodeId, image: Digest) -> bool {
-    let rank = |node: NodeId| {
-        let mut hasher = blake3::Hasher::new();
-        hasher.update(&image.0).update(&node.0);
-        (*hasher.finalize().as_bytes(), node)
-    };
-    let own_rank = rank(me);
-    nodes.contains(&me) && nodes.iter().filter(|node| rank(**node) < own_rank).take(COPIES).count() < COPIES
+    let own_rank = rank(image, me);
+    nodes.contains(&me) && nodes.iter().filter(|node| rank(image, **node) < own_rank).take(COPIES).count() < COPIES
 }
 
 /// Fetches the images assigned to this node, one at a time.

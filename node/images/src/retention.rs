@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::{ImageRecord, folder_of_image};
+use raft_store::state::registry::{MANIFEST_SCHEME, manifest_repository};
 use smartnode_storage::images::service::Reference;
 
 /// Unused images that are retained per repository.
@@ -23,8 +24,12 @@ pub(crate) struct Candidate<'a> {
 }
 
 /// The repository of an image that would be pulled again when needed. An image with a custom name would not, since
-/// commands refer to it by that name. The versions of a project's folder form a repository too.
+/// commands refer to it by that name. The versions of a project's folder form a repository too, and so do pushed
+/// manifests.
 pub(crate) fn repository_of(image: &ImageRecord) -> Option<String> {
+    if let Some(repository) = manifest_repository(image) {
+        return Some(format!("{MANIFEST_SCHEME}{repository}"));
+    }
     if let Some(folder) = folder_of_image(image.name.as_str()).filter(|_| image.source.reference.is_empty()) {
         return Some(folder.to_owned());
     }
@@ -110,6 +115,14 @@ mod tests {
     fn unused_versions_of_a_folder_expire() {
         let name = fabric::model::folder_image_name("shop-site", Digest::default()).parse().unwrap();
         let unused = [ImageRecord { name, source: ImageSource::default(), ..image("app", 1) }];
+        assert!(removed(&[], &unused, GRACE_MS, MINUTE).is_empty());
+        assert_eq!(removed(&[], &unused, GRACE_MS, UNUSED_AGE_MAX), [1]);
+    }
+
+    #[test]
+    fn untagged_manifests_expire() {
+        let source = ImageSource { reference: format!("{MANIFEST_SCHEME}acme/app@sha256:0"), ..ImageSource::default() };
+        let unused = [ImageRecord { source, ..image("app", 1) }];
         assert!(removed(&[], &unused, GRACE_MS, MINUTE).is_empty());
         assert_eq!(removed(&[], &unused, GRACE_MS, UNUSED_AGE_MAX), [1]);
     }

@@ -12,6 +12,8 @@ use smartnode_cluster::{Cluster, DiskSpaceState, Host, Requests};
 use smartnode_storage::images::service::{DISK_FULL, ImageDetails, Images, ReadyImage, RegistryPolicy};
 use tokio::sync::watch;
 
+use crate::registry::Registry;
+
 /// Reads the versions of projects and apps, which are opaque to the ledger.
 pub trait DeployedImages: Send + Sync {
     /// The images that a tenant's running deployments and stored versions need. `None` if that is unknown.
@@ -25,6 +27,7 @@ pub struct ImageService {
     architecture: Option<String>,
     disk_space: OnceLock<watch::Receiver<DiskSpaceState>>,
     deployments: OnceLock<Weak<dyn DeployedImages>>,
+    pub(crate) registry: Registry,
     pub(crate) cluster: Cluster,
     pub(crate) requests: Requests,
     pub(crate) store: Arc<dyn Images>,
@@ -38,6 +41,7 @@ impl ImageService {
             host,
             disk_space: OnceLock::new(),
             deployments: OnceLock::new(),
+            registry: Registry::new(),
             cluster: requests.cluster().clone(),
             requests,
             store,
@@ -65,8 +69,8 @@ impl ImageService {
             let manifest = self.store.manifest(details.digest, Vec::new()).await?;
             return Ok(ImageContent { layers: manifest.map(|it| it.engine_layers()).unwrap_or_default(), ..content });
         };
-        // Only a pull stores the file listings of layers.
-        content.is_pulled = origin.layers.iter().any(|layer| layer.cached.is_some());
+        // Only a pull or a push stores the file listings of layers, and a pushed image has no reference.
+        content.is_pulled = !origin.reference.is_empty() && origin.layers.iter().any(|layer| layer.cached.is_some());
         for (layer, bytes) in origin.layers.iter().zip(self.store.layer_sizes(details.digest).await?) {
             match content.layers.get_mut(SHARED_LAYERS_MAX - 1) {
                 Some(last) => *last = (details.digest, last.1 + bytes),

@@ -30,10 +30,11 @@ fn normalize_host(text: &str) -> String {
     model::parse_host(text).unwrap_or_else(|| text.to_owned())
 }
 
-/// The hosts of a tenant's machines and services, with duplicates.
+/// The hosts of a tenant's machines, services and registry, with duplicates.
 fn routed_hosts(state: &State, tenant: &Name) -> Vec<String> {
     let routes = state.services_of(tenant).flat_map(|service| &service.spec.machine.options.domains);
     let hosts = routes.filter_map(|text| Some(model::Domain::parse(text)?.host));
+    let hosts = hosts.chain(state.registry_host_of(tenant).map(str::to_owned));
     hosts.chain(state.hosts_after(tenant, "", usize::MAX)).collect()
 }
 

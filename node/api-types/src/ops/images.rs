@@ -103,6 +103,24 @@ operations! {
         request: Empty, response: 204 Empty = "Deleted",
     }
 
+    /// Get the address of the cluster's own registry.
+    GetRegistry() = GET "/v1/registry" {
+        id: "get_registry", permission: allow_scoped("see", "image", VIEW), options: [ReadOptions],
+        request: Empty, response: 200 Item<types::ClusterRegistry>,
+    }
+
+    /// Serve an OCI registry through the ingress, or change its address. Operators only.
+    EnableRegistry() = PUT "/v1/registry" {
+        id: "enable_registry", permission: allow("enable", "registry", OPERATOR_ONLY), options: [WriteOptions],
+        request: Json<types::EnableRegistry>, response: 200 Json<types::ClusterRegistry>,
+    }
+
+    /// Stop serving the cluster's registry. Its images stay. Operators only.
+    DisableRegistry() = DELETE "/v1/registry" {
+        id: "disable_registry", permission: allow("disable", "registry", OPERATOR_ONLY), options: [WriteOptions],
+        request: Empty, response: 204 Empty = "Disabled",
+    }
+
     /// Delete an image that no machine uses.
     DeleteImage(tenant: &str, name: &str) = DELETE "/v1/tenants/{tenant}/images/{name}" {
         id: "delete", permission: allow("delete", "image", USE), options: [WriteOptions],

@@ -88,6 +88,22 @@ pub struct StoredRegistryLogin {
     pub plain_http: bool,
 }
 
+/// A request to enable the cluster's own registry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EnableRegistry {
+    /// `HOST[:PORT]` at which clients reach the ingress. Image references start with it.
+    pub address: String,
+}
+
+/// The cluster's own registry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ClusterRegistry {
+    /// `HOST[:PORT]`. Absent while the registry is disabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
+}
+
 /// A request to set the mirror of a registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -46,6 +46,7 @@ async fn update(
     let limits = update.changed_limits().map_err(|error| invalid_json(&error))?;
     let mut change = TenantPolicyChange::parse(update.limits, [update.ports, update.reach], update.guarded)?;
     change.require_dedicated = update.require_dedicated;
+    change.allow_builds = update.allow_builds;
     let record = match change {
         change if change == TenantPolicyChange::default() => {
             api.backends.setting.set_tenant_limits(&write, &tenant, limits).await?
