@@ -67,6 +67,9 @@ impl ServiceController {
         if let Some(refusal) = blocked_replacements(&self.cluster, &record).into_values().next() {
             record.wait_reason.get_or_insert(refusal.message);
         }
+        if let Some(reason) = self.blocked_release(&record) {
+            record.wait_reason.get_or_insert(reason);
+        }
         let now_ms = self.cluster.ledger().confirmed_time().as_millis() as u64;
         self.cluster.ledger().read(|state| {
             let templates = record.history.iter().map(|earlier| &earlier.machine).chain([&record.spec.machine]);

@@ -232,7 +232,7 @@ pub(crate) fn blocked_replacements(cluster: &Cluster, service: &ServiceRecord) -
 }
 
 /// Whether this node is responsible for a service.
-fn is_assigned(service: &ServiceRecord, me: NodeId, controllers: &BTreeSet<NodeId>) -> bool {
+pub(crate) fn is_assigned(service: &ServiceRecord, me: NodeId, controllers: &BTreeSet<NodeId>) -> bool {
     let Digest(hash) = Digest::of(format!("{}/{}", service.tenant, service.name).as_bytes());
     let mut key = MachineId::default();
     key.0.copy_from_slice(&hash[..16]);

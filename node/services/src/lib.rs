@@ -10,6 +10,7 @@ mod agenda;
 mod api;
 mod decide;
 mod driver;
+mod following;
 mod handle;
 mod metric;
 mod scaling;
@@ -29,6 +30,10 @@ pub fn register(_router: &mut RpcRouter, streams: &mut StreamRouter, starting: &
 
 impl ServiceController {
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
-        vec![Box::pin(driver::run(self.clone())), Box::pin(service_api::run(self.clone()))]
+        vec![
+            Box::pin(driver::run(self.clone())),
+            Box::pin(service_api::run(self.clone())),
+            Box::pin(following::run(self.clone())),
+        ]
     }
 }
