@@ -632,6 +632,7 @@ impl CommandV1 {
             }
             CommandV1::Image(_) => IMAGE_RETENTION_LEVEL,
             CommandV1::Policy(request) if request.is_credit() => policy::CREDIT_LEVEL,
+            CommandV1::Policy(request) if request.is_catalog_source() => policy::CATALOG_LEVEL,
             CommandV1::Policy(request) if request.is_staged_secret() => crate::limits::RELEASE_LEVEL,
             CommandV1::Policy(request) if request.is_protection() => crate::limits::PROTECTION_LEVEL,
             CommandV1::Policy(request) if site::needs_safety_level(request) => SITE_SAFETY_LEVEL,
@@ -657,6 +658,7 @@ impl CommandV1 {
             }
             CommandV1::Secret(_) => 3,
             CommandV1::Setting(ask) => ask.needs_level(),
+            CommandV1::TenantPolicy(ask) if matches!(**ask, TenantPolicyCommand::AllowBuilds { .. }) => 6,
             CommandV1::TenantPolicy(ask) if ask.sets_level_5_limit() => 5,
             CommandV1::TenantPolicy(ask) if matches!(**ask, TenantPolicyCommand::RequireDedicated { .. }) => 5,
             CommandV1::Deploy(it)

@@ -13,7 +13,8 @@ const FALLBACK: &str = "ask an operator or your tenant's admin for help";
 const TENANT_COMMANDS: &str = "alert app budget certificate credit disk domain down events exec export image \
     ingress log-retention logs machine member network projects protect ps run secret service sink snapshot standby \
     up usage volume vpn";
-const CLUSTER_COMMANDS: &str = "audit backup ca can-i doctor node price site sso status tenant token top ui whoami";
+const CLUSTER_COMMANDS: &str =
+    "audit backup ca can-i catalog doctor node price site sso status tenant token top ui whoami";
 /// Commands that act on this host's daemon.
 const HOST_COMMANDS: &str = "init leave recover start stop unit";
 
@@ -29,6 +30,7 @@ const PERMISSIONS: &str = "\
     snapshot=create volume,sso set=update sso,status=see cluster,stop=stop node,token create --api=create token,\
     token create=create join-token,up=deploy project,usage=see usage,volume clone=create volume,\
     volume copies=update volume,volume grow=update volume,volume restore=import volume,\
+    catalog source set=set catalog-source,catalog source delete=delete catalog-source,\
     volume retained restore=restore kept-volume,app secrets list=see app";
 
 /// Global options for the commands in a hint, quoted for a shell. Each is `--NAME VALUE`.

@@ -26,7 +26,9 @@ mod declare;
 
 mod activity;
 mod apps;
+mod builds;
 mod call;
+mod catalog;
 mod cluster;
 pub mod content;
 mod disks;
@@ -62,7 +64,9 @@ mod vpn;
 
 pub use activity::*;
 pub use apps::*;
+pub use builds::*;
 pub use call::{Any, Call, encode_segment, tenant_target};
+pub use catalog::*;
 pub use cluster::*;
 pub use content::Content;
 pub use disks::*;
@@ -109,6 +113,7 @@ macro_rules! subjects {
 }
 
 subjects! {
-    machines, services, projects, apps, images, volumes, disks, networks, sites, vpn, secrets, kv, domains, tenants,
-    protection, survival, unit_backups, unit_standbys, drills, telemetry, usage, security, activity, nodes, cluster, sessions
+    machines, services, projects, apps, images, builds, volumes, disks, networks, sites, vpn, secrets, kv, domains, tenants,
+    protection, survival, unit_backups, unit_standbys, drills, telemetry, usage, security, activity, nodes, cluster, sessions,
+    catalog
 }

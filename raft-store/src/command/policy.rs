@@ -15,6 +15,8 @@ use super::site_unit::SiteUnitV1;
 
 /// The feature level from which the ledger accepts credits.
 pub(super) const CREDIT_LEVEL: u32 = 6;
+/// The feature level from which the ledger accepts catalog sources.
+pub(super) const CATALOG_LEVEL: u32 = 6;
 
 /// The kinds of [`PolicyV1`]. The kind determines the meaning of [`PolicyKeyV1::name`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +67,8 @@ pub enum PolicyKindV1 {
     Credit,
     /// A secret that waits for an app's first deployment. The name is `APP/KEY`.
     StagedSecret,
+    /// A git repository of catalog entries. The name is chosen by an operator.
+    CatalogSource,
 }
 pub type PolicyKind = PolicyKindV1;
 
@@ -224,6 +228,14 @@ pub struct CreditV1 {
     pub reason: String,
 }
 
+/// A git repository of catalog entries.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct CatalogSourceV1 {
+    pub url: String,
+    /// `None` for the repository's default branch.
+    pub branch: Option<String>,
+}
+
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PolicyV1 {
     Sink(SinkV1),
@@ -280,6 +292,7 @@ pub enum PolicyV1 {
     SiteUnit(Box<SiteUnitV1>),
     Credit(Box<CreditV1>),
     StagedSecret,
+    CatalogSource(Box<CatalogSourceV1>),
 }
 pub type Policy = PolicyV1;
 
@@ -309,6 +322,7 @@ impl PolicyV1 {
             Policy::SiteUnit(_) => PolicyKind::SiteUnit,
             Policy::Credit(_) => PolicyKind::Credit,
             Policy::StagedSecret => PolicyKind::StagedSecret,
+            Policy::CatalogSource(_) => PolicyKind::CatalogSource,
         }
     }
 }
@@ -412,6 +426,8 @@ impl PolicyCommandV1 {
             (PolicyCommand::Delete(_), Some(PolicyKind::Drill)) => "end-drill",
             (PolicyCommand::Delete(_), Some(PolicyKind::Credit)) => "delete-credit",
             (PolicyCommand::Delete(_), Some(PolicyKind::StagedSecret)) => "unstage-secret",
+            (PolicyCommand::Delete(_), Some(PolicyKind::CatalogSource)) => "delete-catalog-source",
+            (_, Some(PolicyKind::CatalogSource)) => "set-catalog-source",
             (_, Some(PolicyKind::StagedSecret)) => "stage-secret",
             (_, Some(PolicyKind::Credit)) => "add-credit",
             (_, Some(PolicyKind::Protection)) => "set-protection",
@@ -460,6 +476,11 @@ impl PolicyCommandV1 {
     pub(super) fn is_staged_secret(&self) -> bool {
         matches!(self, PolicyCommand::Put { policy: Policy::StagedSecret, .. })
             || self.key().is_some_and(|key| key.kind == PolicyKind::StagedSecret)
+    }
+
+    pub(super) fn is_catalog_source(&self) -> bool {
+        matches!(self, PolicyCommand::Put { policy: Policy::CatalogSource(_), .. })
+            || self.key().is_some_and(|key| key.kind == PolicyKind::CatalogSource)
     }
 
     pub(super) fn is_protection(&self) -> bool {

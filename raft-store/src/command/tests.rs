@@ -381,6 +381,15 @@ fn protection_commands_require_level_6_and_keep_their_encoding() {
 }
 
 #[test]
+fn catalog_commands_keep_their_encoding() {
+    use crate::policies::catalog::{CatalogSource, set_source};
+    let source = CatalogSource { url: "file:///a".into(), branch: Some("b".into()) };
+    let commands = [set_source(&name("acme"), Some(source)), set_source(&name("acme"), None)];
+    let digests = commands.map(|command| Digest::of(&encode_envelope(command)).short());
+    assert_eq!(digests.join(" "), "ff1cbbe286 dee8bcd8de");
+}
+
+#[test]
 fn dns_challenge_commands_keep_their_encoding() {
     let zone = AcmeZone { zone: "acme.a.example".into(), nameserver: "ns.a.example".into(), port: 53 };
     let commands = [
@@ -398,6 +407,15 @@ fn postponing_an_order_requires_level_6_and_keeps_its_encoding() {
     let command = certificate_command("default", "a.example", postpone);
     assert_eq!(command.needs_level(), 6);
     assert_eq!(Digest::of(&encode_envelope(command)).short(), "94d9615809");
+}
+
+#[test]
+fn allowing_builds_requires_level_6_and_keeps_its_encoding() {
+    let (tenant, change) = (name("sub"), Box::default());
+    let command =
+        tenant_policy(TenantPolicyCommand::AllowBuilds { allowed: true, tenant, change, expected_revision: Some(7) });
+    assert_eq!(command.needs_level(), 6);
+    assert_eq!(Digest::of(&encode_envelope(command)).short(), "797a3d063d");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! packages use the module of their subject.
 
 pub mod billing;
+pub mod catalog;
 pub mod connectivity;
 pub mod drills;
 pub mod level_hold;

@@ -86,6 +86,7 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::NamedTarget => ("backup target".into(), 64),
         PolicyKind::Drill => ("drill".into(), 32),
         PolicyKind::StagedSecret => ("staged secret".into(), 1_000),
+        PolicyKind::CatalogSource => ("catalog source".into(), 16),
         PolicyKind::Floating => ("floating address".into(), 64),
         PolicyKind::Routes => (reason!(RouteListNoun), NETWORKS_PER_TENANT_MAX),
         PolicyKind::Lan => (reason!(LanNoun), NETWORKS_PER_TENANT_MAX),
@@ -225,6 +226,7 @@ impl State {
             PolicyKind::Sink | PolicyKind::Mute => true,
             PolicyKind::Prices
             | PolicyKind::Credit
+            | PolicyKind::CatalogSource
             | PolicyKind::Provider
             | PolicyKind::SiteLink
             | PolicyKind::NamedTarget => key.tenant.is_none(),

@@ -23,7 +23,9 @@ macro_rules! convert_variants {
 
 mod access;
 mod app;
+mod build;
 mod ca;
+mod catalog;
 mod cluster;
 mod connectivity;
 mod denial;
@@ -67,7 +69,9 @@ mod volume_settings;
 
 pub use access::*;
 pub use app::*;
+pub use build::*;
 pub use ca::*;
+pub use catalog::*;
 pub use cluster::*;
 pub use connectivity::*;
 pub use denial::*;

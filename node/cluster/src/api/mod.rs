@@ -1,6 +1,7 @@
-//! The admin API for nodes, join tokens, CA rotation and the feature level.
+//! The admin API for nodes, join tokens, CA rotation, catalog sources and the feature level.
 
 pub(crate) mod ca;
+mod catalog_sources;
 mod feature_level;
 pub(crate) mod nodes;
 pub(crate) mod views;
@@ -13,5 +14,5 @@ use crate::requests::Requests;
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<Requests>) -> Vec<Route> {
-    ca::routes(handle).into_iter().chain(feature_level::routes(handle)).collect()
+    [ca::routes(handle), catalog_sources::routes(handle), feature_level::routes(handle)].concat()
 }

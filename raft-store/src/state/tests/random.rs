@@ -377,6 +377,10 @@ fn policy_command() -> impl Strategy<Value = Command> {
             let rules = crate::policies::protection::Protection { copies, ..Default::default() };
             crate::policies::protection::set_default(tenant.as_ref(), copies.map(|_| &rules))
         }),
+        proptest::option::of("[a-z]{3}").prop_map(|url| {
+            use crate::policies::catalog::{CatalogSource, set_source};
+            set_source(&name("acme"), url.map(|url| CatalogSource { url, branch: None }))
+        }),
         any::<u64>().prop_map(|export| policy(PolicyCommand::ReleaseUsage { export })),
         any::<u64>().prop_map(|copied_to| policy(PolicyCommand::HandOverSinks { copied_to })),
         (small_id(), tenant(), any::<u64>()).prop_map(|(batch, tenant, hour)| report_usage(
@@ -432,6 +436,10 @@ fn tenant_policy_command() -> impl Strategy<Value = Command> {
             .prop_map(|(tenant, host)| tenant_policy(TenantPolicyCommand::Release { tenant, host: host.into() })),
         (small_id(), proptest::option::of(tenant()))
             .prop_map(|(n, tenant)| tenant_policy(TenantPolicyCommand::Dedicate { node: node_id(n), tenant })),
+        (tenant(), any::<bool>()).prop_map(|(tenant, allowed)| {
+            let change = Box::default();
+            tenant_policy(TenantPolicyCommand::AllowBuilds { allowed, tenant, change, expected_revision: None })
+        }),
         (tenant(), any::<bool>()).prop_map(|(tenant, required)| {
             tenant_policy(TenantPolicyCommand::RequireDedicated {
                 required,
