@@ -167,6 +167,9 @@ pub enum Command {
     Config(compose::ConfigArgs),
     /// Export services and machines as a compose file
     Export(compose::ExportArgs),
+    /// Create projects from ready-to-run applications
+    #[command(subcommand)]
+    Catalog(crate::catalog::CatalogCommand),
     /// Develop and deploy JavaScript apps
     #[command(subcommand)]
     App(AppCommand),

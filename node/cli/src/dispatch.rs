@@ -115,6 +115,7 @@ fn run_command(cli: Cli, run_node_command: NodeCommandRunner<'_>) -> Result<u8, 
         Command::Manual { directory } => Ok(clap_mangen::generate_to(super::help::manual(), directory).map(|()| 0)?),
         Command::Context(command) => block_on(login::run(&cli.global, command)).map(|()| 0),
         Command::Config(config) => compose::config(&cli.global, &config).map(|()| 0),
+        Command::Catalog(command) => block_on(super::catalog::run(cli.global, command)).map(|()| 0),
         Command::Audit(command) => block_on(super::audit::run(&cli.global, command)).map(|()| 0),
         Command::Ingress(ingress::IngressCommand::HashPassword(args)) => {
             super::password_hash::run(&cli.global, &args).map(|()| 0)
@@ -326,6 +327,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Init(_) | Command::Join(_) | Command::Start(_) | Command::Exec(_) | Command::Config(_) => Ok(()),
         Command::Version | Command::Completion { .. } | Command::Unit(_) | Command::Context(_) => Ok(()),
         Command::Audit(_) | Command::Doctor(_) | Command::Debug(_) | Command::Restore(_) => Ok(()),
+        Command::Catalog(_) => Ok(()),
         Command::Demo { .. } | Command::CounterServer { .. } | Command::Manual { .. } | Command::AppServer(_) => Ok(()),
     }?;
     Ok(0)

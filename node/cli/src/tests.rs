@@ -100,6 +100,8 @@ const COMMAND_LINES: &[&str] = &[
     "disk delete 0a1b2c3d4e --yes",
     "disk abandon db --yes",
     "image from-host tools /bin/sh /bin/cat",
+    "image build -t web -f ci/Dockerfile --build-arg A=b --cpu 1 --memory 1GiB --disk 5GiB --timeout 5m src",
+    "image create-builder",
     "image list --tenant acme",
     "image delete tools",
     "tenant create acme --parent default --machines 20 --memory 16GiB --cpu 8 --volumes 100GiB",
@@ -268,6 +270,7 @@ fn compose_commands_parse() {
         "logs web db -f -n 5 -t --since 10m",
         "config --services -o json",
         "export -p shop",
+        "catalog init wiki handbook --from git@git.example:catalog --branch stable",
     ] {
         parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     }

@@ -65,3 +65,17 @@ pub(super) fn write(directory: &Path, monitor: IpAddr) -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+/// The URL of a git repository with the catalog entry `wiki`, which is created on first use.
+pub(super) fn catalog(directory: &Path) -> String {
+    let path = directory.join("catalog");
+    if !path.exists() {
+        let entry = json!({"x-catalog": {"description": "Wiki"}, "services": {"web": {"image": "base"}}});
+        fs::create_dir_all(path.join("wiki")).expect("a directory");
+        fs::write(path.join("wiki/compose.yaml"), entry.to_string()).expect("a file");
+        let script = "git init -q && git add . && git -c user.name=soak -c user.email=soak@example.org commit -qm wiki";
+        let status = std::process::Command::new("sh").args(["-c", script]).current_dir(&path).status();
+        assert!(status.is_ok_and(|status| status.success()), "git failed in {}", path.display());
+    }
+    format!("file://{}", path.display())
+}

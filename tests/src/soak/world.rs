@@ -171,6 +171,7 @@ impl World {
             // Command lines have no quoting, so plus signs separate the options.
             ("@route", route) => Some(route.replace('+', " ")),
             ("@monitor", _) => Some(format!("{monitor}/32")),
+            ("@catalog", _) => Some(fixtures::catalog(&self.directory)),
             ("@repository", suffix) => {
                 let path = self.directory.join(format!("backups-{site}-{tenant}{suffix}"));
                 fs::create_dir_all(&path).expect("a directory");
