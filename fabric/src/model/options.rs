@@ -181,6 +181,9 @@ pub struct MachineOptions {
     /// Prevents processes from gaining privileges through setuid files.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_new_privileges: bool,
+    /// Uses the sandbox profile for image builders, which may mount file systems.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub builder: bool,
     /// Allocates a terminal.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tty: bool,
@@ -290,7 +293,7 @@ impl MachineOptions {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == level_2_only => 2,
             _ if self.is_lan_router() || !self.folders.is_empty() || !self.kv_links.is_empty() => 6,
-            _ if !self.no_dnat_tcp.is_empty() || !self.no_dnat_udp.is_empty() => 6,
+            _ if !self.no_dnat_tcp.is_empty() || !self.no_dnat_udp.is_empty() || self.builder => 6,
             _ if self.domains.iter().any(|text| route::needs_level_6(text)) => 6,
             _ if self.constraints.iter().chain(&self.preferences).any(|it| Constraint::architecture(it).is_some()) => 6,
             _ if !self.cpu_model.is_empty() || self.windows => 5,

@@ -121,6 +121,7 @@ pub(crate) fn check_kind(spec: &MachineSpec) -> Result<(), Invalid> {
         ("cap_add", !options.cap_add.is_empty() && !options.is_lan_router()),
         ("cap_drop", !options.cap_drop.is_empty()),
         ("devices", !options.devices.is_empty()),
+        ("builder", options.builder),
         ("files", !options.files.is_empty()),
         ("secrets", !options.secrets.is_empty()),
         ("kv", !options.kv.is_empty()),

@@ -39,6 +39,9 @@ pub enum TenantCommand {
         /// Never schedule the tenant's machines on shared nodes, even if it has no dedicated node
         #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
         require_dedicated: Option<bool>,
+        /// Allow the tenant and its subtenants to build images in the cluster, in machines that can mount file systems
+        #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true, conflicts_with = "require_dedicated")]
+        allow_builds: Option<bool>,
         #[command(flatten)]
         limits: LimitFlags,
     },
@@ -123,6 +126,7 @@ impl LimitFlags {
             reach,
             guarded: self.guarded,
             require_dedicated: None,
+            allow_builds: None,
             quota: self.into_quota_patch(),
         }
     }
@@ -220,8 +224,8 @@ pub(crate) async fn run(session: &mut Session, command: TenantCommand) -> Result
             let tenant = session.write(ops::CreateTenant::at().partial_body(&body)).await?;
             output::print_name(output, &tenant, &tenant.name)
         }
-        TenantCommand::Update { name, require_dedicated, limits } => {
-            let body = UpdateTenant { require_dedicated, ..limits.into_update() };
+        TenantCommand::Update { name, require_dedicated, allow_builds, limits } => {
+            let body = UpdateTenant { require_dedicated, allow_builds, ..limits.into_update() };
             if body == UpdateTenant::default() {
                 return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode tenant update --help"));
             }

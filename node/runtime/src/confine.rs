@@ -149,6 +149,13 @@ const ALLOWED_BY_CAPABILITY: [(&str, &[libc::c_long]); 5] = [
     ("SYS_TTY_CONFIG", &[libc::SYS_vhangup]),
 ];
 
+/// System calls that the builder profile allows. It adds `SYS_ADMIN`, but few of that capability's calls: buildah's
+/// chroot isolation mounts overlays in new mount and UTS namespaces, and needs nothing else.
+const ALLOWED_FOR_BUILDERS: [libc::c_long; 4] =
+    [libc::SYS_mount, libc::SYS_pivot_root, libc::SYS_sethostname, libc::SYS_umount2];
+/// The flags with which a builder may call `unshare`. The last two create no namespace.
+const BUILDER_UNSHARE_FLAGS: i32 = libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_FS | libc::CLONE_FILES;
+
 /// The newest system call reviewed for these lists: `removexattrat`, added in Linux 6.13. Its number is the same on all
 /// architectures.
 const NEWEST_SYSCALL: u32 = 466;
@@ -174,19 +181,26 @@ fn arg_rule(argument: u8, op: SeccompCmpOp, value: u64) -> Result<SeccompRule, s
     SeccompRule::new(vec![SeccompCondition::new(argument, SeccompCmpArgLen::Dword, op, value)?])
 }
 
+/// Rules that match a call whose first argument has any of these flags.
+fn any_flag_rules(flags: i32) -> Result<Vec<SeccompRule>, seccompiler::BackendError> {
+    let bits = (0..u32::BITS).map(|bit| 1_u64 << bit).filter(|bit| u64::from(flags as u32) & bit != 0);
+    bits.map(|bit| arg_rule(0, SeccompCmpOp::MaskedEq(bit), bit)).collect()
+}
+
 fn errno_filter(rules: BTreeMap<i64, Vec<SeccompRule>>, errno: i32) -> Result<BpfProgram, seccompiler::BackendError> {
     let arch = std::env::consts::ARCH.try_into()?;
     SeccompFilter::new(rules, SeccompAction::Allow, SeccompAction::Errno(errno as u32), arch)?.try_into()
 }
 
-/// The seccomp filters for a machine with these capabilities. A filter returns a single error code, so there is one per
-/// code.
-fn seccomp_filters(capabilities: u64, is_restricted: bool) -> Result<Vec<BpfProgram>, seccompiler::BackendError> {
+/// The seccomp filters for a machine. A filter returns a single error code, so there is one per code.
+fn seccomp_filters(options: &MachineOptions) -> Result<Vec<BpfProgram>, seccompiler::BackendError> {
+    let capabilities = capability_mask(options);
     let has = |name: &str| capability_bits(name).is_some_and(|bit| capabilities & bit != 0);
     let allowed: Vec<libc::c_long> = ALLOWED_BY_CAPABILITY
         .iter()
         .filter(|(name, _)| has(name))
         .flat_map(|(_, calls)| calls.iter().copied())
+        .chain(ALLOWED_FOR_BUILDERS.into_iter().filter(|_| options.builder))
         .collect();
     let denied = DENIED_SYSCALLS.iter().filter(|call| !allowed.contains(call));
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = denied.map(|call| (*call, vec![])).collect();
@@ -195,11 +209,14 @@ fn seccomp_filters(capabilities: u64, is_restricted: bool) -> Result<Vec<BpfProg
     let sockets = DENIED_SOCKETS.iter().map(|family| arg_rule(0, SeccompCmpOp::Eq, *family as u64));
     rules.insert(libc::SYS_socket, sockets.collect::<Result<_, _>>()?);
     // If two filters deny a call, the later one determines the error.
-    let mut filters = if is_restricted { restricted_filters()?.into() } else { vec![] };
+    let mut filters = if options.guarded { restricted_filters()?.into() } else { vec![] };
     if !allowed.contains(&libc::SYS_unshare) {
-        let namespaces =
-            NEW_NAMESPACES.iter().map(|flag| arg_rule(0, SeccompCmpOp::MaskedEq(*flag as u64), *flag as u64));
-        rules.insert(libc::SYS_clone, namespaces.collect::<Result<_, _>>()?);
+        let allowed_flags = if options.builder { BUILDER_UNSHARE_FLAGS } else { 0 };
+        let namespaces = NEW_NAMESPACES.into_iter().fold(0, |all, flag| all | flag);
+        rules.insert(libc::SYS_clone, any_flag_rules(namespaces & !allowed_flags)?);
+        if options.builder {
+            rules.insert(libc::SYS_unshare, any_flag_rules(!allowed_flags)?);
+        }
         // Seccomp cannot inspect the flags of clone3, which are behind a pointer. ENOSYS makes libc fall back to clone.
         filters.push(errno_filter(BTreeMap::from([(libc::SYS_clone3, vec![])]), libc::ENOSYS)?);
     }
@@ -321,8 +338,8 @@ pub(crate) fn confine(options: &MachineOptions, user: &Identity) -> io::Result<(
         let max = getrlimit(Resource::RLIMIT_CORE)?.1.min(1);
         setrlimit(Resource::RLIMIT_CORE, max, max)?;
     }
-    let keep = capability_mask(options);
-    let programs = seccomp_filters(keep, options.guarded)
+    let keep = capability_mask(options) | capability_bits("SYS_ADMIN").filter(|_| options.builder).unwrap_or(0);
+    let programs = seccomp_filters(options)
         .map_err(|error| io::Error::other(format!("failed to build the seccomp filter: {error}")))?;
     // The filters come first, while this process has CAP_SYS_ADMIN in its namespace. Without that, the kernel demands
     // `no_new_privs`, under which set-user-ID programs such as `sudo` and `su` do not work.
@@ -357,8 +374,9 @@ mod tests {
 
     #[test]
     fn the_filters_compile_and_fit_the_kernel() {
-        for capabilities in [0, u64::MAX] {
-            let programs = seccomp_filters(capabilities, true).unwrap();
+        for (cap_add, builder) in [(vec![], false), (vec![], true), (vec!["ALL".to_owned()], false)] {
+            let options = MachineOptions { cap_add, builder, guarded: true, ..Default::default() };
+            let programs = seccomp_filters(&options).unwrap();
             assert!(programs.iter().all(|program| !program.is_empty() && program.len() < 4096));
         }
     }

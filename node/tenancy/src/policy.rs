@@ -38,6 +38,7 @@ impl TenantPolicyBackend for Tenancy {
                 ports: to_strings(state.granted_ports(tenant)),
                 reach: to_strings(bounds.iter().flat_map(|bounds| &bounds.allowed_ranges)),
                 require_dedicated: state.requires_dedicated(tenant),
+                allow_builds: state.allows_builds(tenant),
                 nodes: to_strings(policy.dedicated_nodes.iter().filter_map(|node| Some(&state.nodes.get(node)?.name)))
                     .into(),
             }
@@ -63,18 +64,26 @@ impl TenantPolicyBackend for Tenancy {
         write: &Write,
         (name, new): (&Name, Option<Option<Name>>),
         quota: Vec<Limit>,
-        TenantPolicyChange { limits, ports, egress_ranges: reach, is_restricted, require_dedicated }: TenantPolicyChange,
+        change: TenantPolicyChange,
     ) -> Result<TenantRecord> {
+        let TenantPolicyChange { limits, ports, egress_ranges: reach, is_restricted, require_dedicated, allow_builds } =
+            change;
         if matches!(new, Some(Some(_))) || self.cluster.ledger().read(|state| state.root_tenant(name) != *name) {
             super::effect_checks::check_subtenant_limits(&limits)?;
         }
         let (tenant, change) =
             (name.clone(), TenantChange { quota: quota.clone(), limits, ports, allowed_ranges: reach, is_restricted });
         let expected_revision = write.if_revision;
-        let action = match (new.clone(), require_dedicated) {
-            (Some(parent), _) => TenantPolicyCommand::Create { tenant, parent, change },
-            (None, None) => TenantPolicyCommand::Change { tenant, change, expected_revision },
-            (None, Some(required)) => {
+        let action = match (new.clone(), require_dedicated, allow_builds) {
+            (Some(parent), ..) => TenantPolicyCommand::Create { tenant, parent, change },
+            (None, None, None) => TenantPolicyCommand::Change { tenant, change, expected_revision },
+            (None, Some(_), Some(allowed)) => {
+                return Err(Failure::invalid("allow_builds", allowed, "a request without require_dedicated"));
+            }
+            (None, None, Some(allowed)) => {
+                TenantPolicyCommand::AllowBuilds { allowed, tenant, change: Box::new(change), expected_revision }
+            }
+            (None, Some(required), None) => {
                 TenantPolicyCommand::RequireDedicated { required, tenant, change: Box::new(change), expected_revision }
             }
         };

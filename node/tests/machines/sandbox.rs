@@ -151,6 +151,36 @@ async fn granted_devices_and_capabilities_allow_nothing_more() {
     }
 }
 
+#[tokio::test]
+#[ignore = "needs root and namespaces"]
+async fn builder_profile_allows_only_mounts_and_two_namespaces() {
+    use nix::libc;
+
+    let world = World::new();
+    let mut launch = world.script_launch(1, "sleep 60");
+    launch.spec.options.builder = true;
+    let id = world.start(&launch).await;
+    let (out, code) = world.exec(id, &["mount", "-t", "tmpfs", "none", "/tmp"]).await;
+    assert_eq!(code, 0, "{out}");
+    let (unshare, denied) = (libc::SYS_unshare, libc::EPERM);
+    for (call, argument, errno) in [
+        (unshare, libc::CLONE_NEWNS | libc::CLONE_NEWUTS, 0),
+        (unshare, libc::CLONE_NEWNS | libc::CLONE_NEWUSER, denied),
+        (unshare, libc::CLONE_NEWNET, denied),
+        (unshare, libc::CLONE_NEWPID, denied),
+        (unshare, libc::CLONE_NEWIPC, denied),
+        (unshare, libc::CLONE_NEWCGROUP, denied),
+        (libc::SYS_clone, libc::CLONE_NEWUSER, denied),
+        (libc::SYS_clone3, 0, libc::ENOSYS),
+        (libc::SYS_setns, -1, denied),
+        (libc::SYS_fsopen, 0, denied),
+        (libc::SYS_move_mount, -1, denied),
+    ] {
+        let script = format!("print syscall({call}, {argument}, 0, 0, 0, 0) < 0 ? 0 + $! : 0");
+        assert_eq!(world.exec(id, &["perl", "-e", &script]).await.0, errno.to_string(), "{script}");
+    }
+}
+
 /// A launch whose image defines its own users.
 fn launch_with_users(world: &World, number: u8, script: &str) -> Launch {
     let launch = world.script_launch(number, script);

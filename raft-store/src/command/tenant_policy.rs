@@ -78,6 +78,14 @@ pub enum TenantPolicyCommandV1 {
         change: Box<TenantChange>,
         expected_revision: Option<u64>,
     },
+    /// Grants or revokes the sandbox profile for image builders.
+    AllowBuilds {
+        allowed: bool,
+        tenant: Name,
+        /// Other changes to apply in the same entry.
+        change: Box<TenantChange>,
+        expected_revision: Option<u64>,
+    },
 }
 pub type TenantPolicyCommand = TenantPolicyCommandV1;
 
@@ -96,6 +104,8 @@ impl TenantPolicyCommandV1 {
             TenantPolicyCommand::Dedicate { .. } => "dedicate-node",
             TenantPolicyCommand::RequireDedicated { required: true, .. } => "require-dedicated-nodes",
             TenantPolicyCommand::RequireDedicated { required: false, .. } => "allow-shared-nodes",
+            TenantPolicyCommand::AllowBuilds { allowed: true, .. } => "allow-builds",
+            TenantPolicyCommand::AllowBuilds { allowed: false, .. } => "deny-builds",
             TenantPolicyCommand::IngressPorts { .. } => "note-door",
             TenantPolicyCommand::Claim { .. } => "add-domain",
             TenantPolicyCommand::ProofLost { .. } => "lose-proof",
@@ -113,7 +123,9 @@ impl TenantPolicyCommandV1 {
             TenantPolicyCommand::Create { tenant, .. } | TenantPolicyCommand::Change { tenant, .. } => {
                 (Some(tenant), tenant.to_string())
             }
-            TenantPolicyCommand::RequireDedicated { tenant, .. } => (Some(tenant), tenant.to_string()),
+            TenantPolicyCommand::RequireDedicated { tenant, .. } | TenantPolicyCommand::AllowBuilds { tenant, .. } => {
+                (Some(tenant), tenant.to_string())
+            }
             TenantPolicyCommand::Dedicate { node, .. } | TenantPolicyCommand::IngressPorts { node, .. } => {
                 (None, node.to_string())
             }

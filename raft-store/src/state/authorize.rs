@@ -106,6 +106,7 @@ impl State {
             }
             TenantPolicyCommand::Dedicate { .. }
             | TenantPolicyCommand::RequireDedicated { .. }
+            | TenantPolicyCommand::AllowBuilds { .. }
             | TenantPolicyCommand::IngressPorts { .. }
             | TenantPolicyCommand::Claim { proof: OwnershipProof::Granted, .. } => false,
             _ => request.subject().0.is_some_and(|tenant| self.is_within(tenant, actor)),

@@ -165,16 +165,19 @@ fn may_grow_usage(command: &Command) -> bool {
     }
 }
 
-/// Tenant tokens may not grant devices or capabilities, or change the workload of a machine that has them.
-fn check_privileges(old: Option<(&MachineSpec, bool)>, new: &MachineSpec) -> Result<(), Refusal> {
+/// Whether a spec runs the same code as before. `old` also says whether the image is the same.
+fn is_same_workload(old: Option<(&MachineSpec, bool)>, new: &MachineSpec) -> bool {
     let workload = |spec: &MachineSpec| {
         let mut spec = MachineSpec { resources: Resources::default(), labels: Default::default(), ..spec.clone() };
         spec.options.history = Default::default();
         spec
     };
-    if !new.options.is_privileged()
-        || old.is_some_and(|(old, is_same_image)| is_same_image && workload(old) == workload(new))
-    {
+    old.is_some_and(|(old, is_same_image)| is_same_image && workload(old) == workload(new))
+}
+
+/// Tenant tokens may not grant devices or capabilities, or change the workload of a machine that has them.
+fn check_privileges(old: Option<(&MachineSpec, bool)>, new: &MachineSpec) -> Result<(), Refusal> {
+    if !new.options.is_privileged() || is_same_workload(old, new) {
         return Ok(());
     }
     let message = reason!(PrivilegedWorkload);
@@ -371,6 +374,9 @@ impl State {
         for (tenant, old, new) in machines.chain(services) {
             if by_token {
                 check_privileges(old, new)?;
+            }
+            if by_token && new.options.builder && !is_same_workload(old, new) {
+                self.check_builds(tenant)?;
             }
             self.check_new_folders(tenant, old.map(|(old, _)| old), new)?;
             let address = |port: Publish| (port.ip, port.host_port);

@@ -76,6 +76,10 @@ impl State {
                 self.change_tenant_policy(tenant, change, *expected_revision)?;
                 return Ok(self.require_dedicated(tenant, *required));
             }
+            TenantPolicyCommand::AllowBuilds { allowed, tenant, change, expected_revision } => {
+                self.change_tenant_policy(tenant, change, *expected_revision)?;
+                return Ok(self.allow_builds(tenant, *allowed));
+            }
             TenantPolicyCommand::Dedicate { node, tenant } => self.dedicate(*node, tenant.as_ref())?,
             TenantPolicyCommand::IngressPorts { node, ports } => {
                 self.node_of(*node)?;
@@ -264,6 +268,7 @@ impl State {
             .tenant_policies
             .keys()
             .chain(&self.settings.extension.require_dedicated)
+            .chain(&self.settings.extension.allow_builds)
             .chain(self.domains.values().map(|domain| &domain.tenant));
         if let Some(gone) = owners.into_iter().find(|tenant| !self.tenants.contains_key(*tenant)) {
             return Err(

@@ -21,6 +21,8 @@ pub struct TenantPolicyChange {
     pub is_restricted: Option<bool>,
     /// Whether the tenant requires dedicated nodes. Only for existing tenants.
     pub require_dedicated: Option<bool>,
+    /// Whether the tenant may run image builders. Only for existing tenants.
+    pub allow_builds: Option<bool>,
 }
 
 fn parse_all<T: std::str::FromStr<Err: ToString>>(field: &str, texts: Option<Vec<String>>) -> Result<Option<Vec<T>>> {
@@ -47,6 +49,7 @@ impl TenantPolicyChange {
             egress_ranges: reach,
             is_restricted,
             require_dedicated: None,
+            allow_builds: None,
         })
     }
 }

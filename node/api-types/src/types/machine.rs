@@ -252,6 +252,9 @@ pub struct MachineSpec {
     /// Prevents processes from gaining privileges through setuid files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_new_privileges: bool,
+    /// Uses the sandbox profile for image builders, which may mount file systems. The tenant needs `allow_builds`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub builder: bool,
     /// Allocates a terminal for the main process; see `console`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tty: bool,
@@ -376,7 +379,7 @@ options! {
     api cap_add cap_drop devices domains entrypoint files health hosts init kv no_new_privileges on_loss read_only secrets
     shm_bytes stdin stop_signal stop_timeout_ms sysctls tmpfs tty ulimits user volumes workdir
     hostname unset_env engine kind uefi host_cpu cpu_model windows no_virtio ssh_keys cloud_init constraints preferences
-    folders kv_links
+    folders kv_links builder
 }
 
 impl MachineSpec {

@@ -144,6 +144,10 @@ pub struct UpdateTenant {
     /// alert. Operators only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub require_dedicated: Option<bool>,
+    /// Whether the tenant and its subtenants may build images in the cluster. Operators only. Cannot be combined with
+    /// `require_dedicated`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_builds: Option<bool>,
 }
 
 impl UpdateTenant {

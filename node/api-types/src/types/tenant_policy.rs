@@ -36,6 +36,9 @@ pub struct TenantPolicy {
     pub nodes: NodeList,
     /// Whether the tenant's machines stay pending while it has no dedicated node.
     pub require_dedicated: bool,
+    /// Whether the tenant may build images in the cluster, by its own grant or that of a parent tenant.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_builds: bool,
 }
 
 /// How domain ownership was established.

@@ -54,6 +54,9 @@ impl Requests {
         if caller.rights != Rights::Operator && by != MachineAccess::Forward && record.spec.options.is_privileged() {
             return Err(Failure::denied("only operators can access a machine with host devices or added capabilities"));
         }
+        if caller.rights != Rights::Operator && record.spec.options.builder {
+            self.cluster.ledger().read(|state| state.check_builds(&record.tenant))?;
+        }
         if caller.token.is_some() && caller.fence.is_none() {
             self.throttle_write(caller).await?;
             let action = TenantPolicyCommand::AuditAccess {

@@ -267,6 +267,32 @@ fn token_cannot_restore_privileges_or_change_a_privileged_workload() {
     assert!(apply_with_token(world, "a", change_web(ServiceChange::RollBack(Some(1)))).starts_with("denied"));
 }
 
+fn allow_builds(tenant: &str, allowed: bool) -> Command {
+    let (tenant, change) = (name(tenant), Box::default());
+    tenant_policy(TenantPolicyCommand::AllowBuilds { allowed, tenant, change, expected_revision: None })
+}
+
+#[test]
+fn token_creates_builders_only_with_an_operators_grant() {
+    let builder = MachineSpec { options: MachineOptions { builder: true, ..Default::default() }, ..spec(GIB) };
+    assert_eq!(World::at_level(5).err(allow_builds("default", true)), codes::FEATURE_LEVEL);
+    assert_eq!(World::at_level(5).err(create_in("default", 1, builder.clone())), codes::FEATURE_LEVEL);
+    let world = &mut world();
+    world.ok(Command::CreateTenant { name: name("sub"), parent: Some(name("a")), quota: Quota::default() });
+    assert!(apply_with_token(world, "a", create_in("a", 1, builder.clone())).starts_with("denied"));
+    assert!(apply_with_token(world, "a", allow_builds("sub", true)).starts_with("denied"));
+    world.ok(allow_builds("a", true));
+    assert!(world.state.allows_builds(&name("sub")));
+    assert_eq!(apply_with_token(world, "a", create_in("a", 1, builder.clone())), "ok");
+    assert!(apply_with_token(world, "b", create_in("b", 2, builder.clone())).starts_with("denied"));
+    world.ok(allow_builds("a", false));
+    assert!(apply_with_token(world, "a", create_in("a", 3, builder)).starts_with("denied"));
+
+    world.ok(allow_builds("sub", true));
+    world.ok(Command::DeleteTenant { name: name("sub"), expected_revision: None });
+    assert!(!world.state.allows_builds(&name("sub")));
+}
+
 #[test]
 fn dedicated_node_and_its_tenant_use_only_each_other() {
     let world = &mut world();

@@ -24,7 +24,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("VolumeCommand", "PassRetention Damaged Repair Sync"),
     ("FailoverCommand", "AcceptLoss Acknowledge Assess Cancel Retained"),
     ("MaintenanceCommand", "FinishSnapshot HoldSnapshot"),
-    ("TenantPolicyCommand", "Change Dedicate IngressPorts ProofLost Release AuditAccess RequireDedicated"),
+    ("TenantPolicyCommand", "Change Dedicate IngressPorts ProofLost Release AuditAccess RequireDedicated AllowBuilds"),
 ];
 /// Commands that nodes send as reports. They are tested in `shares`.
 const NODE_REPORTS: [&str; 3] = ["Command::Alert", "PolicyCommand::Usage", "CertificateCommand::Fail"];
