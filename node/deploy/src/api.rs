@@ -179,6 +179,7 @@ pub fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
         bind_method(ops::ImportImageChunks, handle, Deployer::import_image_chunks),
     ];
     routes.extend(crate::app_api::routes(handle));
+    routes.extend(crate::build::routes(handle));
     routes
 }
 

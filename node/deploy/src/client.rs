@@ -354,6 +354,10 @@ impl DeployJob<'_> {
         self.wait_for(ops::GetMachine::at(self.tenant_name(), machine).wait("running")).await
     }
 
+    pub(crate) async fn wait_machine_stopped(&self, machine: &str) -> Result<()> {
+        self.wait_for(ops::GetMachine::at(self.tenant_name(), machine).wait("stopped")).await
+    }
+
     pub(crate) async fn check_machine_ready(&self, machine: &str) -> Result<()> {
         self.call_only(ops::GetMachine::at(self.tenant_name(), machine).wait("ready").timeout(Duration::ZERO)).await
     }

@@ -1,4 +1,4 @@
-//! Deploys projects and apps, and serves the API for them and for operations.
+//! Deploys projects and apps, builds images, and serves the API for them and for operations.
 //!
 //! Start at `api`, which turns a change into a deployment request. `project` and `app` plan and run its steps through
 //! `client`, and see the node only through `context`. `executor` stores the request in the ledger and runs it.
@@ -13,6 +13,8 @@
 mod api;
 mod app;
 mod app_api;
+mod build;
+mod builder_name;
 mod cancel;
 mod chunks;
 mod client;
@@ -54,6 +56,10 @@ pub mod messages {
 impl Deployer {
     /// The background tasks, which end when the node stops.
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
-        vec![Box::pin(executor::supervise(self.clone())), Box::pin(last_copy::maintain(self.clone()))]
+        vec![
+            Box::pin(executor::supervise(self.clone())),
+            Box::pin(last_copy::maintain(self.clone())),
+            Box::pin(build::expire(self.clone())),
+        ]
     }
 }

@@ -32,9 +32,9 @@ mod volumes;
 /// Delay before retrying a request while the ledger has no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A session fails if the machine sends nothing for this long, not even a heartbeat.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much of a command's stderr is reported.
-const STDERR_BYTES_MAX: usize = 4096;
+pub(crate) const STDERR_BYTES_MAX: usize = 4096;
 
 /// Runs deployment steps on this node for one caller and tenant.
 pub(crate) struct NodeDeployContext<'a> {

@@ -19,6 +19,38 @@ const REMOVE_BATCH: usize = 32;
 /// Bytes of a manifest in one ledger entry.
 const MANIFEST_PART_BYTES: usize = 200 << 10;
 
+impl NodeDeployContext<'_> {
+    /// Copies an uploaded tar archive into a running machine.
+    pub(crate) async fn copy_archive(&self, machine: &str, query: CopyFiles, archive: &[Digest]) -> Result<()> {
+        let stream = self
+            .deployer
+            .agent
+            .copy(&self.authorize_session()?, &self.tenant, &parse_name("machine", machine)?, query)
+            .await?;
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let sending = async {
+            for (done, digest) in archive.iter().enumerate() {
+                self.set_phase(&format!("copying files to machine {machine} ({}%)", 100 * done / archive.len()));
+                for part in
+                    self.deployer.read_or_fetch_chunk(&self.tenant, *digest).await?.chunks(FRAME_PAYLOAD_BYTES_MAX)
+                {
+                    if ExecFrame::Stdin(part.to_vec()).write(&mut writer).await.is_err() {
+                        // Stop sending, and let `wait_for_exit` report the cause.
+                        return std::future::pending().await;
+                    }
+                }
+            }
+            let _ = ExecFrame::Stdin(Vec::new()).write(&mut writer).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            result = wait_for_exit(&mut reader) => result,
+            failed = sending => failed,
+        }
+    }
+}
+
 #[async_trait]
 impl DeployVolumes for NodeDeployContext<'_> {
     fn volume_claims(&self) -> BTreeMap<String, Claims> {
@@ -73,32 +105,7 @@ impl DeployVolumes for NodeDeployContext<'_> {
 
     async fn unpack_archive(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()> {
         let query = CopyFiles { path: path.to_owned(), into: true, follow: false, unpack: false, owners: true };
-        let stream = self
-            .deployer
-            .agent
-            .copy(&self.authorize_session()?, &self.tenant, &parse_name("machine", machine)?, query)
-            .await?;
-        let (mut reader, mut writer) = tokio::io::split(stream);
-        let sending = async {
-            for (done, digest) in archive.iter().enumerate() {
-                self.set_phase(&format!("copying files to machine {machine} ({}%)", 100 * done / archive.len()));
-                for part in
-                    self.deployer.read_or_fetch_chunk(&self.tenant, *digest).await?.chunks(FRAME_PAYLOAD_BYTES_MAX)
-                {
-                    if ExecFrame::Stdin(part.to_vec()).write(&mut writer).await.is_err() {
-                        // Stop sending, and let `wait_for_exit` report the cause.
-                        return std::future::pending().await;
-                    }
-                }
-            }
-            let _ = ExecFrame::Stdin(Vec::new()).write(&mut writer).await;
-            std::future::pending().await
-        };
-        tokio::select! {
-            biased;
-            result = wait_for_exit(&mut reader) => result,
-            failed = sending => failed,
-        }
+        self.copy_archive(machine, query, archive).await
     }
 
     async fn remove_files(&self, machine: &str, paths: &[String]) -> Result<()> {

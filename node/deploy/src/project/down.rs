@@ -14,6 +14,7 @@ use smartnode_project::{COMPOSED_LABEL, Claims, Layout, ORIGIN_LEVEL, PROJECT_LA
 
 use super::fill::HELPER_SUFFIX;
 use super::{claims, storage};
+use crate::builder_name::builder_name;
 use crate::client::{DeployJob, Kind};
 use crate::existing_service::ExistingService;
 use crate::route_changes::lost_source_notes;
@@ -82,6 +83,7 @@ impl Down {
         let from_file = planned.iter().flat_map(|plan| &plan.services).map(|service| service.name.clone());
         let names = services.iter().map(|service| service.name.clone()).chain(from_file).collect();
         volumes.extend(storage::per_machine_volumes(&existing, &volumes, &names));
+        volumes.extend(build_caches(job, name));
         volumes.retain(|name| with_volumes && existing.contains_key(name));
         let claims = claims::load(job, name, &existing, &volumes).await?;
         let existing_networks: Vec<Network> = job.list(None).await?;
@@ -158,11 +160,22 @@ impl Down {
                 job.wait_gone(&machine.name).await?;
             }
         }
+        for builder in build_caches(job, name).intersection(&self.volumes) {
+            if job.delete(Kind::Machine, builder).await? {
+                job.wait_gone(builder).await?;
+            }
+        }
         for (kind, name) in self.other_resources() {
             delete(job, kind, name).await?;
         }
         Ok(())
     }
+}
+
+/// The possible names of a project's build caches. Each is also the name of the machine that mounts it.
+fn build_caches(job: &DeployJob<'_>, project: &str) -> BTreeSet<String> {
+    let architectures = job.context.architectures();
+    architectures.iter().map(|name| Some(name.as_str())).chain([None]).map(|it| builder_name(project, it)).collect()
 }
 
 async fn services_of(job: &DeployJob<'_>, project: &str) -> Result<Vec<ExistingService>> {

@@ -40,7 +40,7 @@ pub(crate) struct ImageResolver<'a> {
 }
 
 /// Finds the tenant's image with this name, or else the newest one with this registry reference.
-pub(super) async fn find(job: &DeployJob<'_>, reference: &str) -> Result<Option<types::Image>> {
+pub(crate) async fn find(job: &DeployJob<'_>, reference: &str) -> Result<Option<types::Image>> {
     Ok(job
         .images_by_reference(reference)
         .await?
@@ -48,7 +48,7 @@ pub(super) async fn find(job: &DeployJob<'_>, reference: &str) -> Result<Option<
         .max_by_key(|image| (image.name == reference, image.created_ms)))
 }
 
-async fn pull(
+pub(crate) async fn pull(
     job: &DeployJob<'_>,
     text: &str,
     existing: Option<types::Image>,
@@ -171,9 +171,7 @@ pub(super) fn constrain_platforms(services: &mut [Service], architectures: &[Str
 
 fn with_build_hint(failure: Failure, image: &str) -> Failure {
     match failure.refusal.code == codes::NOT_FOUND {
-        true => failure.hint(format!(
-            "build the image locally with `smartnode up`, or import it as {image}; nodes do not build images"
-        )),
+        true => failure.hint(format!("build the image with `smartnode up`, or import it as {image}")),
         false => failure,
     }
 }

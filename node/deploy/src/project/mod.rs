@@ -14,7 +14,7 @@ mod edit;
 mod fill;
 mod folders;
 mod history;
-mod images;
+pub(crate) mod images;
 mod layout;
 mod legacy_fields;
 mod lifecycle;

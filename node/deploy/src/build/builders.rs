@@ -1,0 +1,164 @@
+//! Builder machines and their cache volumes.
+//!
+//! A builder has the name of its cache, so the ledger admits one per cache. After its build, it stays stopped for its
+//! log, until the next build or [`expire`] deletes it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::model::{Desired, MachineRecord, Name, VOLUME_BYTES_DEFAULT};
+use fabric::{MachineId, OperationId, codes};
+use raft_store::command::Command;
+use smartnode_api_types::backend::{Liveness, OperationState, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{BUILD_LABEL, CreateVolume, UpdateVolume};
+use smartnode_cluster::{find_operation, liveness, sleep_or_shutdown};
+use smartnode_scheduler::{rescheduler_of, reschedulers};
+use tokio::time::sleep;
+
+use super::{Build, POLL_INTERVAL};
+use crate::client::Kind;
+use crate::deployer::Deployer;
+
+/// How often a build checks whether the previous builder is gone.
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A build counts as abandoned after this many failed requests to the node that runs it.
+const FAILED_POLLS_MAX: u32 = 3;
+const RETENTION_MS: u64 = 3_600_000;
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The operation for which a builder was created. `None` for other machines.
+fn operation_of(machine: &MachineRecord) -> Option<OperationId> {
+    machine.spec.labels.get(BUILD_LABEL).filter(|_| machine.spec.options.builder)?.parse().ok()
+}
+
+pub(super) struct Cache {
+    pub size_bytes: u64,
+    /// The state of the node that stores the volume.
+    pub node: Liveness,
+}
+
+impl Deployer {
+    async fn is_running(&self, operation: OperationId) -> bool {
+        for _ in 0..FAILED_POLLS_MAX {
+            match find_operation(&self.cluster, self.requests.operations(), operation, false).await {
+                Ok(view) => return view.state == OperationState::Running,
+                Err(refusal) if refusal.code == codes::NOT_FOUND => return false,
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+        false
+    }
+
+    /// Uses the id, since another build may take over the name, and the node's rights, since the caller's may have
+    /// ended.
+    pub(super) async fn set_builder_state(&self, machine: MachineId, desired: Desired) {
+        let command = Command::SetDesired { machine, desired, exited_run: None, expected_revision: None };
+        if let Err(error) = self.write_as_system(command).await {
+            tracing::debug!(machine = %machine.short(), %error, "failed to stop or delete a builder");
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Build<'_> {
+    fn machine(&self) -> Option<MachineRecord> {
+        self.deployer.cluster.ledger().read(|state| state.machine_by_name(self.tenant, &self.plan.builder).cloned())
+    }
+
+    /// The builder, if it belongs to this build.
+    pub(super) fn own_builder(&self) -> Option<MachineId> {
+        self.machine().filter(|machine| operation_of(machine) == Some(self.progress.id())).map(|machine| machine.id)
+    }
+
+    pub(super) fn cache(&self) -> Option<Cache> {
+        let cluster = &self.deployer.cluster;
+        let volume = cluster.ledger().read(|state| state.volume_by_name(self.tenant, &self.plan.builder).cloned())?;
+        let node = volume.primary.map_or(Liveness::Alive, |primary| liveness(cluster, primary.node).0);
+        Some(Cache { size_bytes: volume.size_bytes, node })
+    }
+
+    /// Waits until no other build uses the cache, and creates this build's machine.
+    pub(super) async fn create_builder(&self, image: &str) -> Result<()> {
+        loop {
+            if let Some(previous) = self.machine() {
+                self.remove_if_idle(&previous).await?;
+                continue;
+            }
+            if self.cache().is_some_and(|cache| cache.node == Liveness::Suspect) {
+                self.progress.set_phase("waiting for the node of the build cache", 0);
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            let created = async {
+                self.provide_cache().await?;
+                self.job().create_machine(&self.plan.machine(image, self.progress.id())).await
+            };
+            match created.await {
+                // Another build was faster.
+                Err(failure) if failure.refusal.code == codes::EXISTS => sleep(POLL_INTERVAL).await,
+                Err(failure) if failure.refusal.code == codes::IN_USE && self.machine().is_some() => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn remove_if_idle(&self, machine: &MachineRecord) -> Result<()> {
+        let name = &machine.name;
+        let Some(operation) = operation_of(machine) else {
+            return Err(Failure::new(codes::EXISTS, format!("machine {name} has the name of this build's builder"))
+                .hint(format!("smartnode machine delete {name}")));
+        };
+        if machine.desired == Desired::Deleted {
+            self.progress.set_phase("deleting the previous builder", 0);
+            sleep(DELETION_POLL_INTERVAL).await;
+        } else if self.deployer.is_running(operation).await {
+            self.progress.set_phase("waiting for another build of the project", 0);
+            sleep(POLL_INTERVAL).await;
+        } else {
+            self.deployer.set_builder_state(machine.id, Desired::Deleted).await;
+        }
+        Ok(())
+    }
+
+    /// Creates the cache volume. Replaces one that has another size or is on a dead node.
+    async fn provide_cache(&self) -> Result<()> {
+        let (job, name, existing) = (self.job(), self.plan.builder.as_str(), self.cache());
+        let current_bytes = existing.as_ref().map(|cache| cache.size_bytes);
+        let size_bytes = self.plan.disk_bytes.or(current_bytes).unwrap_or(VOLUME_BYTES_DEFAULT);
+        if let Some(cache) = existing {
+            let cause = match cache.node {
+                Liveness::Down | Liveness::Unknown => "its node is down",
+                _ if cache.size_bytes != size_bytes => "its size has changed",
+                _ => return Ok(()),
+            };
+            job.delete(Kind::Volume, name).await?;
+            job.note(format!("emptied the build cache, because {cause}"));
+        }
+        job.create_volume(&CreateVolume { size_bytes, ..CreateVolume::named(name) }).await?;
+        // Declines the copies of the default protection.
+        job.update_volume(name, &UpdateVolume { copies: Some(0), ..UpdateVolume::default() }).await.map(drop)
+    }
+}
+
+/// Deletes old builders whose build has ended. Runs until shutdown.
+pub(crate) async fn expire(deployer: Arc<Deployer>) {
+    let (cluster, label) = (&deployer.cluster, [(BUILD_LABEL.to_owned(), None)]);
+    while sleep_or_shutdown(cluster, EXPIRY_INTERVAL).await {
+        if rescheduler_of(MachineId([0; 16]), &reschedulers(cluster)) != Some(cluster.me()) {
+            continue;
+        }
+        let now_ms = cluster.now_ms();
+        let old: Vec<(MachineId, OperationId)> = cluster.ledger().read(|state| {
+            let machines =
+                state.tenants.keys().flat_map(|tenant: &Name| state.machines_after(tenant, "", &label, None));
+            let old = machines.filter(|it| it.desired != Desired::Deleted && it.created_ms + RETENTION_MS < now_ms);
+            old.filter_map(|machine| Some((machine.id, operation_of(machine)?))).collect()
+        });
+        for (machine, operation) in old {
+            if !deployer.is_running(operation).await {
+                deployer.set_builder_state(machine, Desired::Deleted).await;
+            }
+        }
+    }
+}
