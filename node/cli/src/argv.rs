@@ -17,9 +17,8 @@ use super::help;
 const NOUNS: [&str; 4] = ["machine", "image", "node", "service"];
 
 /// Commands and flags of other tools, with their equivalents.
-const EQUIVALENTS: [(&str, &str); 23] = [
+const EQUIVALENTS: [(&str, &str); 22] = [
     ("apply", "smartnode up, for a compose file"),
-    ("build", "smartnode up --build, for a compose file"),
     ("compose", "smartnode up, down, ps, logs, config, projects"),
     ("get", "smartnode machine list, node list, service list"),
     ("images", "smartnode image list"),
@@ -56,7 +55,8 @@ const COMPOSE_FLAGS: [(&str, &str, &str); 4] = [
 ];
 
 /// Verbs that need an argument here, but act on the whole project in Docker Compose.
-const PROJECT_VERBS: [(&str, &str); 2] = [
+const PROJECT_VERBS: [(&str, &str); 3] = [
+    ("build", "to build and deploy a project's images, run `smartnode up --build`"),
     ("pull", "to pull and deploy a project's images, run `smartnode up --pull always`"),
     ("restart", "to restart a project, run `smartnode projects restart`"),
 ];

@@ -1,19 +1,29 @@
-//! Builds images with a locally installed image builder. The builder's output is streamed to the cluster without a
-//! temporary file, and chunks that the cluster already has are skipped.
+//! Builds a service's image, in the cluster or with a locally installed builder. A local builder's output is streamed
+//! to the cluster without a temporary file, and chunks that the cluster already has are skipped.
 #![expect(clippy::disallowed_methods, reason = "writes an inline Dockerfile for the builder")]
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use clap::ValueEnum;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::Chunks;
 use smartnode_compose::plan::{BUILDERS, Build};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::process::Command;
 
+use super::cluster_build;
+use crate::build::check_allowed;
 use crate::session::Session;
 use crate::upload::upload;
+
+/// Where images are built.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum BuildLocation {
+    Local,
+    Cluster,
+}
 
 /// Returns the name and path of the first of [`BUILDERS`] that is installed on this host.
 fn find_builder() -> Result<(&'static str, PathBuf)> {
@@ -41,13 +51,35 @@ fn missing_input(build: &Build) -> Option<String> {
     }
 }
 
-/// Checks that this host can build an image, and returns the builder's name and path.
-pub(crate) fn check(build: &Build) -> Result<(&'static str, PathBuf)> {
+/// Builds an image and stores it in the cluster. Without a `location`, the cluster builds only if this host cannot. A
+/// dry run only checks that the build could start.
+pub(crate) async fn build(
+    session: &mut Session,
+    project: &str,
+    build: &Build,
+    location: Option<BuildLocation>,
+) -> Result<()> {
     if let Some(message) = missing_input(build) {
         return Err(CliError::new(Exit::Usage, message)
             .hint("copy the build files to this host, or use a prebuilt image with `image: NAME`"));
     }
-    find_builder()
+    match (location, find_builder()) {
+        (Some(BuildLocation::Cluster), _) => check_allowed(session).await?,
+        (Some(BuildLocation::Local), Err(missing)) => return Err(missing),
+        (None, Err(missing)) => {
+            if check_allowed(session).await.is_err() {
+                let grant = format!("smartnode tenant update {} --allow-builds", session.tenant());
+                let hint = format!("install one of them, or ask an operator to allow builds in the cluster: {grant}");
+                return Err(missing.hint(hint));
+            }
+        }
+        (_, Ok((name, _))) if session.global.dry_run => {
+            session.info(&format!("image {} would be built with {name}", build.image));
+            return Ok(());
+        }
+        (_, Ok((name, binary))) => return build_locally(session, build, name, &binary).await,
+    }
+    cluster_build::translate(project, build)?.run(session).await
 }
 
 /// Selects the cluster's platform if the file names none, and no node has this host's CPU architecture.
@@ -64,9 +96,7 @@ async fn for_cluster(session: &mut Session, build: &Build) -> Build {
     build
 }
 
-/// Builds an image, and imports it into the cluster.
-pub(crate) async fn build(session: &mut Session, build: &Build) -> Result<()> {
-    let (name, binary) = check(build)?;
+async fn build_locally(session: &mut Session, build: &Build, name: &str, binary: &Path) -> Result<()> {
     let build = &for_cluster(session, build).await;
     let run_error = |error: io::Error| CliError::new(Exit::Failed, format!("failed to run {name}: {error}"));
     session.info(&format!("building {} with {name}", build.image));
@@ -79,7 +109,7 @@ pub(crate) async fn build(session: &mut Session, build: &Build) -> Result<()> {
     };
     let dockerfile = dockerfile.as_deref().and_then(Path::to_str);
     // Send the builder's output to stderr, to keep stdout for this command's result.
-    let status = Command::new(&binary)
+    let status = Command::new(binary)
         .args(build.args_for(name, dockerfile))
         .stdin(Stdio::null())
         .stdout(std::io::stderr())
@@ -97,7 +127,7 @@ pub(crate) async fn build(session: &mut Session, build: &Build) -> Result<()> {
         "buildah" => vec!["push", "--quiet", build.image.as_str(), "docker-archive:/dev/stdout"],
         _ => vec!["save", build.image.as_str()],
     };
-    let mut child = Command::new(&binary)
+    let mut child = Command::new(binary)
         .args(save)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -9,19 +9,27 @@ use smartnode_compose::Project;
 use smartnode_compose::plan::{Build, Plan, Pull};
 use smartnode_settings::error::{Exit, Result};
 
-use super::build;
+use super::build::{self, BuildLocation};
 use super::project::with_location;
 use crate::image::{PullPolicy, ensure_image, find, login_for_image};
 use crate::session::Session;
 
-/// Returns the cluster's image name for each service that has a `build` section. `pull` overrides the pull policy in
-/// the files. With `rebuild`, images are built even if the cluster has them. A dry run omits the images that it
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ImageOptions {
+    /// Overrides the pull policy in the files.
+    pub pull: Option<PullPolicy>,
+    /// Builds images even if the cluster has them.
+    pub rebuild: bool,
+    pub location: Option<BuildLocation>,
+}
+
+/// Returns the cluster's image name for each service that has a `build` section. A dry run omits the images that it
 /// would have to pull or build.
 pub(crate) async fn ensure_built_images(
     session: &mut Session,
     project: &Project,
     plan: &Plan,
-    (pull, rebuild): (Option<PullPolicy>, bool),
+    options: ImageOptions,
 ) -> Result<BTreeMap<String, String>> {
     let (mut images, mut visited) = (BTreeMap::new(), Vec::new());
     for service in &plan.services {
@@ -30,12 +38,12 @@ pub(crate) async fn ensure_built_images(
             continue;
         }
         visited.push(&planned.image);
-        let policy = pull.unwrap_or(match service.pull {
+        let policy = options.pull.unwrap_or(match service.pull {
             Pull::Missing => PullPolicy::Missing,
             Pull::Always => PullPolicy::Always,
             Pull::Never => PullPolicy::Never,
         });
-        let found = find_or_build(session, planned, policy, rebuild).await;
+        let found = find_or_build(session, &project.name, planned, policy, options).await;
         let image = found.map_err(|error| with_location(project, &["services", &service.key, "build"], "", error))?;
         for user in plan.builds.iter().filter(|build| build.image == planned.image) {
             images.extend(image.as_ref().map(|image| (user.service.clone(), image.name.clone())));
@@ -49,7 +57,7 @@ pub(crate) async fn ensure_built_images(
 pub(crate) async fn restore_deleted_images(
     session: &mut Session,
     (project, plan): (&Project, &Plan),
-    options: (Option<PullPolicy>, bool),
+    options: ImageOptions,
     images: &mut BTreeMap<String, String>,
 ) -> Result<()> {
     for name in images.clone().values() {
@@ -84,11 +92,12 @@ async fn pull_image(session: &mut Session, reference: &str, policy: PullPolicy) 
 /// building. If the cluster already has both a built and a pulled image, uses the newer one.
 async fn find_or_build(
     session: &mut Session,
+    project: &str,
     planned: &Build,
     policy: PullPolicy,
-    rebuild: bool,
+    options: ImageOptions,
 ) -> Result<Option<Image>> {
-    if !rebuild {
+    if !options.rebuild {
         let built = find(session, &planned.image).await?.filter(|image| image.name == planned.image);
         let pulled_image = match &planned.pulled {
             Some(reference) if built.is_some() && policy != PullPolicy::Always => find(session, reference).await?,
@@ -109,12 +118,10 @@ async fn find_or_build(
             return Ok(Some(image));
         }
     }
+    build::build(session, project, planned, options.location).await?;
     if session.global.dry_run {
-        let (builder, _) = build::check(planned)?;
-        session.info(&format!("image {} would be built with {builder}", planned.image));
         return Ok(None);
     }
-    build::build(session, planned).await?;
     let image = get_image(session, &planned.image).await?;
     for architecture in image.architectures.iter().flat_map(|it| it.missing.keys()) {
         if let Some(warning) = missing_variant_warning(planned, architecture) {
@@ -151,6 +158,7 @@ mod tests {
             dockerfile: String::new(),
             dockerfile_inline: String::new(),
             arguments: Vec::new(),
+            limits: Default::default(),
         };
         let warning = missing_variant_warning(&planned, "arm64").unwrap();
         assert!(warning.ends_with("\n  smartnode image add-variant shop-web shop-web-arm64"), "{warning}");

@@ -5,6 +5,7 @@
 
 mod ambiguous;
 mod build;
+mod cluster_build;
 mod down;
 mod export;
 mod folder_scan;

@@ -19,8 +19,9 @@ use smartnode_compose::{Files, Level, Project};
 use smartnode_project::nest_folders;
 use smartnode_settings::error::{CliError, Exit, Result};
 
+use super::build::BuildLocation;
 use super::folder_sync::{FolderUploads, SyncMode, check_nested};
-use super::images::{ensure_built_images, registry_logins, restore_deleted_images};
+use super::images::{ImageOptions, ensure_built_images, registry_logins, restore_deleted_images};
 use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, bundle_source, locate_failure, print_diagnostics, usage_error};
 use crate::arg_error::ArgError;
@@ -37,6 +38,9 @@ pub struct UpArgs {
     /// Rebuild images even if they already exist in the cluster
     #[arg(long)]
     build: bool,
+    /// Where to build images: local or cluster [default: local if this host has buildah, podman or docker]
+    #[arg(long, value_name = "WHERE", value_enum, hide_possible_values = true)]
+    build_on: Option<BuildLocation>,
     /// When to pull images: always, missing or never [default: the file's pull_policy, or missing]
     #[arg(long, value_name = "WHEN", value_enum, hide_possible_values = true)]
     pull: Option<PullPolicy>,
@@ -108,6 +112,10 @@ impl UpArgs {
         Ok(())
     }
 
+    fn image_options(&self) -> ImageOptions {
+        ImageOptions { pull: self.pull, rebuild: self.build, location: self.build_on }
+    }
+
     fn options(&self, session: &Session) -> UpOptions {
         UpOptions {
             services: self.services.clone(),
@@ -173,8 +181,8 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
         return dry_run(session, (&project, &plan), request, &args).await;
     }
     print_target(session, &project.name);
-    request.images = ensure_built_images(session, &project, &plan, (args.pull, args.build)).await?;
-    restore_deleted_images(session, (&project, &plan), (args.pull, args.build), &mut request.images).await?;
+    request.images = ensure_built_images(session, &project, &plan, args.image_options()).await?;
+    restore_deleted_images(session, (&project, &plan), args.image_options(), &mut request.images).await?;
     let mut uploads = FolderUploads::default();
     if plan.volumes.iter().any(|volume| volume.folder.is_some() || volume.filled_from.is_some()) {
         let planned = deployment::fetch_plan(session, put.clone().body(&request))
@@ -186,7 +194,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
         }
         uploads = FolderUploads::upload(session, &planned.folders, &project.folder, args.sync).await?;
         request.source.folders.append(&mut uploads.folders);
-        restore_deleted_images(session, (&project, &plan), (args.pull, args.build), &mut request.images).await?;
+        restore_deleted_images(session, (&project, &plan), args.image_options(), &mut request.images).await?;
     }
     request.logins = registry_logins(session, &plan);
     let accept = |request: &mut PutProject| request.options.accept_loss = true;
@@ -247,7 +255,7 @@ async fn dry_run(
     args: &UpArgs,
 ) -> Result<()> {
     let check = async {
-        request.images = ensure_built_images(session, project, plan, (args.pull, args.build)).await?;
+        request.images = ensure_built_images(session, project, plan, args.image_options()).await?;
         request.options.assume_built = request.images.len() < plan.builds.len();
         match deployment::fetch_plan(session, ops::PutProject::at(session.tenant(), &project.name).body(&request)).await
         {

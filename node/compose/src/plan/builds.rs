@@ -1,4 +1,4 @@
-//! Images that the user's local build tool builds before services start.
+//! Images that are built before services start, by the user's local build tool or in the cluster.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,8 @@ use serde::Serialize;
 
 use super::is_default;
 use super::names::sanitize;
+use super::volume_options::{Keys, parse_millis, parse_size};
+use crate::error::Diagnostic;
 use crate::load::Project;
 use crate::yaml::Node;
 
@@ -33,6 +35,34 @@ pub struct Build {
     /// Further arguments for the builder.
     #[serde(skip_serializing_if = "is_default")]
     pub arguments: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub limits: BuildLimits,
+}
+
+/// The caps of a build in the cluster, from `x-limits`. Each is `None` if the compose file does not set it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct BuildLimits {
+    pub cpu_millis: Option<u32>,
+    pub memory_bytes: Option<u64>,
+    pub disk_bytes: Option<u64>,
+    pub timeout_ms: Option<u64>,
+}
+
+impl BuildLimits {
+    fn parse(mut keys: Keys<'_>) -> Self {
+        const KEYS: [&str; 4] = ["cpus", "memory", "disk", "timeout"];
+        let node = keys.node;
+        if node.map().is_none_or(|entries| entries.keys().any(|key| !KEYS.contains(&key.as_str()))) {
+            keys.refuse(node, keys.path.to_owned(), "a mapping with the keys cpus, memory, disk or timeout");
+        }
+        let cores = |text: &str| text.parse::<f64>().ok().filter(|cores| (0.1..=1024.0).contains(cores));
+        BuildLimits {
+            cpu_millis: keys.read("cpus", "0.1 to 1024 cores", cores).map(|cores| (cores * 1000.0).round() as u32),
+            memory_bytes: keys.read("memory", "a size such as 4GiB", parse_size),
+            disk_bytes: keys.read("disk", "a size such as 20GiB", parse_size),
+            timeout_ms: keys.read("timeout", "a duration such as 1h", parse_millis),
+        }
+    }
 }
 
 fn image_name(project: &Project, key: &str) -> String {
@@ -65,7 +95,12 @@ impl BuiltImages {
     }
 }
 
-pub(crate) fn plan_build(project: &Project, key: &str, service: &Node) -> Option<Build> {
+pub(crate) fn plan_build(
+    project: &Project,
+    key: &str,
+    service: &Node,
+    diagnostics: &mut Vec<Diagnostic>,
+) -> Option<Build> {
     let build = service.get("build")?;
     let text = |key: &str| build.text_of(key).unwrap_or_default().to_owned();
     let mut arguments = vec![];
@@ -92,6 +127,8 @@ pub(crate) fn plan_build(project: &Project, key: &str, service: &Node) -> Option
             arguments.push(flag.to_owned());
         }
     }
+    let path = &format!("services.{key}.build.x-limits");
+    let limits = build.get("x-limits").map(|node| BuildLimits::parse(Keys { node, path, diagnostics }));
     Some(Build {
         service: key.to_owned(),
         image: image_name(project, key),
@@ -100,6 +137,7 @@ pub(crate) fn plan_build(project: &Project, key: &str, service: &Node) -> Option
         dockerfile: text("dockerfile"),
         dockerfile_inline: text("dockerfile_inline"),
         arguments,
+        limits: limits.unwrap_or_default(),
     })
 }
 

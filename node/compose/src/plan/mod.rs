@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-pub use builds::{BUILDERS, Build};
+pub use builds::{BUILDERS, Build, BuildLimits};
 pub use machine::{Attachment, Health, Machine, Publish, RESERVED_LABELS};
 pub(crate) use machine::{DIRECT_FIELDS, MachineField};
 pub use protection::Protection;
@@ -313,7 +313,7 @@ pub fn plan_services(disk: &dyn Files, full_project: &Project, services: &[Strin
             builder.charge(budget).map_err(|error| error.with_location(&service.location))?;
         }
         let source = builder.as_ref().unwrap_or(&context);
-        if let Some(build) = builds::plan_build(source.project, source.key, source.service) {
+        if let Some(build) = builds::plan_build(source.project, source.key, source.service, &mut findings) {
             machine.image.clone_from(&build.image);
             builds.push(Build { service: key.clone(), ..build });
         }

@@ -143,11 +143,11 @@ impl Keys<'_> {
     }
 }
 
-fn parse_size(text: &str) -> Option<u64> {
+pub(super) fn parse_size(text: &str) -> Option<u64> {
     values::parse_size(text).and_then(|bytes| u64::try_from(bytes).ok()).filter(|bytes| SIZE_RANGE.contains(bytes))
 }
 
-fn parse_millis(text: &str) -> Option<u64> {
+pub(super) fn parse_millis(text: &str) -> Option<u64> {
     u64::try_from(values::parse_duration(text)?.as_millis()).ok()
 }
 

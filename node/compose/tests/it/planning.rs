@@ -537,3 +537,16 @@ services:
     let ports: Vec<String> = machine.publish.iter().map(ToString::to_string).collect();
     assert_eq!(ports, ["81:80/no-dnat", "82:80/udp,no-dnat", "83:80"]);
 }
+
+#[test]
+fn build_limits_are_parsed_and_checked() {
+    let plan_with =
+        |limits: &str| plan_for(&format!("services: {{web: {{build: {{context: ., x-limits: {limits}}}}}}}"));
+    let limits = plan_with("{cpus: 0.5, memory: 1GiB, disk: 2GiB, timeout: 1h}").builds[0].limits;
+    let expected =
+        json!({ "cpu_millis": 500, "memory_bytes": 1_u64 << 30, "disk_bytes": 2_u64 << 30, "timeout_ms": 3_600_000 });
+    assert_eq!(json!(limits), expected);
+    for invalid in ["{cpus: 0}", "{timeout: soon}", "{cpu: 1}", "2GiB"] {
+        assert_eq!(messages(&plan_with(invalid), Level::Refused).len(), 1, "{invalid}");
+    }
+}

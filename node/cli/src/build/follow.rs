@@ -1,0 +1,76 @@
+//! Follows a build's operation and prints its log.
+
+use std::time::Duration;
+
+use smartnode_api_types::LAST_LINES_MARKER;
+use smartnode_api_types::client::Client;
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{BUILD_LABEL, BUILDING_PHASE, LogLine, Operation, OperationState};
+use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::task::JoinSet;
+
+use crate::output;
+use crate::progress::Progress;
+use crate::session::Session;
+
+/// How long the log may continue after the operation has ended.
+const LOG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Prints the log to stderr until the builder stops. Returns `None` if it is unavailable or incomplete.
+async fn print_log(mut client: Client, tenant: String, operation: String) -> Option<()> {
+    let label = format!("{BUILD_LABEL}={operation}");
+    let builder = client.call(ops::ListMachines::at(&tenant).labels(&[label])).await.ok()?.items.pop()?;
+    let log = ops::GetMachineLogs::at(&tenant, &builder.name).with(ops::LogsQuery::FOLLOW, true);
+    let mut lines = client.call_stream(log).await.ok()?;
+    while let Some(line) = lines.next().await.ok()? {
+        let LogLine { text, continues, .. } = serde_json::from_slice(&line).ok()?;
+        output::write_log(std::io::stderr(), &if continues { text } else { text + "\n" }).ok()?;
+    }
+    Some(())
+}
+
+async fn poll(client: &mut Client, operation: &Operation) -> Result<Operation, Failure> {
+    let get = ops::GetOperation::at(&operation.id);
+    match client.call(get.clone().wait("done").with(ops::WaitOptions::TIMEOUT_MS, 200)).await {
+        Err(failure) if failure.class == Class::Timeout => client.call(get).await,
+        result => result,
+    }
+}
+
+async fn follow(session: &Session, mut operation: Operation) -> Result<()> {
+    let (mut client, progress) = (session.client.duplicate(), Progress::new(session.global.quiet));
+    while operation.state == OperationState::Running && operation.phase != BUILDING_PHASE {
+        progress.update(&operation.phase);
+        operation = poll(&mut client, &operation).await?;
+    }
+    drop(progress);
+    operation.notes.iter().for_each(|note| session.info(note));
+    let mut log = JoinSet::new();
+    if !session.global.quiet {
+        log.spawn(print_log(session.client.duplicate(), session.tenant().to_owned(), operation.id.clone()));
+    }
+    while operation.state == OperationState::Running {
+        operation = poll(&mut client, &operation).await?;
+    }
+    let is_printed = matches!(tokio::time::timeout(LOG_TIMEOUT, log.join_next()).await, Ok(Some(Ok(Some(())))));
+    let Some(problem) = operation.error else { return Ok(()) };
+    let mut failure = Failure::from(problem);
+    let message = &mut failure.refusal.message;
+    if let Some(start) = message.find(&format!("\n\n{LAST_LINES_MARKER}")).filter(|_| is_printed) {
+        message.truncate(start);
+    }
+    Err(failure.into())
+}
+
+/// Waits for a build to succeed. An interrupt cancels it.
+pub(super) async fn wait(session: &Session, operation: Operation) -> Result<()> {
+    let cancel = ops::CancelOperation::at(&operation.id);
+    tokio::select! {
+        biased;
+        Ok(()) = tokio::signal::ctrl_c() => {}
+        result = follow(session, operation) => return result,
+    }
+    session.client.duplicate().call_only(cancel).await?;
+    Err(CliError::new(Exit::Interrupted, "interrupted; build cancelled"))
+}
