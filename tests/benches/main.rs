@@ -8,6 +8,7 @@
 
 mod app_databases;
 mod apps;
+mod builds;
 mod console;
 mod disks;
 mod full_cluster;
@@ -80,6 +81,8 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("large", large_cluster::bench_large_cluster),
     ("image", images::bench_peer_transfer),
     ("pull", images::bench_registry_pull),
+    ("registry", images::bench_own_registry),
+    ("build", builds::bench_cached_build),
     ("share", resource_sharing::bench_cpu_shares),
     ("burst", resource_sharing::bench_burst),
     ("many", resource_sharing::bench_idle_machines),

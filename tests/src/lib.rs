@@ -10,6 +10,7 @@
 
 pub mod browser;
 pub mod bucket;
+pub mod builds;
 pub mod chaos;
 mod cluster;
 pub mod connectivity;
@@ -25,6 +26,7 @@ pub mod poll;
 pub mod ports;
 pub mod postgres;
 pub mod project;
+pub mod push;
 pub mod registry;
 pub mod regression;
 pub mod report;

@@ -3,6 +3,8 @@
 mod acme_providers;
 mod audit_archive;
 mod bills;
+mod builds;
+mod catalog;
 mod cold_start;
 mod console;
 mod databases;
@@ -18,6 +20,7 @@ mod programs;
 mod provider;
 mod proxy;
 mod rabbitmq;
+mod registry;
 mod relays;
 mod releases;
 mod replicated_postgres;

@@ -1,0 +1,205 @@
+//! Builds in the cluster, with the host's buildah package.
+#![expect(clippy::disallowed_methods, reason = "writes build contexts")]
+
+use std::fs;
+use std::io::{self, BufRead, BufReader};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::{Value, json};
+use smartnode_tests::builds::{BASE_STAGE, write_context};
+use smartnode_tests::machines::owner;
+use smartnode_tests::tenants::{Tenant, words};
+use smartnode_tests::{Cluster, CommandOutput, http, poll};
+
+const SHOP: &str = r#"FROM base AS compile
+RUN mkdir -p /out/stale && echo old > /out/stale/file
+RUN rm -r /out && mkdir /out && echo "slow step $((6 * 7))"
+COPY version /
+ARG SUFFIX
+RUN --mount=type=cache,target=/runs echo run >> /runs/all && echo $(cat /version)$SUFFIX $(cat /runs/all) > /out/page
+FROM base
+COPY . /context
+COPY --from=compile --chown=33 /out /out
+USER 33
+HEALTHCHECK --interval=1s CMD cat /out/page
+CMD ["perl", "/context/server.pl"]
+"#;
+const SERVER: &str = r#"socket(S, 2, 1, 0); bind(S, pack("Sna12", 2, 8000, "")) or die; listen(S, 9);
+while (accept(C, S)) { sysread(C, $_, 999); print C `cat /out/page`; close C }"#;
+/// Records what a step can see of its builder, and resolves the name of another machine.
+const INSPECTION: &str = r#"RUN cat /proc/self/environ /proc/[0-9]*/cmdline > /seen
+RUN perl -le 'print "peer ", 0 + @{[gethostbyname "peer"]}'
+"#;
+const ENDLESS: &str = "RUN echo started $((6 * 7)) && sleep 3600\n";
+
+fn set_dockerfile(context: &Path, steps: &str) {
+    fs::write(context.join("Dockerfile"), format!("{BASE_STAGE}{steps}")).unwrap();
+}
+
+fn set_limits(context: &Path, limits: Value) {
+    let build = json!({ "context": ".", "args": { "SUFFIX": "!" }, "x-limits": limits });
+    let file = json!({ "name": "shop", "services": { "web": { "build": build, "ports": ["8080:8000"] } } });
+    fs::write(context.join("compose.yaml"), file.to_string()).unwrap();
+}
+
+fn page(cluster: &Cluster) -> io::Result<String> {
+    http::exchange(SocketAddr::new(cluster.lab.host(0).address, 8080), b"GET /\n", 5, 20)
+}
+
+fn wait_for_page(cluster: &Cluster, expected: &str) {
+    let read = || cluster.in_network(None, || page(cluster)).unwrap_or_default();
+    poll::until_or(|| (read() == expected).then_some(()), || format!("expected {expected:?}, found {:?}", read()));
+}
+
+fn allow_builds(cluster: &Cluster, tenant: &str) {
+    cluster.run_ok(&format!("tenant update {tenant} --allow-builds"));
+    cluster.run_ok(&format!("--tenant {tenant} image create-builder"));
+}
+
+fn builders(cluster: &Cluster) -> Vec<Value> {
+    let mut list = cluster.get(0, "/v1/tenants/default/machines?label=build").expect("the machines");
+    serde_json::from_value(list["items"].take()).unwrap()
+}
+
+/// Starts a command, and returns once it has printed a line with `text`.
+fn start_until(mut command: Command, text: &str) -> Child {
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines().map_while(Result::ok);
+    let mut seen = Vec::new();
+    assert!(lines.any(|line| (line.contains(text), seen.push(line)).0), "no {text:?} in {seen:#?}");
+    child
+}
+
+fn finish(child: Child) -> CommandOutput {
+    CommandOutput::from_output(&child.wait_with_output().unwrap())
+}
+
+/// `up` on a host without a builder.
+fn up_without_builder(cluster: &Cluster, line: &str) -> CommandOutput {
+    let path = cluster.path("bin");
+    if fs::create_dir(&path).is_ok() {
+        std::os::unix::fs::symlink(fabric::find_binary("nsenter"), path.join("nsenter")).unwrap();
+    }
+    CommandOutput::from_output(&cluster.client(0, &words(line)).env("PATH", path).output().unwrap())
+}
+
+#[test]
+#[ignore = "needs root, namespaces and buildah"]
+fn up_builds_in_the_cluster_and_bad_builds_leave_the_release_running() {
+    let cluster = &Cluster::new(1, "bup");
+    let context = &write_context(cluster, "shop", SHOP);
+    for (name, text) in [("version", "v1"), ("server.pl", SERVER), ("key", "secret"), (".dockerignore", "key\nDocker*")]
+    {
+        fs::write(context.join(name), text).unwrap();
+    }
+    set_limits(context, json!({ "disk": "512MiB" }));
+    let project = format!("-f {}", context.join("compose.yaml").display());
+    let up = format!("up {project} --build --wait --stable-for 1s");
+    up_without_builder(cluster, &up).expect(1, &["no builder is installed", "--allow-builds"]);
+    allow_builds(cluster, "default");
+    up_without_builder(cluster, &up).expect(0, &["building shop-web in the cluster", "slow step 42"]);
+    wait_for_page(cluster, "v1! run\n");
+    let image = cluster.run_ok("image inspect shop-web -o json").json();
+    assert_eq!(image["config"]["health_check"], json!(["CMD-SHELL", "cat /out/page"]));
+    let files = cluster.run_ok("exec shop-web-1 ls /context /out").stdout;
+    assert!(files.contains("server.pl") && !files.contains("key") && !files.contains("stale"), "{files}");
+
+    let up = format!("{up} --build-on cluster");
+    fs::write(context.join("version"), "v2").unwrap();
+    let cached = cluster.run_ok(&up).stderr;
+    assert!(cached.contains("Using cache") && !cached.contains("slow step 42"), "{cached}");
+    wait_for_page(cluster, "v2! run run\n");
+
+    let digest = || cluster.run_ok("image inspect shop-web -o json").json()["digest"].take();
+    let (released, disk) = (digest(), json!({ "disk": "512MiB" }));
+    for (steps, limits, code, message) in [
+        ("BUILD it\n", &disk, 1, "BUILD"),
+        ("RUN echo broken $((6 * 7)) && exit 3\n", &disk, 1, "broken 42"),
+        (ENDLESS, &json!({ "timeout": "10s" }), 6, "exceeded its time limit of 10"),
+        ("RUN perl -e '$x = \"x\" x 1e9'\n", &json!({ "memory": "256MiB" }), 1, "256 MiB of memory"),
+        ("RUN --mount=type=cache,target=/c dd if=/dev/zero of=/c/all bs=1M\n", &disk, 1, "No space left on device"),
+    ] {
+        set_dockerfile(context, steps);
+        set_limits(context, limits.clone());
+        let probe = || page(cluster).map(|text| assert_eq!(text, "v2! run run\n"));
+        cluster.cli_without_downtime(&words(&up), probe).expect(code, &[message]);
+        assert_eq!(digest(), released);
+        poll::until_true("the builder stops", || builders(cluster)[0]["status"]["state"] == "stopped");
+    }
+
+    set_dockerfile(context, SHOP);
+    fs::write(context.join("version"), "v3").unwrap();
+    cluster.run(&up).expect(0, &["emptying the build cache"]);
+    wait_for_page(cluster, "v3! run\n");
+    cluster.run_ok(&format!("up {project} --rollback --wait --stable-for 1s"));
+    wait_for_page(cluster, "v2! run run\n");
+    cluster.run_ok(&format!("down {project} --volumes --yes"));
+    assert!(builders(cluster).is_empty());
+    assert_eq!(cluster.run_ok("volume list -o name").stdout, "");
+}
+
+#[test]
+#[ignore = "needs root, namespaces and buildah"]
+fn a_restricted_tenant_builds_only_with_a_grant_and_its_builder_has_no_credentials() {
+    let cluster = &Cluster::new(1, "bgrant");
+    let acme = Tenant::create(cluster, "acme", "");
+    let context = &write_context(cluster, "app", INSPECTION);
+    let build = format!("image build -t app --disk 512MiB {}", context.display());
+    acme.cli(&build).expect(4, &["not allowed for tenant acme", "--allow-builds"]);
+    acme.cli("tenant update acme --allow-builds").expect(4, &[]);
+    allow_builds(cluster, "acme");
+    acme.create_machine("peer", "--network default --wait", "sleep 3600").ok();
+
+    let token = cluster.run_ok("token create --api --tenant acme --role deployer -o json").json();
+    let token = token["token"].as_str().unwrap();
+    fs::write(cluster.path("acme.token"), token).unwrap();
+    acme.cli(&build).expect(0, &["peer 5", "image app built"]);
+    let builder = cluster.run_ok("--tenant acme machine list --label build -o json").stdout;
+    assert!(builder.contains("\"builder\": true") && !builder.contains(token), "{builder}");
+    cluster.run_ok("--tenant acme run --name app --network none --wait app sleep 3600");
+    let seen = cluster.run_ok("--tenant acme exec app cat /seen").stdout;
+    assert!(seen.contains("buildah") && !seen.contains(token), "{seen}");
+
+    set_dockerfile(context, ENDLESS);
+    let running = start_until(acme.command(&words(&build)), "started 42");
+    cluster.run_ok("tenant update acme --allow-builds=false");
+    finish(running).expect(4, &["not allowed for tenant acme"]);
+}
+
+#[test]
+#[ignore = "needs root, namespaces and buildah"]
+fn builds_take_turns_and_recover_from_the_loss_of_a_node() {
+    let mut cluster = Cluster::new(3, "bloss");
+    allow_builds(&cluster, "default");
+    let (endless, quick) = (write_context(&cluster, "endless", ENDLESS), write_context(&cluster, "quick", ""));
+    let build = |cluster: &Cluster, at, context: &Path| {
+        cluster.client(at, &words(&format!("image build -t app --disk 512MiB --timeout 5m {}", context.display())))
+    };
+    let first = start_until(build(&cluster, 0, &endless), "started 42");
+    let second = start_until(build(&cluster, 1, &quick), "in the cluster");
+    poll::until_true("the second build waits", || {
+        cluster.get(0, "/v1/operations").is_some_and(|list| list.to_string().contains("waiting for another build"))
+    });
+    cluster.run_on(0, "kill", &["-INT", &first.id().to_string()]).ok();
+    finish(first).expect(130, &["build cancelled"]);
+    finish(second).expect(0, &["image app built"]);
+
+    // The node that runs the operation.
+    let lost = start_until(build(&cluster, 1, &endless), "started 42");
+    cluster.kill_daemon(1);
+    assert_ne!(finish(lost).code, 0);
+    cluster.start_and_wait(1);
+    cluster.wait_alive(0, 3);
+    CommandOutput::from_output(&build(&cluster, 0, &quick).output().unwrap()).expect(0, &["Using cache"]);
+
+    // The node with the builder and the cache.
+    let host = owner(&builders(&cluster)[0]).expect("a node");
+    let other = cluster.other_than(&[host]);
+    let lost = start_until(build(&cluster, other, &endless), "started 42");
+    cluster.kill_host(host);
+    finish(lost).expect(7, &["builder"]);
+    let repeated = build(&cluster, other, &quick).output().unwrap();
+    CommandOutput::from_output(&repeated).expect(0, &["its node is down", "image app built"]);
+}
