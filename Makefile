@@ -33,7 +33,7 @@ test-long: ## the simulator's scenarios and swarms, and cluster tests that take 
 
 test-all: export SMARTNODE_TEST_ALL = 1
 test-all: ## test, test-e2e, test-long and proofs, with the longest tests at full size (root)
-	$(call prepare,packages tools linters clients workerd $(call unless_rootless,browser releases databases runtimes outside images cloud webapp tutorial))
+	$(call prepare,packages tools linters clients workerd $(call unless_rootless,browser releases databases runtimes outside images cloud webapp tutorial catalog))
 	./scripts/test all
 
 unit: ## unit tests of one package: P=package, ONLY=filter
