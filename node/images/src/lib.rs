@@ -14,6 +14,7 @@ mod mirrors;
 mod pruning;
 mod references;
 mod registry;
+mod registry_state;
 mod replication;
 mod retention;
 mod service;

@@ -12,7 +12,7 @@ use smartnode_cluster::{Cluster, DiskSpaceState, Host, Requests};
 use smartnode_storage::images::service::{DISK_FULL, ImageDetails, Images, ReadyImage, RegistryPolicy};
 use tokio::sync::watch;
 
-use crate::registry::Registry;
+use crate::registry_state::Registry;
 
 /// Reads the versions of projects and apps, which are opaque to the ledger.
 pub trait DeployedImages: Send + Sync {

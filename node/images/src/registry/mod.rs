@@ -1,7 +1,7 @@
 //! The cluster's own OCI registry. `smartnode-api` serves its HTTP protocol.
 //!
 //! Every ingress forwards its connections to the same voter, so unfinished pushes are only in that node's memory
-//! (`uploads`). A pushed manifest becomes a *bundle*: an image whose files are the manifest and all its parts. A tag is
+//! (`registry_state`). A pushed manifest becomes a *bundle*: an image whose files are the manifest and all its parts. A tag is
 //! an ordinary image that records its manifest's digest (`catalog`). Replication, backups, quotas and retention
 //! therefore need no further rules. `push` acknowledges a manifest, and `pull` serves content.
 
@@ -11,7 +11,7 @@ mod push;
 mod settings;
 mod uploads;
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,12 +22,10 @@ use smartnode_api::handler::Body;
 use smartnode_api::registry::{Action, RegistryBackend, RegistryError, Reply, Repository};
 use smartnode_api_types::backend::{Caller, Duplex, Read};
 use smartnode_cluster::{Starting, accept_or_refuse, require_started, require_voter};
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 pub(crate) use self::settings::routes;
-use self::uploads::Uploads;
 use crate::replication::replica_nodes;
 use crate::service::ImageService;
 
@@ -36,29 +34,8 @@ pub(crate) const REGISTRY_STREAM: RpcKind = 1440;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
-/// Connections that wait for their task to start.
-const QUEUED_CONNECTIONS_MAX: usize = 256;
 /// The buffer of a connection from this node's own ingress.
 const PIPE_BYTES: usize = 256 << 10;
-
-pub(crate) struct Registry {
-    api: OnceLock<Weak<LocalServer>>,
-    uploads: Uploads,
-    /// Moves connections off the threads that carry the traffic of machines.
-    connections: mpsc::Sender<Duplex>,
-    accepted: tokio::sync::Mutex<mpsc::Receiver<Duplex>>,
-}
-
-impl Registry {
-    pub(crate) fn new() -> Self {
-        let (connections, accepted) = mpsc::channel(QUEUED_CONNECTIONS_MAX);
-        Registry { api: OnceLock::new(), uploads: Uploads::new(), connections, accepted: accepted.into() }
-    }
-
-    fn accept(&self, stream: Duplex) -> Result<(), Refusal> {
-        self.connections.try_send(stream).map_err(|_| Refusal::new("busy", "the registry has too many new connections"))
-    }
-}
 
 impl ImageService {
     /// Sets the server that authenticates the registry's clients.

@@ -16,7 +16,6 @@ use smartnode_storage::{Part, PartKind};
 use super::catalog;
 use super::pull::{Lookup, parse_manifest, unknown_manifest};
 use super::uploads::read_at_least;
-use crate::api::parse_reference;
 use crate::distribution::COPY_IMAGE_STREAM;
 use crate::pruning::image_command;
 use crate::replication::{rank, replica_nodes};
@@ -92,7 +91,8 @@ impl ImageService {
             Version::Tag(tag) => {
                 let address =
                     self.registry_address().ok_or_else(|| Refusal::new(codes::DENIED, "the registry is disabled"))?;
-                Some(parse_reference(&format!("{address}/{repository}:{tag}"))?)
+                let reference = format!("{address}/{repository}:{tag}").parse::<Reference>();
+                Some(reference.map_err(|error| RegistryError::invalid("NAME_INVALID", error.to_string()))?)
             }
         };
         self.requests.throttle_write(caller).await?;

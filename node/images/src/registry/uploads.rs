@@ -1,158 +1,35 @@
-//! Blobs that no manifest refers to yet: open uploads, and finished ones. They exist only until the daemon stops.
+//! Receives blobs, within the limits of their tenant.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
 use fabric::limits::CHUNK_BYTES;
-use fabric::model::Name;
-use fabric::{Digest, Share, Shares, human};
+use fabric::{Digest, human};
 use http_body_util::BodyExt;
-use hyper::body::Body as _;
-use parking_lot::Mutex;
 use raft_store::command::{Actor, ImageAction, ImageContent};
 use smartnode_api::handler::{Body, StatusCode};
 use smartnode_api::registry::{RegistryError, Reply, Repository};
 use smartnode_api_types::backend::Caller;
 use smartnode_storage::PartKind;
-use smartnode_storage::images::service::{Blob, BlobWriter};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::pull::Lookup;
 use crate::pruning::image_command;
+use crate::registry_state::{Charge, Owner, UPLOAD_TIMEOUT, Upload};
 use crate::service::ImageService;
 
 const BLOB_BYTES_MAX: u64 = 10 << 30;
-/// Open uploads of all tenants. Each holds up to 3 MiB of memory.
-const UPLOADS_MAX: usize = 256;
-/// Open uploads of a top-level tenant with its descendants.
-const TENANT_UPLOADS_MAX: usize = 64;
-/// Finished blobs of a top-level tenant with its descendants.
-const TENANT_BLOBS_MAX: usize = 4_096;
-/// How long an upload waits for its next request, and a request for its next MiB.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long a finished blob waits for its manifest after its last use.
-const BLOB_TTL: Duration = Duration::from_secs(3_600);
 /// The tenant's limit is checked again after this many bytes.
 const LIMIT_CHECK_BYTES: u64 = 16 << 20;
 
-/// The tenant that may see a blob.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Owner {
-    tenant: Name,
-    /// Tells it from an earlier tenant with the same name.
-    created_ms: u64,
-    /// Its top-level tenant.
-    root: Name,
-}
-
-/// The size of an upload or a blob, which counts towards its tenant's limit until it is dropped.
-struct Charge {
-    owner: Owner,
-    bytes: AtomicU64,
-}
-
-pub(super) struct Upload {
-    id: String,
-    writer: BlobWriter,
-    charge: Arc<Charge>,
-    _slot: Share<Name>,
-}
-
-struct Finished {
-    blob: Blob,
-    used_at: Instant,
-    _charge: Arc<Charge>,
-}
-
-pub(super) struct Uploads {
-    slots: Arc<Shares<Name>>,
-    /// By id. A request takes its upload out, so a request that breaks off discards it.
-    idle: Mutex<BTreeMap<(Owner, String), (Upload, Instant)>>,
-    /// By digest.
-    finished: Mutex<BTreeMap<(Owner, String), Finished>>,
-    charges: Mutex<Vec<Weak<Charge>>>,
-}
-
-fn unknown_upload() -> RegistryError {
-    RegistryError::unknown("BLOB_UPLOAD_UNKNOWN", "the upload has expired or was interrupted; push again")
-}
-
-fn too_many(what: &str) -> RegistryError {
-    let message = format!("the tenant has too many {what}; retry after its other pushes have finished");
-    RegistryError::new(StatusCode::TOO_MANY_REQUESTS, "TOOMANYREQUESTS", message)
-}
-
-impl Uploads {
-    pub(super) fn new() -> Self {
-        let (idle, finished, charges) = Default::default();
-        Uploads { slots: Shares::new(UPLOADS_MAX, TENANT_UPLOADS_MAX), idle, finished, charges }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.idle.lock().is_empty() && self.finished.lock().is_empty()
-    }
-
-    pub(super) fn expire(&self, now: Instant) {
-        self.idle.lock().retain(|_, (_, since)| now < *since + UPLOAD_TIMEOUT);
-        self.finished.lock().retain(|_, it| now < it.used_at + BLOB_TTL);
-    }
-
-    fn open(&self, owner: Owner, id: String, writer: BlobWriter) -> Result<Upload, RegistryError> {
-        if self.finished.lock().keys().filter(|(other, _)| other.root == owner.root).count() >= TENANT_BLOBS_MAX {
-            return Err(too_many("blobs without a manifest"));
-        }
-        let slot = self.slots.try_acquire(&owner.root).ok_or_else(|| too_many("open uploads"))?;
-        let (charge, mut charges) = (Arc::new(Charge { owner, bytes: AtomicU64::new(0) }), self.charges.lock());
-        charges.retain(|it| it.strong_count() > 0);
-        charges.push(Arc::downgrade(&charge));
-        Ok(Upload { id, writer, charge, _slot: slot })
-    }
-
-    /// The bytes of a tenant, or of all tenants below a top-level one.
-    fn charged_bytes(&self, tenant: &Name) -> u64 {
-        let charges = self.charges.lock();
-        let own = charges
-            .iter()
-            .filter_map(Weak::upgrade)
-            .filter(|it| it.owner.tenant == *tenant || it.owner.root == *tenant);
-        own.map(|charge| charge.bytes.load(Ordering::Relaxed)).sum()
-    }
-
-    pub(super) fn size_of(&self, owner: &Owner, id: &str) -> Result<u64, RegistryError> {
-        let idle = self.idle.lock();
-        idle.get(&(owner.clone(), id.to_owned())).map(|(upload, _)| upload.writer.size()).ok_or_else(unknown_upload)
-    }
-
-    /// Takes an upload for one request, if it has exactly `offset` bytes.
-    pub(super) fn take(&self, owner: &Owner, id: &str, offset: Option<u64>) -> Result<Upload, RegistryError> {
-        let (mut idle, key) = (self.idle.lock(), (owner.clone(), id.to_owned()));
-        let size = idle.get(&key).ok_or_else(unknown_upload)?.0.writer.size();
-        if offset.is_some_and(|offset| offset != size) {
-            let message = format!("the next chunk must start at byte {size}");
-            return Err(RegistryError::new(StatusCode::RANGE_NOT_SATISFIABLE, "BLOB_UPLOAD_INVALID", message));
-        }
-        idle.remove(&key).map(|(upload, _)| upload).ok_or_else(unknown_upload)
-    }
-
-    pub(super) fn blob(&self, owner: &Owner, digest: &str) -> Option<Blob> {
-        let mut finished = self.finished.lock();
-        let found = finished.get_mut(&(owner.clone(), digest.to_owned()))?;
-        found.used_at = Instant::now();
-        Some(found.blob.clone())
-    }
-
-    /// Forgets the blobs that a registered bundle now contains.
-    pub(super) fn forget(&self, owner: &Owner, is_contained: impl Fn(&str) -> bool) {
-        self.finished.lock().retain(|(other, digest), _| other != owner || !is_contained(digest));
-    }
+/// The unread bytes according to `Content-Length`, or else 0.
+fn declared_bytes(body: &impl BodyExt) -> u64 {
+    body.size_hint().lower()
 }
 
 /// Reads until the body ends or `bytes` have arrived. Returns fewer only at the end.
 pub(super) async fn read_at_least(body: &mut Body, bytes: usize, code: &'static str) -> Result<Vec<u8>, RegistryError> {
     let read = async {
-        let mut buffer = Vec::with_capacity(body.size_hint().lower().min(bytes as u64) as usize);
+        let mut buffer = Vec::with_capacity(declared_bytes(&*body).min(bytes as u64) as usize);
         while buffer.len() < bytes
             && let Some(frame) = body.frame().await
         {
@@ -227,7 +104,7 @@ impl ImageService {
         body: &mut Body,
     ) -> Result<Reply, RegistryError> {
         let actor = self.requests.actor(caller)?;
-        let mut checked = upload.writer.size().saturating_add(body.size_hint().lower());
+        let mut checked = upload.writer.size().saturating_add(declared_bytes(&*body));
         if checked > upload.writer.size() {
             self.charge(&actor, &upload.charge, checked)?;
         }
@@ -248,21 +125,17 @@ impl ImageService {
         if size > checked {
             self.charge(&actor, &upload.charge, size)?;
         }
-        let (uploads, owner) = (&self.registry.uploads, upload.charge.owner.clone());
         let Some(expected) = digest else {
             let id = upload.id.clone();
-            uploads.idle.lock().insert((owner, id.clone()), (upload, Instant::now()));
+            self.registry.uploads.put_back(upload);
             return Ok(Reply::Upload { id, size, is_status: false });
         };
         let (digest, blob) = upload.writer.finish().await?;
         if digest != expected {
-            return Err(RegistryError::invalid(
-                "DIGEST_INVALID",
-                format!("the blob has digest {digest}, not {expected}"),
-            ));
+            let message = format!("the blob has digest {digest}, not {expected}");
+            return Err(RegistryError::invalid("DIGEST_INVALID", message));
         }
-        let finished = Finished { blob, used_at: Instant::now(), _charge: upload.charge };
-        uploads.finished.lock().insert((owner, digest.clone()), finished);
+        self.registry.uploads.add_blob(digest.clone(), blob, upload.charge);
         Ok(Reply::BlobStored(digest))
     }
 }
