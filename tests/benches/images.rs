@@ -1,11 +1,12 @@
 //! Image transfer benchmarks. Node-to-node transfers are compared with a bare QUIC stream, and registry pulls with
-//! skopeo and umoci.
+//! skopeo and umoci. The cluster's own registry is compared with Debian's.
 
 use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
 use smartnode_tests::Cluster;
+use smartnode_tests::push::{Client, REGISTRY, enable_registry};
 use smartnode_tests::report::{Goal, Row, Statistic};
 
 use crate::ProgressLog;
@@ -165,4 +166,64 @@ pub(crate) fn bench_registry_pull(log: &ProgressLog) -> Result<Vec<Row>> {
     }
     row.add_peer("skopeo 1.9.3 and umoci 0.4.7", Ok(peer_samples));
     Ok(vec![row])
+}
+
+/// Starts Debian's `docker-registry` on port 5000 of the first host, with the certificate of the cluster's registry.
+fn start_tls_registry(cluster: &Cluster, client: &Client) -> Result<Process> {
+    let [settings, storage, certificate, key] =
+        ["registry.yml", "pushed", "registry.pem", "registry.key"].map(|name| cluster.path(name));
+    let text = format!(
+        "version: 0.1\nlog: {{level: error}}\nstorage: {{filesystem: {{rootdirectory: {storage:?}}}}}\n\
+         http: {{addr: \"10.77.0.1:5000\", tls: {{certificate: {certificate:?}, key: {key:?}}}}}\n"
+    );
+    std::fs::write(&settings, text)?;
+    let (mut command, silent) = (cluster.command_on(0, "docker-registry"), std::process::Stdio::null);
+    let registry = Process::start(command.arg("serve").arg(settings).stdout(silent()).stderr(silent()))?;
+    until("the registry responds", || (client.request("https://$R:5000/v2/").0 == 200).then_some(()));
+    Ok(registry)
+}
+
+/// Measures skopeo's pushes to and pulls from the cluster's registry on one node.
+pub(crate) fn bench_own_registry(log: &ProgressLog) -> Result<Vec<Row>> {
+    let size = format!("{} MiB, two layers", 2 * LAYER_MEBIBYTES);
+    let mut rows =
+        [("registry-push", "push an image to"), ("registry-pull", "pull an image from")].map(|(id, verb)| {
+            Row::new(
+                id,
+                &format!("Time to {verb} the cluster's registry ({size})"),
+                "ms",
+                &[Goal::at_most_peer(Statistic::Median)],
+            )
+        });
+    rows[0].add_note("smartnode also checks a token, and unpacks the layers into an image that machines can run");
+    let directory = tempfile::tempdir()?;
+    let image = write_oci_layout(directory.path())?;
+    let mut peer_samples = [Vec::new(), Vec::new()];
+    for round in 0..PULLS {
+        // Use a new node each round, so that no layer exists yet.
+        let cluster = Cluster::with_ingress(1, "bpush");
+        enable_registry(&cluster, 1);
+        let client = Client::new(&cluster, "--tenant default --role deployer");
+        let _peer = start_tls_registry(&cluster, &client)?;
+        let copy = |from: &str, to: &str| {
+            client.output("sync");
+            let start = Instant::now();
+            client.output(&format!("skopeo --insecure-policy copy -q {from} {to}"));
+            ms_since(start)
+        };
+        let [ours, peer] = [443, 5000].map(|port| {
+            let address = if port == 443 { REGISTRY.to_owned() } else { format!("{REGISTRY}:{port}") };
+            let remote = format!("docker://{address}/default/app:1");
+            [copy(&image, &remote), copy(&remote, &format!("oci:pulled-{port}:1"))]
+        });
+        log.info(&format!("round {round}: push and pull {ours:.0?} ms, docker-registry {peer:.0?} ms"));
+        for at in 0..2 {
+            rows[at].ours.push(ours[at]);
+            peer_samples[at].push(peer[at]);
+        }
+    }
+    for (row, samples) in rows.iter_mut().zip(peer_samples) {
+        row.add_peer("docker-registry 2.8.2", Ok(samples));
+    }
+    Ok(rows.into())
 }
