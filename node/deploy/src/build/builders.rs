@@ -12,11 +12,13 @@ use raft_store::command::Command;
 use smartnode_api_types::backend::{Liveness, OperationState, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{BUILD_LABEL, CreateVolume, UpdateVolume};
-use smartnode_cluster::{find_operation, liveness, sleep_or_shutdown};
+use smartnode_cluster::{Progress, find_operation, liveness, sleep_or_shutdown};
 use smartnode_scheduler::{rescheduler_of, reschedulers};
 use tokio::time::sleep;
 
+use super::plan::BuildPlan;
 use super::{Build, POLL_INTERVAL};
+use crate::builder_name::with_substitutes;
 use crate::client::Kind;
 use crate::deployer::Deployer;
 
@@ -39,6 +41,25 @@ pub(super) struct Cache {
 }
 
 impl Deployer {
+    fn is_on_dead_node(&self, machine: &MachineRecord) -> bool {
+        let state = machine.placement.map(|placement| liveness(&self.cluster, placement.node).0);
+        matches!(state, Some(Liveness::Down | Liveness::Unknown))
+    }
+
+    /// Selects a substitute if the plan's builder is on a dead node, where it cannot be deleted.
+    pub(super) fn avoid_dead_builder(&self, tenant: &Name, plan: &mut BuildPlan, progress: &Progress) {
+        let is_usable = |name: &Name| {
+            let machine = self.cluster.ledger().read(|state| state.machine_by_name(tenant, name).cloned());
+            !machine.is_some_and(|machine| self.is_on_dead_node(&machine))
+        };
+        let usable = with_substitutes(plan.builder.as_str()).filter_map(|name| name.parse().ok()).find(is_usable);
+        if let Some(name) = usable.filter(|name| *name != plan.builder) {
+            progress
+                .add_note(format!("using {name} instead of build cache {}, because its node is down", plan.builder));
+            plan.set_builder(name);
+        }
+    }
+
     async fn is_running(&self, operation: OperationId) -> bool {
         for _ in 0..FAILED_POLLS_MAX {
             match find_operation(&self.cluster, self.requests.operations(), operation, false).await {
@@ -109,6 +130,9 @@ impl Build<'_> {
             return Err(Failure::new(codes::EXISTS, format!("machine {name} has the name of this build's builder"))
                 .hint(format!("smartnode machine delete {name}")));
         };
+        if self.deployer.is_on_dead_node(machine) {
+            return Err(Failure::unreachable(format!("the node of builder {name} is down")).hint("repeat the build"));
+        }
         if machine.desired == Desired::Deleted {
             self.progress.set_phase("deleting the previous builder", 0);
             sleep(DELETION_POLL_INTERVAL).await;

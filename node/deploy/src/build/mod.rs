@@ -56,12 +56,13 @@ impl Deployer {
         self.requests.check_tenant(&tenant)?;
         self.cluster.ledger().read(|state| state.check_builds(&tenant))?;
         let architectures = self.cluster.ledger().read(|state| Vec::from_iter(state.architectures()));
-        let plan = BuildPlan::new(image.clone(), &request, &architectures)?;
+        let mut plan = BuildPlan::new(image.clone(), &request, &architectures)?;
         let body = crate::client::to_json(&request).to_string();
         let detail = ["build", tenant.as_str(), image.as_str(), &body];
         let repeated = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &detail));
         let (deployer, caller, owner) = (self.clone(), write.caller.clone(), tenant.clone());
         let work = |progress: Progress| async move {
+            deployer.avoid_dead_builder(&owner, &mut plan, &progress);
             let outcome = deployer.run_build(&caller, &owner, &plan, &progress).await;
             progress.finish(outcome.map_err(|failure| *failure.refusal));
         };

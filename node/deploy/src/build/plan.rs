@@ -128,6 +128,10 @@ fn build_command(request: &BuildImage) -> Result<Exec> {
     shell(BUILD_SCRIPT, arguments).validate()
 }
 
+fn cache_mount(builder: &str) -> String {
+    format!("{builder}:/cache")
+}
+
 /// The builder only sleeps; the node runs each step in it. Its root is read-only, so all that it writes counts towards
 /// the volume's size or the memory cap. It has no secrets and no API access.
 fn builder_spec(request: &BuildImage, builder: &str, lifetime: Duration) -> MachineSpec {
@@ -155,7 +159,7 @@ fn builder_spec(request: &BuildImage, builder: &str, lifetime: Duration) -> Mach
         builder: true,
         read_only: true,
         tmpfs: ["/run", "/tmp", "/var", "/root"].map(str::to_owned).into(),
-        volumes: vec![format!("{builder}:/cache")],
+        volumes: vec![cache_mount(builder)],
         networks: vec![Attachment { network: DEFAULT_NETWORK.to_owned(), addresses: Vec::new() }],
         files,
         ..MachineSpec::with_image(smartnode_api_types::types::BUILDER_IMAGE)
@@ -182,6 +186,12 @@ impl BuildPlan {
             build_command: build_command(request)?,
             spec,
         })
+    }
+
+    /// Selects another builder and its cache.
+    pub(super) fn set_builder(&mut self, name: Name) {
+        self.spec.volumes = vec![cache_mount(name.as_str())];
+        self.builder = name;
     }
 
     /// The request for the builder of one operation.

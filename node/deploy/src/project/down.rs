@@ -14,7 +14,7 @@ use smartnode_project::{COMPOSED_LABEL, Claims, Layout, ORIGIN_LEVEL, PROJECT_LA
 
 use super::fill::HELPER_SUFFIX;
 use super::{claims, storage};
-use crate::builder_name::builder_name;
+use crate::builder_name::{builder_name, with_substitutes};
 use crate::client::{DeployJob, Kind};
 use crate::existing_service::ExistingService;
 use crate::route_changes::lost_source_notes;
@@ -175,7 +175,8 @@ impl Down {
 /// The possible names of a project's build caches. Each is also the name of the machine that mounts it.
 fn build_caches(job: &DeployJob<'_>, project: &str) -> BTreeSet<String> {
     let architectures = job.context.architectures();
-    architectures.iter().map(|name| Some(name.as_str())).chain([None]).map(|it| builder_name(project, it)).collect()
+    let architectures = architectures.iter().map(|name| Some(name.as_str())).chain([None]);
+    architectures.flat_map(|it| with_substitutes(&builder_name(project, it))).collect()
 }
 
 async fn services_of(job: &DeployJob<'_>, project: &str) -> Result<Vec<ExistingService>> {

@@ -170,7 +170,7 @@ fn a_restricted_tenant_builds_only_with_a_grant_and_its_builder_has_no_credentia
 
 #[test]
 #[ignore = "needs root, namespaces and buildah"]
-fn builds_take_turns_and_fail_when_their_node_is_lost() {
+fn builds_take_turns_and_recover_from_the_loss_of_a_node() {
     let mut cluster = Cluster::new(3, "bloss");
     allow_builds(&cluster, "default");
     let (endless, quick) = (write_context(&cluster, "endless", ENDLESS), write_context(&cluster, "quick", ""));
@@ -200,4 +200,6 @@ fn builds_take_turns_and_fail_when_their_node_is_lost() {
     let lost = start_until(build(&cluster, other, &endless), "started 42");
     cluster.kill_host(host);
     finish(lost).expect(7, &["builder"]);
+    let repeated = build(&cluster, other, &quick).output().unwrap();
+    CommandOutput::from_output(&repeated).expect(0, &["its node is down", "image app built"]);
 }
