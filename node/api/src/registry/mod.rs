@@ -36,6 +36,9 @@ use crate::shared::access_revoked;
 
 /// How long the body of a refused request is discarded. Closing the connection at once could lose the response.
 const LINGER: Duration = Duration::from_secs(5);
+/// Up to this size, such a body is discarded before the response. Over HTTP/2, curl ends an upload at the head of an
+/// error, which resets the stream and loses the message.
+const DISCARDED_FIRST_BYTES_MAX: u64 = 64 << 20;
 
 #[async_trait]
 pub trait RegistryBackend: Send + Sync {
@@ -72,6 +75,10 @@ fn client_ip(headers: &HeaderMap) -> Option<IpAddr> {
     header(headers, "x-forwarded-for")?.parse().ok()
 }
 
+async fn discard(mut body: Body) {
+    let _ = tokio::time::timeout(LINGER, async { while let Some(Ok(_)) = body.frame().await {} }).await;
+}
+
 async fn respond(gate: &Gate, backend: &dyn RegistryBackend, request: Request<Incoming>) -> Response<Body> {
     let mut trace = RequestTrace::from_request(&request);
     let (head, body) = request.into_parts();
@@ -83,8 +90,10 @@ async fn respond(gate: &Gate, backend: &dyn RegistryBackend, request: Request<In
             error.into_response(redaction.as_ref())
         }
     };
-    if !body.is_end_stream() {
-        tokio::spawn(tokio::time::timeout(LINGER, async move { while let Some(Ok(_)) = body.frame().await {} }));
+    if trace.caller.is_some() && body.size_hint().upper().is_some_and(|bytes| bytes <= DISCARDED_FIRST_BYTES_MAX) {
+        discard(body).await;
+    } else if !body.is_end_stream() {
+        tokio::spawn(discard(body));
     }
     // Every client first asks without credentials, and probes for blobs that are missing.
     if head.headers.contains_key(AUTHORIZATION) && response.status() != StatusCode::NOT_FOUND {
