@@ -183,16 +183,7 @@ fn create_image(
 ) -> Result<(Digest, Image), ImportError> {
     session.commit()?;
     check_disk_image(format.0, size, &mut chunk_reader(session.store(), &blocks))?;
-    let entry = |path: &str, kind, mode| LayerEntryV1 {
-        path: path.into(),
-        kind,
-        mode,
-        uid: 0,
-        gid: 0,
-        mtime_s: 0,
-        mtime_ns: 0,
-        xattrs: Vec::new(),
-    };
+    let entry = LayerEntryV1::root_owned;
     let entries = vec![entry("", LayerKindV1::Dir, 0o755), entry(DISK_FILE, LayerKindV1::File { size, blocks }, 0o444)];
     let labels = json!({ DISK_FORMAT_LABEL: format.0, DISK_BYTES_LABEL: format.1.unwrap_or(size).to_string() });
     let config = with_layers(json!({ "architecture": "amd64", "os": "linux", "config": { "Labels": labels } }), &[]);

@@ -64,6 +64,13 @@ pub struct LayerEntryV1 {
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
+impl LayerEntryV1 {
+    /// An entry that root owns, without a modification time or extended attributes.
+    pub(crate) fn root_owned(path: &str, kind: LayerKindV1, mode: u32) -> Self {
+        LayerEntryV1 { path: path.into(), kind, mode, uid: 0, gid: 0, mtime_s: 0, mtime_ns: 0, xattrs: Vec::new() }
+    }
+}
+
 /// A page of a manifest.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LayerPageV1 {

@@ -151,16 +151,7 @@ impl Bundle {
 }
 
 fn tree_of(files: &Files) -> Layer {
-    let entry = |path: &str, kind, mode| LayerEntryV1 {
-        path: path.into(),
-        kind,
-        mode,
-        uid: 0,
-        gid: 0,
-        mtime_s: 0,
-        mtime_ns: 0,
-        xattrs: Vec::new(),
-    };
+    let entry = LayerEntryV1::root_owned;
     let files = files
         .iter()
         .map(|(name, it)| entry(name, LayerKindV1::File { size: it.size, blocks: it.chunks.clone() }, 0o644));
