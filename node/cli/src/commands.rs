@@ -158,7 +158,7 @@ pub enum Command {
     #[command(subcommand)]
     Disk(DiskCommand),
     /// Deploy or update a compose project
-    Up(compose::UpArgs),
+    Up(Box<compose::UpArgs>),
     /// Remove a compose project, but keep its volumes
     Down(compose::DownArgs),
     /// List, inspect, stop and start compose projects
@@ -167,6 +167,14 @@ pub enum Command {
     Config(compose::ConfigArgs),
     /// Export services and machines as a compose file
     Export(compose::ExportArgs),
+    /// Manage projects and apps that follow a git branch
+    ///
+    /// To follow a branch, use smartnode up --git URL.
+    #[command(subcommand)]
+    Git(crate::git::GitCommand),
+    /// Release the commits of a git source (internal)
+    #[command(hide = true)]
+    GitFollower,
     /// Create projects from ready-to-run applications
     #[command(subcommand)]
     Catalog(crate::catalog::CatalogCommand),

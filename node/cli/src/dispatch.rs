@@ -88,6 +88,7 @@ fn is_stream(command: &Command) -> bool {
         command,
         Command::Events(_)
             | Command::Logs(_)
+            | Command::Git(super::git::GitCommand::Logs { .. })
             | Command::App(app::AppCommand::Dev(_) | app::AppCommand::Logs(_))
             | Command::Machine(MachineCommand::Console(_) | MachineCommand::Exec(_) | MachineCommand::Logs(_))
             | Command::Service(service::ServiceCommand::Logs { .. })
@@ -104,6 +105,7 @@ fn run_command(cli: Cli, run_node_command: NodeCommandRunner<'_>) -> Result<u8, 
         | Command::Doctor(_)
         | Command::Debug(_)
         | Command::Demo { .. }
+        | Command::GitFollower
         | Command::CounterServer { .. } => run_node_command(cli),
         Command::Version => cluster::version(cli.global.output).map(|()| 0),
         Command::Completion { shell } => {
@@ -157,6 +159,7 @@ pub(crate) fn check_dry_run(command: &Command) -> Result<(), CliError> {
         Command::Demo { .. } => "demo",
         Command::CounterServer { .. } => "counter-server",
         Command::AppServer(_) => "app-server",
+        Command::GitFollower => "git-follower",
         Command::SiteProxy { .. } => "site-proxy",
         Command::App(command) => match app::local_command_name(command) {
             Some(name) => name,
@@ -240,6 +243,7 @@ async fn list_at_all_sites(session: &mut Session, command: Command) -> Result<()
             print(session, ops::ListApps::at(tenant).full_page().labels(&args.labels)).await
         }
         Command::Projects(args) if args.is_list() => print(session, ops::ListProjects::at(tenant).full_page()).await,
+        Command::Git(super::git::GitCommand::List) => print(session, ops::ListGitSources::at(tenant).full_page()).await,
         Command::Image(image::ImageCommand::List { check: false, .. }) => {
             print(session, ops::ListImages::at(tenant).full_page()).await
         }
@@ -276,7 +280,6 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Site(command) => site::run(session, command).await,
         Command::Standby(command) => super::targets::run_standby(session, command).await,
         Command::Protect(command) => super::protect::run(session, command).await,
-        Command::SiteProxy { .. } => Ok(()),
         Command::Status(status) => cluster::status(session, status).await,
         Command::Ui(args) => super::ui::run(session, args).await,
         Command::Top(args) => top(session, args).await,
@@ -305,9 +308,10 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Node(node) => node::run(session, node).await,
         Command::Machine(machine) => return super::targets::run_machine(session, machine).await,
         Command::Run(run) => return run::run(session, *run).await,
-        Command::Up(up) => compose::up(session, up).await,
+        Command::Up(up) => compose::up(session, *up).await,
         Command::Down(down) => compose::down(session, down).await,
         Command::Projects(args) => compose::projects(session, args).await,
+        Command::Git(command) => super::git::run(session, command).await,
         Command::Ps(ps) => compose::ps(session, ps).await,
         Command::Logs(logs) => compose::logs(session, logs).await,
         Command::Export(export) => compose::export(session, export).await,
@@ -327,7 +331,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Init(_) | Command::Join(_) | Command::Start(_) | Command::Exec(_) | Command::Config(_) => Ok(()),
         Command::Version | Command::Completion { .. } | Command::Unit(_) | Command::Context(_) => Ok(()),
         Command::Audit(_) | Command::Doctor(_) | Command::Debug(_) | Command::Restore(_) => Ok(()),
-        Command::Catalog(_) => Ok(()),
+        Command::Catalog(_) | Command::SiteProxy { .. } | Command::GitFollower => Ok(()),
         Command::Demo { .. } | Command::CounterServer { .. } | Command::Manual { .. } | Command::AppServer(_) => Ok(()),
     }?;
     Ok(0)

@@ -50,6 +50,9 @@ mod environment;
 mod files;
 mod flags;
 mod folder_names;
+#[cfg(target_os = "linux")]
+mod follower;
+mod git;
 mod help;
 mod hints;
 mod hosts;

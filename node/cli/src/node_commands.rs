@@ -5,7 +5,7 @@ use smartnode_settings::error::Result;
 use crate::commands::{Cli, Command};
 use crate::daemon::Daemon;
 use crate::dispatch::block_on;
-use crate::{backup, daemon, debug, demo, doctor, systemd_unit};
+use crate::{backup, daemon, debug, demo, doctor, follower, systemd_unit};
 
 pub(crate) fn run(cli: Cli, daemon: Daemon) -> Result<u8> {
     match cli.command {
@@ -17,6 +17,7 @@ pub(crate) fn run(cli: Cli, daemon: Daemon) -> Result<u8> {
         Command::Debug(debug) => block_on(debug::run(&cli.global, debug)).map(|()| 0),
         Command::Restore(restore) => block_on(backup::restore(&cli.global, *restore, daemon)).map(|()| 0),
         Command::Demo { app, sites } => block_on(demo::command::run(&cli.global, app, sites)).map(|()| 0),
+        Command::GitFollower => block_on(follower::run(cli.global)).map(|()| 0),
         Command::CounterServer { port, file } => Ok(demo::counter::serve(port, &file).map(|()| 0)?),
         _ => unreachable!("`dispatch` runs all other commands"),
     }

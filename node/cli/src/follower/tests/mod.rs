@@ -1,0 +1,4 @@
+mod checkouts;
+mod decisions;
+mod outcomes;
+mod restarts;
