@@ -18,8 +18,10 @@ use clap::Subcommand;
 use fabric::human;
 use smartnode_api_types::limits::API_PACK_TIMEOUT;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{AddImageVariant, CheckImage, CreateImage, Image, PrefetchImage, RegistryLogin};
-use smartnode_settings::error::Result;
+use smartnode_api_types::types::{
+    AddImageVariant, BUILDER_IMAGE, CheckImage, CreateImage, GIT_IMAGE, Image, PrefetchImage, RegistryLogin,
+};
+use smartnode_settings::error::{Exit, Result};
 use smartnode_settings::units;
 use smartnode_storage::registry::Reference;
 
@@ -33,6 +35,17 @@ use super::lists::{list_all, print_all};
 use super::output::{self, Row};
 use super::progress::Progress;
 use super::session::Session;
+
+/// The host files of a follower. Git starts its helpers through the shell.
+const GIT_FILES: [&str; 7] = [
+    "/usr/bin/git",
+    "/usr/lib/git-core/git",
+    "/usr/lib/git-core/git-remote-http",
+    "/usr/lib/git-core/git-remote-https",
+    "/usr/bin/ssh",
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/bin/sh",
+];
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -78,9 +91,10 @@ pub enum ImageCommand {
     ///
     /// The build is cancelled after --timeout [default: 30m]. An operator must allow builds for the tenant.
     Build(Box<crate::build::BuildArgs>),
-    /// Create the tenant's builder image from a node's buildah package
+    /// Create the tenant's images for builds and git sources from a node's packages
     ///
-    /// Builds then use this image instead of buildah's official one.
+    /// The node needs buildah, git, ssh and CA certificates. Builds and followers then use these images instead of
+    /// public ones.
     CreateBuilder,
     /// Add a variant for another CPU architecture to an image
     ///
@@ -209,10 +223,7 @@ pub(crate) async fn run(session: &mut Session, command: ImageCommand) -> Result<
         }
         ImageCommand::FromHost { name, paths } => create_from_host(session, name, paths).await,
         ImageCommand::Build(args) => crate::build::run(session, *args).await,
-        ImageCommand::CreateBuilder => {
-            let paths = crate::build::BUILDER_FILES.map(str::to_owned).into();
-            create_from_host(session, smartnode_api_types::types::BUILDER_IMAGE.to_owned(), paths).await
-        }
+        ImageCommand::CreateBuilder => create_builder(session).await,
         ImageCommand::AddVariant { name, other } => add_variant(session, &name, &other).await,
         ImageCommand::Mirror(command) => mirror::run(session, command).await,
         ImageCommand::Registry(command) => registry::run(session, command).await,
@@ -263,16 +274,34 @@ async fn add_variant(session: &mut Session, name: &str, other: &str) -> Result<(
     session.report_done(&format!("image {other} added to {name} as a variant"))
 }
 
+/// Prints only the builder's name. A node without git can still create that image.
+async fn create_builder(session: &mut Session) -> Result<()> {
+    let builder =
+        pack(session, BUILDER_IMAGE.to_owned(), crate::build::BUILDER_FILES.map(str::to_owned).into()).await?;
+    match pack(session, GIT_IMAGE.to_owned(), GIT_FILES.map(str::to_owned).into()).await {
+        Ok(_) if session.global.dry_run => session.info(&format!("image {GIT_IMAGE} would be created")),
+        Ok(_) => session.info(&format!("image {GIT_IMAGE} created, for git sources")),
+        Err(error) if error.exit == Exit::NotFound => output::print_diagnostic(&format!(
+            "warning: image {GIT_IMAGE} was not created: {error}; for git sources, install git and openssh-client on \
+             the node, and repeat this command"
+        )),
+        Err(error) => return Err(error),
+    }
+    print_image(session, &builder)
+}
+
 async fn create_from_host(session: &mut Session, name: String, paths: Vec<String>) -> Result<()> {
+    let image = pack(session, name, paths).await?;
+    print_image(session, &image)
+}
+
+async fn pack(session: &mut Session, name: String, paths: Vec<String>) -> Result<Image> {
     let paths = if session.is_local() { paths.into_iter().map(absolute_path).collect() } else { paths };
     let progress = Progress::new(session.global.quiet);
     let verb = if session.global.dry_run { "checking" } else { "packing" };
     progress.update(&format!("{verb} {}", paths.join(", ")));
     session.client.timeout = API_PACK_TIMEOUT;
-    let image =
-        session.write(ops::CreateImage::at(session.tenant()).body(&CreateImage { name, from_host: paths })).await?;
-    drop(progress);
-    print_image(session, &image)
+    session.write(ops::CreateImage::at(session.tenant()).body(&CreateImage { name, from_host: paths })).await
 }
 
 /// Prints the name of a new image. A dry run also reports its size and digest.
