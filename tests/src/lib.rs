@@ -15,6 +15,8 @@ pub mod chaos;
 mod cluster;
 pub mod connectivity;
 pub mod external_files;
+pub mod git;
+pub mod gitea;
 pub mod guards;
 pub mod guests;
 pub mod hosts;
