@@ -12,16 +12,19 @@ pub mod files;
 mod load;
 mod original;
 pub mod plan;
+pub mod preview;
 mod schema;
 mod variables;
+mod web_domain;
 mod yaml;
 
 pub use budget::{TEXT_BYTES_MAX, check_size_limit};
 pub use error::{ComposeError, Diagnostic, Level, Location, Result};
 pub use files::Files;
-pub use load::{LoadOptions, Project, Sources, find_sources, load};
+pub use load::{LoadOptions, Project, Sources, find_sources, load, parse_unresolved};
 pub use schema::print::OrderedValue;
 pub use variables::{Variables, dotenv};
+pub use web_domain::WebDomain;
 pub use yaml::{Map, MergeTag, Node, Value};
 
 use plan::names::sanitize;

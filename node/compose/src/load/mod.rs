@@ -116,6 +116,11 @@ fn project_name(parsed: &[(String, Vec<Node>)], folder: &str, variables: &Variab
     Ok(sources::normalize_name(name.unwrap_or_else(|| disk::basename(folder))))
 }
 
+/// The YAML documents of a file, with their variables unresolved.
+pub fn parse_unresolved(disk: &dyn Files, path: &str) -> Result<Vec<Node>> {
+    Ok(parse_file(disk, path, disk::parent_folder(path), &Budget::default())?.1)
+}
+
 /// Parses a file and returns its path and its YAML documents.
 fn parse_file(disk: &dyn Files, path: &str, display_root: &str, budget: &Budget) -> Result<(String, Vec<Node>)> {
     let text = disk::read_text(disk, path)?;

@@ -12,7 +12,7 @@ mod mount_error;
 mod mounts;
 pub mod names;
 mod protection;
-mod routes;
+pub(crate) mod routes;
 mod volume_options;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -31,7 +31,7 @@ fn entries(service: &Node) -> impl Iterator<Item = &Node> {
 }
 
 /// Returns the entries of a spec's `domains`. `key_path` names the key in diagnostics.
-pub(super) fn read(service: &Node, key_path: &str, diagnostics: &mut Vec<Diagnostic>) -> Vec<String> {
+pub(crate) fn read(service: &Node, key_path: &str, diagnostics: &mut Vec<Diagnostic>) -> Vec<String> {
     let mut routes = Vec::new();
     for node in entries(service) {
         match route(node) {
@@ -49,7 +49,7 @@ pub(super) fn read(service: &Node, key_path: &str, diagnostics: &mut Vec<Diagnos
 }
 
 /// Refuses plain passwords in all services, since the cluster also stores those that a deployment does not select.
-pub(super) fn check_passwords(root: &Node, diagnostics: &mut Vec<Diagnostic>) {
+pub(crate) fn check_passwords(root: &Node, diagnostics: &mut Vec<Diagnostic>) {
     let message = "basic-auth needs USER:HASH from `smartnode ingress hash-password USER`, with $$ for $";
     for (key, service) in root.entries("services") {
         let key_path = &format!("services.{key}.x-domains");

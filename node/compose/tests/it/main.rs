@@ -4,4 +4,5 @@ mod compatibility;
 mod corpus;
 mod limits;
 mod planning;
+mod previews;
 mod resolving;
