@@ -10,7 +10,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 /// A `_ms` field at or above this value (the year 2001) is shown as a timestamp. Smaller values are shown as durations.
 const TIMESTAMP_MS_MIN: u64 = 1_000_000_000_000;
 /// Fields whose keys and values come from users, and are shown unchanged.
-const USER_MAPS: [&str; 7] = ["compose", "env", "files", "labels", "secrets", "sysctls", "ulimits"];
+const USER_MAPS: [&str; 8] = ["compose", "env", "files", "labels", "secrets", "sysctls", "ulimits", "variables"];
 /// Settings that have no effect on a synchronous volume.
 const ASYNC_SETTINGS: [&str; 5] = ["every_ms", "max_loss", "max_loss_ms", "throttle", "verify"];
 /// Standard names for released fields.

@@ -45,6 +45,8 @@ pub(crate) struct LogSelection {
     pub since: Option<String>,
     /// Show only lines before this time.
     pub until: Option<String>,
+    /// With `follow`, print only the text, to stderr.
+    pub is_progress: bool,
 }
 
 impl LogSelection {
@@ -83,6 +85,7 @@ pub(crate) async fn print_logs(
                 biased;
                 () = &mut next_discovery, if selection.follow => break,
                 Some(line) = receiver.recv() => match selection.follow {
+                    true if selection.is_progress => session.info(&line.1.text),
                     true => if !print_line(format, selection.timestamps, &line)? { return Ok(()) },
                     false => lines.push(line),
                 },

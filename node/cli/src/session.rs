@@ -160,6 +160,16 @@ impl Session {
         Ok(Session { client: client.with_fallbacks(global.fallbacks.clone()), global, has_api_token, local_data_dir })
     }
 
+    /// A session with its own connection, for concurrent requests.
+    pub(crate) fn duplicate(&self) -> Self {
+        Session {
+            global: self.global.clone(),
+            client: self.client.duplicate(),
+            has_api_token: self.has_api_token,
+            local_data_dir: self.local_data_dir.clone(),
+        }
+    }
+
     /// Prints a message to stderr, unless `--quiet` was given.
     pub fn info(&self, message: &str) {
         if !self.global.quiet {

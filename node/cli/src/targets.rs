@@ -233,7 +233,8 @@ async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
         Ok(get_service(session, &service).await?.machines.into_iter().map(|machine| machine.name).collect())
     };
-    print_logs(session, &LogSelection { follow, timestamps, tail: tail.0, since, until }, machines).await
+    let selection = LogSelection { follow, timestamps, tail: tail.0, since, until, is_progress: false };
+    print_logs(session, &selection, machines).await
 }
 
 async fn move_machine(session: &mut Session, args: MoveArgs) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Tests of the whole command line.
 
 mod access;
+mod git;
 mod global_flags;
 mod one_off;
 

@@ -497,7 +497,7 @@ async fn wait_and_print(session: &mut Session, volume: Volume) -> Result<(), Cli
     output::print_name(session.global.output, &volume, &volume.name)
 }
 
-async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume, CliError> {
+pub(crate) async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume, CliError> {
     if session.should_wait() {
         let timeout = session.global.timeout;
         let wait = async {

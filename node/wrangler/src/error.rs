@@ -45,6 +45,8 @@ pub enum Error {
     Bundler(String),
     #[error("failed to run the build command `{command}`")]
     CommandNotStarted { command: String, source: io::Error },
+    #[error("the build command `{command}` cannot run in a deployment from git; commit its output instead")]
+    CommandForbidden { command: String },
     #[error("the build command `{command}` failed with {status}")]
     CommandFailed { command: String, status: std::process::ExitStatus },
     #[error(transparent)]

@@ -38,7 +38,7 @@ pub fn pages_hint(folder: &Path) -> Option<String> {
             app_name(&folder.file_name().unwrap_or_default().to_string_lossy())
         ),
     };
-    let tools = Tools { folder, environment: None };
+    let tools = Tools { folder, environment: None, allows_commands: true };
     if has_functions && !contains(output, "_worker.js") && tools.find_wrangler().is_none() {
         hint += &format!("; {FUNCTIONS_HINT}");
     }

@@ -38,6 +38,7 @@ pub struct Project {
     package: Package,
     has_default_database: bool,
     uses_production: bool,
+    allows_commands: bool,
     /// Notes about the other wrangler files in the directory.
     file_notes: Vec<String>,
     omitted_bindings: BTreeSet<String>,
@@ -109,6 +110,7 @@ impl Project {
             package,
             has_default_database: false,
             uses_production: false,
+            allows_commands: true,
             file_notes,
             omitted_bindings: BTreeSet::new(),
         }))
@@ -137,6 +139,11 @@ impl Project {
     /// Leaves bindings out of the build, also if only a framework's output declares them.
     pub fn omit_bindings(&mut self, names: &[String]) {
         self.omitted_bindings.extend(names.iter().cloned());
+    }
+
+    /// Makes a build fail instead of running the project's shell commands, which would have the caller's rights.
+    pub fn forbid_commands(&mut self) {
+        self.allows_commands = false;
     }
 
     /// `main` of the wrangler file, relative to the project's directory.
@@ -183,7 +190,7 @@ impl Project {
     }
 
     fn tools(&self) -> Tools<'_> {
-        Tools { folder: &self.folder, environment: self.environment.as_deref() }
+        Tools { folder: &self.folder, environment: self.environment.as_deref(), allows_commands: self.allows_commands }
     }
 
     /// Reads the configuration that the last framework build wrote, if it still exists.

@@ -72,6 +72,7 @@ fn run_wrangler(command: &mut Command) -> Result<()> {
 pub(crate) struct Tools<'a> {
     pub(crate) folder: &'a Path,
     pub(crate) environment: Option<&'a str>,
+    pub(crate) allows_commands: bool,
 }
 
 impl Tools<'_> {
@@ -91,6 +92,9 @@ impl Tools<'_> {
 
     /// Runs a shell command. Its output goes to standard error, since standard output is for the CLI's result.
     pub(crate) fn run(&self, script: &str, directory: &Path) -> Result<()> {
+        if !self.allows_commands {
+            return Err(Error::CommandForbidden { command: script.to_owned() });
+        }
         let mut command = self.command(Path::new("sh"));
         command.args(["-c", script]).current_dir(directory).env("WRANGLER_COMMAND", "deploy").stdout(std::io::stderr());
         match command.status() {
@@ -101,7 +105,7 @@ impl Tools<'_> {
     }
 
     pub(crate) fn find_wrangler(&self) -> Option<PathBuf> {
-        find_upwards(self.folder, "node_modules/.bin/wrangler")
+        find_upwards(self.folder, "node_modules/.bin/wrangler").filter(|_| self.allows_commands)
     }
 
     /// Bundles with a dry run of wrangler, which needs no account. Wrangler runs `build.command` itself.

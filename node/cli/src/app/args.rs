@@ -243,6 +243,13 @@ pub struct DeployArgs {
     #[arg(value_parser = |text: &str| or_none(text, units::parse_attachment))]
     pub(super) networks: Vec<OrNone<Attachment>>,
     #[command(flatten)]
+    pub(super) commit: crate::git::CommitArgs,
+    #[command(flatten)]
+    pub(super) isolation: crate::git::PreviewArgs,
+    /// Use the variables of the app's git source, and add --domain to the current ones
+    #[arg(long, hide = true, requires = "name", conflicts_with = "preview")]
+    pub(super) from_source: bool,
+    #[command(flatten)]
     pub limits: LimitArgs,
 }
 

@@ -19,7 +19,7 @@ use super::errors::app_error;
 use super::version::{Builder, Version};
 use super::view::{get_app, get_app_with_urls};
 use super::workerd::Scratch;
-use super::{choice, db, secrets};
+use super::{choice, db, secrets, source};
 use crate::output;
 use crate::session::Session;
 use crate::site::deployments::Rollout;
@@ -171,6 +171,7 @@ fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version:
         preview: args.preview,
         wait: session.global.wait && !args.preview,
         stable_ms: args.stable_for.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX)),
+        commit: args.commit.to_commit(),
     })
 }
 
@@ -178,6 +179,7 @@ fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version:
 async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) -> Result<()> {
     let flags = [
         ("--stable-for", request.stable_ms.is_some()),
+        ("--commit", request.commit.is_some()),
         ("--secrets-file", !request.secrets.is_empty()),
         ("--unbind", request.settings.unbind.is_some()),
         ("--private-stores", request.settings.private_stores.is_some()),
@@ -258,10 +260,16 @@ async fn migrate(session: &mut Session, app: &App, request: &PutApp, build: &Bui
     })
 }
 
-pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
-    let secrets = args.secrets_file.as_deref().map(secrets::read_file).transpose()?.unwrap_or_default().set;
-    let (project, target) = find_project(session, &args).await?;
+pub(crate) async fn run(session: &mut Session, mut args: DeployArgs) -> Result<()> {
+    let mut secrets = args.secrets_file.as_deref().map(secrets::read_file).transpose()?.unwrap_or_default().set;
+    let isolation = args.isolation.to_isolation(&args.commit)?;
+    secrets.extend(source::adapt(session, &mut args, isolation.as_ref()).await?);
+    let (mut project, target) = find_project(session, &args).await?;
     let (name, app) = (&target.name, target.app.as_ref());
+    project.iter_mut().filter(|_| args.from_source || isolation.is_some()).for_each(Project::forbid_commands);
+    if app.is_some() && !args.from_source && !args.preview {
+        crate::git::warn_if_followed(session, name).await;
+    }
     if args.preview && app.is_none() {
         get_app(session, name).await?;
     }
@@ -274,9 +282,13 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
             .info("warning: there is no wrangler file, so this version lacks the app's earlier variables and bindings");
     }
     let out = Scratch::within(&std::env::temp_dir())?;
-    let version = Builder { session, args: &args, name, app, project, secrets: &secrets, staged: &staged, out: &out.0 }
-        .run()
-        .await?;
+    let builder = Builder { session, args: &args, name, app, project, secrets: &secrets, staged: &staged, out: &out.0 };
+    let mut version = builder.run().await?;
+    if let Some((isolation, build)) = isolation.as_ref().zip(version.build.as_mut()) {
+        for binding in source::isolate_manifest(&mut build.manifest, &isolation.preview) {
+            session.info(&format!("warning: the preview lacks {binding}, because it would call another app"));
+        }
+    }
     let mut request = PutApp { secrets, ..request_for(session, &args, app, &version)? };
     adapt_to_old_node(session, name, &mut request).await?;
     if let Some(build) = &version.build {

@@ -21,6 +21,7 @@ mod r2;
 mod rights;
 mod secrets;
 mod server;
+mod source;
 mod store;
 mod version;
 mod view;
@@ -101,6 +102,7 @@ pub(crate) async fn run(session: &mut Session, command: AppCommand) -> Result<()
 }
 
 async fn roll_back(session: &mut Session, name: &str, to: Option<u32>) -> Result<()> {
+    crate::git::warn_if_followed(session, name).await;
     let operation =
         submit_change(session, name, ops::RollBackApp::at(session.tenant(), name).body(&RollBackApp { to })).await?;
     let version = operation
@@ -119,6 +121,7 @@ async fn split_traffic(session: &mut Session, name: &str, shares: &[(u32, u8)]) 
 
 async fn delete(session: &mut Session, name: &str) -> Result<()> {
     let app = view::get_app(session, name).await?;
+    let source = crate::git::announce_end(session, name).await;
     if !session.global.yes && !session.global.dry_run {
         let plan = check_change(session, ops::DeleteApp::at(session.tenant(), name)).await?;
         plan.notes.iter().for_each(|note| session.info(note));
@@ -127,6 +130,7 @@ async fn delete(session: &mut Session, name: &str) -> Result<()> {
     if submit_change(session, name, ops::DeleteApp::at(session.tenant(), name)).await?.is_none() {
         return Ok(());
     }
+    crate::git::finish_end(session, source).await;
     // A volume that other apps use stays with the stores service.
     let stores = ops::GetService::at(session.tenant(), &app_stores_service(name));
     if let Some(volume) = &app.volume

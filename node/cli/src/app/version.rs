@@ -16,7 +16,7 @@ use smartnode_platform::program::Program;
 use smartnode_platform::worker::Binding;
 use smartnode_platform::{engine, export};
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_wrangler::{Build, Project, Unsupported};
+use smartnode_wrangler::{Build, Error, Project, Unsupported};
 
 use super::args::{DeployArgs, Engine};
 use super::choice;
@@ -299,7 +299,9 @@ impl Builder<'_> {
         let mut build = match built {
             Ok(build) => build,
             // The command's earlier output would be deployed in place of the current sources.
-            Err(error @ smartnode_wrangler::Error::CommandFailed { .. }) => return Err(app_error(error)),
+            Err(error @ (Error::CommandFailed { .. } | Error::CommandForbidden { .. })) => {
+                return Err(app_error(error));
+            }
             Err(error) => return self.fall_back(build_error(error)).await,
         };
         self.select_migrations(&mut build);

@@ -12,9 +12,9 @@ use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, bundle_source};
 use super::service_names::{exists, project_service};
 use super::up::{longest_stop_timeout_ms, print_changes, print_target};
-use crate::deployment;
 use crate::service::{self, ServiceCommand};
 use crate::session::Session;
+use crate::{deployment, git};
 
 #[derive(Debug, Args)]
 pub struct DownArgs {
@@ -40,6 +40,7 @@ pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
     if !args.services.is_empty() {
         return delete_services(session, &name, &args.services).await;
     }
+    let source = git::announce_end(session, &name).await;
     let plan = project.as_ref().and_then(|project| smartnode_compose::plan::plan(&LocalFiles, project).ok());
     session.global.allow_for_shutdown(plan.as_ref().and_then(longest_stop_timeout_ms));
     let request = DownProject {
@@ -57,6 +58,7 @@ pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
         let get = ops::GetProject::at(session.tenant(), &name).linearizable();
         let is_unknown = matches!(exists(session, get).await, Ok(false));
         let operation = deployment::execute(session, call, "smartnode projects").await?;
+        git::finish_end(session, source).await;
         // Volumes and networks can outlast their project.
         if is_unknown && !operation.notes.iter().any(|note| note.ends_with(" deleted")) {
             return session.report_done(&format!("project {name} is not deployed in tenant {}", session.tenant()));

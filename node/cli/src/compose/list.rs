@@ -5,11 +5,13 @@ use fabric::human;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    ItemResponse, Operation, OperationState, Project, ProjectVersion, ProjectVersionFile, VersionState,
+    Commit, GitSource, ItemResponse, Operation, OperationState, Project, ProjectVersion, ProjectVersionFile,
+    VersionState,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::lifecycle::{self, LifecycleCommand};
+use crate::git;
 use crate::lists::print_all;
 use crate::output::{self, Row};
 use crate::session::Session;
@@ -74,9 +76,10 @@ impl Row for Project {
     }
 }
 
-/// The project's summary, its versions and the error of its last operation.
-fn describe(project: &Project, now_ms: u64) -> String {
+/// The project's summary, versions and git source, and the error of its last operation.
+fn describe(project: &Project, source: Option<&GitSource>, now_ms: u64) -> String {
     let mut text = output::format_table(Project::COLUMNS, &[project.cells(now_ms)]);
+    let has_commits = project.versions.iter().any(|version| version.commit.is_some());
     let row = |version: &ProjectVersion| {
         let result = match version.state {
             VersionState::Deploying => "deploying",
@@ -91,11 +94,19 @@ fn describe(project: &Project, now_ms: u64) -> String {
         let rollback = version.restores.map(|number| format!("rollback to {number}"));
         let changes = Vec::from_iter(rollback.into_iter().chain(version.changes.iter().cloned())).join("; ");
         let age = human::age(now_ms, version.created_ms);
-        vec![version.number.to_string(), result.to_owned(), version.made_by.clone(), age, changes]
+        let mut cells = vec![version.number.to_string(), result.to_owned(), version.made_by.clone(), age];
+        cells.extend(has_commits.then(|| version.commit.as_ref().map(git::describe_commit).unwrap_or_default()));
+        cells.push(changes);
+        cells
     };
     let rows: Vec<_> = project.versions.iter().map(row).collect();
     text.push('\n');
-    text.push_str(&output::format_table(&["version", "result", "deployed by", "created", "changes"], &rows));
+    let mut columns = vec!["version", "result", "deployed by", "created", "commit", "changes"];
+    columns.retain(|column| has_commits || *column != "commit");
+    text.push_str(&output::format_table(&columns, &rows));
+    if let Some(source) = source {
+        text.push_str(&format!("\n{}\n", git::describe_source(source)));
+    }
     if project.locked {
         text.push_str("\nlocked against `down`\n");
     }
@@ -105,9 +116,13 @@ fn describe(project: &Project, now_ms: u64) -> String {
     text
 }
 
-fn describe_version(version: &ProjectVersionFile, now_ms: u64) -> String {
+fn describe_version(version: &ProjectVersionFile, commit: Option<&Commit>, now_ms: u64) -> String {
     let images: Vec<_> = version.images.iter().map(|(service, image)| vec![service.clone(), image.clone()]).collect();
-    let mut lines = vec![output::format_table(&["service", "image"], &images)];
+    let mut lines = Vec::from_iter(commit.map(|it| match it.branch.as_str() {
+        "" => format!("commit: {} {}\n", it.id, it.subject),
+        branch => format!("commit: {} ({branch}) {}\n", it.id, it.subject),
+    }));
+    lines.push(output::format_table(&["service", "image"], &images));
     if let Some(base) = version.base {
         lines.push(format!("changes since version {base}:"));
         for difference in &version.diff {
@@ -141,8 +156,10 @@ pub(crate) async fn projects(session: &mut Session, mut args: ProjectsArgs) -> R
     }
     if let Some((name, number)) = args.name.as_ref().zip(args.number) {
         let version = session.client.call(ops::GetProjectVersion::at(session.tenant(), name, number)).await?;
+        let project = session.client.call(ops::GetProject::at(session.tenant(), name)).await?.item;
+        let commit = project.versions.into_iter().find(|it| it.number == number).and_then(|it| it.commit);
         return output::print_object(session.global.output, &version, name, || {
-            describe_version(&version, output::now_ms())
+            describe_version(&version, commit.as_ref(), output::now_ms())
         });
     }
     if let Some(name) = &args.name {
@@ -151,7 +168,9 @@ pub(crate) async fn projects(session: &mut Session, mut args: ProjectsArgs) -> R
             Err(failure) if failure.class == Class::NotFound && args.is_list() => {}
             response => {
                 let ItemResponse { item, .. } = response?;
-                return output::print_object(session.global.output, &item, name, || describe(&item, output::now_ms()));
+                let source = git::lookup(session, name).await;
+                let text = || describe(&item, source.as_ref(), output::now_ms());
+                return output::print_object(session.global.output, &item, name, text);
             }
         }
     }

@@ -246,7 +246,8 @@ async fn merged_logs(session: &mut Session, sources: LogSources, args: LogsArgs)
         }
         Ok(machines)
     };
-    print_logs(session, &LogSelection { follow, timestamps, tail: tail.0, since, until }, machines).await
+    let selection = LogSelection { follow, timestamps, tail: tail.0, since, until, is_progress: false };
+    print_logs(session, &selection, machines).await
 }
 
 async fn service_logs(
@@ -269,5 +270,6 @@ async fn service_logs(
             None => Ok(selected),
         }
     };
-    print_logs(session, &LogSelection { follow, timestamps, tail: tail.0, since, until }, machines).await
+    let selection = LogSelection { follow, timestamps, tail: tail.0, since, until, is_progress: false };
+    print_logs(session, &selection, machines).await
 }

@@ -30,6 +30,9 @@ pub(crate) struct ProjectArgs {
     /// Base directory for relative paths [default: the directory of the first compose file]
     #[arg(long, value_name = "PATH")]
     pub project_directory: Option<String>,
+    /// Variables that take precedence over the environment.
+    #[arg(skip)]
+    pub variables: Vec<(String, String)>,
 }
 
 /// Converts a compose file error to a CLI usage error.
@@ -47,13 +50,14 @@ impl ProjectArgs {
     /// The project that the flags before the command select, or else that of the current directory.
     pub(crate) fn current(global: &Global) -> Self {
         let ProjectFlags { files, profiles, env_files, project_name, project_directory } = global.project.clone();
-        ProjectArgs { files, profiles, env_files, project_name, project_directory }
+        ProjectArgs { files, profiles, env_files, project_name, project_directory, variables: Vec::new() }
     }
 
     /// Builds the compose loader's options, including the working directory and environment.
     pub(crate) fn load_options(&self) -> Result<LoadOptions> {
         let cwd = std::env::current_dir()?;
         let text = |name: std::ffi::OsString| name.into_string().ok();
+        let inherited = std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?)));
         Ok(LoadOptions {
             files: self.files.clone(),
             env_files: self.env_files.clone(),
@@ -62,7 +66,7 @@ impl ProjectArgs {
             folder: self.project_directory.clone(),
             services: vec![],
             cwd: cwd.to_string_lossy().into_owned(),
-            environment: std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))).collect(),
+            environment: inherited.chain(self.variables.iter().cloned()).collect(),
         })
     }
 

@@ -12,10 +12,12 @@ use smartnode_api_types::ops::content::Json;
 use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::SiteDeploymentKind;
 use smartnode_api_types::types::{
-    DeploymentPlan, ImagePullPolicy, Operation, PlannedAction, PutProject, RollBackProject, ServiceNames, UpOptions,
+    DeploymentPlan, GitDomain, ImagePullPolicy, Operation, PlannedAction, PutProject, RollBackProject, ServiceNames,
+    UpOptions,
 };
 use smartnode_compose::plan::{self, Plan};
-use smartnode_compose::{Files, Level, Project};
+use smartnode_compose::preview::PreviewOptions;
+use smartnode_compose::{Files, Level, Project, WebDomain};
 use smartnode_project::nest_folders;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -26,15 +28,31 @@ use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, bundle_source, locate_failure, print_diagnostics, usage_error};
 use crate::arg_error::ArgError;
 use crate::deployment::{self, DeployOperation, OperationError};
+use crate::git::{self, CommitArgs, FollowRequest, Isolation, PreviewArgs, SharedFlags, SourceArgs};
 use crate::image::PullPolicy;
 use crate::output;
 use crate::session::Session;
 use crate::site::deployments::{Rollout, SitesArgs};
+use crate::update_helpers::{OrNone, or_none};
 
 #[derive(Debug, Args)]
 pub struct UpArgs {
     #[command(flatten)]
     project: ProjectArgs,
+    /// Deploy from this repository, and then each new commit; -f is relative to --path
+    #[arg(long, value_name = "URL", conflicts_with_all = [
+        "profiles", "env_files", "project_directory", "build_on", "pull", "sync", "rollback", "no_deps", "force_recreate",
+        "scale", "overwrite", "snapshot", "sites", "commit", "services",
+    ])]
+    git: Option<String>,
+    /// Set a variable for the compose file; with --git, also for an app (repeatable)
+    #[arg(short = 'e', long = "env", value_name = "K=V", conflicts_with = "rollback")]
+    #[arg(value_parser = smartnode_settings::units::parse_key_value)]
+    variables: Vec<(String, String)>,
+    /// Also route this domain to the web service; with --git, "none" removes it
+    #[arg(long, value_name = "[SERVICE=]HOST[=PORT]", conflicts_with = "rollback")]
+    #[arg(value_parser = |text: &str| or_none(text, git::parse_domain))]
+    domain: Option<OrNone<GitDomain>>,
     /// Rebuild images even if they already exist in the cluster
     #[arg(long)]
     build: bool,
@@ -52,7 +70,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "MODE", num_args = 0..=1, require_equals = true, default_missing_value = "changes")]
     sync: Option<SyncMode>,
     /// Roll back to the last successful version, or to VERSION, and ignore the local files
-    #[arg(long, value_name = "VERSION", num_args = 0..=1, require_equals = true, conflicts_with_all = ["build", "sync", "sites"])]
+    #[arg(long, value_name = "VERSION", num_args = 0..=1, require_equals = true, conflicts_with_all = ["build", "sync", "sites", "commit"])]
     rollback: Option<Option<u64>>,
     /// With --rollback, also return to the secret values of that version
     #[arg(long, requires = "rollback")]
@@ -83,12 +101,21 @@ pub struct UpArgs {
     quiet_pull: bool,
     #[command(flatten)]
     sites: SitesArgs,
-    /// No effect: services always run in the background
+    #[command(flatten)]
+    commit: CommitArgs,
+    #[command(flatten)]
+    isolation: PreviewArgs,
+    /// Use the variables of the project's git source
+    #[arg(long, hide = true, requires = "project_name")]
+    from_source: bool,
+    /// With --git, do not wait for the release; otherwise no effect: services always run in the background
     #[arg(short, long)]
     detach: bool,
     /// Services to deploy, with their dependencies [default: all in the project]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
+    #[command(flatten)]
+    source: SourceArgs,
 }
 
 fn parse_scale(text: &str) -> std::result::Result<(String, u32), &'static str> {
@@ -112,6 +139,38 @@ impl UpArgs {
         Ok(())
     }
 
+    fn follow_request<'a>(&'a self, url: &'a str) -> FollowRequest<'a> {
+        let (files, variables, domain) = (&self.project.files, &self.variables, self.domain.clone());
+        let shared = SharedFlags { files, variables, domain, stable_for: self.stable_for };
+        let name = self.project.project_name.as_deref();
+        FollowRequest { url, name, flags: &self.source, shared, waits: !self.detach }
+    }
+
+    fn web_domain(&self) -> Option<WebDomain> {
+        let GitDomain { host, service, port } = self.domain.clone()?.0?;
+        Some(WebDomain { host, service, port })
+    }
+
+    /// Loads and plans the project, with the flags' variables and domain, or as a preview.
+    fn plan(&mut self, isolation: Option<&Isolation>) -> Result<(Project, Plan)> {
+        self.project.variables.clone_from(&self.variables);
+        if let Some(Isolation { preview, domain, .. }) = isolation {
+            self.project.project_name = Some(preview.name.clone());
+            self.project.variables.extend(preview.variables(domain));
+        }
+        let (mut project, web) = (self.project.load(&self.services)?, self.web_domain());
+        let changed = match isolation {
+            Some(Isolation { preview, domain, secrets, .. }) => {
+                preview.isolate(&mut project, PreviewOptions { domain, web: web.as_ref(), secrets })
+            }
+            None => web.map_or(Ok(()), |web| project.add_domain(&web)),
+        };
+        let plan = changed.and_then(|()| plan::plan_services(&LocalFiles, &project, &self.services));
+        let plan = plan.map_err(usage_error)?;
+        isolation.map_or(Ok(()), |it| it.preview.check(&plan, &it.domain)).map_err(usage_error)?;
+        Ok((project, plan))
+    }
+
     fn image_options(&self) -> ImageOptions {
         ImageOptions { pull: self.pull, rebuild: self.build, location: self.build_on }
     }
@@ -132,6 +191,7 @@ impl UpArgs {
             overwrite: self.overwrite,
             snapshot: self.snapshot,
             stable_ms: self.stable_for.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX)),
+            commit: self.commit.to_commit(),
             wait: session.global.wait,
             ..UpOptions::default()
         }
@@ -152,20 +212,40 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
             None => error,
         });
     }
-    let project = args.project.load(&args.services)?;
-    let plan = plan::plan_services(&LocalFiles, &project, &args.services).map_err(usage_error)?;
-    print_diagnostics(session.global.quiet, &plan.remarks, Level::Info);
-    if let refused @ 1.. = plan.errors().count() {
-        if session.global.dry_run {
-            print_plan(session, &plan, None)?;
-        }
-        let message = format!("the compose file has {}; nothing was changed", count(refused, "error"));
-        return Err(CliError::new(Exit::Usage, message).hint("fix the errors above and retry"));
+    match &args.git {
+        Some(url) => git::follow(session, args.follow_request(url)).await,
+        None => deploy_files(session, args).await,
     }
+}
+
+/// Prints a plan's diagnostics, and fails if any is an error.
+fn check_plan(session: &Session, plan: &Plan) -> Result<()> {
+    print_diagnostics(session.global.quiet, &plan.remarks, Level::Info);
+    let refused @ 1.. = plan.errors().count() else { return Ok(()) };
+    if session.global.dry_run {
+        print_plan(session, plan, None)?;
+    }
+    let message = format!("the compose file has {}; nothing was changed", count(refused, "error"));
+    Err(CliError::new(Exit::Usage, message).hint("fix the errors above and retry"))
+}
+
+async fn deploy_files(session: &mut Session, mut args: UpArgs) -> Result<()> {
+    let isolation = args.isolation.to_isolation(&args.commit)?;
+    if args.from_source {
+        let name = args.project.project_name.as_deref();
+        args.variables = git::source_variables(session, name, isolation.as_ref()).await?;
+    }
+    let (project, plan) = args.plan(isolation.as_ref())?;
+    check_plan(session, &plan)?;
     args.check_scale(&plan)?;
     let options = UpOptions { left_out: project.disabled_services.keys().cloned().collect(), ..args.options(session) };
     let mut request = PutProject { source: bundle_source(&project)?, options, ..PutProject::default() };
-    args.project.attach_original(&project, &mut request.source);
+    match &isolation {
+        Some(isolation) => isolation.check_name(session).await?,
+        // The file as written lacks the domain.
+        None if args.web_domain().is_some() => {}
+        None => _ = args.project.attach_original(&project, &mut request.source),
+    }
     let put = ops::PutProject::at(session.tenant(), &project.name);
     let rollout = Rollout::check(session, (SiteDeploymentKind::Project, &project.name), args.sites.request()).await?;
     if rollout.has_changes() {
@@ -181,7 +261,13 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
         return dry_run(session, (&project, &plan), request, &args).await;
     }
     print_target(session, &project.name);
+    if !args.from_source {
+        git::warn_if_followed(session, &project.name).await;
+    }
     request.images = ensure_built_images(session, &project, &plan, args.image_options()).await?;
+    if let Some(isolation) = &isolation {
+        isolation.prepare_project(session, &plan).await?;
+    }
     restore_deleted_images(session, (&project, &plan), args.image_options(), &mut request.images).await?;
     let mut uploads = FolderUploads::default();
     if plan.volumes.iter().any(|volume| volume.folder.is_some() || volume.filled_from.is_some()) {
@@ -333,6 +419,7 @@ async fn roll_back(session: &mut Session, args: &UpArgs, mut to: Option<u64>) ->
         print_changes(session, &deployment::fetch_plan(session, call.body(&request)).await?);
     } else {
         print_target(session, &name);
+        git::warn_if_followed(session, &name).await;
         let accept = |request: &mut RollBackProject| request.options.accept_loss = true;
         let operation = execute_with_confirmation(session, call, (request, accept), &name, None).await?;
         // The operation's last note has the result, except on nodes of version 0.5.

@@ -15,7 +15,7 @@ use crate::edition;
 const GROUPS: [(&str, &str); 12] = [
     ("Cluster", "init join status node start stop leave unit"),
     ("Workloads", "run ps logs exec machine service app image secret"),
-    ("Compose projects", "up down projects config export catalog"),
+    ("Compose projects", "up down projects config export git catalog"),
     ("Storage", "volume snapshot disk"),
     ("Networking", "network ingress domain certificate vpn"),
     ("Several sites", "site standby"),

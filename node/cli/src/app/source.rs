@@ -1,0 +1,154 @@
+//! Adapts `app deploy` to a git source: its releases, and the previews of its branches.
+
+use std::collections::BTreeMap;
+
+use fabric::model::Domain;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{APP_PORT, APP_VARIABLE_PREFIX, Attachment, MachineSpec, SetSecret};
+use smartnode_compose::preview::Preview;
+use smartnode_platform::worker::{Binding, Manifest};
+use smartnode_settings::error::{Exit, Result};
+
+use super::args::{DeployArgs, Engine};
+use super::choice;
+use super::view::get_app;
+use crate::git::{Isolation, source_variables};
+use crate::session::Session;
+use crate::update_helpers::{OrNone, values};
+
+/// The app's variable that lists those which its source has set, so that a later release can remove them.
+const NAMES_VARIABLE: &str = "SMARTNODE_SOURCE_VARIABLES";
+
+async fn machine_of(session: &mut Session, app: &str) -> Result<Option<MachineSpec>> {
+    match session.client.call(ops::GetService::at(session.tenant(), app).linearizable()).await {
+        Err(failure) if failure.class == Class::NotFound => Ok(None),
+        service => Ok(Some(service?.item.spec.machine)),
+    }
+}
+
+/// The route for `host`, with the options of the app's main route, so that it does not bypass an access rule.
+fn route_like(host: String, routes: &[String]) -> String {
+    let is_served = |route: &Domain| !route.options.split(' ').any(|option| option.starts_with("redirect="));
+    let main = routes.iter().filter_map(|it| Domain::parse(it)).filter(is_served).min_by_key(|it| it.path.len());
+    let options = main.map(|route| route.options).unwrap_or_default();
+    Domain { host, path: String::new(), port: Some(APP_PORT), options }.to_string()
+}
+
+/// Removes the variables that an earlier release has set and this one lacks.
+fn track_variables(args: &mut DeployArgs, machine: Option<&MachineSpec>) {
+    let names = Vec::from_iter(args.source.environment.iter().map(|(name, _)| name.clone()));
+    let earlier = machine.and_then(|it| it.env.get(&format!("{APP_VARIABLE_PREFIX}{NAMES_VARIABLE}")));
+    let earlier = earlier.into_iter().flat_map(|list| list.split(',').chain([NAMES_VARIABLE]));
+    // A variable that is both set and removed is set.
+    args.remove_env.extend(earlier.map(str::to_owned));
+    args.source.environment.extend((!names.is_empty()).then(|| (NAMES_VARIABLE.to_owned(), names.join(","))));
+}
+
+/// Changes the flags of a source's release or of a preview. Returns further secrets.
+pub(super) async fn adapt(
+    session: &mut Session,
+    args: &mut DeployArgs,
+    isolation: Option<&Isolation>,
+) -> Result<BTreeMap<String, SetSecret>> {
+    if args.from_source {
+        args.source.environment = source_variables(session, args.name.as_deref(), isolation).await?;
+    }
+    match isolation {
+        Some(isolation) => adapt_preview(session, args, isolation).await,
+        None if args.from_source => adapt_release(session, args).await.map(|()| BTreeMap::new()),
+        None => Ok(BTreeMap::new()),
+    }
+}
+
+/// Makes `--domain` add to the app's routes, and the variables replace those of the previous release.
+async fn adapt_release(session: &mut Session, args: &mut DeployArgs) -> Result<()> {
+    let Some(name) = args.name.clone() else { return Ok(()) };
+    let machine = machine_of(session, &name).await?;
+    track_variables(args, machine.as_ref());
+    let mut routes = machine.map(|machine| machine.domains).unwrap_or_default();
+    let is_new = |wanted: &Domain| routes.iter().filter_map(|it| Domain::parse(it)).all(|it| it.host != wanted.host);
+    let new = values(&std::mem::take(&mut args.domains)).first().and_then(|it| Domain::parse(it)).filter(is_new);
+    if let Some(new) = new {
+        routes.push(route_like(new.host, &routes));
+        args.domains = routes.into_iter().map(|route| OrNone(Some(route))).collect();
+    }
+    Ok(())
+}
+
+/// Points the deployment at the preview's own app, network and stores. Returns its secrets.
+async fn adapt_preview(
+    session: &mut Session,
+    args: &mut DeployArgs,
+    isolation: &Isolation,
+) -> Result<BTreeMap<String, SetSecret>> {
+    let Isolation { preview, domain, secrets, .. } = isolation;
+    isolation.check_name(session).await?;
+    let source = match get_app(session, &preview.source).await {
+        Err(error) if error.exit == Exit::NotFound => None,
+        app => Some(app?),
+    };
+    let routes = machine_of(session, &preview.source).await?.map(|machine| machine.domains).unwrap_or_default();
+    let network = isolation.prepare_app(session, source.as_ref().and_then(|app| app.volume.as_deref())).await?;
+    args.source.environment.extend(preview.variables(domain));
+    track_variables(args, machine_of(session, &preview.name).await?.as_ref());
+    args.name = Some(preview.name.clone());
+    args.domains = vec![OrNone(Some(route_like(preview.host(domain), &routes)))];
+    args.networks = vec![OrNone(Some(Attachment { network, addresses: Vec::new() }))];
+    args.private_stores = Some(true);
+    if let Some(source) = &source {
+        args.db |= source.volume.is_some() && choice::is_plain(source);
+        let engine = choice::engine(None, Some(source), true);
+        args.engine = args.engine.or(Some(engine).filter(|it| *it == Engine::Quickjs && !choice::is_plain(source)));
+    }
+    Ok(secrets.iter().map(|(name, value)| (name.clone(), SetSecret { value: value.clone(), hex: false })).collect())
+}
+
+/// Cuts a preview's links to other apps, and returns the bindings that it loses. Private stores do not cover queues,
+/// whose producers follow any consumer of the same name.
+pub(super) fn isolate_manifest(manifest: &mut Manifest, preview: &Preview) -> Vec<String> {
+    for binding in manifest.bindings.values_mut() {
+        match binding {
+            Binding::Queue { queue, .. } => *queue = preview.resource(queue),
+            Binding::Service { app, .. } => drop(app.take_if(|app| *app == preview.source)),
+            _ => {}
+        }
+    }
+    for (queue, mut consumer) in std::mem::take(&mut manifest.consumers) {
+        consumer.dead_letter_queue = consumer.dead_letter_queue.map(|queue| preview.resource(&queue));
+        manifest.consumers.insert(preview.resource(&queue), consumer);
+    }
+    choice::remove_bindings(manifest, &|binding| matches!(binding, Binding::Service { app: Some(_), .. }))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn preview_reaches_no_queue_or_service_of_another_app() {
+        let manifest = |jobs: &str, dead: &str, own: Option<&str>| -> Manifest {
+            let consumer = json!({
+                "max_batch_size": 1, "max_batch_timeout_ms": 1, "max_retries": 1, "retry_delay_secs": 0,
+                "dead_letter_queue": dead,
+            });
+            let bindings = json!({
+                "JOBS": { "type": "queue", "queue": jobs, "delay_secs": 0 }, "OWN": { "type": "service", "app": own },
+            });
+            serde_json::from_value(json!({ "bindings": bindings, "consumers": { jobs: consumer } })).unwrap()
+        };
+        let (preview, mut isolated) = (Preview::new("shop", "cart"), manifest("jobs", "dead", Some("shop")));
+        isolated.bindings.insert("AUTH".to_owned(), Binding::Service { app: Some("auth".into()), entrypoint: None });
+        assert_eq!(isolate_manifest(&mut isolated, &preview), ["env.AUTH"]);
+        assert_eq!(json!(isolated), json!(manifest(&preview.resource("jobs"), &preview.resource("dead"), None)));
+    }
+
+    #[test]
+    fn new_route_has_the_access_rules_of_the_main_one() {
+        let routes = ["www.test=8080 redirect=a.test", "a.test/api=8080", "a.test=8080 allow=10.0.0.0/8"];
+        assert_eq!(route_like("b.test".to_owned(), &routes.map(str::to_owned)), "b.test=8080 allow=10.0.0.0/8");
+        assert_eq!(route_like("b.test".to_owned(), &[]), "b.test=8080");
+    }
+}

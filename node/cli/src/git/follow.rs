@@ -1,0 +1,139 @@
+//! `up --git`: stores a source with its secrets, and waits for its first release.
+
+use std::path::Path;
+
+use fabric::model::Domain;
+use serde::Serialize;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{GitHook, GitSettings, GitSource, SetSecret};
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::preview::{found, parse_secrets, random_value, read_file};
+use super::settings::{SharedFlags, SourceArgs};
+use super::{view, wait};
+use crate::flags::Output;
+use crate::lists::list_all;
+use crate::session::Session;
+use crate::{output, secret};
+
+pub(crate) struct FollowRequest<'a> {
+    pub url: &'a str,
+    /// If `None`, it is derived from the directory or the URL.
+    pub name: Option<&'a str>,
+    pub flags: &'a SourceArgs,
+    pub shared: SharedFlags<'a>,
+    pub waits: bool,
+}
+
+#[derive(Serialize)]
+struct Report<'a> {
+    #[serde(flatten)]
+    source: &'a GitSource,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hook_url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hook_secret: Option<String>,
+}
+
+/// Reads the files that the flags name. Returns the secrets to store, by name.
+fn read_files(flags: &SourceArgs, settings: &mut GitSettings) -> Result<Vec<(String, String)>> {
+    let known_hosts = flags.known_hosts.as_ref().map(|flag| flag.0.as_deref());
+    let previews = flags.preview_secrets.as_ref().and_then(|flag| flag.0.as_deref());
+    let files = [flags.credential_file.as_deref(), known_hosts.flatten(), previews];
+    if files.iter().filter(|file| **file == Some(Path::new("-"))).count() > 1 {
+        return Err(CliError::new(Exit::Usage, "only one file can be read from standard input"));
+    }
+    if let Some(file) = known_hosts {
+        settings.known_hosts = file.map(read_file).transpose()?;
+    }
+    let mut secrets = Vec::new();
+    if let Some((file, name)) = flags.credential_file.as_deref().zip(settings.credential.clone()) {
+        secrets.push((name, read_file(file)?));
+    }
+    if let Some((file, name)) = previews.zip(settings.previews.as_ref().and_then(|it| it.secrets.clone())) {
+        let content = read_file(file)?;
+        parse_secrets(&content)?;
+        secrets.push((name, content));
+    }
+    Ok(secrets)
+}
+
+async fn hook_url(session: &mut Session, hook: &GitHook) -> String {
+    let routes = list_all(session, ops::ListDomains::at(session.tenant()).full_page()).await;
+    let served = Domain::parse(&hook.domain).and_then(|hook| {
+        let route = routes.ok()?.items.into_iter().find(|it| it.domain == hook.host && !it.url.is_empty())?;
+        Some(format!("{}{}", route.url.trim_end_matches('/'), hook.path))
+    });
+    served.unwrap_or_else(|| format!("https://{}", hook.domain))
+}
+
+/// Stores the secrets and the source. Returns the hook's secret too, if it is new.
+async fn store(
+    session: &mut Session,
+    (name, flags): (&str, &SourceArgs),
+    mut settings: GitSettings,
+) -> Result<(Option<GitSource>, Option<String>)> {
+    let (mut secrets, mut hook_secret, mut created) = (read_files(flags, &mut settings)?, None, None);
+    settings.check(name).map_err(|failure| CliError { exit: Exit::Usage, ..failure.into() })?;
+    if let Some(GitHook { secret, .. }) = &settings.hook {
+        let existing = found(session.client.call(ops::GetSecret::at(session.tenant(), secret).linearizable()).await)?;
+        if existing.is_none() || flags.new_hook_secret {
+            secrets.push((secret.clone(), hook_secret.insert(random_value()).clone()));
+            created = existing.is_none().then_some(secret);
+        }
+    }
+    let put = ops::PutGitSource::at(session.tenant(), name).body(&settings);
+    let stored = async {
+        for (name, value) in &secrets {
+            let call = ops::SetSecret::at(session.tenant(), name).body(&SetSecret::from_bytes(value.clone().into()));
+            session.client.call(call.dry_run(session.global.dry_run)).await?;
+        }
+        // The cluster would reject the settings for lack of the secrets.
+        if session.global.dry_run && !secrets.is_empty() {
+            session.report_dry_run();
+            return Ok(None);
+        }
+        session.write(put).await.map(Some)
+    };
+    let stored: Result<Option<GitSource>> = stored.await;
+    // The next attempt would keep a secret that was never printed.
+    if let Some(name) = created.filter(|_| stored.is_err()) {
+        let _ = secret::delete(session, name).await;
+    }
+    Ok((stored?.filter(|_| !session.global.dry_run), hook_secret))
+}
+
+pub(crate) async fn follow(session: &mut Session, request: FollowRequest<'_>) -> Result<()> {
+    let FollowRequest { url, name, flags, shared, waits } = request;
+    let name = &name.map_or_else(|| flags.default_name(url), str::to_owned);
+    let current = match view::get(session, name).await {
+        Err(error) if error.exit == Exit::NotFound => GitSettings::default(),
+        source => source?.settings,
+    };
+    let (settings, since_ms) = (flags.apply((name, url), shared, current.clone())?, output::now_ms());
+    let (Some(mut source), hook_secret) = store(session, (name, flags), settings).await? else { return Ok(()) };
+    session.info(&format!("{name} in tenant {} follows branch {} of {url}", session.tenant(), source.settings.branch));
+    let is_new = hook_secret.is_some() || current.hook != source.settings.hook;
+    let hook_url = match source.settings.hook.as_ref().filter(|_| is_new) {
+        Some(hook) => Some(hook_url(session, hook).await),
+        None => None,
+    };
+    let format = session.global.output;
+    for (label, value) in [("hook URL", &hook_url), ("hook secret", &hook_secret)] {
+        match (value, format) {
+            (Some(value), Output::Table) => output::print(&format!("{label}: {value}\n"))?,
+            (Some(value), Output::Name) => output::print_diagnostic(&format!("{label}: {value}")),
+            _ => {}
+        }
+    }
+    let mut result = Ok(());
+    if waits {
+        result = wait::until_released(session, &source, since_ms).await.map(|released| source = released);
+    }
+    // A new secret is printed only once, so it is also printed after a failure.
+    if result.is_ok() || (hook_secret.is_some() && output::is_structured(format)) {
+        let report = Report { source: &source, hook_url, hook_secret };
+        output::print_object(format, &report, name, || if waits { view::url_line(&source) } else { String::new() })?;
+    }
+    result
+}
