@@ -16,6 +16,7 @@ mod access;
 mod alert;
 mod ca;
 mod deploy;
+mod git_source;
 mod image;
 mod ingress;
 mod origin;
@@ -48,6 +49,7 @@ pub use access::*;
 pub use alert::*;
 pub use ca::{CA_ROTATION_LEVEL, CaCommand, CaCommandV1};
 pub use deploy::*;
+pub use git_source::*;
 pub use image::*;
 pub use ingress::*;
 pub use origin::{OriginChange, OriginChangeV1, SetOrigin, SetOriginV1};
@@ -633,6 +635,7 @@ impl CommandV1 {
             CommandV1::Image(_) => IMAGE_RETENTION_LEVEL,
             CommandV1::Policy(request) if request.is_credit() => policy::CREDIT_LEVEL,
             CommandV1::Policy(request) if request.is_catalog_source() => policy::CATALOG_LEVEL,
+            CommandV1::Policy(request) if request.is_git_source() => GIT_SOURCE_LEVEL,
             CommandV1::Policy(request) if request.is_staged_secret() => crate::limits::RELEASE_LEVEL,
             CommandV1::Policy(request) if request.is_protection() => crate::limits::PROTECTION_LEVEL,
             CommandV1::Policy(request) if site::needs_safety_level(request) => SITE_SAFETY_LEVEL,

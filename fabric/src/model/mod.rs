@@ -8,6 +8,7 @@ mod architecture;
 mod check;
 mod firewall;
 mod folder;
+mod follower;
 mod guest;
 mod image_usage;
 mod machine;
@@ -33,6 +34,7 @@ pub use firewall::{
     NewFlow,
 };
 pub use folder::{FolderMount, folder_image_name, folder_of_image};
+pub use follower::{ADMIN_SOCKET, GIT_FOLLOWER_DISK_BYTES, GIT_SOURCE_LABEL, git_follower_service};
 pub use guest::{
     DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL, GUEST_FACING_IP, GuestNic, Hypervisor, IN_VM_FLAG, KvmMode,
     MONITOR_SOCKET, MachineKind, NicAddress, PROCESSOR_BYTES_MAX, SCREEN_COMMAND, TRIM_COMMAND,

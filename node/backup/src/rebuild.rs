@@ -243,7 +243,7 @@ impl Plan {
             let service = service.map(|it| Resource { tenant: machine.tenant.to_string(), name: it.to_owned() });
             let is_surplus =
                 service.is_some_and(|it| !self.pinned_services.contains(&it) && !per_node_services.insert(it));
-            if machine.desired == Desired::Running && !is_surplus {
+            if machine.desired == Desired::Running && !is_surplus && !spec.is_git_follower() {
                 self.running.insert(name);
                 self.demand.cpu_millis += u64::from(spec.resources.cpu_millis);
                 self.demand.memory_bytes = self.demand.memory_bytes.saturating_add(spec.resources.memory_bytes);

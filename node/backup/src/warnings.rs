@@ -50,6 +50,13 @@ impl Backup {
                 count(links, "site link")
             ));
         }
+        let sources = state.git_source_names().count();
+        if sources > 0 {
+            warnings.push(format!(
+                "restoring pauses {}; unless this is a drill, resume each with: smartnode service start git-NAME",
+                count(sources, "git source")
+            ));
+        }
         if scope == RestoreScope::Cluster {
             warnings.extend(self.volume_warnings());
         }

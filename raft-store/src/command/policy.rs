@@ -10,6 +10,7 @@ use fabric::model::{AccessRole, Labels, Name, Subnet, UsageRecordV1};
 use fabric::{Digest, MachineId, NodeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::git_source::{GitSourceActionV1, GitSourceV1};
 use super::site::{SiteActionV1, SiteDeploymentV1, SiteGroupV1, SiteLinkV1};
 use super::site_unit::SiteUnitV1;
 
@@ -69,6 +70,8 @@ pub enum PolicyKindV1 {
     StagedSecret,
     /// A git repository of catalog entries. The name is chosen by an operator.
     CatalogSource,
+    /// A git source. The name is that of its project or app.
+    GitSource,
 }
 pub type PolicyKind = PolicyKindV1;
 
@@ -293,6 +296,7 @@ pub enum PolicyV1 {
     Credit(Box<CreditV1>),
     StagedSecret,
     CatalogSource(Box<CatalogSourceV1>),
+    GitSource(Box<GitSourceV1>),
 }
 pub type Policy = PolicyV1;
 
@@ -323,6 +327,7 @@ impl PolicyV1 {
             Policy::Credit(_) => PolicyKind::Credit,
             Policy::StagedSecret => PolicyKind::StagedSecret,
             Policy::CatalogSource(_) => PolicyKind::CatalogSource,
+            Policy::GitSource(_) => PolicyKind::GitSource,
         }
     }
 }
@@ -389,6 +394,10 @@ pub enum PolicyCommandV1 {
         policy: Option<Box<PolicyV1>>,
         revision: u64,
     },
+    GitSource {
+        key: PolicyKeyV1,
+        action: Box<GitSourceActionV1>,
+    },
 }
 pub type PolicyCommand = PolicyCommandV1;
 
@@ -398,6 +407,9 @@ impl PolicyCommandV1 {
         match (self, self.key().map(|key| key.kind)) {
             (PolicyCommand::UpdateStatus(_) | PolicyCommand::HandOverSinks { .. }, _) => "note-policies",
             (PolicyCommand::Test(_), _) => "test-sink",
+            (PolicyCommand::GitSource { action, .. }, _) => action.verb(),
+            (PolicyCommand::Delete(_), Some(PolicyKind::GitSource)) => "delete-git-source",
+            (_, Some(PolicyKind::GitSource)) => "set-git-source",
             (PolicyCommand::Site { action, .. }, Some(PolicyKind::SiteLink)) if action.is_deletion() => "unlink-site",
             (PolicyCommand::Site { action, .. }, _) => action.verb(),
             (
@@ -455,7 +467,7 @@ impl PolicyCommandV1 {
         match self {
             PolicyCommand::Put { key, .. } | PolicyCommand::Delete(key) | PolicyCommand::Test(key) => Some(key),
             PolicyCommand::Attach { key, .. } | PolicyCommand::Site { key, .. } => Some(key),
-            PolicyCommand::Replace { key, .. } => Some(key),
+            PolicyCommand::Replace { key, .. } | PolicyCommand::GitSource { key, .. } => Some(key),
             PolicyCommand::UpdateStatus(_)
             | PolicyCommand::Usage { .. }
             | PolicyCommand::ReleaseUsage { .. }
@@ -481,6 +493,11 @@ impl PolicyCommandV1 {
     pub(super) fn is_catalog_source(&self) -> bool {
         matches!(self, PolicyCommand::Put { policy: Policy::CatalogSource(_), .. })
             || self.key().is_some_and(|key| key.kind == PolicyKind::CatalogSource)
+    }
+
+    pub(super) fn is_git_source(&self) -> bool {
+        matches!(self, PolicyCommand::GitSource { .. } | PolicyCommand::Put { policy: Policy::GitSource(_), .. })
+            || self.key().is_some_and(|key| key.kind == PolicyKind::GitSource)
     }
 
     pub(super) fn is_protection(&self) -> bool {

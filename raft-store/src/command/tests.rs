@@ -390,6 +390,17 @@ fn catalog_commands_keep_their_encoding() {
 }
 
 #[test]
+fn git_source_commands_keep_their_encoding() {
+    use crate::policies::git_sources::{GitSourceAction, change_source, delete_source};
+    let set = GitSourceAction::Set { settings: "a".into(), status: Some("b".into()), service_revision: Some(7) };
+    let actions = [set, GitSourceAction::Poll { retry: true }, GitSourceAction::Report { status: "c".into() }];
+    let commands = actions.map(|action| change_source(&name("acme"), "shop", action));
+    let commands = commands.into_iter().chain([delete_source(&name("acme"), "shop")]);
+    let digests: Vec<String> = commands.map(|command| Digest::of(&encode_envelope(command)).short()).collect();
+    assert_eq!(digests.join(" "), "a31cafde83 9690adbedd 6896c99824 90f4ed24e7");
+}
+
+#[test]
 fn dns_challenge_commands_keep_their_encoding() {
     let zone = AcmeZone { zone: "acme.a.example".into(), nameserver: "ns.a.example".into(), port: 53 };
     let commands = [

@@ -386,6 +386,7 @@ pub fn restore<'a>(
         state.await_architecture(first_node.id);
         state.start_backup_lineage(first_node.id.short());
         state.pause_site_links();
+        state.stop_followers();
         state.remove_level_hold();
         let last = begin_epoch(&mut state, &Actor::system(first_node.id), &lost_nodes, (term, index), now_ms)
             .map_err(|refusal| StartError::Halted(HaltReason { kind: HaltKind::Other, message: refusal.message }))?;

@@ -7,6 +7,7 @@ pub mod billing;
 pub mod catalog;
 pub mod connectivity;
 pub mod drills;
+pub mod git_sources;
 pub mod level_hold;
 pub mod log_retention;
 pub mod logins;

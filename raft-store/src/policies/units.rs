@@ -103,7 +103,7 @@ fn is_app_command(command: &[String]) -> bool {
 /// The unit of a workload with this spec. `alone` is its unit if it is not part of a project or app.
 fn classify<'a>(spec: &'a MachineSpec, alone: UnitRef<'a>) -> Option<UnitRef<'a>> {
     let labels = &spec.labels;
-    if labels.contains_key(DRILL_LABEL) || labels.contains_key(IMPORTED_LABEL) {
+    if labels.contains_key(DRILL_LABEL) || labels.contains_key(IMPORTED_LABEL) || spec.is_git_follower() {
         return None;
     }
     let project = labels.get(PROJECT_LABEL).filter(|_| labels.contains_key(COMPOSED_LABEL));

@@ -92,7 +92,7 @@ impl State {
 
     /// Checks that a tenant may start using a host name. Another tenant's name is always rejected. An unowned name is
     /// rejected only if the request was made with a tenant token (`by_token`).
-    pub(super) fn check_domain_owner(&self, tenant: &Name, host: &str, by_token: bool) -> Result<(), Refusal> {
+    pub fn check_domain_owner(&self, tenant: &Name, host: &str, by_token: bool) -> Result<(), Refusal> {
         match self.domain_of(host) {
             Some(owner) if self.is_within(tenant, &owner.tenant) => self.check_wildcard_owners(tenant, host),
             Some(_) if !by_token => Err(foreign_domain_error(host, "domains")),

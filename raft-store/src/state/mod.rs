@@ -34,6 +34,7 @@ mod domains;
 mod eligibility;
 pub mod encryption;
 mod folders;
+mod git_sources;
 mod groups;
 mod image_uses;
 mod images;

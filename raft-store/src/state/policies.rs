@@ -26,6 +26,8 @@ pub const AUDIT_FOR_SINKS_MAX: usize = 50_000;
 /// Maximum size of a cluster-wide policy record.
 const POLICY_BYTES_MAX: usize = 128 << 10;
 const TENANT_POLICY_BYTES_MAX: usize = 16 << 10;
+/// Holds the API's largest settings and status.
+const GIT_SOURCE_BYTES_MAX: usize = 129 << 10;
 
 /// A policy and its status.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -87,6 +89,7 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::Drill => ("drill".into(), 32),
         PolicyKind::StagedSecret => ("staged secret".into(), 1_000),
         PolicyKind::CatalogSource => ("catalog source".into(), 16),
+        PolicyKind::GitSource => ("git source".into(), 100),
         PolicyKind::Floating => ("floating address".into(), 64),
         PolicyKind::Routes => (reason!(RouteListNoun), NETWORKS_PER_TENANT_MAX),
         PolicyKind::Lan => (reason!(LanNoun), NETWORKS_PER_TENANT_MAX),
@@ -190,6 +193,7 @@ impl State {
                 };
                 return self.apply_policy(actor, &command);
             }
+            PolicyCommand::GitSource { key, action } => self.apply_git_source(actor, key, action)?,
             PolicyCommand::Attach { key, interface, subnets, mtu } => {
                 self.create_lan(key, interface, subnets, *mtu)?;
                 self.put_policy(actor, key, &Policy::Lan { interface: interface.clone() })?;
@@ -258,7 +262,11 @@ impl State {
             if key.kind == PolicyKind::Sink { existing.map_or(revision, |existing| existing.watermark) } else { 0 };
         let (policy, set_by) = (policy.clone(), actor.tenant.clone());
         let record = PolicyRecord { key: key.clone(), policy, set_by, watermark, problem: None, revision };
-        let bytes_max = if key.tenant.is_some() { TENANT_POLICY_BYTES_MAX } else { POLICY_BYTES_MAX };
+        let bytes_max = match key.kind {
+            PolicyKind::GitSource => GIT_SOURCE_BYTES_MAX,
+            _ if key.tenant.is_some() => TENANT_POLICY_BYTES_MAX,
+            _ => POLICY_BYTES_MAX,
+        };
         if fabric::wire::encode(&record).len() > bytes_max {
             return Err(Refusal::new(codes::INVALID, reason!(PolicyTooLarge, what, bytes_max >> 10)));
         }

@@ -155,6 +155,7 @@ fn may_grow_usage(command: &Command) -> bool {
                 use crate::command::SiteActionV1::{Begin, Offer, Set};
                 matches!(**action, Set { policy: Some(_), .. } | Begin { .. } | Offer(_))
             }
+            PolicyCommand::GitSource { .. } => true,
             PolicyCommand::Replace { policy, .. } => policy.is_some(),
             request => matches!(request, PolicyCommand::Put { .. } | PolicyCommand::Attach { .. }),
         },

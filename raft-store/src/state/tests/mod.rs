@@ -17,6 +17,7 @@ mod disks;
 mod eligibility;
 mod external;
 pub(crate) mod failovers;
+mod git_sources;
 mod group_snapshots;
 mod groups;
 pub(crate) mod images;

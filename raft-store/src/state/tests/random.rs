@@ -381,6 +381,16 @@ fn policy_command() -> impl Strategy<Value = Command> {
             use crate::policies::catalog::{CatalogSource, set_source};
             set_source(&name("acme"), url.map(|url| CatalogSource { url, branch: None }))
         }),
+        (tenant(), proptest::option::of(0..40_u64), 0..4_u8).prop_map(|(tenant, service_revision, action)| {
+            use crate::policies::git_sources::{GitSourceAction, change_source, delete_source};
+            let action = match action {
+                0 => return delete_source(&tenant, "shop"),
+                1 => GitSourceAction::Poll { retry: service_revision.is_some() },
+                2 => GitSourceAction::Report { status: "{}".into() },
+                _ => GitSourceAction::Set { settings: "{}".into(), status: None, service_revision },
+            };
+            change_source(&tenant, "shop", action)
+        }),
         any::<u64>().prop_map(|export| policy(PolicyCommand::ReleaseUsage { export })),
         any::<u64>().prop_map(|copied_to| policy(PolicyCommand::HandOverSinks { copied_to })),
         (small_id(), tenant(), any::<u64>()).prop_map(|(batch, tenant, hour)| report_usage(

@@ -269,6 +269,7 @@ fn other_cases() -> Vec<GrowthCase> {
         case("ACME order", "Certificates LedgerBytes", order_certificate("default", "a.example")),
         case("member", "Members LedgerBytes", put_member("default", "anna", AccessRole::Viewer)),
         case("token", "ApiTokens LedgerBytes", access(token)),
+        case("git source", "LedgerBytes", crate::state::tests::git_sources::set("shop", None)),
         case("site route", "LedgerBytes", policy(PolicyCommand::Site { key: route, action: Box::new(set_route) })),
         case("sink", "Sinks LedgerBytes", put_sink(Some("default"), Topic::Alarms)),
         case("VPN client", "VpnClients LedgerBytes", put_policy("default", "laptop", vpn_client("lan", 1, vec![]))),
