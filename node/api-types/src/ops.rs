@@ -34,6 +34,7 @@ pub mod content;
 mod disks;
 mod domains;
 mod drills;
+mod git_sources;
 mod images;
 mod kv;
 mod machines;
@@ -72,6 +73,7 @@ pub use content::Content;
 pub use disks::*;
 pub use domains::*;
 pub use drills::*;
+pub use git_sources::*;
 pub use images::*;
 pub use kv::*;
 pub use machines::*;
@@ -115,5 +117,5 @@ macro_rules! subjects {
 subjects! {
     machines, services, projects, apps, images, builds, volumes, disks, networks, sites, vpn, secrets, kv, domains, tenants,
     protection, survival, unit_backups, unit_standbys, drills, telemetry, usage, security, activity, nodes, cluster, sessions,
-    catalog
+    catalog, git_sources
 }

@@ -64,7 +64,7 @@ const VERBATIM_FIELDS: &[&str] = &[
     "firewall", "group", "health_check", "host_path", "hosts", "key", "last_lines", "login", "made_by", "name",
     "next_cursor", "nfs", "options", "path", "pem", "preferences", "project", "rules", "schedule", "schedules",
     "ssh_keys", "subject", "test", "text", "tmpfs", "to", "unset_env", "used_by", "user", "user_id", "volumes", "why",
-    "workdir", "folders",
+    "workdir", "folders", "host_key", "known_hosts", "branch", "pattern",
 ];
 
 /// Kinds of tenant resources, as they appear in messages.
@@ -175,7 +175,7 @@ impl Redaction {
             *value = hidden.into();
         }
         match (key, value) {
-            ("env" | "files", Value::Object(contents)) if self.hides_user_data => {
+            ("env" | "files" | "variables", Value::Object(contents)) if self.hides_user_data => {
                 contents.values_mut().for_each(|content| *content = HIDDEN.into());
             }
             ("last_lines", Value::Array(lines)) if self.hides_user_data => lines.clear(),

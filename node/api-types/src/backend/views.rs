@@ -13,6 +13,8 @@ use crate::types::{AlertSummary, Balancing, ByteProgress, MachineMove, VolumeMov
 
 pub type Result<T> = std::result::Result<T, Failure>;
 
+const FOLLOWER_SUBJECT_PREFIX: &str = "git ";
+
 /// The resources that a caller may access. Its role determines the allowed actions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rights {
@@ -77,6 +79,17 @@ impl Caller {
             session: None,
             fence: None,
         }
+    }
+
+    /// The follower of a git source, which is a member of its tenant.
+    pub fn follower(tenant: &Name, source: &str) -> Self {
+        Caller::new(format!("{FOLLOWER_SUBJECT_PREFIX}{tenant}/{source}"), Rights::Tenant(tenant.clone()))
+    }
+
+    /// The tenant and name of the git source, if the caller is its follower.
+    pub fn git_source(&self) -> Option<(&Name, &str)> {
+        let Rights::Tenant(tenant) = &self.rights else { return None };
+        Some((tenant, self.subject.strip_prefix(FOLLOWER_SUBJECT_PREFIX)?.split_once('/')?.1))
     }
 }
 

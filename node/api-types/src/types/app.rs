@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Attachment, NodeName, SetSecret, VolumeReplication};
+use super::{Attachment, Commit, NodeName, SetSecret, VolumeReplication};
 
 /// The label that marks services as apps.
 pub const APP_LABEL: &str = "app";
@@ -274,6 +274,9 @@ pub struct PutApp {
     /// How long the instances must stay healthy before the version succeeds. Default: 15 s. At most one hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stable_ms: Option<u64>,
+    /// The commit that is deployed. The version records it. Requires feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<Commit>,
 }
 
 /// A request to roll an app back.
@@ -357,6 +360,9 @@ pub struct AppVersion {
     pub number: u32,
     /// When it was deployed.
     pub created_ms: u64,
+    /// The commit that was deployed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<Commit>,
 }
 
 /// A version that runs alongside the current one.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Operation, RegistryLogin};
+use super::{Commit, Operation, RegistryLogin};
 
 /// A file of a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -120,6 +120,9 @@ pub struct UpOptions {
     /// How long all services must stay healthy before the version succeeds. Default: 15 s. At most one hour.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stable_ms: Option<u64>,
+    /// The commit that is deployed. The version records it. Ignored in a rollback. Requires feature level 6.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit: Option<Commit>,
     /// Set by the server if the request has no timeout. Waits then allow for health checks and stop timeouts.
     #[serde(skip)]
     pub has_default_timeout: bool,
@@ -337,6 +340,9 @@ pub struct ProjectVersion {
     /// A summary of its diff, such as `web: environment, image app:2`. Absent in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
+    /// The commit that was deployed; for a rollback, that of the restored version. Absent in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<Commit>,
 }
 
 /// The result of deploying a project version.
