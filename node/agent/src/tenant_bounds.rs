@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fabric::model::GIT_FOLLOWER_DISK_BYTES;
 use fabric::{MachineId, NewEvent, human};
 use smartnode_api_types::types::BUDGET_EXHAUSTED;
 use smartnode_cluster::{Cluster, sleep_or_shutdown};
@@ -59,13 +60,14 @@ struct DiskMeasurement {
 
 /// The disk caps of this node's machines.
 fn disk_caps(cluster: &Cluster) -> BTreeMap<MachineId, u64> {
-    let local: Vec<_> =
-        cluster.ledger().read(|state| state.machines_on(cluster.me()).map(|it| (it.id, it.tenant.clone())).collect());
+    let local: Vec<_> = cluster.ledger().read(|state| {
+        state.machines_on(cluster.me()).map(|it| (it.id, it.tenant.clone(), it.spec.is_git_follower())).collect()
+    });
     let mut by_tenant = BTreeMap::new();
-    let capped = local.into_iter().filter_map(|(machine, tenant)| {
+    let capped = local.into_iter().filter_map(|(machine, tenant, is_follower)| {
         let cap =
             by_tenant.entry(tenant).or_insert_with_key(|tenant| cluster.ledger().bounds_of(tenant)?.machine_disk_bytes);
-        Some((machine, (*cap)?))
+        Some((machine, (*cap).into_iter().chain(is_follower.then_some(GIT_FOLLOWER_DISK_BYTES)).min()?))
     });
     capped.collect()
 }

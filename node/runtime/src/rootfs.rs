@@ -165,9 +165,9 @@ impl RootMounts {
 /// changes its user, because only the host's root may traverse the path.
 pub(crate) fn open_root(options: &MachineOptions) -> io::Result<RootMounts> {
     let (devices, volumes) = (devices::clone_mounts(&options.devices)?, volumes::clone_mounts(options)?);
-    let sockets = match options.kv.as_str() {
-        "" => None,
-        _ => Some(io_context(SOCKETS, sys::clone_mount(&CString::new(SOCKETS)?, false))?),
+    let sockets = match !options.kv.is_empty() || (options.engine && std::path::Path::new(SOCKETS).is_dir()) {
+        false => None,
+        true => Some(io_context(SOCKETS, sys::clone_mount(&CString::new(SOCKETS)?, false))?),
     };
     nix_context("failed to enter the root file system", chdir(MERGED))?;
     Ok(RootMounts {

@@ -3,6 +3,7 @@
 //! Reads use the local ledger replica (linearizable on request). Writes go to the leader and return once committed.
 
 mod deletion_wait;
+mod followers;
 mod machines;
 mod operations;
 mod policies;

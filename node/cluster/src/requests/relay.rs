@@ -18,8 +18,8 @@ use smartnode_api_types::backend::{Caller, Duplex, Rights};
 use smartnode_api_types::failure::Failure;
 use tokio::time::{Instant, timeout};
 
-use super::Requests;
 use super::reads::{CACHE_AGE_MAX, REFRESH_TIMEOUT};
+use super::{Requests, followers};
 use crate::rpc::{decode_message, require_voter};
 use crate::starting::{Starting, require_started};
 use crate::streams::accept_or_refuse;
@@ -138,7 +138,7 @@ impl Requests {
         None
     }
 
-    async fn open_to_voter(&self, kind: RpcKind, header: Vec<u8>) -> Option<Duplex> {
+    pub(super) async fn open_to_voter(&self, kind: RpcKind, header: Vec<u8>) -> Option<Duplex> {
         let (cluster, voters) = (&self.cluster, self.live_voters());
         let open = async {
             for voter in voters {
@@ -153,7 +153,7 @@ impl Requests {
     }
 
     /// This node's admin port, if it can serve the clients of other nodes.
-    fn peer_api(&self) -> Result<Arc<dyn PeerApi>, Refusal> {
+    pub(super) fn peer_api(&self) -> Result<Arc<dyn PeerApi>, Refusal> {
         let api = self.admin_port.get().and_then(Weak::upgrade).filter(|_| !self.is_worker() && self.has_keys());
         api.ok_or_else(|| Refusal::new("not-ready", "this node does not serve the clients of other nodes"))
     }
@@ -222,6 +222,7 @@ pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, start
     router.on_with(PUBLISHED_ADMIN_URL, starting, serve_published_url);
     streams.on_with(PASSED_ADMIN_STREAM, starting, serve_passed);
     streams.on_with(FORWARDED_ADMIN_STREAM, starting, serve_forwarded);
+    streams.on_with(followers::FOLLOWER_ADMIN_STREAM, starting, followers::serve);
 }
 
 async fn serve_published_url(starting: Starting<Requests>, _: Peer, _: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -50,6 +50,7 @@ impl Requests {
 
     async fn commit(&self, write: &Write, command: Command) -> Result<Applied> {
         let actor = self.actor(&write.caller)?;
+        self.check_follower_write(&write.caller, &command)?;
         if write.dry_run {
             return self.dry_run_command(actor, command);
         }

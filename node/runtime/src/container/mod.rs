@@ -156,7 +156,7 @@ impl ContainerRuntime {
             } else if !self.shared.has_saved(dir, &record) {
                 record::replace_file(dir, LAUNCH_FILE, &fabric::extension::encode(&record))?;
             }
-            if !record.spec.options.kv.is_empty() {
+            if !record.spec.options.kv.is_empty() || record.spec.is_git_follower() {
                 directory(&dir.join(SOCKETS), 0o755)?;
             }
             directory(&dir.join(UPPER), 0o755)?;
