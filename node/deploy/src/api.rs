@@ -16,17 +16,18 @@ use smartnode_api_types::limits::{DEPLOY_TIMEOUT, UPLOAD_CHUNK_BYTES_MAX};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     App, AppChange, AppEngines, AppSchedules, AppTraffic, Chunks, DeploymentPlan, DownProject, Image, InstallAppEngine,
-    InstalledAppEngine, ItemResponse, LifecycleAction, List, Project, ProjectChange, ProjectLock, ProjectVersionFile,
-    PutApp, PutProject, RollBackApp, RollBackProject, SetSecret, UpdateAppSecrets, parse_chunks,
+    InstalledAppEngine, ItemResponse, LifecycleAction, List, PlannedAction, PlannedChange, Project, ProjectChange,
+    ProjectLock, ProjectVersionFile, PutApp, PutProject, RollBackApp, RollBackProject, SetSecret, UpdateAppSecrets,
+    parse_chunks,
 };
 
-use crate::app;
 use crate::client::DeployJob;
 use crate::deployer::Deployer;
 use crate::executor::{deploy_command, should_replan};
 use crate::node_context::NodeDeployContext;
 use crate::project::{self, view};
 use crate::request::PreparedDeployment;
+use crate::{app, git_source};
 
 /// Maximum attempts to plan a change.
 pub(crate) const ATTEMPTS_MAX: u32 = 4;
@@ -34,6 +35,12 @@ pub(crate) const ATTEMPTS_MAX: u32 = 4;
 enum Change {
     Project(ProjectChange),
     App(AppChange),
+}
+
+impl Change {
+    fn is_deletion(&self) -> bool {
+        matches!(self, Change::Project(ProjectChange::Down(_)) | Change::App(AppChange::Delete))
+    }
 }
 
 fn project_key(tenant: &Name, name: &str) -> Result<DeploymentKey> {
@@ -119,6 +126,7 @@ impl Deployer {
                 return Ok(DeployOutcome::Started(Box::new(repeated)));
             }
             self.cluster.ledger().read(|state| check_primary(state, &key))?;
+            self.cluster.ledger().read(|state| git_source::check_follower(state, &write.caller))?;
             let existing = self.deployment(&key);
             let revision = existing.as_ref().map_or(0, |existing| existing.revision);
             if let Some(planned) = write.if_revision.filter(|planned| *planned != revision) {
@@ -138,7 +146,14 @@ impl Deployer {
             )
             .await?;
             if write.dry_run {
-                return Ok(DeployOutcome::Planned(DeploymentPlan { revision, ..accepted.plan }));
+                let mut plan = DeploymentPlan { revision, ..accepted.plan };
+                if change.is_deletion() && self.has_git_source(&key) {
+                    plan.changes.push(PlannedChange::new(PlannedAction::Delete, "git-source", &key.name));
+                }
+                return Ok(DeployOutcome::Planned(plan));
+            }
+            if change.is_deletion() && self.has_git_source(&key) {
+                self.end_git_source(&write.caller, &key.tenant, &key.name).await?;
             }
             match self.start_deployment(write, (key.clone(), existing.as_deref()), accepted, timeout).await {
                 Err(failure) if tries < ATTEMPTS_MAX && should_replan(write, &failure) => tries += 1,
@@ -180,6 +195,8 @@ pub fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
     ];
     routes.extend(crate::app_api::routes(handle));
     routes.extend(crate::build::routes(handle));
+    routes.extend(crate::catalog::routes(handle));
+    routes.extend(git_source::routes(handle));
     routes
 }
 

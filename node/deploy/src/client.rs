@@ -10,9 +10,9 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure, wait_reason};
 use smartnode_api_types::ops::{self, Any, Call, JsonOperation, ListOptions, LongPoll, Paginated};
 use smartnode_api_types::types::{
-    CreateMachine, CreateNetwork, CreateService, CreateVolume, DeclaredProtection, Domain, Image, InspectedImage,
-    ItemResponse, LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage, RollBackService,
-    Secret, ServiceChanges, SetSecret, Tenant, UpdateMachine, UpdateProtection, UpdateVolume, Volume,
+    CreateMachine, CreateNetwork, CreateService, CreateVolume, DeclaredProtection, Domain, DownProject, Image,
+    InspectedImage, ItemResponse, LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage,
+    RollBackService, Secret, ServiceChanges, SetSecret, Tenant, UpdateMachine, UpdateProtection, UpdateVolume, Volume,
 };
 use tokio::time::Instant;
 
@@ -181,6 +181,11 @@ impl DeployJob<'_> {
         self.list_all(T::KIND.list(self.tenant_name()).full_page().with_each(ListOptions::LABEL, label)).await
     }
 
+    /// Lists some fields of all resources of a kind.
+    pub(crate) async fn list_as<T: DeserializeOwned>(&self, kind: Kind) -> Result<Vec<T>> {
+        self.list_all(kind.list(self.tenant_name()).full_page()).await
+    }
+
     pub(crate) async fn domains(&self) -> Result<Vec<Domain>> {
         self.list_all(ops::ListDomains::at(self.tenant_name()).full_page()).await
     }
@@ -198,6 +203,15 @@ impl DeployJob<'_> {
     /// Deletes a resource. Returns false if it did not exist.
     pub(crate) async fn delete(&self, kind: Kind, name: &str) -> Result<bool> {
         Ok(not_found_as_none(self.call_only(kind.delete(self.tenant_name(), name)).await)?.is_some())
+    }
+
+    pub(crate) async fn delete_project_with_data(&self, name: &str) -> Result<Operation> {
+        let request = DownProject { volumes: true, purge: true, ..DownProject::default() };
+        self.call_as(ops::DownProject::at(self.tenant_name(), name).body(&request)).await
+    }
+
+    pub(crate) async fn delete_app(&self, name: &str) -> Result<Operation> {
+        self.call_as(ops::DeleteApp::at(self.tenant_name(), name)).await
     }
 
     pub(crate) async fn has_keys(&self, store: &str) -> Result<bool> {

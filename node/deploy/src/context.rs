@@ -123,8 +123,15 @@ pub(crate) trait DeployImages: Send + Sync {
     async fn store_chunks(&self, content: Vec<u8>) -> Result<Vec<Digest>>;
     /// Reads content written by [`DeployImages::store_chunks`].
     async fn read_chunks(&self, chunks: &[Digest]) -> Result<Vec<u8>>;
-    /// Creates an image from files. With `with_binary`, also adds the node's binary and returns its path.
-    async fn pack_image(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>>;
+    /// Creates an image from files and variables. `with_binary` adds the node's binary instead of the variables, and
+    /// returns its path.
+    async fn pack_image(
+        &self,
+        image: &str,
+        files: &[ImageFile],
+        env: Vec<(String, String)>,
+        with_binary: bool,
+    ) -> Result<Option<String>>;
     /// Creates an image whose engine counts once towards the tenant's limit. Requires [`WORKERS_LEVEL`].
     async fn pack_app_image(&self, image: &str, content: &AppImage) -> Result<()>;
     /// Creates an image from the uploaded tar archive of a folder.
@@ -138,6 +145,8 @@ pub(crate) trait DeployImages: Send + Sync {
     fn active_engine(&self) -> Option<ActiveEngine>;
     /// The CPU architectures of the nodes that run machines.
     fn architectures(&self) -> Vec<String>;
+    /// Whether a full image reference is at the address of the cluster's registry.
+    fn is_registry_reference(&self, reference: &str) -> bool;
     /// The number of nodes whose CPU can run an image.
     fn count_nodes_for(&self, image: &str) -> usize;
     /// Creates an image from the host's `/bin/sleep`.

@@ -16,14 +16,17 @@ mod app_api;
 mod build;
 mod builder_name;
 mod cancel;
+mod catalog;
 mod chunks;
 mod client;
+mod commit;
 mod context;
 mod deployer;
 mod encoding;
 mod engines;
 mod executor;
 mod existing_service;
+mod git_source;
 mod image_use;
 mod imports;
 mod last_copy;
@@ -60,6 +63,7 @@ impl Deployer {
             Box::pin(executor::supervise(self.clone())),
             Box::pin(last_copy::maintain(self.clone())),
             Box::pin(build::expire(self.clone())),
+            Box::pin(git_source::serve_sockets(self.clone())),
         ]
     }
 }

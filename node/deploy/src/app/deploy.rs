@@ -9,7 +9,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
     APP_CLEARABLE_SETTINGS, APP_LABEL, APP_PORT, APP_STORES_KEY_VARIABLE, APP_VARIABLE_PREFIX, AppCode, AppInstances,
-    AppLimits, AppSettings, Attachment, MachineSpec, Publish, PutApp, ServiceSpec, Share, create_merge_patch,
+    AppLimits, AppSettings, Attachment, Commit, MachineSpec, Publish, PutApp, ServiceSpec, Share, create_merge_patch,
     parse_chunks,
 };
 
@@ -24,6 +24,7 @@ use super::version::WorkerInfo;
 use super::worker::{QUICKJS, Target, Worker};
 use super::{copies, database, health, hosting, links, previews, schedules, scope, secrets, staged, stores, version};
 use crate::client::{DeployJob, Kind, to_json};
+use crate::commit::check_commit;
 use crate::context::{DEPLOY_LEVEL, ImageFile, WORKERS_LEVEL};
 use crate::route_changes::{warn_missing_auth, warn_removed_rules};
 
@@ -65,6 +66,8 @@ pub(crate) struct Deploy {
     /// In addition to those of `worker`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    commit: Option<Commit>,
 }
 
 fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
@@ -183,6 +186,7 @@ impl Deploy {
         dry_run: bool,
     ) -> Result<(Self, bool)> {
         check_new_settings(&request.settings, job.context.feature_level())?;
+        check_commit(job, request.commit.as_ref())?;
         health::validate(&request.settings, job.context.feature_level())?;
         let before = if request.preview { Some(require_app(job, name).await?) } else { find_app(job, name).await? };
         if before.is_none() {
@@ -206,7 +210,7 @@ impl Deploy {
             let message = format!("app {name} cannot scale to zero, because {reason}");
             return Err(invalid_field("instances", 0, message, "use a range that starts at 1, such as 1..10"));
         }
-        let PutApp { code, mut settings, preview, secrets: set, .. } = request;
+        let PutApp { code, mut settings, preview, secrets: set, commit, .. } = request;
         // Only the plan needs this field, and a node of version 0.5 could not resume a request that has it.
         settings.unbind = None;
         settings.limits.get_or_insert_with(|| match &before {
@@ -227,7 +231,8 @@ impl Deploy {
             job.context.store_chunks(serde_json::to_vec(&code).unwrap_or_default()).await?
         };
         let secrets = secrets::Versions::new();
-        let mut deploy = Deploy { number, code, settings, preview, calls_fetch, worker, secrets, hosting, notes };
+        let mut deploy =
+            Deploy { number, code, settings, preview, calls_fetch, worker, secrets, hosting, notes, commit };
         if !preview {
             deploy.check_resources(job, name, before.as_ref()).await?;
             deploy.secrets = secrets::for_version(job, name, before.as_ref(), set, dry_run).await?;
@@ -345,15 +350,18 @@ impl Deploy {
     /// Creates the version's image. Returns the path of the smartnode binary in it, if it needs one.
     async fn pack(&self, job: &DeployJob<'_>, image: &str, modules: &str) -> Result<Option<String>> {
         let modules = ImageFile { path: modules.to_owned(), mode: 0o644, chunks: self.code.clone() };
+        let env = Vec::from_iter(self.commit.as_ref().map(version::commit_variable));
         if let Some(worker) = &self.worker {
-            return job.context.pack_app_image(image, &worker.image(modules)?).await.map(|()| None);
+            let mut content = worker.image(modules)?;
+            content.env.extend(env);
+            return job.context.pack_app_image(image, &content).await.map(|()| None);
         }
         let mut files = vec![modules];
         if let Some(engine) = &self.settings.engine {
             let path = uploaded::binary_path(&engine.name);
             files.push(ImageFile { path, mode: 0o755, chunks: parse_chunks(&engine.chunks)? });
         }
-        job.context.pack_image(image, &files, job.context.feature_level() < DEPLOY_LEVEL).await
+        job.context.pack_image(image, &files, env, job.context.feature_level() < DEPLOY_LEVEL).await
     }
 
     /// Builds the app's command line. `binary` is the path of a smartnode binary inside the image, needed only while

@@ -120,8 +120,9 @@ pub(crate) async fn auxiliary_services(job: &DeployJob<'_>, app: &str) -> Result
 
 /// The versions of an app, oldest first.
 pub(crate) async fn versions(job: &DeployJob<'_>, name: &str) -> Result<Vec<AppVersion>> {
-    let to_version =
-        |image: Image| Some(AppVersion { number: parse_version(name, &image.name)?, created_ms: image.created_ms });
+    let to_version = |image: Image| {
+        Some(AppVersion { number: parse_version(name, &image.name)?, created_ms: image.created_ms, commit: None })
+    };
     let mut versions: Vec<AppVersion> = job.list(None).await?.into_iter().filter_map(to_version).collect();
     versions.sort_by_key(|version| version.number);
     Ok(versions)

@@ -7,7 +7,7 @@ use fabric::Digest;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{AppBinding, AppLimits, MachineSpec};
+use smartnode_api_types::types::{AppBinding, AppLimits, Commit, MachineSpec};
 
 use super::manifest::KINDS_NEW_IN_0_6;
 use super::object_keys::ObjectKeys;
@@ -17,6 +17,7 @@ use super::{copies, database, home, links, uploaded};
 use crate::client::DeployJob;
 
 const VARIABLE: &str = "SMARTNODE_WORKER";
+const COMMIT_VARIABLE: &str = "SMARTNODE_APP_COMMIT";
 /// Below the limit for an image's variables.
 const VARIABLE_BYTES_MAX: usize = 30 << 10;
 /// Memory added to the app's limit, for the engine and for the overlap while one app instance shuts down and the next
@@ -107,6 +108,22 @@ pub(crate) async fn read_image(job: &DeployJob<'_>, image: &str) -> Result<Optio
 
 fn parse(variables: &[(String, String)]) -> Option<WorkerInfo> {
     serde_json::from_str(&variables.iter().find(|(name, _)| name == VARIABLE)?.1).ok()
+}
+
+/// The image variable that stores a version's commit.
+pub(crate) fn commit_variable(commit: &Commit) -> (String, String) {
+    (COMMIT_VARIABLE.to_owned(), serde_json::to_string(commit).unwrap_or_default())
+}
+
+/// The commit of a version, if it has one and its image is available.
+pub(crate) async fn read_commit(job: &DeployJob<'_>, app: &str, number: u32) -> Option<Commit> {
+    parse_commit(&job.context.image_variables(&image_name(app, number)).await.ok()??.1)
+}
+
+fn parse_commit(variables: &[(String, String)]) -> Option<Commit> {
+    let commit: Commit = serde_json::from_str(&variables.iter().find(|(name, _)| name == COMMIT_VARIABLE)?.1).ok()?;
+    // An image of this name may also have been imported.
+    commit.check().is_ok().then_some(commit)
 }
 
 /// A feature of an app's machine that smartnode 0.5 lacks. That version would fail to start it, or give it empty stores.
@@ -222,6 +239,14 @@ mod tests {
         let old = [feature("d1", None, None), feature("r2", None, Some("files")), feature("queue", Some("api"), None)];
         assert_eq!(old, ["", "", ""]);
         assert!(feature_of_0_6(&[home::HOME_FLAG.to_owned()], &[]).is_some());
+    }
+
+    #[test]
+    fn commit_is_stored_without_making_the_version_a_workers_project() {
+        let commit = Commit::new("0123abc", "main", "Add a \"cart\"");
+        let variables = [commit_variable(&commit)];
+        assert_eq!((parse_commit(&variables), parse(&variables)), (Some(commit), None));
+        assert_eq!(parse_commit(&[commit_variable(&Commit::default())]), None);
     }
 
     #[test]

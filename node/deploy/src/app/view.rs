@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::Domain;
+use futures_util::future::{join, join_all};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{self, APP_LABEL, APP_VARIABLE_PREFIX, App, AppInstance, ServiceMachine};
@@ -14,7 +15,7 @@ use crate::client::DeployJob;
 use crate::engines::WORKERD;
 
 /// How long a read waits for the image's manifest, which a node that is cut off cannot fetch. The response then omits
-/// the engine and the bindings.
+/// the engine, the bindings and the commits.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The domains that have a certificate. Skips the request if none of the services has a domain.
@@ -52,12 +53,18 @@ fn to_app(service: Service, https_hosts: &[String]) -> App {
     }
 }
 
+async fn add_commit(job: &DeployJob<'_>, app: &str, view: &mut types::AppVersion) {
+    view.commit = version::read_commit(job, app, view.number).await;
+}
+
 /// An app with its versions, schedules and previews.
 pub(crate) async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
     let service = require_app(job, name).await?;
-    let (versions, schedules) = (versions(job, name).await?, schedules::list(job, &service).await?);
+    let (mut versions, schedules) = (versions(job, name).await?, schedules::list(job, &service).await?);
     let https_hosts = https_hosts(job, std::slice::from_ref(&service)).await?;
-    let read = tokio::time::timeout(IMAGE_TIMEOUT, version::read(job, name, service.version())).await;
+    let read = tokio::time::timeout(IMAGE_TIMEOUT, version::read(job, name, service.version()));
+    let commits = join_all(versions.iter_mut().map(|it| add_commit(job, name, it)));
+    let (read, _) = join(read, tokio::time::timeout(IMAGE_TIMEOUT, commits)).await;
     let read = read.unwrap_or_else(|_| Err(Failure::timeout("the app's image", IMAGE_TIMEOUT)));
     let read = read.map(|read| read.map(|(_, info)| info));
     let uploaded = service.spec.machine.command.windows(2).find(|pair| pair[0] == "--engine").map(|pair| &pair[1]);

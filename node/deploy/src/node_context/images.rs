@@ -48,7 +48,13 @@ impl DeployImages for NodeDeployContext<'_> {
         Ok(content)
     }
 
-    async fn pack_image(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>> {
+    async fn pack_image(
+        &self,
+        image: &str,
+        files: &[ImageFile],
+        env: Vec<(String, String)>,
+        with_binary: bool,
+    ) -> Result<Option<String>> {
         // The only executable upload is an engine.
         let engine = files.iter().find(|file| file.mode & 0o111 != 0).and_then(|file| file.chunks.first().copied());
         if let Some(chunk) = engine
@@ -56,8 +62,11 @@ impl DeployImages for NodeDeployContext<'_> {
         {
             self.deployer.check_engine_architecture(found)?;
         }
-        let inputs = self.uploaded_files(files).await?;
-        let packed = self.deployer.images.store().pack_uploads(inputs, with_binary).await?;
+        let (uploads, store) = (self.uploaded_files(files).await?, self.deployer.images.store());
+        let packed = match with_binary {
+            true => store.pack_uploads(uploads, true).await?,
+            false => store.pack_files(PackOptions { uploads, env, ..PackOptions::default() }).await?,
+        };
         self.register_image(image, &packed).await?;
         Ok(packed.manifest.command.into_iter().next())
     }
@@ -123,6 +132,10 @@ impl DeployImages for NodeDeployContext<'_> {
 
     fn active_engine(&self) -> Option<ActiveEngine> {
         self.deployer.cluster.ledger().read(|state| crate::engines::active(state, &self.tenant))
+    }
+
+    fn is_registry_reference(&self, reference: &str) -> bool {
+        self.deployer.cluster.ledger().read(|state| state.is_registry_reference(reference))
     }
 
     fn architectures(&self) -> Vec<String> {

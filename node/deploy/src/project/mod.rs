@@ -59,6 +59,7 @@ pub(crate) use self::up::Up;
 use self::up::{check_losses, label_selector};
 use self::view::{unverified_version, version_not_found};
 use crate::client::{DeployJob, Kind};
+use crate::commit::check_commit;
 use crate::encoding::{pack, unpack};
 use crate::existing_service::ExistingService;
 use crate::request::{DeploymentRequest, PreparedDeployment, running_monitor};
@@ -102,6 +103,7 @@ async fn prepare_up(
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
     let PutProject { mut source, base, images, logins, mut options } = request;
+    check_commit(job, options.commit.as_ref())?;
     let versions = versions_of(record);
     let find =
         |number| versions.iter().find(|it| it.number == number).ok_or_else(|| version_not_found(name, record, number));
@@ -115,8 +117,8 @@ async fn prepare_up(
     let loaded = load(&source, name)?;
     let mut planned = plan::plan_services(&loaded.bundle, &loaded.project, &options.services).map_err(compose_error)?;
     check_supported(&planned)?;
-    let original = edit::original_of(&source, &loaded);
-    let mut spec = ProjectSpec { source: loaded.stored_source()?, images, original, ..ProjectSpec::default() };
+    let (original, commit) = (edit::original_of(&source, &loaded), options.commit.take());
+    let mut spec = ProjectSpec { source: loaded.stored_source()?, images, original, commit, ..ProjectSpec::default() };
     if let Some(base) = &base {
         edit::inherit_images(&mut spec.images, &spec.source.compose, base);
         edit::inherit_secrets(&mut planned);
@@ -195,7 +197,7 @@ async fn prepare_rollback(
     }
     let previous = versions.last().and_then(|last| unpack::<ProjectSpec>(&last.spec).ok());
     spec.set_file_versions(file_versions(job, name, previous.as_ref()).await?);
-    (options.sync_delete, options.assume_built) = (false, false);
+    (options.sync_delete, options.assume_built, options.commit) = (false, false, None);
     // Pull only missing images by default: pulling a tag again would fetch the newest image instead of the one being
     // restored.
     options.pull = options.pull.or(Some(ImagePullPolicy::Missing));

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{ProjectFile, ProjectSource};
+use smartnode_api_types::types::{Commit, ProjectFile, ProjectSource};
 use smartnode_compose::bundle::{BundledFile, FileBundle};
 use smartnode_compose::files::join;
 use smartnode_compose::plan::Plan;
@@ -48,6 +48,8 @@ pub(crate) struct ProjectSpec {
     /// The folders that are stored as content, by their paths relative to the project. All others use volumes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub folders: BTreeMap<String, StoredFolder>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<Commit>,
 }
 
 /// The files of a read-only folder in one version of a project.

@@ -102,6 +102,7 @@ pub(crate) fn project(name: &str, services: Vec<ProjectService>, record: Option<
             state: version_state(record, version),
             restores: None,
             changes: Vec::new(),
+            commit: None,
         };
         project.versions = record.versions.iter().map(view).collect();
         let has_failed = record.requests.last().filter(|request| request.failure().is_some());
@@ -124,7 +125,7 @@ pub(crate) fn add_details(project: &mut Project, record: &DeploymentRecord) -> R
         let mut own = diff::settings(&record.key.name, &spec, &resolved);
         diff::keep_services(&mut own, base.as_ref(), &resolved.undeployed);
         view.changes = base.as_ref().map(|base| diff::summarize(&diff::between(base, &own))).unwrap_or_default();
-        (view.restores, project.compose) = (resolved.restores, Some(spec.source.compose));
+        (view.restores, view.commit, project.compose) = (resolved.restores, spec.commit, Some(spec.source.compose));
         if was_deployed(record, version) {
             base = Some(own);
         }
