@@ -1,11 +1,72 @@
-//! The git repositories that extend the catalog.
+//! The catalog's built-in entries, and the git repositories that extend it.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::{DeploymentPlan, Operation};
 use crate::failure::Failure;
 
 const URL_BYTES_MAX: usize = 512;
 const BRANCH_BYTES_MAX: usize = 200;
+
+/// A built-in entry of the catalog.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CatalogEntry {
+    /// Entry name.
+    pub name: String,
+    /// One line about the application.
+    pub description: String,
+    /// The images that it runs.
+    pub images: Vec<String>,
+    /// The variables of its compose file.
+    pub variables: Vec<CatalogVariable>,
+    /// The names of the passwords that are generated for it.
+    pub passwords: Vec<String>,
+    /// Whether it has a web service, to which a domain can be routed.
+    pub accepts_domain: bool,
+}
+
+/// A variable of a catalog entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CatalogVariable {
+    /// Variable name.
+    pub name: String,
+    /// The value if the variable is not set.
+    pub default: String,
+    /// Whether the variable applies only without a domain.
+    pub replaced_by_domain: bool,
+}
+
+/// A request to create a project from a built-in entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DeployCatalogEntry {
+    /// Entry name.
+    pub entry: String,
+    /// Values for the entry's variables, each up to 1,024 bytes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub variables: BTreeMap<String, String>,
+    /// A host name for the entry's web service, which then does not publish its HTTP port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
+}
+
+/// The result of creating a project from a built-in entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CatalogDeployment {
+    /// The planned changes. Only in a dry run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<DeploymentPlan>,
+    /// The deployment. Absent in a dry run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<Operation>,
+    /// The generated passwords by name. They are returned only once: not in a dry run, and not for a repeated
+    /// `Idempotency-Key`. Machines have them in `/run/secrets`.
+    pub passwords: BTreeMap<String, String>,
+    /// How to use the application.
+    pub notes: String,
+}
 
 /// A git repository with catalog entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
