@@ -74,6 +74,11 @@ fn page_error(event: &Value) -> Option<String> {
     is_error.then(|| params.to_string())
 }
 
+/// A script for the first field whose label starts with `label`.
+fn labelled_field(label: &str) -> String {
+    format!("[...document.querySelectorAll('label')].find((it) => it.textContent.startsWith({})).control", json!(label))
+}
+
 impl Browser {
     /// Starts a browser on the host with index `at`. Panics if Chromium is not installed.
     pub fn start(cluster: &Cluster, at: usize) -> Self {
@@ -204,12 +209,15 @@ impl Browser {
 
     /// Replaces the text in the field with this label.
     pub fn fill(&self, label: &str, text: &str) {
-        let field = format!(
-            "[...document.querySelectorAll('label')].find((it) => it.textContent.startsWith({})).control",
-            json!(label)
-        );
+        let field = labelled_field(label);
         self.wait_until(&format!("((it) => (it.focus(), it.select(), true))({field})"));
         self.type_text(text);
+    }
+
+    /// Chooses the option with this value in the list with this label.
+    pub fn select(&self, label: &str, value: &str) {
+        let choose = format!("it.value = {0}, it.dispatchEvent(new Event('input', {{ bubbles: true }}))", json!(value));
+        self.wait_until(&format!("((it) => ({choose}, it.value == {}))({})", json!(value), labelled_field(label)));
     }
 
     /// Types into the focused element.

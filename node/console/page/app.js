@@ -7,7 +7,7 @@ import { frame, title } from './frame.js';
 import { clock, forget, keepUp, leaveView, outdateAll } from './live.js';
 import { high } from './machines.js';
 import { palette } from './palette.js';
-import { rehearse, send } from './send.js';
+import { act, rehearse, send } from './send.js';
 
 const $ = (selector) => document.querySelector(selector), root = document.documentElement, dialog = $('#palette');
 let isDue = false, afterDraw = null, dropped = null, said = ['', 0];
@@ -103,6 +103,7 @@ function refused(problem) {
 }
 
 Object.assign(io, {
+  act,
   send,
   draw() { if (!isDue) requestAnimationFrame(draw); isDue = true; },
   go(address) {
@@ -116,9 +117,9 @@ Object.assign(io, {
     document.querySelectorAll('details.bill').forEach((details) => { details.open = true; });
     print();
   },
-  /** @type {(text: string, download: string) => void} */
-  saveCsv(text, download) {
-    const address = URL.createObjectURL(new Blob([text], { type: 'text/csv' }));
+  /** @type {(text: string, download: string, type?: string) => void} */
+  saveText(text, download, type = 'text/csv') {
+    const address = URL.createObjectURL(new Blob([text], { type }));
     Object.assign(document.createElement('a'), { download, href: address }).click();
     setTimeout(() => URL.revokeObjectURL(address), 60e3);
   },

@@ -1,11 +1,12 @@
 // JavaScript apps: their versions, and which of them gets how many requests.
 import { T, cli, get, items, one, seesCluster } from './state.js';
-import { h, acts, age, answer, command, facts, listing, meter, missing, onNode, opens, page, section, state, table, tabs, to } from './parts.js';
+import { h, acts, age, answer, command, facts, listing, meter, onNode, opens, page, section, state, table, tabs, to } from './parts.js';
 import { plan, simple } from './form.js';
 import { log } from './log.js';
 import { plots } from './plots.js';
 import { Mistake, whole } from './words.js';
 import { appLink } from './links.js';
+import { commitLabel, findSource, previewTable, sourceSummary, sourceTab, undeployedPage } from './sources.js';
 
 export const appState = ({ ready, wanted }) => (wanted ? [ready < wanted ? 'warn' : 'ok', `${ready}/${wanted} ready`] : ['off', 'scaled to zero']);
 // Percent of the requests by version, the app's own first.
@@ -18,11 +19,13 @@ const engine = (a) => a.engine && [ENGINES[a.engine] || a.engine, a.engine_versi
 const bindings = (a) => a.bindings?.length > 0 && section('Bindings', null, table('Bindings', ['Name', 'Type', 'Target'], a.bindings,
   (b) => [b.name, b.kind, [b.app && to('apps', b.app), b.app && b.target && ' ', b.target]]));
 
+const versionOf = (a, n) => a.versions?.find((v) => v.number === n);
+
 function figures(a) {
   const share = new Map(shares(a)), numbers = [...new Set([...share.keys(), ...(a.versions || []).map((v) => v.number)])].sort((x, y) => y - x);
-  const version = (n) => [n, age(a.versions?.find((v) => v.number === n)?.created_ms, ' ago'), n === a.version ? state('ok', 'live') : share.has(n) && state('busy', 'preview'),
+  const version = (n) => [n, commitLabel(versionOf(a, n)?.commit), age(versionOf(a, n)?.created_ms, ' ago'), n === a.version ? state('ok', 'live') : share.has(n) && state('busy', 'preview'),
     share.has(n) && meter('', share.get(n), 100, 0, true), !share.has(n) && acts(opens('Roll back', 'deployer', ['app-rollback', a.name, n]))];
-  return h('div.split', h('div', section('Versions', null, table('Versions', ['Version', 'Created', 'State', 'Traffic', ''], numbers, version)),
+  return h('div.split', h('div', section('Versions', null, table('Versions', ['Version', !!a.versions?.some((v) => v.commit) && '~Commit', 'Created', 'State', 'Traffic', ''], numbers, version)),
     a.instances.length > 0 && section('Instances', null, table('Instances', ['Machine', 'State', seesCluster() && 'Node', '~Reason'], a.instances,
       (i) => [to('machines', i.name), i.ready ? state('ok', 'ready') : state('busy', 'not ready'), onNode(i.node), i.reason])), bindings(a), plots(one('services', a.name))),
   h('div', section('Details', null, facts([['URL', appLink(a)], ['Port', a.port], ['Engine', engine(a)], ['Volume', a.volume && to('volumes', a.volume)],
@@ -31,17 +34,18 @@ function figures(a) {
 }
 
 function app(name, tab = '') {
-  const path = one('apps', name), a = get(path, 5e3);
-  if (!a) return page(name, { up: ['apps'] }, missing(path));
+  const path = one('apps', name), a = get(path, 5e3), source = findSource(name);
+  if (!a) return undeployedPage(name, 'apps', source);
   return page(name, { up: ['apps'], mood: appState(a), sub: `App, version ${a.version}`,
     acts: [opens('Delete', 'member', ['app-delete', name]), a.engine !== 'none' && opens('Deploy code', 'deployer', ['app-deploy', name]),
       a.previews?.length > 0 && opens('Split traffic', 'deployer', ['app-traffic', name], 'main')] },
-  a.waiting && answer('warn', a.waiting), tabs(['apps', name], { '': 'Overview', log: 'Logs' }, tab),
-  h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('app', 'logs', '--follow', name), a.instances.filter((i) => i.ready).map((i) => i.name)) : figures(a)));
+  a.waiting && answer('warn', a.waiting), tabs(['apps', name], { '': 'Overview', source: 'Source', log: 'Logs' }, tab),
+  h('div', { key: `tab ${tab}` }, tab === 'source' ? sourceTab(name, source, versionOf(a, a.version)?.commit) : tab === 'log' ? log(`${path}/logs`, cli('app', 'logs', '--follow', name), a.instances.filter((i) => i.ready).map((i) => i.name))
+    : [sourceSummary('apps', name, source), source && previewTable(source), figures(a)]));
 }
 
 export const apps = (name, tab) => (name ? app(name, tab) : listing('Apps', { path: T('apps'), list: items(T('apps')), line: cli('app', 'list'), heads: ['App', 'State', 'Traffic', 'URL'],
-  none: ['No apps yet', 'An app is JavaScript code that handles HTTP requests. Deploy one from its directory.', cli('app', 'deploy')],
+  none: ['No apps yet', 'An app is JavaScript code that handles HTTP requests. Deploy one from its directory, or from git with New project on the Projects page.', cli('app', 'deploy')],
   row: (a) => [to('apps', a.name), state(...appState(a)), shares(a).map(([n, part]) => `${part} % version ${n}`).join(', '), appLink(a) || (a.port && `port ${a.port}`)] }));
 
 const planned = { says: plan, revision: (dry) => dry.revision };

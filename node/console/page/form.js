@@ -3,10 +3,11 @@
 // A form is described by
 //   title, up (the page to go back to), role, intro
 //   fields: [{ id, label, help, now, start, list, area, check, secret }]: `now` is the present value of something that exists
-//   request(values, changed): [method, path, body]; it throws a Mistake for what cannot be sent
+//   request(values, changed): [method, path, body, the body of the dry run if it differs]; it throws a Mistake for what cannot be sent
 //   line(values, changed), button(values, answer), says(answer, values): the command, the label, and sentences about the dry run
 //   revision: of the thing, or a function of the dry run's answer;  confirm: a name to type;  result(answer): what to show at the end
-//   deletesFirst: [{ label, path }]: resources to delete before the request is sent
+//   deletesFirst: [{ label, path }]: resources to delete before the request is sent;  sendsFirst(values): requests that precede it
+//   remedies(problem): buttons that remove obstacles;  next(answer): the page that opens after success
 import { S, change, get, io, refusal, seesCluster } from './state.js';
 import { h, action, acts, button, command, icon, mark, note, page, progress, told } from './parts.js';
 import { Mistake, capital, date, many, phaseText, shareDone, span } from './words.js';
@@ -63,8 +64,8 @@ function prepare(described, values, changed) {
     const { fields = [] } = described, absent = fields.find((f) => f.needed && values[f.id] === '');
     if (absent) return { hint: `${absent.label} is required.` };
     if (fields.some((f) => 'now' in f) && !changed.length) return { hint: 'No changes yet. Edit a field to see a preview.' };
-    const [method, path, body] = described.request(values, changed);
-    return { request: { method, path, body, key: JSON.stringify([method, path, body]) }, typed: described.line(values, changed) };
+    const [method, path, body, dryBody = body] = described.request(values, changed);
+    return { request: { method, path, body, dryBody, key: JSON.stringify([method, path, body]) }, typed: described.line(values, changed) };
   } catch (error) {
     if (error instanceof Mistake) return { mistake: error.message };
     throw error;
@@ -83,7 +84,7 @@ export function form(described) {
   const { answer, problem } = request && state.rehearsal?.key === request.key ? state.rehearsal : {};
   const why = refusal(role) || mistake || problem?.detail || (others.length > 0 && 'the resource changed while you were editing') || (!answer && 'the change has not been validated yet')
     || described.against?.(answer, values) || (described.confirm && state.values.confirm !== described.confirm && `type ${described.confirm} to confirm`) || undefined;
-  const send = () => io.send(typeof described.revision === 'function' ? described.revision(answer) : described.revision, described.followUps?.(values), described.deletesFirst);
+  const send = () => io.send(typeof described.revision === 'function' ? described.revision(answer) : described.revision, described.followUps?.(values), described.deletesFirst, described.sendsFirst?.(values));
   const label = typeof described.button === 'function' ? described.button(values, answer) : described.button;
   const field = (f) => h('div.field', { key: f.id, class: f.check && 'check' }, h('label', { for: `field-${f.id}` }, f.label, changed.includes(f) && h('span.end.changed', 'changed')),
     control(f, shown[f.id] ?? '', put(f.id)), f.help && h('p.note', { id: `help-${f.id}` }, f.help));
@@ -93,6 +94,7 @@ export function form(described) {
       answer && (described.says?.(answer, values) || line('', 'Validation passed')), state.request && !answer && !problem && line('busy', 'Validating…'),
       state.problem && line('bad', state.problem.code === 'revision' ? 'Not applied: the resource has just changed. Review the preview and try again.' : told(state.problem)),
       refusal(role) && line('unknown', `Unavailable: ${refusal(role)}.`)),
+    h('div.remedies', described.remedies?.(problem)),
     others.length > 0 && h('div', { role: 'alert' }, h('h3', 'This resource changed while you were editing'), h('ul.rows', differences(others, before, present)),
       action('Continue with these changes', '', () => change({ form: { ...state, before: present } }))),
     typed && [h('h3', 'Equivalent command'), command(typed)],

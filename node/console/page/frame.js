@@ -8,6 +8,7 @@ import { machineList } from './machines.js';
 import { search } from './search.js';
 import * as alarms from './alarms.js';
 import * as apps from './apps.js';
+import * as catalog from './catalog.js';
 import * as certificates from './certificates.js';
 import * as domains from './domains.js';
 import * as routes from './routes.js';
@@ -28,6 +29,7 @@ import * as maintenance from './maintenance.js';
 import * as registries from './registries.js';
 import * as releases from './releases.js';
 import * as secretForms from './secret-forms.js';
+import * as sourceForms from './source-forms.js';
 import * as tenantPolicy from './tenant-policy.js';
 import { allTenantsPage } from './all-tenants.js';
 import { tenantBanner, tenantSwitcher } from './tenant-switcher.js';
@@ -44,7 +46,7 @@ const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
   nodes: ['Nodes', nodes.nodesPage, 'node'], alerts: ['Alerts', alarms.alarms], events: ['Events', events], logs: ['Logs', search], usage: ['Usage', usage.usage],
   protection: ['Protection', protectionPage], tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
 export const FORMS = new Map([alarms, apps, certificates, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes,
-  backups, lifecycle, maintenance, protectionForms, registries, releases, routes, secretForms, tenantPolicy, volumeSettings].flatMap((part) => Object.entries(part.forms)));
+  backups, catalog, lifecycle, maintenance, protectionForms, registries, releases, routes, secretForms, sourceForms, tenantPolicy, volumeSettings].flatMap((part) => Object.entries(part.forms)));
 export const pages = () => [...PAGES].filter(([kind]) => (kind !== 'nodes' || seesCluster()) && (kind !== 'sites' || items(SITES)?.length > 0));
 
 function view() {

@@ -21,5 +21,14 @@ export function domainLink(route) {
   return externalLink((domain?.url || `http://${host}`) + path, label);
 }
 
+/**
+ * Uses the ingress's scheme and port if the URL's host has a route.
+ * @type {(url?: string) => unknown}
+ */
+export function siteLink(url) {
+  const host = url?.replace(/^https?:\/\/|\/$/g, '');
+  return url && (items(T('domains'), 10e3)?.some((it) => it.domain === host) ? domainLink(host) : externalLink(url));
+}
+
 /** @type {(app: {url?: string}) => unknown} */
 export const appLink = (app) => app.url && domainLink(app.url.replace(/^https?:\/\//, ''));

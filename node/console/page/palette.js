@@ -4,7 +4,7 @@ import { h, alertTone, icon, mark, matches } from './parts.js';
 import { pages } from './frame.js';
 import { placeOf } from './overview.js';
 
-const FORMS = { 'project-up': 'Deploy compose file', 'machine-create': 'New machine', 'service-create': 'New service', 'volume-create': 'New volume', 'image-pull': 'Pull image', 'token-create': 'New token' };
+const FORMS = { 'project-git': 'New project', 'project-catalog': 'New project from the catalog', 'project-up': 'Deploy compose file', 'machine-create': 'New machine', 'service-create': 'New service', 'volume-create': 'New volume', 'image-pull': 'Pull image', 'token-create': 'New token' };
 
 function choices(text) {
   const terms = text.toLowerCase().split(/\s+/), things = (kind, list) => (list || []).map(({ name }) => ['', name, kind, [`${kind}s`, name]]);

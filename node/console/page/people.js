@@ -23,10 +23,10 @@ function tenant(name) {
   if (!t) return page(name, { up: ['tenants'] }, missing(tenantPath(name)));
   return page(name, { up: ['tenants'], sub: t.parent && `Subtenant of ${t.parent}`,
     acts: [opens('Delete', 'admin', ['tenant-delete', name]), seesCluster() && opens('Placement', 'operator', ['tenant-placement', name]),
-      opens('Ports', 'operator', ['tenant-access', name]), opens('Edit quota', 'admin', ['tenant-change', name]), h('a.button.main', { href: href(['machines'], name) }, 'View machines')] },
+      opens('Builds', 'operator', ['tenant-builds', name]), opens('Ports', 'operator', ['tenant-access', name]), opens('Edit quota', 'admin', ['tenant-change', name]), h('a.button.main', { href: href(['machines'], name) }, 'View machines')] },
   h('div.split', { key: 'split' }, h('div', section('Quota', 'including subtenants', quota(t)),
     walls.limits && section('Other limits', null, limits(Object.entries(walls.limits).map(([key, { used, most }]) => [limitLabel(key), used, most, key.includes('bytes') ? bytes : number])))),
-  h('div', section('Details', null, facts([['Created', age(t.created_ms, ' ago')], ['Ports', walls.ports?.join(', ') || 'none'], ['Allowed egress', walls.reach?.join(', ')], ['Dedicated nodes', walls.nodes?.join(', ')],
+  h('div', section('Details', null, facts([['Created', age(t.created_ms, ' ago')], ['Ports', walls.ports?.join(', ') || 'none'], ['Allowed egress', walls.reach?.join(', ')], ['Builds', walls.allow_builds ? 'allowed' : 'not allowed'], ['Dedicated nodes', walls.nodes?.join(', ')],
     walls.require_dedicated && ['Placement', 'Dedicated nodes only']]), command(bare('tenant', 'inspect', name))))));
 }
 

@@ -1,12 +1,14 @@
 // Compose projects: their services and versions, and deploying a file.
 import { S, T, cli, get, io, items, one } from './state.js';
-import { h, action, age, listing, missing, opens, page, section, state, table, tabs, to, worstFirst } from './parts.js';
+import { h, action, age, listing, opens, page, section, state, table, tabs, to, worstFirst } from './parts.js';
 import { plan, warning } from './form.js';
 import { log } from './log.js';
 import { rollout, serviceHeads, serviceList, serviceRow, serviceState } from './services.js';
 import { Mistake, env, many } from './words.js';
 import { lifecycleButtons } from './lifecycle.js';
 import { releaseNotices, versionTab, versionTable } from './releases.js';
+import { originTabs } from './new-project.js';
+import { findSource, previewTable, sourceSummary, sourceTab, undeployedPage, undeployedSources } from './sources.js';
 import { editPreview, editedVersion, fileTab, lastGoodNumber, versionDiff } from './versions.js';
 
 const WAIT = '?timeout_ms=600000';
@@ -23,18 +25,20 @@ export function projectState({ operation: op, services, versions }) {
 }
 
 function project(name, tab = '', version) {
-  const path = one('projects', name), p = get(path, 10e3), all = serviceList();
-  if (!p) return page(name, { up: ['projects'] }, missing(path));
+  const path = one('projects', name), p = get(path, 10e3), all = serviceList(), source = findSource(name);
+  if (!p) return undeployedPage(name, 'projects', source);
   const own = worstFirst((all || []).filter((s) => s.spec.machine.labels?.project === name), serviceState), [last] = newest(p);
-  if (projectState(p)[0] !== 'ok') get(path, 2e3);
-  const parts = () => [own.map(rollout), own.length > 0 && section('Services', null, table('Services', serviceHeads, own, serviceRow)), versionTable(p)];
+  if (projectState(p)[0] !== 'ok' || tab === 'source') get(path, 2e3);
+  const running = p.versions.findLast((it) => it.worked)?.commit;
+  const parts = () => [sourceSummary('projects', name, source), own.map(rollout), own.length > 0 && section('Services', null, table('Services', serviceHeads, own, serviceRow)),
+    source && previewTable(source), versionTable(p)];
   const removal = p.locked ? [opens('Unlock', 'member', ['project-unlock', name]), action('Take down…', '', null, 'the project is locked')]
     : [last && opens('Lock', 'member', ['project-lock', name]), opens('Take down', 'member', ['project-down', name])];
   return page(name, { up: ['projects'], mood: projectState(p), sub: [`Compose project with ${many(p.services.length, 'service')}`, last && [', deployed ', age(last.created_ms, ' ago'), ` by ${last.made_by}`], p.locked && ', locked'],
     acts: [lifecycleButtons('project', name, p.services), removal, opens('Edit compose file', 'deployer', ['project-up', name], 'main')] },
   releaseNotices(p),
-  tabs(['projects', name], { '': 'Overview', version: 'Deployment', file: 'Compose file', log: 'Logs' }, tab),
-  h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('logs', '--project-name', name, '--follow'), own.flatMap((s) => s.machines).filter((m) => m.state === 'running').map((m) => m.name)) : tab === 'file' ? fileTab(p, version) : tab === 'version' ? versionTab(p, version) : parts()));
+  tabs(['projects', name], { '': 'Overview', source: 'Source', version: 'Deployment', file: 'Compose file', log: 'Logs' }, tab),
+  h('div', { key: `tab ${tab}` }, tab === 'source' ? sourceTab(name, source, running) : tab === 'log' ? log(`${path}/logs`, cli('logs', '--project-name', name, '--follow'), own.flatMap((s) => s.machines).filter((m) => m.state === 'running').map((m) => m.name)) : tab === 'file' ? fileTab(p, version) : tab === 'version' ? versionTab(p, version) : parts()));
 }
 
 /** @param {import('./versions.js').Project} project */
@@ -49,8 +53,9 @@ export function projects(name, tab, version) {
   const all = items(T('projects'));
   if (all?.some((p) => projectState(p)[0] === 'busy')) items(T('projects'), 2e3);
   return listing('Projects', { path: T('projects'), list: all && worstFirst(all, projectState), line: cli('projects'), heads: ['Project', 'State', '#Version', 'Deployed', 'By'],
-    acts: opens('Deploy compose file', 'deployer', ['project-up'], 'main'), none: ['No projects yet', 'Drop a compose file or its folder on this page.', cli('up')],
-    row: (p, [last] = newest(p)) => [to('projects', p.name), state(...projectState(p)), versionLabel(p), age(last?.created_ms, ' ago'), last?.made_by] });
+    acts: [opens('Deploy compose file', 'deployer', ['project-up']), opens('New project', 'member', ['project-git'], 'main')],
+    none: ['No projects yet', 'Select New project to deploy from git or the catalog, or drop a compose file or its folder on this page.', cli('up')],
+    row: (p, [last] = newest(p)) => [to('projects', p.name), state(...projectState(p)), versionLabel(p), age(last?.created_ms, ' ago'), last?.made_by] }, undeployedSources(all));
 }
 
 const loss = { id: 'loss', label: 'Replace machines even though data on their disks will be lost', check: true };
@@ -70,7 +75,7 @@ export const forms = {
     const others = Object.keys(S.form.values.files || {});
     const chooser = h('div.field', { key: 'choose' }, h('label', { for: 'choose' }, 'Files'), h('input', { id: 'choose', type: 'file', multiple: true, disabled: !!S.form.sent, onchange: (e) => io.take(e.target) }),
       h('p.note', others.length ? `Includes ${many(others.length, 'file')}: ${others.slice(0, 8).join(', ')}` : 'You can also drop a compose file or its folder on this page'));
-    return { ...planned, title: known ? `Deploy ${known}` : 'Deploy compose file', up: known ? ['projects', known] : ['projects'], before: chooser, after: (v) => ['projects', v.name],
+    return { ...planned, title: known ? `Deploy ${known}` : 'Deploy compose file', up: known ? ['projects', known] : ['projects'], before: [!known && originTabs(), chooser], after: (v) => ['projects', v.name],
       layout: 'editor', preview: (v) => editPreview(known, edited, v),
       against: (dry, v) => (edited.newer && !v[overwrite.id] ? 'the project changed while you were editing' : planned.against(dry, v)),
       button: (v, dry) => (changes(dry) ? `Apply ${many(changes(dry), 'change')}` : 'Deploy'),

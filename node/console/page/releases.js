@@ -2,12 +2,13 @@
 import { cli, get, may, one } from './state.js';
 import { h, acts, age, answer, command, link, missing, note, opens, section, state, table, told } from './parts.js';
 import { operation, simple } from './form.js';
+import { commitLabel } from './sources.js';
 import { lastGoodNumber, versionPath } from './versions.js';
 import { Mistake, capital, date, familiar, withoutColours } from './words.js';
 
 /**
  * @typedef {{number: number, made_by: string, created_ms: number, worked: boolean, state?: string,
- *   restores?: number, changes?: string[]}} Version
+ *   restores?: number, changes?: string[], commit?: import('./sources.js').Commit}} Version
  * @typedef {{id: string, kind: string, state: string, phase: string, created_ms: number, notes?: string[],
  *   error?: {detail: string, hint?: string}}} Operation
  * @typedef {{name: string, services: object[], versions: Version[], operation?: Operation, monitor?: string}} Project
@@ -43,14 +44,16 @@ export function versionTable({ name, services, versions }) {
   const row = (version) => [
     version.number,
     [state(...versionState(version)), version.number === lastGoodNumber(versions) && note(' last good')],
+    commitLabel(version.commit),
     may('viewer') ? link(['projects', name, 'version', version.number], changeSummary(version) || 'View') : '',
     age(version.created_ms, ' ago'),
     version.made_by,
     (isDown || version !== versions.at(-1))
       && acts(opens(isDown ? 'Restore' : 'Roll back', 'deployer', ['project-rollback', name, version.number])),
   ];
+  const heads = ['Version', 'State', versions.some((it) => it.commit) && '~Commit', '~Changes', 'Created', 'By', ''];
   return section('Versions', null,
-    table('Versions', ['Version', 'State', '~Changes', 'Created', 'By', ''], [...versions].reverse(), row),
+    table('Versions', heads, [...versions].reverse(), row),
     command(cli('projects', name)));
 }
 
@@ -106,6 +109,7 @@ export function versionTab({ name, versions }, chosen) {
   return [
     section(`Version ${version.number}`, link(['projects', name, 'file', version.number], 'View file'),
       h('p', state(...versionState(version))),
+      version.commit && h('p', commitLabel(version.commit), version.commit.branch && [' on ', h('bdi', version.commit.branch)]),
       h('p.soft', `Created ${date(version.created_ms)} by ${version.made_by}`,
         version.restores && `, as a rollback to version ${version.restores}`)),
     section(base ? `Changes since version ${base}` : 'Changes', null, diff.length ? diffListing(diff) : none),

@@ -1,5 +1,5 @@
 // The requests of forms: a dry run shortly after the last key, the real one at the button, and the operation that follows.
-import { S, T, change, paged } from './state.js';
+import { S, T, change, href, io, paged } from './state.js';
 import { ask, node } from './api.js';
 import { outdateAll } from './live.js';
 import { sendFollowUps } from './follow-ups.js';
@@ -19,7 +19,7 @@ export function rehearse() {
   clearTimeout(timer);
   timer = setTimeout(async () => {
     const path = `${request.path}${request.path.includes('?') ? '&' : '?'}dry_run=true`;
-    const [answer, problem] = await ask(request.method, path, { ...request, ...target }).then((got) => [got], (refusal) => [null, refusal]);
+    const [answer, problem] = await ask(request.method, path, { body: request.dryBody, ...target }).then((got) => [got], (refusal) => [null, refusal]);
     change(() => Object.assign(rehearsal, { answer, problem, again: Date.now() + (problem && problem.status !== 422 ? 3e3 : 15e3) }));
   }, PAUSE);
 }
@@ -37,7 +37,7 @@ async function deleteAll(resources, target) {
 }
 
 // `revision` is that of the thing as the form has shown it.
-export async function send(revision, followUps = [], deletesFirst = []) {
+export async function send(revision, followUps = [], deletesFirst = [], sendsFirst = []) {
   const form = S.form, { method, path, body, key } = form.request, target = currentTarget();
   // A request whose answer was lost is repeated with its key, and so takes effect once.
   if (form.once?.key !== key) form.once = { key, id: crypto.getRandomValues(new Uint32Array(4)).join('-') };
@@ -45,10 +45,22 @@ export async function send(revision, followUps = [], deletesFirst = []) {
   change(() => Object.assign(form, { sent: {}, problem: null }));
   try {
     await deleteAll(deletesFirst, target);
+    for (const [firstMethod, firstPath, firstBody] of sendsFirst) await ask(firstMethod, firstPath, { body: firstBody, ...target });
     form.sent = { answer: await ask(method, path, { body, headers, ...target }), followUps: await sendFollowUps(followUps, target) };
   } catch (problem) {
     Object.assign(form, { sent: null, problem, rehearsal: null }, problem.code !== 'silent' && problem.status !== 504 && { once: null });
   }
   outdateAll(paged(T('machines')));
+  if (form.sent && S.form === form && form.described.next) io.go(href(form.described.next(form.sent.answer)));
   change({});
+}
+
+/**
+ * Sends a request that has no form. Resolves to its problem, if any.
+ * @type {(request: [method: string, path: string, body?: object]) => Promise<object | undefined>}
+ */
+export async function act([method, path, body]) {
+  const problem = await ask(method, path, { body }).then(() => undefined, (refusal) => refusal);
+  outdateAll(paged(T('machines')));
+  return problem;
 }

@@ -1,4 +1,4 @@
-// A tenant's ports, egress and limits.
+// A tenant's ports, egress, builds and limits.
 import { bare, get } from './state.js';
 import { capital, words } from './words.js';
 
@@ -52,4 +52,22 @@ function accessForm(name) {
   };
 }
 
-export const forms = { 'tenant-access': accessForm };
+export const BUILD_RISK = 'Builders may mount file systems, so allow builds only for tenants that you trust.';
+
+/** @param {string} name */
+function buildsForm(name) {
+  const path = `v1/tenants/${encodeURIComponent(name)}`;
+  const tenant = get(path, 2e3);
+  return tenant && {
+    title: `Builds of ${name}`,
+    up: ['tenants', name],
+    role: 'operator',
+    button: 'Save',
+    intro: BUILD_RISK,
+    fields: [{ id: 'allowed', label: 'Allow builds', check: true, start: !!tenant.walls?.allow_builds, help: 'Subtenants inherit the grant' }],
+    request: (values) => ['PATCH', path, { allow_builds: values.allowed }],
+    line: (values) => bare('tenant', 'update', name, `--allow-builds=${values.allowed}`),
+  };
+}
+
+export const forms = { 'tenant-access': accessForm, 'tenant-builds': buildsForm };

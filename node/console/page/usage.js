@@ -19,7 +19,7 @@ export function usage(asked) {
   const money = (amount) => `${(amount / 1e6).toFixed(2)} ${report.prices?.currency || ''}`, priced = !!report?.prices;
   return page(`Usage for ${isAll ? 'all tenants' : S.tenant} in ${month}`, { sub: 'Includes subtenants. Months are in UTC.',
     acts: [h('select', { 'aria-label': 'Month', onchange: (e) => io.go(href(['usage', e.target.value])) }, months.map((it) => h('option', { value: it, selected: it === month }, it))),
-      report && action('Download CSV', '', () => io.saveCsv(usageCsv(report), `usage-${month}.csv`)),
+      report && action('Download CSV', '', () => io.saveText(usageCsv(report), `usage-${month}.csv`)),
       action('Print', '', () => io.print()), budget && opens('Delete budget', 'admin', ['budget-delete']), opens('Set budget', 'admin', ['budget-set'])] },
   !report ? missing(path) : [report.partial && answer('unknown', 'A node is not responding, so its recent usage may be missing.'
     + (report.provisional_since_ms ? ` Usage since ${new Date(report.provisional_since_ms).toLocaleString()} is provisional.` : '')),

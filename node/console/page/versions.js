@@ -1,6 +1,6 @@
 // The compose files of a project's versions, and their differences.
-import { S, get, one } from './state.js';
-import { h, missing, section } from './parts.js';
+import { S, cli, get, io, one } from './state.js';
+import { h, action, command, missing, section } from './parts.js';
 import { diffView } from './diff.js';
 import { envText } from './words.js';
 import { toYaml } from './yaml.js';
@@ -37,6 +37,13 @@ export function versionDiff(name, from, to) {
   return diffs.some(Boolean) ? diffs : h('p.soft', 'The compose file and its variables are the same.');
 }
 
+/** @type {(variables: Record<string, string>) => string} */
+export const dotenvText = (variables) => Object.entries(variables)
+  .map(([name, value]) => `${name}="${value.replace(/["$\\]/g, '\\$&').replaceAll('\r', '\\r').replaceAll('\n', '\\n')}"\n`).join('');
+
+/** @type {(text: string, name: string) => unknown} */
+const download = (text, name) => action(`Download ${name}`, '', () => io.saveText(text, name, 'application/octet-stream'));
+
 /** @type {(project: Project, chosen?: string) => unknown} */
 export function fileTab(project, chosen) {
   const number = Number(chosen) || project.versions.at(-1)?.number;
@@ -45,10 +52,14 @@ export function fileTab(project, chosen) {
   if (!file) return missing(versionPath(project.name, number));
   const previous = previousNumber(project, number);
   const variables = envText(file.variables);
+  // Browsers do not save a file as `.env`.
+  const envFile = `${project.name}.env`;
   return [
     previous && section(`Changes since version ${previous}`, null, versionDiff(project.name, previous, number)),
     section(`Version ${number}`, !file.text && RESOLVED_NOTE, h('div.listing', { tabindex: 0 }, textOf(file))),
     variables && section('Variables', null, h('div.listing', { tabindex: 0 }, variables)),
+    h('div.acts', download(textOf(file), 'compose.yaml'), variables && download(dotenvText(file.variables), envFile)),
+    command(cli('up', '--project-name', project.name, !!variables && ['--env-file', envFile])),
   ];
 }
 

@@ -33,7 +33,7 @@ const MODULES: &[(&str, &[u8])] = files!(
     "placement.js" "registries.js" "routes.js" "secret-forms.js" "tenant-policy.js" "versions.js" "yaml.js"
     "all-tenants.js" "tenant-delete.js" "tenant-switcher.js" "site-paths.js" "site-switcher.js" "sites.js"
     "drain-status.js" "member-removal.js" "releases.js" "route-traffic.js" "service-health.js" "volume-settings.js"
-    "protection.js" "protection-forms.js"
+    "protection.js" "protection-forms.js" "catalog.js" "new-project.js" "source-forms.js" "sources.js"
 );
 /// Other files fetched on the initial page load.
 const ASSETS: &[(&str, &[u8])] = files!("icon.svg" "style.css");

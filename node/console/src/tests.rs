@@ -76,6 +76,11 @@ fn protection_pages_show_risks_and_confirm_forced_promotions() {
 }
 
 #[test]
+fn new_projects_and_git_sources_send_and_show_the_right_values() {
+    run(include_str!("../tests/new-project.js"));
+}
+
+#[test]
 fn input_is_parsed_and_copied_text_is_quoted() {
     run(include_str!("../tests/words.js"));
     run(include_str!("../tests/routes.js"));

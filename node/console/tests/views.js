@@ -5,7 +5,7 @@ import { palette } from './palette.js';
 import { HOSTILE, all, answerOf, check, checkBody, described, draw, healthy, text, visit } from './samples.js';
 
 const TENANT = { subject: 'member acme/anna', role: 'admin', tenant: 'acme' };
-const PARTS = { machines: ['log', 'terminal', 'console', 'screen', 'moves'], services: ['log'], projects: ['log', 'file', 'version'], apps: ['log'] };
+const PARTS = { machines: ['log', 'terminal', 'console', 'screen', 'moves'], services: ['log'], projects: ['log', 'file', 'version', 'source'], apps: ['log', 'source'] };
 // What a field takes.
 const TYPED = { age: '1h', cpu: '2', memory: '1g', size: '20g', publish: '80:80', env: 'A=b', variables: 'A=b', labels: 'A=b', ttl: '1d', every: '1d', timeout: '1h', standby_every_ms: '5s', drill_every_ms: '7d', command: 'a "b c"' };
 
@@ -37,6 +37,7 @@ for (const id of [...FORMS.keys()].filter((it) => it !== 'secret-apply')) for (c
   // Cancelling needs a running operation.
   draw(turn, (path, value) => healthy(path, value) || (id === 'project-cancel' && path.endsWith('/projects/one') && Object.assign(value, { monitor: 'a' })));
   for (const f of S.form.described.fields || []) S.form.values[f.id] = f.check || TYPED[f.id] || '7';
+  if (S.form.values.pattern) S.form.values.previewDomain = '7';
   if (S.form.before.env) S.form.before.env = '';
   const unchecked = draw(turn, healthy);
   check(S.form.request, `${id} has no request: ${text(unchecked)}`);
