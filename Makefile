@@ -92,7 +92,7 @@ chaos-vm: ## run the chaos test on three VMs with systemd and the package (root;
 	./scripts/chaos guests $(or $(FROM),1) $(or $(SEEDS),1) $(or $(SECONDS),120)
 
 soak: setup ## run random commands and faults on real nodes at two sites (root); MINUTES=n, FROM=n, BINARY=path, REPLAY=file; SYNC=n runs n faults on synchronous volumes instead
-	@$(if $(SYNC),./scripts/setup databases)
+	@./scripts/setup $(if $(SYNC),databases,builds)
 	cargo build --profile quick --locked --workspace --all-targets
 	PATH="$$PATH:/usr/sbin:/sbin" target/quick/soak \
 	  $(foreach name,BINARY FROM SEEDS MINUTES ROUNDS NODES TOPICS SHRINK REPLAY SYNC,$(if $($(name)),'$(name)=$($(name))'))
@@ -105,7 +105,7 @@ test-miniflare: ## confirm that the checks of Workers bindings expect Miniflare'
 	./scripts/test-miniflare
 
 bench: ## benchmark against etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 updates the manual's figures
-	@./scripts/setup packages peers browser virtual releases
+	@./scripts/setup packages peers browser virtual releases catalog
 	./scripts/build
 	cargo build --profile swarm --locked -p smartnode-sim
 	cargo bench --locked -p smartnode-tests --bench fabric -- $(ROW) $(if $(RECORD),--record)

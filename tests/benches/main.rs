@@ -12,6 +12,7 @@ mod builds;
 mod console;
 mod disks;
 mod full_cluster;
+mod git;
 mod growth;
 mod idle;
 mod images;
@@ -83,6 +84,7 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("pull", images::bench_registry_pull),
     ("registry", images::bench_own_registry),
     ("build", builds::bench_cached_build),
+    ("git", git::bench_push),
     ("share", resource_sharing::bench_cpu_shares),
     ("burst", resource_sharing::bench_burst),
     ("many", resource_sharing::bench_idle_machines),
