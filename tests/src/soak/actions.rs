@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fabric::testing::deadline;
 
+use super::delivery;
 use super::inventory::{array, text};
 use super::step::{NO_TENANT, Step, host_index};
 use super::world::{World, retry};
@@ -37,6 +38,8 @@ pub(super) fn execute(world: &mut World, at: usize, step: &Step) -> Option<Comma
     let is_last_voter = |at| !world.members_of(site).iter().any(|other| *other != at && world.is_voter(*other));
     match words(&step.command)[..] {
         ["wait", seconds] => poll::holds_for("time passes", Duration::from_secs(seconds.parse().ok()?), || true),
+        ["commit", version] => delivery::commit(world, version),
+        ["push", tag] => return Some(delivery::push(world, at, &step.tenant, tag)),
         ["heal"] => heal(world),
         ["sink-outage"] => world.monitor.received().is_sink_down = true,
         ["fault", "site-link"] => cut_sites(world),

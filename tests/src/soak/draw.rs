@@ -87,9 +87,9 @@ impl Arguments<'_> {
     }
 }
 
-/// Whether the oracles depend on a resource's content.
+/// Whether the oracles depend on a resource's content, or a build may discard it.
 fn is_fixture(name: &str) -> bool {
-    name == "default" || name.starts_with("app-") || name.contains("upload")
+    name == "default" || name.starts_with("app-") || name.starts_with("build-") || name.contains("upload")
 }
 
 pub(super) struct Generator {

@@ -45,6 +45,7 @@ pub(super) fn write(directory: &Path, monitor: IpAddr) -> anyhow::Result<()> {
     for (name, content) in [
         ("app/index.js", APP.to_owned()),
         ("app/migrations/0001_rows.sql", "CREATE TABLE rows (number);".to_owned()),
+        ("context/Dockerfile", "FROM scratch\nCOPY Dockerfile /\nARG WORD\nENV WORD=$WORD\n".to_owned()),
         ("first.sql", dump("first")),
         ("second.sql", dump("second")),
         ("first.json", keys("first")),

@@ -6,6 +6,7 @@ mod actions;
 mod billing;
 mod catalogue;
 mod census;
+mod delivery;
 mod draw;
 mod fixtures;
 mod inventory;

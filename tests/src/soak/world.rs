@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 use fabric::testing::{deadline, scaled};
 use serde_json::Value;
 
-use super::fixtures;
 use super::inventory::{CLUSTER_KINDS, Inventory, Key, TENANT_KINDS, array, text};
 use super::monitor::{self, Monitor};
 use super::step::{NO_TENANT, host_index};
+use super::{delivery, fixtures};
 use crate::chaos::hosts::{FaultKind, Hosts};
 use crate::chaos::namespaces::Namespaces;
+use crate::git::Repository;
 use crate::sites::{AMS, FRA, SITE_NAMES};
 use crate::tenants::words;
 use crate::{CommandOutput, poll};
@@ -39,6 +40,7 @@ pub(super) fn retry<T, E>(limit: Duration, mut attempt: impl FnMut() -> Result<T
 pub(super) struct World {
     pub hosts: Namespaces,
     pub monitor: Monitor,
+    pub repository: Repository,
     pub binary: PathBuf,
     /// The working directory of the commands.
     pub directory: PathBuf,
@@ -61,10 +63,12 @@ impl World {
         fixtures::write(&directory, hosts.client_address()).expect("the fixture files");
         for at in [FRA, AMS] {
             hosts.add_host(binary);
-            hosts.cluster().lab.start_daemon(at, &["init"]).expect("a daemon");
+            hosts.cluster().lab.start_daemon(at, &["init", "--front-door"]).expect("a daemon");
         }
         [FRA, AMS].into_iter().for_each(|at| hosts.cluster().wait_ready(at));
+        let repository = Repository::serve(&hosts.cluster(), "site");
         let world = World {
+            repository,
             monitor: Monitor::start(hosts.client_address()).expect("the monitor"),
             hosts,
             binary: binary.to_owned(),
@@ -171,6 +175,8 @@ impl World {
             // Command lines have no quoting, so plus signs separate the options.
             ("@route", route) => Some(route.replace('+', " ")),
             ("@monitor", _) => Some(format!("{monitor}/32")),
+            ("@git", _) => Some(self.repository.url.clone()),
+            ("@pushed", tag) => Some(delivery::pushed_reference(tenant, tag)),
             ("@catalog", _) => Some(fixtures::catalog(&self.directory)),
             ("@repository", suffix) => {
                 let path = self.directory.join(format!("backups-{site}-{tenant}{suffix}"));
