@@ -91,7 +91,7 @@ pub enum ImageCommand {
     ///
     /// The build is cancelled after --timeout [default: 30m]. An operator must allow builds for the tenant.
     Build(Box<crate::build::BuildArgs>),
-    /// Create the tenant's images for builds and git sources from a node's packages
+    /// Create the builder and git images from a node's packages
     ///
     /// The node needs buildah, git, ssh and CA certificates. Builds and followers then use these images instead of
     /// public ones.
