@@ -15,7 +15,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 142] = [
+pub const SITUATIONS: [&str; 146] = [
     "alert-without-quorum",
     "balanced",
     "ca-retired",
@@ -33,6 +33,10 @@ pub const SITUATIONS: [&str; 142] = [
     "database-repair-volume",
     "database-restore-volume",
     "database-rolled-back",
+    "delivery-followed",
+    "delivery-follower-changed",
+    "delivery-released",
+    "delivery-unfollowed",
     "demoted",
     "destination-ends-in-preflight",
     "destination-ends-in-start",

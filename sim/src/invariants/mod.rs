@@ -22,6 +22,7 @@ pub mod feed_views;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod folders;
+pub mod followers;
 pub mod garbage;
 pub mod good_copies;
 pub mod held_level;
@@ -40,6 +41,7 @@ pub mod needed_images;
 pub mod one_owner;
 pub mod own_disk;
 pub mod predictions;
+pub mod pushes;
 pub mod roles;
 pub mod routes;
 pub mod rule_limits;

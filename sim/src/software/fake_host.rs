@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use smartnode_cluster::{Host, Usage};
 use smartnode_storage::images::config::ImageConfig;
 use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, SizeCheck};
-use smartnode_storage::images::{PackedImage, Pipe};
+use smartnode_storage::images::{PackedImage, Pipe, UploadedFile};
 use smartnode_storage::space::DiskSpace;
 
 use crate::actor::Boot;
@@ -77,6 +77,9 @@ impl Images for FakeImages {
     }
     async fn pack_own_binary(&self, _: Vec<PathBuf>) -> Result<PackedImage, Refusal> {
         Ok(PackedImage { digest: Digest::of(b"monitor"), size_bytes: 1, manifest: Default::default(), skipped: 0 })
+    }
+    async fn pack_uploads(&self, _: Vec<UploadedFile>, _: bool) -> Result<PackedImage, Refusal> {
+        self.pack_own_binary(Vec::new()).await
     }
     async fn pull(
         &self,

@@ -112,6 +112,7 @@ fn check_state(state: &State) -> Option<String> {
         .or_else(|| addresses::check(state))
         .or_else(|| crate::invariants::domains::check(state))
         .or_else(|| crate::invariants::folders::check(state))
+        .or_else(|| crate::invariants::followers::check(state))
         .or_else(|| state.check_invariants().err().map(|violation| violation.to_string()))
 }
 

@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod constraints;
 pub mod credits;
 pub mod database;
+pub mod delivery;
 pub mod domains;
 pub mod drains;
 mod exits;
@@ -44,3 +45,6 @@ pub mod sinks;
 pub mod sites;
 pub mod stationary;
 pub mod streams;
+
+/// Tenants whose machines only their own workload changes.
+const SEPARATE_TENANTS: [&str; 3] = [architectures::TENANT, delivery::TENANT, folders::TENANT];

@@ -31,8 +31,7 @@ use crate::faults::Action;
 use crate::invariants::converged::{self, View};
 use crate::invariants::migrated_disks::DestroyedCopy;
 use crate::invariants::takeovers::Takeover;
-use crate::invariants::{deployments, last_copies, volumes};
-use crate::invariants::{roles, trusted_cas};
+use crate::invariants::{deployments, last_copies, roles, trusted_cas, volumes};
 use crate::kernel::RunningMachine;
 use crate::net::address;
 use crate::ports::FakePorts;
@@ -44,6 +43,7 @@ use crate::software::clocks::ClockObserver;
 use crate::software::cluster::PORT;
 use crate::software::credits::Credits;
 use crate::software::database::{self, Database, ScriptedOperator};
+use crate::software::delivery::Delivery;
 use crate::software::exits::{exit_kind, expire_failures};
 use crate::software::fake_host::{FakeImages, IdleHost};
 use crate::software::fuzzer::Fuzzer;
@@ -95,6 +95,7 @@ pub struct Nodes {
     site: Option<SiteWorkload>,
     /// Replaces the random operators.
     script: Option<ScriptedOperator>,
+    delivery: Option<Delivery>,
     has_streams: bool,
     is_mixed: bool,
     logged: LoggedSituations,
@@ -141,6 +142,7 @@ impl Nodes {
             protection: None,
             site: None,
             script: None,
+            delivery: None,
             has_streams: false,
             is_mixed: false,
             logged: LoggedSituations::default(),
@@ -175,7 +177,12 @@ impl Nodes {
     pub fn with_expected_workloads(self, steps: &[Step]) -> Self {
         let expects = |prefix: &str| steps.iter().any(|step| step.expects_counter(prefix));
         let is_mixed = expects(super::architectures::COUNTER_PREFIX);
-        Nodes { has_streams: expects(super::streams::COUNTER_PREFIX), is_mixed, ..self }
+        let nodes = Nodes { has_streams: expects(super::streams::COUNTER_PREFIX), is_mixed, ..self };
+        nodes.with_delivery(expects(super::delivery::COUNTER_PREFIX))
+    }
+
+    pub fn with_delivery(self, is_enabled: bool) -> Self {
+        Nodes { delivery: is_enabled.then(Delivery::default), ..self }
     }
 
     pub fn with_hosts(mut self, is_mixed: bool, has_lan: bool) -> Self {
@@ -539,6 +546,8 @@ impl Nodes {
                 super::streams::run(boot, node, &self.roster).await;
             } else if self.is_mixed {
                 super::architectures::run(boot, ledger, &self.budget, &self.roster).await;
+            } else if let Some(delivery) = &self.delivery {
+                delivery.run(boot, node, &self.budget, &self.roster).await;
             }
         };
         // Shares a branch too, so that runs without protection keep their schedule.
@@ -687,6 +696,7 @@ impl Software for Nodes {
             violations.extend(ledger.read(crate::invariants::needed_images::check));
             violations.extend(ledger.read(greedy_tenant::check));
             violations.extend(ledger.read(|state| self.credits.final_violation(state)));
+            violations.extend(ledger.read(|state| self.delivery.as_ref()?.final_violation(state)));
             let replica = self.running.lock().values().find(|cluster| cluster.me() == ledger.node()).cloned();
             violations.extend(replica.iter().flat_map(|cluster| self.sink.final_violations(cluster)));
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();

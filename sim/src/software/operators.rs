@@ -229,7 +229,7 @@ fn is_operator_owned(record: &MachineRecord) -> bool {
         && !database::owns(&record.tenant)
         && !stationary::owns(&record.tenant)
         && !super::constraints::owns(&record.tenant)
-        && ![super::architectures::TENANT, super::folders::TENANT].contains(&record.tenant.as_str())
+        && !super::SEPARATE_TENANTS.contains(&record.tenant.as_str())
         && !super::domains::owns(&record.tenant)
         && !super::protection::owns(&record.tenant)
 }

@@ -1,6 +1,7 @@
 //! Integration tests that run the simulator binary, one process per seed.
 
 mod debugging;
+mod delivery;
 mod determinism;
 mod guards;
 mod mutants;
