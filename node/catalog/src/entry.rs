@@ -5,9 +5,9 @@ use std::io;
 
 use fabric::{Entropy, random_bytes};
 use smartnode_compose::bundle::{BundledFile, FileBundle};
-use smartnode_compose::files::FileKind;
+use smartnode_compose::files::{FileKind, read_text};
 use smartnode_compose::plan::plan;
-use smartnode_compose::{Files, Level, LoadOptions, Node, Project, Value, find_sources, load};
+use smartnode_compose::{Files, Level, LoadOptions, Node, Project, Value, find_sources, load, parse_unresolved};
 
 use crate::error::EntryError;
 use crate::paths::{check_name, check_path, excerpt};
@@ -26,6 +26,9 @@ const NOTES_CHARS_MAX: usize = 1_000;
 const ROOT: &str = "/catalog/entry";
 /// The only files of the user's host that an entry may mount.
 const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+/// The keys of a compose file below which a path of the user's host can appear.
+const PATH_KEYS: [&str; 9] =
+    ["build", "develop", "devices", "env_file", "extends", "file", "include", "label_file", "volumes"];
 
 /// A file of an entry, or of a project that is created from one.
 #[derive(Clone, PartialEq, Eq)]
@@ -69,6 +72,7 @@ pub struct Entry {
 struct ConfinedFiles {
     bundle: FileBundle,
     outside: RefCell<Option<String>>,
+    read: RefCell<Vec<String>>,
 }
 
 impl ConfinedFiles {
@@ -97,7 +101,31 @@ impl Files for ConfinedFiles {
 
     fn read(&self, path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
         self.observe(path);
+        self.read.borrow_mut().push(path.to_owned());
         self.bundle.read(path, bytes_max)
+    }
+}
+
+fn find_variable_path(node: &Node, is_path: bool) -> Option<&str> {
+    let mut entries = node.map().into_iter().flatten();
+    node.text()
+        .filter(|text| is_path && text.contains('$'))
+        .or_else(|| node.list().iter().find_map(|item| find_variable_path(item, is_path)))
+        .or_else(|| entries.find_map(|(key, it)| find_variable_path(it, is_path || PATH_KEYS.contains(&key.as_str()))))
+}
+
+/// Fails unless the files that the loader has read refer to the same paths in every environment.
+fn check_literal_paths(disk: &ConfinedFiles) -> Result<(), EntryError> {
+    // Environment files are not YAML.
+    let documents = disk.read.take().into_iter().flat_map(|path| parse_unresolved(disk, &path).unwrap_or_default());
+    for document in documents {
+        if let Some(text) = find_variable_path(&document, false) {
+            return Err(EntryError::VariablePath(excerpt(text)));
+        }
+    }
+    match read_text(disk, &format!("{ROOT}/.env")).is_ok_and(|text| text.contains("COMPOSE_")) {
+        true => Err(EntryError::NotRunnable(".env must not set COMPOSE_ variables".to_owned())),
+        false => Ok(()),
     }
 }
 
@@ -164,6 +192,7 @@ impl Entry {
             ..LoadOptions::default()
         };
         let project = disk.check(find_sources(&disk, options).and_then(|sources| load(&disk, sources)))?;
+        check_literal_paths(&disk)?;
         let description = parse_text(&project, "description", DESCRIPTION_CHARS_MAX)?;
         if description.is_empty() {
             return Err(EntryError::NotRunnable(format!("{COMPOSE_FILE} lacks {KEY}.description")));

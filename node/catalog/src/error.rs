@@ -16,6 +16,9 @@ pub enum EntryError {
     TooLarge(usize),
     #[error("the compose file refers to {0:?}, which is outside the entry")]
     Outside(String),
+    /// The user's environment could point such a path outside the entry.
+    #[error("{0:?} has a variable in a path: expected a literal path")]
+    VariablePath(String),
     #[error("{0}")]
     Compose(Box<ComposeError>),
     /// The compose file is valid, but `up` would reject it or need more than the entry provides.

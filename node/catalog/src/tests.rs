@@ -95,6 +95,23 @@ fn references_to_files_outside_the_entry_are_rejected() {
 }
 
 #[test]
+fn the_environment_cannot_change_a_path() {
+    for line in [
+        "volumes: ['${USER:+/etc/}./data:/data']",
+        "volumes: [{type: bind, source: '${PWD:-.}/data', target: /data}]",
+        "env_file: [{path: '${KUBECONFIG:-a.env}', required: false}]",
+    ] {
+        assert!(error_with(line).contains("variable in a path"), "{line}: {}", error_with(line));
+    }
+    let compose = format!("{ABOUT}{SERVICES}");
+    let secret = compose.replace("secrets/key", "\"${KUBECONFIG:-secrets/key}\"");
+    assert!(matches!(parse(&secret, &[]), Err(EntryError::VariablePath(_))));
+    let dotenv = EntryFile::new(".env", b"COMPOSE_FILE=${OTHER:-compose.yaml}");
+    let error = Entry::parse("wiki", vec![EntryFile::new("compose.yaml", compose.as_bytes()), dotenv]).unwrap_err();
+    assert!(error.to_string().contains("COMPOSE_"), "{error}");
+}
+
+#[test]
 fn entries_that_up_could_not_deploy_are_rejected() {
     assert!(error_with("privileged: true").contains("privileged"));
     assert!(error_with("build: .").contains("has a build"));
