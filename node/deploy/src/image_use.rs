@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use fabric::model::Name;
 use raft_store::command::DeploymentKind;
 use raft_store::state::{DeploymentRecord, State};
-use smartnode_api_types::types::APP_LABEL;
+use smartnode_api_types::types::{APP_LABEL, BUILDER_IMAGE, GIT_IMAGE};
 use smartnode_compose::plan::names::sanitize;
 use smartnode_images::{DeployedImages, parse_reference};
 
@@ -66,7 +66,7 @@ impl DeployedImages for Deployer {
             // A running deployment packs images of its own, such as one for the machine that fills a volume.
             let is_just_packed = reference.is_empty() && image.revision > running_since;
             let is_app_version = apps.iter().any(|app| parse_version(app, name).is_some());
-            let is_engine = crate::engines::version_of(name).is_some();
+            let is_engine = crate::engines::version_of(name).is_some() || [BUILDER_IMAGE, GIT_IMAGE].contains(&name);
             // A restore and a standby store the image of an earlier version under such a name.
             let is_alias = name.contains("-from-") && named.contains(&image.digest.to_string());
             if is_just_packed

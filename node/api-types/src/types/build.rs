@@ -12,6 +12,8 @@ pub const BUILD_LABEL: &str = "build";
 pub const BUILDING_PHASE: &str = "building";
 /// Maximum size of [`BuildImage::dockerfile_inline`].
 pub const DOCKERFILE_BYTES_MAX: usize = 128 << 10;
+/// Maximum entries of [`BuildImage::bases`].
+pub const BUILD_BASES_MAX: usize = 64;
 
 /// A request to build an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -25,6 +27,9 @@ pub struct BuildImage {
     /// Content of the Dockerfile, instead of `dockerfile`. At most 128 KiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dockerfile_inline: Option<String>,
+    /// The images that the Dockerfile names, at most 64. The builder gets those that the tenant has from the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bases: Vec<String>,
     /// Values for `ARG` instructions.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub args: BTreeMap<String, String>,

@@ -11,7 +11,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::task::JoinSet;
 
 use crate::output;
-use crate::progress::Progress;
+use crate::progress::{Progress, phase_label};
 use crate::session::Session;
 
 /// How long the log may continue after the operation has ended.
@@ -41,7 +41,7 @@ async fn poll(client: &mut Client, operation: &Operation) -> Result<Operation, F
 async fn follow(session: &Session, mut operation: Operation) -> Result<()> {
     let (mut client, progress) = (session.client.duplicate(), Progress::new(session.global.quiet));
     while operation.state == OperationState::Running && operation.phase != BUILDING_PHASE {
-        progress.update(&operation.phase);
+        progress.update(phase_label(&operation.phase));
         operation = poll(&mut client, &operation).await?;
     }
     drop(progress);

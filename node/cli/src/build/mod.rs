@@ -1,5 +1,6 @@
 //! `image build` and `image create-builder`: builds in the cluster. The client only uploads the context.
 
+mod bases;
 mod context;
 mod follow;
 mod ignore;
@@ -98,6 +99,9 @@ impl LocalBuild {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let LocalBuild { image, context, dockerfile, mut request } = self;
         let context = Context::scan(&context, dockerfile.as_deref())?;
+        // A Dockerfile within the context may be larger, or in another encoding.
+        let text = request.dockerfile_inline.clone().or_else(|| read_text(dockerfile.as_ref()?).ok());
+        request.bases = bases::base_images(&text.unwrap_or_default(), &request.args);
         if let Some(path) = dockerfile {
             request.dockerfile = context.find(&path);
             request.dockerfile_inline = request.dockerfile.is_none().then(|| read_text(&path)).transpose()?;

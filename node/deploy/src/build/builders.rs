@@ -92,6 +92,11 @@ impl Build<'_> {
         self.machine().filter(|machine| operation_of(machine) == Some(self.progress.id())).map(|machine| machine.id)
     }
 
+    pub(super) fn is_drained(&self) -> bool {
+        let node = self.machine().and_then(|machine| machine.placement).map(|placement| placement.node);
+        self.deployer.cluster.ledger().read(|state| state.nodes.get(&node?).map(|node| node.draining)) == Some(true)
+    }
+
     pub(super) fn cache(&self) -> Option<Cache> {
         let cluster = &self.deployer.cluster;
         let volume = cluster.ledger().read(|state| state.volume_by_name(self.tenant, &self.plan.builder).cloned())?;

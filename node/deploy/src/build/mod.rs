@@ -6,6 +6,7 @@
 //!
 //! A build changes nothing but its cache until the import, so it is repeated and not resumed after a failure.
 
+mod bases;
 mod builders;
 mod plan;
 mod session;
@@ -151,7 +152,7 @@ impl Build<'_> {
     }
 
     async fn run_steps(&self) -> Result<()> {
-        let BuildPlan { image, builder, context, build_command, .. } = self.plan;
+        let BuildPlan { image, builder, context, .. } = self.plan;
         self.progress.set_phase("starting the builder", 0);
         self.job().wait_running(builder.as_str()).await?;
         self.start("the cache cleanup", plan::prepare_command()).await?.wait().await?;
@@ -161,13 +162,17 @@ impl Build<'_> {
             let copied = self.context.copy_archive(builder.as_str(), files, context).await;
             copied.map_err(|failure| self.explain("failed to unpack the build context", failure))?;
         }
+        let pulls =
+            self.provide_bases().await.map_err(|failure| self.explain("failed to load a base image", failure))?;
         self.progress.set_phase(BUILDING_PHASE, 0);
-        let built = self.start("buildah", build_command.clone()).await?.wait().await;
+        let built = self.start("buildah", self.plan.build_command(pulls)).await?.wait().await;
         built.map_err(|failure| self.explain(&format!("failed to build image {image}"), failure))?;
-        let archive = self.start("buildah push", plan::export_command()).await?.into_archive();
+        let (archive, mut cause) = self.start("buildah push", plan::export_command(image)).await?.into_archive();
         let write = Write { caller: self.caller.clone(), idempotency: None, if_revision: None, dry_run: false };
         let import = ImportImage { name: Some(image.clone()), ..ImportImage::default() };
-        let record = self.deployer.images.import_image(&write, self.tenant, import, archive).await?;
+        let record = self.deployer.images.import_image(&write, self.tenant, import, archive).await;
+        let explain = |cause| self.explain("failed to export the image", cause);
+        let record = record.map_err(|failure| cause.try_recv().map_or(failure, explain))?;
         self.deployer.copy_image(self.tenant, record.digest).await;
         Ok(())
     }
@@ -179,6 +184,9 @@ impl Build<'_> {
 
     /// Names the caps in the failure of a step, since a command that reaches one may report only an exit code.
     fn explain(&self, summary: &str, mut failure: Failure) -> Failure {
+        if self.is_drained() {
+            return Failure::unreachable("a drain of the builder's node has ended the build").hint("repeat the build");
+        }
         if failure.refusal.code == codes::FAILED {
             let limits = self.plan.describe_limits(self.cache().map_or(0, |cache| cache.size_bytes));
             failure.refusal.message = format!("{summary} with {limits}: {}", failure.refusal.message);

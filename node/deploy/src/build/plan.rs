@@ -9,8 +9,8 @@ use fabric::{Digest, OperationId, human};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
-    Attachment, BUILD_LABEL, BuildImage, BuildLimits, CreateMachine, DOCKERFILE_BYTES_MAX, Desired, Exec, HealthCheck,
-    Init, MachineSpec, Restart, parse_chunks, parse_name,
+    Attachment, BUILD_BASES_MAX, BUILD_LABEL, BuildImage, BuildLimits, CreateMachine, DOCKERFILE_BYTES_MAX, Desired,
+    Exec, HealthCheck, Init, MachineSpec, Restart, parse_chunks, parse_name,
 };
 
 use crate::builder_name::builder_name;
@@ -27,6 +27,7 @@ const PROJECT_BYTES_MAX: usize = 255;
 const EXIT_DELAY: Duration = Duration::from_secs(60);
 
 pub(super) const CONTEXT_DIR: &str = "/cache/context";
+pub(super) const BASE_DIR: &str = "/cache/tmp/base";
 const INLINE_DOCKERFILE: &str = "/etc/smartnode/Dockerfile";
 const STORAGE_CONFIG: &str = "/etc/smartnode/storage.conf";
 /// The layers are on the volume, because an overlay cannot be mounted on the machine's own overlay.
@@ -44,7 +45,11 @@ const NETWORK_HELPER: (&str, &str) = ("/usr/local/libexec/podman/netavark:mode=5
 // Process 2 is the machine's main process, whose output is the machine's log.
 const PREPARE_SCRIPT: &str = include_str!("prepare.sh");
 const BUILD_SCRIPT: &str = r#"exec >/proc/2/fd/1 2>&1; buildah build "$@" && rm /cache/unfinished"#;
-const EXPORT_SCRIPT: &str = "exec buildah push --quiet localhost/build docker-archive:/dev/stdout";
+const EXPORT_SCRIPT: &str = r#"exec buildah push --quiet localhost/build "docker-archive:/dev/stdout:localhost/$1""#;
+const NAME_BASE_SCRIPT: &str = r#"mkdir -p "$3/blobs/sha256"; exec buildah tag -- "localhost/base:$2" "$1""#;
+const LOAD_BASE_SCRIPT: &str =
+    r#"id=$(buildah pull --quiet "oci:$3") && buildah tag -- "$id" "localhost/base:$2" "$1" && rm -r "$3""#;
+const PULL_BASE_SCRIPT: &str = r#"exec buildah pull --quiet --policy=always -- "$1""#;
 /// The Docker format keeps `HEALTHCHECK`. The profile has no `MKNOD` and no new network namespaces.
 const BUILD_OPTIONS: [&str; 5] =
     ["--tag=localhost/build", "--format=docker", "--layers", "--cap-drop=MKNOD", "--network=host"];
@@ -59,7 +64,10 @@ pub(super) struct BuildPlan {
     /// The requested size of the cache volume.
     pub disk_bytes: Option<u64>,
     pub timeout: Duration,
-    pub build_command: Exec,
+    pub bases: Vec<String>,
+    /// Whether base images are pulled even if they are cached.
+    pub pulls: bool,
+    build_command: Exec,
     spec: MachineSpec,
 }
 
@@ -73,14 +81,31 @@ pub(super) fn prepare_command() -> Exec {
 }
 
 /// Writes the built image to standard output.
-pub(super) fn export_command() -> Exec {
-    shell(EXPORT_SCRIPT, Vec::new())
+pub(super) fn export_command(image: &Name) -> Exec {
+    shell(EXPORT_SCRIPT, vec![image.to_string()])
+}
+
+/// Points a reference at the tenant's image with this digest. Fails if the cache lacks it.
+pub(super) fn name_base_command(reference: &str, digest: &str) -> Exec {
+    shell(NAME_BASE_SCRIPT, [reference, digest, BASE_DIR].map(str::to_owned).into())
+}
+
+/// Moves the OCI layout in [`BASE_DIR`] into the cache.
+pub(super) fn load_base_command(reference: &str, digest: &str) -> Exec {
+    shell(LOAD_BASE_SCRIPT, [reference, digest, BASE_DIR].map(str::to_owned).into())
+}
+
+pub(super) fn pull_base_command(reference: &str) -> Exec {
+    shell(PULL_BASE_SCRIPT, vec![reference.to_owned()])
 }
 
 fn check_sizes(request: &BuildImage) -> Result<()> {
     let BuildLimits { disk_bytes, timeout_ms, .. } = request.limits;
     if request.chunks.len() > CHUNKS_MAX {
         return Err(Failure::invalid("chunks", request.chunks.len(), format!("at most {CHUNKS_MAX} chunks")));
+    }
+    if request.bases.len() > BUILD_BASES_MAX {
+        return Err(Failure::invalid("bases", request.bases.len(), format!("at most {BUILD_BASES_MAX} images")));
     }
     if let Some(text) = request.dockerfile_inline.as_ref().filter(|text| text.len() > DOCKERFILE_BYTES_MAX) {
         return Err(Failure::invalid("dockerfile_inline", format!("{} bytes", text.len()), "at most 128 KiB"));
@@ -123,7 +148,6 @@ fn build_command(request: &BuildImage) -> Result<Exec> {
     arguments.extend(request.target.iter().map(|stage| format!("--target={stage}")));
     arguments.extend(request.platform.iter().map(|platform| format!("--platform={platform}")));
     arguments.extend(request.no_cache.then(|| "--no-cache".to_owned()));
-    arguments.extend(request.pull.then(|| "--pull-always".to_owned()));
     arguments.push(CONTEXT_DIR.to_owned());
     shell(BUILD_SCRIPT, arguments).validate()
 }
@@ -183,9 +207,19 @@ impl BuildPlan {
             context: parse_chunks(&request.chunks)?,
             disk_bytes: request.limits.disk_bytes.map(|bytes| bytes.next_multiple_of(1 << 20)),
             timeout,
+            bases: request.bases.clone(),
+            pulls: request.pull,
             build_command: build_command(request)?,
             spec,
         })
+    }
+
+    pub(super) fn build_command(&self, pulls: bool) -> Exec {
+        let mut command = self.build_command.clone();
+        if pulls {
+            command.argv.insert(command.argv.len() - 1, "--pull-always".to_owned());
+        }
+        command
     }
 
     /// Selects another builder and its cache.
@@ -247,6 +281,7 @@ mod tests {
             ("dockerfile_inline", json!({ "dockerfile_inline": "#".repeat(DOCKERFILE_BYTES_MAX + 1) })),
             ("chunks", json!({ "chunks": ["x"] })),
             ("chunks", json!({ "chunks": vec![Digest::default().to_string(); CHUNKS_MAX + 1] })),
+            ("bases", json!({ "bases": vec!["a"; BUILD_BASES_MAX + 1] })),
             ("project", json!({ "project": "p".repeat(256) })),
             ("platform", json!({ "platform": "linux/arm64" })),
             ("argv", json!({ "args": { "A": "a".repeat(40_000) } })),

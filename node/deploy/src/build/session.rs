@@ -8,6 +8,7 @@ use futures_util::{StreamExt, stream};
 use smartnode_api_types::backend::{Archive, Duplex, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::frames::ExecFrame;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
@@ -49,13 +50,20 @@ impl Session {
         Ok(())
     }
 
-    /// The standard output. It ends with an error unless the command succeeds.
-    pub(super) fn into_archive(self) -> Archive {
-        let parts = stream::try_unfold(self, |mut session| async {
-            let part = session.next().await.map_err(io::Error::other)?;
-            Ok::<_, io::Error>(part.map(|bytes| (bytes, session)))
+    /// The standard output. It ends with an error unless the command succeeds, and the receiver then has the cause.
+    pub(super) fn into_archive(self) -> (Archive, oneshot::Receiver<Failure>) {
+        let (report, cause) = oneshot::channel();
+        let parts = stream::try_unfold((self, report), |(mut session, report)| async {
+            match session.next().await {
+                Ok(part) => Ok(part.map(|bytes| (bytes, (session, report)))),
+                Err(failure) => {
+                    let error = io::Error::other(failure.to_string());
+                    let _ = report.send(failure);
+                    Err(error)
+                }
+            }
         });
-        Box::new(StreamReader::new(parts.fuse().boxed()))
+        (Box::new(StreamReader::new(parts.fuse().boxed())), cause)
     }
 }
 
@@ -72,7 +80,7 @@ mod tests {
         }
         drop(builder);
         let mut archive = Vec::new();
-        Session::new("export", Box::new(node)).into_archive().read_to_end(&mut archive).await.map(|_| archive)
+        Session::new("export", Box::new(node)).into_archive().0.read_to_end(&mut archive).await.map(|_| archive)
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use fabric::Digest;
 use fabric::model::{EpochOrigin, VolumeRecord};
+use futures_util::{Stream, StreamExt, stream};
 use raft_store::command::OriginChange;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
@@ -22,6 +23,19 @@ const MANIFEST_PART_BYTES: usize = 200 << 10;
 impl NodeDeployContext<'_> {
     /// Copies an uploaded tar archive into a running machine.
     pub(crate) async fn copy_archive(&self, machine: &str, query: CopyFiles, archive: &[Digest]) -> Result<()> {
+        let chunks = stream::iter(0..archive.len()).then(|done| async move {
+            self.set_phase(&format!("copying files to machine {machine} ({}%)", 100 * done / archive.len()));
+            self.deployer.read_or_fetch_chunk(&self.tenant, archive[done]).await
+        });
+        self.copy_stream(machine, query, chunks).await
+    }
+
+    pub(crate) async fn copy_stream(
+        &self,
+        machine: &str,
+        query: CopyFiles,
+        archive: impl Stream<Item = Result<Vec<u8>>>,
+    ) -> Result<()> {
         let stream = self
             .deployer
             .agent
@@ -29,11 +43,9 @@ impl NodeDeployContext<'_> {
             .await?;
         let (mut reader, mut writer) = tokio::io::split(stream);
         let sending = async {
-            for (done, digest) in archive.iter().enumerate() {
-                self.set_phase(&format!("copying files to machine {machine} ({}%)", 100 * done / archive.len()));
-                for part in
-                    self.deployer.read_or_fetch_chunk(&self.tenant, *digest).await?.chunks(FRAME_PAYLOAD_BYTES_MAX)
-                {
+            let mut archive = std::pin::pin!(archive);
+            while let Some(bytes) = archive.next().await {
+                for part in bytes?.chunks(FRAME_PAYLOAD_BYTES_MAX) {
                     if ExecFrame::Stdin(part.to_vec()).write(&mut writer).await.is_err() {
                         // Stop sending, and let `wait_for_exit` report the cause.
                         return std::future::pending().await;

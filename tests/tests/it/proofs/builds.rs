@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 use smartnode_tests::builds::{BASE_STAGE, write_context};
 use smartnode_tests::machines::owner;
+use smartnode_tests::push::{Client, enable_registry};
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, CommandOutput, http, poll};
 
@@ -202,4 +203,31 @@ fn builds_take_turns_and_recover_from_the_loss_of_a_node() {
     finish(lost).expect(7, &["builder"]);
     let repeated = build(&cluster, other, &quick).output().unwrap();
     CommandOutput::from_output(&repeated).expect(0, &["its node is down", "image app built"]);
+}
+
+#[test]
+#[ignore = "needs root, namespaces and buildah"]
+fn a_build_starts_from_the_tenants_images_and_names_a_drain() {
+    let cluster = &Cluster::with_ingress(2, "bbase");
+    allow_builds(cluster, "default");
+    enable_registry(cluster, 1);
+    cluster.run_ok("image prune --all --yes --min-age 0s");
+    let client = Client::new(cluster, "--tenant default --role deployer");
+    crate::registry::write_layout(cluster, &client, "one two");
+    let context = write_context(cluster, "tools", "");
+    let build = |name: &str| format!("image build -t {name} --cache all --disk 512MiB {}", context.display());
+    cluster.run_ok(&build("tools"));
+    let steps = "ARG TAG=live\nFROM registry.test/default/base:$TAG AS private\nFROM tools\n\
+                 COPY --from=private /version /\nRUN echo found $(cat /version)\n";
+    fs::write(context.join("Dockerfile"), steps).unwrap();
+    for (version, flag) in [("one", ""), ("two", ""), ("one", "--pull --no-cache")] {
+        client.output(&format!("skopeo --insecure-policy copy -q oci:layout:{version} docker://$R/default/base:live"));
+        cluster.run(&format!("{} {flag}", build("app"))).expect(0, &[&format!("found {version}")]);
+    }
+    assert_eq!(cluster.run_ok("image inspect app -o json").json()["reference"], "localhost/app:latest");
+
+    set_dockerfile(&context, ENDLESS);
+    let running = start_until(cluster.client(0, &words(&build("app"))), "started 42");
+    cluster.run_ok(&format!("node drain n{} --yes", owner(&builders(cluster)[0]).expect("a node") + 1));
+    finish(running).expect(7, &["drain"]);
 }
