@@ -405,11 +405,15 @@ impl ImageBackend for ImageService {
     ) -> Result<Page<ImageView>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
-        let full = wanted.map(parse_reference).transpose()?.map(|reference| reference.to_string());
+        let reference = wanted.map(parse_reference).transpose()?;
+        // The image of a pushed tag has only its name after a restore.
+        let pushed = reference.as_ref().filter(|it| self.is_pushed_reference(tenant, it)).map(Reference::ledger_name);
+        let full = reference.map(|reference| reference.to_string());
         let own: Vec<ImageRecord> = self.cluster.ledger().read(|state| {
             let is_wanted = |image: &&ImageRecord| {
                 wanted.is_none_or(|name| image.name.as_str() == name)
                     || full.as_ref().is_some_and(|full| image.source.reference == *full)
+                    || pushed.as_ref() == Some(&image.name)
             };
             let remaining = raft_store::state::entries_after(&state.images, tenant, query.cursor());
             remaining.filter(is_wanted).take(query.limit + 1).cloned().collect()

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use fabric::model::{ServiceChange, ServiceRecord, ServiceSpecUpdate};
 use raft_store::command::{Command, ServiceCommand};
+use raft_store::state::registry::{FOLLOW_TAG_LABEL, followed_image};
 use raft_store::state::{State, Topic, changed_records};
 use smartnode_agent::check_new_image;
 use smartnode_api_types::backend::{Caller, Method, Result, Rights};
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::parse_name;
 use smartnode_scheduler::reschedulers;
 use tokio::time::{Instant, sleep};
 
@@ -37,8 +39,10 @@ impl ServiceController {
     /// Why a pushed image cannot be released.
     pub(crate) fn blocked_release(&self, service: &ServiceRecord) -> Option<String> {
         let check = || -> Result<()> {
-            check_new_image("service", service.name.as_str(), &service.spec.machine, &service.spec.machine)?;
-            let change = ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec: service.spec.clone(), pull: true }));
+            let mut spec = service.spec.clone();
+            spec.machine.image = parse_name("image", followed_image(service).unwrap_or_default())?;
+            check_new_image("service", service.name.as_str(), &service.spec.machine, &spec.machine)?;
+            let change = ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: true }));
             let command = Box::new(ServiceCommand::Change { change, expected_revision: None });
             let command = Command::Service { tenant: service.tenant.clone(), name: service.name.clone(), command };
             self.requests.dry_run_command(self.requests.actor(&caller_for(service))?, command).map(drop)
@@ -54,7 +58,10 @@ impl ServiceController {
         let Some(service) = service.filter(|it| it.options.release_pending) else { return Ok(()) };
         let api = self.api.get().and_then(Weak::upgrade).ok_or_else(|| Failure::internal("the API has stopped"))?;
         let path = format!("/v1/tenants/{tenant}/services/{name}");
-        api.request(&caller_for(&service), Method::PATCH, &path, r#"{"pull":true}"#.into(), None).await.map(drop)
+        let image = parse_name("image", followed_image(&service).unwrap_or_default())?;
+        let machine = format!(r#"{{"image":"{image}","labels":{{"{FOLLOW_TAG_LABEL}":"true"}}}}"#);
+        let body = format!(r#"{{"pull":true,"spec":{{"machine":{machine}}}}}"#);
+        api.request(&caller_for(&service), Method::PATCH, &path, body.into(), None).await.map(drop)
     }
 }
 

@@ -49,7 +49,7 @@ impl State {
         self.check_volume_changes(&machine, &spec)?;
         let image = match spec.image == machine.spec.image && !update.pull {
             true => machine.image,
-            false => self.image_of(&machine.tenant, &spec.image)?.digest,
+            false => self.runnable_image(&machine.tenant, &spec.image)?,
         };
         self.check_new_image(&machine, &spec, image)?;
         let assigned = self.reassign_addresses(&machine, &spec)?;

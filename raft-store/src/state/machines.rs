@@ -75,7 +75,7 @@ impl State {
             self.check_no_service(tenant, name)?;
         }
         self.check_ingress_ports(None, spec)?;
-        let image = self.image_of(tenant, &spec.image)?.digest;
+        let image = self.runnable_image(tenant, &spec.image)?;
         self.check_ingress_routes(RouteChange { tenant, name, spec })?;
         let spec = self.pin_secret_versions(tenant, spec)?;
         self.add_machine((id, tenant, name), &spec, image, desired, QuotaCheck::Enforce)

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use fabric::model::{ImageRecord, Name, ServiceChange, ServiceRecord, is_exact_host};
-use fabric::{Refusal, reason};
+use fabric::{Digest, Refusal, reason};
 
 use super::State;
 use crate::codes;
@@ -14,7 +14,8 @@ use crate::command::{Outcome, REGISTRY_LEVEL};
 
 /// No valid image reference starts with it.
 pub const MANIFEST_SCHEME: &str = "manifest://";
-/// With the value `true`, a service is updated whenever a push moves its tag.
+/// With the value `true`, a service is updated whenever a push moves its tag. A restored service whose tag has moved
+/// runs an image of another name, and has the tag's image name as the value.
 pub const FOLLOW_TAG_LABEL: &str = "follow-tag";
 /// The tenant that holds the registry's certificate.
 const REGISTRY_TENANT: &str = "default";
@@ -39,8 +40,13 @@ fn is_valid_address(address: &str) -> bool {
     is_exact_host(host) && host.contains('.') && address.split_once(':').is_none_or(|(_, port)| is_port(port))
 }
 
-fn follows_tag(service: &ServiceRecord) -> bool {
-    service.spec.machine.labels.get(FOLLOW_TAG_LABEL).is_some_and(|value| value == "true")
+/// The name of the image whose pushes a service follows.
+pub fn followed_image(service: &ServiceRecord) -> Option<&str> {
+    match service.spec.machine.labels.get(FOLLOW_TAG_LABEL)?.as_str() {
+        "true" => Some(service.spec.machine.image.as_str()),
+        "false" => None,
+        image => Some(image),
+    }
 }
 
 /// Whether a service still has to release a pushed image after a change. A user's choice of an image overrides the push.
@@ -52,13 +58,18 @@ pub(super) fn keeps_pending_release(before: &ServiceRecord, after: &ServiceRecor
         ServiceChange::RollBack(_) => true,
         _ => false,
     };
-    before.options.release_pending && follows_tag(after) && !selects_image
+    before.options.release_pending && followed_image(after).is_some() && !selects_image
 }
 
 impl State {
     /// `HOST[:PORT]`, if the registry is enabled.
     pub fn registry_address(&self) -> Option<&str> {
         self.settings.extension.registry_address.as_deref()
+    }
+
+    /// Whether a full image reference is at the registry's address.
+    pub fn is_registry_reference(&self, reference: &str) -> bool {
+        reference.split_once('/').is_some_and(|(address, _)| self.registry_address() == Some(address))
     }
 
     pub fn registry_host(&self) -> Option<&str> {
@@ -101,6 +112,17 @@ impl State {
         manifests
     }
 
+    /// The content of an image for a new machine or template.
+    pub(super) fn runnable_image(&self, tenant: &Name, name: &Name) -> Result<Digest, Refusal> {
+        let ImageRecord { digest, source, .. } = self.image_of(tenant, name)?;
+        // The tag of an artifact has the content of its manifest.
+        let is_manifest = |it: &ImageRecord| it.digest == *digest && manifest_repository(it).is_some();
+        if !source.pulled && !source.named.is_empty() && self.images_of(tenant).any(is_manifest) {
+            return Err(Refusal::new(codes::INVALID, reason!(ImageNotRunnable, name)).field("image", name));
+        }
+        Ok(*digest)
+    }
+
     /// Marks the services that follow an image, if the current entry has pushed it.
     pub(super) fn request_releases(&mut self, tenant: &Name, name: &Name) {
         let Ok(image) = self.image_of(tenant, name) else { return };
@@ -108,13 +130,11 @@ impl State {
         if image.revision != self.revision() || image.source.pulled || !is_pushed() {
             return;
         }
-        // The tag of an artifact has the content of its manifest, which no machine can run.
         let digest = image.digest;
-        let is_runnable = !self.images_of(tenant).any(|it| it.digest == digest && manifest_repository(it).is_some());
-        let followers = self.services_of(tenant).filter(|it| it.spec.machine.image == *name && follows_tag(it));
+        let followers = self.services_of(tenant).filter(|it| followed_image(it) == Some(name.as_str()));
         for name in followers.map(|service| service.name.clone()).collect::<Vec<_>>() {
             if let Some(service) = self.services.get_mut(&(tenant.clone(), name)) {
-                service.options.release_pending = is_runnable && service.image != digest;
+                service.options.release_pending = service.image != digest;
             }
         }
     }

@@ -215,7 +215,7 @@ impl State {
             return Err(Refusal::new(codes::LIMIT, reason!(ServiceLimit, limit)));
         }
         let spec = self.validated_service_spec(tenant, name, &request.spec)?;
-        let image = self.image_of(tenant, &spec.machine.image)?.digest;
+        let image = self.runnable_image(tenant, &spec.machine.image)?;
         let (created_ms, revision) = (self.now_ms(), self.revision());
         let key = (tenant.clone(), name.clone());
         let mut service = ServiceRecord { revision, ..ServiceRecord::new(key, spec, image, created_ms) };
@@ -305,7 +305,7 @@ impl State {
         let image = match spec.options.image_digest.take() {
             Some(digest) => self.retained_image(service, &spec.machine.image, digest)?,
             None if spec.machine.image == service.spec.machine.image && !request.pull => service.image,
-            None => self.image_of(&service.tenant, &spec.machine.image)?.digest,
+            None => self.runnable_image(&service.tenant, &spec.machine.image)?,
         };
         let (mut changed, now_ms) = (service.clone(), self.now_ms());
         if spec.machine != service.spec.machine || image != service.image {

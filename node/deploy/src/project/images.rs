@@ -20,6 +20,8 @@ pub(crate) struct Image {
     pub name: String,
     pub digest: String,
     pub reference: Option<String>,
+    /// Whether this is a tag of the cluster's registry that the deployment was not asked to pull.
+    pub is_pushed: bool,
     /// `None` if no node that stores the image is reachable.
     pub config: Option<ImageConfig>,
 }
@@ -142,7 +144,9 @@ impl ImageResolver<'_> {
                 let image = match found {
                     Some(types::Image { name, digest, reference, .. }) => {
                         let inspected = job.find::<InspectedImage>(&name).await;
+                        let is_pushed = reference.as_ref().is_some_and(|it| job.context.is_registry_reference(it));
                         Some(Image {
+                            is_pushed: is_pushed && !is_pulled,
                             name,
                             digest,
                             reference,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fabric::codes;
 use fabric::model::{NO_DOWNGRADE_LABEL, ONE_SHOT_LABEL};
+use raft_store::state::registry::FOLLOW_TAG_LABEL;
 use serde_json::{Map, Value};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -170,14 +171,19 @@ impl<'a> ServiceReconciler<'a> {
             return Ok(self.restored_image(service).cloned());
         };
         let desired = self.desired_spec(service)?;
-        let has_manual_image = |existing: &&ExistingService| {
+        let follows = |spec: &Value| spec["machine"]["labels"][FOLLOW_TAG_LABEL] == "true";
+        let keeps_image = |existing: &&ExistingService| {
+            // Only a push releases a followed tag, so a rollback holds.
+            if image.is_pushed && existing.image().name == image.name {
+                return follows(&existing.spec) && follows(&desired.spec) && !self.overwrites;
+            }
             let is_edited =
                 || self.file_patch(existing, &desired).get("machine").is_some_and(|it| !it["image"].is_null());
             existing.image().name != image.name && !is_edited()
         };
         let from_file =
             PinnedImage { name: image.name.clone(), digest: image.digest.clone(), reference: image.reference.clone() };
-        Ok(Some(self.existing_service(service).filter(has_manual_image).map_or(from_file, ExistingService::image)))
+        Ok(Some(self.existing_service(service).filter(keeps_image).map_or(from_file, ExistingService::image)))
     }
 
     /// The images and fields of the project once `services` are deployed.

@@ -152,8 +152,11 @@ fn define_image(state: &State, tenant: &Name, name: String, digest: Digest) -> I
         record: Vec::new(),
     };
     let (size_bytes, layers) = named().next().map(|it| (it.size_bytes, it.source.layers.clone())).unwrap_or_default();
+    let is_pushed = |reference: &&String| state.is_registry_reference(reference);
+    let tag = named().find(|it| it.name.as_str() == name).map(|it| &it.source.reference).filter(is_pushed).cloned();
     ImageDefinition {
         name,
+        tag,
         digest,
         size_bytes,
         layers,

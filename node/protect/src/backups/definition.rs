@@ -82,6 +82,9 @@ pub(crate) struct ImageDefinition {
     pub layers: Vec<(Digest, u64)>,
     /// Set if a registry has the image, and the backup therefore does not.
     pub registry: Option<RegistrySource>,
+    /// The reference of an image that was pushed to the cluster's registry. The backup lacks its compressed layers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tag: Option<String>,
     /// The image's record, which lists its chunks.
     pub record: Blocks,
     pub variants: Vec<VariantDefinition>,

@@ -7,6 +7,7 @@ use fabric::model::Name;
 use fabric::{Digest, codes};
 use raft_store::policies::units::UnitKind;
 use raft_store::state::State;
+use raft_store::state::registry::FOLLOW_TAG_LABEL;
 use smartnode_api_types::backend::{Caller, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
@@ -70,6 +71,9 @@ pub(super) fn choose_image_names(
     }
     for (spec, digest) in definition.specs_mut() {
         if let Some(alias) = renamed.get(&(spec.image.clone(), digest)) {
+            if let Some(followed) = spec.labels.get_mut(FOLLOW_TAG_LABEL).filter(|value| *value == "true") {
+                followed.clone_from(&spec.image);
+            }
             spec.image.clone_from(alias);
         }
     }
@@ -260,6 +264,12 @@ impl Protect {
             if missing.iter().any(|(name, _)| *name == image.name) || !self.has_image_files(image.digest).await {
                 let step = step_of(progress, index, definition.images.len());
                 self.provide_image(caller, backup, image.digest, &parse_name("image", &image.name)?, &step).await?;
+                let is_tagged = |tag: &&String| {
+                    self.read(|state| state.images_of(&definition.unit.tenant).any(|it| it.source.reference == **tag))
+                };
+                if let Some(tag) = image.tag.as_ref().filter(|tag| !is_tagged(tag)) {
+                    progress.add_note(format!("warning: {tag} runs again, but cannot be pulled until its next push"));
+                }
             }
         }
         Ok(())

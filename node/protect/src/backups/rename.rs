@@ -9,6 +9,7 @@ use raft_store::command::{DeploymentKind, SITE_ORIGIN_LABEL};
 use raft_store::policies::protection::Protection;
 use raft_store::policies::units::UnitKind;
 use raft_store::state::is_deployment_name;
+use raft_store::state::registry::FOLLOW_TAG_LABEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_LABEL, MachineSpec, is_app_command, parse_name};
@@ -79,7 +80,7 @@ impl Renaming {
 
     fn apply(&self, spec: &mut MachineSpec) {
         (spec.publish, spec.domains) = (Vec::new(), Vec::new());
-        spec.labels.retain(|label, _| ![SERVICE_LABEL, SITE_ORIGIN_LABEL].contains(&label.as_str()));
+        spec.labels.retain(|label, _| ![SERVICE_LABEL, SITE_ORIGIN_LABEL, FOLLOW_TAG_LABEL].contains(&label.as_str()));
         match self.kind {
             UnitKind::Project => _ = spec.labels.insert(PROJECT_LABEL.to_owned(), self.to.clone()),
             UnitKind::App => _ = spec.labels.insert(APP_LABEL.to_owned(), self.to.clone()),
@@ -172,7 +173,7 @@ fn check_names(renamed: &Definition, is_longer: bool) -> Result<()> {
 }
 
 impl Definition {
-    /// This unit under another name. Its domains, published ports and standby stay with the original.
+    /// This unit under another name. Its domains, published ports, followed tags and standby stay with the original.
     pub(super) fn renamed(&self, to: &str) -> Result<Definition> {
         check_new_name(self.unit.kind, &self.unit.name, to)?;
         let (names, mut renamed) = (Renaming::new(self, to), self.clone());

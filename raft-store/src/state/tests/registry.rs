@@ -91,7 +91,18 @@ fn push_requests_one_release_of_each_following_service() {
     push(&mut world, 2, 2);
     assert!(!is_pending(&world, "web"), "a rollback holds until the tag moves");
     push(&mut world, 3, 103);
-    assert!(!is_pending(&world, "web"), "an artifact is not released");
+    let release = change_service("web", ServiceChange::Spec(follower(true, true)));
+    assert_eq!(world.err(release.clone()), codes::INVALID, "an artifact is not released");
+    assert_eq!(world.err(service_command("other", ServiceCommand::Create(follower(false, false)))), codes::INVALID);
     push(&mut world, 4, 4);
     assert!(is_pending(&world, "web"));
+    world.ok(release);
+
+    let mut restored = follower(true, false);
+    world.ok(register("app-from-1", 1, "", 0));
+    restored.spec.machine.image = name("app-from-1");
+    restored.spec.machine.labels.insert(FOLLOW_TAG_LABEL.to_owned(), "app".to_owned());
+    world.ok(service_command("restored", ServiceCommand::Create(restored)));
+    push(&mut world, 5, 5);
+    assert!(is_pending(&world, "restored"));
 }

@@ -1,8 +1,8 @@
 //! crane, oras and buildah as clients of the cluster's registry. `scripts/setup registry_clients` installs them.
 
 use serde_json::Value;
-use smartnode_tests::Cluster;
 use smartnode_tests::push::{Client, enable_registry};
+use smartnode_tests::{Cluster, poll};
 
 use crate::registry::write_layout;
 
@@ -100,4 +100,53 @@ fn buildah_pushes_an_index_with_an_attestation() {
     for tag in ["docker", "attested"] {
         assert_eq!(version_in(&cluster, tag, &format!("registry.test/default/app:{tag}")), own);
     }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_followed_tag_survives_rollbacks_and_restores() {
+    let cluster = start_cluster("follow");
+    let client = Client::new(&cluster, "--tenant default --role member");
+    write_layout(&cluster, &client, "v1 v2 v3");
+    let run = |line: &str| cluster.run(&line.replace('@', &cluster.path("").display().to_string()));
+    let push = |tag| client.output(&format!("skopeo --insecure-policy copy -q oci:layout:{tag} docker://$R/default/a"));
+    let wait_for = |service: &str, version: &str| {
+        poll::until_true(&format!("{service} runs {version}"), || {
+            let state = run(&format!("service inspect {service} -o json")).ok().json()["rollout"]["state"].take();
+            state != "running" && run(&format!("exec {service} /usr/bin/perl -pe1 /version")).stdout.trim() == version
+        });
+    };
+    let file = "name: shop\nservices: {web: {image: registry.test/default/a, labels: {follow-tag: 'true'}}}";
+    client.output(&format!("mkdir target; echo \"{file}\" >compose.yaml"));
+    let up = |flags: &str| run(&format!("up -f @compose.yaml --wait --stable-for 1s {flags}")).ok();
+    push("v1");
+    up("");
+    run("volume backups key @key").ok();
+    run("protect target set nightly --to @target --key @key --every 1d").ok();
+    run("protect set shop --backup nightly").ok();
+    poll::until_true("the first backup completes", || !run("protect backups shop -o name").ok().stdout.is_empty());
+    run("protect restore shop --key @key --to copy").ok();
+
+    push("v2");
+    wait_for("shop-web", "v2");
+    run("service rollback shop-web --wait").ok();
+    up("");
+    wait_for("shop-web", "v1");
+    up("--pull always");
+    wait_for("shop-web", "v2");
+    run("protect restore shop --key @key --yes").ok();
+    wait_for("shop-web", "v1");
+    push("v3");
+    wait_for("shop-web", "v3");
+    wait_for("copy-web", "v1");
+
+    client.output("umoci config --image layout:v1 --tag foreign --architecture s390x");
+    push("foreign");
+    assert!(run("service inspect shop-web").ok().stdout.contains("without a Linux container image"));
+    run("down -p copy --yes").ok();
+    run("down -p shop --yes").ok();
+    client.output("crane delete $R/default/a:latest");
+    run("protect restore shop --key @key --yes").expect(0, &["until its next push"]);
+    up("");
+    wait_for("shop-web", "v1");
 }
