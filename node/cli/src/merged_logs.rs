@@ -1,6 +1,6 @@
 //! Merges the logs of several machines, by timestamp or, with `--follow`, in order of arrival.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::json;
@@ -50,11 +50,13 @@ pub(crate) struct LogSelection {
 }
 
 impl LogSelection {
-    fn to_call(&self, tenant: &str, machine: &str) -> Call<ops::GetMachineLogs> {
+    /// `last_ms` is the time of the last line that was read under this machine's name.
+    fn to_call(&self, tenant: &str, machine: &str, last_ms: Option<u64>) -> Call<ops::GetMachineLogs> {
+        let since = last_ms.map(|last_ms| format_timestamp(last_ms + 1)).or_else(|| self.since.clone());
         ops::GetMachineLogs::at(tenant, machine)
             .with(ops::LogsQuery::FOLLOW, self.follow)
-            .with_each(ops::LogsQuery::TAIL, self.tail)
-            .with_each(ops::LogsQuery::SINCE, self.since.as_deref())
+            .with_each(ops::LogsQuery::TAIL, self.tail.filter(|_| last_ms.is_none()))
+            .with_each(ops::LogsQuery::SINCE, since.as_deref())
             .with_each(ops::LogsQuery::UNTIL, self.until.as_deref())
     }
 }
@@ -69,12 +71,12 @@ pub(crate) async fn print_logs(
 ) -> Result<()> {
     let (sender, mut receiver) = mpsc::channel::<MachineLine>(QUEUED_LINES_MAX);
     let (mut readers, mut started, mut lines) = (JoinSet::new(), BTreeSet::new(), vec![]);
-    let format = session.global.output;
+    let (format, mut last_lines) = (session.global.output, BTreeMap::new());
     let (mut unreadable, mut errors) = (BTreeSet::new(), Vec::<CliError>::new());
     loop {
         for name in machines(session).await? {
             if started.insert(name.clone()) {
-                let call = selection.to_call(session.tenant(), &name);
+                let call = selection.to_call(session.tenant(), &name, last_lines.get(&name).copied());
                 readers.spawn(read_log(session.client.duplicate(), call, name, sender.clone()));
             }
         }
@@ -105,7 +107,12 @@ pub(crate) async fn print_logs(
                     }
                     Ok(Err(ReadError::Read(failure))) if selection.follow => return Err(failure.into()),
                     Ok(Err(ReadError::Read(failure))) => errors.push(failure.into()),
-                    _ => {}
+                    // The machine may start again, and its replacement may get the same name.
+                    Ok(Ok((machine, last_ms))) => {
+                        started.remove(&machine);
+                        last_lines.extend(last_ms.map(|last_ms| (machine, last_ms)));
+                    }
+                    Err(_) => {}
                 },
             }
         }
@@ -124,19 +131,20 @@ pub(crate) async fn print_logs(
     last.map_or(Ok(()), Err)
 }
 
+/// Returns the machine's name and the time of its last line.
 async fn read_log(
     mut client: Client,
     call: Call<ops::GetMachineLogs>,
     machine: String,
     sender: mpsc::Sender<MachineLine>,
-) -> std::result::Result<(), ReadError> {
+) -> std::result::Result<(String, Option<u64>), ReadError> {
     let mut lines = match client.call_stream(call).await {
         Ok(lines) => lines,
         Err(failure) => return Err(ReadError::Open { machine, failure }),
     };
     // Very long lines arrive in chunks. Chunks from stdout and stderr may interleave, so each stream has its own
     // buffer.
-    let mut partial = [String::new(), String::new()];
+    let (mut partial, mut last_ms) = ([String::new(), String::new()], None);
     while let Some(line) = lines.next().await.map_err(ReadError::Read)? {
         let Ok(mut line) = serde_json::from_slice::<LogLine>(&line) else {
             let problem = serde_json::from_slice::<Problem>(&line);
@@ -149,11 +157,12 @@ async fn read_log(
             continue;
         }
         line.text = std::mem::take(partial);
+        last_ms = last_ms.max(Some(line.at_ms));
         if sender.send((machine.clone(), line)).await.is_err() {
-            return Ok(());
+            break;
         }
     }
-    Ok(())
+    Ok((machine, last_ms))
 }
 
 /// Prints a line. Returns false when the reader has closed the pipe.
