@@ -235,6 +235,8 @@ async fn deploy_files(session: &mut Session, mut args: UpArgs) -> Result<()> {
         let name = args.project.project_name.as_deref();
         args.variables = git::source_variables(session, name, isolation.as_ref()).await?;
     }
+    // A supplied secret value must replace the generated one.
+    args.overwrite |= isolation.is_some();
     let (project, plan) = args.plan(isolation.as_ref())?;
     check_plan(session, &plan)?;
     args.check_scale(&plan)?;
