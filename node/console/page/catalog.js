@@ -55,8 +55,8 @@ function catalogForm() {
     line: (values) => [
       bare('catalog', 'init', entry.name, values.name),
       `cd ${quote(values.name)}`,
-      [...changed(values).map(([name, value]) => `${name}=${quote(value)}`), cli('up', '--wait')].join(' '),
-    ].join(' && ') + (host ? '  # set x-domains in compose.yaml before up' : ''),
+      cli('up', changed(values).map((pair) => ['--env', pair.join('=')]), !!host && ['--domain', host], '--wait'),
+    ].join(' && ') + (host ? '  # this keeps the published HTTP port' : ''),
     says: (dry) => plan(dry.plan ?? {}),
     remedies: (problem) => domainRemedy(problem, host),
     button: (values) => `Deploy ${values.name}`,

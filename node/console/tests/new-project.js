@@ -93,7 +93,7 @@ shows('Not deployed yet', 'Build log');
 const variables = [{ name: 'PORT', default: '80', replaced_by_domain: true }, { name: 'SSH', default: '22' }];
 responses = { catalog: { items: [{ name: 'wiki', description: 'Wiki', images: ['wiki:1'], variables, accepts_domain: true }] } };
 open('do/project-catalog');
-fill({ 'variable-PORT': '81' }, 'smartnode catalog init wiki wiki && cd wiki && PORT=81 smartnode up --wait');
+fill({ 'variable-PORT': '81' }, 'smartnode catalog init wiki wiki && cd wiki && smartnode up --env PORT=81 --wait');
 fill({ domain: 'wiki.test', 'variable-SSH': '23' });
 same(S.form.request.body, { entry: 'wiki', variables: { SSH: '23' }, domain: 'wiki.test' });
 S.form.sent = { answer: { passwords: { admin: 'f00d' }, notes: 'Sign in.' } };

@@ -31,7 +31,7 @@ fn commits_and_previews_are_followed_in_a_browser() {
     browser.check_layouts("source");
     browser.screenshot("source");
     visit_link(&browser, "previews.localhost", "hello preview");
-    browser.click("Overview");
+    browser.navigate("projects/shop");
     browser.wait_text(&format!("{} Serve second version", &second[..7]));
     browser.wait_text(&format!("{} {MARKUP}", &first[..7]));
     browser.check_layouts("source-project");
@@ -68,11 +68,10 @@ fn a_build_is_allowed_retried_and_watched_in_a_browser() {
     browser.click("Add domain wiki.test");
     browser.wait_text("Store the token as secret git-web-credential");
     browser.check_layouts("new-project-operator");
-    browser.screenshot("new-project");
     assert_eq!(cluster.run_ok("secret list -o name").stdout, "", "a preview stores nothing");
     browser.click("Deploy web");
 
-    browser.wait_text("Once an operator has allowed builds, select Retry.");
+    browser.wait_text("builds in the cluster are not allowed");
     browser.check_layouts("builds-denied");
     browser.click("Allow builds");
     browser.wait_until("(document.querySelector('#field-allowed').click(), true)");
@@ -112,7 +111,7 @@ fn choose_entry(browser: &Browser, entry: &str) {
 
 fn check_database(cluster: &Cluster, browser: &Browser) {
     choose_entry(browser, "postgres");
-    browser.wait_text("Create secret postgres_password");
+    browser.wait_text("Create secret postgres-password");
     browser.click("Deploy postgres");
     browser.wait_text("they are shown only once");
     let password = browser.eval("document.querySelector('code.secret').innerText");
@@ -128,6 +127,7 @@ fn check_database(cluster: &Cluster, browser: &Browser) {
     let downloads = cluster.path("downloads");
     browser.call("Browser.setDownloadBehavior", json!({ "behavior": "allow", "downloadPath": downloads }));
     browser.click("View");
+    browser.wait_text("Compose project with");
     browser.click("Compose file");
     browser.click("Download compose.yaml");
     let file = downloads.join("compose.yaml");
@@ -138,7 +138,7 @@ fn check_database(cluster: &Cluster, browser: &Browser) {
 
     choose_entry(browser, "postgres");
     browser.wait_text("A project named postgres already exists");
-    cluster.run_ok("down --project-name postgres --purge");
+    cluster.run_ok("down --project-name postgres --purge --yes");
     browser.wait_text("volume postgres-data already exists");
 }
 
@@ -167,7 +167,7 @@ fn catalog_entries_are_deployed_in_a_browser() {
 
     choose_entry(&browser, "static-site");
     browser.fill("SITE_PORT", "8123");
-    browser.wait_text("SITE_PORT=8123 smartnode up");
+    browser.wait_text("--env SITE_PORT=8123");
     browser.fill("Domain", "wiki.test");
     browser.wait_no_text("SITE_PORT");
     browser.wait_text("Add domain wiki.test");
