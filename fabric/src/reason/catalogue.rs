@@ -403,6 +403,7 @@ catalogue! {
     ImageLimit "the cluster has reached its limit of {0} images"
     DeleteImages "delete unused images: smartnode image delete NAME"
     ImageReferenceLength "the image reference exceeds the limit of {0} bytes"
+    ImageNotRunnable "image {0} was pushed without a Linux container image for the architecture of any node"
     ImageInUse "image {0} is used by {1}"
     DeleteMachinesFirst "delete the machines first"
     ImageUsedByService "image {0} is used by service {1}"
