@@ -84,7 +84,7 @@ fn hooks_from_gitea_release_good_commits_and_no_request_fails() {
 
         repository.write("Dockerfile", format!("{BASE_STAGE}{STEPS}RUN echo broken $((6 * 7)) && exit 3\n"));
         let broken = push_built(repository, "broken");
-        expect_failure(source, &broken, "exit status 3");
+        expect_failure(source, &broken, "exited with code 3");
         assert!(source.log().contains("broken 42") && source.versions_of(&broken).is_empty());
 
         repository.write("Dockerfile", format!("{BASE_STAGE}{STEPS}"));

@@ -9,10 +9,10 @@ use smartnode_tests::soak::{Soak, parse_list};
 fn delivery_steps_succeed_and_leave_nothing_behind() {
     let list = "fra -: tenant create acme --allow-egress @monitor
         fra acme: image from-host base /usr/bin/perl /bin/cat
-        fra acme: image registry enable registry.test => shows registry.test in image registry status
+        fra acme: image registry enable registry.test => shows registry.test in image registry status -o json
         fra acme: image export base 100.tar
         fra acme: push 100 => shows digest in image inspect @pushed/100 -o json
-        fra -: image registry disable => hides registry.test in image registry status
+        fra -: image registry disable => hides registry.test in image registry status -o json
         fra acme: tenant update acme --allow-builds
         fra acme: image create-builder --timeout 2m
         fra acme: image build -t a --disk 256MiB --build-arg WORD=w7 --timeout 2m context => shows w7 in image inspect a -o json
