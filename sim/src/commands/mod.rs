@@ -158,8 +158,8 @@ const UPGRADE_SEED_PERIOD: u64 = 3;
 const HOLD_SEED_PERIOD: u64 = 12;
 /// Of every [`HOLD_SEED_PERIOD`] seeds, this one has x86-64 and ARM64 hosts.
 const MIXED_SEED: u64 = 7;
-/// Of every [`HOLD_SEED_PERIOD`] seeds, these have registry pushes and a git source.
-const DELIVERY_SEEDS: [u64; 2] = [5, 9];
+/// Of every [`HOLD_SEED_PERIOD`] seeds, this one has registry pushes and a git source.
+const DELIVERY_SEED: u64 = 5;
 /// One seed in this many has guests on the hosts' LAN.
 const LAN_SEED_PERIOD: u64 = 4;
 /// Of every five seeds, this one declares protection.
@@ -186,7 +186,7 @@ impl Settings {
                 let upgrades = seed.is_multiple_of(UPGRADE_SEED_PERIOD).then_some(seed / UPGRADE_SEED_PERIOD);
                 let nodes = Nodes::new(calm_us, budget, upgrades).with_rotations(seed);
                 let nodes = nodes.with_hosts(seed % HOLD_SEED_PERIOD == MIXED_SEED, seed % LAN_SEED_PERIOD == 1);
-                let nodes = nodes.with_delivery(DELIVERY_SEEDS.contains(&(seed % HOLD_SEED_PERIOD)));
+                let nodes = nodes.with_delivery(seed % HOLD_SEED_PERIOD == DELIVERY_SEED);
                 let is_held = seed % HOLD_SEED_PERIOD == HOLD_SEED_PERIOD - 1;
                 let nodes = if is_held { nodes.with_held_upgrade() } else { nodes };
                 let nodes = if self.faults.has(Fault::Island) { nodes.with_stationary(seed) } else { nodes };

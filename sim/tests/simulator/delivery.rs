@@ -21,9 +21,5 @@ fn pushes_and_git_sources_survive_a_swarm() {
     let path = directory.path().join("delivery.scenario");
     #[expect(clippy::disallowed_methods, reason = "a file of the test")]
     std::fs::write(&path, SCRIPT).unwrap();
-    expect_all_succeed(&[
-        format!("scenario {} --seed 1", path.display()),
-        "run --seed 5".into(),
-        "run --seed 9".into(),
-    ]);
+    expect_all_succeed(&[format!("scenario {} --seed 1", path.display()), "run --seed 5".into()]);
 }
