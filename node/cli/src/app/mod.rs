@@ -29,7 +29,7 @@ mod watch;
 mod workerd;
 
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{AppTraffic, AppTrafficShare, RollBackApp, app_stores_service};
+use smartnode_api_types::types::{AppTraffic, AppTrafficShare, GitKind, RollBackApp, app_stores_service};
 use smartnode_settings::error::Result;
 
 pub(crate) use self::args::{AppCommand, AppServerArgs, parse_server_args};
@@ -121,7 +121,7 @@ async fn split_traffic(session: &mut Session, name: &str, shares: &[(u32, u8)]) 
 
 async fn delete(session: &mut Session, name: &str) -> Result<()> {
     let app = view::get_app(session, name).await?;
-    let source = crate::git::announce_end(session, name).await;
+    let source = crate::git::announce_end(session, name, GitKind::App).await;
     if !session.global.yes && !session.global.dry_run {
         let plan = check_change(session, ops::DeleteApp::at(session.tenant(), name)).await?;
         plan.notes.iter().for_each(|note| session.info(note));

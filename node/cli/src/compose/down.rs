@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use clap::Args;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{DeploymentPlan, DownProject};
+use smartnode_api_types::types::{DeploymentPlan, DownProject, GitKind};
 use smartnode_settings::error::Result;
 
 use super::local_files::LocalFiles;
@@ -40,7 +40,10 @@ pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
     if !args.services.is_empty() {
         return delete_services(session, &name, &args.services).await;
     }
-    let source = git::announce_end(session, &name).await;
+    let source = git::announce_end(session, &name, GitKind::Project).await;
+    if source.is_some() {
+        session.confirm(&format!("Take project {name} down, and delete its git source"))?;
+    }
     let plan = project.as_ref().and_then(|project| smartnode_compose::plan::plan(&LocalFiles, project).ok());
     session.global.allow_for_shutdown(plan.as_ref().and_then(longest_stop_timeout_ms));
     let request = DownProject {

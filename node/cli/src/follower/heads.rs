@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use smartnode_api_types::types::{GitSettings, is_git_branch};
 
+pub(super) use crate::git::pattern::is_preview;
+
 /// Limit for the branches that match the settings.
 pub(super) const HEADS_MAX: usize = 10_000;
 pub(super) const BRANCH_PREFIX: &str = "refs/heads/";
@@ -16,19 +18,6 @@ pub(super) struct Listing {
     pub heads: Heads,
     /// Matching branches whose names the API does not accept.
     pub ignored: Vec<String>,
-}
-
-/// `*` matches any text, including slashes. All other characters match themselves.
-fn matches_pattern(pattern: &str, text: &str) -> bool {
-    let Some((first, rest)) = pattern.split_once('*') else { return pattern == text };
-    let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let inner = text.strip_prefix(first).and_then(|text| text.strip_suffix(last));
-    let skip = |text, part| str::split_once(text, part).map(|(_, after)| after);
-    inner.and_then(|inner| middle.split('*').try_fold(inner, skip)).is_some()
-}
-
-pub(super) fn is_preview(settings: &GitSettings, branch: &str) -> bool {
-    branch != settings.branch && settings.previews.as_ref().is_some_and(|it| matches_pattern(&it.pattern, branch))
 }
 
 fn is_object_id(text: &str) -> bool {
@@ -62,6 +51,7 @@ mod tests {
     use smartnode_api_types::types::GitPreviews;
 
     use super::*;
+    use crate::git::pattern::matches_pattern;
 
     fn settings() -> GitSettings {
         let previews = Some(GitPreviews { pattern: "pr/*".to_owned(), ..GitPreviews::default() });

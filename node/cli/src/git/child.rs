@@ -20,9 +20,10 @@ impl Release<'_> {
     /// could name another process's command line in `/proc`.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let Release { source, settings, commit, is_app } = *self;
+        // A writable directory may hold the service's data, so a commit deletes nothing in it.
         let fixed = match is_app {
             true => "app deploy --from-source --wait",
-            false => "up --from-source --build --build-on=cluster --remove-orphans --sync=delete --wait",
+            false => "up --from-source --build --build-on=cluster --remove-orphans --sync=changes --wait",
         };
         let mut all: Vec<String> = fixed.split(' ').map(str::to_owned).collect();
         // Each value is joined to its flag, so that none can be read as a flag.

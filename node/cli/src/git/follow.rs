@@ -2,15 +2,17 @@
 
 use std::path::Path;
 
+use fabric::human::count;
 use fabric::model::Domain;
 use serde::Serialize;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{GitHook, GitSettings, GitSource, SetSecret};
 use smartnode_settings::error::{CliError, Exit, Result};
 
+use super::pattern::is_preview;
 use super::preview::{found, parse_secrets, random_value, read_file};
 use super::settings::{SharedFlags, SourceArgs};
-use super::{view, wait};
+use super::{removal, view, wait};
 use crate::flags::Output;
 use crate::lists::list_all;
 use crate::session::Session;
@@ -103,14 +105,40 @@ async fn store(
     Ok((stored?.filter(|_| !session.global.dry_run), hook_secret))
 }
 
+/// The source that the command changes. A new one has default settings.
+async fn find_source(
+    session: &mut Session,
+    (name, url): (Option<&str>, &str),
+    flags: &SourceArgs,
+) -> Result<GitSource> {
+    let call = ops::ListGitSources::at(session.tenant()).full_page().linearizable();
+    let page = session.client.call(call.clone()).await.map_err(view::explain_old_node)?;
+    let sources = if page.next_cursor.is_some() { list_all(session, call).await?.items } else { page.items };
+    let name = name.map_or_else(|| flags.choose_name(url, &sources), |name| Ok(name.to_owned()))?;
+    let existing = sources.into_iter().find(|source| source.name == name);
+    Ok(existing.unwrap_or(GitSource { name, ..GitSource::default() }))
+}
+
+/// Describes what new settings do to a source's follower and previews.
+fn side_effects(before: &GitSource, settings: &GitSettings) -> Vec<String> {
+    let service = &before.service;
+    let resumed = before.problem.as_ref().map(|_| format!("this resumes the source, and resets its service {service}"));
+    let (kept, ended): (Vec<_>, Vec<_>) = removal::previews(before).partition(|it| is_preview(settings, &it.branch));
+    let surplus = kept.len().saturating_sub(settings.previews.as_ref().map_or(0, |it| it.max as usize));
+    let mut effects = Vec::from_iter(resumed);
+    effects.extend(ended.iter().map(|it| format!("this deletes preview {} with its data", it.name)));
+    if surplus > 0 {
+        effects.push(format!("this deletes the least recently deployed {} with all data", count(surplus, "preview")));
+    }
+    effects
+}
+
 pub(crate) async fn follow(session: &mut Session, request: FollowRequest<'_>) -> Result<()> {
     let FollowRequest { url, name, flags, shared, waits } = request;
-    let name = &name.map_or_else(|| flags.default_name(url), str::to_owned);
-    let current = match view::get(session, name).await {
-        Err(error) if error.exit == Exit::NotFound => GitSettings::default(),
-        source => source?.settings,
-    };
+    let before = find_source(session, (name, url), flags).await?;
+    let (name, current) = (&before.name, &before.settings);
     let (settings, since_ms) = (flags.apply((name, url), shared, current.clone())?, output::now_ms());
+    side_effects(&before, &settings).iter().for_each(|effect| session.info(effect));
     let (Some(mut source), hook_secret) = store(session, (name, flags), settings).await? else { return Ok(()) };
     session.info(&format!("{name} in tenant {} follows branch {} of {url}", session.tenant(), source.settings.branch));
     let is_new = hook_secret.is_some() || current.hook != source.settings.hook;
@@ -136,4 +164,26 @@ pub(crate) async fn follow(session: &mut Session, request: FollowRequest<'_>) ->
         output::print_object(format, &report, name, || if waits { view::url_line(&source) } else { String::new() })?;
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn resumption_and_ending_previews_are_announced() {
+        let branches = ["main", "f/a", "f/b", "g/c"].map(|it| json!({ "branch": it, "name": it.replace('/', "-") }));
+        let status = serde_json::from_value(json!({ "branches": branches })).unwrap();
+        let mut source = GitSource { name: "main".to_owned(), status, ..GitSource::default() };
+        let settings = |pattern: &str, max: u32| -> GitSettings {
+            serde_json::from_value(json!({ "previews": { "pattern": pattern, "max": max } })).unwrap()
+        };
+        assert!(side_effects(&source, &settings("*", 3)).is_empty());
+        source.problem = Some("paused".to_owned());
+        let effects = side_effects(&source, &settings("f/*", 1));
+        assert_eq!(effects.len(), 3, "{effects:?}");
+        assert!(effects[0].contains("resumes") && effects[1].contains("g-c") && effects[2].contains("1 preview"));
+    }
 }

@@ -5,6 +5,7 @@
 
 pub(crate) mod child;
 mod follow;
+pub(crate) mod pattern;
 mod preview;
 mod removal;
 mod settings;

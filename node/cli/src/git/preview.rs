@@ -178,6 +178,12 @@ impl Isolation {
         session.write(ops::SetProtection::at(session.tenant(), &unit).body(&rules)).await.map(drop)
     }
 
+    fn warn_of_no_clones(&self, session: &Session) {
+        let source = &self.preview.source;
+        session
+            .info(&format!("warning: no volume is cloned, because {source} is not deployed or mounts no matching one"));
+    }
+
     /// Creates the secrets that have no value, and the clones.
     pub(crate) async fn prepare_project(&self, session: &mut Session, plan: &Plan) -> Result<()> {
         self.decline_protection(session, "project").await?;
@@ -193,8 +199,12 @@ impl Isolation {
         let label = format!("{PROJECT_LABEL}={}", self.preview.source);
         let services = list_all(session, ops::ListServices::at(session.tenant()).full_page().labels(&[label])).await?;
         let mounts = services.items.into_iter().map(|service| (service.name, service.spec.machine.volumes)).collect();
-        for clone in self.preview.clones(plan, &mounts) {
-            clone_volume(session, &clone).await?;
+        let clones = self.preview.clones(plan, &mounts);
+        if clones.is_empty() {
+            self.warn_of_no_clones(session);
+        }
+        for clone in &clones {
+            clone_volume(session, clone).await?;
         }
         Ok(())
     }
@@ -204,6 +214,9 @@ impl Isolation {
         self.decline_protection(session, "app").await?;
         if let Some(from) = volume.filter(|_| self.clones_volumes) {
             clone_volume(session, &VolumeClone { from: from.to_owned(), to: self.preview.resource("db") }).await?;
+        }
+        if self.clones_volumes && volume.is_none() {
+            self.warn_of_no_clones(session);
         }
         let name = self.preview.resource("default");
         if found(session.client.call(ops::GetNetwork::at(session.tenant(), &name).linearizable()).await)?.is_none() {
@@ -222,7 +235,10 @@ async fn clone_volume(session: &mut Session, VolumeClone { from, to }: &VolumeCl
         Some(existing) => existing.item,
         None => {
             let source = found(session.client.call(ops::GetVolume::at(tenant, from)).await)?;
-            let Some(source) = source.map(|source| source.item) else { return Ok(()) };
+            let Some(source) = source.map(|source| source.item) else {
+                session.info(&format!("warning: volume {to} starts empty, because {from} does not exist"));
+                return Ok(());
+            };
             if source.host_path.is_some() || source.nfs.is_some() {
                 session.info(&format!("warning: volume {to} starts empty, because {from} is outside the cluster"));
                 return Ok(());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use fabric::human;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{DownProject, GitBranchStatus, GitSource, GitState};
+use smartnode_api_types::types::{DownProject, GitBranchStatus, GitKind, GitSource, GitState};
 use smartnode_compose::preview::Preview;
 use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -110,21 +110,28 @@ async fn sweep(session: &mut Session, preview: &Preview) -> Result<()> {
     Ok(())
 }
 
-fn previews(source: &GitSource) -> impl Iterator<Item = &GitBranchStatus> {
+pub(super) fn previews(source: &GitSource) -> impl Iterator<Item = &GitBranchStatus> {
     source.status.branches.iter().filter(|it| !it.name.is_empty() && it.name != source.name)
 }
 
 fn describe_end(source: &GitSource) -> String {
     let previews = match previews(source).count() {
         0 => String::new(),
-        count => format!(", and deletes {} with all data", human::count(count, "preview")),
+        count => format!(", and {} with all data", human::count(count, "preview")),
     };
-    format!("this stops following branch {} of {}{previews}", source.settings.branch, source.settings.url)
+    let (name, branch, url) = (&source.name, &source.settings.branch, &source.settings.url);
+    format!("this deletes git source {name} (branch {branch} of {url}) with its variables and domain setting{previews}")
 }
 
-/// Reports that the deletion of a project or app also ends its source. Returns that source for [`finish_end`].
-pub(crate) async fn announce_end(session: &mut Session, name: &str) -> Option<GitSource> {
+/// Reports that the deletion of a project or app also ends its source. Returns that source for [`finish_end`]. The
+/// caller asks for confirmation.
+pub(crate) async fn announce_end(session: &mut Session, name: &str, kind: GitKind) -> Option<GitSource> {
     let source = view::lookup(session, name).await?;
+    // A project and an app can have the same name.
+    let detected = source.followed().map(|it| it.kind).filter(|_| source.settings.kind == GitKind::Auto);
+    if ![kind, GitKind::Auto].contains(&detected.unwrap_or(source.settings.kind)) {
+        return None;
+    }
     session.info(&describe_end(&source));
     Some(source)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use fabric::model::{Domain, Name};
-use smartnode_api_types::types::{GitDomain, GitHook, GitKind, GitPreviews, GitSettings};
+use smartnode_api_types::types::{GitDomain, GitHook, GitKind, GitPreviews, GitSettings, GitSource};
 use smartnode_compose::plan::names::sanitize;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
@@ -152,10 +152,28 @@ impl SourceArgs {
     }
 
     /// The last component of the directory, or else of the URL.
-    pub(super) fn default_name(&self, url: &str) -> String {
+    fn default_name(&self, url: &str) -> String {
         let directory = self.directory().flatten();
         let path = directory.as_deref().unwrap_or_else(|| url.trim_end_matches('/').trim_end_matches(".git"));
         sanitize(path.rsplit(['/', ':']).next().unwrap_or_default())
+    }
+
+    /// The source that a command without `-p` means: the existing one of this repository and directory, or a new one.
+    pub(super) fn choose_name(&self, url: &str, sources: &[GitSource]) -> Result<String> {
+        let repository = |url: &str| url.trim_end_matches('/').trim_end_matches(".git").to_owned();
+        let is_meant = |it: &&GitSource| {
+            repository(&it.settings.url) == repository(url)
+                && self.directory().is_none_or(|path| path == it.settings.path)
+        };
+        let name = self.default_name(url);
+        match Vec::from_iter(sources.iter().filter(is_meant).map(|it| it.name.as_str()))[..] {
+            [only] => Ok(only.to_owned()),
+            [] if sources.iter().all(|it| it.name != name) => Ok(name),
+            [] => Err(CliError::new(Exit::Conflict, format!("{name} follows another repository or directory"))
+                .hint(format!("choose a new name with -p NAME, or replace that source with -p {name}"))),
+            ref several => Err(usage(format!("several sources follow this repository: {}", several.join(", ")))
+                .hint("select one with -p NAME")),
+        }
     }
 
     /// Applies the flags to the `current` settings, except for the content of `--known-hosts`.
@@ -302,6 +320,22 @@ mod tests {
         assert_eq!(flags("").default_name("git@git.test:My_Shop.git/"), "my-shop");
         assert_eq!(flags("--path apps/web/").default_name(URL), "web");
         assert_eq!(flags("--path .").default_name(URL), "shop");
+    }
+
+    #[test]
+    fn existing_source_is_updated_only_for_its_own_repository_and_directory() {
+        let source = |name: &str, path: &str| {
+            let settings = GitSettings { url: URL.to_owned(), path: Some(path.to_owned()), ..GitSettings::default() };
+            GitSource { name: name.to_owned(), settings, ..GitSource::default() }
+        };
+        let all = [source("deploy", "deploy"), source("backend", "api")];
+        let choose = |line, url, count: usize| flags(line).choose_name(url, &all[..count]).map_err(|error| error.exit);
+        assert_eq!(choose("", URL.trim_end_matches(".git"), 1), Ok("deploy".to_owned()));
+        assert_eq!(choose("--path api/", URL, 2), Ok("backend".to_owned()));
+        assert_eq!(choose("--path web", URL, 2), Ok("web".to_owned()));
+        assert_eq!(choose("", URL, 2), Err(Exit::Usage));
+        assert_eq!(choose("--path deploy", "https://git.test/acme/crm.git", 2), Err(Exit::Conflict));
+        assert_eq!(choose("--path other/deploy", URL, 2), Err(Exit::Conflict));
     }
 
     #[test]

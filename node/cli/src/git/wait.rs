@@ -113,7 +113,8 @@ pub(super) async fn until_released(session: &mut Session, requested: &GitSource,
         }
     }?;
     if let Some(status) = source.followed() {
-        session.info(&format!("commit {} of {} was released", short_id(&status.commit), source.name));
+        let result = status.message.as_deref().unwrap_or("released");
+        session.info(&format!("commit {} of {} was {result}", short_id(&status.commit), source.name));
     }
     Ok(source)
 }

@@ -116,12 +116,23 @@ fn localize(text: &str, tenant: &str) -> String {
     hints::with_global_options(&text.replace(&format!("smartnode --tenant {tenant} "), "smartnode "))
 }
 
+/// Whether a unit is named like a git source's preview, `NAME--HASH`. Previews have no protection on purpose.
+fn is_preview(unit: &Survival) -> bool {
+    let is_hash = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    ["project", "app"].contains(&unit.kind.as_str()) && unit.name.rsplit_once("--").is_some_and(|it| is_hash(it.1))
+}
+
+/// The gaps for which a remedy is suggested.
+fn advised_gaps(unit: &Survival) -> &[ProtectionGap] {
+    if is_preview(unit) { &[] } else { &unit.gaps }
+}
+
 /// Why `--check` fails for a unit.
 fn check_failure(unit: &Survival) -> Option<String> {
     let drill = [&unit.standby_drill, &unit.backup_drill].into_iter().flatten().find_map(|it| it.problem.as_ref());
     let problem = match (unit.violations.first(), drill) {
         (Some(violation), _) => violation.clone(),
-        _ if !unit.node.impact.is_automatic() => format!("cannot fail over: {}", unit.node.reason),
+        _ if !unit.node.impact.is_automatic() && !is_preview(unit) => format!("cannot fail over: {}", unit.node.reason),
         (None, drill) => format!("the last drill failed: {}", drill?),
     };
     Some(format!("{}: {problem}", qualified(unit)))
@@ -174,7 +185,7 @@ fn problem_lines(unit: &Survival, prefix: &str) -> String {
             unit.tenant
         ));
     }
-    for ProtectionGap { failure, subject, reason, command, .. } in &unit.gaps {
+    for ProtectionGap { failure, subject, reason, command, .. } in advised_gaps(unit) {
         let failure = if *failure == FailureKind::Deletion { failure.to_string() } else { format!("{failure} loss") };
         lines.push(format!("{failure}: {subject}: {reason}. Next: {command}"));
     }
@@ -242,7 +253,7 @@ fn details(unit: &Survival, now_ms: u64) -> String {
 
 /// The gaps that keep parts of a unit from failing over.
 fn failover_gaps(unit: &Survival) -> impl Iterator<Item = &ProtectionGap> {
-    unit.gaps.iter().filter(|gap| gap.failure == FailureKind::Node && !gap.impact.is_automatic())
+    advised_gaps(unit).iter().filter(|gap| gap.failure == FailureKind::Node && !gap.impact.is_automatic())
 }
 
 /// One line for each command that would let services fail over.
@@ -362,6 +373,17 @@ mod tests {
         let gaps = vec![ProtectionGap { code: "unconfirmed".into(), ..gap("project/shop", "promote") }];
         let text = table(&[Survival { gaps, ..standby }], false, 0);
         assert!(text.contains("unconfirmed") && !text.contains("standby"), "{text}");
+    }
+
+    #[test]
+    fn preview_needs_only_the_protection_that_is_declared_for_it() {
+        let name = smartnode_compose::preview::Preview::new("shop", "feature/cart").name;
+        let node = FailureCost { impact: FailureImpact::Lost, ..FailureCost::default() };
+        let preview = Survival { name, node, gaps: vec![gap("service db", "copy")], ..shop() };
+        assert!(check_failure(&preview).is_none() && problem_lines(&preview, "").is_empty());
+        assert_eq!(failover_gaps(&preview).count(), 0);
+        assert!(check_failure(&Survival { name: "shop--old".into(), ..preview.clone() }).is_some());
+        assert!(check_failure(&Survival { violations: vec!["overdue".into()], ..preview }).is_some());
     }
 
     #[test]

@@ -33,6 +33,7 @@ fn changed_follower_loses_its_access_and_down_ends_the_source() {
     cluster.run_ok(&format!("up --git {} {FLAGS}", repository.url));
     assert_eq!(source.versions_of(&second), ["succeeded"]);
     source.expect("try/a", &repository.push_version("try/a", "a"), "released");
+    cluster.cli(0, &["down", "-p", "shop"]).expect(2, &["deletes git source shop", "1 preview", "--yes"]);
     cluster.run_ok("down -p shop --dry-run").expect(0, &["git-source"]);
     assert!(source.inspect()["problem"].is_null() && !source.inspect().is_null());
     cluster.run_ok("down -p shop --yes");
@@ -64,4 +65,23 @@ fn restored_cluster_deploys_only_after_its_follower_is_started() {
     assert!(source.get("services/git-shop")["ready"] == 0 && source.versions_of(&second).is_empty());
     cluster.run_ok("service start git-shop");
     source.expect("main", &second, "released");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_drain_moves_the_follower_and_a_restore_pauses_it() {
+    let cluster = &Cluster::with_ingress(2, "gitdrain");
+    let (repository, source) = (follow(cluster), Source::new(cluster, "shop"));
+    let node = source.get("services/git-shop")["machines"][0]["node"].take();
+    cluster.run_ok(&format!("node drain {} --yes --wait", node.as_str().unwrap()));
+    source.expect("main", &repository.push_version("main", "v2"), "released");
+
+    let [target, key] = ["repository", "key"].map(|name| cluster.path(name).display().to_string());
+    fs::create_dir(&target).unwrap();
+    cluster.run_ok(&format!("volume backups key {key}"));
+    cluster.run_ok(&format!("protect target set nightly --to {target} --key {key} --every 1d"));
+    cluster.run_ok("protect set shop --backup nightly");
+    wait_eq("1", || cluster.run_ok("protect backups shop -o name").stdout.lines().count().to_string());
+    cluster.run(&format!("protect restore shop --key {key} --yes")).expect(0, &["paused git source shop"]);
+    assert!(source.inspect()["problem"].as_str().is_some_and(|it| it.starts_with("paused")));
 }
