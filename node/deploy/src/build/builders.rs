@@ -11,7 +11,7 @@ use fabric::{MachineId, OperationId, codes};
 use raft_store::command::Command;
 use smartnode_api_types::backend::{Liveness, OperationState, Result};
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{BUILD_LABEL, CreateVolume, UpdateVolume};
+use smartnode_api_types::types::{BUILD_LABEL, CreateNetwork, CreateVolume, Network, UpdateVolume};
 use smartnode_cluster::{Progress, find_operation, liveness, sleep_or_shutdown};
 use smartnode_scheduler::{rescheduler_of, reschedulers};
 use tokio::time::sleep;
@@ -117,6 +117,7 @@ impl Build<'_> {
                 continue;
             }
             let created = async {
+                self.provide_network().await?;
                 self.provide_cache().await?;
                 self.job().create_machine(&self.plan.machine(image, self.progress.id())).await
             };
@@ -148,6 +149,15 @@ impl Build<'_> {
             self.deployer.set_builder_state(machine.id, Desired::Deleted).await;
         }
         Ok(())
+    }
+
+    async fn provide_network(&self) -> Result<()> {
+        let (job, Some(name)) = (self.job(), self.plan.own_network.clone()) else { return Ok(()) };
+        if job.find::<Network>(&name).await?.is_some() {
+            return Ok(());
+        }
+        let request = CreateNetwork { name, subnets: vec![], ipv6: false, mtu: None, firewall: vec![], attach: None };
+        job.create_network(&request, false).await.map(drop)
     }
 
     /// Creates the cache volume. Replaces one that has another size or is on a dead node.

@@ -12,6 +12,7 @@ use smartnode_api_types::types::{
     Attachment, BUILD_BASES_MAX, BUILD_LABEL, BuildImage, BuildLimits, CreateMachine, DOCKERFILE_BYTES_MAX, Desired,
     Exec, HealthCheck, Init, MachineSpec, Restart, parse_chunks, parse_name,
 };
+use smartnode_compose::plan::names::sanitize;
 
 use crate::builder_name::builder_name;
 
@@ -64,6 +65,8 @@ pub(super) struct BuildPlan {
     /// The requested size of the cache volume.
     pub disk_bytes: Option<u64>,
     pub timeout: Duration,
+    /// The network that must be created for the builder.
+    pub own_network: Option<String>,
     pub bases: Vec<String>,
     /// Whether base images are pulled even if they are cached.
     pub pulls: bool,
@@ -152,6 +155,13 @@ fn build_command(request: &BuildImage) -> Result<Exec> {
     shell(BUILD_SCRIPT, arguments).validate()
 }
 
+/// The network of a preview's builder, which must not reach the tenant's other machines. It ends with the preview.
+fn preview_network(project: &str) -> Option<String> {
+    let (_, hash) = project.rsplit_once("--")?;
+    let is_preview = hash.len() == 8 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_preview.then(|| sanitize(&format!("{project}-smartnode-build")))
+}
+
 fn cache_mount(builder: &str) -> String {
     format!("{builder}:/cache")
 }
@@ -199,6 +209,8 @@ impl BuildPlan {
         let builder = builder_name(request.project.as_deref().unwrap_or(image.as_str()), architecture);
         let timeout = request.limits.timeout_ms.map_or(TIMEOUT_DEFAULT, Duration::from_millis);
         let mut spec = builder_spec(request, &builder, timeout + EXIT_DELAY);
+        let own_network = request.project.as_deref().and_then(preview_network);
+        spec.networks[0].network = own_network.clone().unwrap_or_else(|| DEFAULT_NETWORK.to_owned());
         spec.constraints.extend(architecture.map(|name| format!("arch=={name}")));
         CreateMachine { name: builder.clone(), spec: spec.clone(), desired: Desired::Running }.into_model(None)?;
         Ok(BuildPlan {
@@ -207,6 +219,7 @@ impl BuildPlan {
             context: parse_chunks(&request.chunks)?,
             disk_bytes: request.limits.disk_bytes.map(|bytes| bytes.next_multiple_of(1 << 20)),
             timeout,
+            own_network,
             bases: request.bases.clone(),
             pulls: request.pull,
             build_command: build_command(request)?,
@@ -261,6 +274,14 @@ mod tests {
         assert_eq!(spec.command, ["1860"]);
         assert!(spec.builder && spec.read_only && spec.cap_add.is_empty());
         assert!(!spec.api && spec.secrets.is_empty() && spec.kv.is_empty());
+    }
+
+    #[test]
+    fn a_previews_builder_has_its_own_network() {
+        let network = |project: &str| plan(json!({ "project": project }), &["amd64"]).unwrap().spec.networks.remove(0);
+        let preview = smartnode_compose::preview::Preview::new(&"a".repeat(40), &"b".repeat(200));
+        assert!(preview.owns(&network(&preview.name).network));
+        assert_eq!(network("shop--1").network, DEFAULT_NETWORK);
     }
 
     #[test]

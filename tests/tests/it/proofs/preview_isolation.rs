@@ -110,6 +110,7 @@ fn removal_deletes_built_images_and_the_build_cache() {
             up().expect(code, &[]);
         }
         assert!(cluster.run_ok("volume list -o name").stdout.starts_with("build-shop-try-it--"));
+        assert!(cluster.run_ok("machine list --label build -o json").stdout.contains("-smartnode-build"));
         cluster.run_ok("git remove-preview shop try/it");
         assert_eq!(resources(), before);
     }
