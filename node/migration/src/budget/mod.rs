@@ -135,12 +135,13 @@ fn is_replaceable(service: &ServiceRecord, machine: &MachineRecord) -> bool {
 }
 
 /// Whether a drain may stop the service's only replica. An app with a volume cannot have another, and the ingress holds
-/// its requests. A budget of 0 forbids that too.
+/// its requests. Git followers and previews serve no users. A budget of 0 forbids that too.
 fn may_restart(service: &ServiceRecord, max_unavailable: Option<u32>) -> bool {
     let machine = &service.spec.machine;
     let is_app_with_volume =
         machine.options.engine && is_app_command(&machine.command) && !machine.options.volumes.is_empty();
-    is_app_with_volume && service.replicas() == 1 && max_unavailable.unwrap_or(service.spec.max_unavailable()) > 0
+    let is_expendable = is_app_with_volume || machine.is_git_follower() || machine.labels.contains_key("preview-of");
+    is_expendable && service.replicas() == 1 && max_unavailable.unwrap_or(service.spec.max_unavailable()) > 0
 }
 
 /// Whether a drain moves the machine only with `--force`.
