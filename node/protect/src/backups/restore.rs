@@ -257,6 +257,7 @@ impl Protect {
             let step = progress.within(0, VOLUMES_START_PERMILLE);
             self.restore_images(caller, backup, (definition, &plan.missing_images), &step).await?;
             let kept = self.download_volumes(caller, plan, (&mut journal, staged), progress).await?;
+            self.pause_git_source(caller, unit, progress).await?;
             journal.stage = Stage::Changing;
             self.save_journal(unit, Some(&journal))?;
             let hold = match deployment_key(unit) {
@@ -282,6 +283,16 @@ impl Protect {
         installer.wait_healthy().await?;
         progress.add_note(format!("{unit} restored"));
         self.save_journal(unit, Some(&Journal { stage: Stage::Done, ..Journal::default() }))
+    }
+
+    /// Keeps a new commit from replacing the restored version.
+    async fn pause_git_source(&self, caller: &Caller, unit: &Unit, progress: &Progress) -> Result<()> {
+        let follower = self.read(|state| Some(state.granted_follower(&unit.tenant, &unit.name)?.name.clone()));
+        let Some(service) = follower.filter(|_| deployment_key(unit).is_some()) else { return Ok(()) };
+        self.send(caller, ops::StopService::at(unit.tenant.as_str(), service.as_str())).await?;
+        progress
+            .add_note(format!("paused git source {}; to resume, run: smartnode service start {service}", unit.name));
+        Ok(())
     }
 
     /// Creates the missing volumes, and stages the data of the others. Returns those that need no download.
