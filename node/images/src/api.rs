@@ -33,6 +33,7 @@ use smartnode_storage::images::service::{
 use tokio::sync::watch;
 
 use crate::pruning::image_command;
+use crate::reserved::check_may_write;
 use crate::service::ImageService;
 use crate::variants::architectures_view;
 use crate::{distribution, logins, mirrors, registry};
@@ -438,6 +439,7 @@ impl ImageBackend for ImageService {
     async fn pull_image(&self, write: &Write, tenant: &Name, name: &Name, params: PullImage) -> Result<OperationView> {
         self.requests.check_tenant(tenant)?;
         self.check_feature_level()?;
+        check_may_write(&write.caller, name)?;
         let text = match params.reference {
             Some(text) => text,
             None => self.image_record(tenant, name)?.source.reference,
@@ -526,6 +528,7 @@ impl ImageBackend for ImageService {
         let import = ImportOptions { name: params.image, platform, fallback };
         let details = self.store.import(tenant, archive, import, Arc::new(|_| ())).await?;
         let name = params.name.unwrap_or_else(|| default_name(&details));
+        check_may_write(&write.caller, &name)?;
         let command = self.register_command((tenant, &name), &details, self.content_of(&details).await?);
         if !write.dry_run {
             self.free_space_for(&self.requests.actor(&write.caller)?, &command).await?;
@@ -580,6 +583,7 @@ impl ImageService {
         JsonBody(request): JsonBody<types::AddImageVariant>,
     ) -> Result<Json<types::Image>> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "image", &path)?;
+        check_may_write(&write.caller, name)?;
         let from = types::parse_name("from", &request.from)?;
         self.cluster.ledger().linearizable().await?;
         let (record, variant) = (self.image_record(tenant, name)?, self.image_record(tenant, &from)?);

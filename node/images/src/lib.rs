@@ -16,6 +16,7 @@ mod references;
 mod registry;
 mod registry_state;
 mod replication;
+mod reserved;
 mod retention;
 mod service;
 mod serving;

@@ -7,6 +7,7 @@ use raft_store::command::{Command, ImageAction, ImageCommand, ImageContent, Vari
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_storage::images::Pipe;
 
+use crate::reserved::check_may_write;
 use crate::service::ImageService;
 
 impl ImageService {
@@ -18,6 +19,7 @@ impl ImageService {
         digest: Digest,
         pipe: &mut Pipe,
     ) -> Result<()> {
+        check_may_write(&write.caller, name)?;
         let register =
             |action| Command::Image(Box::new(ImageCommand { tenant: tenant.clone(), name: name.clone(), action }));
         let actor = self.requests.actor(&write.caller)?;

@@ -20,7 +20,7 @@ use crate::deployer::Deployer;
 use crate::node_context::NodeDeployContext;
 use crate::project::images;
 
-/// The image of followers whose tenant lacks [`GIT_IMAGE`]. The engine's layer would hide the loader of Alpine's.
+/// Pulled as [`GIT_IMAGE`] if the tenant lacks that. The engine's layer would hide the loader of Alpine's.
 const DEFAULT_IMAGE: &str = "docker.io/library/buildpack-deps:bookworm-scm";
 const CPU_MILLIS_MAX: u32 = 1_000;
 const MEMORY_BYTES_MAX: u64 = 1 << 30;
@@ -28,7 +28,7 @@ const PROCESSES_MAX: u32 = 512;
 const STOP_TIMEOUT_MS: u64 = 15_000;
 
 /// The spec has only the settings that need a new machine. The follower reads the others from the API.
-fn follower_spec(tenant: &Name, name: &str, settings: &GitSettings, image: &str) -> Result<model::ServiceSpec> {
+fn follower_spec(tenant: &Name, name: &str, settings: &GitSettings) -> Result<model::ServiceSpec> {
     let secrets = [
         (GIT_CREDENTIAL_FILE, settings.credential.as_ref()),
         (GIT_HOOK_SECRET_FILE, settings.hook.as_ref().map(|hook| &hook.secret)),
@@ -57,7 +57,7 @@ fn follower_spec(tenant: &Name, name: &str, settings: &GitSettings, image: &str)
         networks: vec![Attachment { network: DEFAULT_NETWORK.to_owned(), addresses: Vec::new() }],
         domains: hook.into_iter().map(|hook| Domain { port: Some(GIT_HOOK_PORT), ..hook }.to_string()).collect(),
         secrets: secrets.collect(),
-        ..MachineSpec::with_image(image)
+        ..MachineSpec::with_image(GIT_IMAGE)
     };
     // An earlier template has no access, so a rollback could not help.
     let update = UpdatePolicy { on_failure: OnFailure::Pause, drain_ms: 0, ..UpdatePolicy::default() };
@@ -68,18 +68,15 @@ fn service_name(source: &str) -> Result<Name> {
     parse_name("name", &git_follower_service(source))
 }
 
-/// The name of the image. `None` in a dry run that would pull it.
-async fn find_or_pull_image(job: &DeployJob<'_>, dry_run: bool) -> Result<Option<String>> {
-    for reference in [GIT_IMAGE, DEFAULT_IMAGE] {
-        if let Some(image) = images::find(job, reference).await? {
-            return Ok(Some(image.name));
-        }
+/// Returns whether the image exists, since a dry run does not pull it. Only its name is safe from deployers, who can
+/// give any reference to an imported image.
+async fn provide_image(job: &DeployJob<'_>, dry_run: bool) -> Result<bool> {
+    let exists = images::find(job, GIT_IMAGE).await?.is_some_and(|image| image.name == GIT_IMAGE);
+    if exists || dry_run {
+        return Ok(exists);
     }
-    if dry_run {
-        return Ok(None);
-    }
-    let pulled = images::pull(job, DEFAULT_IMAGE, None, RegistryLogin::default()).await;
-    pulled.map(|image| Some(image.name)).map_err(|failure| {
+    let pulled = images::pull_as(job, GIT_IMAGE, Some(DEFAULT_IMAGE.to_owned()), RegistryLogin::default()).await;
+    pulled.map(|_| true).map_err(|failure| {
         failure.hint("to use a node's own git package, an operator can run: smartnode image create-builder")
     })
 }
@@ -106,8 +103,10 @@ impl Deployer {
             .hint("choose another name for the project or app"));
         }
         let context = NodeDeployContext::new(self, &write.caller, tenant, None)?;
-        let Some(image) = find_or_pull_image(&read_job(&context), write.dry_run).await? else { return Ok(None) };
-        let spec = follower_spec(tenant, name, settings, &image)?;
+        if !provide_image(&read_job(&context), write.dry_run).await? {
+            return Ok(None);
+        }
+        let spec = follower_spec(tenant, name, settings)?;
         if !exists {
             return Ok(Some(services.create_service(write, tenant, service, spec).await?.record.revision));
         }
@@ -129,7 +128,7 @@ mod tests {
 
     fn spec(settings: Value) -> model::ServiceSpec {
         let settings = serde_json::from_value(settings).unwrap();
-        follower_spec(&"acme".parse().unwrap(), "shop", &settings, GIT_IMAGE).unwrap()
+        follower_spec(&"acme".parse().unwrap(), "shop", &settings).unwrap()
     }
 
     #[test]

@@ -60,7 +60,17 @@ pub(crate) async fn pull(
         Some(image) => (image.name, None),
         None => (job.context.pulled_image_name(text)?, Some(text.to_owned())),
     };
-    let mut operation = job.pull_image(&name, &PullImage { reference, platform: None, login }).await?;
+    pull_as(job, &name, reference, login).await
+}
+
+/// Without a reference, pulls that of the existing image `name` again.
+pub(crate) async fn pull_as(
+    job: &DeployJob<'_>,
+    name: &str,
+    reference: Option<String>,
+    login: RegistryLogin,
+) -> Result<types::Image> {
+    let mut operation = job.pull_image(name, &PullImage { reference, platform: None, login }).await?;
     while operation.state == OperationState::Running {
         job.context.set_phase(&format!(
             "pulling image {}: {} ({}%)",
@@ -73,7 +83,7 @@ pub(crate) async fn pull(
     operation.notes.iter().for_each(|note| job.note(note));
     match operation.error {
         Some(problem) => Err(problem.into()),
-        None => find(job, &name).await?.ok_or_else(|| Failure::not_found("image", &name)),
+        None => find(job, name).await?.ok_or_else(|| Failure::not_found("image", name)),
     }
 }
 
