@@ -10,9 +10,10 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure, wait_reason};
 use smartnode_api_types::ops::{self, Any, Call, JsonOperation, ListOptions, LongPoll, Paginated};
 use smartnode_api_types::types::{
-    CreateMachine, CreateNetwork, CreateService, CreateVolume, DeclaredProtection, Domain, DownProject, Image,
+    App, CreateMachine, CreateNetwork, CreateService, CreateVolume, DeclaredProtection, Domain, DownProject, Image,
     InspectedImage, ItemResponse, LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage,
-    RollBackService, Secret, ServiceChanges, SetSecret, Tenant, UpdateMachine, UpdateProtection, UpdateVolume, Volume,
+    RollBackService, Secret, ServiceChanges, SetSecret, StoredKey, Tenant, UpdateMachine, UpdateProtection,
+    UpdateVolume, Volume,
 };
 use tokio::time::Instant;
 
@@ -218,6 +219,23 @@ impl DeployJob<'_> {
         let page: List<IgnoredAny> =
             self.call_as(ops::ListKeys::at(self.tenant_name(), store).with(ops::ListKeysQuery::LIMIT, 1)).await?;
         Ok(!page.items.is_empty() || page.next_cursor.is_some())
+    }
+
+    pub(crate) async fn delete_keys(&self, store: &str) -> Result<()> {
+        for stored in self.list_all::<StoredKey>(ops::ListKeys::at(self.tenant_name(), store)).await? {
+            let key = ops::DeleteKey::at(self.tenant_name(), store).with(ops::DeleteKeyQuery::KEY, &stored.key);
+            self.call_only(key).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn find_app(&self, name: &str) -> Result<Option<App>> {
+        Ok(not_found_as_none(self.call(ops::GetApp::at(self.tenant_name(), name)).await)?.map(|it| it.item))
+    }
+
+    /// `unit` is `project/NAME` or `app/NAME`.
+    pub(crate) async fn unset_protection(&self, unit: &str) -> Result<()> {
+        not_found_as_none(self.call_only(ops::UnsetProtection::at(self.tenant_name(), unit)).await).map(drop)
     }
 
     pub(crate) async fn tenant(&self) -> Result<Tenant> {

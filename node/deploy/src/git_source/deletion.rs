@@ -7,8 +7,9 @@ use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::policies::git_sources::delete_source;
 use serde::Deserialize;
 use smartnode_api_types::backend::{Caller, Result, Write};
-use smartnode_api_types::types::{GitKind, GitSource, Operation, OperationState};
+use smartnode_api_types::types::{GitKind, GitSource, Operation, OperationState, parse_name};
 use smartnode_compose::preview::Preview;
+use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
 
 use crate::api::read_job;
 use crate::client::{DeployJob, Kind, not_found_as_none};
@@ -33,8 +34,32 @@ fn deploys(source: &GitSource, kind: DeploymentKind) -> bool {
     detected.unwrap_or(source.settings.kind) != other
 }
 
+/// A preview whose project or app is being deleted.
+struct Removal {
+    preview: Preview,
+    deletion: Operation,
+    /// The key-value stores, which only the app could name.
+    stores: Vec<Name>,
+}
+
+/// `None` if the preview has neither a project nor an app.
+async fn start_removal(job: &DeployJob<'_>, preview: Preview, kind: GitKind) -> Result<Option<Removal>> {
+    let mut stores = Vec::new();
+    let started = if kind == GitKind::App {
+        let (name, app) = (parse_name("app", &preview.name)?, job.find_app(&preview.name).await?);
+        let bindings = app.into_iter().flat_map(|app| app.bindings).filter(|binding| binding.kind == "kv");
+        for namespace in bindings.map(|it| it.store.unwrap_or(it.name)).chain([DEFAULT_BINDING.to_owned()]) {
+            stores.push(store_name(&name, &namespace)?);
+        }
+        job.delete_app(&preview.name).await
+    } else {
+        job.delete_project_with_data(&preview.name).await
+    };
+    Ok(not_found_as_none(started)?.map(|deletion| Removal { preview, deletion, stores }))
+}
+
 /// Deletes the resources that remain after a preview's deletion, such as its images and the volumes of earlier commits.
-async fn sweep(job: &DeployJob<'_>, preview: &Preview, mut deletion: Operation) -> Result<()> {
+async fn sweep(job: &DeployJob<'_>, Removal { preview, mut deletion, stores }: Removal) -> Result<()> {
     while deletion.state == OperationState::Running {
         deletion = job.poll_operation(&deletion).await?;
     }
@@ -42,6 +67,12 @@ async fn sweep(job: &DeployJob<'_>, preview: &Preview, mut deletion: Operation) 
         return Err(problem.into());
     }
     let mut result = Ok(());
+    for store in stores {
+        result = result.and(job.delete_keys(store.as_str()).await);
+    }
+    for kind in ["project", "app"] {
+        result = result.and(job.unset_protection(&format!("{kind}/{}", preview.name)).await);
+    }
     for kind in [Kind::Volume, Kind::Secret, Kind::Network, Kind::Image] {
         for Named { name } in job.list_as::<Named>(kind).await? {
             if preview.owns(&name) {
@@ -67,22 +98,19 @@ impl Deployer {
             job.delete(Kind::Service, service.as_str()).await?;
         }
         for (preview, kind) in previews(&self.find_git_source(tenant, name).unwrap_or_default()) {
-            let started = match kind {
-                GitKind::App => job.delete_app(&preview.name).await,
-                GitKind::Auto | GitKind::Project => job.delete_project_with_data(&preview.name).await,
-            };
-            if let Some(deletion) = not_found_as_none(started)? {
-                tokio::spawn(self.to_arc().sweep_preview(caller.clone(), tenant.clone(), preview, deletion));
+            if let Some(removal) = start_removal(&job, preview, kind).await? {
+                tokio::spawn(self.to_arc().sweep_preview(caller.clone(), tenant.clone(), removal));
             }
         }
         let write = Write { caller: caller.clone(), idempotency: None, if_revision: None, dry_run: false };
         not_found_as_none(self.requests.set_policy(&write, delete_source(tenant, name)).await).map(drop)
     }
 
-    async fn sweep_preview(self: Arc<Self>, caller: Caller, tenant: Name, preview: Preview, deletion: Operation) {
+    async fn sweep_preview(self: Arc<Self>, caller: Caller, tenant: Name, removal: Removal) {
         let Ok(context) = NodeDeployContext::new(&self, &caller, &tenant, None) else { return };
-        if let Err(error) = sweep(&read_job(&context), &preview, deletion).await {
-            tracing::warn!(%tenant, preview = %preview.name, %error, "failed to delete the resources of a preview");
+        let preview = removal.preview.name.clone();
+        if let Err(error) = sweep(&read_job(&context), removal).await {
+            tracing::warn!(%tenant, %preview, %error, "failed to delete the resources of a preview");
         }
     }
 }

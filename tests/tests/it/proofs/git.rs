@@ -8,11 +8,11 @@ mod previews;
 mod soak;
 
 use serde_json::{Value, json};
-use smartnode_tests::Cluster;
 use smartnode_tests::builds::{BASE_STAGE, write_context};
 use smartnode_tests::git::{Repository, Source, WEB_SERVER, add_domains, pack_images, pages_during, wait_page};
 use smartnode_tests::gitea::Gitea;
 use smartnode_tests::machines::owner;
+use smartnode_tests::{Cluster, http};
 
 const DOMAIN: &str = "shop.test";
 const UP: &str = "up --domain shop.test --stable-for 2s --timeout 10m";
@@ -131,7 +131,13 @@ fn an_app_in_a_subdirectory_follows_its_branch() {
 
         let preview = source.expect("try/it", &push("try/it", "v3"), "released");
         wait_page(cluster, previews::host(&preview), "v3 testers");
-        cluster.run_ok("git unfollow hello --yes");
+        let name = preview["name"].as_str().expect("a name");
+        cluster.run_ok(&format!("app kv put {name} word test"));
+        // The CLI would delete the preview's keys itself.
+        let (socket, path) = (cluster.lab.host(0).admin_socket(), "/v1/tenants/default/git-sources/hello");
+        assert_eq!(http::request(&socket, "DELETE", path, &[], "").status, 204);
+        let is_gone = || source.get(&format!("kv/{name}"))["items"] == json!([]);
+        source.wait("the preview's keys are deleted", || is_gone().then_some(()));
     });
     assert_eq!(Vec::from_iter(pages), ["v1 all", "v2 all"]);
     assert_eq!(cluster.run_ok("app list -o name").stdout, "hello\n");
