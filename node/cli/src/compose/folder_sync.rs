@@ -10,7 +10,7 @@ use fabric::human;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{ItemResponse, PlannedFolder, ProjectFolder};
 use smartnode_compose::files::{FileKind, Files};
-use smartnode_compose::plan::Plan;
+use smartnode_compose::plan::{FolderStorage, Plan};
 use smartnode_file_copy::{Tree, pack_filtered};
 use smartnode_project::manifest::{Changes, EXECUTABLE_SUFFIX, Manifest};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -40,6 +40,35 @@ pub(crate) enum SyncMode {
     All,
 }
 
+/// How the changes of folders in volumes are treated.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SyncPolicy<'a> {
+    pub mode: Option<SyncMode>,
+    /// Set for a release that nobody attends. Only a folder with `x-folder: volume` in this plan may then change.
+    pub unattended: Option<&'a Plan>,
+}
+
+impl SyncPolicy<'_> {
+    /// Copied files reach running machines before any health check, and no rollback restores the old ones.
+    fn check(self, folder: &str, changes: &Changes) -> Result<()> {
+        let Some((plan, first)) = self.unattended.zip(changes.changed.keys().next()) else { return Ok(()) };
+        let mut allowed = plan.volumes.iter().filter(|it| it.storage == Some(FolderStorage::Volume));
+        if allowed.any(|volume| volume.folder.as_ref().is_some_and(|path| Path::new(path).starts_with(folder))) {
+            return Ok(());
+        }
+        let name = Path::new(folder).file_name().unwrap_or_default().display();
+        let message = format!(
+            "the commit changes {} in directory {name}, such as {first:?}, but that directory is a volume, which a \
+             rollback cannot restore; the running version is unchanged",
+            human::count(changes.changed.len(), "file")
+        );
+        Err(CliError::new(Exit::Usage, message).hint(
+            "mount it with `:ro` and add `x-folder: content` to the service; or, to copy the files into running \
+             machines before the health checks, add `x-folder: volume`",
+        ))
+    }
+}
+
 /// The uploaded folders of a project.
 #[derive(Debug, Default)]
 pub(crate) struct FolderUploads {
@@ -60,13 +89,13 @@ impl FolderUploads {
         session: &Session,
         planned: &[PlannedFolder],
         directory: &str,
-        sync: Option<SyncMode>,
+        sync: SyncPolicy<'_>,
     ) -> Result<Self> {
         let mut uploads = FolderUploads::default();
         for volume in planned {
             let folder = &volume.path;
             if volume.content {
-                let content = upload_content(session, volume, sync).await?;
+                let content = upload_content(session, volume, sync.mode).await?;
                 uploads.folders.extend(content.map(|content| (folder.clone(), content)));
                 continue;
             }
@@ -131,17 +160,17 @@ impl FolderUploads {
         Ok(content)
     }
 
-    /// Prints the files that changed since the folder was last uploaded to `volumes`. If `sync` is set, also uploads
-    /// them.
+    /// Prints the files that changed since the folder was last uploaded to `volumes`. If the policy has a mode,
+    /// also uploads them.
     async fn sync_changes(
         &mut self,
         session: &Session,
         volumes: &[&PlannedFolder],
         scan: FolderScan,
         state: Option<SyncState>,
-        sync: Option<SyncMode>,
+        policy: SyncPolicy<'_>,
     ) -> Result<ProjectFolder> {
-        let (folder, mut current) = (&volumes[0].path, scan.manifest());
+        let (folder, mut current, sync) = (&volumes[0].path, scan.manifest(), policy.mode);
         let is_unrecorded = volumes.iter().all(|volume| volume.copied.is_none());
         let state = state.filter(|state| is_unrecorded || state.folder == *folder).unwrap_or_default();
         let local = (is_unrecorded && !state.files.is_empty()).then(|| state.manifest(&scan));
@@ -149,6 +178,7 @@ impl FolderUploads {
         changes.removed.retain(|path| is_deleted(folder, path));
         current.retain(|path, _| sync == Some(SyncMode::All) || state.permissions_changed(&scan, path));
         changes.changed.append(&mut current);
+        policy.check(folder, &changes)?;
         let deletes = sync == Some(SyncMode::Delete);
         changes.describe(folder, sync.is_some(), deletes).iter().for_each(|line| session.info(line));
 

@@ -22,7 +22,7 @@ use smartnode_project::nest_folders;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::build::BuildLocation;
-use super::folder_sync::{FolderUploads, SyncMode, check_nested};
+use super::folder_sync::{FolderUploads, SyncMode, SyncPolicy, check_nested};
 use super::images::{ImageOptions, ensure_built_images, registry_logins, restore_deleted_images};
 use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, bundle_source, locate_failure, print_diagnostics, usage_error};
@@ -175,6 +175,11 @@ impl UpArgs {
         ImageOptions { pull: self.pull, rebuild: self.build, location: self.build_on }
     }
 
+    /// A preview has no version to protect.
+    fn sync_policy<'a>(&self, plan: &'a Plan) -> SyncPolicy<'a> {
+        SyncPolicy { mode: self.sync, unattended: (self.from_source && !self.isolation.is_set()).then_some(plan) }
+    }
+
     fn options(&self, session: &Session) -> UpOptions {
         UpOptions {
             services: self.services.clone(),
@@ -280,7 +285,7 @@ async fn deploy_files(session: &mut Session, mut args: UpArgs) -> Result<()> {
         if let Some(service) = plan.services.first().filter(|_| planned.folders.iter().any(|it| it.content)) {
             rollout.check_folders(session, &service.name).await?;
         }
-        uploads = FolderUploads::upload(session, &planned.folders, &project.folder, args.sync).await?;
+        uploads = FolderUploads::upload(session, &planned.folders, &project.folder, args.sync_policy(&plan)).await?;
         request.source.folders.append(&mut uploads.folders);
         restore_deleted_images(session, (&project, &plan), args.image_options(), &mut request.images).await?;
     }
@@ -362,7 +367,7 @@ async fn dry_run(
     let planned = checked?;
     print_changes(session, &planned);
     check_nested(plan, &planned.folders)?;
-    FolderUploads::upload(session, &planned.folders, &project.folder, args.sync).await.map(drop)
+    FolderUploads::upload(session, &planned.folders, &project.folder, args.sync_policy(plan)).await.map(drop)
 }
 
 /// Prints the locally computed plan. If the cluster's plan is available, folder volumes and mounts are taken from it,

@@ -69,6 +69,10 @@ pub(crate) struct Isolation {
 }
 
 impl PreviewArgs {
+    pub(crate) fn is_set(&self) -> bool {
+        self.preview_of.is_some()
+    }
+
     /// `None` unless the command deploys a preview.
     pub(crate) fn to_isolation(&self, commit: &CommitArgs) -> Result<Option<Isolation>> {
         let (Some(source), Some(branch), Some(domain)) =

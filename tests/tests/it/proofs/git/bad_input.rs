@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::thread;
 
 use ring::hmac;
+use serde_json::{Value, json};
 use smartnode_tests::git::{Repository, Source, add_domains, pack_images, pages_during, wait_page, web_project};
 use smartnode_tests::{Cluster, http};
 
@@ -129,4 +130,33 @@ fn branch_names_and_subjects_are_only_text() {
         assert!(log.contains("ignored the branch \"xxx") && log.contains("ignored the branch \"--detach"), "{log}");
     });
     assert!(pages.iter().all(|page| page.starts_with('v')), "{pages:?}");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_commit_changes_a_writable_directory_only_on_request() {
+    let (cluster, repository) = &start("gwrite", "--interval 1s");
+    let (source, mut project) = (Source::new(cluster, "shop"), web_project("v1"));
+    let push = |project: &Value, text: &str| {
+        repository.write("compose.yaml", project);
+        repository.write("site/page", text);
+        repository.push("main", text)
+    };
+    let mounted = || {
+        let machine = source.get("services/shop-web")["machines"][0]["name"].take();
+        cluster.run_ok(&format!("machine exec {} -- cat /site/page", machine.as_str().unwrap())).stdout
+    };
+    project["services"]["web"]["volumes"] = json!(["./site:/site"]);
+    source.expect("main", &push(&project, "first"), "released");
+    expect_failure(source, &push(&project, "second"), "1 file in directory site");
+    assert_eq!(mounted(), "first");
+
+    project["services"]["web"]["x-folder"] = json!("volume");
+    source.expect("main", &push(&project, "third"), "released");
+    assert_eq!(mounted(), "third");
+
+    project["services"]["web"]["x-folder"] = json!("content");
+    project["services"]["web"]["volumes"] = json!(["./site:/site:ro"]);
+    source.expect("main", &push(&project, "fourth"), "released");
+    assert_eq!(mounted(), "fourth");
 }
