@@ -93,6 +93,9 @@ impl Members<'_> {
     }
 }
 
+/// The label of a machine that builds an image. Its volume is only a cache.
+const BUILD_LABEL: &str = "build";
+
 /// The kind and name of a unit within its tenant.
 type UnitRef<'a> = (UnitKind, &'a str);
 
@@ -103,7 +106,8 @@ fn is_app_command(command: &[String]) -> bool {
 /// The unit of a workload with this spec. `alone` is its unit if it is not part of a project or app.
 fn classify<'a>(spec: &'a MachineSpec, alone: UnitRef<'a>) -> Option<UnitRef<'a>> {
     let labels = &spec.labels;
-    if labels.contains_key(DRILL_LABEL) || labels.contains_key(IMPORTED_LABEL) || spec.is_git_follower() {
+    let is_builder = spec.options.builder && labels.contains_key(BUILD_LABEL);
+    if labels.contains_key(DRILL_LABEL) || labels.contains_key(IMPORTED_LABEL) || spec.is_git_follower() || is_builder {
         return None;
     }
     let project = labels.get(PROJECT_LABEL).filter(|_| labels.contains_key(COMPOSED_LABEL));
