@@ -125,7 +125,8 @@ pub(crate) fn upgrade_blocker(mut status: Status) -> Option<String> {
     for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
         let ignored = ["overload", "spread-lost", "logs-lost", "job-stuck", "release-failed", "variant-missing"];
         alerts.retain(|alert| !ignored.contains(&alert.code.as_str()));
-        alerts.retain(|alert| !matches!(alert.code.as_str(), "protection-broken" | "drill-failed"));
+        alerts
+            .retain(|alert| !matches!(alert.code.as_str(), "protection-broken" | "drill-failed" | "git-not-following"));
         // The upgrade from 0.5 only reveals this condition.
         alerts.retain(|alert| !alert.reason.contains(NO_IPV4_EGRESS));
     }

@@ -19,6 +19,7 @@ pub(crate) mod collector;
 mod constraints;
 mod dedication;
 mod failover;
+mod git_sources;
 pub(crate) mod identity;
 mod images;
 pub(crate) mod local;
@@ -233,6 +234,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
     // A service's alert covers its machines, so their entries are removed from `faults`.
     alerts.extend(services::alerts(state, &services, &mut faults, observed, now_ms));
     alerts.extend(watchlist.projects.iter().filter_map(|key| projects::alert(state.deployments.get(key)?)));
+    alerts.extend(git_sources::alerts(state));
     alerts.extend(machines::alerts(state, faults));
     alerts.extend(machines::lost_log_alerts(state, observed));
     alerts.extend(volumes::alerts(state, &volumes, observed, now_ms));
