@@ -16,9 +16,8 @@ use smartnode_api_types::limits::{DEPLOY_TIMEOUT, UPLOAD_CHUNK_BYTES_MAX};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     App, AppChange, AppEngines, AppSchedules, AppTraffic, Chunks, DeploymentPlan, DownProject, Image, InstallAppEngine,
-    InstalledAppEngine, ItemResponse, LifecycleAction, List, PlannedAction, PlannedChange, Project, ProjectChange,
-    ProjectLock, ProjectVersionFile, PutApp, PutProject, RollBackApp, RollBackProject, SetSecret, UpdateAppSecrets,
-    parse_chunks,
+    InstalledAppEngine, ItemResponse, LifecycleAction, List, Project, ProjectChange, ProjectLock, ProjectVersionFile,
+    PutApp, PutProject, RollBackApp, RollBackProject, SetSecret, UpdateAppSecrets, parse_chunks,
 };
 
 use crate::client::DeployJob;
@@ -148,7 +147,7 @@ impl Deployer {
             if write.dry_run {
                 let mut plan = DeploymentPlan { revision, ..accepted.plan };
                 if change.is_deletion() && self.has_git_source(&key) {
-                    plan.changes.push(PlannedChange::new(PlannedAction::Delete, "git-source", &key.name));
+                    plan.changes.extend(self.git_source_deletions(&key));
                 }
                 return Ok(DeployOutcome::Planned(plan));
             }

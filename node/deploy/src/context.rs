@@ -51,6 +51,8 @@ pub(crate) struct ActiveEngine {
 #[async_trait]
 pub(crate) trait DeployContext: DeployImages + DeployVersions + DeployVolumes {
     fn tenant(&self) -> &Name;
+    /// The name of the git source, if the caller is its follower.
+    fn git_source(&self) -> Option<&str>;
     fn feature_level(&self) -> u32;
     fn node_count(&self) -> usize;
     /// Whether a linked site knows this cluster by that name.

@@ -156,6 +156,10 @@ impl DeployContext for NodeDeployContext<'_> {
         &self.tenant
     }
 
+    fn git_source(&self) -> Option<&str> {
+        Some(self.caller.git_source()?.1)
+    }
+
     fn feature_level(&self) -> u32 {
         self.deployer.cluster.ledger().read(|state| state.settings.feature_level)
     }

@@ -40,7 +40,7 @@ const DOMAIN_EDITS: [DomainEdit; 2] = [
         entry: "static-site",
         removed: &["ports:", "- ${SITE_PORT:-8080}:80", "# For HTTPS"],
         replaced: &[("# x-domains: [www.example.org=", "x-domains: [{domain}=")],
-        notes: "Put your files into site/. They are served at {domain}.",
+        notes: "The site is served at {domain}. To replace it, deploy a directory site/ with the compose file.",
     },
 ];
 

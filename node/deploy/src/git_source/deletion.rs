@@ -7,7 +7,9 @@ use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::policies::git_sources::delete_source;
 use serde::Deserialize;
 use smartnode_api_types::backend::{Caller, Result, Write};
-use smartnode_api_types::types::{GitKind, GitSource, Operation, OperationState, parse_name};
+use smartnode_api_types::types::{
+    GitKind, GitSource, Operation, OperationState, PlannedAction, PlannedChange, parse_name,
+};
 use smartnode_compose::preview::Preview;
 use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
 
@@ -87,6 +89,17 @@ impl Deployer {
     /// Whether a follower would deploy this project or app again after its deletion.
     pub(crate) fn has_git_source(&self, key: &DeploymentKey) -> bool {
         self.find_git_source(&key.tenant, &key.name).is_some_and(|source| deploys(&source, key.kind))
+    }
+
+    /// The plan of [`Self::end_git_source`].
+    pub(crate) fn git_source_deletions(&self, key: &DeploymentKey) -> Vec<PlannedChange> {
+        let previews = previews(&self.find_git_source(&key.tenant, &key.name).unwrap_or_default());
+        let with_data = |(preview, _): (Preview, GitKind)| PlannedChange {
+            fields: vec!["with its data".to_owned()],
+            ..PlannedChange::new(PlannedAction::Delete, "preview", preview.name)
+        };
+        let source = PlannedChange::new(PlannedAction::Delete, "git-source", &key.name);
+        std::iter::once(source).chain(previews.into_iter().map(with_data)).collect()
     }
 
     /// Deletes the follower first, so that it adds no preview, and the record last, so that a failure can be retried.

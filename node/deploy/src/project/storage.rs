@@ -87,7 +87,7 @@ fn add_image_volumes(service: &mut Service, declared: &[String]) -> Vec<plan::Vo
     added
 }
 
-fn mounts_of(deployed: &ExistingService) -> Vec<&str> {
+pub(super) fn mounts_of(deployed: &ExistingService) -> Vec<&str> {
     let mounts = deployed.spec["machine"]["volumes"].as_array();
     mounts.into_iter().flatten().filter_map(|mount| mount.as_str()).collect()
 }

@@ -4,6 +4,7 @@
 mod orphans;
 mod protection;
 mod rollout;
+mod unattended;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,6 +23,7 @@ use smartnode_api_types::types::{
 use smartnode_compose::plan::{self, Plan, names};
 use smartnode_project::{Layout, PROJECT_LABEL, mount_source};
 
+pub(super) use self::unattended::Unattended;
 use super::fill::VolumeFiller;
 use super::folders::Mounter;
 use super::history::{History, Resolved};
@@ -78,6 +80,9 @@ pub(crate) struct Up {
     /// The keys of the services whose definition in the file is not deployed yet.
     #[serde(default)]
     pub(super) edited: BTreeSet<String>,
+    /// Only for planning.
+    #[serde(skip)]
+    pub(super) unattended: Option<Unattended>,
 }
 
 /// The project's current resources, and a plan adapted to them.
@@ -314,6 +319,7 @@ impl Up {
             secrets: secrets.map(|(name, version)| format!("{name}@{version}")).collect(),
         };
         let mut reconciler = self.reconciler(job, &state);
+        notes.extend(self.check_irreversible(&reconciler, &state)?);
         notes.extend(plan.services.iter().filter_map(|service| self.skip_note(service)));
         for service in self.deployed(plan) {
             let mut change = reconciler.plan_change(service, &pending).await?;

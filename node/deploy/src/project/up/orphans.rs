@@ -40,7 +40,7 @@ impl Up {
     }
 
     /// Splits the services to delete into those whose resources or quota the new version needs, and the rest.
-    fn split_orphans(
+    pub(super) fn split_orphans(
         &self,
         reconciler: &ServiceReconciler<'_>,
         ProjectState { plan, orphans, .. }: &ProjectState,
