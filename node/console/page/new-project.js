@@ -17,7 +17,7 @@ export function nameCheck() {
   if (!lists.every((it) => it.list)) return undefined;
   return (name) => {
     const owner = lists.find(({ list }) => list.some((it) => it.name === name));
-    if (owner) throw new Mistake(`${owner.label} named ${name} already exists. Choose another name.`);
+    if (owner) throw new Mistake(`${owner.label} named ${name} already exists. Choose another name. To deploy that one from git, use its Source tab.`);
   };
 }
 

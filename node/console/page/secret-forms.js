@@ -1,9 +1,20 @@
 // Setting a secret, and applying it to the services and machines that use it.
-import { S, T, cli, items, one } from './state.js';
+import { S, T, cli, get, items, one } from './state.js';
 import { sentences, warning } from './form.js';
 import { Mistake, many, named } from './words.js';
 
 /** @typedef {import('./follow-ups.js').FollowUp & {kind: string, command: string}} Update */
+
+/**
+ * A direct update would end a follower's access, so this sets its source again.
+ * @type {(source: import('./sources.js').Source) => Update}
+ */
+const followerUpdate = ({ name, settings }) => ({
+  kind: 'service',
+  label: `Restart of git source ${name}, which deploys its newest commit`,
+  request: ['PUT', one('git-sources', name), settings],
+  command: cli('up', '-p', name, '--git', settings.url),
+});
 
 /**
  * The requests that move each user of a secret to its current version. Undefined while they load.
@@ -22,6 +33,13 @@ function updatesFor(secret) {
     const mounts = Object.entries((kind === 'service' ? spec?.machine : spec)?.secrets ?? {})
       .filter(([, reference]) => reference.split('@')[0] === secret);
     if (!mounts.length) continue;
+    const followed = spec.machine?.labels?.['git-source'];
+    if (followed) {
+      const source = get(one('git-sources', followed));
+      if (!source) return undefined;
+      updates.push(followerUpdate(source));
+      continue;
+    }
     const patch = { secrets: Object.fromEntries(mounts.map(([path]) => [path, secret])) };
     updates.push({
       kind,

@@ -135,10 +135,45 @@ function createForm() {
   };
 }
 
+/** @type {(pattern: string, text: string) => boolean} */
+function matchesPattern(pattern, text) {
+  const [first, ...parts] = pattern.split('*');
+  const last = parts.pop();
+  if (last === undefined) return text === first;
+  let end = first.length;
+  const hasParts = parts.every((part) => {
+    const start = text.indexOf(part, end);
+    end = start + part.length;
+    return start >= 0;
+  });
+  return text.startsWith(first) && hasParts && text.slice(end).endsWith(last);
+}
+
+/**
+ * The previews that the edited fields delete. Another repository may lack any of the branches.
+ * @type {(source: import('./sources.js').Source) => {name: string}[]}
+ */
+function endingPreviews({ name, settings, status }) {
+  const { url = settings.url, branch = settings.branch, pattern = settings.previews?.pattern ?? '' } = S.form.values;
+  const stays = (it) => url.trim() === settings.url && it.branch !== branch.trim() && matchesPattern(pattern.trim(), it.branch);
+  return (status.branches ?? []).filter((it) => it.name && it.name !== name && it.state !== 'expired' && !stays(it));
+}
+
 /** @param {string} name */
 function editForm(name) {
   const source = get(one('git-sources', name), 2e3);
-  return source && { ...sourceForm(name, source.settings, () => {}), title: `Source of ${name}`, up: sourcePage(name), button: 'Save and deploy' };
+  if (!source) return undefined;
+  const [base, ending] = [sourceForm(name, source.settings, () => {}), endingPreviews(source)];
+  return {
+    ...base,
+    title: `Source of ${name}`,
+    up: sourcePage(name),
+    intro: 'Saving deploys the newest commit, also after a rollback.',
+    says: (result, values) => [...base.says(result, values), source.problem && warning('This resumes the source'),
+      ...ending.map((it) => warning(`This can delete preview ${it.name} with its data`))],
+    confirm: ending.length > 0 && name,
+    button: 'Save and deploy',
+  };
 }
 
 /** @param {string} name */

@@ -22,7 +22,7 @@ const followed = ({ settings, status }) => status.branches?.find((it) => it.bran
 /** @type {(source: Source) => Branch[]} */
 const previewsOf = (source) => (source.status.branches ?? []).filter((it) => it !== followed(source));
 /** @type {(branch: Branch) => [tone: string, word: string]} */
-const branchState = (branch) => [TONES.get(branch.state) ?? 'busy', branch.state];
+const branchState = (branch) => (branch.state === 'failed' && !branch.name ? ['off', 'waiting'] : [TONES.get(branch.state) ?? 'busy', branch.state]);
 /** @type {(branch?: Branch) => string} */
 const pageOf = (branch) => (branch?.kind === 'app' ? 'apps' : 'projects');
 

@@ -83,6 +83,20 @@ open('do/source-edit/shop');
 fill({ access: 'none', variables: '' }, '--credential none --remove-env A');
 same(S.form.request.body, { ...settings, credential: undefined, variables: {} });
 
+// Previews that end need a confirmation.
+preview.branch = 'try/a.b';
+for (const [pattern, ends] of [['try/*', false], ['*/a*b', false], ['try/a.b', false], ['', true], ['try/a*a.b', true], ['*x*', true]]) {
+  fill({ pattern, previewDomain: 'previews.test' });
+  same([pattern, text(render()).includes('Type shop to confirm')], [pattern, ends]);
+}
+
+// A new credential reaches the follower through its source.
+const machine = { labels: { 'git-source': 'shop' }, secrets: { '/key': 'c@1' } };
+Object.assign(responses, { secrets: { items: [{ name: 'c', used_by: ['service git-shop'] }] }, services: { items: [{ name: 'git-shop', spec: { machine } }] } });
+open('do/secret-apply/c', 'smartnode up -p shop --git');
+same([S.form.request.method, S.form.request.body], ['PUT', settings]);
+delete responses.services;
+
 delete responses['projects/shop'];
 open('projects', 'Not deployed yet', 'shoppoll failed');
 visit(['projects', 'shop'], MEMBER);
