@@ -198,7 +198,11 @@ pub(crate) async fn run(session: &mut Session, command: SecretCommand) -> Result
             let secret = set(session, &name, &SetSecret::from_bytes(read_value(&file)?)).await?;
             for user in &secret.used_by {
                 if let Some((kind, user)) = user.split_once(' ') {
-                    let command = format!("smartnode {kind} update {user} --secret {name}");
+                    // An update of a follower would end its access.
+                    let command = match crate::git::source_of_service(session, user).await {
+                        Some(it) => format!("smartnode up -p {} --git {}", it.name, it.settings.url),
+                        None => format!("smartnode {kind} update {user} --secret {name}"),
+                    };
                     session.info(&format!("{kind} {user} uses the old value until you run: {command}"));
                 }
             }

@@ -33,6 +33,7 @@ fn project_follows_its_branch_with_a_rollback_and_a_preview() {
 
     // The follower has polled several times since the rollback.
     wait_page(cluster, "shop.test", "v1");
+    assert!(cluster.run_ok("git list").stdout.contains("replaced"));
     assert_eq!(source.versions_of(&first), ["succeeded"; 2]);
     assert_eq!(source.versions_of(&second), ["succeeded"]);
     source.expect("main", &repository.push_version("main", "v3"), "released");

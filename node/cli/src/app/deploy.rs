@@ -307,6 +307,9 @@ pub(crate) async fn run(session: &mut Session, mut args: DeployArgs) -> Result<(
         return Ok(());
     };
     let app = get_app_with_urls(session, name).await?;
+    if let Some(isolation) = &isolation {
+        source::remove_stale_secrets(session, &app, isolation).await?;
+    }
     if !request.preview {
         rollout.finish(session, true).await?;
         return output::print_object(session.global.output, &app, name, || format!("{}\n", app.url));

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use fabric::model::Domain;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{APP_PORT, APP_VARIABLE_PREFIX, Attachment, MachineSpec, SetSecret};
+use smartnode_api_types::types::{
+    APP_PORT, APP_VARIABLE_PREFIX, App, Attachment, MachineSpec, SetSecret, UpdateAppSecrets,
+};
 use smartnode_compose::preview::Preview;
 use smartnode_platform::worker::{Binding, Manifest};
 use smartnode_settings::error::{Exit, Result};
 
 use super::args::{DeployArgs, Engine};
+use super::change::submit_change;
 use super::choice;
 use super::view::get_app;
 use crate::git::{Isolation, source_variables};
@@ -102,6 +105,16 @@ async fn adapt_preview(
         args.engine = args.engine.or(Some(engine).filter(|it| *it == Engine::Quickjs && !choice::is_plain(source)));
     }
     Ok(secrets.iter().map(|(name, value)| (name.clone(), SetSecret { value: value.clone(), hex: false })).collect())
+}
+
+/// Deletes the secrets that the previews' file no longer has.
+pub(super) async fn remove_stale_secrets(session: &mut Session, app: &App, isolation: &Isolation) -> Result<()> {
+    let delete = Vec::from_iter(app.secrets.iter().filter(|name| !isolation.secrets.contains_key(*name)).cloned());
+    if !delete.is_empty() {
+        let change = UpdateAppSecrets { delete, ..UpdateAppSecrets::default() };
+        submit_change(session, &app.name, ops::UpdateAppSecrets::at(session.tenant(), &app.name).body(&change)).await?;
+    }
+    Ok(())
 }
 
 /// Cuts a preview's links to other apps, and returns the bindings that it loses. Private stores do not cover queues,

@@ -69,6 +69,12 @@ pub(super) async fn run(session: &mut Session, command: LifecycleCommand) -> Res
         LifecycleAction::Stop => apply(session, action, ops::StopProject::at(session.tenant(), &name)).await?,
         LifecycleAction::Restart => apply(session, action, ops::RestartProject::at(session.tenant(), &name)).await?,
     }
+    if action == LifecycleAction::Stop
+        && let Some(source) = crate::git::lookup(session, &name).await.filter(|source| source.problem.is_none())
+    {
+        let pause = format!("smartnode service stop {}", source.service);
+        session.info(&format!("warning: the next commit starts {name} again; to pause its source, run `{pause}`"));
+    }
     session.report_done(&format!("project {name} {}", action.participle()))
 }
 

@@ -11,6 +11,7 @@ use smartnode_api_types::types::{
     App, Domain, GitBranchStatus, GitKind, GitSource, GitStatus, List, Operation, Project,
 };
 
+use super::observed::Observed;
 use super::outcome::Release;
 use crate::output::print_diagnostic;
 
@@ -111,6 +112,19 @@ impl Api {
         }
         let app = self.app(name).await?;
         Ok(app.versions.iter().map(|it| it.number).fold(app.version, u32::max).into())
+    }
+
+    /// Checks what users have done to released branches. Omits those whose request fails.
+    pub(super) async fn observe(&self, branches: Vec<GitBranchStatus>) -> Vec<(GitBranchStatus, Observed)> {
+        let mut all = Vec::new();
+        for status in branches {
+            let observed = match status.kind {
+                GitKind::App => self.app(&status.name).await.map(|app| Observed::of_app(&status, &app)),
+                _ => self.project(&status.name).await.map(|project| Observed::of_project(&status, &project)),
+            };
+            all.extend(observed.map(|observed| (status, observed)));
+        }
+        all
     }
 
     pub(super) async fn release(&self, status: &GitBranchStatus) -> Result<Release> {

@@ -73,6 +73,12 @@ pub(super) fn record(branches: &mut Vec<GitBranchStatus>, status: GitBranchStatu
     }
 }
 
+/// Marks a preview for removal. It returns only with a new commit.
+pub(super) fn expire(status: &mut GitBranchStatus, reason: &str, now_ms: u64) {
+    (status.state, status.message) = (GitState::Expired, Some(reason.to_owned()));
+    (status.url, status.retry_ms, status.attempts, status.updated_ms) = (None, None, 0, now_ms);
+}
+
 fn find<'a>(branches: &'a [GitBranchStatus], branch: &str) -> Option<&'a GitBranchStatus> {
     branches.iter().find(|status| status.branch == branch)
 }
@@ -201,14 +207,15 @@ impl Facts<'_> {
                 }
             };
             if !self.is_busy(status) {
-                (status.state, status.message) = (GitState::Expired, Some(reason.to_owned()));
-                (status.url, status.retry_ms, status.attempts, status.updated_ms) = (None, None, 0, self.now_ms);
+                expire(status, reason, self.now_ms);
             }
         }
     }
 
+    /// A preview whose removal has failed takes no slot, since its node may stay down.
     fn has_free_slot(&self, branches: &[GitBranchStatus]) -> bool {
-        let used = branches.iter().filter(|status| self.has_preview(status)).count();
+        let is_stuck = |status: &GitBranchStatus| status.state == GitState::Expired && status.retry_ms.is_some();
+        let used = branches.iter().filter(|status| self.has_preview(status) && !is_stuck(status)).count();
         self.settings().previews.as_ref().is_some_and(|previews| used < previews.max as usize)
     }
 

@@ -19,6 +19,7 @@ use super::decide::{self, Decision, Facts, Lane, PREVIEW_BRANCHES_MAX, Step};
 use super::git::{GitError, Remote};
 use super::heads::{Heads, Listing, is_preview};
 use super::job::{self, Context, Progress};
+use super::observed::Observed;
 use super::process::log;
 use crate::output::{now_ms, print_diagnostic};
 
@@ -49,6 +50,8 @@ struct Poll {
     polls: u64,
     listing: Result<Listing, GitError>,
     host_key: Option<String>,
+    /// The released branches, with their status when the poll began.
+    observed: Vec<(GitBranchStatus, Observed)>,
 }
 
 /// When to poll.
@@ -202,14 +205,21 @@ impl Driver {
         let interval = Duration::from_millis(self.source.settings.interval_ms);
         if self.poll.is_empty() && self.schedule.start(interval, Instant::now()) {
             let (remote, settings, polls) = (self.remote(), self.source.settings.clone(), self.source.polls);
+            let (api, mut released) = (self.api.clone(), self.source.status.branches.clone());
+            released.retain(|status| status.state == GitState::Released);
             self.poll.spawn(async move {
-                let (listing, host_key) = remote.list(&settings).await;
-                Poll { polls, listing, host_key }
+                let ((listing, host_key), observed) = tokio::join!(remote.list(&settings), api.observe(released));
+                Poll { polls, listing, host_key, observed }
             });
         }
     }
 
-    fn finish_poll(&mut self, Poll { polls, listing, host_key }: Poll) {
+    fn finish_poll(&mut self, Poll { polls, listing, host_key, observed }: Poll) {
+        for (before, observed) in observed {
+            if let Some(status) = self.source.status.branches.iter_mut().find(|status| **status == before) {
+                observed.apply(status, before.name != self.source.name, now_ms());
+            }
+        }
         if let Some(key) = host_key.filter(|key| key.len() <= GIT_HOST_KEYS_BYTES_MAX) {
             print_diagnostic(&format!("pinned the server's host key: {key}"));
             self.source.status.host_key = Some(key);

@@ -26,8 +26,8 @@ const MESSAGE_BYTES_MAX: u64 = 16 << 10;
 const KEY_FILE: &str = "key";
 const KNOWN_HOSTS_FILE: &str = "known_hosts";
 /// Git has one exit code for all failures. These only select the wording of the error.
-const DENIED_MESSAGES: [&str; 4] =
-    ["could not read Username", "Authentication failed", "error: 403", "Permission denied ("];
+const DENIED_MESSAGES: [&str; 5] =
+    ["could not read Username", "Authentication failed", "error: 403", "Permission denied (", "is not authorized to"];
 
 const ENVIRONMENT: [(&str, &str); 8] = [
     ("PATH", "/usr/local/bin:/usr/bin:/bin"),

@@ -191,7 +191,9 @@ impl Runner {
             child::Release { source: &context.api.source, settings: &context.settings, commit: &commit, is_app };
         let client = context.sandbox.spawn(&release.arguments(), &checkout.files, context.input(&status.branch)?)?;
         tokio::select! {
-            exited = client::wait(self.client.insert(client), &status.branch) => exited,
+            exited = client::wait(self.client.insert(client), &status.branch) => {
+                exited.map(|it| Exited { message: it.message.replace(&format!("{}/", checkout.files.display()), ""), ..it })
+            }
             never = context.report_submission(status) => match never {},
         }
     }

@@ -12,6 +12,7 @@ mod git;
 mod heads;
 mod hook;
 mod job;
+mod observed;
 mod outcome;
 mod process;
 mod signature;

@@ -154,7 +154,11 @@ pub(super) fn after_release(mut status: GitBranchStatus, outcome: Outcome, now_m
         }
         Err(Failed { cause, message }) => {
             let retry_ms = (status.attempts < cause.attempts_max()).then(|| retry_time(status.attempts, now_ms));
-            (GitState::Failed, Some(git_text(&message, GIT_MESSAGE_BYTES_MAX)), retry_ms)
+            (
+                GitState::Failed,
+                Some(git_text(&message.replace("\nhint: ", "; hint: "), GIT_MESSAGE_BYTES_MAX)),
+                retry_ms,
+            )
         }
     };
     GitBranchStatus { updated_ms: now_ms, ..status }

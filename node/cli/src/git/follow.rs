@@ -114,16 +114,36 @@ async fn find_source(
     let call = ops::ListGitSources::at(session.tenant()).full_page().linearizable();
     let page = session.client.call(call.clone()).await.map_err(view::explain_old_node)?;
     let sources = if page.next_cursor.is_some() { list_all(session, call).await?.items } else { page.items };
-    let name = name.map_or_else(|| flags.choose_name(url, &sources), |name| Ok(name.to_owned()))?;
-    let existing = sources.into_iter().find(|source| source.name == name);
-    Ok(existing.unwrap_or(GitSource { name, ..GitSource::default() }))
+    let chosen = name.map_or_else(|| flags.choose_name(url, &sources), |name| Ok(name.to_owned()))?;
+    if let Some(existing) = sources.into_iter().find(|source| source.name == chosen) {
+        return Ok(existing);
+    }
+    if let Some(kind) = running_kind(session, &chosen).await? {
+        let effect = "each commit replaces its version, and deletes the services that the repository lacks";
+        if name.is_none() {
+            let hint =
+                format!("choose a new name with -p NAME, or deploy that {kind} from git with -p {chosen}; {effect}");
+            return Err(CliError::new(Exit::Conflict, format!("{kind} {chosen} already exists")).hint(hint));
+        }
+        session.info(&format!("{kind} {chosen} already exists; {effect}"));
+    }
+    Ok(GitSource { name: chosen, ..GitSource::default() })
+}
+
+/// Whether a project or an app has the name.
+async fn running_kind(session: &mut Session, name: &str) -> Result<Option<&'static str>> {
+    let project = found(session.client.call(ops::GetProject::at(session.tenant(), name).linearizable()).await)?;
+    let app = found(session.client.call(ops::GetApp::at(session.tenant(), name).linearizable()).await)?;
+    Ok(project.map(|_| "project").or(app.map(|_| "app")))
 }
 
 /// Describes what new settings do to a source's follower and previews.
-fn side_effects(before: &GitSource, settings: &GitSettings) -> Vec<String> {
+fn side_effects(before: &GitSource, settings: &GitSettings, now_ms: u64) -> Vec<String> {
     let service = &before.service;
     let resumed = before.problem.as_ref().map(|_| format!("this resumes the source, and resets its service {service}"));
-    let (kept, ended): (Vec<_>, Vec<_>) = removal::previews(before).partition(|it| is_preview(settings, &it.branch));
+    let ttl_ms = settings.previews.as_ref().map_or(0, |it| it.ttl_ms);
+    let (kept, ended): (Vec<_>, Vec<_>) = removal::previews(before)
+        .partition(|it| is_preview(settings, &it.branch) && now_ms.saturating_sub(it.updated_ms) < ttl_ms);
     let surplus = kept.len().saturating_sub(settings.previews.as_ref().map_or(0, |it| it.max as usize));
     let mut effects = Vec::from_iter(resumed);
     effects.extend(ended.iter().map(|it| format!("this deletes preview {} with its data", it.name)));
@@ -138,7 +158,7 @@ pub(crate) async fn follow(session: &mut Session, request: FollowRequest<'_>) ->
     let before = find_source(session, (name, url), flags).await?;
     let (name, current) = (&before.name, &before.settings);
     let (settings, since_ms) = (flags.apply((name, url), shared, current.clone())?, output::now_ms());
-    side_effects(&before, &settings).iter().for_each(|effect| session.info(effect));
+    side_effects(&before, &settings, since_ms).iter().for_each(|effect| session.info(effect));
     let (Some(mut source), hook_secret) = store(session, (name, flags), settings).await? else { return Ok(()) };
     session.info(&format!("{name} in tenant {} follows branch {} of {url}", session.tenant(), source.settings.branch));
     let is_new = hook_secret.is_some() || current.hook != source.settings.hook;
@@ -180,9 +200,10 @@ mod tests {
         let settings = |pattern: &str, max: u32| -> GitSettings {
             serde_json::from_value(json!({ "previews": { "pattern": pattern, "max": max } })).unwrap()
         };
-        assert!(side_effects(&source, &settings("*", 3)).is_empty());
+        assert!(side_effects(&source, &settings("*", 3), 0).is_empty());
+        assert_eq!(side_effects(&source, &settings("*", 3), u64::MAX).len(), 3);
         source.problem = Some("paused".to_owned());
-        let effects = side_effects(&source, &settings("f/*", 1));
+        let effects = side_effects(&source, &settings("f/*", 1), 0);
         assert_eq!(effects.len(), 3, "{effects:?}");
         assert!(effects[0].contains("resumes") && effects[1].contains("g-c") && effects[2].contains("1 preview"));
     }

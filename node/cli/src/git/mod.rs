@@ -21,7 +21,9 @@ pub(crate) use self::follow::{FollowRequest, follow};
 pub(crate) use self::preview::{CommitArgs, Isolation, PreviewArgs, source_variables};
 pub(crate) use self::removal::{announce_end, finish_end, remove_preview};
 pub(crate) use self::settings::{SharedFlags, SourceArgs, parse_domain};
-pub(crate) use self::view::{describe_commit, describe_source, lookup, warn_if_followed};
+pub(crate) use self::view::{
+    REPLACED_MESSAGE, describe_commit, describe_source, lookup, source_of_service, warn_if_followed,
+};
 use crate::flags::{Tail, parse_tail};
 use crate::lists::list_all;
 use crate::merged_logs::{LogSelection, print_logs};

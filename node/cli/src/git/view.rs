@@ -3,12 +3,15 @@
 use fabric::human;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Commit, GitBranchStatus, GitSource, GitState};
+use smartnode_api_types::types::{Commit, GitBranchStatus, GitSource, GitState, git_follower_service};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::flags::Output;
 use crate::output::{self, Row};
 use crate::session::Session;
+
+/// The message of a released commit while the version of another runs.
+pub(crate) const REPLACED_MESSAGE: &str = "replaced by a rollback or a manual deployment";
 
 /// Replaces the error of a node that has no git sources.
 pub(super) fn explain_old_node(failure: Failure) -> CliError {
@@ -27,6 +30,11 @@ pub(super) async fn get(session: &mut Session, name: &str) -> Result<GitSource> 
 /// The source of a project or app, for a note. A failure counts as none.
 pub(crate) async fn lookup(session: &mut Session, name: &str) -> Option<GitSource> {
     session.client.call(ops::GetGitSource::at(session.tenant(), name)).await.ok()
+}
+
+/// The source whose follower has this name.
+pub(crate) async fn source_of_service(session: &mut Session, service: &str) -> Option<GitSource> {
+    lookup(session, service.strip_prefix(&git_follower_service(""))?).await
 }
 
 /// Reports that a manual deployment or rollback is temporary.
@@ -54,7 +62,9 @@ fn state_name(status: &GitBranchStatus) -> &'static str {
         GitState::Fetching => "fetching",
         GitState::Building => "building",
         GitState::Releasing => "releasing",
+        GitState::Released if status.message.as_deref() == Some(REPLACED_MESSAGE) => "replaced",
         GitState::Released => "released",
+        GitState::Failed if status.name.is_empty() => "waiting",
         GitState::Failed if status.retry_ms.is_some() => "retrying",
         GitState::Failed => "failed",
         GitState::Expired => "expired",

@@ -3,6 +3,7 @@
 mod bad_input;
 mod credentials;
 mod interruptions;
+mod irreversible;
 mod node_loss;
 mod previews;
 mod soak;
@@ -160,6 +161,7 @@ fn a_follower_on_a_worker_builds_and_releases() {
     cluster.run_ok(&format!("{UP} --git {} --interval 1s", repository.url));
     assert_eq!(host_of(Source::new(&cluster, "shop"), "git-source"), 1);
     wait_page(&cluster, DOMAIN, "v1");
+    assert!(!cluster.run_ok("protect status").stdout.contains("build-"), "a builder needs no protection");
 
     // The follower outlives the daemon that serves its socket.
     cluster.restart(1);

@@ -147,6 +147,12 @@ fn app_preview_has_its_own_stores_and_leaves_nothing() {
     }
     wait_page(cluster, "shop.test", ",real,real,1");
 
+    // A secret ends with its line in the file.
+    for (flags, expected) in [("--preview-of-secrets values", "shop,test,,0"), ("", "shop,,,0")] {
+        deploy(&format!("{PREVIEW} {flags}")).ok();
+        wait_page(cluster, &find_preview(cluster, "-web").1, expected);
+    }
+
     let config = json!({ "main": "main.js", "compatibility_date": "2024-01-01", "build": { "command": ": > ran" } });
     write(cluster, "wrangler.json", config);
     deploy(&format!("{PREVIEW} --engine workerd")).expect_failure("cannot run in a deployment from git");

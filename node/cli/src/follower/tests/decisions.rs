@@ -256,6 +256,18 @@ fn branches_beyond_the_maximum_wait_for_a_slot_and_a_lower_maximum_removes_the_o
 }
 
 #[test]
+fn a_preview_that_cannot_be_removed_frees_its_slot() {
+    let mut follower = Follower::new();
+    follower.release("pr/1", "p");
+    follower.release("pr/2", "q");
+    follower.push("pr/3", "r");
+    follower.delete("pr/1");
+    assert_eq!(follower.decide(), ["remove pr/1"]);
+    follower.finish(failed(Cause::Outage));
+    assert_eq!(follower.decide(), ["release r"]);
+}
+
+#[test]
 fn a_thousand_branches_leave_space_for_the_followed_one() {
     let mut follower = Follower::new();
     (0..1_000).for_each(|number| follower.push(&format!("pr/{number}"), "p"));

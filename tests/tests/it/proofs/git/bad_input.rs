@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::thread;
 
 use ring::hmac;
-use serde_json::{Value, json};
 use smartnode_tests::git::{Repository, Source, add_domains, pack_images, pages_during, wait_page, web_project};
 use smartnode_tests::{Cluster, http};
 
@@ -33,7 +32,7 @@ fn signature(secret: &str) -> String {
     tag.as_ref().iter().fold("X-Hub-Signature-256: sha256=".to_owned(), |text, byte| format!("{text}{byte:02x}"))
 }
 
-fn start(tag: &str, flags: &str) -> (Cluster, Repository) {
+pub(super) fn start(tag: &str, flags: &str) -> (Cluster, Repository) {
     let cluster = Cluster::with_ingress(1, tag);
     pack_images(&cluster, "default");
     add_domains(&cluster, "default");
@@ -134,29 +133,13 @@ fn branch_names_and_subjects_are_only_text() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_commit_changes_a_writable_directory_only_on_request() {
-    let (cluster, repository) = &start("gwrite", "--interval 1s");
-    let (source, mut project) = (Source::new(cluster, "shop"), web_project("v1"));
-    let push = |project: &Value, text: &str| {
-        repository.write("compose.yaml", project);
-        repository.write("site/page", text);
-        repository.push("main", text)
-    };
-    let mounted = || {
-        let machine = source.get("services/shop-web")["machines"][0]["name"].take();
-        cluster.run_ok(&format!("machine exec {} -- cat /site/page", machine.as_str().unwrap())).stdout
-    };
-    project["services"]["web"]["volumes"] = json!(["./site:/site"]);
-    source.expect("main", &push(&project, "first"), "released");
-    expect_failure(source, &push(&project, "second"), "1 file in directory site");
-    assert_eq!(mounted(), "first");
-
-    project["services"]["web"]["x-folder"] = json!("volume");
-    source.expect("main", &push(&project, "third"), "released");
-    assert_eq!(mounted(), "third");
-
-    project["services"]["web"]["x-folder"] = json!("content");
-    project["services"]["web"]["volumes"] = json!(["./site:/site:ro"]);
-    source.expect("main", &push(&project, "fourth"), "released");
-    assert_eq!(mounted(), "fourth");
+fn a_source_that_cannot_poll_raises_an_alert() {
+    let (cluster, repository) = &start("galert", "--interval 1s");
+    let source = Source::new(cluster, "shop");
+    let has_alert = || cluster.run("status -o json").stdout.contains("git-not-following");
+    assert!(!has_alert());
+    cluster.run_ok(&format!("up --git {} --branch missing --detach", repository.url));
+    source.wait("the alert fires", || has_alert().then_some(()));
+    repository.push("missing", "Add the branch");
+    source.wait("the alert resolves", || (!has_alert()).then_some(()));
 }

@@ -76,7 +76,10 @@ fn previews_are_isolated_cloned_on_request_limited_and_expire() {
     assert_eq!(resources(cluster), production, "an expired preview waits for a new commit");
 
     cluster.run_ok(&format!("{up} --preview-ttl 1h"));
-    source.expect("try/third", &repository.push("try/third", "Continue"), "released");
+    let resumed = source.expect("try/third", &repository.push("try/third", "Continue"), "released");
+    cluster.run_ok(&format!("down -p {} --yes", name(&resumed)));
+    source.wait("a preview that was taken down is removed", || (resources(cluster) == production).then_some(()));
+    source.expect("try/third", &repository.push("try/third", "Return"), "released");
     cluster.run_ok("git unfollow shop --yes");
     assert_eq!(resources(cluster)[1..], production[1..]);
     assert_eq!(run_in(cluster, "shop", "cat /data/orders"), "order\n");
