@@ -136,18 +136,7 @@ function createForm() {
 }
 
 /** @type {(pattern: string, text: string) => boolean} */
-function matchesPattern(pattern, text) {
-  const [first, ...parts] = pattern.split('*');
-  const last = parts.pop();
-  if (last === undefined) return text === first;
-  let end = first.length;
-  const hasParts = parts.every((part) => {
-    const start = text.indexOf(part, end);
-    end = start + part.length;
-    return start >= 0;
-  });
-  return text.startsWith(first) && hasParts && text.slice(end).endsWith(last);
-}
+const matchesPattern = (pattern, text) => new RegExp(`^${pattern.replace(/[$()+.?[\\\]^{|}]/g, '\\$&').replace(/\*+/g, '.*')}$`).test(text);
 
 /**
  * The previews that the edited fields delete. Another repository may lack any of the branches.
@@ -168,7 +157,6 @@ function editForm(name) {
     ...base,
     title: `Source of ${name}`,
     up: sourcePage(name),
-    intro: 'Saving deploys the newest commit, also after a rollback.',
     says: (result, values) => [...base.says(result, values), source.problem && warning('This resumes the source'),
       ...ending.map((it) => warning(`This can delete preview ${it.name} with its data`))],
     confirm: ending.length > 0 && name,

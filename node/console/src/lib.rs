@@ -66,7 +66,7 @@ struct ServedFile {
 
 impl ServedFile {
     fn new(path: String, text: &'static str) -> Self {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
         // Writes to memory do not fail.
         let gzipped = encoder.write_all(text.as_bytes()).and_then(|()| encoder.finish()).unwrap_or_default();
         ServedFile { path, text, gzipped, etag: format!("W/\"{}\"", &blake3::hash(text.as_bytes()).to_hex()[..16]) }
