@@ -56,7 +56,7 @@ check-arm64: ## cross-build for ARM64, and run that binary as a witness under qe
 	./scripts/test-witness target/quick/smartnode \
 	  qemu-aarch64 -L /usr/aarch64-linux-gnu target/arm64/aarch64-unknown-linux-gnu/debug/smartnode
 
-test-client: ## type-check the client for macOS, and test it on Linux against a cluster (root; needs micromamba)
+test-client: ## type-check the client for macOS, and test it on Linux against a cluster (root; needs rustup and micromamba)
 	@./scripts/setup packages nextest macos
 	./scripts/check-macos
 	cargo build --profile quick --locked --workspace --all-targets
@@ -101,7 +101,7 @@ test-api: ## check the API against its OpenAPI document with Schemathesis (root)
 	@./scripts/setup packages api
 	./scripts/test-api
 
-test-miniflare: ## confirm that the checks of Workers bindings expect Miniflare's results; needs Node.js 22.19, or micromamba to install it
+test-miniflare: ## confirm that the checks of Workers bindings expect Miniflare's results
 	./scripts/test-miniflare
 
 bench: ## benchmark against etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 updates the manual's figures
