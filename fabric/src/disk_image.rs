@@ -123,7 +123,7 @@ fn check_qcow2(file: &mut ImageFile<'_>, header: &[u8]) -> Result {
     let has_subclusters = read_be(header, 4, 4) >= 3 && read_be(header, 72, 8) & 16 != 0;
     let entry_bytes = if has_subclusters { 16 } else { 8 };
     let l1 = file.read(read_be(header, 40, 8), read_be(header, 36, 4) * 8)?;
-    for (table, index) in in_file_order(l1.chunks_exact(8).map(|entry| read_be(entry, 0, 8) & OFFSET_MASK)) {
+    for (table, index) in in_file_order(l1.as_chunks::<8>().0.iter().map(|entry| read_be(entry, 0, 8) & OFFSET_MASK)) {
         let first = index * (cluster / entry_bytes as u64);
         for (entry, number) in file.read(table, cluster)?.chunks_exact(entry_bytes).zip(first..) {
             let descriptor = read_be(entry, 0, 8);
@@ -163,9 +163,9 @@ fn check_vmdk(file: &mut ImageFile<'_>, mut header: Vec<u8>) -> Result {
     let directory_bytes = disk_sectors.div_ceil(grain_sectors * entries).saturating_mul(4);
     let directory = file.read(read_le(&header, 56, 8).saturating_mul(SECTOR_BYTES), directory_bytes)?;
     let mut last = None;
-    for (table, index) in in_file_order(directory.chunks_exact(4).map(|entry| read_le(entry, 0, 4))) {
+    for (table, index) in in_file_order(directory.as_chunks::<4>().0.iter().map(|entry| read_le(entry, 0, 4))) {
         let table = file.read(table * SECTOR_BYTES, entries * 4)?;
-        let grains = table.chunks_exact(4).map(|entry| read_le(entry, 0, 4)).zip(index * entries..);
+        let grains = table.as_chunks::<4>().0.iter().map(|entry| read_le(entry, 0, 4)).zip(index * entries..);
         // 0 is an unallocated grain, and 1 a grain of zeros.
         last = last.max(grains.filter(|(sector, _)| *sector > 1).max());
     }
@@ -178,8 +178,8 @@ fn check_vmdk(file: &mut ImageFile<'_>, mut header: Vec<u8>) -> Result {
 }
 
 /// The entry of a VHDX region or metadata table whose GUID starts with `id`.
-fn vhdx_entry(entries: &[u8], id: u64) -> Result<&[u8]> {
-    entries.chunks_exact(32).find(|entry| read_le(entry, 0, 4) == id).ok_or(DiskImageError::Corrupt)
+fn vhdx_entry(entries: &[u8], id: u64) -> Result<&[u8; 32]> {
+    entries.as_chunks::<32>().0.iter().find(|entry| read_le(*entry, 0, 4) == id).ok_or(DiskImageError::Corrupt)
 }
 
 fn check_vhdx(file: &mut ImageFile<'_>) -> Result {
@@ -197,7 +197,7 @@ fn check_vhdx(file: &mut ImageFile<'_>) -> Result {
     // One entry for a sector bitmap follows each chunk of blocks.
     let chunk_blocks = (sector_bytes << 23) / block_bytes;
     let table = file.read(read_le(allocation, 16, 8), read_le(allocation, 24, 4))?;
-    let entries = table.chunks_exact(8).map(|entry| read_le(entry, 0, 8)).zip(0..);
+    let entries = table.as_chunks::<8>().0.iter().map(|entry| read_le(entry, 0, 8)).zip(0..);
     let blocks = entries.filter(|(_, index)| index % (chunk_blocks + 1) != chunk_blocks).map(|(entry, _)| entry);
     for (entry, number) in blocks.zip(0_u64..).filter(|(entry, _)| entry & 7 == FULLY_PRESENT) {
         file.require_range(entry >> 20 << 20, block_bytes.min(disk_bytes.saturating_sub(number * block_bytes)))?;
@@ -209,7 +209,7 @@ fn check_vhdx(file: &mut ImageFile<'_>) -> Result {
 /// lack it.
 fn check_partitions(file: &mut ImageFile<'_>, mbr: &[u8]) -> Result {
     const GPT_PROTECTIVE_TYPE: u8 = 0xee;
-    let entries = || mbr[446..510].chunks_exact(16);
+    let entries = || mbr[446..510].as_chunks::<16>().0.iter();
     // Invalid boot flags mean that these bytes are boot code and there is no partition table.
     if entries().any(|entry| entry[0] & 0x7f != 0) {
         return Ok(());

@@ -66,6 +66,7 @@ pub use token::api::{API_TOKEN_PREFIX, ApiToken};
 pub use token::site::SiteToken;
 pub use token::{JoinToken, TokenError, contains_token};
 pub use traffic_threads::{enable_traffic_threads, enter_traffic_threads, traffic_thread_count};
+pub use transport::crypto_provider;
 pub use transport::data::{DataError, DataPath, DataService, DatagramHandler, PathState};
 pub use transport::join::{
     JoinError, JoinRequest, JoinResponse, Joiner, RenewRequest, RenewResponse, identify_voter, request_join,

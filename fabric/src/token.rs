@@ -69,7 +69,7 @@ impl JoinToken {
 /// Writes bytes in base32. Five bytes are eight characters, and all tokens have a multiple of five bytes, so there is
 /// never padding.
 fn write_base32(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
-    for group in bytes.chunks_exact(5) {
+    for group in bytes.as_chunks::<5>().0 {
         let bits = group.iter().fold(0u64, |bits, byte| bits << 8 | u64::from(*byte));
         for at in (0..8).rev() {
             write!(f, "{}", ALPHABET[(bits >> (at * 5)) as usize & 31] as char)?;
@@ -81,7 +81,7 @@ fn write_base32(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
 /// Decodes base32 digit values into bytes.
 fn decode_base32(digits: &[usize]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(digits.len() * 5 / 8);
-    for group in digits.chunks_exact(8) {
+    for group in digits.as_chunks::<8>().0 {
         let bits = group.iter().fold(0u64, |bits, digit| bits << 5 | *digit as u64);
         bytes.extend(&bits.to_be_bytes()[3..]);
     }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use fabric::{Digest, NodeId, records};
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftVote;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -325,24 +325,27 @@ impl TryFrom<AppendV1> for AppendEntriesRequest<TC> {
     }
 }
 
-impl From<AppendEntriesResponse<TC>> for AppendResponseV1 {
-    fn from(response: AppendEntriesResponse<TC>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => AppendResponseV1::Success,
-            AppendEntriesResponse::PartialSuccess(id) => AppendResponseV1::Partial(id.map(Into::into)),
-            AppendEntriesResponse::Conflict => AppendResponseV1::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendResponseV1::HigherVote((&vote).into()),
+impl AppendResponseV1 {
+    /// `last` is the last log id of the request.
+    pub(crate) fn new(result: AppendResult<TC>, last: Option<LogId>) -> Self {
+        match result {
+            Ok(matched) if matched == last => AppendResponseV1::Success,
+            Ok(matched) => AppendResponseV1::Partial(matched.map(Into::into)),
+            Err(AppendError::Conflict { .. }) => AppendResponseV1::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendResponseV1::HigherVote((&vote).into()),
         }
     }
-}
 
-impl From<AppendResponseV1> for AppendEntriesResponse<TC> {
-    fn from(response: AppendResponseV1) -> Self {
-        match response {
-            AppendResponseV1::Success => AppendEntriesResponse::Success,
-            AppendResponseV1::Partial(id) => AppendEntriesResponse::PartialSuccess(id.map(Into::into)),
-            AppendResponseV1::Conflict => AppendEntriesResponse::Conflict,
-            AppendResponseV1::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
+    /// `None` if no follower could give this response to the request.
+    pub(crate) fn into_result(self, request: &AppendEntriesRequest<TC>) -> Option<AppendResult<TC>> {
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
+        match self {
+            AppendResponseV1::Success => Some(Ok(last)),
+            AppendResponseV1::Partial(id) => {
+                Some(id.map(Into::into)).filter(|id| (previous..=last).contains(id)).map(Ok)
+            }
+            AppendResponseV1::Conflict => Some(Err(AppendError::Conflict { log_id: previous?, hint: None })),
+            AppendResponseV1::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote.into()))),
         }
     }
 }
@@ -352,16 +355,20 @@ impl From<&VoteRequest<TC>> for VoteRequestV1 {
         VoteRequestV1 {
             vote: (&request.vote).into(),
             last: request.last_log_id.map(Into::into),
-            is_leadership_transfer: request.leadership_transfer,
+            is_leadership_transfer: request.leadership_transfer_from.is_some(),
         }
     }
 }
 
-impl From<VoteRequestV1> for VoteRequest<TC> {
-    fn from(request: VoteRequestV1) -> Self {
-        let mut out = VoteRequest::new(request.vote.into(), request.last.map(Into::into));
-        out.leadership_transfer = request.is_leadership_transfer;
-        out
+impl VoteRequestV1 {
+    /// The message does not name the leader that has authorized a transfer. That is the leader of the term before the
+    /// candidate's, so it is `current`, the receiver's vote, if the term matches.
+    pub(crate) fn into_request(self, current: Vote) -> VoteRequest<TC> {
+        let is_authorized =
+            self.is_leadership_transfer && self.vote.term.checked_sub(1) == Some(VoteV1::from(&current).term);
+        let mut request = VoteRequest::new(self.vote.into(), self.last.map(Into::into));
+        request.leadership_transfer_from = is_authorized.then_some(current);
+        request
     }
 }
 

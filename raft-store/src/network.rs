@@ -20,8 +20,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    self, AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
@@ -102,7 +102,7 @@ impl Client {
     fn skips_heartbeat(&mut self) -> bool {
         let Some(heartbeats) = &mut self.heartbeats else { return false };
         let machine = self.shared.read();
-        let is_standby = machine.membership.membership().learner_ids().any(|member| member.0 == self.target);
+        let is_standby = machine.membership.membership().non_write_voter_ids().any(|member| member.0 == self.target);
         is_standby && !heartbeats.is_due(Instant::now(), machine.applied_index())
     }
 
@@ -241,7 +241,7 @@ impl RaftNetworkV2<TC> for Client {
         &mut self,
         request: AppendEntriesRequest<TC>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TC>, RPCError<TC>> {
+    ) -> Result<raft::AppendResult<TC>, RPCError<TC>> {
         // openraft uses the heartbeat timeout for every append. An append with entries needs longer, because it waits
         // for the follower's disk.
         let (action, append) = (RPCTypes::AppendEntries, self.seal_for_witness(AppendV1::from(&request))?);
@@ -249,14 +249,15 @@ impl RaftNetworkV2<TC> for Client {
             true => self.call_measured(action, APPEND, &append, &option).await?,
             false => self.call(action, APPEND, &append, self.pace.real_duration(APPEND_TIMEOUT)).await?,
         };
-        Ok(wire::decode::<AppendResponseV1>(&bytes).map_err(decode_error)?.into())
+        let result = wire::decode::<AppendResponseV1>(&bytes).map_err(decode_error)?.into_result(&request);
+        Ok(result.ok_or_else(|| NetworkError::from_string("the response does not match the append"))?)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TC>, RPCError<TC>>>, RPCError<TC>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<raft::AppendResult<TC>, RPCError<TC>>>, RPCError<TC>>>
     where
         S: Stream<Item = AppendEntriesRequest<TC>> + OptionalSend + Unpin + 'static,
     {
@@ -416,8 +417,9 @@ impl Server {
         self.unseal(peer, &mut request)?;
         let committed = request.committed.filter(|id| id.term == request.vote.term).map(|id| id.index);
         let request = AppendEntriesRequest::try_from(request).map_err(|error| refusal("invalid", error))?;
-        let response = self.raft.append_entries(request).await.map_err(|error| self.on_raft_error(error))?;
-        let response = AppendResponseV1::from(response);
+        let last = request.last_log_id();
+        let result = self.raft.append_entries(request).await.map_err(|error| self.on_raft_error(error))?;
+        let response = AppendResponseV1::new(result, last);
         let from_leader = !matches!(response, AppendResponseV1::HigherVote(_));
         Ok(AppendResult { response: wire::encode(&response), from_leader, committed })
     }
@@ -432,7 +434,7 @@ impl Server {
         if request.last.map_or((0, 0), |last| (last.term, last.index)) < (self.floor.term, self.floor.index) {
             return Err(refusal("outdated", "the candidate's ledger predates this node's demotion"));
         }
-        let request = VoteRequest::from(request);
+        let request = request.into_request(self.raft.server_metrics().borrow_watched().vote);
         let response = if is_pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
         let response = response.map_err(|error| self.on_raft_error(error))?;
         if self.vote_deferred.load(Ordering::Relaxed) {

@@ -160,7 +160,7 @@ pub(crate) fn raft_config(snapshot_every: u64) -> Config {
         // Re-replicate to a follower whose log has shrunk. By default each leader in turn would panic, so one bad disk
         // would stop every voter. The follower's own startup checks decide whether it may take part.
         allow_log_reversion: Some(true),
-        backoff: "20ms 50ms 100ms ...500ms".into(),
+        backoff: Some("20ms 50ms 100ms ...500ms".into()),
         ..Config::default()
     }
 }

@@ -69,8 +69,30 @@ macro_rules! interposed {
     )*};
 }
 
-// Variadic functions are declared with as many arguments as the kernel takes: the supported targets pass fixed and
-// variadic arguments alike.
+/// Defines overrides of the `open` functions, which take a mode only if they may create a file.
+macro_rules! interposed_open {
+    ($($name:ident($($at:ident)?)),*) => {$(
+        /// # Safety
+        /// Same as the libc function of this name.
+        #[unsafe(no_mangle)]
+        pub(crate) unsafe extern "C" fn $name($($at: c_int,)? path: *const c_char, flags: c_int, mut rest: ...) -> c_int {
+            static REAL_SYMBOL: LibcSymbol = LibcSymbol::new(concat!(stringify!($name), "\0"));
+            let has_mode = flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE;
+            // SAFETY: libc's symbol of this name has this signature, and the caller passes a mode with those flags.
+            unsafe {
+                check_path(path);
+                let mode: mode_t = if has_mode { rest.next_arg() } else { 0 };
+                type Real = unsafe extern "C" fn($($at: c_int,)? *const c_char, c_int, ...) -> c_int;
+                transmute::<*mut c_void, Real>(REAL_SYMBOL.get())($($at,)? path, flags, mode)
+            }
+        }
+    )*};
+}
+
+interposed_open!(open(), open64(), openat(at), openat64(at));
+
+// `syscall` is declared with as many arguments as the kernel takes: the supported targets pass fixed and variadic
+// arguments alike.
 interposed! {
     fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> isize {
         if ambient::is_stepping() && ambient::fill_random(std::slice::from_raw_parts_mut(buffer.cast(), length)) {
@@ -109,10 +131,6 @@ interposed! {
         forbid("the host's DNS resolver");
     }
 
-    fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { check_path(path); }
-    fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { check_path(path); }
-    fn openat(at: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int { check_path(path); }
-    fn openat64(at: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int { check_path(path); }
     fn statx(at: c_int, path: *const c_char, flags: c_int, mask: c_uint, out: *mut c_void) -> c_int { check_path(path); }
     fn rename(from: *const c_char, to: *const c_char) -> c_int { forbid(FILE); }
     fn unlink(path: *const c_char) -> c_int { forbid(FILE); }

@@ -337,7 +337,7 @@ impl Kernel {
     /// Consumes one injected start failure. Returns `false` if none is left.
     fn take_start_failure(&self) -> bool {
         let one_less = |left: u32| left.checked_sub(1);
-        self.failing_starts.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_ok()
+        self.failing_starts.try_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_ok()
     }
 
     /// Stops all machines. Their disks and prepared migration disks survive.

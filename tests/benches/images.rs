@@ -28,7 +28,7 @@ fn write_random_files(directory: &Path, mebibytes: usize, seed: u64) -> Result<(
     std::fs::create_dir_all(directory)?;
     let (mut state, mut content) = (0x9e37_79b9_7f4a_7c15 ^ (seed + 1), vec![0u8; 1 << 20]);
     for number in 0..mebibytes {
-        let noisy = content.chunks_mut(4096).flat_map(|page| page[..2048].chunks_exact_mut(8));
+        let noisy = content.chunks_mut(4096).flat_map(|page| page[..2048].as_chunks_mut::<8>().0.iter_mut());
         for word in noisy {
             state ^= state << 13;
             state ^= state >> 7;

@@ -49,7 +49,7 @@ impl Endpoint {
     pub(crate) fn with_tls(self, domain: &'static str, certificate: CertificateDer<'static>) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add(certificate)?;
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = fabric::crypto_provider();
         provider.cipher_suites = vec![rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
         let builder = ClientConfig::builder_with_provider(Arc::new(provider));
         let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;

@@ -252,7 +252,7 @@ struct Driver {
 impl Driver {
     async fn run(mut self, mut commands: mpsc::Receiver<Command>, mut incoming: mpsc::Receiver<(NodeId, Bytes)>) {
         loop {
-            let due = self.core.next_timer().map_or(Duration::from_secs(3600), |due| due);
+            let due = self.core.next_timer().unwrap_or(Duration::from_secs(3600));
             let mut leave_ack = None;
             tokio::select! {
                 biased;

@@ -6,12 +6,12 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 
 use nix::errno::Errno;
 use parking_lot::Mutex;
-use redb::StorageBackend;
-use redb::backends::FileBackend;
 
+use super::StorageBackend;
 use crate::limits::{HEADROOM_BYTES_MAX, HEADROOM_DISK_BYTES_MIN, HEADROOM_DIVISOR};
 
 /// Bytes to reserve on a disk of `total` bytes; none on a small disk.
@@ -21,7 +21,6 @@ pub(super) fn headroom_bytes(total: u64) -> u64 {
 
 #[derive(Debug)]
 pub(super) struct PreallocatedFile {
-    inner: FileBackend,
     file: File,
     headroom_bytes: u64,
     allocated: Mutex<Allocated>,
@@ -40,12 +39,10 @@ impl PreallocatedFile {
     /// Wraps a writable file and keeps `bytes` preallocated ahead of its writes.
     ///
     /// # Errors
-    /// Fails on IO errors, or if another process has the file open.
+    /// Fails on IO errors.
     pub(super) fn new(file: File, bytes: u64) -> io::Result<Self> {
-        let handle = file.try_clone()?;
-        let inner = FileBackend::new(file).map_err(io::Error::other)?;
-        let length = handle.metadata()?.len();
-        let headroom = PreallocatedFile { inner, file: handle, headroom_bytes: bytes, allocated: Mutex::default() };
+        let length = file.metadata()?.len();
+        let headroom = PreallocatedFile { file, headroom_bytes: bytes, allocated: Mutex::default() };
         // This also fills existing holes in the file.
         headroom.preallocate(&mut headroom.allocated.lock(), length);
         Ok(headroom)
@@ -73,14 +70,14 @@ impl PreallocatedFile {
 
 impl StorageBackend for PreallocatedFile {
     fn len(&self) -> io::Result<u64> {
-        self.inner.len()
+        Ok(self.file.metadata()?.len())
     }
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.inner.read(offset, out)
+        self.file.read_exact_at(out, offset)
     }
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let before = self.inner.len()?;
-        self.inner.set_len(len)?;
+        let before = self.len()?;
+        self.file.set_len(len)?;
         if len <= before {
             // The file system has freed the blocks after the new end.
             let mut allocated = self.allocated.lock();
@@ -91,14 +88,11 @@ impl StorageBackend for PreallocatedFile {
         Ok(())
     }
     fn sync_data(&self) -> io::Result<()> {
-        self.inner.sync_data()
+        self.file.sync_data()
     }
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.preallocate(&mut self.allocated.lock(), offset.saturating_add(data.len() as u64));
-        self.inner.write(offset, data)
-    }
-    fn close(&self) -> io::Result<()> {
-        self.inner.close()
+        self.file.write_all_at(data, offset)
     }
 }
 

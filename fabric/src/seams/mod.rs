@@ -15,7 +15,7 @@ mod os;
 pub(crate) mod real;
 mod udp;
 
-pub use redb::StorageBackend;
+use redb::BackendError;
 
 /// A monotonic clock and a wall clock. Never mix their values.
 pub trait Clock: Debug + Send + Sync {
@@ -61,7 +61,7 @@ pub trait Disk: Debug + Send + Sync {
     ///
     /// # Errors
     /// Fails on IO errors, or if another process has the file open.
-    fn open_storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn redb::StorageBackend>>;
+    fn open_storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn StorageBackend>>;
     /// The simulated duration of the next fsync; zero for real disks. Simulated time cannot advance during a blocking
     /// call, so background tasks sleep this long before they sync, which lets other tasks run.
     fn sync_latency(&self) -> Duration {
@@ -102,28 +102,42 @@ pub struct Seams {
     pub udp: Arc<dyn Udp>,
 }
 
+/// A file with random access.
+#[expect(clippy::len_without_is_empty, reason = "mirrors redb's trait")]
+pub trait StorageBackend: Debug + Send + Sync + 'static {
+    fn len(&self) -> io::Result<u64>;
+    /// Fails unless it fills `out`.
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
+    fn set_len(&self, len: u64) -> io::Result<()>;
+    fn sync_data(&self) -> io::Result<()>;
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
+    fn close(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Passes redb's calls to a boxed backend.
 #[derive(Debug)]
-struct BoxedBackend(Box<dyn redb::StorageBackend>);
+struct BoxedBackend(Box<dyn StorageBackend>);
 
 impl redb::StorageBackend for BoxedBackend {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.0.len()?)
     }
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.0.read(offset, out)?)
     }
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.set_len(len)?)
     }
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.sync_data()?)
     }
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(offset, data)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.write(offset, data)?)
     }
-    fn close(&self) -> io::Result<()> {
-        self.0.close()
+    fn close(&self) -> Result<(), BackendError> {
+        Ok(self.0.close()?)
     }
 }
 
@@ -142,7 +156,7 @@ pub fn open_database(
 ) -> Result<redb::Database, redb::Error> {
     let open = |name: &str, fresh: bool| -> Result<redb::Database, redb::Error> {
         let backend = BoxedBackend(disk.open_storage(name, true)?);
-        if !fresh && redb::StorageBackend::len(&backend)? == 0 {
+        if !fresh && backend.0.len()? == 0 {
             // redb would silently create a new database in an empty file. Databases are initialized before they are
             // renamed into place, so an empty one is corrupt.
             return Err(redb::Error::Corrupted("the file is empty".into()));

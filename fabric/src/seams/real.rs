@@ -175,7 +175,7 @@ impl Disk for HostDirectory {
         Some(format!("{} {}:{}", boot_id.trim(), root.dev(), root.ino()))
     }
 
-    fn open_storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn redb::StorageBackend>> {
+    fn open_storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn crate::StorageBackend>> {
         let path = self.resolve_name(name)?;
         self.ensure_parent(&path)?;
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
@@ -202,7 +202,7 @@ pub fn host_seams(root: &Path) -> io::Result<Seams> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use redb::{ReadableDatabase, TableDefinition};
+    use redb::{ReadableDatabase, ReadableTable, TableDefinition};
 
     const TABLE: TableDefinition<u64, u64> = TableDefinition::new("t");
 

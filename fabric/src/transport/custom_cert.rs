@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use rustls::client::verify_server_name;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
@@ -36,7 +35,7 @@ impl CustomCertificate {
         if chain.is_empty() {
             return Err(CustomCertError::NoCertificate);
         }
-        let key = CertifiedKey::from_der(chain, PrivateKeyDer::from_pem_slice(key)?, &default_provider())?;
+        let key = CertifiedKey::from_der(chain, PrivateKeyDer::from_pem_slice(key)?, &crate::crypto_provider())?;
         Ok(CustomCertificate(RwLock::new(Arc::new(key))))
     }
 

@@ -87,7 +87,7 @@ pub use handlers::TransportHandlers;
 pub use protocols::ConnectionClass;
 pub use site::SiteConnection;
 pub use stream::{Stream, StreamReader, StreamRequest, StreamRouter, StreamWriter};
-pub use tls::ADMIN_VOTER_ALPN;
+pub use tls::{ADMIN_VOTER_ALPN, crypto_provider};
 pub use until_upgrade::UntilUpgrade;
 
 /// TLS configuration for a remote admin API client. The server must present a voter certificate issued by one of `cas`.

@@ -96,8 +96,14 @@ fn tls_error(error: IdentityError) -> rustls::Error {
     }
 }
 
+/// The cryptography of all TLS connections. It has no post-quantum key exchange.
+#[expect(deprecated, reason = "the alternative, aws-lc, would be a second C library beside ring")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(crypto_provider())
 }
 
 /// Implements the signature methods that all verifiers share. Only TLS 1.3 and Ed25519 are accepted.

@@ -5,19 +5,22 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
 use fabric::model::{Mac, Subnet};
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, Stream, TryStreamExt};
+use libc::NETLINK_ROUTE;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
+use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::{
     BridgeMulticastRouterType, InfoBridgePort, InfoData, InfoVeth, LinkAttribute, LinkFlags, LinkMessage, MacVlanMode,
 };
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteMessage, RouteNextHopAttribute, RouteProtocol, RouteScope, RouteType,
 };
-use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
-use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkMacVlan, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::packet_route::rule::RuleAttribute;
+use rtnetlink::{
+    Error, Handle, LinkBridge, LinkBridgePort, LinkMacVlan, LinkUnspec, LinkVeth, NeighbourMessageBuilder,
+    RouteMessageBuilder, RuleMessageBuilder,
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::netlink::Netlink;
@@ -32,6 +35,8 @@ pub(super) struct Links {
     namespace: Netns,
     _connection: AbortOnDropHandle<()>,
 }
+
+const DUMP_ATTEMPTS_MAX: usize = 20;
 
 /// The MAC of both ends of a point-to-point pair. Without ARP, an interface addresses frames to its own MAC.
 const POINT_TO_POINT_MAC: Mac = Mac([0x02, b's', b'n', 0, 0, 3]);
@@ -51,6 +56,14 @@ fn family_of(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
+fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
+        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
+        _ => None,
+    }
+}
+
 fn netlink_error(what: impl Into<String>) -> impl FnOnce(Error) -> SwitchError {
     |source| SwitchError::Netlink { what: what.into(), source }
 }
@@ -58,17 +71,28 @@ fn netlink_error(what: impl Into<String>) -> impl FnOnce(Error) -> SwitchError {
 /// Like [`netlink_error`], for creating an interface whose driver is `module`.
 fn create_error(module: &'static str, name: &str) -> impl FnOnce(Error) -> SwitchError {
     move |source| match &source {
-        Error::NetlinkError(error) if error.raw_code() == -libc::EOPNOTSUPP => SwitchError::MissingModule(module),
+        Error::NetlinkError(error) if error.code == -libc::EOPNOTSUPP => SwitchError::MissingModule(module),
         _ => SwitchError::Netlink { what: format!("create {module} interface {name}"), source },
     }
 }
 
 fn already_exists(error: &Error) -> bool {
-    matches!(error, Error::NetlinkError(error) if error.raw_code() == -libc::EEXIST)
+    matches!(error, Error::NetlinkError(error) if error.code == -libc::EEXIST)
 }
 
 fn is_no_device(error: &Error) -> bool {
-    matches!(error, Error::NetlinkError(error) if error.raw_code() == -libc::ENODEV)
+    matches!(error, Error::NetlinkError(error) if error.code == -libc::ENODEV)
+}
+
+/// Lists objects, and starts again if a concurrent change interrupts the listing.
+async fn dump<T, S: Stream<Item = Result<T, Error>>>(what: &str, start: impl Fn() -> S) -> Result<Vec<T>, SwitchError> {
+    for _ in 1..DUMP_ATTEMPTS_MAX {
+        match start().try_collect().await {
+            Err(Error::IncompleteDump) => {}
+            result => return result.map_err(netlink_error(what)),
+        }
+    }
+    start().try_collect().await.map_err(netlink_error(what))
 }
 
 /// The prefix length of a single address.
@@ -81,12 +105,12 @@ impl Links {
         let opened = namespace.within(rtnetlink::new_connection).map_err(kernel_error("open a netlink socket"))?;
         let (connection, handle, _) = opened;
         let namespace = namespace.try_clone().map_err(kernel_error("open a network namespace"))?;
-        Ok(Links { handle, namespace, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) })
+        Ok(Links { handle, namespace, _connection: AbortOnDropHandle::new(tokio::spawn(connection.map(drop))) })
     }
 
     /// The index of the interface with this name, if there is one.
     pub(super) async fn index(&self, name: &str) -> Result<Option<u32>, SwitchError> {
-        let links = self.handle.link().get().match_name(name.to_owned()).execute();
+        let links = self.handle.link().dump().match_name(name.to_owned()).execute();
         match std::pin::pin!(links).try_next().await {
             Ok(found) => Ok(found.map(|link| link.header.index)),
             Err(error) if is_no_device(&error) => Ok(None),
@@ -96,7 +120,7 @@ impl Links {
 
     /// The hardware address of the interface with this name, if there is one.
     pub(super) async fn mac_address(&self, name: &str) -> Result<Option<Vec<u8>>, SwitchError> {
-        let links = self.handle.link().get().match_name(name.to_owned()).execute();
+        let links = self.handle.link().dump().match_name(name.to_owned()).execute();
         let address = |it| if let LinkAttribute::Address(address) = it { Some(address) } else { None };
         match std::pin::pin!(links).try_next().await {
             Ok(found) => Ok(found.and_then(|link| link.attributes.into_iter().find_map(address))),
@@ -106,8 +130,7 @@ impl Links {
     }
 
     pub(super) async fn names(&self) -> Result<Vec<String>, SwitchError> {
-        let links: Vec<_> =
-            self.handle.link().get().execute().try_collect().await.map_err(netlink_error("list interfaces"))?;
+        let links = dump("list interfaces", || self.handle.link().dump().execute()).await?;
         let name = |link: LinkMessage| {
             link.attributes
                 .into_iter()
@@ -120,7 +143,7 @@ impl Links {
 
     /// The number of packets that an interface dropped on transmit.
     pub(super) async fn tx_dropped(&self, name: &str) -> Result<u64, SwitchError> {
-        let links = self.handle.link().get().match_name(name.to_owned()).execute();
+        let links = self.handle.link().dump().match_name(name.to_owned()).execute();
         let link = std::pin::pin!(links)
             .try_next()
             .await
@@ -146,7 +169,7 @@ impl Links {
     }
 
     pub(super) async fn set_promiscuous(&self, name: &str) -> Result<(), SwitchError> {
-        let link = LinkUnspec::new_with_index(self.require_index(name).await?).promiscuous(true).build();
+        let link = LinkUnspec::new_with_ifindex(self.require_index(name).await?).promiscuous(true).build();
         self.set("enable promiscuous mode", link).await
     }
 
@@ -154,7 +177,7 @@ impl Links {
     pub(super) async fn create_veth(&self, name: &str, end: &str, other: &Links) -> Result<(), SwitchError> {
         // Create the peer in its namespace, since moving it there takes about 15 ms.
         let peer = LinkUnspec::new_with_name(end).setns_by_fd(other.namespace.as_fd().as_raw_fd()).build();
-        let pair = LinkVeth::new(name, end).set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).build();
+        let pair = LinkVeth::new(name, end).set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)])).build();
         self.handle.link().add(pair).execute().await.map_err(create_error("veth", name))?;
         if self.require_index(name).await? != other.require_index(end).await? {
             return Ok(());
@@ -170,7 +193,7 @@ impl Links {
     pub(super) async fn create_point_to_point(&self, name: &str, end: &str, other: &Netns) -> Result<(), SwitchError> {
         let mac = || POINT_TO_POINT_MAC.0.to_vec();
         let peer = LinkUnspec::new_with_name(end).address(mac()).arp(false).multicast(false);
-        let peer = InfoData::Veth(InfoVeth::Peer(peer.setns_by_fd(other.as_fd().as_raw_fd()).build()));
+        let peer = InfoData::Veth(vec![InfoVeth::Peer(peer.setns_by_fd(other.as_fd().as_raw_fd()).build())]);
         let pair = LinkVeth::new(name, end).address(mac()).arp(false).multicast(false).set_info_data(peer).build();
         self.handle.link().add(pair).execute().await.map_err(create_error("veth", name))
     }
@@ -186,7 +209,7 @@ impl Links {
             Route::Default { table } => (table, RouteScope::Link, RouteType::Unicast),
         };
         let index = self.require_index(name).await?;
-        let builder = RouteMessageBuilder::<IpAddr>::new().output_interface(index);
+        let builder = RouteMessageBuilder::<IpAddr>::new_static().output_interface(index);
         let mut message = builder.table_id(table).scope(scope).kind(kind).build();
         message.header.address_family = family_of(address);
         if !matches!(route, Route::Default { .. }) {
@@ -203,11 +226,10 @@ impl Links {
     pub(super) async fn add_reply_rules(&self, source: IpAddr, mark: u32, table: u32) -> Result<(), SwitchError> {
         for (bits, selector) in [(host_prefix(source), RuleAttribute::Source(source)), (0, RuleAttribute::FwMark(mark))]
         {
-            let mut request = self.handle.rule().add().action(RuleAction::ToTable).table_id(table).priority(1);
-            let rule = request.message_mut();
+            let mut rule = RuleMessageBuilder::<IpAddr>::new().table_id(table).priority(1).build();
             (rule.header.family, rule.header.src_len) = (family_of(source), bits);
             rule.attributes.push(selector);
-            match request.execute().await {
+            match self.handle.rule().add(rule).execute().await {
                 Err(error) if !already_exists(&error) => return Err(netlink_error("add a routing rule")(error)),
                 _ => {}
             }
@@ -221,8 +243,8 @@ impl Links {
         let macvlan = macvlan.setns_by_fd(other.as_fd().as_raw_fd()).down().build();
         self.handle.link().add(macvlan).execute().await.map_err(|error| {
             let remedy = match &error {
-                Error::NetlinkError(it) if it.raw_code() == -libc::EOPNOTSUPP => " (load the macvlan kernel module)",
-                Error::NetlinkError(it) if it.raw_code() == -libc::EBUSY => " (attach to its bridge or bond instead)",
+                Error::NetlinkError(it) if it.code == -libc::EOPNOTSUPP => " (load the macvlan kernel module)",
+                Error::NetlinkError(it) if it.code == -libc::EBUSY => " (attach to its bridge or bond instead)",
                 _ => "",
             };
             netlink_error(format!("create a macvlan interface on {parent}{remedy}"))(error)
@@ -230,7 +252,8 @@ impl Links {
     }
 
     async fn describe(&self, name: &str) -> Result<Option<LinkMessage>, SwitchError> {
-        let mut links = std::pin::pin!(self.handle.link().get().match_index(self.require_index(name).await?).execute());
+        let mut links =
+            std::pin::pin!(self.handle.link().dump().match_ifindex(self.require_index(name).await?).execute());
         links.try_next().await.map_err(netlink_error(format!("look up interface {name}")))
     }
 
@@ -246,23 +269,19 @@ impl Links {
 
     /// The gateways of the routes whose prefix has at most `prefix_max` bits.
     pub(super) async fn routers(&self, prefix_max: u8) -> Result<BTreeSet<IpAddr>, SwitchError> {
-        let mut routes =
-            std::pin::pin!(self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute());
-        let gateway = |attribute: &RouteAttribute| match attribute {
-            RouteAttribute::Gateway(RouteAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
-            RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
-            _ => None,
-        };
+        // A host can have a million routes.
+        let is_wide = |route: &RouteMessage| std::future::ready(route.header.destination_prefix_length <= prefix_max);
+        let routes = dump("list routes", || self.handle.route().dump().execute().try_filter(is_wide)).await?;
         let mut routers = BTreeSet::new();
-        while let Some(route) = routes.try_next().await.map_err(netlink_error("list routes"))? {
-            if route.header.destination_prefix_length > prefix_max {
-                continue;
-            }
-            for attribute in &route.attributes {
-                routers.extend(gateway(attribute));
-                if let RouteAttribute::MultiPath(hops) = attribute {
+        for attribute in routes.iter().flat_map(|route| &route.attributes) {
+            match attribute {
+                RouteAttribute::Gateway(address) => routers.extend(ip_of(address)),
+                RouteAttribute::MultiPath(hops) => {
+                    let gateway =
+                        |it: &_| if let RouteNextHopAttribute::Gateway(address) = it { ip_of(address) } else { None };
                     routers.extend(hops.iter().flat_map(|hop| &hop.attributes).filter_map(gateway));
                 }
+                _ => {}
             }
         }
         Ok(routers)
@@ -270,14 +289,14 @@ impl Links {
 
     async fn move_to_namespace(&self, end: &str, other: &Netns) -> Result<(), SwitchError> {
         let index = self.require_index(end).await?;
-        let moved = LinkUnspec::new_with_index(index).setns_by_fd(other.as_fd().as_raw_fd()).build();
+        let moved = LinkUnspec::new_with_ifindex(index).setns_by_fd(other.as_fd().as_raw_fd()).build();
         self.set("move an interface to another network namespace", moved).await
     }
 
     /// Renames an interface and sets its hardware address.
     pub(super) async fn rename(&self, from: &str, to: &str, mac: Mac) -> Result<(), SwitchError> {
         let index = self.require_index(from).await?;
-        let link = LinkUnspec::new_with_index(index).name(to).address(mac.0.to_vec()).build();
+        let link = LinkUnspec::new_with_ifindex(index).name(to).address(mac.0.to_vec()).build();
         self.set("rename the machine's interface", link).await
     }
 
@@ -289,9 +308,9 @@ impl Links {
         addresses: impl Iterator<Item = (IpAddr, u8)>,
     ) -> Result<(), SwitchError> {
         let index = self.require_index(name).await?;
-        self.set("bring up an interface", LinkUnspec::new_with_index(index).mtu(mtu.into()).up().build()).await?;
+        self.set("bring up an interface", LinkUnspec::new_with_ifindex(index).mtu(mtu.into()).up().build()).await?;
         for (address, prefix) in addresses.filter(|(address, _)| is_family_supported(address)) {
-            let added = self.handle.address().add(index, address, prefix).execute().await;
+            let added = self.handle.address().add_ip(index, address, prefix).execute().await;
             match added {
                 Err(error) if !already_exists(&error) => {
                     return Err(netlink_error(format!("add address {address} to interface {name}"))(error));
@@ -305,8 +324,7 @@ impl Links {
     /// Sets an interface's /32 and /128 addresses to exactly `addresses`. Subnet addresses are left alone.
     pub(super) async fn set_host_addresses(&self, name: &str, addresses: &BTreeSet<IpAddr>) -> Result<(), SwitchError> {
         let index = self.require_index(name).await?;
-        let current = self.handle.address().get().set_link_index_filter(index).execute();
-        let current: Vec<AddressMessage> = current.try_collect().await.map_err(netlink_error("list addresses"))?;
+        let current = dump("list addresses", || self.handle.address().dump().match_ifindex(index).execute()).await?;
         let mut missing: BTreeSet<IpAddr> = addresses.iter().copied().filter(is_family_supported).collect();
         for message in current {
             let address = |it: &AddressAttribute| if let AddressAttribute::Address(ip) = it { Some(*ip) } else { None };
@@ -317,7 +335,7 @@ impl Links {
             }
         }
         for address in missing {
-            let added = self.handle.address().add(index, address, host_prefix(address)).execute().await;
+            let added = self.handle.address().add_ip(index, address, host_prefix(address)).execute().await;
             added.map_err(netlink_error(format!("add address {address} to interface {name}")))?;
         }
         Ok(())
@@ -329,10 +347,9 @@ impl Links {
             return Ok(());
         }
         let index = self.require_index(name).await?;
-        let mut request = self.handle.address().add(index, address, host_prefix(address));
         let result = match add {
-            true => request.execute().await,
-            false => self.handle.address().del(request.message_mut().clone()).execute().await,
+            true => self.handle.address().add_ip(index, address, host_prefix(address)).execute().await,
+            false => self.handle.address().del_ip(index, address, host_prefix(address)).execute().await,
         };
         result.map_err(netlink_error(format!("change address {address} of interface {name}")))
     }
@@ -353,7 +370,7 @@ impl Links {
         is_uplink: bool,
     ) -> Result<(), SwitchError> {
         let (index, bridge) = (self.require_index(name).await?, self.require_index(bridge).await?);
-        let link = LinkUnspec::new_with_index(index).controller(bridge).mtu(mtu.into()).build();
+        let link = LinkUnspec::new_with_ifindex(index).controller(bridge).mtu(mtu.into()).build();
         self.set("add an interface to the bridge", link).await?;
         let router_type =
             if is_uplink { BridgeMulticastRouterType::Permanent } else { BridgeMulticastRouterType::Disabled };
@@ -362,7 +379,7 @@ impl Links {
             LinkBridgePort::new(index).learning(false).flood(is_uplink).hairpin(!is_uplink).mcast_router(router_type);
         let port = port.append_info_data(groups).build();
         self.handle.link().set_port(port).execute().await.map_err(netlink_error("configure a bridge port"))?;
-        self.set("bring up a bridge port", LinkUnspec::new_with_index(index).up().build()).await
+        self.set("bring up a bridge port", LinkUnspec::new_with_ifindex(index).up().build()).await
     }
 
     /// Forwards all multicast to a bridge port, even though it joins no groups.
@@ -377,12 +394,10 @@ impl Links {
         let index = self.require_index(name).await?;
         let mut missing: Vec<Subnet> =
             subnets.iter().copied().filter(|subnet| is_family_supported(&subnet.base())).collect();
-        let current = self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
-        let current: Vec<RouteMessage> = current.try_collect().await.map_err(netlink_error("list routes"))?;
+        let current = dump("list routes", || self.handle.route().dump().execute()).await?;
         for route in current.into_iter().filter(|route| route.header.protocol == RouteProtocol::Static) {
             let target = route.attributes.iter().find_map(|it| match it {
-                RouteAttribute::Destination(RouteAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
-                RouteAttribute::Destination(RouteAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
+                RouteAttribute::Destination(address) => ip_of(address),
                 _ => None,
             });
             let Some(target) = target.filter(|_| route.attributes.contains(&RouteAttribute::Oif(index))) else {
@@ -401,11 +416,11 @@ impl Links {
         }
         for subnet in missing {
             let route = match subnet.base() {
-                IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new()
+                IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new_static()
                     .destination_prefix(ip, subnet.prefix())
                     .output_interface(index)
                     .build(),
-                IpAddr::V6(ip) => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
+                IpAddr::V6(ip) => RouteMessageBuilder::<std::net::Ipv6Addr>::new_static()
                     .destination_prefix(ip, subnet.prefix())
                     .output_interface(index)
                     .build(),
@@ -423,9 +438,10 @@ impl Links {
     /// Adds a static forwarding entry that maps `mac` to a bridge port.
     pub(super) async fn add_fdb_entry(&self, port: &str, mac: Mac) -> Result<(), SwitchError> {
         let index = self.require_index(port).await?;
-        let entry = self.handle.neighbours().add_bridge(index, &mac.0);
-        let entry = entry.state(NeighbourState::Noarp).flags(NeighbourFlags::Controller).replace();
-        entry.execute().await.map_err(netlink_error(format!("add a forwarding entry for {mac} on port {port}")))
+        let entry = NeighbourMessageBuilder::new().family(AddressFamily::Bridge).ifindex(index);
+        let entry = entry.link_layer_address(&mac.0).state(NeighbourState::NoArp).flags(NeighbourFlags::Controller);
+        let added = self.handle.neighbour().replace(entry.build()).execute().await;
+        added.map_err(netlink_error(format!("add a forwarding entry for {mac} on port {port}")))
     }
 
     pub(super) async fn add_default_routes(
@@ -436,9 +452,11 @@ impl Links {
         let index = self.require_index(name).await?;
         for gateway in gateways.filter(is_family_supported) {
             let route = match gateway {
-                IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(ip).output_interface(index).build(),
+                IpAddr::V4(ip) => {
+                    RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(ip).output_interface(index).build()
+                }
                 IpAddr::V6(ip) => {
-                    RouteMessageBuilder::<std::net::Ipv6Addr>::new().gateway(ip).output_interface(index).build()
+                    RouteMessageBuilder::<std::net::Ipv6Addr>::new_static().gateway(ip).output_interface(index).build()
                 }
             };
             match self.handle.route().add(route).execute().await {
@@ -462,7 +480,7 @@ impl Links {
     ) -> Result<(), SwitchError> {
         // The route must be in the local table. The kernel consults that table first, and its 127.0.0.0/8 route would
         // otherwise win.
-        let route = RouteMessageBuilder::<Ipv4Addr>::new().table_id(libc::RT_TABLE_LOCAL.into());
+        let route = RouteMessageBuilder::<Ipv4Addr>::new_static().table_id(libc::RT_TABLE_LOCAL.into());
         let route = route.destination_prefix(to, 32).gateway(gateway).pref_source(source);
         let route = route.output_interface(self.require_index(name).await?).build();
         match self.handle.route().add(route).execute().await {

@@ -14,7 +14,7 @@ pub(super) const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 pub(super) struct Netlink(Socket);
 
 impl Netlink {
-    pub(super) fn open(protocol: isize) -> io::Result<Self> {
+    pub(super) fn open(protocol: i32) -> io::Result<Self> {
         let socket = Socket::new(protocol)?;
         socket.connect(&SocketAddr::new(0, 0))?;
         Ok(Netlink(socket))
@@ -39,7 +39,7 @@ impl Netlink {
             return Ok(());
         }
         // The next request must not receive the remaining errors.
-        while self.0.recv(&mut Vec::<u8>::with_capacity(HEADER_BYTES), libc::MSG_DONTWAIT).is_ok() {}
+        while self.0.recv(&mut [0; HEADER_BYTES], libc::MSG_DONTWAIT).is_ok() {}
         first
     }
 
@@ -49,11 +49,10 @@ impl Netlink {
     }
 
     fn receive(&self, flags: i32, visit: &mut dyn FnMut(&[u8])) -> io::Result<()> {
-        let mut datagram = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+        let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
         loop {
-            datagram.clear();
-            self.0.recv(&mut datagram, flags)?;
-            let mut rest = &datagram[..];
+            let received = self.0.recv(&mut datagram, flags)?;
+            let mut rest = &datagram[..received];
             while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
                 let length = u32::from_ne_bytes([a, b, c, d]) as usize;
                 let body = rest.get(HEADER_BYTES..length).ok_or(io::ErrorKind::UnexpectedEof)?;

@@ -6,8 +6,8 @@
 
 use std::io;
 
+use libc::NETLINK_NETFILTER;
 use parking_lot::Mutex;
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use super::netlink::{Netlink, attribute, message};
 

@@ -3,8 +3,8 @@
 use std::io;
 
 use fabric::NodeId;
+use libc::NETLINK_NETFILTER;
 use nix::sys::socket::{setsockopt, sockopt};
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 
 use super::host_names::{TABLE_PREFIX, table_name, veth_prefix};
@@ -34,8 +34,8 @@ pub struct RulesetWatch {
 impl RulesetWatch {
     /// Watches the calling thread's network namespace. Requires `CAP_NET_ADMIN`.
     pub fn open(node: NodeId) -> io::Result<Self> {
-        let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
-        socket.socket_mut().bind_auto()?;
+        let socket = TokioSocket::new(NETLINK_NETFILTER)?;
+        socket.socket_ref().bind_auto()?;
         socket.socket_ref().add_membership(GROUP)?;
         // This fails in a user namespace. An overflow only causes an extra check.
         let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
@@ -44,15 +44,13 @@ impl RulesetWatch {
 
     /// Waits for the next change. One transaction may cause several.
     pub async fn changed(&self) -> io::Result<RulesetChange> {
-        let (table, mut datagram) = (table_name(self.node), Vec::<u8>::with_capacity(DATAGRAM_BYTES_MAX));
+        let (table, mut datagram) = (table_name(self.node), vec![0; DATAGRAM_BYTES_MAX]);
         loop {
-            datagram.clear();
             let received = self.socket.recv(&mut datagram).await;
             if received.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::ENOBUFS)) {
                 return Ok(RulesetChange::Other);
             }
-            received?;
-            if let Some(change) = classify(&datagram, &table) {
+            if let Some(change) = classify(&datagram[..received?], &table) {
                 return Ok(change);
             }
         }

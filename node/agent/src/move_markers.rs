@@ -243,7 +243,7 @@ mod tests {
         fn exists(&self, name: &str) -> io::Result<bool> {
             self.inner.exists(name)
         }
-        fn open_storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn redb::StorageBackend>> {
+        fn open_storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn fabric::StorageBackend>> {
             self.inner.open_storage(name, grows)
         }
     }

@@ -65,7 +65,7 @@ fn clauses(text: &str) -> Vec<(&str, &str)> {
 fn command_words(text: &str) -> Vec<&str> {
     let command = text.split(['`', ',', ')']).next().unwrap_or_default();
     let words: Vec<&str> = command.split(' ').collect();
-    let options = words.chunks_exact(2).take_while(|pair| pair[0].starts_with("--")).count();
+    let options = words.as_chunks::<2>().0.iter().take_while(|pair| pair[0].starts_with("--")).count();
     words[2 * options..].to_vec()
 }
 

@@ -161,6 +161,7 @@ fn check_complete(summary: &BackupScanner, destination: &str) -> Result<(), CliE
         .hint("the rest of this backup can be restored; check smartnode status, then back up again"))
 }
 
+#[expect(deprecated, reason = "`--recipient` takes the X25519 keys that users already have")]
 fn build_encryptor(args: &BackupArgs) -> Result<Encryptor, CliError> {
     if args.recipients.is_empty() {
         return Ok(Encryptor::with_user_passphrase(read_passphrase(args.passphrase_file.as_deref(), Prompts::Twice)?));
@@ -303,7 +304,7 @@ async fn check_verdict(backup: &backup::Backup, place: &RestoreTargetArgs) -> St
 /// A backup that can be read several times, each time from its beginning.
 pub(crate) enum Source {
     /// An encrypted file, with the keys that may decrypt it.
-    Encrypted(PathBuf, Vec<Box<dyn Identity>>),
+    Encrypted(PathBuf, Vec<Box<dyn Identity + Send + Sync>>),
     /// A backup that was extracted from a repository and decrypted into an unlinked temporary file.
     Unpacked(File),
 }
@@ -331,7 +332,7 @@ impl SourceArgs {
 }
 
 /// The keys that may decrypt the backup. Asks for a passphrase if it was encrypted with one.
-fn decryption_keys(file: &Path, args: &SourceArgs) -> Result<Vec<Box<dyn Identity>>, CliError> {
+fn decryption_keys(file: &Path, args: &SourceArgs) -> Result<Vec<Box<dyn Identity + Send + Sync>>, CliError> {
     let takes_passphrase = open_encrypted(file)?.is_scrypt();
     let Some(path) = &args.identity else {
         if !takes_passphrase {
@@ -358,7 +359,7 @@ fn open_encrypted(path: &Path) -> Result<Decryptor<BufReader<File>>, CliError> {
     })
 }
 
-fn decrypt(path: &Path, keys: &[Box<dyn Identity>]) -> Result<Box<dyn Read>, CliError> {
+fn decrypt(path: &Path, keys: &[Box<dyn Identity + Send + Sync>]) -> Result<Box<dyn Read>, CliError> {
     let decrypted = open_encrypted(path)?.decrypt(keys.iter().map(|key| &**key as &dyn Identity));
     match decrypted {
         Ok(reader) => Ok(Box::new(reader)),

@@ -146,7 +146,7 @@ fn pinned_address(
     } else {
         recorded == listen
     };
-    let previous = saved.map_or(Some(recorded).filter(|_| !detectable), |saved| saved.advertise);
+    let previous = saved.map_or((!detectable).then_some(recorded), |saved| saved.advertise);
     configured.or(previous)
 }
 

@@ -65,7 +65,7 @@ pub fn read_text(files: &dyn Files, path: &str) -> Result<String> {
 /// the first character, whose position gives the byte order.
 fn decode(path: &str, bytes: Vec<u8>) -> Result<String> {
     let utf16 = |begin: usize, unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes[begin..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = bytes[begin..].as_chunks().0.iter().copied().map(unit).collect();
         String::from_utf16(&units)
             .map_err(|_| ComposeError::new(format!("invalid UTF-16 in {path}")).hint(ENCODING_HINT))
     };

@@ -22,10 +22,15 @@ pub static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     Arc::new(roots)
 });
 
+#[expect(deprecated, reason = "the same provider as in the fabric package")]
+fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// The TLS configuration that trusts [`ROOTS`].
 pub fn tls_config() -> Arc<ClientConfig> {
     static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(Arc::new(crypto_provider()));
         let builder = builder.with_safe_default_protocol_versions().expect("ring supports the default TLS versions");
         Arc::new(builder.with_root_certificates(ROOTS.clone()).with_no_client_auth())
     });
@@ -50,7 +55,7 @@ pub enum Trust {
 #[expect(clippy::disallowed_methods, reason = "all clients are built here")]
 pub fn build_client(trust: Trust, configure: impl Fn(ClientBuilder) -> ClientBuilder) -> reqwest::Result<Client> {
     // The provider is process-wide, and needed even without TLS. An error only means that one is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = crypto_provider().install_default();
     let builder = || configure(Client::builder().redirect(redirect::Policy::none()));
     let without_roots = || builder().tls_certs_only(std::iter::empty()).build();
     match trust {

@@ -13,7 +13,6 @@ use fabric::model::BackendVerify;
 use ring::digest::{SHA256, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -46,7 +45,7 @@ pub(crate) fn is_certificate_error(error: &io::Error) -> bool {
 }
 
 fn client_config(verify: Option<&BackendVerify>) -> Result<ClientConfig, Error> {
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(fabric::crypto_provider());
     let algorithms = provider.signature_verification_algorithms;
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let verifier = Arc::new(Verifier { verify: verify.cloned(), algorithms });

@@ -6,7 +6,6 @@ mod upload;
 use std::sync::Arc;
 
 use fabric::model::host_matches;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -61,8 +60,10 @@ impl Certificate {
             Err(pem::Error::NoItemsFound) => return Err(CertificateError::NoKey),
             key => key?,
         };
-        let key =
-            default_provider().key_provider.load_private_key(key).map_err(|_| CertificateError::UnsupportedKey)?;
+        let key = fabric::crypto_provider()
+            .key_provider
+            .load_private_key(key)
+            .map_err(|_| CertificateError::UnsupportedKey)?;
         let key = Arc::new(CertifiedKey::new(der, key));
         match key.keys_match() {
             Err(rustls::Error::InconsistentKeys(_)) => return Err(CertificateError::KeyMismatch),
@@ -96,7 +97,7 @@ impl CertificateResolver {
     pub fn new(tables: watch::Receiver<Arc<Table>>) -> Result<Self, CertificateError> {
         let generated = rcgen::generate_simple_self_signed([FALLBACK_NAME.to_owned()])?;
         let key = PrivateKeyDer::from_pem_slice(generated.signing_key.serialize_pem().as_bytes())?;
-        let fallback = CertifiedKey::from_der(vec![generated.cert.der().clone()], key, &default_provider())?;
+        let fallback = CertifiedKey::from_der(vec![generated.cert.der().clone()], key, &fabric::crypto_provider())?;
         Ok(CertificateResolver { tables, fallback: Arc::new(fallback) })
     }
 }

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -61,7 +60,7 @@ impl Proxy {
         trusted: TrustedProxies,
     ) -> Result<Self, CertificateError> {
         let resolver = Arc::new(CertificateResolver::new(tables.clone())?);
-        let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+        let builder = ServerConfig::builder_with_provider(Arc::new(fabric::crypto_provider()));
         let builder = builder.with_safe_default_protocol_versions()?;
         let mut config = builder.with_no_client_auth().with_cert_resolver(resolver);
         config.alpn_protocols = ALPN.map(<[u8]>::to_vec).into();

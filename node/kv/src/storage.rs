@@ -222,7 +222,7 @@ impl<'t> Tables<'t> {
         // `0` follows `/` in ASCII, so the range has all names that begin with `TENANT/`.
         let (first, end) = (format!("{tenant}/"), format!("{tenant}0"));
         let (mut stores, mut bytes) = (0, 0_u64);
-        for item in self.stores.range::<&str>(first.as_str()..end.as_str())? {
+        for item in self.stores.range(first.as_str()..end.as_str())? {
             let (_, totals) = item?;
             stores += 1;
             bytes = bytes.saturating_add(totals.value().1);

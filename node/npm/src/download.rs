@@ -41,6 +41,7 @@ pub(crate) fn download(package: &Package, scratch: &Path) -> Result<Vec<u8>, Ins
 }
 
 /// Sends an HTTP GET, using the host's CA certificates and proxy environment variables.
+#[expect(deprecated, reason = "the same provider as in the fabric package")]
 fn get(url: &str) -> Result<Vec<u8>, ureq::Error> {
     let roots = rustls_native_certs::load_native_certs().certs;
     let tls = TlsConfig::builder()

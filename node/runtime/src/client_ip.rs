@@ -19,7 +19,7 @@ use fabric::model::GUEST_FACING_IP;
 use nix::errno::Errno;
 use nix::sys::socket::{self, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, setsockopt, sockopt};
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
@@ -135,9 +135,9 @@ pub(crate) fn add_unrouted_reply_rule(client: IpAddr, port: u16) -> io::Result<I
     route.attributes.push(RouteAttribute::PrefSource(source.into()));
     let mut rule = table_rule(family_of(client), UNROUTED_TABLE, UNROUTED_PRIORITY);
     rule.attributes.extend([
-        RuleAttribute::Iifname("lo".to_owned()),
+        RuleAttribute::IifName("lo".to_owned()),
         RuleAttribute::IpProtocol(IpProtocol::Udp),
-        RuleAttribute::SourcePortRange(RulePortRange { start: port, end: port }),
+        RuleAttribute::SourcePortRange(RulePortRange::new(port, port)),
     ]);
     let results = send_batch(vec![RouteNetlinkMessage::NewRoute(route), RouteNetlinkMessage::NewRule(rule)])?;
     results.into_iter().collect::<io::Result<()>>().map(|()| source)
@@ -195,7 +195,7 @@ pub(crate) fn add_loopback_rule() -> io::Result<()> {
     let mut rule = table_rule(AddressFamily::Inet, TABLE, 0);
     rule.header.src_len = 8;
     rule.attributes.push(RuleAttribute::Source([127, 0, 0, 0].into()));
-    rule.attributes.push(RuleAttribute::Iifname("lo".to_owned()));
+    rule.attributes.push(RuleAttribute::IifName("lo".to_owned()));
     send_batch(vec![RouteNetlinkMessage::NewRule(rule)])?.into_iter().collect()
 }
 
@@ -232,10 +232,7 @@ fn send(messages: Vec<RouteNetlinkMessage>, flags: u16) -> io::Result<OwnedFd> {
     for message in messages {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
-        request.finalize();
-        let at = batch.len();
-        batch.resize(at + request.buffer_len(), 0);
-        request.serialize(&mut batch[at..]);
+        request.emit(&mut batch).map_err(io::Error::other)?;
     }
     socket::send(kernel.as_raw_fd(), &batch, MsgFlags::empty())?;
     Ok(kernel)
@@ -252,7 +249,7 @@ fn send_batch(messages: Vec<RouteNetlinkMessage>) -> io::Result<Vec<io::Result<(
         let response =
             NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes[..length]).map_err(io::Error::other)?;
         match response.payload {
-            NetlinkPayload::Error(error) if ![0, -libc::EEXIST].contains(&error.raw_code()) => Err(error.to_io()),
+            NetlinkPayload::Error(error) if ![0, -libc::EEXIST].contains(&error.code) => Err(error.to_io()),
             _ => Ok(()),
         }
     };

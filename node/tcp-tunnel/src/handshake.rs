@@ -31,7 +31,7 @@ pub type Ticket = [u8; 32];
 
 pub fn new_ticket() -> Option<Ticket> {
     let mut ticket = Ticket::default();
-    ring::default_provider().secure_random.fill(&mut ticket).ok().map(|()| ticket)
+    fabric::crypto_provider().secure_random.fill(&mut ticket).ok().map(|()| ticket)
 }
 
 /// A node's TCP listener.
@@ -57,7 +57,7 @@ impl Endpoint {
 
 fn provider() -> Arc<CryptoProvider> {
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..fabric::crypto_provider() })
 }
 
 /// Generates a key that exists only in memory. Returns its certificate too.

@@ -55,7 +55,7 @@ pub struct DenialsResponseV1(Vec<u8>);
 records!(DenialsRequestV1 = (650, 1), DenialsResponseV1 = (651, 1));
 
 fn encode(entries: &[DeniedRequest]) -> Vec<u8> {
-    entries.iter().flat_map(|entry| serde_json::to_vec(entry).unwrap_or_default().into_iter().chain([b'\n'])).collect()
+    entries.iter().flat_map(|entry| serde_json::to_vec(entry).unwrap_or_default().into_iter().chain(*b"\n")).collect()
 }
 
 /// Skips damaged lines.

@@ -239,7 +239,7 @@ impl<'a> Instance<'a> {
         let front = Front {
             proxies: TrustedProxies::from_variables(variables, log),
             services: self.services.clone(),
-            upstream: Some(upstream.clone()).filter(|_| !self.bundle.manifest.is_static),
+            upstream: (!self.bundle.manifest.is_static).then(|| upstream.clone()),
             development: is_development.then(|| Development { events: Events::new(running.clone()), log: log.clone() }),
         };
         let (close, closing) = watch::channel(false);

@@ -24,7 +24,7 @@ pub(crate) fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
 /// Reads text without its byte order mark. Windows PowerShell writes UTF-16, so that is accepted too.
 pub(crate) fn read_text(path: &Path, bytes_max: u64) -> Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect::<Vec<_>>()).ok()
+        String::from_utf16(&bytes.as_chunks::<2>().0.iter().copied().map(unit).collect::<Vec<_>>()).ok()
     };
     let text = match read(path, bytes_max)?.as_slice() {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),

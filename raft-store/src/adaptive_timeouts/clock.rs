@@ -171,6 +171,14 @@ impl openraft_rt::Instant for PacedInstant {
         })
     }
 
+    fn checked_add(&self, length: Duration) -> Option<Self> {
+        Some(PacedInstant { paced: self.paced.checked_add(length)?, real: self.real.checked_add(length)? })
+    }
+
+    fn checked_sub(&self, length: Duration) -> Option<Self> {
+        Some(PacedInstant { paced: self.paced.checked_sub(length)?, real: self.real.checked_sub(length)? })
+    }
+
     /// Returns the elapsed real time. Unlike paced time, this is also correct outside the ledger's tasks, where metrics
     /// are read.
     fn elapsed(&self) -> Duration {

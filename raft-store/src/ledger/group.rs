@@ -52,7 +52,7 @@ impl Ledger {
         let membership = config.membership();
         let has_data = |node: &NodeId| !is_marked(membership, *node);
         let (voters, witnesses) = membership.voter_ids().map(|member| member.0).partition(has_data);
-        let standbys = membership.learner_ids().map(|member| member.0).filter(has_data).collect();
+        let standbys = membership.non_write_voter_ids().map(|member| member.0).filter(has_data).collect();
         RaftGroup { voters, standbys, witnesses }
     }
 }

@@ -64,7 +64,7 @@ impl Proposals {
         let mut turn = shared.pacing.wait_for_turn().await;
         let batch = std::mem::take(&mut *self.0.lock());
         let proposals: Vec<Proposal> = batch.iter().map(|(write, _)| write.proposal.clone()).collect();
-        let results = raft.client_write_many(proposals).await.unwrap_or_else(|error| {
+        let results = raft.client_write_many(proposals, Default::default()).await.unwrap_or_else(|error| {
             shared.halt.on_fatal(&error);
             stream::empty().boxed()
         });

@@ -139,7 +139,11 @@ impl Inner {
             witnesses,
             is_reconfiguring: membership.get_joint_config().len() > 1
                 || metrics.membership_config.log_id() != metrics.committed_membership_config.log_id(),
-            standbys: membership.learner_ids().map(|it| it.0).filter(|it| !is_marked(membership, *it)).collect(),
+            standbys: membership
+                .non_write_voter_ids()
+                .map(|it| it.0)
+                .filter(|it| !is_marked(membership, *it))
+                .collect(),
             unreachable: self.unreachable_voters(),
             tolerance: failure_tolerance(&needed, &alive),
             tolerance_message: self.tolerance_message(&all, &alive),
@@ -195,7 +199,7 @@ impl Inner {
         } else {
             let members = self.server_metrics().membership_config;
             let ids = |members: &mut dyn Iterator<Item = Member>| members.map(|member| member.0).collect();
-            (ids(&mut members.voter_ids()), ids(&mut members.membership().learner_ids()))
+            (ids(&mut members.voter_ids()), ids(&mut members.membership().non_write_voter_ids()))
         };
         let set = voters.iter().copied().map(Member).collect();
         let (epoch, applied) = own.max(view.at);

@@ -112,7 +112,7 @@ impl Inner {
         // A leader's last entry is always from its own term.
         let last = self.raft.metrics().borrow_watched().last_log_index.map(|index| log_id(term, index));
         let mut request = VoteRequest::<TC>::new(Vote::new(term + 1, successor), last);
-        request.leadership_transfer = true;
+        request.leadership_transfer_from = Some(Vote::new_committed(term, self.raft.metrics().borrow_watched().id));
         // If this node is still the leader afterwards, the next reconcile pass retries.
         let _ = self.raft.vote(request).await;
     }
@@ -151,7 +151,7 @@ impl Inner {
         let membership = voters::Membership {
             leader: self.me,
             voters: effective.membership().voter_ids().map(|member| member.0).collect(),
-            learners: effective.membership().learner_ids().map(|member| member.0).collect(),
+            learners: effective.membership().non_write_voter_ids().map(|member| member.0).collect(),
         };
         let mut candidates = self.voter_candidates(&metrics);
         voters::select_witness(&membership, &mut candidates);

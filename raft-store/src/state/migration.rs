@@ -131,7 +131,7 @@ impl State {
             outage_ms: None,
             sync_ms: 0,
         };
-        let entry = Some(past).filter(|_| self.settings.feature_level >= MOVE_HISTORY_LEVEL);
+        let entry = (self.settings.feature_level >= MOVE_HISTORY_LEVEL).then_some(past);
         self.change_machine(machine, |record| {
             entry.into_iter().for_each(|past| record.spec.options.history.record_move(past));
             record.epoch += 1;

@@ -68,7 +68,7 @@ fn next_primary(last: Option<VolumePrimary>, node: NodeId, since_ms: u64) -> Vol
     VolumePrimary {
         epoch: last.epoch + 1,
         origin: if last.settled { EpochOrigin::Epoch(last.epoch) } else { last.origin },
-        previous_node: if last.settled { Some(last.node).filter(|_| !last.lost) } else { last.previous_node },
+        previous_node: if last.settled { (!last.lost).then_some(last.node) } else { last.previous_node },
         ..primary
     }
 }

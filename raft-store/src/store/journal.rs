@@ -30,8 +30,9 @@
 //! one, see Alagappan et al., Protocol-Aware Recovery for Consensus-Based Storage, FAST 2018.
 
 use fabric::Disk;
+use fabric::StorageBackend;
 use fabric::wire::{self, HEADER_BYTES};
-use redb::{StorageBackend, WriteTransaction};
+use redb::WriteTransaction;
 
 use super::error::{self, StoreError, disk_failed};
 use super::identity::IdentityV1;

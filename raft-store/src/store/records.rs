@@ -1,7 +1,7 @@
 //! Reads and writes the keyed records in the database's `meta` table.
 
 use fabric::wire;
-use redb::{Database, ReadTransaction, ReadableDatabase, WriteTransaction};
+use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, WriteTransaction};
 
 use super::error::{ErrorContext, StoreError, damaged};
 use super::layout::META;

@@ -134,8 +134,8 @@ async fn large_rejected_commands_do_not_fill_voter_disks() {
     for _ in 0..200 {
         cluster.ledger(0).write(verbose.clone(), None, create_tenant(1)).await.unwrap_err();
     }
-    for at in 0..3 {
-        let bytes = cluster.hosts[at].disk.bytes("ledger.redb").len();
+    for (at, host) in cluster.hosts.iter().enumerate().take(3) {
+        let bytes = host.disk.bytes("ledger.redb").len();
         assert!(bytes < 15 << 20, "{bytes} bytes on the disk of {at}");
     }
 }

@@ -466,7 +466,7 @@ impl Disk for SimDisk {
         self.with_medium(|medium| Ok(medium.names.get(name).is_some()))
     }
 
-    fn open_storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn redb::StorageBackend>> {
+    fn open_storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn fabric::StorageBackend>> {
         check_name(name)?;
         let inode = self.with_medium(|medium| {
             let inode = match medium.names.get(name) {
@@ -522,7 +522,7 @@ impl Drop for Storage {
     }
 }
 
-impl redb::StorageBackend for Storage {
+impl fabric::StorageBackend for Storage {
     fn len(&self) -> io::Result<u64> {
         self.with_medium(|medium| Ok(medium.file(self.inode)?.bytes().len() as u64))
     }

@@ -40,7 +40,7 @@ impl EchoCalls {
 
 async fn run_echo_client(cluster: &Cluster, transport: &Transport, boot: &Boot, counts: &Mutex<CallCounts>) {
     let ids = cluster.ids();
-    for count in 0_u64.. {
+    for count in 0..=u64::MAX {
         let to = HostId((boot.host.0 + count) % boot.host_count + 1);
         let request = vec![count as u8; 1 + (count as usize * 97) % 5_000];
         let response = transport.call(ids[&to], ECHO, request.clone(), Duration::from_secs(2)).await;

@@ -75,7 +75,7 @@ impl Ping {
         key: Vec<u8>,
         boot: &Boot,
     ) -> anyhow::Result<quinn::Endpoint> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(fabric::crypto_provider());
         let wall = || Arc::new(WallClock(boot.seams.clock.clone()));
         let mut roots = rustls::RootCertStore::empty();
         roots.add(certificate.clone())?;

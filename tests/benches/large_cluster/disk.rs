@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 #[derive(Debug, Clone, Default)]
 struct MemoryFile(Arc<Mutex<Vec<u8>>>);
 
-impl redb::StorageBackend for MemoryFile {
+impl fabric::StorageBackend for MemoryFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.lock().len() as u64)
     }
@@ -69,7 +69,7 @@ impl Disk for MemoryDisk {
         Ok(self.0.lock().contains_key(name))
     }
 
-    fn open_storage(&self, name: &str, _grows: bool) -> io::Result<Box<dyn redb::StorageBackend>> {
+    fn open_storage(&self, name: &str, _grows: bool) -> io::Result<Box<dyn fabric::StorageBackend>> {
         Ok(Box::new(self.0.lock().entry(name.to_owned()).or_default().clone()))
     }
 }

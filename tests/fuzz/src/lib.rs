@@ -75,7 +75,7 @@ fn fuzz_manifest(input: &[u8]) -> bool {
 fn fuzz_tar(input: &[u8]) -> bool {
     let mut archive = input.to_vec();
     // Fix the header checksums, or the parser would reject every mutated header at once.
-    for header in archive.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
+    for header in archive.as_chunks_mut::<512>().0.iter_mut().filter(|block| block[257..].starts_with(b"ustar")) {
         header[148..156].fill(b' ');
         let sum: u32 = header.iter().copied().map(u32::from).sum();
         header[148..156].copy_from_slice(format!("{sum:07o}\0").as_bytes());

@@ -76,7 +76,7 @@ fn tls_endpoint(cluster: &Cluster) -> Endpoint {
     cluster.run_ok(&format!("certificate add {TLS_HOST} --cert {} --key {}", chain.display(), key.display()));
     let mut roots = RootCertStore::empty();
     roots.add(generated.cert.der().clone()).unwrap();
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(fabric::crypto_provider()));
     let config = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     Endpoint { tls: Some(Arc::new(config.with_no_client_auth())), ..endpoint(cluster, 0, TLS_HOST, 443) }
 }

@@ -74,7 +74,7 @@ fn all_events_arrive_despite_leader_death() {
     let (mut cluster, capacity) = (Cluster::new(3, "sent"), Arc::new(AtomicUsize::new(0)));
     let remaining = capacity.clone();
     let web = WebServer::start(&cluster, None, move |_| {
-        match remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)) {
+        match remaining.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)) {
             Ok(_) => (200, String::new()),
             Err(_) => (503, "<html>away</html>".repeat(10_000)),
         }

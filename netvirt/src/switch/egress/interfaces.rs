@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 
 use crate::switch::netlink::{Netlink, find};
 

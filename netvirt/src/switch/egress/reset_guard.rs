@@ -15,7 +15,7 @@ use std::io;
 use std::net::IpAddr;
 
 use fabric::NodeId;
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 
 use super::interfaces;
 use super::reset_filter::{RESET_MARK, program};

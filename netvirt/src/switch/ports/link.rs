@@ -9,8 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use fabric::NodeId;
 use fabric::model::PortKind;
+use libc::NETLINK_SOCK_DIAG;
 use nix::net::if_::if_nametoindex;
-use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
 
 use super::link_rules::{self, INTERFACE, LINK_MARK};
 use super::sockets;

@@ -77,7 +77,7 @@ pub(super) fn abort_connections(diag: &Netlink) -> io::Result<()> {
 mod tests {
     use std::net::TcpListener;
 
-    use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
+    use libc::NETLINK_SOCK_DIAG;
 
     use super::*;
 

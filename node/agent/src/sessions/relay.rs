@@ -43,7 +43,7 @@ pub(crate) async fn relay<S: AsyncRead + AsyncWrite + Send>(
     client.send(if is_console { ExecFrame::Terminal } else { ExecFrame::Stdout(vec![]) }).await?;
     let has_terminal = terminal.is_some();
     let (detach_tx, detached) = oneshot::channel();
-    let input = forward_input(&mut reader, Some(stdin).filter(|_| has_input), terminal, detach_tx, idle);
+    let input = forward_input(&mut reader, has_input.then_some(stdin), terminal, detach_tx, idle);
     let output = async {
         match has_terminal {
             true => client.relay_terminal(stdout, stderr, exit, detached).await,

@@ -39,7 +39,7 @@ impl Proxy {
             Failure::new("invalid", "invalid HTTPS_PROXY: expected http[s]://[USER:PASSWORD@]HOST[:PORT]")
                 .hint(format!("percent-encode the password, or bypass the proxy with NO_PROXY={}", target.host()))
         };
-        let found = Matcher::builder().https(url).build().intercept(&Uri::from_static("https://target"));
+        let found = Matcher::builder().https(url).build_lossy().intercept(&Uri::from_static("https://target"));
         let found = found.ok_or_else(invalid)?;
         let uri = found.uri();
         // An unescaped `/`, `#` or `@` in the password turns a part of the credentials into the host.
@@ -85,7 +85,7 @@ fn is_exempt(target: &Address, no_proxy: &str) -> bool {
     let Ok(uri) = target.to_string().parse::<Uri>() else { return false };
     let matches = |entry: &str| {
         let pattern = entry.strip_suffix(port_suffix).unwrap_or(entry).trim_matches(['*', '[', ']']);
-        entry == "*" || Matcher::builder().https("http://proxy").no(pattern).build().intercept(&uri).is_none()
+        entry == "*" || Matcher::builder().https("http://proxy").no(pattern).build_lossy().intercept(&uri).is_none()
     };
     is_loopback(target.host()) || no_proxy.split([',', ' ']).any(matches)
 }

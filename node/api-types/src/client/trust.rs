@@ -39,7 +39,7 @@ impl Tls {
             return Err(Failure::unreachable("no trusted CA certificates found on this host")
                 .hint("install ca-certificates, or pass the cluster's CA with --ca"));
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(fabric::crypto_provider());
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = config.map_err(|error| Failure::internal(error.to_string()))?;
         let mut config = config.with_root_certificates(roots).with_no_client_auth();

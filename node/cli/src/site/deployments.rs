@@ -201,7 +201,7 @@ impl Rollout {
             false if follows => self.fetch(session).await.unwrap_or_default(),
             false => return Ok(()),
         };
-        session.global.allow_for_shutdown(Some(ROLLOUT_TIMEOUT_MS).filter(|_| !session.global.wait));
+        session.global.allow_for_shutdown((!session.global.wait).then_some(ROLLOUT_TIMEOUT_MS));
         let (deadline, progress) = (Instant::now() + session.global.timeout, Progress::new(session.global.quiet));
         let waits = session.global.wait;
         let is_awaited = |target: &&SiteTarget| {

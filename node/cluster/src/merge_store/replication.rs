@@ -351,7 +351,7 @@ impl MergeStore {
 
     async fn run_anti_entropy(self) {
         let mut handed_over = 0;
-        for tick in 0_usize.. {
+        for tick in 0..=usize::MAX {
             let is_replica = self.is_replica() && self.0.env.is_enabled();
             if is_replica {
                 self.exchange(tick).await;

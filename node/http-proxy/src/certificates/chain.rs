@@ -6,7 +6,6 @@ use fabric::human;
 use fabric::model::host_matches;
 use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -136,7 +135,7 @@ impl Chain {
 
     fn is_trusted(&self, roots: &RootCertStore, now_ms: u64) -> bool {
         let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
-        let algorithms = default_provider().signature_verification_algorithms.all;
+        let algorithms = fabric::crypto_provider().signature_verification_algorithms.all;
         ParsedCertificate::try_from(&self.der[0])
             .and_then(|leaf| verify_server_cert_signed_by_trust_anchor(&leaf, roots, &self.der[1..], now, algorithms))
             .is_ok()

@@ -190,7 +190,7 @@ async fn http2_backend_shares_a_connection_and_keeps_trailers_under_compression(
 async fn https_backend_may_be_self_signed_and_close_abruptly() {
     let world = scripted("protocol=https", |stream| async move {
         let generated = rcgen::generate_simple_self_signed(["other.example".to_owned()]).unwrap();
-        let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = rustls::ServerConfig::builder_with_provider(Arc::new(fabric::crypto_provider()));
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let key = generated.signing_key.serialize_der().try_into().unwrap();
         let config = config.with_single_cert(vec![generated.cert.der().clone()], key).unwrap();

@@ -40,7 +40,7 @@ async fn two_threads_share_tls_handshakes() {
         let key = Arc::new(CountingKey { key: certified.key.clone(), counts: counts.clone() });
         *certified = Arc::new(CertifiedKey::new(certified.cert.clone(), key));
     });
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(fabric::crypto_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let mut config = config.with_root_certificates(roots).with_no_client_auth();
     config.resumption = Resumption::disabled();

@@ -7,7 +7,7 @@ use fabric::model::{BackendVerify, RouteOptions};
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
-use rustls::crypto::ring::{default_provider, sign};
+use rustls::crypto::ring::sign;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::io::{DuplexStream, duplex};
 use tokio_rustls::TlsAcceptor;
@@ -47,7 +47,7 @@ fn self_signed(last_year: i32) -> Issued {
 fn serve(stream: DuplexStream, issued: &Issued, is_http2: bool) {
     let key = sign::any_supported_type(&issued.key.serialize_der().try_into().unwrap()).unwrap();
     let resolver = SingleCertAndKey::from(CertifiedKey::new(vec![issued.certificate.der().clone()], key));
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(default_provider()));
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(fabric::crypto_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let acceptor = TlsAcceptor::from(Arc::new(config.with_cert_resolver(Arc::new(resolver))));
     tokio::spawn(async move {

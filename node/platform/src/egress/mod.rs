@@ -101,7 +101,7 @@ pub fn flatten_headers(headers: &HeaderMap) -> Vec<String> {
 /// The inverse of [`flatten_headers`]. Drops invalid and connection-level headers.
 pub fn unflatten_headers(flat: &[String]) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    for pair in flat.chunks_exact(2) {
+    for pair in flat.as_chunks::<2>().0 {
         let bytes: Vec<u8> = pair[1].chars().filter_map(|letter| u8::try_from(letter).ok()).collect();
         let name = HeaderName::from_bytes(pair[0].as_bytes());
         if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(&bytes))
@@ -114,7 +114,7 @@ pub fn unflatten_headers(flat: &[String]) -> HeaderMap {
 }
 
 pub fn is_websocket_upgrade(flat: &[String]) -> bool {
-    flat.chunks_exact(2).any(|pair| pair[0] == "upgrade" && pair[1].eq_ignore_ascii_case("websocket"))
+    flat.as_chunks::<2>().0.iter().any(|pair| pair[0] == "upgrade" && pair[1].eq_ignore_ascii_case("websocket"))
 }
 
 /// A request that may be redirected.

@@ -180,8 +180,7 @@ pub(crate) fn scrypt(
     if blocks > SCRYPT_BLOCKS_MAX || work > SCRYPT_WORK_MAX || length > SCRYPT_BYTES_MAX {
         return None;
     }
-    // The length in `Params` is unused here; the output buffer determines the key length.
-    let params = ::scrypt::Params::new(log_n, block_size, parallelism, ::scrypt::Params::RECOMMENDED_LEN).ok()?;
+    let params = ::scrypt::Params::new(log_n, block_size, parallelism).ok()?;
     let mut key = vec![0; length];
     ::scrypt::scrypt(password, salt, &params, &mut key).ok()?;
     Some(key)

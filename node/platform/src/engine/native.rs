@@ -101,7 +101,7 @@ fn register_compression<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()>
             };
             let output = active.step(chunk.as_ref().map(|chunk| &chunk.0[..]));
             // The coder is dropped at the end and after an error, which frees its memory at once.
-            *coder.borrow_mut() = Some(active).filter(|_| chunk.is_some() && output.is_ok());
+            *coder.borrow_mut() = (chunk.is_some() && output.is_ok()).then_some(active);
             to_array_buffer(&ctx, &output.map_err(|error| Exception::throw_type(&ctx, &error.to_string()))?)
         };
         Function::new(ctx.clone(), step).map(Some)

@@ -100,7 +100,7 @@ pub(crate) fn parse_form(form: &str) -> Vec<String> {
 /// The inverse of [`parse_form`].
 pub(crate) fn serialize_form(pairs: &[String]) -> String {
     let mut form = form_urlencoded::Serializer::new(String::new());
-    form.extend_pairs(pairs.chunks_exact(2).map(|pair| (&pair[0], &pair[1])));
+    form.extend_pairs(pairs.as_chunks::<2>().0.iter().map(|pair| (&pair[0], &pair[1])));
     form.finish()
 }
 

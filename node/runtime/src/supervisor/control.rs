@@ -120,11 +120,7 @@ impl Listener {
 
     /// Accepts one connection, and closes it immediately if the limit is reached.
     pub(crate) fn accept(&self, connections: &mut Vec<Connection>) {
-        use std::os::fd::FromRawFd;
-        let Ok(fd) = accept4(self.0.as_raw_fd(), SockFlag::SOCK_CLOEXEC) else { return };
-        #[expect(unsafe_code, reason = "nix returns raw file descriptors")]
-        // SAFETY: accept4 just created the descriptor, so it has no other owner.
-        let socket = unsafe { OwnedFd::from_raw_fd(fd) };
+        let Ok(socket) = accept4(&self.0, SockFlag::SOCK_CLOEXEC) else { return };
         if connections.len() < CONTROL_CONNECTIONS_MAX {
             connections.push(Connection::new(socket));
         }

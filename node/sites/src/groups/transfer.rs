@@ -170,7 +170,10 @@ impl Sites {
         job.phase("starting", 950);
         let (released, started) = (Instant::now(), self.await_start(&group).await);
         self.record_sync(&group, start.elapsed(), None);
-        let Some(started) = Some(started?).filter(|_| !group.record.running.is_empty()) else { return Ok(None) };
+        let started = started?;
+        if group.record.running.is_empty() {
+            return Ok(None);
+        }
         let (outage, restart) = (started - start, stop_took + (started - released));
         self.record_restart(&group, restart);
         let limit = job.kind.max_outage_ms.map(Duration::from_millis);

@@ -200,7 +200,7 @@ impl Sites {
     async fn mirror_meanwhile(&self, shared: &SharedUnit, rule: &StandbyRule) -> Infallible {
         let is_complete = self.unit_sync_status(shared).await.synced_ms.is_some();
         if !is_complete || self.read(|state| unit_stores(state, shared).is_empty()) {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
         loop {
             sleep(Duration::from_millis(rule.every_ms)).await;

@@ -3,6 +3,7 @@
 //! The operator holds a secret key in `age-keygen` format. Nodes get a write key derived from it, with which they can
 //! list, add and remove blocks but not read their content. Block names are keyed hashes, so they reveal nothing without
 //! the write key.
+#![expect(deprecated, reason = "existing keys and repositories use X25519")]
 
 use std::fmt;
 use std::io;

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
 use smartnode_http_client::s3::{ListObjectsV2Response, element_text, parse_listing};
 
@@ -89,8 +88,7 @@ pub(crate) fn parse_page(xml: &str, prefix: &str, base_len: usize) -> Result<Pag
         if add_folder(&object.key)? || object.key == prefix {
             continue;
         }
-        let modified = object.last_modified.and_then(|text| text.trim().parse::<Timestamp>().ok());
-        let (Some(bytes), Some(modified)) = (object.size, modified) else {
+        let (Some(bytes), Some(modified)) = (object.size, object.last_modified) else {
             return Err(ListError::NoMetadata { name: object.key });
         };
         let name = object.key.get(base_len..).unwrap_or_default().to_owned();

@@ -40,11 +40,11 @@ pub(crate) fn write_table(table: &[(BlockName, Extent)], to: &mut Vec<u8>) {
 pub(crate) fn take_table(from: &mut &[u8], count: usize) -> Option<Table> {
     let (table, rest) = from.split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
     *from = rest;
-    let entry = |entry: &[u8]| {
+    let entry = |entry: &[u8; ENTRY_BYTES]| {
         let word = |at: usize| Some(u32::from_le_bytes(*entry.get(at..)?.first_chunk()?));
         Some((BlockName(*entry.first_chunk()?), Extent { offset: word(16)?, bytes: word(20)? }))
     };
-    table.chunks_exact(ENTRY_BYTES).map(entry).collect()
+    table.as_chunks::<ENTRY_BYTES>().0.iter().map(entry).collect()
 }
 
 /// A pack that is being filled.

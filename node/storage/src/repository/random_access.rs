@@ -77,7 +77,7 @@ impl BackupDevice {
             return Some(bytes);
         }
         let Some(name) = self.content.chunks.get(&chunk) else { return Some(ZEROS) };
-        self.cache.get(name)?.chunks_exact(BLOCK as usize).nth(index as usize)
+        self.cache.get(name)?.as_chunks::<{ BLOCK as usize }>().0.get(index as usize).map(|block| &block[..])
     }
 }
 

@@ -219,7 +219,7 @@ struct FailingStore {
 
 impl FailingStore {
     fn next_request(&self) -> Result<&dyn ObjectStore, StoreError> {
-        let left = self.requests_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        let left = self.requests_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         left.map(|_| &*self.store).map_err(|_| StoreError::InvalidTarget("it is gone".into()))
     }
 }

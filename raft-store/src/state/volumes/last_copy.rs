@@ -54,7 +54,7 @@ impl State {
     pub fn nodes_with_good_copy(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
         let Some(primary) = volume.primary.filter(|_| has_content(volume)) else { return BTreeSet::new() };
         let is_superseded = volume.damage().is_some() && !self.secondary_nodes(volume).is_empty();
-        let on_primary = Some(primary.node).filter(|_| !primary.lost && !is_superseded);
+        let on_primary = (!primary.lost && !is_superseded).then_some(primary.node);
         let has_usable_copies = !self.has_obsolete_copies(volume);
         on_primary
             // A removed primary stays in the record, so a worker cannot count on another node's primary.

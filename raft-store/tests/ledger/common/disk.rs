@@ -283,7 +283,7 @@ impl Disk for MemoryDisk {
         self.if_powered(|inner| Ok(inner.files.contains_key(name)))
     }
 
-    fn open_storage(&self, name: &str, _grows: bool) -> io::Result<Box<dyn redb::StorageBackend>> {
+    fn open_storage(&self, name: &str, _grows: bool) -> io::Result<Box<dyn fabric::StorageBackend>> {
         self.if_powered(|inner| {
             inner.files.entry(name.to_owned()).or_default();
             Ok(())
@@ -311,7 +311,7 @@ impl Storage {
     }
 }
 
-impl redb::StorageBackend for Storage {
+impl fabric::StorageBackend for Storage {
     fn len(&self) -> io::Result<u64> {
         self.disk.if_powered(|inner| Ok(self.file(inner)?.cached.len() as u64))
     }

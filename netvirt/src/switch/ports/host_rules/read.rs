@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::process::{Command, Stdio};
 
 use fabric::model::PortKind;
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use serde_json::Value as Json;
 
 use super::rules::{DnatObstacle, HostRules};

@@ -10,7 +10,6 @@ use futures_util::future::try_join_all;
 use futures_util::stream;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
-use jiff::Timestamp;
 use parking_lot::Mutex;
 use smartnode_http_client::s3::{Method, S3Request, XML_NAMESPACE, element_text, parse_listing, parse_upload_id};
 use smartnode_platform::egress::policy::EgressPolicy;
@@ -173,9 +172,8 @@ impl S3Bucket {
         let mut objects = Vec::new();
         for entry in &listing.contents {
             let etag = entry.etag.as_deref().unwrap_or_default().trim_matches('"');
-            let modified = entry.last_modified.as_ref().and_then(|text| text.trim().parse::<Timestamp>().ok());
             // In whole seconds, as `head` reports it.
-            let uploaded_ms = modified.map_or(0, |time| time.as_second().unsigned_abs() * 1000);
+            let uploaded_ms = entry.last_modified.map_or(0, |time| time.as_second().unsigned_abs() * 1000);
             objects.push(call.listed(metadata::bare_object(&entry.key, etag, entry.size.unwrap_or(0), uploaded_ms)));
         }
         if call.includes_metadata() {

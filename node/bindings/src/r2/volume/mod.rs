@@ -50,7 +50,7 @@ impl Volume {
     /// Removes the remains of crashes and abandoned uploads, at the first call and then at most once an hour.
     pub(super) async fn maintain(&self, now_ms: i64) {
         let is_due = |last_ms: i64| (last_ms.abs_diff(now_ms) >= MAINTENANCE_INTERVAL_MS).then_some(now_ms);
-        if self.maintained_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_err() {
+        if self.maintained_ms.try_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_err() {
             return;
         }
         let files = self.files.clone();

@@ -172,7 +172,7 @@ impl Planner<'_> {
         let (input, is_queue) = (self.input, |store: &&Store| is_same(store, declared));
         let consumed = input.others.iter().filter(|other| other.is_deployed).find_map(|other| {
             let store = other.record.bound().filter(is_queue).find(|store| store.is_consumed)?;
-            Some(store.seen_by(input.app, &other.app)).filter(|_| !declared.is_consumed)
+            (!declared.is_consumed).then(|| store.seen_by(input.app, &other.app))
         });
         let shared = input.shared(declared).filter(|_| !self.earlier.is_private).map(|(_, store)| store);
         let mut known = self.earlier.stores.iter().filter(is_queue).cloned().chain(shared);

@@ -80,7 +80,7 @@ pub(crate) async fn clone_all(
             live.detached.insert(reader, DetachedWrites::default());
         }
         pace.record(&jobs);
-        let state = |job: Job| (Some(job.missing).filter(|_| outcome != Outcome::Overflowed), job.copied);
+        let state = |job: Job| ((outcome != Outcome::Overflowed).then_some(job.missing), job.copied);
         states = jobs.into_iter().map(state).collect();
     }
     Err(VolumeError::Preempted)

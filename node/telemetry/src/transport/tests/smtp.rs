@@ -37,7 +37,7 @@ async fn send(address: &str, offers_tls: bool) -> (Delivery, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = address.replace("HOST", &listener.local_addr().unwrap().to_string());
     let sink = target(&(address.replace("PIN", &fingerprint(&certificate)) + "&from=a@b.example"), None);
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = ServerConfig::builder_with_provider(Arc::new(fabric::crypto_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = config.with_single_cert(vec![certificate], PrivatePkcs8KeyDer::from(key.serialize_der()).into());
     let tls = TlsAcceptor::from(Arc::new(config.unwrap()));

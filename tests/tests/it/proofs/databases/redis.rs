@@ -57,7 +57,7 @@ impl Database for Redis {
         // Use a timeout: while the machine is down, its published port accepts connections but does not respond.
         let reply = cluster.run_on(at, "timeout", &["5", "redis-cli", "-e", "--raw", "HGETALL", "written"]);
         let numbers: Vec<u64> = reply.stdout.lines().filter_map(|line| line.parse().ok()).collect();
-        let written = numbers.chunks_exact(2).map(|pair| ((pair[0] as u32, 0), pair[1])).collect();
+        let written = numbers.as_chunks::<2>().0.iter().map(|pair| ((pair[0] as u32, 0), pair[1])).collect();
         (reply.code == 0).then_some(written)
     }
 }
