@@ -34,7 +34,9 @@ pub(crate) fn misdirected(failure: Failure, voter_url: Option<&str>, uri: &Uri) 
     let mut response = ApiError(failure.hint(hint)).into_response();
     response.headers_mut().insert(SERVER_NAME_HEADER, HeaderValue::from_static(VOTER_DNS_NAME));
     let target = uri.path_and_query().map(|target| target.as_str()).filter(|target| target.starts_with('/'));
-    if let Some(Ok(location)) = voter_url.map(|url| HeaderValue::try_from(format!("{url}{}", target.unwrap_or("/")))) {
+    if let Some(Ok(location)) =
+        voter_url.map(|url| HeaderValue::try_from(format!("{url}{}", target.unwrap_or("/")).into_bytes()))
+    {
         response.headers_mut().insert(LOCATION, location);
     }
     response

@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn only_lone_surrogates_in_metadata_are_replaced() {
-        let metadata = HeaderValue::from_str(r#"["😀\ud83d","\ude00\u0001","\\ud83d"]"#).unwrap();
+        let metadata = HeaderValue::from_bytes(r#"["😀\ud83d","\ude00\u0001","\\ud83d"]"#.as_bytes()).unwrap();
         let expected = r#"["😀\ufffd","\ufffd\u0001","\\ud83d"]"#;
         assert_eq!(replace_lone_surrogates(&metadata).as_bytes(), expected.as_bytes());
     }

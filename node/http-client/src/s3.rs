@@ -126,7 +126,7 @@ impl S3Client {
         if matches!(request.method, Method::Put | Method::Post) {
             builder = builder.header(CONTENT_LENGTH, bytes).body(body);
         }
-        request.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, value))
+        request.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, value.as_bytes()))
     }
 }
 

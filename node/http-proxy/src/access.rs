@@ -241,7 +241,7 @@ impl AccessControl {
             return Err(Denial::Password);
         }
         self.password_attempts.lock().refund(&vhost.tenant, attempt);
-        HeaderValue::from_str(&credentials.user).map_err(|_| Denial::Password)
+        HeaderValue::from_bytes(credentials.user.as_bytes()).map_err(|_| Denial::Password)
     }
 }
 

@@ -89,7 +89,7 @@ mod tests {
         let trusted = ["10.0.0.0/8", "2001:db8:1::/48"].map(|subnet| subnet.parse::<Subnet>().unwrap());
         let mut headers = HeaderMap::new();
         for (name, value) in lines {
-            headers.append(HeaderName::from_static(name), value.parse().unwrap());
+            headers.append(HeaderName::from_static(name), value.as_bytes().try_into().unwrap());
         }
         let named = TrustedProxies(trusted.into()).client_of(&headers, peer.parse().unwrap())?;
         Some((named.address.to_string(), named.scheme))

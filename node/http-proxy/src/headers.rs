@@ -162,7 +162,8 @@ pub fn rewrite_request(headers: &mut HeaderMap, origin: Origin<'_>) {
     let Origin { client, scheme, authority } = origin;
     let (port, (open, close)) = (origin.port(), if client.is_ipv6() { ("\"[", "]\"") } else { ("", "") });
     let forwarded = format!("for={open}{client}{close};host=\"{authority}\";proto={scheme}");
-    let values = [authority.to_owned(), client.to_string(), forwarded].map(HeaderValue::try_from);
+    let values =
+        [authority.to_owned(), client.to_string(), forwarded].map(String::into_bytes).map(HeaderValue::try_from);
     let [Ok(host), Ok(address), Ok(forwarded)] = values else { return };
     let default_port = HeaderValue::from_static(if scheme == "https" { "443" } else { "80" });
     headers.insert(HOST, host.clone());

@@ -44,7 +44,7 @@ pub(crate) fn error_page(status: StatusCode) -> Response<ResponseBody> {
 
 /// A permanent redirect: 301 for safe methods, otherwise 308, which preserves the method.
 pub(crate) fn redirect(is_safe: bool, location: &str) -> Response<ResponseBody> {
-    let Ok(location) = HeaderValue::from_str(location) else { return error_page(StatusCode::BAD_REQUEST) };
+    let Ok(location) = HeaderValue::from_bytes(location.as_bytes()) else { return error_page(StatusCode::BAD_REQUEST) };
     let status = if is_safe { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
     let mut response = text(status, "");
     response.headers_mut().insert(LOCATION, location);

@@ -111,7 +111,9 @@ pub(crate) fn set_request_headers(options: &RouteOptions, request: &mut HeaderMa
 }
 
 pub(crate) fn strip_prefix(request: &mut Parts, prefix: &str) {
-    if let (Ok(uri), Ok(value)) = (replace_prefix(&request.uri, prefix, "").parse(), HeaderValue::from_str(prefix)) {
+    if let (Ok(uri), Ok(value)) =
+        (replace_prefix(&request.uri, prefix, "").parse(), HeaderValue::from_bytes(prefix.as_bytes()))
+    {
         request.uri = uri;
         request.headers.insert("x-forwarded-prefix", value);
     }
@@ -127,7 +129,7 @@ pub(crate) fn set_headers(options: &RouteOptions, response: &mut HeaderMap) {
 
 fn append_headers(lines: &[(String, String)], headers: &mut HeaderMap) {
     for (name, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
-        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
+        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_bytes(value.as_bytes())) {
             headers.append(name, value);
         }
     }

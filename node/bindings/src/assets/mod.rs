@@ -127,7 +127,7 @@ impl Files {
 
     fn redirect(&self, request: &Parts, status: StatusCode, destination: &str) -> Response<Body> {
         let mut response = self.empty(request, status);
-        let location = HeaderValue::try_from(routing::with_query(destination, request.uri.query()));
+        let location = HeaderValue::from_bytes(routing::with_query(destination, request.uri.query()).as_bytes());
         response.headers_mut().extend(location.map(|location| (LOCATION, location)));
         response
     }

@@ -177,7 +177,9 @@ impl HeaderRule {
         }
         let (name, value) = match (line.strip_prefix('!'), line.split_once(':')) {
             (Some(name), _) => (name, None),
-            (None, Some((name, value))) if HeaderValue::try_from(value).is_ok() => (name, Some(value.trim())),
+            (None, Some((name, value))) if HeaderValue::from_bytes(value.as_bytes()).is_ok() => {
+                (name, Some(value.trim()))
+            }
             _ => return Err(RuleError::HeaderSyntax),
         };
         let name = HeaderName::try_from(name.trim()).map_err(|_| RuleError::HeaderSyntax)?;

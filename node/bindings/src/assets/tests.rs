@@ -223,6 +223,12 @@ async fn header_rules_replace_defaults_and_join_each_other() {
 }
 
 #[tokio::test]
+async fn header_rules_keep_text_beyond_ascii() {
+    let files = site(Assets { headers: "/*\n  X-Author: Zoë".into(), ..Assets::default() });
+    assert_eq!(files.handle(request("GET", "/app.js", "")).await.headers()["x-author"].as_bytes(), "Zoë".as_bytes());
+}
+
+#[tokio::test]
 async fn methods_conditions_and_ranges_are_honoured() {
     let files = site(Assets::default());
     let head = files.handle(request("HEAD", "/app.js", "")).await;

@@ -73,7 +73,7 @@ impl SendError {
         let text = self.to_string().replace(|letter: char| letter.is_control(), " ");
         let mut response = text_response(status, text.clone());
         response.headers_mut().insert("cf-queues-error-code", HeaderValue::from(code));
-        if let (Ok(cause), Ok(reason)) = (HeaderValue::from_str(&text), ReasonPhrase::try_from(text)) {
+        if let (Ok(cause), Ok(reason)) = (HeaderValue::from_bytes(text.as_bytes()), ReasonPhrase::try_from(text)) {
             response.headers_mut().insert("cf-queues-error-cause", cause);
             response.extensions_mut().insert(reason);
         }

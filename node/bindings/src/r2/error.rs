@@ -106,7 +106,7 @@ impl R2Error {
         let message = self.to_string().replace(|letter: char| letter.is_control(), " ");
         *response.status_mut() = status;
         if let Ok(value) =
-            HeaderValue::try_from(json!({ "version": 1, "v4code": code, "message": message }).to_string())
+            HeaderValue::try_from(json!({ "version": 1, "v4code": code, "message": message }).to_string().into_bytes())
         {
             response.headers_mut().insert("cf-r2-error", value);
         }

@@ -40,7 +40,7 @@ pub(super) fn describe<B>(original: &Request<B>, origin: Origin<'_>, url: &AuthU
         ("x-original-uri", uri),
         ("x-original-url", &format!("{}://{authority}{uri}", origin.scheme)),
     ] {
-        headers.insert(name, HeaderValue::from_str(value).ok()?);
+        headers.insert(name, HeaderValue::from_bytes(value.as_bytes()).ok()?);
     }
     Some(parts)
 }
