@@ -26,12 +26,11 @@ pub fn enable_benchmark_mode() {
 /// The binary under test: `smartnode` from the test's target directory. Panics if it is not built (nextest builds it
 /// with the workspace).
 pub fn smartnode() -> PathBuf {
-    let mut directory = std::env::current_exe().expect("a test has a path");
-    directory.pop();
-    if directory.ends_with("deps") {
-        directory.pop();
-    }
-    let binary = directory.join("smartnode");
+    let own = std::env::current_exe().expect("a test has a path");
+    // Tests and benchmarks are in PROFILE/build/PACKAGE/HASH/out, and programs in PROFILE.
+    let beside =
+        own.ancestors().nth(4).filter(|build| build.ends_with("build") && own.with_file_name("").ends_with("out"));
+    let binary = beside.unwrap_or(&own).with_file_name("smartnode");
     assert!(binary.exists(), "{} is not built: cargo build -p smartnode", binary.display());
     binary
 }
