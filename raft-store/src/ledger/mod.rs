@@ -225,10 +225,7 @@ impl Registration {
             let starting =
                 Raft::new(Member(config.node), Arc::new(tuning::raft_config(snapshot_every)), network, log, machine);
             let started = PacedRuntime::scope(pace.clone(), seed, starting).await;
-            let raft = started.map_err(|it| {
-                let RaftError::Fatal(fatal) = &it else { unreachable!("the configuration is constant: {it}") };
-                StartError::Halted(shared.halt.reason().unwrap_or_else(|| HaltReason::from_fatal(fatal)))
-            })?;
+            let raft = started.map_err(|it| StartError::Halted(shared.halt.reason().unwrap_or_else(|| it.into())))?;
             let view = FeedView::load(&*seams.disk, config.node).unwrap_or_default();
             let index = view.at.1.max(if shared.is_worker() { 0 } else { shared.read().applied_index() });
             let (forward, queue) = mpsc::channel(FORWARD_QUEUE_MAX);

@@ -1,6 +1,7 @@
 //! Halts this node's ledger. Keeps the first reason and notifies watchers.
 
-use openraft::errors::Fatal;
+use openraft::ConfigError;
+use openraft::errors::{Fatal, RaftError};
 use tokio::sync::watch;
 
 use super::error::StoreError;
@@ -47,6 +48,15 @@ impl HaltReason {
     pub(crate) fn from_fatal(error: &Fatal<TC>) -> Self {
         let kind = if matches!(error, Fatal::Panicked) { HaltKind::Panicked } else { HaltKind::Other };
         HaltReason { kind, message: error.to_string() }
+    }
+}
+
+impl From<RaftError<TC, ConfigError>> for HaltReason {
+    fn from(error: RaftError<TC, ConfigError>) -> Self {
+        match error {
+            RaftError::Fatal(fatal) => HaltReason::from_fatal(&fatal),
+            RaftError::APIError(error) => HaltReason { kind: HaltKind::Other, message: error.to_string() },
+        }
     }
 }
 

@@ -126,8 +126,6 @@ async fn prepare_up(
     let mut up = Up::new(job, options)?;
     let services: Vec<ExistingService> = job.list(Some(&label_selector(name))).await?;
     up.record_start(job, &services, record);
-    let is_locked = record.is_some_and(DeploymentRecord::is_locked);
-    up.unattended = (job.context.git_source() == Some(name)).then_some(up::Unattended { is_locked });
     match record.and_then(DeploymentRecord::running).and_then(DeploymentRequest::decode) {
         Some(DeploymentRequest::Up(earlier) | DeploymentRequest::Revert(earlier)) => up.inherit(*earlier, &services),
         _ => up.superseded = record.and_then(running_monitor),

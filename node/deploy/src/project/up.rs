@@ -23,7 +23,6 @@ use smartnode_api_types::types::{
 use smartnode_compose::plan::{self, Plan, names};
 use smartnode_project::{Layout, PROJECT_LABEL, mount_source};
 
-pub(super) use self::unattended::Unattended;
 use super::fill::VolumeFiller;
 use super::folders::Mounter;
 use super::history::{History, Resolved};
@@ -80,9 +79,9 @@ pub(crate) struct Up {
     /// The keys of the services whose definition in the file is not deployed yet.
     #[serde(default)]
     pub(super) edited: BTreeSet<String>,
-    /// Only for planning.
+    /// Whether the project is locked. Only for planning.
     #[serde(skip)]
-    pub(super) unattended: Option<Unattended>,
+    is_locked: bool,
 }
 
 /// The project's current resources, and a plan adapted to them.
@@ -340,12 +339,7 @@ impl Up {
         for ExistingService { name, .. } in orphans {
             match self.options.remove_orphans {
                 true => changes.push(PlannedChange::new(PlannedAction::Delete, "service", name)),
-                false if self.restored.is_some() => notes.push(format!(
-                    "service {name} is not part of that version; delete it with `smartnode service delete {name}`"
-                )),
-                false => notes.push(format!(
-                    "service {name} is no longer in the compose file; delete it with `smartnode up --remove-orphans`"
-                )),
+                false => notes.push(self.orphan_note(name)),
             }
         }
         match reconciler.limit_note(&plan.services, if self.options.remove_orphans { orphans } else { &[] }) {

@@ -24,6 +24,15 @@ fn exclusive_resources(machine: &Value) -> Vec<(&'static str, String)> {
 }
 
 impl Up {
+    /// The note for a service that stays.
+    pub(super) fn orphan_note(&self, name: &str) -> String {
+        if self.restored.is_some() {
+            format!("service {name} is not part of that version; delete it with `smartnode service delete {name}`")
+        } else {
+            format!("service {name} is no longer in the compose file; delete it with `smartnode up --remove-orphans`")
+        }
+    }
+
     /// Returns the orphans that stay until the version has succeeded.
     pub(super) async fn delete_conflicting_orphans(
         &self,

@@ -37,6 +37,7 @@ impl Up {
         services: &[ExistingService],
         record: Option<&DeploymentRecord>,
     ) {
+        self.is_locked = record.is_some_and(DeploymentRecord::is_locked);
         let unverified = record.and_then(unverified_version);
         self.replaces_healthy = unverified.filter(|_| !services.is_empty() && services.iter().all(is_healthy));
         self.previous = record.and_then(last_deployed).map(|version| version.number);

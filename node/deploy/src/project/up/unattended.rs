@@ -12,12 +12,6 @@ use crate::existing_service::ExistingService;
 use crate::project::services::ServiceReconciler;
 use crate::project::storage::{self, Volumes};
 
-/// A release by the follower of the project's own git source.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::project) struct Unattended {
-    pub is_locked: bool,
-}
-
 /// A volume that no service will mount, and the new one that takes its path.
 #[derive(Debug, PartialEq, Eq)]
 struct Replacement {
@@ -62,9 +56,12 @@ impl Up {
         let mut notes = replacements.iter().map(|Replacement { path, old, new }| {
             format!("new volume {new} replaces volume {old} at {path}, without its data")
         });
-        let Some(Unattended { is_locked }) = self.unattended else { return Ok(notes.collect()) };
         let project = &plan.project;
-        if let Some(orphan) = orphans.first().filter(|_| is_locked) {
+        // A preview has another name than its source.
+        if reconciler.job.context.git_source() != Some(project) {
+            return Ok(notes.collect());
+        }
+        if let Some(orphan) = orphans.first().filter(|_| self.is_locked) {
             let problem = format!("the commit deletes service {}, but project {project} is locked", orphan.name);
             return Err(refuse(project, &problem, &format!("run `smartnode projects unlock {project}`")));
         }
