@@ -71,7 +71,9 @@ async fn pull(session: &mut Session, name: &str, reference: &Reference, platform
 pub(crate) async fn ensure_image(session: &mut Session, text: &str, policy: PullPolicy) -> Result<String> {
     let (name, reference) = match find(session, text).await? {
         Some(image) => match image.reference {
-            Some(from) if policy == PullPolicy::Always => (image.name, parse_reference(&from)?),
+            Some(from) if policy == PullPolicy::Always && !is_built(&image.name, &from) => {
+                (image.name, parse_reference(&from)?)
+            }
             _ => return Ok(image.name),
         },
         None if DISK_EXTENSIONS.iter().any(|it| text.ends_with(it)) && std::path::Path::new(text).is_file() => {
@@ -94,9 +96,14 @@ pub(crate) async fn ensure_image(session: &mut Session, text: &str, policy: Pull
     Ok(name)
 }
 
-/// Pulls the tenant's image `name` again from its registry `reference`. Does nothing if it has no reference.
+/// Whether the reference is the one that a build gives to the image. No registry has it.
+fn is_built(name: &str, reference: &str) -> bool {
+    reference == format!("localhost/{name}:latest")
+}
+
+/// Pulls the tenant's image `name` again from its registry `reference`. Does nothing if it came from no registry.
 pub(crate) async fn pull_again(session: &mut Session, name: &str, reference: Option<&str>) -> Result<()> {
-    let Some(reference) = reference else { return Ok(()) };
+    let Some(reference) = reference.filter(|it| !is_built(name, it)) else { return Ok(()) };
     if session.global.dry_run {
         session.info(&format!("dry run: skipped checking the registry for a newer {}", short_reference(reference)));
         return Ok(());

@@ -225,6 +225,12 @@ fn a_build_starts_from_the_tenants_images_and_names_a_drain() {
         cluster.run(&format!("{} {flag}", build("app"))).expect(0, &[&format!("found {version}")]);
     }
     assert_eq!(cluster.run_ok("image inspect app -o json").json()["reference"], "localhost/app:latest");
+    // A service gets a rebuilt image without a registry.
+    cluster.run_ok("service create web --image app --replicas 0");
+    fs::write(context.join("Dockerfile"), format!("{steps}ENV REBUILT=1\n")).unwrap();
+    cluster.run_ok(&build("app"));
+    cluster.run_ok("service update web --pull").expect(0, &["image"]);
+    cluster.run_ok("service update web --image app --pull");
 
     set_dockerfile(&context, ENDLESS);
     let running = start_until(cluster.client(0, &words(&build("app"))), "started 42");
