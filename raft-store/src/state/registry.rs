@@ -123,14 +123,26 @@ impl State {
         Ok(*digest)
     }
 
-    /// Marks the services that follow an image, if the current entry has pushed it.
+    /// Marks the services that follow a tag, if the current entry has completed its push. A manifest that was pruned
+    /// during the push is registered again after its tag.
     pub(super) fn request_releases(&mut self, tenant: &Name, name: &Name) {
         let Ok(image) = self.image_of(tenant, name) else { return };
-        let is_pushed = || self.tagged_manifests(tenant).iter().any(|it| it.source.named == image.source.named);
-        if image.revision != self.revision() || image.source.pulled || !is_pushed() {
+        if image.revision != self.revision() || image.source.pulled {
             return;
         }
-        let digest = image.digest;
+        let is_same = |other: &&ImageRecord| other.source.named == image.source.named && !other.source.pulled;
+        let tags: Vec<&ImageRecord> = match self.tagged_manifests(tenant).into_iter().filter(is_same).count() {
+            0 => return,
+            _ if manifest_repository(image).is_none() => vec![image],
+            1 => self.images_of(tenant).filter(is_same).filter(|tag| tag.name != *name).collect(),
+            _ => return,
+        };
+        for (tag, digest) in Vec::from_iter(tags.into_iter().map(|tag| (tag.name.clone(), tag.digest))) {
+            self.mark_followers(tenant, &tag, digest);
+        }
+    }
+
+    fn mark_followers(&mut self, tenant: &Name, name: &Name, digest: Digest) {
         let followers = self.services_of(tenant).filter(|it| followed_image(it) == Some(name.as_str()));
         for name in followers.map(|service| service.name.clone()).collect::<Vec<_>>() {
             if let Some(service) = self.services.get_mut(&(tenant.clone(), name)) {

@@ -73,6 +73,23 @@ fn manifest_is_pruned_only_after_its_tag_has_moved() {
 }
 
 #[test]
+fn push_whose_manifest_was_pruned_before_its_tag_moved_is_released() {
+    let mut world = World::at_level(6);
+    push(&mut world, 1, 1);
+    world.ok(service_command("web", ServiceCommand::Create(follower(true, false))));
+    let is_pending =
+        |world: &World| world.state.service(&name("default"), &name("web")).unwrap().options.release_pending;
+    world.ok(register("app", 2, "r.example/default/app:latest", 2));
+    assert!(!is_pending(&world));
+    world.ok(register("m2", 102, "manifest://default/app@sha256:2", 2));
+    assert!(is_pending(&world));
+    world.ok(change_service("web", ServiceChange::Spec(follower(true, true))));
+    world.ok(change_service("web", ServiceChange::RollBack(None)));
+    world.ok(register("copy", 102, "manifest://default/other@sha256:2", 2));
+    assert!(!is_pending(&world), "a push to another repository does not end a rollback");
+}
+
+#[test]
 fn push_requests_one_release_of_each_following_service() {
     let mut world = World::at_level(6);
     push(&mut world, 1, 1);
