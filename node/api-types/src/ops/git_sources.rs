@@ -29,7 +29,9 @@ operations! {
         request: Json<types::GitSettings>, response: 200 Json<types::GitSource>,
     }
 
-    /// Stop following the branch, and start deleting its previews with their volumes. The project or app keeps running.
+    /// Stop following the branch, and delete its previews with their volumes. The project or app keeps running.
+    ///
+    /// Waits up to 20 s for the previews, whose deletion then continues in the background.
     DeleteGitSource(tenant: &str, name: &str) = DELETE "/v1/tenants/{tenant}/git-sources/{name}" {
         id: "delete", permission: allow("delete", "git-source", USE), options: [WriteOptions],
         request: Empty, response: 204 Empty = "Deleted",

@@ -1,22 +1,27 @@
 //! Deletes a source with its follower and its previews.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use fabric::model::Name;
+use futures_util::future::join_all;
 use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::policies::git_sources::delete_source;
 use serde::Deserialize;
 use smartnode_api_types::backend::{Caller, Result, Write};
-use smartnode_api_types::types::{
-    GitKind, GitSource, Operation, OperationState, PlannedAction, PlannedChange, parse_name,
-};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{GitKind, GitSource, OperationState, PlannedAction, PlannedChange, parse_name};
 use smartnode_compose::preview::Preview;
 use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
+use tokio::time::timeout;
 
 use crate::api::read_job;
 use crate::client::{DeployJob, Kind, not_found_as_none};
 use crate::deployer::Deployer;
 use crate::node_context::NodeDeployContext;
+
+/// How long a source's record waits for the deletion of its previews. Clients wait longer for a response.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Deserialize)]
 struct Named {
@@ -36,16 +41,16 @@ fn deploys(source: &GitSource, kind: DeploymentKind) -> bool {
     detected.unwrap_or(source.settings.kind) != other
 }
 
-/// A preview whose project or app is being deleted.
-struct Removal {
-    preview: Preview,
-    deletion: Operation,
-    /// The key-value stores, which only the app could name.
-    stores: Vec<Name>,
+async fn delete_keys(job: &DeployJob<'_>, stores: &[Name]) -> Result<()> {
+    let mut result = Ok(());
+    for store in stores {
+        result = result.and(job.delete_keys(store.as_str()).await);
+    }
+    result
 }
 
-/// `None` if the preview has neither a project nor an app.
-async fn start_removal(job: &DeployJob<'_>, preview: Preview, kind: GitKind) -> Result<Option<Removal>> {
+/// Deletes a preview, or whatever an interrupted deletion has left of it.
+async fn remove_preview(job: &DeployJob<'_>, preview: &Preview, kind: GitKind) -> Result<()> {
     let mut stores = Vec::new();
     let started = if kind == GitKind::App {
         let (name, app) = (parse_name("app", &preview.name)?, job.find_app(&preview.name).await?);
@@ -53,25 +58,20 @@ async fn start_removal(job: &DeployJob<'_>, preview: Preview, kind: GitKind) -> 
         for namespace in bindings.map(|it| it.store.unwrap_or(it.name)).chain([DEFAULT_BINDING.to_owned()]) {
             stores.push(store_name(&name, &namespace)?);
         }
+        // Only the app names its stores, so a repeated deletion could not find them. The app may still add keys.
+        delete_keys(job, &stores).await?;
         job.delete_app(&preview.name).await
     } else {
         job.delete_project_with_data(&preview.name).await
     };
-    Ok(not_found_as_none(started)?.map(|deletion| Removal { preview, deletion, stores }))
-}
-
-/// Deletes the resources that remain after a preview's deletion, such as its images and the volumes of earlier commits.
-async fn sweep(job: &DeployJob<'_>, Removal { preview, mut deletion, stores }: Removal) -> Result<()> {
-    while deletion.state == OperationState::Running {
-        deletion = job.poll_operation(&deletion).await?;
+    if let Some(mut deletion) = not_found_as_none(started)? {
+        while deletion.state == OperationState::Running {
+            deletion = job.poll_operation(&deletion).await?;
+        }
+        deletion.error.map_or(Ok(()), |problem| Err(Failure::from(problem)))?;
     }
-    if let Some(problem) = deletion.error {
-        return Err(problem.into());
-    }
-    let mut result = Ok(());
-    for store in stores {
-        result = result.and(job.delete_keys(store.as_str()).await);
-    }
+    // These outlast the project or app: its images, for example, and the volumes of earlier commits.
+    let mut result = delete_keys(job, &stores).await;
     for kind in ["project", "app"] {
         result = result.and(job.unset_protection(&format!("{kind}/{}", preview.name)).await);
     }
@@ -102,7 +102,8 @@ impl Deployer {
         std::iter::once(source).chain(previews.into_iter().map(with_data)).collect()
     }
 
-    /// Deletes the follower first, so that it adds no preview, and the record last, so that a failure can be retried.
+    /// Deletes the follower first, so that it adds no preview, and the record last, so that an interrupted
+    /// deletion can be repeated.
     pub(crate) async fn end_git_source(&self, caller: &Caller, tenant: &Name, name: &str) -> Result<()> {
         let context = NodeDeployContext::new(self, caller, tenant, None)?;
         let job = read_job(&context);
@@ -110,20 +111,19 @@ impl Deployer {
         if let Some(service) = follower {
             job.delete(Kind::Service, service.as_str()).await?;
         }
-        for (preview, kind) in previews(&self.find_git_source(tenant, name).unwrap_or_default()) {
-            if let Some(removal) = start_removal(&job, preview, kind).await? {
-                tokio::spawn(self.to_arc().sweep_preview(caller.clone(), tenant.clone(), removal));
-            }
-        }
+        let removals = previews(&self.find_git_source(tenant, name).unwrap_or_default())
+            .into_iter()
+            .map(|preview| tokio::spawn(self.to_arc().remove_preview(caller.clone(), tenant.clone(), preview)));
+        // A preview on a node that is down must not keep its source from being deleted.
+        let _ = timeout(REMOVAL_TIMEOUT, join_all(removals)).await;
         let write = Write { caller: caller.clone(), idempotency: None, if_revision: None, dry_run: false };
         not_found_as_none(self.requests.set_policy(&write, delete_source(tenant, name)).await).map(drop)
     }
 
-    async fn sweep_preview(self: Arc<Self>, caller: Caller, tenant: Name, removal: Removal) {
+    async fn remove_preview(self: Arc<Self>, caller: Caller, tenant: Name, (preview, kind): (Preview, GitKind)) {
         let Ok(context) = NodeDeployContext::new(&self, &caller, &tenant, None) else { return };
-        let preview = removal.preview.name.clone();
-        if let Err(error) = sweep(&read_job(&context), removal).await {
-            tracing::warn!(%tenant, %preview, %error, "failed to delete the resources of a preview");
+        if let Err(error) = remove_preview(&read_job(&context), &preview, kind).await {
+            tracing::warn!(%tenant, preview = %preview.name, %error, "failed to delete a preview");
         }
     }
 }
