@@ -140,6 +140,12 @@ pub struct GitSettings {
     /// A domain for the project or app. The tenant must own it, and that of previews.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub domain: Option<GitDomain>,
+    /// For an app: the path that must return a status below 400, or `none`. Default: the app's own setting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_path: Option<String>,
+    /// For an app: add a database. The app keeps it if this is turned off.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub db: bool,
     /// Previews of other branches.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previews: Option<GitPreviews>,
@@ -160,6 +166,8 @@ impl Default for GitSettings {
             stable_ms: None,
             variables: BTreeMap::new(),
             domain: None,
+            health_path: None,
+            db: false,
             previews: None,
         }
     }

@@ -22,6 +22,8 @@ use crate::update_helpers::{OrNone, values};
 
 /// The app's variable that lists those which its source has set, so that a later release can remove them.
 const NAMES_VARIABLE: &str = "SMARTNODE_SOURCE_VARIABLES";
+/// The app's variable with its source's domain, so that a later release can remove that route.
+const HOST_VARIABLE: &str = "SMARTNODE_SOURCE_HOST";
 
 async fn machine_of(session: &mut Session, app: &str) -> Result<Option<MachineSpec>> {
     match session.client.call(ops::GetService::at(session.tenant(), app).linearizable()).await {
@@ -64,17 +66,27 @@ pub(super) async fn adapt(
     }
 }
 
-/// Makes `--domain` add to the app's routes, and the variables replace those of the previous release.
+/// The routes after a source's host has changed from `earlier` to `wanted`. The app's other routes stay.
+fn replace_host(routes: &[String], earlier: Option<&String>, wanted: Option<&String>) -> Vec<String> {
+    let has_host = |route: &String, host: &String| Domain::parse(route).is_some_and(|it| it.host == *host);
+    let new = wanted.filter(|host| !routes.iter().any(|route| has_host(route, host)));
+    let ended = earlier.filter(|_| earlier != wanted);
+    let kept = routes.iter().filter(|route| ended.is_none_or(|host| !has_host(route, host))).cloned();
+    kept.chain(new.map(|host| route_like(host.clone(), routes))).collect()
+}
+
+/// Makes `--domain` and the variables replace those of the previous release.
 async fn adapt_release(session: &mut Session, args: &mut DeployArgs) -> Result<()> {
     let Some(name) = args.name.clone() else { return Ok(()) };
     let machine = machine_of(session, &name).await?;
+    let host = values(&std::mem::take(&mut args.domains)).first().and_then(|it| Domain::parse(it)).map(|it| it.host);
+    args.source.environment.extend(host.clone().map(|host| (HOST_VARIABLE.to_owned(), host)));
     track_variables(args, machine.as_ref());
-    let mut routes = machine.map(|machine| machine.domains).unwrap_or_default();
-    let is_new = |wanted: &Domain| routes.iter().filter_map(|it| Domain::parse(it)).all(|it| it.host != wanted.host);
-    let new = values(&std::mem::take(&mut args.domains)).first().and_then(|it| Domain::parse(it)).filter(is_new);
-    if let Some(new) = new {
-        routes.push(route_like(new.host, &routes));
-        args.domains = routes.into_iter().map(|route| OrNone(Some(route))).collect();
+    let (env, routes) = machine.map(|machine| (machine.env, machine.domains)).unwrap_or_default();
+    let replaced = replace_host(&routes, env.get(&format!("{APP_VARIABLE_PREFIX}{HOST_VARIABLE}")), host.as_ref());
+    if replaced != routes {
+        args.domains = replaced.into_iter().map(|route| OrNone(Some(route))).collect();
+        args.domains.extend(args.domains.is_empty().then_some(OrNone(None)));
     }
     Ok(())
 }
@@ -156,6 +168,16 @@ mod tests {
         isolated.bindings.insert("AUTH".to_owned(), Binding::Service { app: Some("auth".into()), entrypoint: None });
         assert_eq!(isolate_manifest(&mut isolated, &preview), ["env.AUTH"]);
         assert_eq!(json!(isolated), json!(manifest(&preview.resource("jobs"), &preview.resource("dead"), None)));
+    }
+
+    #[test]
+    fn release_replaces_only_the_route_of_its_source() {
+        let routes = ["a.test=8080 allow=10.0.0.0/8", "manual.test/x=8080"].map(str::to_owned);
+        let [a, b] = &["a.test", "b.test"].map(str::to_owned);
+        assert_eq!(replace_host(&routes, Some(a), Some(a)), routes);
+        assert_eq!(replace_host(&routes, None, None), routes);
+        assert_eq!(replace_host(&routes, Some(a), None), routes[1..]);
+        assert_eq!(replace_host(&routes, Some(a), Some(b)), [&routes[1], "b.test=8080 allow=10.0.0.0/8"]);
     }
 
     #[test]

@@ -176,6 +176,10 @@ impl Runner {
         }
         if status.kind == GitKind::App {
             checkout.disable_programs()?;
+        } else if settings.db || settings.health_path.as_ref().is_some_and(|path| path != "none") {
+            let message = "--health-path and --db are for apps, but this is a compose project; hint: declare them in \
+                           the compose file, and repeat up --git with --health-path none --db=false";
+            return Err(Failed::new(Cause::Commit, message));
         }
         (status.state, status.tree, status.updated_ms) = (GitState::Building, fetched.tree, now_ms());
         context.report(status).await;

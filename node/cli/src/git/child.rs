@@ -37,6 +37,8 @@ impl Release<'_> {
             let port = port.filter(|_| !is_app).map(|port| format!("={port}")).unwrap_or_default();
             all.push(format!("--domain={service}{host}{port}"));
         }
+        all.extend(settings.health_path.as_ref().filter(|_| is_app).map(|path| format!("--health-path={path}")));
+        all.extend((settings.db && is_app).then(|| "--db".to_owned()));
         // Without settings for previews, the empty domain fails the command.
         let previews = settings.previews.clone().unwrap_or_default();
         if self.is_preview() {

@@ -53,6 +53,12 @@ pub(crate) struct SourceArgs {
     /// Replace the hook's secret
     #[arg(long)]
     pub(super) new_hook_secret: bool,
+    /// For an app: path that must return a status below 400 for a release to be healthy, or "none"
+    #[arg(long, value_name = "PATH")]
+    health_path: Option<String>,
+    /// For an app: add a database (env.DB)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    db: Option<bool>,
     /// Remove a variable (repeatable)
     #[arg(long, value_name = "KEY")]
     remove_env: Vec<String>,
@@ -220,6 +226,8 @@ impl SourceArgs {
             stable_ms: shared.stable_for.map(millis).or(current.stable_ms),
             variables,
             domain: shared.domain.map_or(current.domain, |flag| flag.0),
+            health_path: self.health_path.clone().or(current.health_path),
+            db: self.db.unwrap_or(current.db),
             previews: self.apply_previews(name, current.previews)?,
             ..current
         })
@@ -268,7 +276,7 @@ mod tests {
     fn complete() -> GitSettings {
         let line = "--branch live --path ./web/ --kind project --credential-file key --interval 5s --hook Shop.test/.hook \
                     --previews f/* --preview-domain p.test --preview-ttl 1h --preview-max 2 --preview-clone-volumes \
-                    --preview-env A=2 --preview-secrets file";
+                    --preview-env A=2 --preview-secrets file --health-path /up --db";
         let shared = SharedFlags {
             files: &["./a.yaml".to_owned()],
             variables: &[("A".to_owned(), "1".to_owned())],
@@ -285,6 +293,7 @@ mod tests {
             "url": URL, "branch": "live", "path": "web", "files": ["a.yaml"], "kind": "project", "known_hosts": "key",
             "credential": "git-shop-credential", "hook": { "domain": "shop.test/.hook", "secret": "git-shop-hook" },
             "interval_ms": 5_000, "stable_ms": 1_000, "variables": { "A": "1" }, "domain": { "host": "shop.test" },
+            "health_path": "/up", "db": true,
             "previews": {
                 "pattern": "f/*", "domain": "p.test", "ttl_ms": 3_600_000, "max": 2, "clone_volumes": true,
                 "variables": { "A": "2" }, "secrets": "git-shop-previews",

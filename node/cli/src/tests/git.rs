@@ -26,7 +26,7 @@ fn git_commands_parse() {
 #[test]
 fn release_arguments_parse_and_contain_no_variables() {
     let settings: GitSettings = serde_json::from_value(json!({
-        "files": ["-"], "stable_ms": 0, "variables": { "A": "password" },
+        "files": ["-"], "stable_ms": 0, "health_path": "/up", "db": true, "variables": { "A": "password" },
         "domain": { "host": "shop.test", "service": "web", "port": 80 },
         "previews": { "domain": "p.test", "clone_volumes": true, "secrets": "s", "variables": { "A": "password" } },
     }))
@@ -36,6 +36,7 @@ fn release_arguments_parse_and_contain_no_variables() {
         let arguments = Release { source: "shop", settings: &settings, commit, is_app }.arguments();
         let line = std::iter::once("smartnode".to_owned()).chain(arguments.clone());
         crate::parse(line.map(Into::into)).unwrap_or_else(|error| panic!("{arguments:?}: {error}"));
+        assert_eq!(arguments.concat().contains("--health-path=/up--db"), is_app, "{arguments:?}");
         assert!(!arguments.concat().contains("password"), "{arguments:?}");
         assert_eq!(arguments.contains(&"--preview-of=shop".to_owned()), branch != "main", "{arguments:?}");
     }

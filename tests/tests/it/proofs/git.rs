@@ -145,6 +145,34 @@ fn an_app_in_a_subdirectory_follows_its_branch() {
 }
 
 #[test]
+#[ignore = "needs root and namespaces"]
+fn an_apps_source_sets_its_database_health_path_and_domain() {
+    let cluster = &Cluster::with_ingress(1, "ghealth");
+    pack_images(cluster, "default");
+    add_domains(cluster, "default");
+    let (repository, source) = (Repository::serve(cluster, "hello"), Source::new(cluster, "hello"));
+    let push = |query: &str| {
+        let response = format!("new Response(await env.DB.prepare(`{query}`).first('text'))");
+        repository.write("main.js", format!("export default {{ fetch: async (request, env) => {response} }};"));
+        repository.push("main", query)
+    };
+    push("SELECT 'v1' AS text");
+    let up = format!("up --git {} --interval 1s --stable-for 2s --timeout 10m", repository.url);
+    cluster.run_ok(&format!("{up} --domain {DOMAIN} --db --health-path /"));
+    wait_page(cluster, DOMAIN, "v1");
+    source.expect("main", &push("SELECT text FROM missing"), "failed");
+    wait_page(cluster, DOMAIN, "v1");
+
+    source.expect("main", &push("SELECT 'v2' AS text"), "released");
+    let routes = || source.get("services/hello")["spec"]["machine"]["domains"].take();
+    cluster.run_ok(&format!("{up} --domain previews.test"));
+    wait_page(cluster, "previews.test", "v2");
+    assert_eq!(routes(), json!(["previews.test=8080"]));
+    cluster.run_ok(&format!("{up} --domain none"));
+    assert!(routes().as_array().is_none_or(Vec::is_empty), "{}", routes());
+}
+
+#[test]
 #[ignore = "needs root, namespaces and buildah"]
 fn a_follower_on_a_worker_builds_and_releases() {
     let mut cluster = Cluster::with_hosts(2, "gwork");

@@ -173,6 +173,11 @@ impl GitSettings {
         check_size("known_hosts", self.known_hosts.as_deref(), GIT_HOST_KEYS_BYTES_MAX)?;
         require(INTERVAL_RANGE_MS.contains(&self.interval_ms), "interval_ms", self.interval_ms, "1 s to 24 h")?;
         check_variables("variables", &self.variables)?;
+        self.health_path.iter().try_for_each(|path| {
+            check_line("health_path", path, PATH_BYTES_MAX)?;
+            let is_path = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
+            require(is_path || path == "none", "health_path", path, "a path such as /healthz, without spaces")
+        })?;
         self.hook.iter().try_for_each(GitHook::check)?;
         self.domain.iter().try_for_each(GitDomain::check)?;
         self.previews.iter().try_for_each(GitPreviews::check)
