@@ -32,6 +32,7 @@ enum Step {
 #[derive(Debug, Clone, Copy)]
 enum Victim {
     Follower,
+    /// Has the build cache, which is the only volume.
     Builder,
     /// Has the image, and is not the follower's host if there is a choice.
     ImageStore,
@@ -110,7 +111,11 @@ impl Setup {
         let source = Source::new(&self.cluster, "shop");
         match victim {
             Victim::Follower => host_of(source, "git-source"),
-            Victim::Builder => host_of(source, "build"),
+            Victim::Builder => {
+                let volumes = source.get("volumes");
+                let node = volumes["items"].as_array().and_then(|all| all.first()?["node"].as_str());
+                node.and_then(|name| name[1..].parse::<usize>().ok()).expect("a build cache") - 1
+            }
             Victim::Leader => self.cluster.leader(0),
             Victim::ImageStore => {
                 let (image, follower) = (source.get("images/shop-web"), self.locate(Victim::Follower));
@@ -165,9 +170,19 @@ fn newest_commit_is_released_once_when_the_polling_node_dies() {
 
 #[test]
 #[ignore = "needs root, namespaces and scripts/setup catalog"]
-fn newest_commit_is_released_once_when_the_building_storing_or_leading_node_dies() {
+fn newest_commit_is_released_once_when_the_building_node_dies() {
     let mut setup = Setup::start("gbuild");
+    setup.lose_host(Step::Fetch, Victim::Builder, false);
+    setup.lose_host(Step::Release, Victim::Builder, true);
     setup.lose_host(Step::Build, Victim::Builder, false);
+}
+
+#[test]
+#[ignore = "needs root, namespaces and scripts/setup catalog"]
+fn newest_commit_is_released_once_when_the_storing_or_leading_node_dies() {
+    let mut setup = Setup::start("gstore");
+    setup.lose_host(Step::Fetch, Victim::ImageStore, true);
+    setup.lose_host(Step::Build, Victim::ImageStore, false);
     setup.lose_host(Step::Release, Victim::ImageStore, false);
     setup.lose_host(Step::Release, Victim::Leader, true);
 }
