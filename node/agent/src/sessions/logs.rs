@@ -208,18 +208,20 @@ impl LogFollower {
 
     /// Reopens the log at the machine's current owner after a delay. Returns `None` if no more output is expected.
     async fn reopen(&mut self) -> Option<()> {
+        self.record_if_more_output()?;
         self.agent.cluster.unless_shutdown(tokio::time::sleep(REOPEN_DELAY)).await?;
-        let now_ms = self.agent.cluster.clock().wall().as_millis() as u64;
-        let record = self.agent.cluster.ledger().read(|state| state.machines.get(&self.machine).cloned())?;
-        if !expects_output(&record) || self.selection.until_ms.is_some_and(|until| now_ms >= until) {
-            return None;
-        }
-        let Some(placement) = record.placement else { return Some(()) };
+        let Some(placement) = self.record_if_more_output()?.placement else { return Some(()) };
         let selection = resume_selection(self.selection, self.last_position, placement.node);
         if let Ok(source) = Source::open(&self.agent, placement.node, self.machine, selection, OPEN_TIMEOUT).await {
             (self.owner, self.source) = (placement.node, Some(source));
         }
         Some(())
+    }
+
+    fn record_if_more_output(&self) -> Option<MachineRecord> {
+        let now_ms = self.agent.cluster.clock().wall().as_millis() as u64;
+        let record = self.agent.cluster.ledger().read(|state| state.machines.get(&self.machine).cloned())?;
+        (expects_output(&record) && self.selection.until_ms.is_none_or(|until| now_ms < until)).then_some(record)
     }
 }
 

@@ -270,7 +270,7 @@ impl LogSender {
 
 async fn stream_log(
     dir: &Path,
-    status: Option<watch::Receiver<LastStatus>>,
+    mut status: Option<watch::Receiver<LastStatus>>,
     mut old: Tail,
     mut current: Tail,
     sender: &mut LogSender,
@@ -285,16 +285,20 @@ async fn stream_log(
     let mut was_done = false;
     loop {
         // Checked before the file is read, so that all output from before the check is found.
+        // If the supervisor was killed, its log writer may not have written the last lines yet. So the file is read
+        // once more.
+        let has_exited = status.as_ref().map(watch::Receiver::borrow).is_some_and(|it| !it.up && !it.was_killed);
         let is_done = sender.is_done(dir, status.as_ref());
         sender.send_all(&mut current).await?;
-        // If the supervisor was killed, its log writer may not have written the last lines yet. So the file is read once more.
-        if is_done && (was_done || !sender.selection.follow) {
+        if is_done && (was_done || has_exited || !sender.selection.follow) {
             return Ok(());
         }
         was_done = is_done;
+        let stopped = async { status.as_mut()?.wait_for(|status| !status.up).await.ok().map(drop) };
         tokio::select! {
             biased;
             () = sender.channel.closed() => return Err(ReaderGone),
+            Some(()) = stopped, if !is_done => {}
             () = tokio::time::sleep(LOG_POLL_INTERVAL) => {}
         }
         let inode = fs::metadata(dir.join(LOG)).ok().map(|meta| meta.ino());
