@@ -10,8 +10,9 @@ use fabric::model::PortKind;
 use fabric::{MachineId, NodeId};
 use smartnode_agent::{Agent, PortStream, UpstreamRequestV1};
 use smartnode_ingress::{IngressServer, ProxyCalls};
-use smartnode_proxy::{ARGV0, Backend, ConnectV1, Context, Endpoint, Manager, RunningManager, StreamKindV1, Ticket};
-use smartnode_runtime::Duplex;
+use smartnode_proxy::{
+    ARGV0, Backend, ConnectV1, Context, Endpoint, Manager, RunningManager, StreamKindV1, Ticket, Upstream,
+};
 use smartnode_settings::config::{LogFormat, NodeOptions};
 use tokio::sync::watch;
 
@@ -63,14 +64,18 @@ struct DaemonBackend {
 
 #[async_trait]
 impl Backend for DaemonBackend {
-    async fn connect(&self, request: &ConnectV1, ticket: Option<Ticket>) -> io::Result<Box<dyn Duplex>> {
+    async fn connect(&self, request: &ConnectV1, ticket: Option<Ticket>) -> io::Result<Upstream> {
         let ConnectV1 { kind, node, machine, port, client, .. } = *request;
         if machine == raft_store::feed::REGISTRY_MACHINE {
-            return Ok(Box::new(self.agent.images().connect_registry().await.map_err(io::Error::other)?));
+            let images = self.agent.images().clone();
+            return Ok(match images.connect_registry().await.map_err(io::Error::other)? {
+                Some(stream) => Upstream::Relayed(Box::new(stream)),
+                None => Upstream::Daemon(Box::new(move |stream| images.accept_registry_client(Box::new(stream)))),
+            });
         }
         if node == smartnode_ingress::REMOTE_NODE {
             let route = self.routes.site_route(machine).ok_or(io::ErrorKind::NotFound)?;
-            return Ok(Box::new(self.sites.connect_ingress(route).await.map_err(io::Error::other)?));
+            return Ok(Upstream::Relayed(Box::new(self.sites.connect_ingress(route).await.map_err(io::Error::other)?)));
         }
         let opened = match kind {
             StreamKindV1::Client => self.agent.open_published(node, machine, PortKind::Tcp, port, client).await,
@@ -86,7 +91,7 @@ impl Backend for DaemonBackend {
         };
         // Not earlier: other tenants may be waiting for the same dial.
         self.agent.tunnel_budgets().account(request.payer.as_ref()).charge_task();
-        opened.map_err(Agent::tunnel_error)
+        opened.map(Upstream::Relayed).map_err(Agent::tunnel_error)
     }
 
     async fn tcp_endpoint(&self, node: NodeId) -> io::Result<Option<Endpoint>> {

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{Refusal, Share, Shares};
+use fabric::{Share, Shares};
 use parking_lot::Mutex;
 use smartnode_api::LocalServer;
 use smartnode_api::handler::StatusCode;
@@ -43,8 +43,10 @@ impl Registry {
         Registry { api: OnceLock::new(), uploads: Uploads::new(), connections, accepted: accepted.into() }
     }
 
-    pub(crate) fn accept(&self, stream: Duplex) -> Result<(), Refusal> {
-        self.connections.try_send(stream).map_err(|_| Refusal::new("busy", "the registry has too many new connections"))
+    pub(crate) fn accept(&self, stream: Duplex) {
+        if self.connections.try_send(stream).is_err() {
+            tracing::debug!("closed a registry connection, because too many are waiting");
+        }
     }
 }
 

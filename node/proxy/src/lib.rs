@@ -30,7 +30,7 @@ pub use handle::ProxyHandle;
 pub use manager::{ARGV0, Manager, RunningManager};
 pub use process::{HttpServer, build_runtime, serve};
 pub use protocol::{ConnectV1, ListenerV1, ProtocolV1, StreamKindV1};
-pub use relay::Backend;
+pub use relay::{Backend, Upstream};
 pub use relayed_stream::RelayedStream;
 pub use smartnode_tcp_tunnel::{Endpoint, Ticket};
 pub use socket::{PROXY_SOCKET, RELAY_SOCKET, stop_all};

@@ -13,6 +13,7 @@ use smartnode_runtime::Duplex;
 use smartnode_tcp_tunnel::{Endpoint, Ticket, new_ticket};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UnixListener, UnixStream};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -25,11 +26,19 @@ use crate::socket::{self, RELAY_SOCKET};
 /// How long requests to other nodes may take when the daemon stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The destination of a stream that the proxy has requested.
+pub enum Upstream {
+    /// The relay copies the data to and from this stream.
+    Relayed(Box<dyn Duplex>),
+    /// A server in the daemon, which takes the proxy's connection and so saves the copies.
+    Daemon(Box<dyn FnOnce(RelayedStream) + Send>),
+}
+
 /// The daemon's services for the proxy.
 #[async_trait]
 pub trait Backend: Send + Sync {
-    /// Opens a stream to a machine on another node. The calling task then copies its data.
-    async fn connect(&self, request: &ConnectV1, ticket: Option<Ticket>) -> io::Result<Box<dyn Duplex>>;
+    /// Opens a stream to a machine on another node, or to the registry.
+    async fn connect(&self, request: &ConnectV1, ticket: Option<Ticket>) -> io::Result<Upstream>;
 
     /// The listener at which the tickets of streams to a node are valid.
     async fn tcp_endpoint(&self, node: NodeId) -> io::Result<Option<Endpoint>>;
@@ -49,6 +58,8 @@ struct Shared {
     /// The open connections of the ingress, and recent ones of published ports.
     upstreams: TaskTracker,
     stop: CancellationToken,
+    /// The daemon's main runtime.
+    runtime: Handle,
 }
 
 pub(crate) struct Relay {
@@ -58,7 +69,8 @@ pub(crate) struct Relay {
 
 impl Relay {
     pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {
-        let shared = Shared { backend, upstreams: TaskTracker::new(), stop: CancellationToken::new() };
+        let (upstreams, stop) = (TaskTracker::new(), CancellationToken::new());
+        let shared = Shared { backend, upstreams, stop, runtime: Handle::current() };
         Relay { shared: Arc::new(shared), accept_task: None }
     }
 
@@ -113,10 +125,10 @@ async fn serve(shared: &Shared, mut proxy: UnixStream) -> io::Result<()> {
     };
     let ticket =
         if matches!(request.kind, StreamKindV1::Client | StreamKindV1::Datagrams) { None } else { new_ticket() };
-    let mut machine = tokio::select! {
+    let upstream = tokio::select! {
         biased;
-        machine = shared.backend.connect(&request, ticket) => match machine {
-            Ok(machine) => machine,
+        upstream = shared.backend.connect(&request, ticket) => match upstream {
+            Ok(upstream) => upstream,
             Err(error) => return Err(protocol::send_error(&mut proxy, error).await),
         },
         () = protocol::closed(&mut proxy) => return Ok(()),
@@ -126,6 +138,10 @@ async fn serve(shared: &Shared, mut proxy: UnixStream) -> io::Result<()> {
         return Err(io::Error::other("the daemon is stopping"));
     }
     protocol::send(&mut proxy, OK, ticket.as_slice().as_flattened(), None).await?;
+    let mut machine = match upstream {
+        Upstream::Relayed(machine) => machine,
+        Upstream::Daemon(accept) => return RelayedStream::hand_over(proxy, &shared.runtime, in_flight).map(accept),
+    };
     if request.kind != StreamKindV1::Client {
         let machine = fabric::UntilUpgrade::new(machine, in_flight);
         return copy_bidirectional(RelayedStream::new(proxy), machine, ProxyTimeouts::DEFAULT).await;

@@ -9,17 +9,35 @@ use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, send};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
+use tokio::runtime::Handle;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// Unix sockets have no reset, so a shutdown means the end of the data, and a close means failure. Otherwise a
 /// truncated response without a length would appear complete.
 pub struct RelayedStream {
     pub(crate) socket: UnixStream,
     is_shut_down: bool,
+    /// Delays the daemon's stop while one of its own servers has the stream.
+    _in_flight: Option<TaskTrackerToken>,
 }
 
 impl RelayedStream {
     pub(crate) fn new(socket: UnixStream) -> Self {
-        RelayedStream { socket, is_shut_down: false }
+        RelayedStream { socket, is_shut_down: false, _in_flight: None }
+    }
+
+    /// Moves a socket to `runtime`, so that its data does not wake the threads that carry the traffic of machines.
+    pub(crate) fn hand_over(
+        socket: UnixStream,
+        runtime: &Handle,
+        in_flight: Option<TaskTrackerToken>,
+    ) -> io::Result<Self> {
+        let _runtime = runtime.enter();
+        Ok(RelayedStream {
+            socket: UnixStream::from_std(socket.into_std()?)?,
+            is_shut_down: false,
+            _in_flight: in_flight,
+        })
     }
 
     fn is_aborted(&self) -> bool {

@@ -34,8 +34,6 @@ pub(crate) const REGISTRY_STREAM: RpcKind = 1440;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
-/// The buffer of a connection from this node's own ingress.
-const PIPE_BYTES: usize = 256 << 10;
 
 impl ImageService {
     /// Sets the server that authenticates the registry's clients.
@@ -49,20 +47,23 @@ impl ImageService {
         replica_nodes(&self.cluster).into_iter().find(|node| *node == me || alive.contains_key(node)).unwrap_or(me)
     }
 
-    /// Opens a connection to the registry for this node's ingress.
-    pub async fn connect_registry(&self) -> Result<Duplex, Refusal> {
+    /// Opens a connection to the registry for this node's ingress. Returns `None` if this node serves the registry,
+    /// which then takes the ingress's own connection through [`Self::accept_registry_client`].
+    pub async fn connect_registry(&self) -> Result<Option<Duplex>, Refusal> {
         if self.cluster.role() != Role::Voter {
             return Err(Refusal::new("denied", "a worker must not see API tokens, so it does not serve the registry"));
         }
         let node = self.registry_node();
-        if node != self.cluster.me() {
-            let stream =
-                self.cluster.open_stream(node, ConnectionClass::Bulk, REGISTRY_STREAM, Vec::new(), OPEN_TIMEOUT);
-            return Ok(Box::new(stream.await?));
+        if node == self.cluster.me() {
+            return Ok(None);
         }
-        let (client, server) = tokio::io::duplex(PIPE_BYTES);
-        self.registry.accept(Box::new(server))?;
-        Ok(Box::new(client))
+        let stream = self.cluster.open_stream(node, ConnectionClass::Bulk, REGISTRY_STREAM, Vec::new(), OPEN_TIMEOUT);
+        Ok(Some(Box::new(stream.await?)))
+    }
+
+    /// Serves a connection from an ingress. Closes it if too many are waiting.
+    pub fn accept_registry_client(&self, stream: Duplex) {
+        self.registry.accept(stream);
     }
 }
 
@@ -70,8 +71,7 @@ impl ImageService {
 pub(crate) async fn serve_forwarded(starting: Starting<ImageService>, request: StreamRequest) {
     let prepared = require_voter(request.peer).and_then(|()| require_started(&starting));
     if let Some((stream, service)) = accept_or_refuse(request, prepared).await {
-        // Dropping the stream tells the ingress.
-        let _ = service.registry.accept(Box::new(stream));
+        service.accept_registry_client(Box::new(stream));
     }
 }
 

@@ -15,7 +15,7 @@ use smartnode_storage::{Part, PartKind};
 
 use super::catalog;
 use super::pull::{Lookup, parse_manifest, unknown_manifest};
-use super::uploads::read_at_least;
+use super::uploads::BodyReader;
 use crate::distribution::COPY_IMAGE_STREAM;
 use crate::pruning::image_command;
 use crate::replication::{rank, replica_nodes};
@@ -76,7 +76,7 @@ impl ImageService {
         body: &mut Body,
     ) -> Result<Reply, RegistryError> {
         let (actor, owner) = (self.requests.actor(caller)?, self.owner(repository));
-        let json = read_at_least(body, MANIFEST_BYTES_MAX + 1, "MANIFEST_INVALID").await?;
+        let json = BodyReader::new(body, "MANIFEST_INVALID").read(MANIFEST_BYTES_MAX + 1).await?;
         if json.len() > MANIFEST_BYTES_MAX {
             let message = format!("the manifest exceeds the limit of {}", human::bytes(MANIFEST_BYTES_MAX as u64));
             return Err(RegistryError::new(StatusCode::PAYLOAD_TOO_LARGE, "MANIFEST_INVALID", message));

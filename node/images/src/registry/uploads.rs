@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use fabric::limits::CHUNK_BYTES;
 use fabric::{Digest, human};
 use http_body_util::BodyExt;
@@ -26,22 +27,40 @@ fn declared_bytes(body: &impl BodyExt) -> u64 {
     body.size_hint().lower()
 }
 
-/// Reads until the body ends or `bytes` have arrived. Returns fewer only at the end.
-pub(super) async fn read_at_least(body: &mut Body, bytes: usize, code: &'static str) -> Result<Vec<u8>, RegistryError> {
-    let read = async {
-        let mut buffer = Vec::with_capacity(declared_bytes(&*body).min(bytes as u64) as usize);
-        while buffer.len() < bytes
-            && let Some(frame) = body.frame().await
-        {
-            let frame = frame.map_err(|_| RegistryError::invalid(code, "the request body was interrupted"))?;
-            buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
-        }
-        Ok(buffer)
-    };
-    timeout(UPLOAD_TIMEOUT, read).await.unwrap_or_else(|_| {
-        let message = format!("the request body stalled for {}", human::duration(UPLOAD_TIMEOUT));
-        Err(RegistryError::new(StatusCode::REQUEST_TIMEOUT, code, message))
-    })
+/// Cuts a request's body into parts of exact sizes.
+pub(super) struct BodyReader<'a> {
+    body: &'a mut Body,
+    /// The unread part of the last frame.
+    rest: Bytes,
+    /// The error code for an incomplete body.
+    code: &'static str,
+}
+
+impl<'a> BodyReader<'a> {
+    pub(super) fn new(body: &'a mut Body, code: &'static str) -> Self {
+        BodyReader { body, rest: Bytes::new(), code }
+    }
+
+    /// Returns fewer than `bytes` only at the end.
+    pub(super) async fn read(&mut self, bytes: usize) -> Result<Vec<u8>, RegistryError> {
+        let (mut buffer, code) = (Vec::new(), self.code);
+        let read = async {
+            while buffer.len() < bytes {
+                if self.rest.is_empty() {
+                    let Some(frame) = self.body.frame().await else { break };
+                    let frame = frame.map_err(|_| RegistryError::invalid(code, "the request body was interrupted"))?;
+                    self.rest = frame.into_data().unwrap_or_default();
+                }
+                buffer.reserve_exact(bytes - buffer.len());
+                buffer.extend_from_slice(&self.rest.split_to(self.rest.len().min(bytes - buffer.len())));
+            }
+            Ok(buffer)
+        };
+        timeout(UPLOAD_TIMEOUT, read).await.unwrap_or_else(|_| {
+            let message = format!("the request body stalled for {}", human::duration(UPLOAD_TIMEOUT));
+            Err(RegistryError::new(StatusCode::REQUEST_TIMEOUT, code, message))
+        })
+    }
 }
 
 impl ImageService {
@@ -108,16 +127,15 @@ impl ImageService {
         if checked > upload.writer.size() {
             self.charge(&actor, &upload.charge, checked)?;
         }
-        let mut next = read_at_least(body, CHUNK_BYTES, "BLOB_UPLOAD_INVALID").await?;
+        let mut body = BodyReader::new(body, "BLOB_UPLOAD_INVALID");
+        let mut next = body.read(CHUNK_BYTES).await?;
         while !next.is_empty() {
             let (size, is_last) = (upload.writer.size() + next.len() as u64, next.len() < CHUNK_BYTES);
             if size > checked + LIMIT_CHECK_BYTES {
                 self.charge(&actor, &upload.charge, size)?;
                 checked = size;
             }
-            let read = async {
-                if is_last { Ok(Vec::new()) } else { read_at_least(body, CHUNK_BYTES, "BLOB_UPLOAD_INVALID").await }
-            };
+            let read = async { if is_last { Ok(Vec::new()) } else { body.read(CHUNK_BYTES).await } };
             let (writer, read) = tokio::join!(upload.writer.append(next), read);
             (upload.writer, next) = (writer?, read?);
         }

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 
 use super::*;
-use crate::relay::{Backend, Relay};
+use crate::relay::{Backend, Relay, Upstream};
 
 const CLOSED_PORT: u16 = 9;
 const CUT_OFF: NodeId = NodeId([9; 32]);
@@ -19,7 +19,7 @@ struct Echo;
 
 #[async_trait]
 impl Backend for Echo {
-    async fn connect(&self, request: &ConnectV1, _: Option<crate::Ticket>) -> io::Result<Box<dyn Duplex>> {
+    async fn connect(&self, request: &ConnectV1, _: Option<crate::Ticket>) -> io::Result<Upstream> {
         if request.port == CLOSED_PORT {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -28,7 +28,7 @@ impl Backend for Echo {
             let (mut reader, mut writer) = tokio::io::split(far);
             tokio::io::copy(&mut reader, &mut writer).await
         });
-        Ok(Box::new(near))
+        Ok(Upstream::Relayed(Box::new(near)))
     }
 
     async fn tcp_endpoint(&self, _: NodeId) -> io::Result<Option<crate::Endpoint>> {

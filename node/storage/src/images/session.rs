@@ -13,7 +13,11 @@ use fabric::{Digest, wire};
 use super::image::{ContentV1, Image, ImageV2, OriginV1};
 use super::staged::Staged;
 use super::store::{Store, StoreError, io_error, sync_path};
+use crate::os::start_writeback;
 use crate::tree::entry::{Layer, LayerKindV1};
+
+/// Smaller chunks are left to the commit, which writes them in fewer requests.
+const EARLY_WRITEBACK_BYTES: usize = 256 << 10;
 
 /// Adds one image to the store. While the session exists, the chunks that it has written or reused are pinned against
 /// garbage collection.
@@ -72,7 +76,9 @@ impl Session {
             return Ok(());
         }
         let path = self.store.temp_path();
-        if let Err(error) = write_new(&path, content) {
+        // The disk then works while further chunks arrive, and the commit has little left to wait for.
+        let submit = |file| if content.len() >= EARLY_WRITEBACK_BYTES { start_writeback(&file) } else { Ok(()) };
+        if let Err(error) = write_new(&path, content).and_then(submit) {
             // If this removal fails, the file is removed when the store is next opened.
             let _ = fs::remove_file(&path);
             return Err(io_error(&path)(error));

@@ -3,13 +3,16 @@
 use std::cell::Cell;
 use std::io::{self, Cursor, Read};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use fabric::human;
 use flate2::read::MultiGzDecoder;
+use tokio::sync::Semaphore;
 
 use super::limits::*;
 use super::xz::XzReader;
+use crate::images::FILE_OVERHEAD_BYTES;
 
 /// Tracks resource use while unpacking one image. Its layers share the limits.
 #[derive(Debug, Default)]
@@ -18,9 +21,36 @@ pub(crate) struct Budget {
     members: AtomicUsize,
     text_bytes: AtomicUsize,
     blocks: AtomicU64,
+    /// Disk space that is shared with other budgets, and the part that this one has taken.
+    space: Option<(Arc<Semaphore>, AtomicUsize)>,
+}
+
+impl Drop for Budget {
+    fn drop(&mut self) {
+        if let Some((space, taken)) = &mut self.space {
+            space.add_permits(*taken.get_mut());
+        }
+    }
 }
 
 impl Budget {
+    /// A budget that also takes a permit for each block of disk space, until it is dropped.
+    pub(crate) fn within(space: Arc<Semaphore>) -> Self {
+        let mut budget = Budget::default();
+        budget.space = Some((space, AtomicUsize::new(0)));
+        budget
+    }
+
+    /// Charges a file that is written to the store.
+    pub(crate) fn charge_space(&self, bytes: usize) -> io::Result<()> {
+        let Some((space, taken)) = &self.space else { return Ok(()) };
+        let blocks = bytes.div_ceil(FILE_OVERHEAD_BYTES);
+        let permits = space.try_acquire_many(u32::try_from(blocks).unwrap_or(u32::MAX));
+        permits.map_err(|_| io::ErrorKind::QuotaExceeded)?.forget();
+        taken.fetch_add(blocks, Ordering::Relaxed);
+        Ok(())
+    }
+
     /// Charges one tar member to the budget: `text_bytes` for its names and attributes, and `blocks` for its content.
     /// Fails if a limit is exceeded.
     pub(crate) fn charge_member(&self, text_bytes: usize, blocks: u64) -> io::Result<()> {
@@ -199,8 +229,9 @@ mod tests {
         assert!(read_with(1, RATIO_BYTES_MIN - 9, &budget).is_ok(), "a small stream may have any ratio");
         assert!(read_with(RATIO_BYTES_MIN / RATIO_MAX + 1, RATIO_BYTES_MIN, &budget).is_ok());
         assert!(read_with(1, RATIO_BYTES_MIN, &budget).unwrap_err().to_string().contains("compression ratio exceeds"));
-        let (bytes, members) = (AtomicU64::new(UNPACKED_BYTES_MAX), AtomicUsize::new(MEMBERS_MAX));
-        let spent = Budget { bytes, members, ..Budget::default() };
+        let spent = Budget::default();
+        spent.bytes.store(UNPACKED_BYTES_MAX, Ordering::Relaxed);
+        spent.members.store(MEMBERS_MAX, Ordering::Relaxed);
         assert!(read_with(1, 0, &spent).unwrap_err().to_string().contains("128 GiB"));
         assert!(spent.charge_member(0, 0).is_err());
         assert!(budget.charge_member(MEMBERS_TEXT_BYTES_MAX, MEMBERS_BLOCKS_MAX).is_ok());

@@ -133,8 +133,7 @@ pub(crate) fn read(
     let (mut layer, diff_id, is_compressed) = {
         let (unpacked, is_compressed) = decompress(&mut input, budget)?;
         let mut unpacked = DigestReader::new(unpacked, (with_diff_id && is_compressed).then(Digester::sha256));
-        let layer = LayerReader { session, block: Vec::new(), unchecked_bytes: COMMIT_BYTES }
-            .read_changes(&mut unpacked, budget)?;
+        let layer = LayerReader::new(session, budget).read_changes(&mut unpacked)?;
         // Data after the end of the archive counts only for the digests.
         (layer, unpacked.finish()?, is_compressed)
     };
@@ -143,17 +142,38 @@ pub(crate) fn read(
     Ok(layer)
 }
 
+/// Reads and caches a layer whose digest the caller verifies. The result has no digests, and its chunks are on disk.
+pub(crate) fn read_verified(
+    mut from: impl Read,
+    session: &mut Session,
+    budget: &Budget,
+) -> Result<ParsedLayer, LayerReadError> {
+    let (mut unpacked, _) = decompress(&mut from, budget)?;
+    let mut layer = LayerReader::new(session, budget).read_changes(&mut unpacked)?;
+    // The compression's checksum follows the end of the archive.
+    io::copy(&mut unpacked, &mut io::sink())?;
+    layer.save_to_cache(session)?;
+    budget.charge_space(layer.cached.as_ref().map_or(0, |cached| cached.pages.size as usize))?;
+    session.commit()?;
+    Ok(layer)
+}
+
 struct LayerReader<'a> {
     session: &'a mut Session,
+    budget: &'a Budget,
     /// Reused for every block.
     block: Vec<u8>,
     /// Bytes written since the free disk space was last checked.
     unchecked_bytes: usize,
 }
 
-impl LayerReader<'_> {
-    fn read_changes(mut self, from: impl Read, budget: &Budget) -> Result<ParsedLayer, LayerReadError> {
-        let (mut members, mut layer) = (TarReader::new(from), ParsedLayer::default());
+impl<'a> LayerReader<'a> {
+    fn new(session: &'a mut Session, budget: &'a Budget) -> Self {
+        LayerReader { session, budget, block: Vec::new(), unchecked_bytes: COMMIT_BYTES }
+    }
+
+    fn read_changes(mut self, from: impl Read) -> Result<ParsedLayer, LayerReadError> {
+        let (mut members, mut layer, budget) = (TarReader::new(from), ParsedLayer::default(), self.budget);
         while let Some(member) = members.next_member()? {
             let blocks =
                 if member.kind == MemberKind::File { block_count(member.size.min(TREE_FILE_BYTES_MAX)) } else { 0 };
@@ -242,13 +262,14 @@ impl LayerReader<'_> {
         Ok(blocks)
     }
 
-    fn store_block(&mut self) -> Result<Digest, StoreError> {
+    fn store_block(&mut self) -> Result<Digest, LayerReadError> {
+        self.budget.charge_space(self.block.len())?;
         self.unchecked_bytes += self.block.len() + FILE_OVERHEAD_BYTES;
         if self.unchecked_bytes >= COMMIT_BYTES {
             self.session.store().check_space(COMMIT_BYTES as u64)?;
             self.unchecked_bytes = 0;
         }
-        self.session.put(&self.block)
+        Ok(self.session.put(&self.block)?)
     }
 }
 

@@ -36,6 +36,8 @@ pub(crate) const QUEUED_CHUNKS_MAX: usize = 16;
 pub(crate) const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Maximum concurrent layer downloads per image.
 pub(crate) const PARALLEL_LAYERS_MAX: usize = 3;
+/// Disk space, in blocks of 4 KiB, for layers that are unpacked before their manifests arrive: 4 GiB per node.
+pub(crate) const SPECULATIVE_BLOCKS_MAX: usize = 1 << 20;
 /// A pull that receives less than this within [`Timeouts::stall`](crate::registry::Timeouts) has stalled.
 pub(crate) const STALL_BYTES: u64 = 1 << 20;
 /// An import is aborted when the client sends nothing for this long.

@@ -19,6 +19,7 @@ pub(crate) mod manifest;
 pub(crate) mod pax;
 pub(crate) mod pushed;
 pub(crate) mod sparse;
+pub(crate) mod speculation;
 pub(crate) mod tar_reader;
 mod xz;
 

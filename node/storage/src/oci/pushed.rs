@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::assemble::{ImportError, check_json, parse_config_for};
 use super::compression::Budget;
-use super::digest::{Digester, sha256};
+use super::digest::sha256;
 use super::document::{Document, source_layers};
 use super::layer::{self, ParsedLayer};
 use super::limits::INDEX_DEPTH_MAX;
@@ -177,10 +177,7 @@ pub(crate) fn read_layer(
     }
     let (reader, mut session) =
         (ChunkReader { store, chunks: content.chunks.iter(), current: Cursor::default() }, store.session());
-    let mut parsed = layer::read(reader, Digester::sha256(), false, &mut session, budget)?;
-    parsed.save_to_cache(&mut session)?;
-    session.commit()?;
-    Ok((parsed, session))
+    Ok((layer::read_verified(reader, &mut session, budget)?, session))
 }
 
 #[cfg(test)]
