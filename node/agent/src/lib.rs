@@ -40,6 +40,8 @@ use std::sync::Arc;
 use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::{HOST_CHECK_RPC, STATUS_RPC, Starting};
 
+pub use smartnode_runtime::session::ExportSpec;
+
 pub use self::agent::{Agent, AgentParts};
 pub use self::api::disks::routes;
 pub use self::api::guest_image::check_new_image;

@@ -1,13 +1,16 @@
 //! A directory tree that path lookups cannot escape.
 
+use std::ffi::OsStr;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::os;
+use crate::{os, with_path};
 
 /// Maximum attempts to open a path. `openat2` fails with `EAGAIN` if a directory is renamed during the lookup.
 const ATTEMPTS_MAX: usize = 64;
@@ -65,6 +68,12 @@ impl Tree {
             }
         }
         Err(io::Error::other("a directory was renamed while the path was being resolved"))
+    }
+
+    /// Opens a file for reading. The error names the path.
+    pub fn open_file(&self, path: &[u8]) -> io::Result<File> {
+        let opened = self.open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY, Mode::empty());
+        opened.map(File::from).map_err(|error| with_path(OsStr::from_bytes(path), error))
     }
 
     /// Opens a path's parent directory, and returns it with the last component.

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufWriter, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 
@@ -18,6 +18,8 @@ use super::{CopyStats, FileKind, Tree, with_path};
 
 /// Limit for the headers of one entry. The tar crate reads names, attributes and sparse maps of any size into memory.
 const HEADER_BYTES_MAX: usize = 1 << 20;
+/// Large writes let the file system use large pages.
+const WRITE_BYTES_MAX: u64 = 256 << 10;
 
 /// Enforces [`HEADER_BYTES_MAX`].
 struct HeaderLimit<'a, R> {
@@ -200,9 +202,10 @@ impl Unpacker<'_> {
         match kind {
             EntryType::Directory => return self.create_dir(path, meta),
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                let mut file = File::from(self.create_file(path)?);
+                let capacity = entry.size().min(WRITE_BYTES_MAX) as usize;
+                let mut file = BufWriter::with_capacity(capacity, File::from(self.create_file(path)?));
                 self.copied.bytes += io::copy(entry, &mut file)?;
-                apply_meta(&file.into(), &meta)?;
+                apply_meta(&file.into_inner()?.into(), &meta)?;
             }
             EntryType::Symlink => {
                 let (parent, name) = self.clear_path(path)?;

@@ -68,7 +68,7 @@ pub fn parse_reference(text: &str) -> Result<Reference> {
     })
 }
 
-fn parse_platform(text: Option<&str>) -> Result<Option<Platform>> {
+pub(crate) fn parse_platform(text: Option<&str>) -> Result<Option<Platform>> {
     text.map(|text| text.parse::<Platform>().map_err(|error| Failure::malformed("platform", text, error.to_string())))
         .transpose()
 }
@@ -146,7 +146,7 @@ impl ImageService {
 
     /// The image record after a write. After a dry run, or if the local replica is behind, it is built from the
     /// request.
-    fn written_image(
+    pub(crate) fn written_image(
         &self,
         write: &Write,
         outcome: &Outcome,
@@ -161,7 +161,7 @@ impl ImageService {
     }
 
     /// Rejects pulls and imports while some nodes are too old to run such images.
-    fn check_feature_level(&self) -> Result<()> {
+    pub(crate) fn check_feature_level(&self) -> Result<()> {
         let command = Command::PutPulledImage {
             tenant: self.cluster.name().clone(),
             name: self.cluster.name().clone(),
@@ -299,7 +299,7 @@ impl ImageService {
     }
 
     /// The command that registers a pulled or imported image under a name.
-    fn register_command(
+    pub(crate) fn register_command(
         &self,
         (tenant, name): (&Name, &Name),
         details: &ImageDetails,
@@ -360,15 +360,6 @@ impl ImageService {
     }
 }
 
-/// The default name of an imported image: the name that a pull would give it, or one derived from its digest.
-fn default_name(details: &ImageDetails) -> Name {
-    let reference = details.origin.as_ref().and_then(|origin| origin.reference.parse::<Reference>().ok());
-    reference.map_or_else(
-        || format!("image-{}", details.digest.short()).parse().expect("letters, digits and a dash form a valid name"),
-        |reference| reference.ledger_name(),
-    )
-}
-
 #[async_trait]
 impl ImageBackend for ImageService {
     async fn image_from_host(
@@ -409,12 +400,14 @@ impl ImageBackend for ImageService {
         let reference = wanted.map(parse_reference).transpose()?;
         // The image of a pushed tag has only its name after a restore.
         let pushed = reference.as_ref().filter(|it| self.is_pushed_reference(tenant, it)).map(Reference::ledger_name);
+        let built = reference.as_ref().and_then(Reference::as_build_tag);
         let full = reference.map(|reference| reference.to_string());
         let own: Vec<ImageRecord> = self.cluster.ledger().read(|state| {
             let is_wanted = |image: &&ImageRecord| {
                 wanted.is_none_or(|name| image.name.as_str() == name)
                     || full.as_ref().is_some_and(|full| image.source.reference == *full)
                     || pushed.as_ref() == Some(&image.name)
+                    || built.as_ref().is_some_and(|(name, own)| *name == image.name && *own == image.source.reference)
             };
             let remaining = raft_store::state::entries_after(&state.images, tenant, query.cursor());
             remaining.filter(is_wanted).take(query.limit + 1).cloned().collect()
@@ -519,26 +512,9 @@ impl ImageBackend for ImageService {
         params: ImportImage,
         archive: Archive,
     ) -> Result<ImageRecord> {
-        self.requests.check_tenant(tenant)?;
-        self.check_feature_level()?;
-        let architectures = self.cluster.ledger().read(|state| state.architectures());
-        let other =
-            architectures.into_iter().find(|name| params.platform.is_none() && *name != Platform::host().architecture);
-        let (platform, fallback) = (parse_platform(params.platform.as_deref())?, parse_platform(other.as_deref())?);
-        let import = ImportOptions { name: params.image, platform, fallback };
-        let details = self.store.import(tenant, archive, import, Arc::new(|_| ())).await?;
-        let name = params.name.unwrap_or_else(|| default_name(&details));
-        check_may_write(&write.caller, &name)?;
-        let command = self.register_command((tenant, &name), &details, self.content_of(&details).await?);
-        if !write.dry_run {
-            self.free_space_for(&self.requests.actor(&write.caller)?, &command).await?;
-        }
-        // A dry run does not register the image, so garbage collection removes the imported data.
-        let outcome = self.requests.write(write, command).await?;
-        if !write.dry_run {
-            self.record_architecture(tenant, details.digest).await;
-        }
-        Ok(self.written_image(write, &outcome, (tenant, name), (details.digest, details.size_bytes)))
+        let platform = parse_platform(params.platform.as_deref())?;
+        let options = ImportOptions { name: params.image, platform, ..ImportOptions::default() };
+        self.import_archive(write, (tenant, params.name), options, archive).await
     }
 
     async fn export_image(
@@ -682,9 +658,6 @@ impl ImageService {
 
 #[cfg(test)]
 mod tests {
-    use smartnode_storage::images::config::ImageConfig;
-    use smartnode_storage::images::image::OriginV1;
-
     use super::*;
 
     #[test]
@@ -707,18 +680,6 @@ mod tests {
         let progress = |bytes_done, bytes_total| pull_progress(PullProgress { bytes_done, bytes_total });
         assert_eq!(progress(0, 0), ("contacting the registry".to_owned(), 0));
         assert_eq!(progress(12 << 20, 80 << 20), ("12 MiB of 80 MiB".to_owned(), 150));
-    }
-
-    #[test]
-    fn unnamed_image_gets_a_default_name() {
-        let name = |reference: &str| {
-            let origin = Some(OriginV1 { reference: reference.into(), ..OriginV1::default() });
-            let (digest, config) = (Digest::of(b"image"), ImageConfig::default());
-            default_name(&ImageDetails { digest, size_bytes: 1, entries: 1, config, origin }).to_string()
-        };
-        let pulled: Reference = "nginx:1.27".parse().unwrap();
-        assert_eq!(name("docker.io/library/nginx:1.27"), pulled.ledger_name().to_string());
-        assert_eq!(name(""), format!("image-{}", Digest::of(b"image").short()));
     }
 
     #[test]

@@ -8,6 +8,7 @@ mod api;
 mod backfill;
 mod distribution;
 mod folders;
+mod imports;
 mod last_copy;
 mod logins;
 mod mirrors;
@@ -29,6 +30,7 @@ use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::{IMAGE_REFS_RPC, IMAGE_STREAM, Starting};
 
 pub use self::api::{parse_reference, routes};
+pub use self::imports::PreviousBuild;
 pub use self::references::{active_images, filter_referenced, image_reference, referenced_images, used_images};
 pub use self::service::{DeployedImages, ImageService};
 pub use self::variants::elf_architecture;

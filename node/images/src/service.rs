@@ -69,8 +69,10 @@ impl ImageService {
             let manifest = self.store.manifest(details.digest, Vec::new()).await?;
             return Ok(ImageContent { layers: manifest.map(|it| it.engine_layers()).unwrap_or_default(), ..content });
         };
-        // Only a pull or a push stores the file listings of layers, and a pushed image has no reference.
-        content.is_pulled = !origin.reference.is_empty() && origin.layers.iter().any(|layer| layer.cached.is_some());
+        // An import stores no file listings of layers, a push no reference, and a build no manifest.
+        content.is_pulled = !origin.reference.is_empty()
+            && !origin.manifest.is_empty()
+            && origin.layers.iter().any(|layer| layer.cached.is_some());
         for (layer, bytes) in origin.layers.iter().zip(self.store.layer_sizes(details.digest).await?) {
             match content.layers.get_mut(SHARED_LAYERS_MAX - 1) {
                 Some(last) => *last = (details.digest, last.1 + bytes),

@@ -1,4 +1,4 @@
-//! Machine sessions: exec, console and file copy.
+//! Machine sessions: exec, console, file copy and the export of a builder's image.
 //!
 //! Nodes forward these requests unchanged. [`container`](crate::container) opens the sessions.
 
@@ -59,12 +59,25 @@ pub struct CopySpecV1 {
 }
 pub type CopySpec = CopySpecV1;
 
+/// An image in buildah's storage, streamed as an archive through the session's output. The fields are those of
+/// [`smartnode_build_cache::Export`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExportSpecV1 {
+    pub storage: String,
+    pub image: String,
+    pub tag: String,
+    pub omitted: Vec<String>,
+}
+pub type ExportSpec = ExportSpecV1;
+
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum RequestV1 {
     Exec(ExecSpecV1),
     /// Attach to the machine's main process.
     Console,
     CopyFiles(CopySpecV1),
+    /// Only builders get this request, so every node knows it.
+    ExportImage(ExportSpecV1),
 }
 pub type Request = RequestV1;
 

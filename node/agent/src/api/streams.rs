@@ -12,7 +12,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{CopyFiles, Exec, LogLine, Window};
 use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1};
 use smartnode_runtime::log::Selection;
-use smartnode_runtime::session::{CopySpec, ExecSpec, Request};
+use smartnode_runtime::session::{CopySpec, ExecSpec, ExportSpec, Request};
 use smartnode_runtime::terminal::WindowSize;
 
 use crate::agent::Agent;
@@ -63,13 +63,24 @@ impl Agent {
         tokio::time::timeout(OPEN_TIMEOUT, read).await.ok().flatten().unwrap_or_default()
     }
 
+    /// Opens a session whose output is an image in a builder's storage.
+    pub async fn export_built_image(
+        &self,
+        read: &Read,
+        tenant: &Name,
+        name: &Name,
+        image: ExportSpec,
+    ) -> Result<Duplex> {
+        self.open_session(read, tenant, name, Request::ExportImage(image)).await
+    }
+
     /// Opens a session in a machine on any node.
     async fn open_session(&self, read: &Read, tenant: &Name, name: &Name, request: Request) -> Result<Duplex> {
         self.requests.prepare_read(read).await?;
         let (record, owner) = self.requests.record_and_owner(tenant, name)?;
         let kind = match request {
             Request::Console => MachineAccess::Console,
-            Request::CopyFiles(_) => MachineAccess::Copy,
+            Request::CopyFiles(_) | Request::ExportImage(_) => MachineAccess::Copy,
             _ => MachineAccess::Exec,
         };
         self.requests.admit_session(&read.caller, &record, kind).await?;

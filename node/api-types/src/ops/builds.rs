@@ -1,6 +1,6 @@
 //! Operations on image builds.
 
-use super::content::Json;
+use super::content::{Empty, Json};
 use super::options::WriteOptions;
 use super::permission::{DEPLOY, allow};
 use crate::types;
@@ -16,5 +16,14 @@ operations! {
     BuildImage(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/images/{name}/build" {
         id: "build", permission: allow("build", "image", DEPLOY), options: [WriteOptions],
         request: Json<types::BuildImage>, response: 202 Json<types::Operation>,
+    }
+
+    /// Start deleting the stopped builder of a finished build, which counts towards the tenant's quotas.
+    ///
+    /// The build's cache stays, and its log remains in the stored logs. Without this request, the builder is deleted by
+    /// the next build with that cache, or after an hour.
+    DeleteBuilder(tenant: &str, name: &str) = DELETE "/v1/tenants/{tenant}/builders/{name}" {
+        id: "delete-builder", permission: allow("build", "image", DEPLOY), options: [WriteOptions],
+        request: Empty, response: 204 Empty = "Deleting",
     }
 }

@@ -21,6 +21,10 @@ pub const BUILD_BASES_MAX: usize = 64;
 pub struct BuildImage {
     /// The digests of the uploaded chunks of the build context, an uncompressed tar archive. At most 16,384.
     pub chunks: Vec<String>,
+    /// A further name for the image, such as `web:1.2`, without a registry. The path must have the name that a pull
+    /// would give to it, or `web` for `web:latest`. Default: the name in the path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tag: Option<String>,
     /// Path of the Dockerfile within the context. Default: `Containerfile` or `Dockerfile`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dockerfile: Option<String>,
@@ -51,7 +55,7 @@ pub struct BuildImage {
     /// Pull base images, even if they are cached.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pull: bool,
-    /// The project whose cache the build uses, up to 255 bytes. Default: the image's name.
+    /// The project whose cache the build uses, up to 255 bytes. Default: the tag's repository.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
     /// The build's caps.

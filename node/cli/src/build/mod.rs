@@ -14,13 +14,14 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{BuildImage, BuildLimits};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
+use smartnode_storage::registry::Reference;
 
 use self::context::{Context, read_text};
 use crate::output;
 use crate::session::Session;
 
 /// The host files of a builder: buildah, its configuration, and the programs of the node's scripts.
-pub(crate) const BUILDER_FILES: [&str; 9] = [
+pub(crate) const BUILDER_FILES: [&str; 10] = [
     "/usr/bin/buildah",
     "/etc/containers/policy.json",
     "/etc/containers/registries.conf",
@@ -29,6 +30,7 @@ pub(crate) const BUILDER_FILES: [&str; 9] = [
     "/bin/mkdir",
     "/bin/rm",
     "/bin/sleep",
+    "/bin/sync",
     "/usr/bin/stat",
 ];
 
@@ -38,7 +40,7 @@ pub struct BuildArgs {
     #[arg(value_name = "DIR", default_value = ".")]
     directory: PathBuf,
     /// Name of the image in the cluster
-    #[arg(short, long, visible_alias = "name", value_name = "NAME")]
+    #[arg(short, long, visible_alias = "name", value_name = "NAME[:TAG]")]
     tag: String,
     /// Path of the Dockerfile [default: DIR/Containerfile or DIR/Dockerfile]
     #[arg(short = 'f', long = "file", value_name = "FILE")]
@@ -82,6 +84,8 @@ pub(crate) struct LocalBuild {
     /// `None` if the request has the Dockerfile's content.
     pub dockerfile: Option<PathBuf>,
     pub request: BuildImage,
+    /// Whether a deployment follows, which may need the builder's share of the quota.
+    pub is_deployed: bool,
 }
 
 /// Fails if the tenant lacks the grant, which is also the case on nodes that cannot build.
@@ -97,7 +101,7 @@ pub(crate) async fn check_allowed(session: &Session) -> Result<()> {
 impl LocalBuild {
     /// Uploads the context, and waits until the cluster has built the image. A dry run only checks the request.
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        let LocalBuild { image, context, dockerfile, mut request } = self;
+        let LocalBuild { image, context, dockerfile, mut request, is_deployed } = self;
         let context = Context::scan(&context, dockerfile.as_deref())?;
         // A Dockerfile within the context may be larger, or in another encoding.
         let text = request.dockerfile_inline.clone().or_else(|| read_text(dockerfile.as_ref()?).ok());
@@ -107,6 +111,7 @@ impl LocalBuild {
             request.dockerfile_inline = request.dockerfile.is_none().then(|| read_text(&path)).transpose()?;
         }
         let call = ops::BuildImage::at(session.tenant(), &image);
+        let image = request.tag.clone().unwrap_or(image);
         if session.global.dry_run {
             crate::dry_run::check(session, call.body(&request)).await?;
             session.info(&format!("image {image} would be built in the cluster"));
@@ -115,7 +120,7 @@ impl LocalBuild {
         session.info(&format!("building {image} in the cluster"));
         request.chunks = context.upload(session).await?;
         let operation = session.client.duplicate().call(call.body(&request)).await?;
-        follow::wait(session, operation).await?;
+        follow::wait(session, operation, is_deployed).await?;
         session.info(&format!("image {image} built"));
         Ok(())
     }
@@ -131,10 +136,17 @@ fn find_dockerfile(context: &Path, given: Option<PathBuf>) -> Result<PathBuf> {
 }
 
 pub(crate) async fn run(session: &mut Session, args: BuildArgs) -> Result<()> {
+    let (name, _) = args.tag.parse::<Reference>().ok().and_then(|tag| tag.as_build_tag()).ok_or_else(|| {
+        let message =
+            format!("invalid tag {:?}: expected NAME or NAME:TAG in lower case, without a registry", args.tag);
+        CliError::new(Exit::Usage, message)
+            .hint("a built image stays in the cluster, so it needs no registry: -t web:1.2")
+    })?;
     let dockerfile = Some(find_dockerfile(&args.directory, args.dockerfile)?);
     let timeout = Some(session.global.timeout).filter(|timeout| session.global.default_timeout != Some(*timeout));
     let timeout_ms = timeout.map(|timeout| timeout.as_millis().try_into().unwrap_or(u64::MAX));
     let request = BuildImage {
+        tag: Some(args.tag),
         args: args.build_arg.into_iter().collect(),
         labels: args.label.into_iter().collect(),
         target: args.target,
@@ -146,11 +158,14 @@ pub(crate) async fn run(session: &mut Session, args: BuildArgs) -> Result<()> {
         ..BuildImage::default()
     };
     check_allowed(session).await?;
-    LocalBuild { image: args.tag.clone(), context: args.directory, dockerfile, request }.run(session).await?;
+    LocalBuild { image: name.to_string(), context: args.directory, dockerfile, request, is_deployed: false }
+        .run(session)
+        .await?;
     if session.global.dry_run {
         session.report_dry_run();
         return Ok(());
     }
-    let image = session.client.call(ops::GetImage::at(session.tenant(), &args.tag).linearizable()).await?.item.image;
+    let image =
+        session.client.call(ops::GetImage::at(session.tenant(), name.as_str()).linearizable()).await?.item.image;
     output::print_name(session.global.output, &image, &image.name)
 }

@@ -50,7 +50,7 @@ pub(super) fn translate(project: &str, build: &Build) -> Result<LocalBuild> {
         }
     }
     let dockerfile = request.dockerfile_inline.is_none().then(|| context.join(&build.dockerfile));
-    Ok(LocalBuild { image: build.image.clone(), context, dockerfile, request })
+    Ok(LocalBuild { image: build.image.clone(), context, dockerfile, request, is_deployed: true })
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ async fn pull(session: &mut Session, name: &str, reference: &Reference, platform
 pub(crate) async fn ensure_image(session: &mut Session, text: &str, policy: PullPolicy) -> Result<String> {
     let (name, reference) = match find(session, text).await? {
         Some(image) => match image.reference {
-            Some(from) if policy == PullPolicy::Always && !is_built(&image.name, &from) => {
+            Some(from) if policy == PullPolicy::Always && !Reference::is_of_build(&from, &image.name) => {
                 (image.name, parse_reference(&from)?)
             }
             _ => return Ok(image.name),
@@ -96,14 +96,9 @@ pub(crate) async fn ensure_image(session: &mut Session, text: &str, policy: Pull
     Ok(name)
 }
 
-/// Whether the reference is the one that a build gives to the image. No registry has it.
-fn is_built(name: &str, reference: &str) -> bool {
-    reference == format!("localhost/{name}:latest")
-}
-
 /// Pulls the tenant's image `name` again from its registry `reference`. Does nothing if it came from no registry.
 pub(crate) async fn pull_again(session: &mut Session, name: &str, reference: Option<&str>) -> Result<()> {
-    let Some(reference) = reference.filter(|it| !is_built(name, it)) else { return Ok(()) };
+    let Some(reference) = reference.filter(|it| !Reference::is_of_build(it, name)) else { return Ok(()) };
     if session.global.dry_run {
         session.info(&format!("dry run: skipped checking the registry for a newer {}", short_reference(reference)));
         return Ok(());

@@ -1,7 +1,7 @@
 //! Builder machines and their cache volumes.
 //!
 //! A builder has the name of its cache, so the ledger admits one per cache. After its build, it stays stopped for its
-//! log, until the next build or [`expire`] deletes it.
+//! log, until its client, the next build or [`expire`] deletes it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +9,14 @@ use std::time::Duration;
 use fabric::model::{Desired, MachineRecord, Name, VOLUME_BYTES_DEFAULT};
 use fabric::{MachineId, OperationId, codes};
 use raft_store::command::Command;
-use smartnode_api_types::backend::{Liveness, OperationState, Result};
+use raft_store::state::Topic;
+use smartnode_api::handler::{ApiState, ResourcePath, StatusCode};
+use smartnode_api_types::backend::{Liveness, OperationState, Read, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{BUILD_LABEL, CreateNetwork, CreateVolume, Network, UpdateVolume};
 use smartnode_cluster::{Progress, find_operation, liveness, sleep_or_shutdown};
 use smartnode_scheduler::{rescheduler_of, reschedulers};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::plan::BuildPlan;
 use super::{Build, POLL_INTERVAL};
@@ -22,8 +24,6 @@ use crate::builder_name::with_substitutes;
 use crate::client::Kind;
 use crate::deployer::Deployer;
 
-/// How often a build checks whether the previous builder is gone.
-const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A build counts as abandoned after this many failed requests to the node that runs it.
 const FAILED_POLLS_MAX: u32 = 3;
 const RETENTION_MS: u64 = 3_600_000;
@@ -69,6 +69,30 @@ impl Deployer {
             }
         }
         false
+    }
+
+    /// A deployer may not delete other machines. A builder that runs belongs to a later build.
+    pub(super) async fn delete_builder(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        path: ResourcePath,
+    ) -> Result<StatusCode> {
+        let (tenant, name) = api.authorize_resource(&write.caller, "builder", &path)?;
+        self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
+        let machine = self.cluster.ledger().read(|state| state.machine_by_name(&tenant, &name).cloned());
+        let machine =
+            machine.filter(|it| operation_of(it).is_some()).ok_or_else(|| Failure::not_found("builder", &name))?;
+        if machine.desired == Desired::Running {
+            return Err(
+                Failure::new(codes::IN_USE, format!("builder {name} is running")).hint("cancel its build first")
+            );
+        }
+        let (machine, desired, expected_revision) = (machine.id, Desired::Deleted, write.if_revision);
+        self.requests
+            .write(&write, Command::SetDesired { machine, desired, exited_run: None, expected_revision })
+            .await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 
     /// Uses the id, since another build may take over the name, and the node's rights, since the caller's may have
@@ -141,7 +165,10 @@ impl Build<'_> {
         }
         if machine.desired == Desired::Deleted {
             self.progress.set_phase("deleting the previous builder", 0);
-            sleep(DELETION_POLL_INTERVAL).await;
+            let mut changes = self.deployer.cluster.ledger().watch(&[Topic::Machines]);
+            if self.machine().is_some_and(|current| current.id == machine.id) {
+                let _ = timeout(POLL_INTERVAL, changes.changed()).await;
+            }
         } else if self.deployer.is_running(operation).await {
             self.progress.set_phase("waiting for another build of the project", 0);
             sleep(POLL_INTERVAL).await;

@@ -1,13 +1,14 @@
 //! Builds images in the cluster.
 //!
 //! The node that receives the request creates a *builder*: a capped machine with buildah and the project's cache
-//! volume. It copies the context in, runs buildah, and imports the archive that buildah writes. A Dockerfile controls
+//! volume. It copies the context in, runs buildah, and imports the new layers. A Dockerfile controls
 //! its builder, so the builder gets no credentials and sends no request.
 //!
 //! A build changes nothing but its cache until the import, so it is repeated and not resumed after a failure.
 
 mod bases;
 mod builders;
+mod export;
 mod plan;
 mod session;
 
@@ -41,7 +42,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const LOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
-    vec![bind_method(ops::BuildImage, handle, Deployer::build_image)]
+    vec![
+        bind_method(ops::BuildImage, handle, Deployer::build_image),
+        bind_method(ops::DeleteBuilder, handle, Deployer::delete_builder),
+    ]
 }
 
 impl Deployer {
@@ -167,12 +171,7 @@ impl Build<'_> {
         self.progress.set_phase(BUILDING_PHASE, 0);
         let built = self.start("buildah", self.plan.build_command(pulls)).await?.wait().await;
         built.map_err(|failure| self.explain(&format!("failed to build image {image}"), failure))?;
-        let (archive, mut cause) = self.start("buildah push", plan::export_command(image)).await?.into_archive();
-        let write = Write { caller: self.caller.clone(), idempotency: None, if_revision: None, dry_run: false };
-        let import = ImportImage { name: Some(image.clone()), ..ImportImage::default() };
-        let record = self.deployer.images.import_image(&write, self.tenant, import, archive).await;
-        let explain = |cause| self.explain("failed to export the image", cause);
-        let record = record.map_err(|failure| cause.try_recv().map_or(failure, explain))?;
+        let record = self.export().await.map_err(|failure| self.explain("failed to export the image", failure))?;
         self.deployer.copy_image(self.tenant, record.digest).await;
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use fabric::model::{DEFAULT_NETWORK, Name, node_architecture};
 use fabric::{Digest, OperationId, human};
+use smartnode_agent::ExportSpec;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
@@ -13,6 +14,7 @@ use smartnode_api_types::types::{
     Exec, HealthCheck, Init, MachineSpec, Restart, parse_chunks, parse_name,
 };
 use smartnode_compose::plan::names::sanitize;
+use smartnode_storage::registry::Reference;
 
 use crate::builder_name::builder_name;
 
@@ -30,6 +32,7 @@ const EXIT_DELAY: Duration = Duration::from_secs(60);
 pub(super) const CONTEXT_DIR: &str = "/cache/context";
 pub(super) const BASE_DIR: &str = "/cache/tmp/base";
 const INLINE_DOCKERFILE: &str = "/etc/smartnode/Dockerfile";
+const STORAGE_DIR: &str = "/cache/storage";
 const STORAGE_CONFIG: &str = "/etc/smartnode/storage.conf";
 /// The layers are on the volume, because an overlay cannot be mounted on the machine's own overlay.
 const STORAGE_SETTINGS: &str = r#"[storage]
@@ -45,8 +48,11 @@ const NETWORK_HELPER: (&str, &str) = ("/usr/local/libexec/podman/netavark:mode=5
 
 // Process 2 is the machine's main process, whose output is the machine's log.
 const PREPARE_SCRIPT: &str = include_str!("prepare.sh");
-const BUILD_SCRIPT: &str = r#"exec >/proc/2/fd/1 2>&1; buildah build "$@" && rm /cache/unfinished"#;
-const EXPORT_SCRIPT: &str = r#"exec buildah push --quiet localhost/build "docker-archive:/dev/stdout:localhost/$1""#;
+const BUILD_SCRIPT: &str = r#"exec >/proc/2/fd/1 2>&1; exec buildah build "$@""#;
+const FLUSH_SCRIPT: &str = "cd /cache && rm -rf context && sync -f . && exec rm unfinished";
+/// An empty marker makes the next build empty the cache.
+const PUSH_SCRIPT: &str =
+    r#"buildah push --quiet localhost/build "docker-archive:/dev/stdout:$1" || { : >/cache/unfinished; exit 1; }"#;
 const NAME_BASE_SCRIPT: &str = r#"mkdir -p "$3/blobs/sha256"; exec buildah tag -- "localhost/base:$2" "$1""#;
 const LOAD_BASE_SCRIPT: &str =
     r#"id=$(buildah pull --quiet "oci:$3") && buildah tag -- "$id" "localhost/base:$2" "$1" && rm -r "$3""#;
@@ -59,6 +65,8 @@ const BUILD_OPTIONS: [&str; 5] =
 #[derive(Debug)]
 pub(super) struct BuildPlan {
     pub image: Name,
+    /// See [`Reference::as_build_tag`].
+    pub reference: String,
     /// See [`builder_name`].
     pub builder: Name,
     pub context: Vec<Digest>,
@@ -83,9 +91,19 @@ pub(super) fn prepare_command() -> Exec {
     shell(PREPARE_SCRIPT, Vec::new())
 }
 
+/// Writes the cache to disk, and then marks the build as finished.
+pub(super) fn flush_command() -> Exec {
+    shell(FLUSH_SCRIPT, Vec::new())
+}
+
+pub(super) fn export_request(reference: &str, omitted: Vec<String>) -> ExportSpec {
+    let (storage, tag) = (STORAGE_DIR.to_owned(), reference.to_owned());
+    ExportSpec { storage, image: "localhost/build:latest".to_owned(), tag, omitted }
+}
+
 /// Writes the built image to standard output.
-pub(super) fn export_command(image: &Name) -> Exec {
-    shell(EXPORT_SCRIPT, vec![image.to_string()])
+pub(super) fn push_command(reference: &str) -> Exec {
+    shell(PUSH_SCRIPT, vec![reference.to_owned()])
 }
 
 /// Points a reference at the tenant's image with this digest. Fails if the cache lacks it.
@@ -122,6 +140,15 @@ fn check_sizes(request: &BuildImage) -> Result<()> {
     match timeout_ms.filter(|ms| !TIMEOUT_RANGE_MS.contains(ms)) {
         Some(ms) => Err(Failure::invalid("limits.timeout_ms", ms, "1 s to 6 h")),
         None => Ok(()),
+    }
+}
+
+fn reference_of(image: &Name, tag: Option<&str>) -> Result<String> {
+    let tag = tag.unwrap_or(image.as_str());
+    match tag.parse::<Reference>().ok().and_then(|tag| tag.as_build_tag()) {
+        Some((name, reference)) if name == *image => Ok(reference),
+        Some((name, _)) => Err(Failure::invalid("name", image, format!("{name}, the name for this tag"))),
+        None => Err(Failure::invalid("tag", tag, "NAME or NAME:TAG, without a registry")),
     }
 }
 
@@ -180,6 +207,8 @@ fn builder_spec(request: &BuildImage, builder: &str, lifetime: Duration) -> Mach
         env: pairs(&[
             ("BUILDAH_ISOLATION", "chroot"),
             ("CONTAINERS_STORAGE_CONF", STORAGE_CONFIG),
+            // buildah runs itself several times per step, and with the default each start collects garbage.
+            ("GOGC", "200"),
             ("TMPDIR", "/cache/tmp"),
         ]),
         user: "0".to_owned(),
@@ -206,7 +235,9 @@ impl BuildPlan {
         check_sizes(request)?;
         let architecture = request.platform.as_ref().map(|it| architecture_of(it, architectures)).transpose()?;
         let architecture = architecture.filter(|_| architectures.len() > 1);
-        let builder = builder_name(request.project.as_deref().unwrap_or(image.as_str()), architecture);
+        let reference = reference_of(&image, request.tag.as_deref())?;
+        let repository = reference.trim_start_matches("localhost/").split(':').next().unwrap_or_default();
+        let builder = builder_name(request.project.as_deref().unwrap_or(repository), architecture);
         let timeout = request.limits.timeout_ms.map_or(TIMEOUT_DEFAULT, Duration::from_millis);
         let mut spec = builder_spec(request, &builder, timeout + EXIT_DELAY);
         let own_network = request.project.as_deref().and_then(preview_network);
@@ -215,6 +246,7 @@ impl BuildPlan {
         CreateMachine { name: builder.clone(), spec: spec.clone(), desired: Desired::Running }.into_model(None)?;
         Ok(BuildPlan {
             image,
+            reference,
             builder: parse_name("project", &builder)?,
             context: parse_chunks(&request.chunks)?,
             disk_bytes: request.limits.disk_bytes.map(|bytes| bytes.next_multiple_of(1 << 20)),
@@ -301,6 +333,8 @@ mod tests {
             ("dockerfile", json!({ "dockerfile": "a", "dockerfile_inline": "FROM scratch" })),
             ("dockerfile_inline", json!({ "dockerfile_inline": "#".repeat(DOCKERFILE_BYTES_MAX + 1) })),
             ("chunks", json!({ "chunks": ["x"] })),
+            ("tag", json!({ "tag": "ghcr.io/acme/web" })),
+            ("name", json!({ "tag": "web:1" })),
             ("chunks", json!({ "chunks": vec![Digest::default().to_string(); CHUNKS_MAX + 1] })),
             ("bases", json!({ "bases": vec!["a"; BUILD_BASES_MAX + 1] })),
             ("project", json!({ "project": "p".repeat(256) })),

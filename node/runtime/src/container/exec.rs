@@ -19,8 +19,8 @@ use super::client::read_response;
 use crate::ExecStream;
 use crate::limits::{CONTROL_TIMEOUT, REASON_BYTES_MAX};
 use crate::process::Process;
-use crate::session::{CopySpec, ExecSpec, PtyMaster, Session, Terminal};
-use crate::supervisor::{ARGV0_COPY, ARGV0_EXEC, copy_helper, exec_helper};
+use crate::session::{CopySpec, ExecSpec, ExportSpec, PtyMaster, Session, Terminal};
+use crate::supervisor::{ARGV0_COPY, ARGV0_EXEC, ARGV0_EXPORT, copy_helper, exec_helper};
 
 /// Builds the command that runs `program` in the machine whose pid 1 is `process`.
 fn exec_command(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> Command {
@@ -104,6 +104,14 @@ pub(crate) fn start_copy(exe: &Path, process: Option<Process>, dir: &Path, files
     let process = process.map(|process| process.to_string()).unwrap_or_default();
     command.arg0(ARGV0_COPY).arg(process).arg(dir).arg(copy_helper::encode_switches(files)).arg(&files.path);
     Ok(Session { process: spawn_piped(command)?, terminal: None, has_input: files.upload })
+}
+
+/// Starts exporting an image from a running builder.
+pub(crate) fn start_export(exe: &Path, process: Process, dir: &Path, image: &ExportSpec) -> io::Result<Session> {
+    let mut command = Command::new(exe);
+    command.arg0(ARGV0_EXPORT).arg(process.to_string()).arg(dir);
+    command.args([&image.storage, &image.image, &image.tag]).args(&image.omitted);
+    Ok(Session { process: spawn_piped(command)?, terminal: None, has_input: false })
 }
 
 /// Waits in the background for the exit code of a child that may outlive its client, and even the daemon.

@@ -40,6 +40,7 @@ pub(crate) fn translate_request(
     let refuse = |hint: &str| Err(RuntimeError::State { id, state: "a virtual machine".into(), hint: hint.into() });
     let program = match request {
         session::Request::Console => return Ok(session::Request::Console),
+        session::Request::ExportImage(_) => return refuse("only containers build images"),
         session::Request::Exec(program) if program.argv == [SCREEN_COMMAND] => {
             let argv = strings(&[&monitor, IN_VM_FLAG, "screen"]);
             return Ok(session::Request::Exec(ExecSpec { argv, stdin: true, ..ExecSpec::default() }));

@@ -113,6 +113,10 @@ impl MachineSessions for ContainerRuntime {
                 };
                 exec::start_copy(&self.exe, process, &dir, files).map_err(io_error("copy files"))
             }
+            session::Request::ExportImage(image) => {
+                exec::start_export(&self.exe, self.running_process(id).await?, &dir, image)
+                    .map_err(io_error("export the image"))
+            }
             session::Request::Console => self.open_console(id).await,
         }
     }

@@ -1,5 +1,6 @@
 //! The file copy helper, `smartnode-copy PROCESS DIR SWITCHES PATH`: a short-lived child of the daemon that streams an
-//! archive on stdin or stdout. `PROCESS` is empty if the machine is down.
+//! archive on stdin or stdout. `PROCESS` is empty if the machine is down. As `smartnode-export`, it streams the
+//! image that a builder has built.
 //!
 //! It needs no binaries in the machine. For a running machine, it joins the mount namespace and cgroup, so it is frozen
 //! and killed with the machine and cannot write after a move or lease expiry. For a stopped machine, it mounts the disk
@@ -9,8 +10,8 @@
 
 use std::ffi::{CString, OsString};
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
-use std::os::fd::OwnedFd;
+use std::io::{self, BufWriter, Write};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -18,6 +19,7 @@ use fabric::model::{MachineOptions, VolumeMount};
 use nix::fcntl::{Flock, FlockArg, OFlag};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::wait::waitpid;
+use smartnode_build_cache::Export;
 
 use super::{exec_helper, init};
 use crate::confine::confine;
@@ -28,6 +30,9 @@ use crate::process::Process;
 use crate::record::{self, LaunchRecord, MERGED, PID_FILE};
 use crate::session::CopySpec;
 use crate::{rootfs, sys};
+
+/// The kernel's default capacity of a pipe.
+const PIPE_BYTES: usize = 64 << 10;
 
 /// Encodes the copy options as one argument.
 pub fn encode_switches(files: &CopySpec) -> String {
@@ -40,9 +45,9 @@ fn parse_switches(switches: &str, path: &str) -> CopySpec {
     CopySpec { path: path.to_owned(), upload: has('i'), follow: has('f'), unpack: has('u'), keep_owners: has('o') }
 }
 
-/// Runs the copy and returns the exit code. Errors go to standard error.
-pub fn main(args: &[OsString]) -> i32 {
-    match run(args) {
+/// Runs [`copy`] or [`export`], and returns the exit code. Errors go to standard error.
+pub fn main(run: fn(&[String]) -> io::Result<()>, args: &[OsString]) -> i32 {
+    match run(&Vec::from_iter(args.iter().filter_map(|arg| arg.clone().into_string().ok()))) {
         Ok(()) => 0,
         Err(error) => {
             let _ = writeln!(io::stderr(), "{error}");
@@ -51,9 +56,8 @@ pub fn main(args: &[OsString]) -> i32 {
     }
 }
 
-fn run(args: &[OsString]) -> io::Result<()> {
-    let texts: Vec<String> = args.iter().filter_map(|arg| arg.clone().into_string().ok()).collect();
-    let [process, dir, switches, path] = texts.as_slice() else {
+pub fn copy(args: &[String]) -> io::Result<()> {
+    let [process, dir, switches, path] = args else {
         return Err(io::Error::other("usage: PROCESS DIR SWITCHES PATH"));
     };
     let (files, launch) = (parse_switches(switches, path), exec_helper::read_launch(Path::new(dir))?);
@@ -68,13 +72,32 @@ fn run(args: &[OsString]) -> io::Result<()> {
             (Tree::rooted(mount_stopped_disk(&launch)?), Some(lock))
         }
     };
-    // Drop to the default privileges of a machine's root, since archives are untrusted.
-    confine(&MachineOptions::default(), &Identity::resolve("", "", "").map_err(io::Error::other)?)?;
+    drop_privileges()?;
     if files.upload {
         let options = UnpackOptions { keep_names: files.unpack, keep_owners: files.keep_owners, keep_set_ids: true };
         return unpack(&tree, &files.path, options, io::stdin().lock()).map(drop);
     }
-    pack(&tree, &files.path, files.follow, io::stdout().lock()).map(drop)
+    let mut output = binary_output()?;
+    pack(&tree, &files.path, files.follow, &mut output)?;
+    output.flush()
+}
+
+pub fn export(args: &[String]) -> io::Result<()> {
+    let usage = || io::Error::other("usage: PROCESS DIR STORAGE IMAGE TAG [OMITTED]...");
+    let [process, dir, storage, image, tag, omitted @ ..] = args else { return Err(usage()) };
+    let tree = enter(Process::parse(process).ok_or_else(usage)?, &exec_helper::read_launch(Path::new(dir))?)?;
+    drop_privileges()?;
+    Export { storage, image, tag, omitted }.write(&tree, &mut binary_output()?)
+}
+
+/// Drops to the default privileges of a machine's root, since its files and archives are untrusted.
+fn drop_privileges() -> io::Result<()> {
+    confine(&MachineOptions::default(), &Identity::resolve("", "", "").map_err(io::Error::other)?)
+}
+
+/// Standard output without its line buffer.
+fn binary_output() -> io::Result<BufWriter<File>> {
+    Ok(BufWriter::with_capacity(PIPE_BYTES, io::stdout().as_fd().try_clone_to_owned()?.into()))
 }
 
 /// Enters a running machine's file system.

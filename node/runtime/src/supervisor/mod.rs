@@ -41,6 +41,8 @@ pub const ARGV0_EXEC: &str = "smartnode-exec";
 
 /// `argv[0]` of the file copy helper.
 pub const ARGV0_COPY: &str = "smartnode-copy";
+/// `argv[0]` of the file copy helper when it exports a builder's image.
+pub const ARGV0_EXPORT: &str = "smartnode-export";
 
 /// `argv[0]` of the file system probe; the only argument is the directory.
 pub const ARGV0_PROBE: &str = "smartnode-probe";
@@ -52,7 +54,8 @@ pub fn dispatch(args: &[std::ffi::OsString]) -> Option<i32> {
     match args.first()?.to_str()? {
         ARGV0_FORK_SERVER => Some(fork_server::main()),
         ARGV0_EXEC => Some(exec_helper::main(&args[1..])),
-        ARGV0_COPY => Some(copy_helper::main(&args[1..])),
+        ARGV0_COPY => Some(copy_helper::main(copy_helper::copy, &args[1..])),
+        ARGV0_EXPORT => Some(copy_helper::main(copy_helper::export, &args[1..])),
         ARGV0_PROBE => Some(fs_probe::main(Path::new(args.get(1)?))),
         crate::governor::ARGV0 => Some(crate::governor::main(args.get(1)?.to_str()?, Path::new(args.get(2)?))),
         _ if args.get(1)? == fabric::model::IDLE_FLAG => loop {

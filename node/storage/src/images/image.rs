@@ -43,7 +43,7 @@ pub struct SourceLayerV1 {
     pub digest: String,
     /// Size in the registry or archive, usually compressed.
     pub size: u64,
-    /// The layer's changes, cached so that other images need not fetch it again; `None` for a layer from an archive.
+    /// The layer's changes, cached so that other images need not fetch it again; `None` for a layer of an import.
     pub cached: Option<CachedLayerV1>,
 }
 

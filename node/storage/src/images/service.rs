@@ -29,15 +29,20 @@ use super::{ImageManifest, PackOptions, PackedImage, Server, Store, StoreError, 
 use crate::oci::archive::import;
 use crate::oci::export::export;
 use crate::oci::folder::import_folder;
-use crate::oci::layer::LayerReadError;
-use crate::registry::{ImportError, RegistryError, Timeouts, pull, resolve_digest};
+use crate::oci::speculation::Speculator;
+use crate::registry::{ImportError, Timeouts, pull, resolve_digest};
 use crate::stream::blocking;
 
+mod blobs;
+mod errors;
 mod pushed;
 
-pub use self::pushed::{Blob, BlobWriter, Bundle};
+pub use self::blobs::{Blob, BlobWriter};
+pub use self::errors::{DISK_FULL, PLATFORM_FIELD};
+use self::errors::{exchange_error, image_error, import_error, pack_error, unavailable};
+pub use self::pushed::Bundle;
 pub use super::Progress;
-pub use crate::oci::archive::ImportOptions;
+pub use crate::oci::archive::{ImportOptions, LayerCache};
 pub use crate::registry::{Credentials, Platform, ProgressFn, PullRequest, Reference, RegistryPolicy};
 
 /// Time-out for opening a stream to a peer.

@@ -26,7 +26,10 @@ use crate::registry::{Platform, ProgressFn};
 use crate::stream::blocking;
 use crate::tree::limits::PATH_BYTES_MAX;
 
+mod cache;
 mod select;
+
+pub use self::cache::LayerCache;
 
 /// Selects the image in an archive.
 #[derive(Debug, Clone, Default)]
@@ -37,6 +40,7 @@ pub struct ImportOptions {
     pub platform: Option<Platform>,
     /// Accepted if the archive lacks that platform.
     pub fallback: Option<Platform>,
+    pub cache: Option<LayerCache>,
 }
 
 /// Imports an image from an archive; reads `from` to its end.
@@ -110,11 +114,12 @@ fn import_blocking(store: &Store, from: FeedReader, options: &ImportOptions) -> 
     }
     // Drain the input, so that the sender can finish.
     io::copy(&mut input, &mut io::sink())?;
-    session.commit()?;
-    let chosen = select::choose(archive, options)?;
-    let image = assemble(store, chosen.layers, &chosen.config, chosen.origin);
-    drop(session);
-    image
+    let _reused = options.cache.map(|cache| cache.complete(store, &mut archive));
+    let mut chosen = select::choose(archive, options)?;
+    if options.cache.is_some() {
+        LayerCache::save(&mut chosen, &mut session)?;
+    }
+    assemble(session, chosen.layers, &chosen.config, chosen.origin)
 }
 
 /// A layer in an archive: its size there, and the result of reading it. An error matters only if the selected image has

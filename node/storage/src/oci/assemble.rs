@@ -10,7 +10,7 @@ use super::layer::{LayerReadError, ParsedLayer};
 use super::limits::DOCUMENT_BYTES_MAX;
 use crate::images::config::ImageConfig;
 use crate::images::image::{Image, OriginV1};
-use crate::images::{Store, StoreError};
+use crate::images::{Session, StoreError};
 use crate::registry::{Platform, RegistryError};
 
 /// Why a pull or import failed. Any chunks left behind are removed by the next garbage collection.
@@ -83,9 +83,10 @@ pub(crate) fn parse_config_for(platform: &Platform, json: &[u8]) -> Result<Image
     }
 }
 
-/// Builds an image from its layers, lowest first. Their chunks must stay pinned in the store until this returns.
+/// Builds an image from its layers, lowest first. Their chunks must be staged in `session`, or be stored and stay
+/// pinned until this returns.
 pub(crate) fn assemble(
-    store: &Store,
+    session: Session,
     layers: Vec<ParsedLayer>,
     config: &[u8],
     mut origin: OriginV1,
@@ -96,5 +97,5 @@ pub(crate) fn assemble(
         merged.apply(layer.changes)?;
     }
     let tree = merged.finish().map_err(FlattenError::from)?;
-    Ok(store.session().finish_tree(&tree, config, Some(origin))?)
+    Ok(session.finish_tree(&tree, config, Some(origin))?)
 }

@@ -195,7 +195,7 @@ async fn download(
         for (source, layer) in origin.layers.iter_mut().zip(&mut loaded) {
             source.cached = layer.cached.take();
         }
-        let image = assemble(&store, loaded, &config, origin);
+        let image = assemble(store.session(), loaded, &config, origin);
         drop(sessions);
         image
     })

@@ -131,6 +131,20 @@ impl Reference {
         let name = format!("{label}-{suffix}");
         name.trim_start_matches('-').parse().expect("the sanitized label is a valid name")
     }
+
+    /// The name and the reference of an image that the cluster builds with this tag, such as `web` or `acme/web:1`. The
+    /// reference is at `localhost`, so that no pull replaces the image. `None` with a registry or a digest.
+    pub fn as_build_tag(&self) -> Option<(Name, String)> {
+        let short = self.to_string().starts_with("docker.io/").then(|| self.short_name())?;
+        let plain = short.strip_suffix(":latest").and_then(|name| name.parse().ok());
+        self.digest().is_none().then(|| (plain.unwrap_or_else(|| self.ledger_name()), format!("localhost/{short}")))
+    }
+
+    /// Whether a build has given this reference to the image `name`.
+    pub fn is_of_build(reference: &str, name: &str) -> bool {
+        let tag = reference.strip_prefix("localhost/").and_then(|tag| tag.parse::<Reference>().ok()?.as_build_tag());
+        tag.is_some_and(|(built, _)| built.as_str() == name)
+    }
 }
 
 #[cfg(test)]
@@ -139,6 +153,20 @@ mod tests {
 
     fn parsed(text: &str) -> Reference {
         text.parse().unwrap()
+    }
+
+    #[test]
+    fn build_tags_are_local() {
+        let built = |tag: &str| parsed(tag).as_build_tag().map(|(name, reference)| (name.to_string(), reference));
+        assert_eq!(built("web"), Some(("web".to_owned(), "localhost/web:latest".to_owned())));
+        assert_eq!(built("web:latest"), built("web"));
+        for tag in ["web:1", "acme/web:latest", "my_app:latest"] {
+            let (name, reference) = built(tag).unwrap();
+            assert_eq!(reference, format!("localhost/{tag}"));
+            assert!(Reference::is_of_build(&reference, &name), "{tag}");
+            assert!(!Reference::is_of_build(&reference, parsed(&reference).ledger_name().as_str()), "it was pulled");
+        }
+        assert_eq!((built("ghcr.io/acme/web"), built(&format!("web@sha256:{}", "a".repeat(64)))), (None, None));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::{self, BufRead, BufReader};
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -100,8 +101,11 @@ fn up_builds_in_the_cluster_and_bad_builds_leave_the_release_running() {
     let up = format!("up {project} --build --wait --stable-for 1s");
     up_without_builder(cluster, &up).expect(1, &["no builder is installed", "--allow-builds"]);
     allow_builds(cluster, "default");
+    // The builder needs this place first, and then the service.
+    cluster.run_ok("tenant update default --machines 1");
     up_without_builder(cluster, &up).expect(0, &["building shop-web in the cluster", "slow step 42"]);
     wait_for_page(cluster, "v1! run\n");
+    cluster.run_ok("tenant update default --machines none");
     let image = cluster.run_ok("image inspect shop-web -o json").json();
     assert_eq!(image["config"]["health_check"], json!(["CMD-SHELL", "cat /out/page"]));
     let files = cluster.run_ok("exec shop-web-1 ls /context /out").stdout;
@@ -127,7 +131,7 @@ fn up_builds_in_the_cluster_and_bad_builds_leave_the_release_running() {
         let probe = || page(cluster).map(|text| assert_eq!(text, "v2! run run\n"));
         cluster.cli_without_downtime(&words(&up), probe).expect(code, &[message]);
         assert_eq!(digest(), released);
-        poll::until_true("the builder stops", || builders(cluster)[0]["status"]["state"] == "stopped");
+        assert_eq!(builders(cluster), [] as [Value; 0], "the client has printed the log");
     }
 
     set_dockerfile(context, SHOP);
@@ -157,14 +161,21 @@ fn a_restricted_tenant_builds_only_with_a_grant_and_its_builder_has_no_credentia
     let token = token["token"].as_str().unwrap();
     fs::write(cluster.path("acme.token"), token).unwrap();
     acme.cli(&build).expect(0, &["peer 5", "image app built"]);
-    let builder = cluster.run_ok("--tenant acme machine list --label build -o json").stdout;
-    assert!(builder.contains("\"builder\": true") && !builder.contains(token), "{builder}");
+    let list_builders = || cluster.run_ok("--tenant acme machine list --label build -o json").stdout;
+    poll::until_true("the deployer deletes its builder", || !list_builders().contains("build-app"));
     cluster.run_ok("--tenant acme run --name app --network none --wait app sleep 3600");
     let seen = cluster.run_ok("--tenant acme exec app cat /seen").stdout;
     assert!(seen.contains("buildah") && !seen.contains(token), "{seen}");
 
     set_dockerfile(context, ENDLESS);
     let running = start_until(acme.command(&words(&build)), "started 42");
+    let builder = list_builders();
+    assert!(builder.contains("\"builder\": true") && !builder.contains(token), "{builder}");
+    let running_builder = cluster.run_ok("--tenant acme machine list --label build -o name").stdout;
+    for (name, status) in [("peer", 404), (running_builder.trim(), 409)] {
+        let path = format!("/v1/tenants/acme/builders/{name}");
+        assert_eq!(http::request(&cluster.lab.host(0).admin_socket(), "DELETE", &path, &[], "").status, status);
+    }
     cluster.run_ok("tenant update acme --allow-builds=false");
     finish(running).expect(4, &["not allowed for tenant acme"]);
 }
@@ -179,6 +190,7 @@ fn builds_take_turns_and_recover_from_the_loss_of_a_node() {
         cluster.client(at, &words(&format!("image build -t app --disk 512MiB --timeout 5m {}", context.display())))
     };
     let first = start_until(build(&cluster, 0, &endless), "started 42");
+    let host = owner(&builders(&cluster)[0]).expect("a node");
     let second = start_until(build(&cluster, 1, &quick), "in the cluster");
     poll::until_true("the second build waits", || {
         cluster.get(0, "/v1/operations").is_some_and(|list| list.to_string().contains("waiting for another build"))
@@ -196,7 +208,6 @@ fn builds_take_turns_and_recover_from_the_loss_of_a_node() {
     CommandOutput::from_output(&build(&cluster, 0, &quick).output().unwrap()).expect(0, &["Using cache"]);
 
     // The node with the builder and the cache.
-    let host = owner(&builders(&cluster)[0]).expect("a node");
     let other = cluster.other_than(&[host]);
     let lost = start_until(build(&cluster, other, &endless), "started 42");
     cluster.kill_host(host);
@@ -230,10 +241,72 @@ fn a_build_starts_from_the_tenants_images_and_names_a_drain() {
     fs::write(context.join("Dockerfile"), format!("{steps}ENV REBUILT=1\n")).unwrap();
     cluster.run_ok(&build("app"));
     cluster.run_ok("service update web --pull").expect(0, &["image"]);
+    let digest = cluster.run_ok("image inspect app -o json").json()["digest"].take();
+    assert_eq!(cluster.run_ok("service inspect web -o json").json()["image_digest"], digest);
     cluster.run_ok("service update web --image app --pull");
 
     set_dockerfile(&context, ENDLESS);
     let running = start_until(cluster.client(0, &words(&build("app"))), "started 42");
     cluster.run_ok(&format!("node drain n{} --yes", owner(&builders(cluster)[0]).expect("a node") + 1));
     finish(running).expect(7, &["drain"]);
+}
+
+/// Layers with deleted and replaced files, a hard link, an owner and a name that is not UTF-8.
+const LAYERS: &str = r#"RUN mkdir -p /d/old && echo 1 > /d/old/f && echo 1 > /gone && echo 1 > "$(printf '/d/\377')"
+RUN rm -r /gone /d/old && mkdir /d/old && perl -e 'chown 33, 34, "/bin/dd"; link "/bin/dd", "/d/link" or die'
+COPY version /
+"#;
+/// Moves the storage to where the direct export does not look.
+const OTHER_STORAGE: &str = "#!/bin/sh\nexec /usr/bin/buildah --root /cache/storage/other \"$@\"\n";
+
+#[test]
+#[ignore = "needs root, namespaces and buildah"]
+fn all_exports_give_the_same_files_and_a_damaged_cache_is_emptied() {
+    let cluster = &Cluster::new(1, "bexport");
+    allow_builds(cluster, "default");
+    let context = write_context(cluster, "app", LAYERS);
+    let build = |tag: &str, version: &str| {
+        fs::write(context.join("version"), version).unwrap();
+        cluster.run(&format!("image build -t {tag} --cache all --disk 512MiB {}", context.display()))
+    };
+    let digest = |tag: &str| cluster.run_ok(&format!("image inspect {tag} -o json")).json()["digest"].take();
+    let run = |image: &str, script: &str| {
+        cluster.run_ok(&format!("run --name shell --network none --stop-timeout 0s --wait {image} sleep 3600"));
+        let output = cluster.exec(0, "shell", &["sh", "-c", script]).ok().stdout;
+        cluster.run_ok("machine delete shell --wait --yes");
+        output
+    };
+    let files = |tag: &str| run(tag, "cat /version; ls -bR /d /gone 2>&1; ls -ln --time-style=+ /d/link");
+    let in_cache = |script: &str| {
+        let cache = cluster.run_ok("volume list -o name").stdout;
+        poll::until_true("the builder is deleted", || builders(cluster).is_empty());
+        run(&format!("-v {}:/cache app:1", cache.trim()), script);
+    };
+    let is_direct = |output: CommandOutput| !output.ok().stderr.contains("exporting with buildah push");
+
+    assert!(is_direct(build("app:1", "v1")));
+    let (expected, complete) = (files("app:1"), digest("app:1"));
+    assert!(expected.contains("\\377") && expected.contains(" 2 33 34 ") && expected.contains("No such"), "{expected}");
+    assert!(expected.contains("/d/old:\n-"), "the directory is empty: {expected}");
+
+    // The node has the lower layers, so the export does not read their records.
+    in_cache("for record in /cache/storage/overlay-layers/*.gz; do : >$record; done");
+    assert!(is_direct(build("app:1", "v1")) && is_direct(build("app:2", "v2")));
+    assert_eq!((digest("app:1"), files("app:2")), (complete, expected.replace("v1", "v2")));
+    build("other", "v2").expect(1, &["failed to export the image"]);
+    build("other", "v2").expect(0, &["emptying the build cache, which may be damaged"]);
+    in_cache("test ! -e /cache/unfinished && echo an earlier boot >/cache/unfinished");
+    build("other", "v2").expect(0, &["emptying the build cache, which may be damaged"]);
+
+    let wrapper = context.join("wrapper");
+    fs::write(&wrapper, OTHER_STORAGE).unwrap();
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
+    let steps = "FROM smartnode-builder\nCOPY wrapper /usr/local/sbin/buildah\n";
+    let dockerfile = fs::read(context.join("Dockerfile")).unwrap();
+    fs::write(context.join("Dockerfile"), steps).unwrap();
+    build("smartnode-builder", "").ok();
+    fs::write(context.join("Dockerfile"), dockerfile).unwrap();
+    in_cache("rm -r /cache/storage");
+    assert!(!is_direct(build("pushed", "v1")));
+    assert_eq!(files("pushed"), expected);
 }

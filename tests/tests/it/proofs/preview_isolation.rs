@@ -96,7 +96,8 @@ fn removal_deletes_built_images_and_the_build_cache() {
     let cluster = &Cluster::with_ingress(1, "pvbuild");
     cluster.run_ok("tenant update default --allow-builds");
     cluster.run_ok("image create-builder");
-    let up = || cli(cluster, &format!("up --build --build-on cluster --wait --stable-for 0s {PREVIEW}"));
+    // Without its log in the output, the builder of a failed build stays.
+    let up = || cli(cluster, &format!("up --build --build-on cluster --quiet --wait --stable-for 0s {PREVIEW}"));
     let set_steps = |steps: &str| write_context(cluster, "tree", steps);
     let mut file = web_project("built");
     file["services"]["web"]["build"] = json!({ "context": ".", "x-limits": { "disk": "256MiB" } });
@@ -104,10 +105,11 @@ fn removal_deletes_built_images_and_the_build_cache() {
     // Builders create the tenant's default network.
     let resources = || resources(cluster).map(|names| names.replace("default\n", ""));
     let before = resources();
-    for (versions, code) in [(&["RUN exit 1\n"][..], 1), (&["ENV A=1\n", "ENV A=2\n"], 0)] {
+    const FAILING: &str = "RUN exit 1\n";
+    for versions in [&[FAILING][..], &["ENV A=1\n", "ENV A=2\n", FAILING]] {
         for steps in versions {
             set_steps(steps);
-            up().expect(code, &[]);
+            up().expect(i32::from(*steps == FAILING), &[]);
         }
         assert!(cluster.run_ok("volume list -o name").stdout.starts_with("build-shop-try-it--"));
         assert!(cluster.run_ok("machine list --label build -o json").stdout.contains("-smartnode-build"));

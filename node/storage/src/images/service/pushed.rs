@@ -92,7 +92,7 @@ async fn convert(
         for (source, layer) in origin.layers.iter_mut().zip(&mut parsed) {
             source.cached = layer.cached.take();
         }
-        assemble(&store, parsed, &config, origin)
+        assemble(store.session(), parsed, &config, origin)
     })
     .await?
 }

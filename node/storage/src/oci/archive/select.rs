@@ -167,6 +167,18 @@ fn read_document(archive: &Archive, descriptor: &Descriptor, what: &'static str)
     }
 }
 
+/// The path and the diff ID of each layer of the first image in `manifest.json`. Empty if that is invalid.
+pub(super) fn docker_layers(archive: &Archive) -> Vec<(String, String)> {
+    let document = |path: &str| archive.documents.get(path).filter(|json| check_json(json).is_ok());
+    let layers = || {
+        let images: Vec<DockerManifestEntry> = serde_json::from_slice(document("manifest.json")?).ok()?;
+        let image = images.into_iter().next()?;
+        let diff_ids = diff_ids(document(&image.config)?).unwrap_or_default();
+        Some(image.layers.into_iter().zip(diff_ids).take(LAYERS_MAX).collect())
+    };
+    layers().unwrap_or_default()
+}
+
 fn from_docker_save(
     mut archive: Archive,
     docker_manifest: Vec<DockerManifestEntry>,

@@ -12,7 +12,7 @@ use crate::oci::fixtures::{Tar, find_entry, gzip, temp_store};
 
 async fn import_bytes(store: &Store, archive: &[u8], name: Option<&str>) -> Result<(Digest, Image), ImportError> {
     let options =
-        ImportOptions { name: name.map(str::to_owned), platform: Some("amd64".parse().unwrap()), fallback: None };
+        ImportOptions { name: name.map(str::to_owned), platform: Some("amd64".parse().unwrap()), ..Default::default() };
     import(store, archive, options, Arc::new(|_| ())).await
 }
 
@@ -70,6 +70,30 @@ async fn docker_save_image_is_selected_by_name() {
     let several = import_error(&store, &docker_save().finish(), None).await;
     assert!(several.contains("specify one of: app:1, app:2, other:x"), "{several}");
     assert!(import_error(&store, &docker_save().finish(), Some("app:3")).await.contains("available: app:1, app:2"));
+}
+
+#[tokio::test]
+async fn build_may_omit_only_the_layers_of_the_previous_build() {
+    let (_dir, store) = temp_store();
+    let base = Tar::new().file("f", b"base").file("g", b"replaced").finish();
+    let build = async |top: &str, has_base: bool, previous: Option<Digest>| {
+        let top = Tar::new().file("g", top.as_bytes()).finish();
+        let list = json!([{ "Config": "config", "Layers": ["base", "top", "base", "top"] }]).to_string();
+        let archive = Tar::new().file("manifest.json", list.as_bytes()).file("top", &top);
+        let archive = archive.file("config", config(&[&base, &top, &base, &top]).as_bytes());
+        let archive = if has_base { archive.file("base", &base) } else { archive }.finish();
+        let (platform, cache) = (Some("amd64".parse().unwrap()), Some(LayerCache { previous }));
+        import(&store, &archive[..], ImportOptions { platform, cache, ..Default::default() }, Arc::new(|_| ())).await
+    };
+    let (first, _) = build("1", true, None).await.unwrap();
+    store.collect_garbage().unwrap();
+    let (second, image) = build("2", false, Some(first)).await.unwrap();
+    assert_eq!(file_content(&store, &image), b"base");
+    assert_eq!(build("2", true, None).await.unwrap().0, second, "omitted layers do not change the image");
+    assert!(build("3", false, None).await.unwrap_err().to_string().contains("missing layer base"));
+    store.remove_record(&first).unwrap();
+    store.collect_garbage().unwrap();
+    assert!(build("3", false, Some(second)).await.is_ok());
 }
 
 /// An OCI layout with these layers; `change` may corrupt blobs.

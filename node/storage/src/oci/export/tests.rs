@@ -35,7 +35,7 @@ fn sample_image(store: &Store) -> (Digest, Image) {
     let config =
         br#"{"os":"linux","architecture":"amd64","config":{"Cmd":["x"],"OnBuild":["later"]},"history":[{},{}]}"#;
     let origin = OriginV1 { reference: "docker.io/library/app:1".into(), ..Default::default() };
-    assemble(store, vec![loaded], config, origin).unwrap()
+    assemble(store.session(), vec![loaded], config, origin).unwrap()
 }
 
 async fn export_bytes(store: &Store, digest: Digest) -> Vec<u8> {
@@ -50,7 +50,7 @@ async fn export_then_import_round_trips() {
     let (digest, image) = sample_image(&source);
     let archive = export_bytes(&source, digest).await;
     let options =
-        ImportOptions { name: Some("app:1".into()), platform: Some("amd64".parse().unwrap()), fallback: None };
+        ImportOptions { name: Some("app:1".into()), platform: Some("amd64".parse().unwrap()), ..Default::default() };
     let (new_digest, imported) = import(&target, &archive[..], options, Arc::new(|_| ())).await.unwrap();
     assert_eq!(target.read_tree(&imported).unwrap(), source.read_tree(&image).unwrap());
     assert_eq!(imported.origin().unwrap().reference, "docker.io/library/app:1");
