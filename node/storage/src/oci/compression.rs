@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use fabric::human;
-use flate2::read::MultiGzDecoder;
 use tokio::sync::Semaphore;
 
+use super::gzip::GzipReader;
 use super::limits::*;
 use super::xz::XzReader;
 use crate::images::FILE_OVERHEAD_BYTES;
@@ -171,7 +171,7 @@ pub(crate) fn decompress<'a>(mut from: impl Read + 'a, budget: &'a Budget) -> io
     let input = CountingReader { inner: Cursor::new(head).take(length as u64).chain(from), count: count.clone() };
     let inner: Box<dyn Read + 'a> = match compression {
         Compression::None => Box::new(input),
-        Compression::Gzip => Box::new(MultiGzDecoder::new(input)),
+        Compression::Gzip => Box::new(GzipReader::new(input)),
         Compression::Zstd => Box::new(zstd::Decoder::new(input)?),
         Compression::Xz => Box::new(XzReader::new(input)),
         Compression::Other(name) => {

@@ -13,6 +13,7 @@ pub(crate) mod export;
 pub(crate) mod feed;
 pub(crate) mod flatten;
 pub(crate) mod folder;
+mod gzip;
 pub(crate) mod layer;
 pub(crate) mod limits;
 pub(crate) mod manifest;
