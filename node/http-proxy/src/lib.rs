@@ -18,6 +18,7 @@ mod backend_tls;
 mod backends;
 pub mod balancer;
 mod body;
+mod bulk_read;
 pub mod certificates;
 mod clients;
 mod compress;

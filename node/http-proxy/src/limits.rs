@@ -25,6 +25,10 @@ pub const DIRECT_BYTES_MAX: usize = 16 * 1024;
 pub const DIRECT_HEADERS_MAX: usize = 100;
 /// Bytes of a response that the direct path reads at once.
 pub const RESPONSE_BUFFER_BYTES: usize = 128 * 1024;
+/// Bytes of an upload over TLS that are read from the socket at once.
+pub const READ_AHEAD_BYTES: usize = 64 * 1024;
+/// A TLS record of this size probably belongs to an upload.
+pub const BULK_READ_BYTES_MIN: usize = 4 * 1024;
 /// Unused response buffers kept per thread.
 pub const SPARE_BUFFERS_MAX: usize = 8;
 /// How long a client may accept no response data before its connection is closed.

@@ -11,6 +11,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
+use crate::bulk_read::{JoinedRecords, ReadAhead};
 use crate::certificates::{CertificateError, CertificateResolver};
 use crate::clients::{ClientConnection, ClientLimiter};
 use crate::connection::Connection;
@@ -173,11 +174,11 @@ impl Proxy {
     }
 
     async fn accept_tls(&self, stream: WriteTimeout<TcpStream>) -> Option<Box<dyn Duplex>> {
-        let handshake = timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream)).await;
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.tls.accept(ReadAhead::new(stream))).await;
         let handshake = handshake.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let mut stream = handshake.inspect_err(|error| tracing::debug!(%error, "ingress TLS handshake failed")).ok()?;
         // One read from a machine then takes one write to the client.
         stream.get_mut().1.set_buffer_limit(Some(RESPONSE_BUFFER_BYTES));
-        Some(Box::new(stream))
+        Some(Box::new(JoinedRecords::new(stream)))
     }
 }
