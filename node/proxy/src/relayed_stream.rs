@@ -6,11 +6,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use nix::errno::Errno;
-use nix::sys::socket::{MsgFlags, send};
+use nix::sys::socket::{MsgFlags, send, setsockopt, sockopt};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
 use tokio::runtime::Handle;
 use tokio_util::task::task_tracker::TaskTrackerToken;
+
+/// The send buffer of a socket that serves image layers. With the default, a download waits for the other process
+/// after every 200 KiB.
+const HANDED_OVER_BUFFER_BYTES: usize = 1 << 20;
 
 /// Unix sockets have no reset, so a shutdown means the end of the data, and a close means failure. Otherwise a
 /// truncated response without a length would appear complete.
@@ -32,6 +36,8 @@ impl RelayedStream {
         runtime: &Handle,
         in_flight: Option<TaskTrackerToken>,
     ) -> io::Result<Self> {
+        // Without CAP_NET_ADMIN, the default stays.
+        let _ = setsockopt(&socket, sockopt::SndBufForce, &HANDED_OVER_BUFFER_BYTES);
         let _runtime = runtime.enter();
         Ok(RelayedStream {
             socket: UnixStream::from_std(socket.into_std()?)?,
