@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use fabric::Refusal;
 use fabric::limits::CHUNK_BYTES;
-use futures_util::StreamExt;
+use futures_util::future::{self, BoxFuture, Shared};
 use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 
 use super::{ImageCache, ImageStore, image_error};
@@ -95,47 +96,62 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Flushes the blob to disk. Also returns its SHA-256 digest.
+    /// Completes the blob. Also returns its SHA-256 digest.
+    ///
+    /// Only a manifest makes a blob outlive a restart. A layer is therefore flushed while the client sends the next one.
     pub async fn finish(self) -> Result<(String, Blob), Refusal> {
         let BlobWriter { mut session, leftovers, digester, mut content, tail, speculation, .. } = self;
         let unpacked = match speculation {
             Some(speculation) => Some(speculation.end().await),
             None => None,
         };
-        run_blocking(move || {
-            if !tail.is_empty() {
-                content.chunks.push(session.put(&tail)?);
-            }
-            session.commit()?;
-            let store = session.store().clone();
-            Ok((digester.finish(), Blob { store, content, unpacked, _pin: Arc::new((session, leftovers)) }))
+        let store = session.store().clone();
+        let (mut pin, last) = run_blocking(move || {
+            let last = (!tail.is_empty()).then(|| session.put(&tail)).transpose()?;
+            Ok(((session, leftovers), last))
         })
-        .await
+        .await?;
+        content.chunks.extend(last);
+        let task = tokio::spawn(run_blocking(move || pin.0.commit().map(|()| Arc::new(pin) as Pin)));
+        let flushed = task.map(|joined| joined.map_err(|error| Refusal::internal(error.to_string()))?).boxed().shared();
+        let blob = Blob { store, content, unpacked, flushed };
+        if blob.unpacked.is_none() {
+            blob.flushed_content().await?;
+        }
+        Ok((digester.finish(), blob))
     }
 }
+
+/// Protects chunks from garbage collection.
+type Pin = Arc<dyn Any + Send + Sync>;
 
 /// Stored bytes, which are safe from garbage collection while a clone exists.
 #[derive(Clone)]
 pub struct Blob {
     store: Store,
-    pub(super) content: ContentV1,
+    content: ContentV1,
     pub(super) unpacked: Option<UnpackedLayer>,
-    _pin: Arc<dyn Any + Send + Sync>,
+    flushed: Shared<BoxFuture<'static, Result<Pin, Refusal>>>,
 }
 
 impl Blob {
     /// A file of the image that `pin` protects.
-    pub(super) fn stored(store: Store, content: ContentV1, pin: Arc<()>) -> Self {
-        Blob { store, content, unpacked: None, _pin: pin }
+    pub(super) fn stored(store: Store, content: ContentV1, pin: Pin) -> Self {
+        Blob { store, content, unpacked: None, flushed: future::ok(pin).boxed().shared() }
     }
 
     pub fn size(&self) -> u64 {
         self.content.size
     }
 
+    /// Waits until the chunks are durable and can be read.
+    pub(super) async fn flushed_content(&self) -> Result<&ContentV1, Refusal> {
+        self.flushed.clone().await.map(|_| &self.content)
+    }
+
     /// The whole content. The caller has checked its size.
     pub async fn read(&self) -> Result<Vec<u8>, Refusal> {
-        let (store, content) = (self.store.clone(), self.content.clone());
+        let (store, content) = (self.store.clone(), self.flushed_content().await?.clone());
         run_blocking(move || store.read_content(&content)).await
     }
 
@@ -145,11 +161,12 @@ impl Blob {
         let (indexes, blob) = (first..self.content.chunks.len(), Arc::new(self));
         let read = move |index: usize| {
             let blob = blob.clone();
-            run_blocking(move || {
-                let mut chunk = blob.store.read_chunk(&blob.content.chunks[index])?;
+            async move {
+                let digest = blob.flushed_content().await?.chunks[index];
+                let mut chunk = run_blocking(move || blob.store.read_chunk(&digest)).await?;
                 chunk.drain(..if index == first { skipped.min(chunk.len()) } else { 0 });
                 Ok(chunk)
-            })
+            }
         };
         stream::iter(indexes).map(read).buffered(READ_AHEAD).boxed()
     }
@@ -167,7 +184,7 @@ mod tests {
 
     use super::*;
     use crate::oci::digest::sha256;
-    use crate::oci::fixtures::temp_store;
+    use crate::oci::fixtures::{Tar, gzip, temp_store};
 
     #[tokio::test]
     async fn blob_is_exact_from_any_offset_and_is_collected_once_dropped() {
@@ -187,5 +204,15 @@ mod tests {
         drop(blob);
         assert!(!cache.lock().leftovers_removed);
         assert_eq!(store.collect_garbage().unwrap(), bytes.len() as u64);
+    }
+
+    #[tokio::test]
+    async fn layer_can_be_read_while_its_flush_is_pending() {
+        let ((_dir, store), layer) = (temp_store(), gzip(&Tar::new().file("f", b"content").finish()));
+        let writer = BlobWriter::new(&store, &Arc::default(), &Speculator::default());
+        let (_, blob) = writer.append(layer.clone()).await.unwrap().finish().await.unwrap();
+        assert!(blob.unpacked.is_some() && blob.flushed.peek().is_none());
+        assert_eq!(blob.clone().stream(0).try_concat().await.unwrap(), layer);
+        assert_eq!(blob.read().await.unwrap(), layer);
     }
 }

@@ -110,7 +110,10 @@ impl ImageStore {
 
     /// Stores a bundle of blobs, by file name. The same blobs always give the same digest.
     pub async fn put_bundle(&self, blobs: &BTreeMap<String, Blob>) -> Result<Bundle, Refusal> {
-        let files: Files = blobs.iter().map(|(name, blob)| (name.clone(), blob.content.clone())).collect();
+        let mut files = Files::new();
+        for (name, blob) in blobs {
+            files.insert(name.clone(), blob.flushed_content().await?.clone());
+        }
         let (tree, config) = (tree_of(&files), ImageConfig::default().to_json(&[]));
         let (digest, _) =
             self.with_store_blocking(move |store| store.session().finish_tree(&tree, &config, None)).await?;
