@@ -7,7 +7,7 @@ for path in context tmp/*; do
   case $path in
     # The content of `RUN --mount=type=cache`.
     tmp/buildah-cache*) ;;
-    *) [ ! -e "$path" ] && [ ! -L "$path" ] || rm -rf "$path" ;;
+    *) if [ -e "$path" ] || [ -L "$path" ]; then rm -rf "$path"; fi ;;
   esac
 done
 empty_cache() {
