@@ -32,6 +32,7 @@ use smartnode_cluster::{IMAGE_REFS_RPC, IMAGE_STREAM, Starting};
 pub use self::api::{parse_reference, routes};
 pub use self::imports::PreviousBuild;
 pub use self::references::{active_images, filter_referenced, image_reference, referenced_images, used_images};
+pub use self::reserved::check_may_write;
 pub use self::service::{DeployedImages, ImageService};
 pub use self::variants::elf_architecture;
 

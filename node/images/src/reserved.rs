@@ -6,7 +6,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::GIT_IMAGE;
 
 /// Fails if the caller would gain rights by writing the image `name`. A follower builds whatever a commit names.
-pub(crate) fn check_may_write(caller: &Caller, name: &Name) -> Result<()> {
+pub fn check_may_write(caller: &Caller, name: &Name) -> Result<()> {
     if name.as_str() == GIT_IMAGE && (caller.role == AccessRole::Deployer || caller.git_source().is_some()) {
         let message = format!("{} cannot change image {GIT_IMAGE}, which git sources run", caller.subject);
         return Err(Failure::denied(message).hint("choose another image name, or use a member's token"));

@@ -57,6 +57,8 @@ impl Deployer {
         BulkBody(request): BulkBody<BuildImage>,
     ) -> Result<Accepted> {
         let (tenant, image) = api.authorize_resource(&write.caller, "image", &path)?;
+        // The build itself runs with a member's role.
+        smartnode_images::check_may_write(&write.caller, &image)?;
         self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
         self.requests.check_tenant(&tenant)?;
         self.cluster.ledger().read(|state| state.check_builds(&tenant))?;

@@ -161,6 +161,7 @@ fn a_restricted_tenant_builds_only_with_a_grant_and_its_builder_has_no_credentia
     let token = token["token"].as_str().unwrap();
     fs::write(cluster.path("acme.token"), token).unwrap();
     acme.cli(&build).expect(0, &["peer 5", "image app built"]);
+    acme.cli(&format!("image build -t smartnode-git {}", context.display())).expect(4, &["cannot change image"]);
     let list_builders = || cluster.run_ok("--tenant acme machine list --label build -o json").stdout;
     poll::until_true("the deployer deletes its builder", || !list_builders().contains("build-app"));
     cluster.run_ok("--tenant acme run --name app --network none --wait app sleep 3600");
