@@ -116,6 +116,10 @@ impl Build<'_> {
         self.machine().filter(|machine| operation_of(machine) == Some(self.progress.id())).map(|machine| machine.id)
     }
 
+    pub(super) fn is_builder_deleted(&self) -> bool {
+        self.own_builder().is_none() || self.machine().is_none_or(|machine| machine.desired == Desired::Deleted)
+    }
+
     pub(super) fn is_drained(&self) -> bool {
         let node = self.machine().and_then(|machine| machine.placement).map(|placement| placement.node);
         self.deployer.cluster.ledger().read(|state| state.nodes.get(&node?).map(|node| node.draining)) == Some(true)

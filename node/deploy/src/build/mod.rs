@@ -158,7 +158,7 @@ impl Build<'_> {
     }
 
     async fn run_steps(&self) -> Result<()> {
-        let BuildPlan { image, builder, context, .. } = self.plan;
+        let BuildPlan { builder, context, .. } = self.plan;
         self.progress.set_phase("starting the builder", 0);
         self.job().wait_running(builder.as_str()).await?;
         self.start("the cache cleanup", plan::prepare_command()).await?.wait().await?;
@@ -172,7 +172,8 @@ impl Build<'_> {
             self.provide_bases().await.map_err(|failure| self.explain("failed to load a base image", failure))?;
         self.progress.set_phase(BUILDING_PHASE, 0);
         let built = self.start("buildah", self.plan.build_command(pulls)).await?.wait().await;
-        built.map_err(|failure| self.explain(&format!("failed to build image {image}"), failure))?;
+        let tag = self.plan.reference.trim_start_matches("localhost/").trim_end_matches(":latest");
+        built.map_err(|failure| self.explain(&format!("failed to build image {tag}"), failure))?;
         let record = self.export().await.map_err(|failure| self.explain("failed to export the image", failure))?;
         self.deployer.copy_image(self.tenant, record.digest).await;
         Ok(())
@@ -188,7 +189,9 @@ impl Build<'_> {
         if self.is_drained() {
             return Failure::unreachable("a drain of the builder's node has ended the build").hint("repeat the build");
         }
-        if failure.refusal.code == codes::FAILED {
+        if self.is_builder_deleted() {
+            failure.refusal.message = format!("{summary}: builder {} was deleted", self.plan.builder);
+        } else if failure.refusal.code == codes::FAILED {
             let limits = self.plan.describe_limits(self.cache().map_or(0, |cache| cache.size_bytes));
             failure.refusal.message = format!("{summary} with {limits}: {}", failure.refusal.message);
         }

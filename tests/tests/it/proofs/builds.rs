@@ -177,6 +177,10 @@ fn a_restricted_tenant_builds_only_with_a_grant_and_its_builder_has_no_credentia
         let path = format!("/v1/tenants/acme/builders/{name}");
         assert_eq!(http::request(&cluster.lab.host(0).admin_socket(), "DELETE", &path, &[], "").status, status);
     }
+    cluster.run_ok(&format!("--tenant acme machine delete {} --yes", running_builder.trim()));
+    finish(running).expect(1, &["failed to build image app", "was deleted"]);
+
+    let running = start_until(acme.command(&words(&build)), "started 42");
     cluster.run_ok("tenant update acme --allow-builds=false");
     finish(running).expect(4, &["not allowed for tenant acme"]);
 }
