@@ -113,22 +113,30 @@ impl Routes {
         }
     }
 
-    /// Routes a domain to the web service, and returns that service's key. The new route has the options of the
-    /// service's main route, so that it does not bypass an access rule.
+    /// Routes a domain to the web service, and returns that service's key. The new routes have the paths and options
+    /// of the service's main host, so that they bypass no access rule.
     pub(crate) fn add(&mut self, project: &Project, domain: &WebDomain) -> Result<String> {
         let key = self.web_service(project, domain)?;
         if self.has_host(&key, &domain.host) {
             return Ok(key);
         }
-        let Route { port, options, .. } = self.main(&key).cloned().unwrap_or_default();
+        let main = self.main(&key).cloned().unwrap_or_default();
         let declared = project.root.get("services").and_then(|all| all.get(&key)).and_then(first_http_port);
         let port = match domain.port {
             Some(port) => format!("={port}"),
-            None if self.main(&key).is_some() => port,
+            None if self.main(&key).is_some() => main.port.clone(),
             None => declared.map(|port| format!("={port}")).unwrap_or_default(),
         };
-        let route = Route { host: domain.host.clone(), path: String::new(), port, options };
-        self.0.entry(key.clone()).or_default().push(route);
+        let host = &domain.host;
+        let mut added = vec![Route { host: host.clone(), path: String::new(), port, options: main.options }];
+        for route in self.0.get(&key).into_iter().flatten().filter(|it| it.host == main.host && !it.is_redirect()) {
+            let is_routed = self.0.values().flatten().any(|it| it.host == *host && it.path == route.path);
+            if route.path != main.path && !is_routed {
+                let port = if route.port == main.port { &added[0].port } else { &route.port };
+                added.push(Route { host: host.clone(), port: port.clone(), ..route.clone() });
+            }
+        }
+        self.0.entry(key.clone()).or_default().extend(added);
         Ok(key)
     }
 }

@@ -32,12 +32,26 @@ async fn machine_of(session: &mut Session, app: &str) -> Result<Option<MachineSp
     }
 }
 
-/// The route for `host`, with the options of the app's main route, so that it does not bypass an access rule.
-fn route_like(host: String, routes: &[String]) -> String {
-    let is_served = |route: &Domain| !route.options.split(' ').any(|option| option.starts_with("redirect="));
-    let main = routes.iter().filter_map(|it| Domain::parse(it)).filter(is_served).min_by_key(|it| it.path.len());
-    let options = main.map(|route| route.options).unwrap_or_default();
-    Domain { host, path: String::new(), port: Some(APP_PORT), options }.to_string()
+fn is_redirect(route: &Domain) -> bool {
+    route.options.split(' ').any(|option| option.starts_with("redirect="))
+}
+
+/// The routes for a new `host`. They have the paths and options of the host `model`, or else of the app's main host, so
+/// that they bypass no access rule.
+fn routes_like(host: &str, routes: &[String], model: Option<&String>) -> Vec<String> {
+    let served = Vec::from_iter(routes.iter().filter_map(|it| Domain::parse(it)).filter(|it| !is_redirect(it)));
+    let main = served.iter().min_by_key(|it| (Some(&it.host) != model, it.path.len()));
+    let options = main.map(|route| route.options.clone()).unwrap_or_default();
+    let root = Domain { host: host.to_owned(), path: String::new(), port: Some(APP_PORT), options };
+    let paths = served.iter().filter(|it| main.is_some_and(|main| it.host == main.host && it.path != main.path));
+    let copies = paths.map(|route| Domain { host: host.to_owned(), ..route.clone() });
+    std::iter::once(root).chain(copies).map(|route| route.to_string()).collect()
+}
+
+/// An app's routes, and the host that its source has set.
+fn routes_of(machine: Option<MachineSpec>) -> (Vec<String>, Option<String>) {
+    let (mut env, routes) = machine.map(|machine| (machine.env, machine.domains)).unwrap_or_default();
+    (routes, env.remove(&format!("{APP_VARIABLE_PREFIX}{HOST_VARIABLE}")))
 }
 
 /// Removes the variables that an earlier release has set and this one lacks.
@@ -66,13 +80,13 @@ pub(super) async fn adapt(
     }
 }
 
-/// The routes after a source's host has changed from `earlier` to `wanted`. The app's other routes stay.
+/// The routes after a source's host has changed from `earlier` to `wanted`. Those of other hosts stay.
 fn replace_host(routes: &[String], earlier: Option<&String>, wanted: Option<&String>) -> Vec<String> {
     let has_host = |route: &String, host: &String| Domain::parse(route).is_some_and(|it| it.host == *host);
     let new = wanted.filter(|host| !routes.iter().any(|route| has_host(route, host)));
     let ended = earlier.filter(|_| earlier != wanted);
     let kept = routes.iter().filter(|route| ended.is_none_or(|host| !has_host(route, host))).cloned();
-    kept.chain(new.map(|host| route_like(host.clone(), routes))).collect()
+    kept.chain(new.into_iter().flat_map(|host| routes_like(host, routes, earlier))).collect()
 }
 
 /// Makes `--domain` and the variables replace those of the previous release.
@@ -82,8 +96,8 @@ async fn adapt_release(session: &mut Session, args: &mut DeployArgs) -> Result<(
     let host = values(&std::mem::take(&mut args.domains)).first().and_then(|it| Domain::parse(it)).map(|it| it.host);
     args.source.environment.extend(host.clone().map(|host| (HOST_VARIABLE.to_owned(), host)));
     track_variables(args, machine.as_ref());
-    let (env, routes) = machine.map(|machine| (machine.env, machine.domains)).unwrap_or_default();
-    let replaced = replace_host(&routes, env.get(&format!("{APP_VARIABLE_PREFIX}{HOST_VARIABLE}")), host.as_ref());
+    let (routes, earlier) = routes_of(machine);
+    let replaced = replace_host(&routes, earlier.as_ref(), host.as_ref());
     if replaced != routes {
         args.domains = replaced.into_iter().map(|route| OrNone(Some(route))).collect();
         args.domains.extend(args.domains.is_empty().then_some(OrNone(None)));
@@ -103,12 +117,13 @@ async fn adapt_preview(
         Err(error) if error.exit == Exit::NotFound => None,
         app => Some(app?),
     };
-    let routes = machine_of(session, &preview.source).await?.map(|machine| machine.domains).unwrap_or_default();
+    let (routes, model) = routes_of(machine_of(session, &preview.source).await?);
     let network = isolation.prepare_app(session, source.as_ref().and_then(|app| app.volume.as_deref())).await?;
     args.source.environment.extend(preview.variables(domain));
     track_variables(args, machine_of(session, &preview.name).await?.as_ref());
     args.name = Some(preview.name.clone());
-    args.domains = vec![OrNone(Some(route_like(preview.host(domain), &routes)))];
+    let routes = routes_like(&preview.host(domain), &routes, model.as_ref());
+    args.domains = routes.into_iter().map(|route| OrNone(Some(route))).collect();
     args.networks = vec![OrNone(Some(Attachment { network, addresses: Vec::new() }))];
     args.private_stores = Some(true);
     if let Some(source) = &source {
@@ -181,9 +196,20 @@ mod tests {
     }
 
     #[test]
-    fn new_route_has_the_access_rules_of_the_main_one() {
-        let routes = ["www.test=8080 redirect=a.test", "a.test/api=8080", "a.test=8080 allow=10.0.0.0/8"];
-        assert_eq!(route_like("b.test".to_owned(), &routes.map(str::to_owned)), "b.test=8080 allow=10.0.0.0/8");
-        assert_eq!(route_like("b.test".to_owned(), &[]), "b.test=8080");
+    fn new_host_has_the_access_rules_of_the_replaced_one() {
+        let routes = ["m.test=8080", "a.test=8080 allow=10.0.0.0/8", "a.test/admin=8080 allow=10.1.0.0/16"];
+        let [a, b] = &["a.test", "b.test"].map(str::to_owned);
+        assert_eq!(
+            replace_host(&routes.map(str::to_owned), Some(a), Some(b)),
+            [routes[0], "b.test=8080 allow=10.0.0.0/8", "b.test/admin=8080 allow=10.1.0.0/16"]
+        );
+    }
+
+    #[test]
+    fn new_host_otherwise_has_the_access_rules_of_the_main_one() {
+        let routes = ["www.test=8080 redirect=a.test", "a.test/api=8080", "a.test=8080 allow=10.0.0.0/8", "m.test/x"];
+        let added = routes_like("b.test", &routes.map(str::to_owned), None);
+        assert_eq!(added, ["b.test=8080 allow=10.0.0.0/8", "b.test/api=8080"]);
+        assert_eq!(routes_like("b.test", &[], None), ["b.test=8080"]);
     }
 }

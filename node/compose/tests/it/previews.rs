@@ -71,6 +71,10 @@ fn domain_goes_to_the_web_service_with_its_access_rules() {
             "a: {image: x, x-domains: ['w.test redirect=old.test', 'old.test=81 basic-auth=u:$$2y$$x']}, b: {build: .}",
             "a w.test redirect=old.test; a old.test=81 basic-auth=u:$2y$x; a new.test=81 basic-auth=u:$2y$x",
         ),
+        (
+            "a: {image: x, x-domains: [old.test, 'old.test/admin allow=10.0.0.0/8', other.test/x]}",
+            "a old.test; a old.test/admin allow=10.0.0.0/8; a other.test/x; a new.test; a new.test/admin allow=10.0.0.0/8",
+        ),
     ] {
         assert_eq!(added(services, web(None, None)).unwrap(), expected, "{services}");
     }
