@@ -64,7 +64,7 @@ const VERBATIM_FIELDS: &[&str] = &[
     "firewall", "group", "health_check", "host_path", "hosts", "key", "last_lines", "login", "made_by", "name",
     "next_cursor", "nfs", "options", "path", "pem", "preferences", "project", "rules", "schedule", "schedules",
     "ssh_keys", "subject", "test", "text", "tmpfs", "to", "unset_env", "used_by", "user", "user_id", "volumes", "why",
-    "workdir", "folders", "host_key", "known_hosts", "branch", "pattern",
+    "workdir", "folders", "host_key", "known_hosts", "ca_pem", "branch", "pattern",
 ];
 
 /// Kinds of tenant resources, as they appear in messages.

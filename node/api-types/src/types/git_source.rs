@@ -126,6 +126,9 @@ pub struct GitSettings {
     /// The SSH server's keys, in the format of `known_hosts`, up to 4 KiB. Default: the key of the first connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub known_hosts: Option<String>,
+    /// The PEM certificates of the HTTPS server's CA, up to 16 KiB. Default: the system's CAs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca_pem: Option<String>,
     /// The endpoint for hooks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hook: Option<GitHook>,
@@ -161,6 +164,7 @@ impl Default for GitSettings {
             kind: GitKind::Auto,
             credential: None,
             known_hosts: None,
+            ca_pem: None,
             hook: None,
             interval_ms: 60_000,
             stable_ms: None,

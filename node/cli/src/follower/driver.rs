@@ -181,6 +181,7 @@ impl Driver {
         Remote {
             url: settings.url.clone(),
             known_hosts: settings.known_hosts.clone().or_else(|| status.host_key.clone()),
+            ca_pem: settings.ca_pem.clone(),
             credential_file: settings.credential.as_ref().map(|_| GIT_CREDENTIAL_FILE.into()),
             scratch: SCRATCH_DIRECTORY.into(),
         }

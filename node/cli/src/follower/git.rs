@@ -28,13 +28,16 @@ const KNOWN_HOSTS_FILE: &str = "known_hosts";
 /// Git has one exit code for all failures. These only select the wording of the error.
 const DENIED_MESSAGES: [&str; 5] =
     ["could not read Username", "Authentication failed", "error: 403", "Permission denied (", "is not authorized to"];
+/// Those of GnuTLS and OpenSSL.
+const UNTRUSTED_MESSAGES: [&str; 3] =
+    ["certificate verification failed", "certificate signer not trusted", "SSL certificate problem"];
 
 const ENVIRONMENT: [(&str, &str); 8] = [
     ("PATH", "/usr/local/bin:/usr/bin:/bin"),
     ("HOME", "/nonexistent"),
     ("GIT_CONFIG_NOSYSTEM", "1"),
     // Also applies to redirects.
-    ("GIT_ALLOW_PROTOCOL", if cfg!(test) { "http:file" } else { "https:http:ssh" }),
+    ("GIT_ALLOW_PROTOCOL", if cfg!(test) { "https:http:file" } else { "https:http:ssh" }),
     // A small pack can expand to huge objects.
     ("GIT_ALLOC_LIMIT", "256m"),
     ("GIT_TERMINAL_PROMPT", "0"),
@@ -118,6 +121,8 @@ pub(super) struct Remote {
     pub url: String,
     /// `None` accepts the first key of an SSH server.
     pub known_hosts: Option<String>,
+    /// `None` trusts the system's CAs.
+    pub ca_pem: Option<String>,
     /// Read at each use, since the secret can be rotated.
     pub credential_file: Option<PathBuf>,
     /// A directory in memory. Its path needs no shell quoting.
@@ -190,6 +195,9 @@ impl Access {
                 "the server's SSH host key is not the known one; if it has changed, set the source's known hosts"
                     .to_owned()
             }
+            _ if UNTRUSTED_MESSAGES.iter().any(|text| message.contains(text)) => {
+                format!("the server's certificate is not trusted; for a private CA, pass --git-ca FILE: {message}")
+            }
             true if is_denied => format!("the server refused the credential: {message}"),
             false if is_denied => format!("the repository needs a credential, or does not exist: {message}"),
             _ => message,
@@ -205,6 +213,9 @@ impl Remote {
         let mut access = Access { directory, has_credential: self.credential_file.is_some(), token: None };
         let credential = self.credential_file.as_ref().map(fs::read_to_string).transpose();
         let credential = credential.map_err(|_| GitError::Credential("not a readable text file"))?;
+        if let Some(pem) = &self.ca_pem {
+            command.env("GIT_SSL_CAINFO", access.write("ca.pem", pem)?);
+        }
         let http = url::Url::parse(&self.url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         match (http, credential.as_deref().map(str::trim)) {
             (Some(url), Some(credential)) => access.add_token(command, &url, credential)?,

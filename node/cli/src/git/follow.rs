@@ -39,14 +39,17 @@ struct Report<'a> {
 
 /// Reads the files that the flags name. Returns the secrets to store, by name.
 fn read_files(flags: &SourceArgs, settings: &mut GitSettings) -> Result<Vec<(String, String)>> {
-    let known_hosts = flags.known_hosts.as_ref().map(|flag| flag.0.as_deref());
+    let [known_hosts, ca] = [&flags.known_hosts, &flags.git_ca].map(|flag| flag.as_ref().map(|it| it.0.as_deref()));
     let previews = flags.preview_secrets.as_ref().and_then(|flag| flag.0.as_deref());
-    let files = [flags.credential_file.as_deref(), known_hosts.flatten(), previews];
+    let files = [flags.credential_file.as_deref(), known_hosts.flatten(), ca.flatten(), previews];
     if files.iter().filter(|file| **file == Some(Path::new("-"))).count() > 1 {
         return Err(CliError::new(Exit::Usage, "only one file can be read from standard input"));
     }
     if let Some(file) = known_hosts {
         settings.known_hosts = file.map(read_file).transpose()?;
+    }
+    if let Some(file) = ca {
+        settings.ca_pem = file.map(read_file).transpose()?;
     }
     let mut secrets = Vec::new();
     if let Some((file, name)) = flags.credential_file.as_deref().zip(settings.credential.clone()) {

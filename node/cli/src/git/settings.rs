@@ -44,6 +44,9 @@ pub(crate) struct SourceArgs {
     /// File with the SSH server's keys, or "none" [default: the key of the first connection]
     #[arg(long, value_name = "FILE", value_parser = |text: &str| or_none(text, str::parse::<PathBuf>))]
     pub(super) known_hosts: Option<OrNone<PathBuf>>,
+    /// File with the PEM certificate of the HTTPS server's private CA, or "none"
+    #[arg(long, value_name = "FILE", value_parser = |text: &str| or_none(text, str::parse::<PathBuf>))]
+    pub(super) git_ca: Option<OrNone<PathBuf>>,
     /// Time between polls [default: 60s]
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
     interval: Option<Duration>,
@@ -182,7 +185,7 @@ impl SourceArgs {
         }
     }
 
-    /// Applies the flags to the `current` settings, except for the content of `--known-hosts`.
+    /// Applies the flags to the `current` settings, except for the content of `--known-hosts` and `--git-ca`.
     pub(super) fn apply(
         &self,
         (name, url): (&str, &str),

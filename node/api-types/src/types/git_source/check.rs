@@ -17,6 +17,7 @@ pub const GIT_SUBJECT_BYTES_MAX: usize = 200;
 /// Maximum length of an error in a status.
 pub const GIT_MESSAGE_BYTES_MAX: usize = 1 << 10;
 pub const GIT_HOST_KEYS_BYTES_MAX: usize = 4 << 10;
+const CA_BYTES_MAX: usize = 16 << 10;
 /// Maximum branches in a status.
 pub const GIT_BRANCHES_MAX: usize = 64;
 const SETTINGS_BYTES_MAX: usize = 32 << 10;
@@ -71,6 +72,13 @@ fn check_json_size(field: &str, value: &impl Serialize, bytes_max: usize) -> Che
 fn check_line(field: &str, text: &str, bytes_max: usize) -> Checked {
     check_size(field, Some(text), bytes_max)?;
     require(!text.contains(char::is_control), field, text, "no control characters")
+}
+
+/// Everyone who can see the tenant can read the settings, so they must not contain a key.
+fn check_ca(pem: &str) -> Checked {
+    check_size("ca_pem", Some(pem), CA_BYTES_MAX)?;
+    require(!pem.contains("PRIVATE KEY"), "ca_pem", "a private key", "only certificates")?;
+    require(pem.contains("-----BEGIN CERTIFICATE-----"), "ca_pem", "text without a certificate", "PEM certificates")
 }
 
 fn check_path(field: &str, path: &str) -> Checked {
@@ -171,6 +179,7 @@ impl GitSettings {
         self.files.iter().try_for_each(|path| check_path("files", path))?;
         check_secret("credential", self.credential.as_deref())?;
         check_size("known_hosts", self.known_hosts.as_deref(), GIT_HOST_KEYS_BYTES_MAX)?;
+        self.ca_pem.as_deref().map_or(Ok(()), check_ca)?;
         require(INTERVAL_RANGE_MS.contains(&self.interval_ms), "interval_ms", self.interval_ms, "1 s to 24 h")?;
         check_variables("variables", &self.variables)?;
         self.health_path.iter().try_for_each(|path| {
@@ -259,6 +268,9 @@ mod tests {
             ("files", json!({ "files": ["-f"] })),
             ("files", json!({ "files": vec!["a"; 9] })),
             ("known_hosts", json!({ "known_hosts": "k".repeat(5_000) })),
+            ("ca_pem", json!({ "ca_pem": "text" })),
+            ("ca_pem", json!({ "ca_pem": "-----BEGIN CERTIFICATE-----\n-----BEGIN PRIVATE KEY-----" })),
+            ("ca_pem", json!({ "ca_pem": "-----BEGIN CERTIFICATE-----".repeat(700) })),
             ("interval_ms", json!({ "interval_ms": 999 })),
             ("variables", json!({ "variables": { "A=B": "" } })),
             ("variables", json!({ "variables": { "": "" } })),

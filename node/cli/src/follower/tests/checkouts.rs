@@ -4,12 +4,13 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use smartnode_api_types::types::{GitKind, GitPreviews, GitSettings};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
 use crate::follower::checkout::{Checkout, CheckoutError, Fetched, LIMITS, Limits};
@@ -28,7 +29,7 @@ impl Fixture {
         let (root, scratch) = (directory.path(), directory.path().join("scratch"));
         [&root.join("origin"), &scratch].iter().for_each(|path| fs::create_dir(path).unwrap());
         let url = format!("file://{}/origin", root.display());
-        let remote = Remote { url, known_hosts: None, credential_file: None, scratch };
+        let remote = Remote { url, known_hosts: None, ca_pem: None, credential_file: None, scratch };
         let fixture = Fixture { checkout: Checkout::new(root, limits), remote, directory };
         fixture.git(&["init", "--initial-branch=main"]);
         fixture
@@ -155,24 +156,28 @@ async fn poll_lists_the_selected_branches() {
 }
 
 /// Asks for a login, and then denies it with a message that repeats it.
-async fn repeat_login(listener: TcpListener) {
-    while let Ok((mut stream, _)) = listener.accept().await {
-        let (mut lines, mut login) = (BufReader::new(&mut stream).lines(), None);
-        while let Some(line) = lines.next_line().await.unwrap().filter(|line| !line.is_empty()) {
-            login = login.or(line.strip_prefix("Authorization: Basic ").map(|text| STANDARD.decode(text).unwrap()));
-        }
-        let status = if login.is_some() { "403 Forbidden" } else { "401 Unauthorized\r\nWWW-Authenticate: Basic" };
-        let body = String::from_utf8(login.unwrap_or_default()).unwrap();
-        let head = format!("Connection: close\r\nContent-Type: text/plain\r\nContent-Length: {}", body.len());
-        stream.write_all(format!("HTTP/1.1 {status}\r\n{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+async fn repeat_login(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let (mut lines, mut login) = (BufReader::new(&mut stream).lines(), None);
+    while let Some(line) = lines.next_line().await.ok().flatten().filter(|line| !line.is_empty()) {
+        login = login.or(line.strip_prefix("Authorization: Basic ").map(|text| STANDARD.decode(text).unwrap()));
     }
+    let status = if login.is_some() { "403 Forbidden" } else { "401 Unauthorized\r\nWWW-Authenticate: Basic" };
+    let body = String::from_utf8(login.unwrap_or_default()).unwrap();
+    let head = format!("Connection: close\r\nContent-Type: text/plain\r\nContent-Length: {}", body.len());
+    // A client that rejects the certificate has gone.
+    let _ = stream.write_all(format!("HTTP/1.1 {status}\r\n{head}\r\n\r\n{body}").as_bytes()).await;
+    let _ = stream.shutdown().await;
 }
 
 #[tokio::test]
 async fn token_reaches_the_server_but_no_message_or_remaining_file() {
     let (fixture, listener) = (Fixture::new(LIMITS), TcpListener::bind("127.0.0.1:0").await.unwrap());
     let url = format!("http://{}/shop.git", listener.local_addr().unwrap());
-    tokio::spawn(repeat_login(listener));
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            repeat_login(stream).await;
+        }
+    });
     let (denied, _) = Remote { url: url.clone(), ..fixture.remote.clone() }.list(&GitSettings::default()).await;
     assert!(denied.unwrap_err().to_string().contains("needs a credential"));
     for (credential, login) in [("s3c%41 @/+\n", "x-access-token:[token]"), ("anna:s3c:ret", "anna:[token]")] {
@@ -184,5 +189,31 @@ async fn token_reaches_the_server_but_no_message_or_remaining_file() {
             "{message}"
         );
         assert_eq!(fs::read_dir(&remote.scratch).unwrap().count(), 0);
+    }
+}
+
+#[tokio::test]
+async fn https_server_is_trusted_only_with_its_ca() {
+    let (fixture, listener) = (Fixture::new(LIMITS), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let url = format!("https://{}/shop.git", listener.local_addr().unwrap());
+    let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(fabric::crypto_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let key = own.signing_key.serialize_der().try_into().unwrap();
+    let tls =
+        tokio_rustls::TlsAcceptor::from(Arc::new(config.with_single_cert(vec![own.cert.der().clone()], key).unwrap()));
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            if let Ok(stream) = tls.accept(stream).await {
+                repeat_login(stream).await;
+            }
+        }
+    });
+    for (ca_pem, expected) in
+        [(None, "--git-ca"), (Some(other.cert.pem()), "--git-ca"), (Some(own.cert.pem()), "needs a credential")]
+    {
+        let remote = Remote { url: url.clone(), ca_pem, ..fixture.remote.clone() };
+        let message = remote.list(&GitSettings::default()).await.0.unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
     }
 }
