@@ -174,9 +174,19 @@ impl ImageService {
 
     /// Fails if `command` exceeds a limit even without the retained images. Changes nothing.
     pub(crate) fn check_limits(&self, actor: &Actor, command: &Command) -> Result<(), Refusal> {
-        let state = self.cluster.ledger().read(State::clone);
+        self.check_limits_in(&self.cluster.ledger().read(State::clone), actor, command)
+    }
+
+    /// Like [`Self::check_limits`], for a command that follows `first`.
+    pub(crate) fn check_limits_after(&self, actor: &Actor, first: &Command, command: &Command) -> Result<(), Refusal> {
+        let mut state = self.cluster.ledger().read(State::clone);
+        // The write of `first` frees space for it, or reports its failure.
+        simulate(&mut state, actor, first.clone()).map_or(Ok(()), |()| self.check_limits_in(&state, actor, command))
+    }
+
+    fn check_limits_in(&self, state: &State, actor: &Actor, command: &Command) -> Result<(), Refusal> {
         match simulate(&mut state.clone(), actor, command.clone()) {
-            Err(refusal) if is_limit(&refusal) && self.evictions(&state, actor, command).is_empty() => Err(refusal),
+            Err(refusal) if is_limit(&refusal) && self.evictions(state, actor, command).is_empty() => Err(refusal),
             _ => Ok(()),
         }
     }

@@ -106,6 +106,13 @@ fn check_isolation(cluster: &Cluster, manifest: &Value) {
     assert_eq!(other.request(&mount).0, 202, "a mount from another tenant starts an empty upload");
     let upload = start_upload(&other, "other/web");
     expect_error(other.request(&format!("-X PATCH --data-binary @large {upload}")), 403, "limit");
+    // The blobs fit, but not the unpacked image too.
+    let layers = manifest["layers"].as_array().unwrap().iter().map(|layer| layer["size"].as_u64().unwrap());
+    cluster.run_ok(&format!("tenant update other --limit image-bytes={}", layers.sum::<u64>() * 3 / 2));
+    other
+        .sh("skopeo --insecure-policy copy oci:layout:v1 docker://$R/other/web:1")
+        .expect_failure("uploading manifest");
+    assert_eq!(cluster.run_ok("--tenant other image list -o name").stdout, "");
 
     let viewer = Client::new(cluster, "--tenant acme --role viewer");
     expect_error(viewer.request("-X POST https://$R/v2/acme/web/blobs/uploads/"), 403, "DENIED");

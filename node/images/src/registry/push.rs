@@ -40,6 +40,14 @@ struct Converted {
     _pin: Arc<()>,
 }
 
+/// A tag that is yet to be written.
+struct Tag {
+    name: Name,
+    reference: String,
+    image: Digest,
+    register: Command,
+}
+
 /// The files of a bundle for these parts and everything that they refer to.
 async fn collect(mut lookup: Lookup<'_>, mut pending: Vec<Part>) -> Result<BTreeMap<String, Blob>, RegistryError> {
     let mut files = BTreeMap::<String, Blob>::new();
@@ -107,10 +115,17 @@ impl ImageService {
         if self.owner(repository) != owner {
             return Err(Refusal::new(codes::NOT_FOUND, "the tenant was deleted during the push").into());
         }
-        self.register(&actor, catalog::register_bundle(repository, &pushed.manifest, &pushed.bundle)).await?;
+        let register_bundle = catalog::register_bundle(repository, &pushed.manifest, &pushed.bundle);
+        let tag = match reference {
+            Some(reference) => Some(self.plan_tag(&pushed, (reference.ledger_name(), &reference), &images).await?),
+            None => None,
+        };
+        // Otherwise a refused tag would leave its bundle, which counts towards the quota.
+        tag.iter().try_for_each(|tag| self.check_limits_after(&actor, &register_bundle, &tag.register))?;
+        self.register(&actor, register_bundle).await?;
         self.registry.uploads.forget(&owner, |digest| files.contains_key(&PartKind::Blob.file_name(digest)));
-        if let Some(reference) = reference {
-            self.put_tag(&actor, &pushed, (&reference.ledger_name(), &reference), &images).await?;
+        if let Some(tag) = tag {
+            self.put_tag(&actor, &pushed, tag, &images).await?;
         }
         Ok(Reply::ManifestStored(pushed.manifest))
     }
@@ -161,29 +176,39 @@ impl ImageService {
         self.cluster.data_stores().check_unsealed()
     }
 
-    /// Names the first image, and adds the others as its variants. Without an image, the name refers to the bundle.
+    /// A tag names the first image. Without an image, it refers to the bundle.
+    async fn plan_tag(
+        &self,
+        pushed: &Pushed<'_>,
+        (name, reference): (Name, &Reference),
+        images: &[Converted],
+    ) -> Result<Tag, Refusal> {
+        let (content, size_bytes) = match images.first() {
+            Some(Converted { details, .. }) => (self.content_of(details).await?, details.size_bytes),
+            None => catalog::bundle_content(&pushed.bundle),
+        };
+        let (image, reference, resolved_digest) = (content.digest, reference.to_string(), pushed.manifest.clone());
+        let action = ImageAction::Register { content, size_bytes, reference: reference.clone(), resolved_digest };
+        Ok(Tag { register: image_command(&pushed.repository.tenant, &name, action), name, reference, image })
+    }
+
+    /// Writes the tag, and adds the further images as its variants.
     async fn put_tag(
         &self,
         actor: &Actor,
         pushed: &Pushed<'_>,
-        (name, reference): (&Name, &Reference),
+        Tag { name, reference, image, register }: Tag,
         images: &[Converted],
     ) -> Result<(), Refusal> {
         let Pushed { repository, manifest, bundle } = pushed;
         let tenant = &repository.tenant;
-        let existing = self.cluster.ledger().read(|state| state.images.get(&(tenant.clone(), name.clone())).cloned());
-        let (content, size_bytes) = match images.first() {
-            Some(Converted { details, .. }) => {
-                self.replicate(details.digest).await?;
-                (self.content_of(details).await?, details.size_bytes)
-            }
-            None => catalog::bundle_content(bundle),
-        };
-        let (image, reference, resolved_digest) = (content.digest, reference.to_string(), manifest.clone());
+        let existing = self.cluster.ledger().read(|state| state.images.get(&(tenant.clone(), name)).cloned());
+        if !images.is_empty() {
+            self.replicate(image).await?;
+        }
         // Writing an unchanged tag again could undo a concurrent push.
         if existing.is_none_or(|it| it.digest != image || it.source.reference != reference || it.source.pulled) {
-            let action = ImageAction::Register { content, size_bytes, reference, resolved_digest };
-            self.register(actor, image_command(tenant, name, action)).await?;
+            self.register(actor, register).await?;
         }
         // Until now the bundle was untagged, so it may have been pruned.
         if self.cluster.ledger().read(|state| catalog::bundle_of(state, repository, manifest).is_none()) {
@@ -284,7 +309,7 @@ impl ImageService {
                 Refusal::new(codes::REVISION, format!("{reference} was pushed during the pull")).hint("try again")
             );
         }
-        self.put_tag(actor, &pushed, (name, reference), &images).await
+        self.put_tag(actor, &pushed, self.plan_tag(&pushed, (name.clone(), reference), &images).await?, &images).await
     }
 }
 
