@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smartnode_api_types::types::{
-    Commit, GIT_PREVIEW_SECRETS_FILE, GIT_SUBJECT_BYTES_MAX, GitBranchStatus, GitKind, GitSettings, GitState, git_text,
+    Commit, GIT_PREVIEW_SECRETS_FILE, GIT_SUBJECT_BYTES_MAX, GIT_URL_BYTES_MAX, GitBranchStatus, GitKind, GitSettings,
+    GitState, git_text,
 };
 use smartnode_compose::preview::Preview;
 use smartnode_settings::error::Exit;
@@ -120,7 +121,8 @@ impl Context {
         };
         let domains = retry("list the domains", || self.api.domains(status)).await;
         let domain = domains.iter().find(|it| Some(&it.domain) == host.as_ref()).or(domains.first())?;
-        Some(domain.url.clone()).filter(|url| !url.is_empty())
+        let path = domain.routes.iter().map(|route| route.path.as_str()).min_by_key(|path| path.len())?;
+        Some(format!("{}{path}", domain.url)).filter(|url| !domain.url.is_empty() && url.len() <= GIT_URL_BYTES_MAX)
     }
 
     /// The client's standard input, which has the secrets of a preview.

@@ -23,7 +23,7 @@ pub const GIT_BRANCHES_MAX: usize = 64;
 const SETTINGS_BYTES_MAX: usize = 32 << 10;
 const STATUS_BYTES_MAX: usize = 96 << 10;
 const PATH_BYTES_MAX: usize = 512;
-const URL_BYTES_MAX: usize = 512;
+pub const GIT_URL_BYTES_MAX: usize = 512;
 const DIGEST_BYTES_MAX: usize = 64;
 const FILES_MAX: usize = 8;
 /// Leaves room for the label of a preview.
@@ -202,7 +202,7 @@ impl GitBranchStatus {
         check_line("name", &self.name, GIT_NAME_BYTES_MAX)?;
         check_size("message", self.message.as_deref(), GIT_MESSAGE_BYTES_MAX)?;
         self.url.iter().try_for_each(|url| {
-            check_line("url", url, URL_BYTES_MAX)?;
+            check_line("url", url, GIT_URL_BYTES_MAX)?;
             require(url.starts_with("http://") || url.starts_with("https://"), "url", url, "an HTTP or HTTPS URL")
         })
     }
