@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use fabric::model::AccessRole;
 use fabric::{MachineId, NodeId, Refusal, RpcKind, StreamRequest, codes};
 use raft_store::command::Command;
 use raft_store::state::Topic;
@@ -28,13 +29,24 @@ impl Requests {
         }
     }
 
-    /// A follower deploys files that anyone with a commit can write, so it may not use the secrets of git sources.
+    /// Keeps the secrets of git sources from deployers, and from followers, which deploy whatever a commit contains.
     pub(super) fn check_follower_write(&self, caller: &Caller, command: &Command) -> Result<(), Failure> {
-        let Some((tenant, _)) = caller.git_source() else { return Ok(()) };
-        let Some(secret) = self.cluster.ledger().read(|state| state.follower_secret_in(tenant, command)) else {
-            return Ok(());
+        let user = match caller.git_source() {
+            Some(_) => "a commit",
+            None if caller.role == AccessRole::Deployer => "a deployer",
+            None => return Ok(()),
         };
-        Err(Failure::denied(format!("secret {secret} belongs to a git source, so a commit cannot use it"))
+        let secret = self.cluster.ledger().read(|state| {
+            let tenant = match command {
+                Command::CreateMachine { tenant, .. } | Command::Service { tenant, .. } => tenant,
+                Command::UpdateMachine { machine, .. } => &state.machines.get(machine)?.tenant,
+                Command::Secret(request) => request.qualified_name()?.0,
+                _ => return None,
+            };
+            state.follower_secret_in(tenant, command)
+        });
+        let Some(secret) = secret else { return Ok(()) };
+        Err(Failure::denied(format!("secret {secret} belongs to a git source, so {user} cannot use it"))
             .hint("give the project or app a secret of its own"))
     }
 

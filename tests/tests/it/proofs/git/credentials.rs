@@ -66,4 +66,8 @@ fn a_deploy_key_works_within_the_tenants_rules_and_no_commit_can_read_it() {
     let other = fs::read_to_string(key_path.with_extension("pub")).unwrap();
     fs::write(cluster.path("known_hosts"), format!("[10.77.0.254]:2222 {other}")).unwrap();
     acme.cli(&format!("{up} --known-hosts {}", cluster.path("known_hosts").display())).expect(1, &["ost key"]);
+
+    let deployer = cluster.run_ok("token create --api --tenant acme --role deployer -o json").json();
+    fs::write(cluster.path("acme.token"), deployer["token"].as_str().unwrap()).unwrap();
+    acme.cli("service update git-shop --env A=1").expect(4, &["git-shop-credential", "a deployer cannot use it"]);
 }
