@@ -118,7 +118,20 @@ impl Build<'_> {
     async fn run(&self) -> Result<()> {
         let created = async { self.create_builder(&self.builder_image().await?).await };
         timeout(self.plan.timeout, created).await.map_err(|_| self.timed_out())??;
-        timeout(self.plan.timeout, self.run_steps()).await.map_err(|_| self.timed_out())?
+        let outcome = timeout(self.plan.timeout, self.run_steps()).await.map_err(|_| self.timed_out())?;
+        outcome.map_err(|mut failure| {
+            // A lost or drained node is the better explanation.
+            if failure.refusal.code == "unreachable" || !self.is_builder_deleted() {
+                return failure;
+            }
+            failure.refusal.message = format!("{}: builder {} was deleted", self.summary(), self.plan.builder);
+            failure.hint("repeat the build")
+        })
+    }
+
+    fn summary(&self) -> String {
+        let tag = self.plan.reference.trim_start_matches("localhost/").trim_end_matches(":latest");
+        format!("failed to build image {tag}")
     }
 
     fn timed_out(&self) -> Failure {
@@ -172,8 +185,7 @@ impl Build<'_> {
             self.provide_bases().await.map_err(|failure| self.explain("failed to load a base image", failure))?;
         self.progress.set_phase(BUILDING_PHASE, 0);
         let built = self.start("buildah", self.plan.build_command(pulls)).await?.wait().await;
-        let tag = self.plan.reference.trim_start_matches("localhost/").trim_end_matches(":latest");
-        built.map_err(|failure| self.explain(&format!("failed to build image {tag}"), failure))?;
+        built.map_err(|failure| self.explain(&self.summary(), failure))?;
         let record = self.export().await.map_err(|failure| self.explain("failed to export the image", failure))?;
         self.deployer.copy_image(self.tenant, record.digest).await;
         Ok(())
@@ -189,9 +201,7 @@ impl Build<'_> {
         if self.is_drained() {
             return Failure::unreachable("a drain of the builder's node has ended the build").hint("repeat the build");
         }
-        if self.is_builder_deleted() {
-            failure.refusal.message = format!("{summary}: builder {} was deleted", self.plan.builder);
-        } else if failure.refusal.code == codes::FAILED {
+        if failure.refusal.code == codes::FAILED {
             let limits = self.plan.describe_limits(self.cache().map_or(0, |cache| cache.size_bytes));
             failure.refusal.message = format!("{summary} with {limits}: {}", failure.refusal.message);
         }
