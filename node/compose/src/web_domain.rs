@@ -44,6 +44,14 @@ impl Route {
     pub(crate) fn is_redirect(&self) -> bool {
         self.options.contains(" redirect=")
     }
+
+    fn strips_prefix(&self) -> bool {
+        self.options.split(' ').any(|option| option == "strip-prefix")
+    }
+
+    fn is_at(&self, host: &str, path: &str) -> bool {
+        self.host == host && self.path == path
+    }
 }
 
 /// The routes of each service, by its key.
@@ -77,13 +85,15 @@ impl Routes {
         service.map_mut().insert("x-domains".to_owned(), Node::new(&location, Value::List(nodes)));
     }
 
-    /// The service's route with the shortest path, and then the shortest host.
-    pub(crate) fn main(&self, key: &str) -> Option<&Route> {
-        self.0.get(key)?.iter().filter(|it| !it.is_redirect()).min_by_key(|it| (it.path.len(), it.host.len()))
+    /// The service's route with the shortest path, and then the shortest host. Those to `port` come first.
+    fn main(&self, key: &str, port: Option<u16>) -> Option<&Route> {
+        let distance = |it: &Route| port.map(|port| (it.port != format!("={port}"), !it.port.is_empty()));
+        let served = self.0.get(key)?.iter().filter(|it| !it.is_redirect());
+        served.min_by_key(|it| (distance(it), it.path.len(), it.host.len()))
     }
 
     fn has_host(&self, key: &str, host: &str) -> bool {
-        self.0.get(key).is_some_and(|routes| routes.iter().any(|it| it.host == host && it.path.is_empty()))
+        self.0.get(key).is_some_and(|routes| routes.iter().any(|it| it.is_at(host, "")))
     }
 
     /// The key of the service that a domain is meant for.
@@ -97,7 +107,7 @@ impl Routes {
         }
         let signs: [Sign<'_>; 4] = [
             &|key, _| self.has_host(key, &domain.host),
-            &|key, _| self.main(key).is_some_and(|route| route.path.is_empty()),
+            &|key, _| self.main(key, None).is_some_and(|route| route.path.is_empty()),
             &|_, service| first_http_port(service).is_some(),
             &|_, service| service.get("build").is_some(),
         ];
@@ -113,31 +123,34 @@ impl Routes {
         }
     }
 
-    /// Routes a domain to the web service, and returns that service's key. The new routes have the paths and options
-    /// of the service's main host, so that they bypass no access rule.
-    pub(crate) fn add(&mut self, project: &Project, domain: &WebDomain) -> Result<String> {
+    /// Routes a domain to the web service. The new host gets all paths of the service's main host with their options, so
+    /// that they bypass no access rule.
+    pub(crate) fn add(&mut self, project: &Project, domain: &WebDomain) -> Result<()> {
         let key = self.web_service(project, domain)?;
         if self.has_host(&key, &domain.host) {
-            return Ok(key);
+            return Ok(());
         }
-        let main = self.main(&key).cloned().unwrap_or_default();
+        let (host, main) = (&domain.host, self.main(&key, domain.port).cloned());
         let declared = project.root.get("services").and_then(|all| all.get(&key)).and_then(first_http_port);
-        let port = match domain.port {
-            Some(port) => format!("={port}"),
-            None if self.main(&key).is_some() => main.port.clone(),
-            None => declared.map(|port| format!("={port}")).unwrap_or_default(),
+        let port = match (domain.port, &main) {
+            (Some(port), _) => format!("={port}"),
+            (None, Some(main)) => main.port.clone(),
+            (None, None) => declared.map(|port| format!("={port}")).unwrap_or_default(),
         };
-        let host = &domain.host;
-        let mut added = vec![Route { host: host.clone(), path: String::new(), port, options: main.options }];
-        for route in self.0.get(&key).into_iter().flatten().filter(|it| it.host == main.host && !it.is_redirect()) {
-            let is_routed = self.0.values().flatten().any(|it| it.host == *host && it.path == route.path);
-            if route.path != main.path && !is_routed {
-                let port = if route.port == main.port { &added[0].port } else { &route.port };
-                added.push(Route { host: host.clone(), port: port.clone(), ..route.clone() });
+        let main = main.unwrap_or_default();
+        // At the root, the other paths would be reachable without their prefix.
+        let path = if main.strips_prefix() { main.path.clone() } else { String::new() };
+        let mut added = vec![(key.clone(), Route { host: host.clone(), path, port: port.clone(), ..main.clone() })];
+        for (owner, routes) in self.0.iter().filter(|(owner, _)| **owner == key || main.path.is_empty()) {
+            for route in routes.iter().filter(|it| it.host == main.host && !it.path.is_empty() && it.path != main.path)
+            {
+                let port = if *owner == key && route.port == main.port { &port } else { &route.port };
+                added.push((owner.clone(), Route { host: host.clone(), port: port.clone(), ..route.clone() }));
             }
         }
-        self.0.entry(key.clone()).or_default().extend(added);
-        Ok(key)
+        added.retain(|(_, new)| new.path.is_empty() || !self.0.values().flatten().any(|it| it.is_at(host, &new.path)));
+        added.into_iter().for_each(|(owner, route)| self.0.entry(owner).or_default().push(route));
+        Ok(())
     }
 }
 
@@ -154,8 +167,10 @@ impl Project {
     /// The named service does not exist, or several services could be meant.
     pub fn add_domain(&mut self, domain: &WebDomain) -> Result<()> {
         let mut routes = Routes::read(self);
-        let key = routes.add(self, domain)?;
-        routes.write(self, &key);
+        routes.add(self, domain)?;
+        for (key, _) in routes.0.iter().filter(|(_, all)| all.iter().any(|route| route.host == domain.host)) {
+            routes.write(self, key);
+        }
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::model::Domain;
+use fabric::model::{Domain, RouteOptions};
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
@@ -10,7 +10,7 @@ use smartnode_api_types::types::{
 };
 use smartnode_compose::preview::Preview;
 use smartnode_platform::worker::{Binding, Manifest};
-use smartnode_settings::error::{Exit, Result};
+use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::args::{DeployArgs, Engine};
 use super::change::submit_change;
@@ -32,20 +32,33 @@ async fn machine_of(session: &mut Session, app: &str) -> Result<Option<MachineSp
     }
 }
 
-fn is_redirect(route: &Domain) -> bool {
-    route.options.split(' ').any(|option| option.starts_with("redirect="))
+fn options_of(route: &Domain) -> RouteOptions {
+    RouteOptions::parse(&route.options).unwrap_or_default()
 }
 
 /// The routes for a new `host`. They have the paths and options of the host `model`, or else of the app's main host, so
 /// that they bypass no access rule.
-fn routes_like(host: &str, routes: &[String], model: Option<&String>) -> Vec<String> {
-    let served = Vec::from_iter(routes.iter().filter_map(|it| Domain::parse(it)).filter(|it| !is_redirect(it)));
-    let main = served.iter().min_by_key(|it| (Some(&it.host) != model, it.path.len()));
+fn routes_like(host: &str, routes: &[String], model: Option<&String>) -> Vec<Domain> {
+    let routes = Vec::from_iter(routes.iter().filter_map(|it| Domain::parse(it)));
+    let served = routes.iter().filter(|it| options_of(it).redirect.is_none());
+    let main = served.min_by_key(|it| (Some(&it.host) != model, it.path.len()));
     let options = main.map(|route| route.options.clone()).unwrap_or_default();
-    let root = Domain { host: host.to_owned(), path: String::new(), port: Some(APP_PORT), options };
-    let paths = served.iter().filter(|it| main.is_some_and(|main| it.host == main.host && it.path != main.path));
-    let copies = paths.map(|route| Domain { host: host.to_owned(), ..route.clone() });
-    std::iter::once(root).chain(copies).map(|route| route.to_string()).collect()
+    // At the root, the other paths would be reachable without their prefix.
+    let path = main.filter(|it| options_of(it).strip_prefix).map(|it| it.path.clone()).unwrap_or_default();
+    let first = Domain { host: host.to_owned(), path, port: Some(APP_PORT), options };
+    let others = routes.iter().filter(|it| main.is_some_and(|main| it.host == main.host && it.path != main.path));
+    let copies = others.filter(|it| !it.path.is_empty()).map(|it| Domain { host: host.to_owned(), ..it.clone() });
+    std::iter::once(first).chain(copies).collect()
+}
+
+/// Access rules exist only in routes, so previews and a later domain would lack those of a removed host.
+fn check_removal(app: &str, routes: &[String], host: &str) -> Result<()> {
+    let is_protected = |route: &Domain| route.host == host && !options_of(route).protections().is_empty();
+    let Some(route) = routes.iter().filter_map(|it| Domain::parse(it)).find(is_protected) else { return Ok(()) };
+    Err(CliError::new(Exit::Usage, format!("--domain none would delete the access rules of {}", route.host_path()))
+        .hint(format!(
+            "pass another --domain, or first run in a checkout: smartnode app deploy --name {app} --domain none"
+        )))
 }
 
 /// An app's routes, and the host that its source has set.
@@ -86,7 +99,8 @@ fn replace_host(routes: &[String], earlier: Option<&String>, wanted: Option<&Str
     let new = wanted.filter(|host| !routes.iter().any(|route| has_host(route, host)));
     let ended = earlier.filter(|_| earlier != wanted);
     let kept = routes.iter().filter(|route| ended.is_none_or(|host| !has_host(route, host))).cloned();
-    kept.chain(new.into_iter().flat_map(|host| routes_like(host, routes, earlier))).collect()
+    let added = new.into_iter().flat_map(|host| routes_like(host, routes, earlier));
+    kept.chain(added.map(|route| route.to_string())).collect()
 }
 
 /// Makes `--domain` and the variables replace those of the previous release.
@@ -97,6 +111,9 @@ async fn adapt_release(session: &mut Session, args: &mut DeployArgs) -> Result<(
     args.source.environment.extend(host.clone().map(|host| (HOST_VARIABLE.to_owned(), host)));
     track_variables(args, machine.as_ref());
     let (routes, earlier) = routes_of(machine);
+    if let (Some(earlier), None) = (&earlier, &host) {
+        check_removal(&name, &routes, earlier)?;
+    }
     let replaced = replace_host(&routes, earlier.as_ref(), host.as_ref());
     if replaced != routes {
         args.domains = replaced.into_iter().map(|route| OrNone(Some(route))).collect();
@@ -122,8 +139,10 @@ async fn adapt_preview(
     args.source.environment.extend(preview.variables(domain));
     track_variables(args, machine_of(session, &preview.name).await?.as_ref());
     args.name = Some(preview.name.clone());
-    let routes = routes_like(&preview.host(domain), &routes, model.as_ref());
-    args.domains = routes.into_iter().map(|route| OrNone(Some(route))).collect();
+    let mut routes = routes_like(&preview.host(domain), &routes, model.as_ref());
+    // A redirect would lead to the source's domain.
+    routes.retain(|route| options_of(route).redirect.is_none());
+    args.domains = routes.iter().map(|route| OrNone(Some(route.to_string()))).collect();
     args.networks = vec![OrNone(Some(Attachment { network, addresses: Vec::new() }))];
     args.private_stores = Some(true);
     if let Some(source) = &source {
@@ -208,8 +227,22 @@ mod tests {
     #[test]
     fn new_host_otherwise_has_the_access_rules_of_the_main_one() {
         let routes = ["www.test=8080 redirect=a.test", "a.test/api=8080", "a.test=8080 allow=10.0.0.0/8", "m.test/x"];
-        let added = routes_like("b.test", &routes.map(str::to_owned), None);
-        assert_eq!(added, ["b.test=8080 allow=10.0.0.0/8", "b.test/api=8080"]);
-        assert_eq!(routes_like("b.test", &[], None), ["b.test=8080"]);
+        let added = |routes: &[&str]| {
+            let routes = Vec::from_iter(routes.iter().map(|it| (*it).to_owned()));
+            Vec::from_iter(routes_like("b.test", &routes, None).iter().map(Domain::to_string))
+        };
+        assert_eq!(added(&routes), ["b.test=8080 allow=10.0.0.0/8", "b.test/api=8080"]);
+        assert_eq!(added(&[]), ["b.test=8080"]);
+        assert_eq!(
+            added(&["a.test/a=8080 strip-prefix", "a.test/a/old=8080 redirect=z.test"]),
+            ["b.test/a=8080 strip-prefix", "b.test/a/old=8080 redirect=z.test"]
+        );
+    }
+
+    #[test]
+    fn host_with_access_rules_is_not_removed() {
+        let routes = ["a.test=8080", "a.test/admin=8080 allow=10.0.0.0/8", "b.test=8080 sticky"].map(str::to_owned);
+        assert!(check_removal("shop", &routes, "a.test").unwrap_err().to_string().contains("a.test/admin"));
+        assert!(check_removal("shop", &routes, "b.test").is_ok());
     }
 }

@@ -75,9 +75,19 @@ fn domain_goes_to_the_web_service_with_its_access_rules() {
             "a: {image: x, x-domains: [old.test, 'old.test/admin allow=10.0.0.0/8', other.test/x]}",
             "a old.test; a old.test/admin allow=10.0.0.0/8; a other.test/x; a new.test; a new.test/admin allow=10.0.0.0/8",
         ),
+        (
+            "a: {image: x, x-domains: [o.test, 'o.test/r redirect=z.test']}, b: {image: x, x-domains: [o.test/b=81]}",
+            "a o.test; a o.test/r redirect=z.test; a new.test; a new.test/r redirect=z.test; b o.test/b=81; b new.test/b=81",
+        ),
+        (
+            "a: {image: x, x-domains: ['o.test/a strip-prefix', o.test/a/b]}",
+            "a o.test/a strip-prefix; a o.test/a/b; a new.test/a strip-prefix; a new.test/a/b",
+        ),
     ] {
         assert_eq!(added(services, web(None, None)).unwrap(), expected, "{services}");
     }
+    let ports = "a: {image: x, x-domains: [s.test=90, 'admin.s.test=80 allow=10.0.0.0/8']}";
+    assert!(added(ports, web(None, Some(80))).unwrap().ends_with("; a new.test=80 allow=10.0.0.0/8"));
     let two = "a: {image: x, expose: [81]}, b: {image: x, expose: [82]}";
     assert!(added(two, web(None, None)).unwrap_err().message.ends_with("among: a, b"));
     assert_eq!(added(two, web(Some("b"), Some(9))).unwrap(), "b new.test=9");
