@@ -94,7 +94,7 @@ pub(crate) fn read_ca_file(path: &Path) -> Result<Trust, CliError> {
 }
 
 /// Repairs pasted PEM text: removes indentation and blank lines, and expands escaped newlines.
-fn normalize_pem(text: &str) -> String {
+pub(crate) fn normalize_pem(text: &str) -> String {
     let text = text.replace("\\n", "\n");
     let lines = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty());
     lines.collect::<Vec<_>>().join("\n")

@@ -4,6 +4,8 @@ use std::path::Path;
 
 use fabric::human::count;
 use fabric::model::Domain;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde::Serialize;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{GitHook, GitSettings, GitSource, SetSecret};
@@ -15,7 +17,7 @@ use super::settings::{SharedFlags, SourceArgs};
 use super::{removal, view, wait};
 use crate::flags::Output;
 use crate::lists::list_all;
-use crate::session::Session;
+use crate::session::{Session, normalize_pem};
 use crate::{output, secret};
 
 pub(crate) struct FollowRequest<'a> {
@@ -37,6 +39,13 @@ struct Report<'a> {
     hook_secret: Option<String>,
 }
 
+fn parse_ca(path: &Path, text: &str) -> Result<String> {
+    let pem = normalize_pem(text);
+    let invalid = |error| CliError::new(Exit::Usage, format!("{} is not a CA certificate: {error}", path.display()));
+    CertificateDer::pem_slice_iter(pem.as_bytes()).try_for_each(|it| it.map(drop)).map_err(invalid)?;
+    Ok(pem + "\n")
+}
+
 /// Reads the files that the flags name. Returns the secrets to store, by name.
 fn read_files(flags: &SourceArgs, settings: &mut GitSettings) -> Result<Vec<(String, String)>> {
     let [known_hosts, ca] = [&flags.known_hosts, &flags.git_ca].map(|flag| flag.as_ref().map(|it| it.0.as_deref()));
@@ -49,7 +58,7 @@ fn read_files(flags: &SourceArgs, settings: &mut GitSettings) -> Result<Vec<(Str
         settings.known_hosts = file.map(read_file).transpose()?;
     }
     if let Some(file) = ca {
-        settings.ca_pem = file.map(read_file).transpose()?;
+        settings.ca_pem = file.map(|path| parse_ca(path, &read_file(path)?)).transpose()?;
     }
     let mut secrets = Vec::new();
     if let Some((file, name)) = flags.credential_file.as_deref().zip(settings.credential.clone()) {
@@ -194,6 +203,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn ca_is_normalized_and_must_be_complete() {
+        let pem = rcgen::generate_simple_self_signed(["git.test".to_owned()]).unwrap().cert.pem();
+        assert_eq!(parse_ca(Path::new("ca.pem"), &pem.replace('\n', "\r\n  ")).unwrap(), pem);
+        assert!(parse_ca(Path::new("ca.pem"), &pem[..pem.len() / 2]).is_err());
+    }
 
     #[test]
     fn resumption_and_ending_previews_are_announced() {
