@@ -19,7 +19,7 @@ fn delivery_steps_succeed_and_leave_nothing_behind() {
         fra acme: commit v1
         fra acme: up --git @git --interval 1d --stable-for 1s --timeout 2m => shows v1 in service inspect site-web -o json
         fra acme: git unfollow site => hides site in git list -o name
-        fra acme: up --git @git --interval 1d --stable-for 1s --timeout 2m
+        fra acme: up --git @git -p site --interval 1d --stable-for 1s --timeout 2m
         fra acme: commit v2
         fra acme: git poll site --wait --timeout 2m => shows v2 in service inspect site-web -o json
         fra -: check
