@@ -64,6 +64,15 @@ impl Bills {
         }
     }
 
+    /// A cgroup names only the top-level tenant, and the inventory misses a subtenant's short-lived replica.
+    fn note_machines_of_subtenants(&mut self, world: &World, site: usize) {
+        for (key, _) in world.inventory.at(site, "tenant").filter(|(_, tenant)| tenant["parent"].is_string()) {
+            let list = world.get(site, &format!("/v1/tenants/{}/machines", key.name)).unwrap_or_default();
+            let ids = array(&list["items"]).iter().map(|machine| text(&machine["id"]).to_owned());
+            self.owners.extend(ids.map(|id| (id, key.name.clone())));
+        }
+    }
+
     fn owner<'a>(&'a self, run: &'a Run) -> &'a str {
         self.owners.get(&run.group.machine).or(run.group.tenant.as_ref()).map_or("default", String::as_str)
     }
@@ -138,6 +147,9 @@ impl Oracle for Bills {
             self.sites[site] = Site { former_nodes: nodes.clone(), nodes, restored, shown: Totals::new() };
         }
         self.note_ids(world);
+        if may_have_changed {
+            self.note_machines_of_subtenants(world, site);
+        }
         report.and_then(|report| self.check_falls(world, site, &report)).into_iter().collect()
     }
 
