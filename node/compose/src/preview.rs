@@ -180,7 +180,7 @@ impl Preview {
     /// Gives each route a host of the preview. Paths, ports and access rules stay.
     fn move_routes(&self, project: &mut Project, options: PreviewOptions<'_>) -> Result<()> {
         let (mut routes, host) = (Routes::read(project), self.host(options.domain));
-        // A redirect would lead to the source's domain.
+        // A redirect would send visitors to the source's domain.
         routes.0.values_mut().for_each(|all| all.retain(|route| !route.is_redirect()));
         let shortest = routes.0.values().flatten().min_by_key(|route| (route.path.len(), route.host.len()));
         let main = match (options.web, shortest.map(|route| route.host.clone())) {

@@ -140,7 +140,7 @@ async fn adapt_preview(
     track_variables(args, machine_of(session, &preview.name).await?.as_ref());
     args.name = Some(preview.name.clone());
     let mut routes = routes_like(&preview.host(domain), &routes, model.as_ref());
-    // A redirect would lead to the source's domain.
+    // A redirect would send visitors to the source's domain.
     routes.retain(|route| options_of(route).redirect.is_none());
     args.domains = routes.iter().map(|route| OrNone(Some(route.to_string()))).collect();
     args.networks = vec![OrNone(Some(Attachment { network, addresses: Vec::new() }))];
