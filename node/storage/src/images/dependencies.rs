@@ -4,6 +4,7 @@
 //! Pure functions over bytes; `pack` locates the libraries on the host.
 
 use goblin::elf::Elf;
+use goblin::elf::header::ELFCLASS64;
 
 use super::limits::LIBRARIES_MAX;
 
@@ -68,6 +69,14 @@ pub fn parse_elf(file: &[u8]) -> Option<Dependencies> {
         libraries: elf.libraries.iter().take(LIBRARIES_MAX).map(|name| (*name).to_owned()).collect(),
         search_dirs: search,
     })
+}
+
+/// Lets [`parse_elf`] read the start of a file. The section table is at its end, and the loader does not use it.
+pub fn forget_section_table(start: &mut [u8]) {
+    let is_64_bit = parse_abi(start).is_some_and(|abi| abi.class == ELFCLASS64);
+    if let Some(table_offset) = start.get_mut(if is_64_bit { 0x28..0x30 } else { 0x20..0x24 }) {
+        table_offset.fill(0);
+    }
 }
 
 /// Expands the variables in a search directory as the dynamic loader does. `None` if a variable is unknown or the

@@ -26,7 +26,7 @@ pub const ORIGIN_BYTES_MAX: usize = 256 << 10;
 pub const PACK_DEPTH_MAX: usize = 64;
 /// Symbolic links followed while resolving a path, as in the kernel.
 pub const LINKS_FOLLOWED_MAX: usize = 40;
-/// Largest binary or library that is scanned for dependencies.
+/// Bytes at the start of a binary or library that are scanned for dependencies. Debug information follows them.
 pub const BINARY_BYTES_MAX: u64 = 512 << 20;
 /// Maximum libraries that one binary may depend on.
 pub const LIBRARIES_MAX: usize = 1_024;

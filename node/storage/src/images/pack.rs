@@ -447,18 +447,25 @@ impl<'a> Packer<'a> {
             self.add_interpreter(interpreter, required);
             return Ok(());
         }
-        if dependencies::parse_abi(head).is_none() || size > BINARY_BYTES_MAX {
+        if dependencies::parse_abi(head).is_none() {
             return Ok(());
         }
         let content = if size > head.len() as u64 {
             let file = self.open(path)?;
             let mut content = Vec::new();
             file.take(BINARY_BYTES_MAX).read_to_end(&mut content).map_err(io_error(path))?;
+            dependencies::forget_section_table(&mut content);
             Some(content)
         } else {
             None
         };
-        let Some(deps) = dependencies::parse_elf(content.as_deref().unwrap_or(head)) else { return Ok(()) };
+        let Some(deps) = dependencies::parse_elf(content.as_deref().unwrap_or(head)) else {
+            if required && size > BINARY_BYTES_MAX {
+                let reason = "the binary does not list its libraries within its first 512 MiB";
+                return Err(PackError::Path { path: format!("/{path}"), reason });
+            }
+            return Ok(());
+        };
         self.has_dynamic_binary |= deps.interpreter.is_some() || !deps.libraries.is_empty();
         if let Some(interpreter) = deps.interpreter.clone() {
             self.add_interpreter(interpreter, required);

@@ -14,6 +14,7 @@ use fabric::limits::CHUNK_BYTES;
 use fabric::{Digest, NodeId};
 use parking_lot::Mutex;
 
+use super::dependencies::{forget_section_table, parse_elf};
 use super::manifest::ImageKindV1;
 use super::pack::from_root;
 use super::*;
@@ -190,6 +191,16 @@ fn host_binaries_run_from_their_image() {
     let out = out.unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     assert_eq!(out.stdout, b"/etc/passwd\n42\n");
+}
+
+#[test]
+fn libraries_are_found_in_the_start_of_a_binary() {
+    let mut binary = fs::read("/bin/sh").unwrap();
+    let whole = parse_elf(&binary).unwrap();
+    binary.truncate(binary.len() - 100);
+    assert!(!whole.libraries.is_empty() && parse_elf(&binary).is_none());
+    forget_section_table(&mut binary);
+    assert_eq!(parse_elf(&binary), Some(whole));
 }
 
 #[test]
