@@ -1,7 +1,8 @@
 //! A project that follows a branch. `proofs::git` adds Gitea, builds and faults.
 
+use serde_json::json;
 use smartnode_tests::Cluster;
-use smartnode_tests::git::{Repository, Source, add_domains, pack_images, page, wait_page};
+use smartnode_tests::git::{Repository, Source, add_domains, pack_images, page, wait_page, web_project};
 
 #[test]
 #[ignore = "needs root and namespaces"]
@@ -42,4 +43,24 @@ fn project_follows_its_branch_with_a_rollback_and_a_preview() {
     cluster.run_ok("git unfollow shop --yes");
     assert_eq!(cluster.run_ok("service list -o name").stdout, "shop-web\n");
     assert_eq!(page(cluster, "shop.test").unwrap(), "v3");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn port_error_suggests_a_domain_and_release_url_includes_the_route_path() {
+    let cluster = &Cluster::with_ingress(1, "giturl");
+    pack_images(cluster, "default");
+    add_domains(cluster, "default");
+    let app = Repository::serve(cluster, "hello");
+    app.write("main.js", "export default { fetch: () => new Response('hello') };");
+    app.push("main", "Greet");
+    cluster.run(&format!("up --git {}", app.url)).expect(1, &["port 8080 is not granted", "--domain HOST", "--ports"]);
+
+    let (repository, mut project) = (Repository::serve(cluster, "shop"), web_project("v1"));
+    project["services"]["web"]["x-domains"] = json!(["shop.test/store=8000"]);
+    repository.write("compose.yaml", project);
+    let commit = repository.push("main", "Serve a path");
+    cluster.run_ok(&format!("up --git {} --stable-for 1s", repository.url));
+    let status = Source::new(cluster, "shop").expect("main", &commit, "released");
+    assert!(status["url"].as_str().is_some_and(|url| url.ends_with("://shop.test/store")), "{status}");
 }

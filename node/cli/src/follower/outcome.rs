@@ -68,7 +68,8 @@ impl Failed {
     fn of_operation(operation: &Operation) -> Option<Self> {
         let problem = operation.error.as_ref()?;
         let is_outage = Class::from_code(&problem.code) == Class::Unreachable;
-        Some(Failed::new(if is_outage { Cause::Outage } else { Cause::Commit }, &problem.detail))
+        let hint = problem.hint.as_ref().map(|hint| format!("; hint: {hint}")).unwrap_or_default();
+        Some(Failed::new(if is_outage { Cause::Outage } else { Cause::Commit }, format!("{}{hint}", problem.detail)))
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use fabric::codes;
 use fabric::model::{self, PortGrant};
 use serde::Serialize;
 use serde_json::Value;
@@ -85,23 +86,26 @@ pub(crate) async fn create_service(
         false => (spec.update.monitor_ms, spec.update.parallelism) = (0, PARALLELISM),
     }
     let mut request = CreateService { name: name.to_owned(), spec };
-    let mut tries = 0;
+    let (mut tries, mut first_denial) = (0, None);
     loop {
-        let result = job.create_service(&request).await;
-        let port = request
-            .spec
-            .machine
-            .publish
-            .first_mut()
-            .filter(|port| !is_port_fixed && tries < PORT_RETRIES_MAX && port.host_port < u16::MAX);
-        match (result, port) {
-            (Err(failure), Some(port)) if failure.refusal.field.as_deref() == Some("publish") => {
-                port.host_port += 1;
-                tries += 1;
-            }
-            (result, _) => return result,
+        let failure = match job.create_service(&request).await {
+            Err(failure) if !is_port_fixed && failure.refusal.field.as_deref() == Some("publish") => failure,
+            result => return result,
+        };
+        let is_denied = failure.refusal.code == codes::DENIED;
+        let failure = first_denial.take().filter(|_| is_denied).unwrap_or(failure);
+        match request.spec.machine.publish.first_mut() {
+            Some(port) if tries < PORT_RETRIES_MAX && port.host_port < u16::MAX => port.host_port += 1,
+            _ => return Err(suggest_domain(failure)),
         }
+        (tries, first_denial) = (tries + 1, is_denied.then_some(failure));
     }
+}
+
+/// An app with a domain needs no port.
+fn suggest_domain(failure: Failure) -> Failure {
+    let alternative = failure.refusal.hint.as_ref().map(|hint| format!(", or {hint}")).unwrap_or_default();
+    failure.hint(format!("serve the app through the ingress with --domain HOST{alternative}"))
 }
 
 /// Finds a port that none of the tenant's machines publishes. Tries the ports granted by the tenant's policy first,
