@@ -60,6 +60,11 @@ pub(super) async fn connect(
     loop {
         let checkout = shared.pool().checkout(to, class);
         let (attempt, mut status) = match checkout {
+            // A request that meets a reset cannot be repeated, since a peer that has restarted may have served it.
+            Checkout::Ready(link) if link.may_expire() => {
+                timeout_at(deadline, link.refresh()).await.map_err(|_| DialError::TimedOut)?;
+                continue;
+            }
             Checkout::Ready(link) => return Ok(link),
             Checkout::Unavailable(cause) => return Err(DialError::Unavailable { cause }),
             Checkout::Wait(attempt, status) => (attempt, status),

@@ -1,5 +1,5 @@
 //! Closes the idle control connections that must not last for `CONTROL_IDLE_TIMEOUT`: duplicates, and those through NAT
-//! or a relay, whose path disappears without notice when it is unused.
+//! or a relay, whose path disappears without notice when it is unused. Also keeps [`Link::may_expire`] precise.
 
 use std::sync::{Arc, Weak};
 
@@ -25,6 +25,10 @@ pub(super) async fn run(shared: Weak<Shared>, grid: TimerGrid) {
         tokio::time::sleep_until(grid.after(IDLE_TIMEOUT / SWEEPS_PER_TIMEOUT)).await;
         let Some(shared) = shared.upgrade() else { return };
         candidates = sweep(&shared, &candidates);
+        let links = shared.pool().links();
+        for link in links {
+            link.may_expire();
+        }
     }
 }
 

@@ -6,12 +6,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
 use quinn::{Connection, VarInt};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::congestion::Congestion;
 use super::credit::Credits;
+use super::last_packet::LastPacket;
 use super::mtu_probe::MtuProbe;
 use super::protocols::ConnectionClass;
 use super::{close_reason, request, socket};
@@ -29,6 +31,10 @@ pub(crate) const KEEPALIVE: u8 = 0;
 pub(super) const DATAGRAM_CONTENT: u8 = 1;
 /// A silent peer is checked at least this many times before its connection is closed.
 const MISSED_CHECKS_MAX: u32 = 4;
+/// How much earlier the peer's idle timeout may end. Covers a round trip, a delayed acknowledgement and a slow host.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
+/// quinn does not signal an acknowledgement.
+const ACK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A connection with an authenticated peer.
 #[derive(derive_more::Debug)]
@@ -51,6 +57,7 @@ pub(super) struct Link {
     pub(super) missed_check: Notify,
     /// [`Link::received_packets`] at the last send. Only for [`ConnectionClass::Control`].
     packets_at_send: AtomicU64,
+    last_packet: Mutex<LastPacket>,
     /// Number of datagrams that were received.
     received_count: AtomicU64,
     /// Slots for streams that the peer holds open on the connection.
@@ -117,6 +124,7 @@ impl Link {
             activity,
             missed_check: Notify::new(),
             packets_at_send: AtomicU64::new(0),
+            last_packet: Mutex::new(LastPacket::new(Instant::now())),
             received_count,
             stream_permits: Arc::new(Semaphore::new(streams_max)),
             shares: Shares::new(streams_max, streams_max),
@@ -146,6 +154,22 @@ impl Link {
 
     pub(super) fn is_live(&self) -> bool {
         self.connection.close_reason().is_none()
+    }
+
+    /// Whether the peer may drop this idle connection before a new stream reaches it. Frequent calls make the result
+    /// more precise. Control connections last far longer, and data connections have no streams.
+    pub(super) fn may_expire(&self) -> bool {
+        !matches!(self.class, ConnectionClass::Control | ConnectionClass::Data)
+            && self.last_packet.lock().age_max(self.received_packets(), Instant::now()) >= IDLE_TIMEOUT - EXPIRY_MARGIN
+    }
+
+    /// Restarts the peer's idle timeout. Returns once the peer has responded, or the connection has closed.
+    pub(super) async fn refresh(self: &Arc<Self>) {
+        let _in_use = LinkGuard::new(self);
+        self.send_keepalive();
+        while self.is_live() && self.may_expire() {
+            sleep(ACK_POLL_INTERVAL).await;
+        }
     }
 
     pub(super) fn loss_ppm(&self) -> u32 {

@@ -37,6 +37,7 @@ mod handlers;
 mod handshake_limit;
 mod inbound;
 pub(crate) mod join;
+mod last_packet;
 mod link;
 mod mtu_probe;
 mod nat;

@@ -192,6 +192,21 @@ async fn open_stream_or_call_keeps_the_connection_alive() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stream_opens_while_the_peer_drops_the_idle_connection() {
+    for class in [ConnectionClass::Bulk, ConnectionClass::Session, ConnectionClass::Published] {
+        let (a, b) = pair_on(&Arc::default());
+        for offset_ms in (0..200).step_by(5) {
+            let opened = a.transport.open_stream(b.id(), class, PIPE, vec![], SECOND).await;
+            drop(opened.unwrap_or_else(|error| panic!("{class:?}, step {offset_ms}: {error}")));
+            // `b` delays its acknowledgement of this last packet, so its idle timeout ends before that of `a`.
+            tokio::time::sleep(IDLE_TIMEOUT / 2).await;
+            a.transport.shared.pool().live_link(b.id(), class).unwrap().send_keepalive();
+            tokio::time::sleep(IDLE_TIMEOUT - SECOND / 10 + Duration::from_millis(offset_ms)).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn idle_control_connection_through_nat_closes_early() {
     let (a, b) = pair_on(&Arc::default());
     a.echo(&b, b"x").await.unwrap();
