@@ -39,7 +39,10 @@ pub const BACK_OFF_MAX: Duration = Duration::from_secs(3600);
 /// - 6: failovers have a maximum loss; stores are handed over before a node leaves; resources from other sites record
 ///   their origin; routes have access control and a source address; ports can opt out of DNAT; small clusters have short
 ///   leases; volumes grow and take snapshots on a schedule
-pub const FEATURE_LEVEL: u32 = 6;
+/// - 7: defaults keep writes, and publish only what was requested
+pub const FEATURE_LEVEL: u32 = 7;
+/// The feature level from which the safe defaults of version 0.7 apply, also to existing resources.
+pub const SAFE_DEFAULTS_LEVEL: u32 = 7;
 /// The feature level from which a service's draining machines do not delay their replacements.
 pub const BACKGROUND_DRAIN_LEVEL: u32 = 4;
 /// The feature level from which service tokens have generations.

@@ -64,7 +64,11 @@ impl State {
         }
         self.begin_sink_handover(level);
         self.record_loopback_routes(level);
+        let had_safe_defaults = self.has_safe_defaults();
         self.settings.feature_level = level;
+        if self.has_safe_defaults() && !had_safe_defaults {
+            self.convert_to_safe_defaults();
+        }
         Ok(Outcome::Done { revision: self.revision() })
     }
 

@@ -79,6 +79,7 @@ mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
 mod units;
+mod upgrade;
 pub(crate) mod usage_gaps;
 mod violation;
 mod volume_origins;
@@ -126,6 +127,7 @@ pub use sites::proxies::{PROXY_LABEL_PREFIX, proxied_workload};
 pub use sites::{ROUTE_LACKS_PRIMARY, ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
 pub use table::{Table, changed_records};
 pub use tenant_policy::{TenantPolicyRecord, TenantPolicyRecordV1};
+pub use upgrade::UpgradeImpact;
 pub use violation::{Invariant, Violation};
 pub use volume_origins::{VolumeOrigin, VolumeOriginV1};
 pub use volumes::removal_impact::RemovalImpact;
