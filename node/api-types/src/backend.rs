@@ -162,6 +162,8 @@ pub trait ClusterBackend: Send + Sync {
     fn node_name(&self, node: NodeId) -> Option<Name>;
     /// An upper bound on the age of this node's ledger replica.
     fn ledger_age_ms(&self) -> u64;
+    /// Fails unless a quorum responds and this node's ledger replica has all acknowledged writes.
+    async fn confirm_quorum(&self) -> Result<()>;
     /// Cordons or uncordons a node. Uncordoning also stops a drain.
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>>;
     /// Removes a node and revokes its certificate. Unless forced, fails while the node owns machines (`in-use`) or has

@@ -188,15 +188,22 @@ fn parse_if_match(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
     digits.parse().map(Some).map_err(|_| invalid())
 }
 
+/// Confirms the quorum before the handler runs. A handler may therefore skip a write that changes nothing, because it
+/// compares with a current ledger replica.
 impl FromRequestParts<ApiState> for Write {
     type Rejection = ApiError;
-    async fn from_request_parts(parts: &mut Parts, _: &ApiState) -> ApiResult<Self> {
-        Ok(Write {
+    async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> ApiResult<Self> {
+        let write = Write {
             caller: authorized_caller(parts)?,
             idempotency: idempotency_key(parts)?,
             if_revision: parse_if_match(&parts.headers)?,
             dry_run: RawParams::from_parts(parts)?.flag("dry_run", false)?,
-        })
+        };
+        let route = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
+        if !write.dry_run && operations::needs_quorum(&parts.method, route) {
+            api.backends.cluster.confirm_quorum().await?;
+        }
+        Ok(write)
     }
 }
 

@@ -63,6 +63,7 @@ pub struct State {
     pub access: access::Access,
     pub stopped: bool,
     pub is_worker: bool,
+    pub is_cut_off: bool,
     pub writes: Vec<Write>,
     pub reads: Vec<Read>,
     /// An injected failure, returned by the next call that checks for one.

@@ -5,7 +5,26 @@ use std::sync::LazyLock;
 
 use axum::http::Method;
 
-use crate::ops::{self, Spec};
+use crate::ops::{self, Operation, Spec};
+
+/// The writes that work on a node without a quorum. None of them reports success for a change of the ledger.
+const WITHOUT_QUORUM: &[&Spec] = &[
+    // An operator needs these while the quorum is lost.
+    ops::RecoverLedger::SPEC,
+    ops::StopNode::SPEC,
+    ops::CancelOperation::SPEC,
+    // A full disk can be the reason that the quorum is lost.
+    ops::DeleteDisk::SPEC,
+    ops::DeleteRetainedVolume::SPEC,
+    // Key-value stores confirm their writes with a second replica.
+    ops::PutKey::SPEC,
+    ops::ImportKeys::SPEC,
+    ops::DeleteKey::SPEC,
+    // These fill a cache.
+    ops::ListMissingChunks::SPEC,
+    ops::PutChunk::SPEC,
+    ops::PrefetchImage::SPEC,
+];
 
 /// `route` is a path template, such as `/v1/nodes/{node}`, or its alias.
 pub(crate) fn find(method: &Method, route: &str) -> Option<&'static Spec> {
@@ -18,6 +37,12 @@ pub(crate) fn find(method: &Method, route: &str) -> Option<&'static Spec> {
     });
     let method = if *method == Method::HEAD { "GET" } else { method.as_str() };
     BY_ROUTE.get(route)?.iter().copied().find(|spec| spec.method == method)
+}
+
+/// Whether a write must first confirm the quorum.
+pub(crate) fn needs_quorum(method: &Method, route: &str) -> bool {
+    let Some(spec) = find(method, route) else { return true };
+    !WITHOUT_QUORUM.iter().any(|exempt| exempt.method == spec.method && exempt.path == spec.path)
 }
 
 /// Whether requests for this path need no token.

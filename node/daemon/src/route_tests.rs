@@ -71,3 +71,49 @@ async fn port_denies_operations_that_the_table_does_not_allow() {
         }
     }
 }
+
+/// Lists the exceptions in full, so that a new operation confirms the quorum unless it is added here.
+#[tokio::test]
+async fn only_the_listed_operations_pass_on_a_node_without_a_quorum() {
+    let server = TestServer::with_routes(package_routes(None)).await;
+    server.fake.update_state(|state| state.is_cut_off = true);
+    let mut passed = Vec::new();
+    for spec in ops::all().filter(|spec| spec.method != "GET") {
+        let segments: Vec<&str> = spec.path.split('/').map(|it| if it.starts_with('{') { "a" } else { it }).collect();
+        let result = server.root_client().send_only(spec.method.parse().unwrap(), &segments.join("/"), &json!({})).await;
+        if !result.is_err_and(|failure| failure.refusal.code == "no-quorum") {
+            passed.push(operation_name(spec));
+        }
+    }
+    let mut expected = [
+        // These only read the ledger.
+        "POST /v1/backup",
+        "POST /v1/tenants/{tenant}/images/{name}/check",
+        "POST /v1/tenants/{tenant}/machines/{name}/console",
+        "POST /v1/tenants/{tenant}/machines/{name}/copy",
+        "POST /v1/tenants/{tenant}/machines/{name}/exec",
+        "POST /v1/tenants/{tenant}/machines/{name}/forward",
+        "POST /v1/tenants/{tenant}/volumes/{name}/copy",
+        "POST /v1/session",
+        "DELETE /v1/session",
+        "POST /v1/session/codes",
+        "POST /v1/login/begin",
+        // Has no caller yet, and always writes a new token.
+        "POST /v1/login/finish",
+        // The writes that are exempt.
+        "POST /v1/self/recover",
+        "POST /v1/self/stop",
+        "DELETE /v1/operations/{id}",
+        "DELETE /v1/disks/{id}",
+        "DELETE /v1/kept-volumes/{id}",
+        "PUT /v1/tenants/{tenant}/kv/{name}/value",
+        "DELETE /v1/tenants/{tenant}/kv/{name}/value",
+        "POST /v1/tenants/{tenant}/kv/{name}/import",
+        "POST /v1/tenants/{tenant}/chunks",
+        "PUT /v1/tenants/{tenant}/chunks/{digest}",
+        "POST /v1/tenants/{tenant}/images/{name}/prefetch",
+    ];
+    passed.sort();
+    expected.sort_unstable();
+    assert_eq!(passed, expected);
+}

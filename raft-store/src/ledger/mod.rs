@@ -150,6 +150,7 @@ struct Inner {
     /// Notified when the leader makes contact after a pause.
     heartbeat: Arc<tokio::sync::Notify>,
     proposals: proposals::Proposals,
+    quorum_rounds: reads::QuorumRounds,
     forward_queue: mpsc::Sender<writes::PendingWrite>,
     forward_permits: Arc<Semaphore>,
     /// Round-robin counter for choosing a relay, or a node to try while no leader is known.
@@ -250,6 +251,7 @@ impl Registration {
                 contact: Mutex::default(),
                 heartbeat: Arc::default(),
                 proposals: Default::default(),
+                quorum_rounds: Default::default(),
                 forward_queue: forward,
                 forward_permits: Arc::new(Semaphore::new(FORWARDS_IN_FLIGHT)),
                 next_target: AtomicUsize::new(0),

@@ -1,8 +1,10 @@
 //! Linearizable reads: the leader confirms that it still leads, then this node waits until it has applied the log up to
 //! the leader's index.
 
+use fabric::limits::WRITE_TIMEOUT;
 use fabric::{Backoff, CallError, Peer, Refusal, wire};
 use futures_util::future::BoxFuture;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fabric::model::Role;
@@ -15,7 +17,32 @@ use super::{Inner, Ledger, LedgerError, LedgerRole};
 use crate::codes;
 use crate::tuning::{READ_INDEX_TIMEOUT, READ_TIMEOUT, RETRY_MAX, RETRY_MIN};
 
+/// Lets concurrent writes share one confirmation of the quorum.
+#[derive(Default)]
+pub(super) struct QuorumRounds {
+    started: AtomicU64,
+    /// The number of the last successful round, and its read index. Locked while a round runs.
+    confirmed: tokio::sync::Mutex<ConfirmedRound>,
+}
+
+#[derive(Default)]
+struct ConfirmedRound {
+    number: u64,
+    index: u64,
+}
+
 impl Ledger {
+    /// Like [`Ledger::linearizable`], with the timeout and the errors of a write that was never sent.
+    pub fn confirm_quorum(&self) -> BoxFuture<'_, Result<(), LedgerError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + WRITE_TIMEOUT;
+            match timeout_at(deadline, self.inner.shared_read_index(deadline)).await {
+                Ok(Ok(index)) => self.inner.wait_visible(index, Instant::now() + READ_TIMEOUT).await,
+                Ok(Err(_)) | Err(_) => Err(self.inner.deadline_error(false)),
+            }
+        })
+    }
+
     /// Waits until local reads include every write that was acknowledged before the call.
     ///
     /// A worker still sees only the records that concern it, so an object that is missing locally may exist on another
@@ -59,6 +86,18 @@ impl Inner {
             }
             sleep(backoff.advance()).await;
         }
+    }
+
+    /// The read index of any round that began after the call.
+    async fn shared_read_index(&self, deadline: Instant) -> Result<u64, LedgerError> {
+        let rounds = &self.quorum_rounds;
+        let earlier = rounds.started.load(Ordering::SeqCst);
+        let mut confirmed = rounds.confirmed.lock().await;
+        if confirmed.number <= earlier {
+            let number = rounds.started.fetch_add(1, Ordering::SeqCst) + 1;
+            *confirmed = ConfirmedRound { number, index: self.read_index(deadline).await? };
+        }
+        Ok(confirmed.index)
     }
 
     async fn try_read_index(&self) -> Option<u64> {

@@ -111,7 +111,7 @@ impl Inner {
         }
     }
 
-    fn deadline_error(&self, maybe_applied: bool) -> LedgerError {
+    pub(super) fn deadline_error(&self, maybe_applied: bool) -> LedgerError {
         let after = WRITE_TIMEOUT;
         match self.halt_reason() {
             Some(reason) if !maybe_applied => LedgerError::Halted { reason },

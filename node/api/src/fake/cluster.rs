@@ -34,6 +34,10 @@ impl ClusterBackend for Fake {
     fn ledger_age_ms(&self) -> u64 {
         4
     }
+    async fn confirm_quorum(&self) -> Result<()> {
+        let is_cut_off = self.state.lock().unwrap().is_cut_off;
+        if is_cut_off { Err(Failure::new("no-quorum", "this node is cut off")) } else { Ok(()) }
+    }
     async fn create_token(&self, _: &Write, token: NewToken) -> Result<NewTokenResponse> {
         let (id, role) = (TokenId([7; 8]).to_string(), token.role.into());
         let view = Token { id, role, expires_ms: 1, uses_left: token.uses, created_ms: 0 };

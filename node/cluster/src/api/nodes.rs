@@ -236,6 +236,10 @@ impl ClusterBackend for Requests {
     fn ledger_age_ms(&self) -> u64 {
         self.staleness_ms()
     }
+
+    async fn confirm_quorum(&self) -> Result<()> {
+        Ok(self.cluster().ledger().confirm_quorum().await?)
+    }
 }
 
 /// The error for a retried token creation. The original secret is not stored, so it cannot be returned again, and an
