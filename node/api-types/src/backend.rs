@@ -29,8 +29,8 @@ use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use smartnode_kv::{Account, Reservation};
 
 use super::types::{
-    Certificate, CopyFiles, DeniedRequest, Disk, Domain, Exec, LeaveCluster, LogLine, MachineChange, MoveMachine,
-    NewTokenResponse, PutCertificate, Recovery, ServiceView, Token, Volume, VolumeBackups, VolumeChange,
+    Certificate, CopyFiles, DeniedRequest, Disk, Domain, Exec, KvSettings, LeaveCluster, LogLine, MachineChange,
+    MoveMachine, NewTokenResponse, PutCertificate, Recovery, ServiceView, Token, Volume, VolumeBackups, VolumeChange,
 };
 
 pub use access::*;
@@ -342,6 +342,8 @@ pub trait KvBackend: Send + Sync {
     ) -> Result<(KvResponseV1, u64)>;
     /// Sets all keys of an import or none, and returns their number.
     async fn kv_import(&self, store: (&Name, &Name), input: Archive, is_dry_run: bool) -> Result<u64>;
+    async fn kv_settings(&self, read: &Read, tenant: &Name, name: &Name) -> Result<KvSettings>;
+    async fn set_kv_settings(&self, write: &Write, tenant: &Name, name: &Name, new: KvSettings) -> Result<()>;
     /// The names of the nodes with a replica that this node cannot reach. They may have writes that a read lacks.
     fn unreachable_replicas(&self) -> Vec<String>;
 }

@@ -37,9 +37,9 @@ use crate::frames::ExecFrame;
 use crate::port::{AdminPort, PortConfig};
 use crate::route::Route;
 use crate::types::{
-    Certificate, CopyFiles, DeniedRequest, Disk, Domain, DomainMachine, Exec, LeaveCluster, LogLine, MachineChange,
-    MachineMove, Member, MoveMachine, NetworkNode, NetworkPath, PutCertificate, Recovery, Secret, Volume,
-    VolumeBackups, VolumeChange,
+    Certificate, CopyFiles, DeniedRequest, Disk, Domain, DomainMachine, Exec, KvDurability, KvSettings, LeaveCluster,
+    LogLine, MachineChange, MachineMove, Member, MoveMachine, NetworkNode, NetworkPath, PutCertificate, Recovery,
+    Secret, Volume, VolumeBackups, VolumeChange,
 };
 
 pub const OPERATOR_TOKEN: &str = "operator-token";
@@ -523,6 +523,12 @@ impl KvBackend for Fake {
         _: &Reservation,
     ) -> Result<(KvResponseV1, u64)> {
         Ok((self.kv_request(tenant, name, request).await?, 4))
+    }
+    async fn kv_settings(&self, _: &Read, _: &Name, _: &Name) -> Result<KvSettings> {
+        Ok(KvSettings { durability: KvDurability::Replicated })
+    }
+    async fn set_kv_settings(&self, _: &Write, _: &Name, _: &Name, _: KvSettings) -> Result<()> {
+        Ok(())
     }
     fn unreachable_replicas(&self) -> Vec<String> {
         vec!["n3".to_owned()]

@@ -159,6 +159,7 @@ const COMMAND_LINES: &[&str] = &[
     "app db migrate shop --baseline 0001.sql",
     "app kv put shop user:7 Ada --ttl 1h",
     "app kv delete shop user:7",
+    "app kv durability shop local",
     "app kv restore shop cluster.backup --identity key --replace",
     "app kv restore shop --from /mnt/backup --key k --of acme/shop",
     "app delete shop --yes",

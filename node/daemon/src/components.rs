@@ -147,7 +147,7 @@ impl Components {
         });
         let volumes = VolumeManager::new(requests.clone(), agent.clone(), runtime.clone(), runtime.clone(), store);
         let network = new_network(&requests, &tenancy, (&host, &runtime), overlay, uses_dnat);
-        let kv = KvService::new(cluster.clone(), &agent, runtime.clone());
+        let kv = KvService::new(requests.clone(), &agent, runtime.clone());
         let ingress = Ingress::new(requests.clone(), tenancy.clone(), agent.clone(), scheduler.clone());
         let migrator = Migrator::new(requests.clone(), agent.clone(), runtime.clone(), volumes.clone(), images.clone());
         let secrets = Secrets::new(requests.clone());

@@ -80,7 +80,8 @@ async fn only_the_listed_operations_pass_on_a_node_without_a_quorum() {
     let mut passed = Vec::new();
     for spec in ops::all().filter(|spec| spec.method != "GET") {
         let segments: Vec<&str> = spec.path.split('/').map(|it| if it.starts_with('{') { "a" } else { it }).collect();
-        let result = server.root_client().send_only(spec.method.parse().unwrap(), &segments.join("/"), &json!({})).await;
+        let result =
+            server.root_client().send_only(spec.method.parse().unwrap(), &segments.join("/"), &json!({})).await;
         if !result.is_err_and(|failure| failure.refusal.code == "no-quorum") {
             passed.push(operation_name(spec));
         }

@@ -20,7 +20,7 @@ struct Survey {
     complete: BTreeSet<String>,
     /// Stores that an app may use, or that any remaining node has.
     known: BTreeSet<String>,
-    /// Whether a departing node did not respond. It may have acknowledged writes alone, as in a partition.
+    /// Whether a departing node did not respond. It may have acknowledged writes while the others were down.
     may_miss_writes: bool,
     /// Whether only standbys remain, and the voters may be too old to send writes to them.
     is_stale: bool,

@@ -6,7 +6,7 @@
 //! A replica creates its file only when an app first uses a store.
 //!
 //! The data is not in the ledger, which accepts only small writes and needs a quorum. Replicas merge it key by key, so
-//! a partition stops no app. Start reading at [`KvService`].
+//! a write needs only two of them, and a read one. Start reading at [`KvService`].
 
 mod last_copy;
 mod replica;

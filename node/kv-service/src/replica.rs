@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{KvLink, MachineOptions, Name};
 use fabric::{NodeId, Refusal, RpcKind, records};
+use raft_store::ledger::RaftGroup;
 use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -13,8 +15,12 @@ use smartnode_cluster::{Cluster, DiskSpaceState};
 use smartnode_kv::namespace::{is_namespace_of, store_name};
 use smartnode_kv::{Replica, ReplicaEnv, parse_store_id};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::streams;
+
+/// How long a write that has no second replica waits for the quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Carries a message between replicas that may exceed a frame.
 pub(crate) const REPLICA_STREAM: RpcKind = 1415;
@@ -60,6 +66,20 @@ impl ReplicaEnv for NodeEnvironment {
         // Just after startup the membership view is incomplete, so assume that every node is alive.
         !self.cluster.has_settled() || self.cluster.membership().active().contains_key(&node)
     }
+    fn allows_local_writes(&self, store: &str) -> bool {
+        let Some((tenant, name)) = parse_store_id(store) else { return false };
+        self.cluster.ledger().read(|state| state.allows_local_kv_writes(&tenant, &name))
+    }
+    async fn leads_without_peers(&self) -> bool {
+        let ledger = self.cluster.ledger();
+        let has_majority = || is_majority_with_witnesses(&ledger.raft_group(), self.node());
+        let is_leader = || ledger.status().leader == Some(self.node());
+        if !has_majority() || !is_leader() {
+            return false;
+        }
+        let is_confirmed = matches!(timeout(QUORUM_TIMEOUT, ledger.linearizable()).await, Ok(Ok(())));
+        is_confirmed && has_majority() && is_leader()
+    }
     fn has_disk_space(&self) -> bool {
         !self.disk_space.borrow().full
     }
@@ -77,6 +97,12 @@ impl ReplicaEnv for NodeEnvironment {
         let header = ReplicaCallV1 { kind, bytes: message.len() as u32 };
         streams::call(&self.cluster, (node, REPLICA_STREAM), &header, message).await
     }
+}
+
+/// Whether `me` and the witnesses are a quorum. Any other quorum proves that a second replica is up.
+fn is_majority_with_witnesses(group: &RaftGroup, me: NodeId) -> bool {
+    let without_peers = 1 + group.witnesses.len();
+    group.voters.contains(&me) && 2 * without_peers > group.voters.len() + group.witnesses.len()
 }
 
 /// This node's replica. Its file is created at the first request.
@@ -146,6 +172,18 @@ mod tests {
             |(app, binding): (&str, &str)| uses_store(&options, &store_name(&app.parse().unwrap(), binding).unwrap());
         assert_eq!([("cron", "KV"), ("cron", "ANY"), ("api", "ACCOUNTS")].map(is_used), [true; 3]);
         assert_eq!([("api", "KV"), ("api", "USERS"), ("blog", "ACCOUNTS")].map(is_used), [false; 3]);
+    }
+
+    #[test]
+    fn only_witnesses_can_complete_the_quorum_of_a_lone_replica() {
+        let nodes = |ids: &[u8]| ids.iter().map(|id| NodeId([*id; 32])).collect();
+        let is_majority = |voters: &[u8], witnesses: &[u8]| {
+            let group = RaftGroup { voters: nodes(voters), standbys: nodes(&[8]), witnesses: nodes(witnesses) };
+            is_majority_with_witnesses(&group, NodeId([1; 32]))
+        };
+        assert!(is_majority(&[1], &[]) && is_majority(&[1, 2], &[9]));
+        assert!(!is_majority(&[1, 2], &[]) && !is_majority(&[1, 2, 3], &[]) && !is_majority(&[1, 2, 3, 4], &[9]));
+        assert!(!is_majority(&[2], &[]));
     }
 
     #[test]

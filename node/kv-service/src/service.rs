@@ -6,13 +6,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use fabric::model::{Name, Role};
 use fabric::{Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, records, wire};
+use raft_store::policies::kv_durability;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::Agent;
-use smartnode_api_types::backend::{Archive as Upload, KvBackend};
+use smartnode_api_types::backend::{Archive as Upload, KvBackend, Read, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::freshness::note_partial;
-use smartnode_cluster::{Cluster, Starting, decode_message, require_started, staleness_ms};
+use smartnode_api_types::types::{KvDurability, KvSettings};
+use smartnode_cluster::{Cluster, Requests, Starting, decode_message, require_started, staleness_ms};
 use smartnode_kv::limits::{SMALL_VALUE_BYTES_MAX, VALUE_BYTES_MAX};
 use smartnode_kv::request::{KvRequestV1, KvResponseV1, bytes_to_reserve};
 use smartnode_kv::{Account, NOT_READY, Purpose, Replica, Reservation, attach_value, detach_value, require_voter};
@@ -86,14 +88,16 @@ impl Scope {
 /// Serves the key-value stores to machines, API clients and other nodes.
 pub struct KvService {
     pub(crate) cluster: Cluster,
+    requests: Requests,
     pub(crate) runtime: Arc<dyn MachineConnections>,
     pub(crate) replica: Replica,
 }
 
 impl KvService {
-    pub fn new(cluster: Cluster, agent: &Agent, runtime: Arc<dyn MachineConnections>) -> Arc<Self> {
+    pub fn new(requests: Requests, agent: &Agent, runtime: Arc<dyn MachineConnections>) -> Arc<Self> {
+        let cluster = requests.cluster().clone();
         let replica = new_replica(&cluster, agent.watch_disk_space());
-        Arc::new(KvService { cluster, runtime, replica })
+        Arc::new(KvService { cluster, requests, runtime, replica })
     }
 
     /// The id of a store in this node's replica. Only on a voter.
@@ -171,6 +175,23 @@ impl KvBackend for KvService {
                 .hint("run the command on a voter (see `smartnode status`)"));
         }
         Ok(self.replica.import(&local_id(self, tenant, name)?, input, is_dry_run).await?)
+    }
+
+    async fn kv_settings(&self, read: &Read, tenant: &Name, name: &Name) -> Result<KvSettings, Failure> {
+        self.requests.prepare_read(read).await?;
+        self.requests.check_tenant(tenant)?;
+        let is_local = self.cluster.ledger().read(|state| state.allows_local_kv_writes(tenant, name));
+        Ok(KvSettings { durability: if is_local { KvDurability::Local } else { KvDurability::Replicated } })
+    }
+
+    async fn set_kv_settings(&self, write: &Write, tenant: &Name, name: &Name, new: KvSettings) -> Result<(), Failure> {
+        self.requests.check_tenant(tenant)?;
+        let is_local = new.durability == KvDurability::Local;
+        match self.requests.set_policy(write, kv_durability::allow_local_writes(tenant, name, is_local)).await {
+            // The store already has the default.
+            Err(failure) if !is_local && failure.refusal.code == raft_store::codes::NOT_FOUND => Ok(()),
+            result => result,
+        }
     }
 
     fn unreachable_replicas(&self) -> Vec<String> {

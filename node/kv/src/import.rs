@@ -148,10 +148,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the peer that has all staged keys, or `None` if this is the only replica.
+    /// Returns the peer that has all staged keys, or `None` if this is the only live replica.
     async fn copy_to_any_peer(&self, staging: &str) -> Result<Option<NodeId>, Refusal> {
         let (peers, mut cause) = (self.live_peers(), String::new());
-        if peers.is_empty() && self.env().replica_nodes().iter().all(|node| *node == self.env().node()) {
+        let is_only_voter = self.env().replica_nodes().iter().all(|node| *node == self.env().node());
+        if peers.is_empty() && (is_only_voter || self.is_last_live_replica().await) {
             return Ok(None);
         }
         for peer in peers {

@@ -1,6 +1,7 @@
 //! Replicated key-value stores with last-writer-wins semantics, ordered by a hybrid logical clock.
 //!
-//! A partitioned node keeps serving reads and writes. When the partition heals, writes are merged key by key (`entry`).
+//! A read needs one replica, and a write two (`confirmation`). Writes from both sides of a partition are merged key by
+//! key (`entry`).
 //! Replicas find differences by comparing checksums of key ranges (`digest`). Values above 1 MiB travel in messages of
 //! their own (`transfer`), within a memory budget (`budget`).
 //!
@@ -11,6 +12,7 @@ mod backup;
 pub mod body;
 mod budget;
 mod clock;
+mod confirmation;
 mod digest;
 mod entry;
 mod history;

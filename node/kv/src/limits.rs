@@ -49,6 +49,10 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(3600);
 pub const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for replicating a write to another node.
 pub const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a write is pushed again while no other replica confirms it.
+pub const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The pause between those pushes.
+pub const CONFIRMATION_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a message of a sync that carries entries. Allows for the largest one on a slow link.
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for sending a large value to or from a client or another node.

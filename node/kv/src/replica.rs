@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::{Disk, NodeId, Refusal, Rpc, RpcKind, Share, Shares, codes, wire};
+use fabric::{Disk, NodeId, Refusal, Rpc, RpcKind, Share, Shares, codes};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -21,7 +21,7 @@ use crate::limits::{
     IMPORTS_MAX, INITIAL_SYNC_TIMEOUT, PUSH_TIMEOUT, PUSHES_MAX, SMALL_VALUE_BYTES_MAX, STORE_BYTES_MAX,
     STORE_BYTES_MAX_LEVEL_5, TOMBSTONE_RETENTION, VALUE_BYTES_MAX,
 };
-use crate::messages::{PUSH, PushV1};
+use crate::messages::PUSH;
 use crate::request::{KvRequestV1, KvResponseV1, ValueV1, too_large, unreserved};
 use crate::storage::{Change, DB_FILE, Storage, Write, WriteOrigin, WriteResult};
 
@@ -49,6 +49,14 @@ pub trait ReplicaEnv: Send + Sync {
         Ok(())
     }
     fn is_alive(&self, node: NodeId) -> bool;
+    /// Whether a store has opted out of a second replica's confirmation.
+    fn allows_local_writes(&self, _store: &str) -> bool {
+        false
+    }
+    /// Whether a quorum without any other replica confirms this node as its leader.
+    async fn leads_without_peers(&self) -> bool {
+        false
+    }
     fn has_disk_space(&self) -> bool;
     /// Whether a store still exists. Deleted stores are not synced, and their data is eventually removed.
     fn store_exists(&self, store: &str) -> bool;
@@ -286,8 +294,8 @@ impl Replica {
         }
     }
 
-    /// Handles a request. When a write returns, it is durable on this node and, if any peer is reachable, on at least
-    /// one peer.
+    /// Handles a request. When a write returns, it is durable on this node and on a peer, unless one copy suffices
+    /// (see `confirmation`).
     ///
     /// # Errors
     /// Fails if the request is invalid. [`NOT_READY`] means that it should be retried on another replica.
@@ -340,10 +348,9 @@ impl Replica {
             KvRequestV1::Delete { key } => Change { store, key, value: None, metadata: None, expires_ms: None },
         };
         let store = change.store.clone();
-        if let Some(entry) = self.commit(Write::Local(change)).await?
-            && !self.replicate(store, entry).await
-        {
-            self.env().check_unsealed()?;
+        self.check_confirmable(&store).await?;
+        if let Some(entry) = self.commit(Write::Local(change)).await? {
+            self.replicate(&store, entry).await?;
         }
         Ok(KvResponseV1::Done)
     }
@@ -397,17 +404,12 @@ impl Replica {
 
     /// Pushes a write to the peers and waits until one has persisted it. Peers that miss it get it in the next sync.
     /// Returns whether one has.
-    async fn replicate(&self, store: String, entry: EntryV1) -> bool {
-        let others = self.live_peers();
-        if entry.head.is_large() {
-            return self.replicate_large(others, PushV1 { store, entries: vec![entry] }).await;
-        }
-        let frame = wire::encode(&PushV1 { store, entries: vec![entry] });
+    pub(crate) async fn replicate_small(&self, others: Vec<NodeId>, frame: &[u8]) -> bool {
         let (ack_tx, mut ack_rx) = mpsc::channel(others.len().max(1));
         for other in others {
             // The semaphore is never closed.
             let Ok(permit) = self.shared.push_permits.clone().acquire_owned().await else { return false };
-            let (rpc, frame, ack_tx) = (self.shared.rpc.clone(), frame.clone(), ack_tx.clone());
+            let (rpc, frame, ack_tx) = (self.shared.rpc.clone(), frame.to_vec(), ack_tx.clone());
             tokio::spawn(async move {
                 let pushed = rpc.call(other, PUSH, frame, PUSH_TIMEOUT).await;
                 drop(permit);

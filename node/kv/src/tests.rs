@@ -1,5 +1,6 @@
 //! Replicas that call each other in memory, with partitions and simulated time.
 
+mod confirmations;
 mod imports;
 mod large_values;
 
@@ -35,6 +36,10 @@ struct Net {
     now_ms: AtomicU64,
     /// The feature level is below 6.
     is_held: AtomicBool,
+    /// The stores have opted out of a second replica's confirmation.
+    allows_local_writes: AtomicBool,
+    /// The node that has a quorum with the witnesses.
+    lone_leader: Mutex<Option<NodeId>>,
     /// Only ordinary messages arrive.
     drops_large: AtomicBool,
     /// The number of ordinary messages after which their sender is cut off.
@@ -64,6 +69,12 @@ impl ReplicaEnv for TestNode {
     fn check_unsealed(&self) -> Result<(), Refusal> {
         let is_sealed = self.net.sealed.lock().contains(&self.me);
         if is_sealed { Err(Refusal::new(crate::NOT_READY, "sealed")) } else { Ok(()) }
+    }
+    fn allows_local_writes(&self, _: &str) -> bool {
+        self.net.allows_local_writes.load(Ordering::Relaxed)
+    }
+    async fn leads_without_peers(&self) -> bool {
+        *self.net.lone_leader.lock() == Some(self.me)
     }
     fn has_disk_space(&self) -> bool {
         true
@@ -118,6 +129,10 @@ impl Net {
 
     fn cut_off(&self, node: u8) {
         self.cut_off.lock().insert(NodeId([node; 32]));
+    }
+
+    fn allow_local_writes(&self) {
+        self.allows_local_writes.store(true, Ordering::Relaxed);
     }
 
     fn heal(&self) {
@@ -202,6 +217,7 @@ async fn the_last_writer_wins_on_both_sides_of_a_partition() {
     sync_all(&all).await;
     assert_eq!(get(&all[2], "both").await.as_deref(), Some("first"));
 
+    net.allow_local_writes();
     net.cut_off(3);
     net.advance(1_000);
     put(&all[2], "both", "alone", None).await;
@@ -267,6 +283,7 @@ async fn long_partitioned_replica_does_not_resurrect_deleted_keys() {
     net.cut_off(3);
     delete(&all[0], "deleted").await;
     net.advance(DAY_MS);
+    net.allow_local_writes();
     put(&all[2], "own", "x", None).await;
     net.advance(7 * DAY_MS);
     sync_all(&all[..2]).await;
@@ -409,6 +426,7 @@ async fn the_age_of_a_replica_covers_a_lost_push() {
     let replicas = [1, 2].map(|node| net.add(node, data.path()));
     net.advance(1_000);
     sync_all(&replicas).await;
+    net.allow_local_writes();
     net.cut_off(2);
     put(&replicas[0], "a", "new", None).await;
     net.heal();

@@ -87,8 +87,9 @@ impl Replica {
 
     /// Pushes a write to the peers, and returns whether one has persisted it. The value must not outlive the caller's
     /// reservation, so peers that take much longer than the first are left to a sync.
-    pub(crate) async fn replicate_large(&self, peers: Vec<NodeId>, push: PushV1) -> bool {
-        let (mut missing, message, mut pushes) = (peers.len(), Arc::new(push.encode_large()), JoinSet::new());
+    pub(crate) async fn replicate_large(&self, peers: Vec<NodeId>, message: &Arc<Vec<u8>>) -> bool {
+        let mut missing = peers.len();
+        let mut pushes = JoinSet::new();
         for peer in peers {
             let (replica, message) = (self.clone(), message.clone());
             pushes.spawn(async move { replica.env().call_large(peer, PUSH_LARGE, &message).await.is_ok() });

@@ -2,8 +2,12 @@
 const SOCKET = "PATH";
 const client = globalThis.Deno?.createHttpClient({ proxy: { transport: "unix", path: SOCKET } });
 const native = {
-  askStore: (method, url, [name, value], body) =>
-    fetch(url, { method, body, headers: name === undefined ? {} : { [name]: value }, client, unix: SOCKET }),
+  /** `fields` alternates between header names and values. */
+  askStore(method, url, fields, body) {
+    const headers = new Headers();
+    for (let index = 0; index < fields.length; index += 2) headers.append(fields[index], fields[index + 1]);
+    return fetch(url, { method, body, headers, client, unix: SOCKET });
+  },
 };
 const answered = (response) => response;
 const text = (value) => String(value).toWellFormed();

@@ -72,6 +72,8 @@ pub enum PolicyKindV1 {
     CatalogSource,
     /// A git source. The name is that of its project or app.
     GitSource,
+    /// A key-value store that acknowledges writes without a second replica. The name is the store's.
+    LocalKvWrites,
 }
 pub type PolicyKind = PolicyKindV1;
 
@@ -297,6 +299,7 @@ pub enum PolicyV1 {
     StagedSecret,
     CatalogSource(Box<CatalogSourceV1>),
     GitSource(Box<GitSourceV1>),
+    LocalKvWrites,
 }
 pub type Policy = PolicyV1;
 
@@ -328,6 +331,7 @@ impl PolicyV1 {
             Policy::StagedSecret => PolicyKind::StagedSecret,
             Policy::CatalogSource(_) => PolicyKind::CatalogSource,
             Policy::GitSource(_) => PolicyKind::GitSource,
+            Policy::LocalKvWrites => PolicyKind::LocalKvWrites,
         }
     }
 }
@@ -441,6 +445,7 @@ impl PolicyCommandV1 {
             (PolicyCommand::Delete(_), Some(PolicyKind::CatalogSource)) => "delete-catalog-source",
             (_, Some(PolicyKind::CatalogSource)) => "set-catalog-source",
             (_, Some(PolicyKind::StagedSecret)) => "stage-secret",
+            (_, Some(PolicyKind::LocalKvWrites)) => "set-kv-durability",
             (_, Some(PolicyKind::Credit)) => "add-credit",
             (_, Some(PolicyKind::Protection)) => "set-protection",
             (_, Some(PolicyKind::NamedTarget)) => "put-backup-target",
@@ -488,6 +493,11 @@ impl PolicyCommandV1 {
     pub(super) fn is_staged_secret(&self) -> bool {
         matches!(self, PolicyCommand::Put { policy: Policy::StagedSecret, .. })
             || self.key().is_some_and(|key| key.kind == PolicyKind::StagedSecret)
+    }
+
+    pub(super) fn is_kv_durability(&self) -> bool {
+        matches!(self, PolicyCommand::Put { policy: Policy::LocalKvWrites, .. })
+            || self.key().is_some_and(|key| key.kind == PolicyKind::LocalKvWrites)
     }
 
     pub(super) fn is_catalog_source(&self) -> bool {

@@ -8,6 +8,7 @@ pub mod catalog;
 pub mod connectivity;
 pub mod drills;
 pub mod git_sources;
+pub mod kv_durability;
 pub mod level_hold;
 pub mod log_retention;
 pub mod logins;

@@ -88,6 +88,7 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::NamedTarget => ("backup target".into(), 64),
         PolicyKind::Drill => ("drill".into(), 32),
         PolicyKind::StagedSecret => ("staged secret".into(), 1_000),
+        PolicyKind::LocalKvWrites => ("durability setting".into(), 1_000),
         PolicyKind::CatalogSource => ("catalog source".into(), 16),
         PolicyKind::GitSource => ("git source".into(), 100),
         PolicyKind::Floating => ("floating address".into(), 64),

@@ -1,7 +1,7 @@
 //! Operations on key-value stores.
 
 use super::content::{Binary, Download, Empty, Json, Page};
-use super::options::{DryRun, Paginated};
+use super::options::{DryRun, Paginated, ReadOptions, WriteOptions};
 use super::permission::{READ, USE, allow};
 use crate::types;
 
@@ -18,6 +18,18 @@ operations! {
     GetKey(tenant: &str, name: &str) = GET "/v1/tenants/{tenant}/kv/{name}/value" {
         id: "get", permission: allow("see", "key", READ), query: GetKeyQuery,
         request: Empty, response: 200 Download = "`application/octet-stream`",
+    }
+
+    /// Get the settings of a key-value store.
+    GetKvSettings(tenant: &str, name: &str) = GET "/v1/tenants/{tenant}/kv/{name}/settings" {
+        id: "get_settings", permission: allow("see", "key", READ), options: [ReadOptions],
+        request: Empty, response: 200 Json<types::KvSettings>,
+    }
+
+    /// Change the settings of a key-value store. Requires feature level 7.
+    SetKvSettings(tenant: &str, name: &str) = PUT "/v1/tenants/{tenant}/kv/{name}/settings" {
+        id: "set_settings", permission: allow("set", "key", USE), options: [WriteOptions],
+        request: Json<types::KvSettings>, response: 204 Empty = "Set",
     }
 
     /// Write a value. The last writer wins.

@@ -26,6 +26,24 @@ pub struct ImportedKeys {
     pub keys: u64,
 }
 
+/// When a write to a key-value store is acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum KvDurability {
+    /// Once a second replica has it, or a quorum confirms that all other replicas are down. The default.
+    Replicated,
+    /// Also if no other replica responds. Such a write is lost if its node never returns.
+    Local,
+}
+
+/// The settings of a key-value store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KvSettings {
+    /// When a write is acknowledged.
+    pub durability: KvDurability,
+}
+
 impl From<KeyV1> for StoredKey {
     fn from(key: KeyV1) -> Self {
         let metadata = key.metadata.and_then(|metadata| serde_json::from_str(&metadata).ok());

@@ -12,12 +12,14 @@ use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1};
 use super::images::stream_body;
 use super::*;
 use crate::limits::API_BODY_TIMEOUT;
-use crate::types::{ImportedKeys, List, StoredKey};
+use crate::types::{ImportedKeys, KvSettings, List, StoredKey};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
         bind(ops::ListKeys, list),
         bind(ops::GetKey, get),
+        bind(ops::GetKvSettings, settings),
+        bind(ops::SetKvSettings, set_settings),
         bind(ops::PutKey, put),
         bind(ops::ImportKeys, import),
         bind(ops::DeleteKey, delete),
@@ -92,6 +94,22 @@ async fn get(api: ApiState, read: Read, params: Params<ops::GetKey>, path: Resou
         // Override the default hint, which suggests a lowercase name although keys may contain uppercase letters.
         _ => Err(Failure::not_found("key", key).hint(list_hint).into()),
     }
+}
+
+async fn settings(api: ApiState, read: Read, path: ResourcePath) -> ApiResult<Json<KvSettings>> {
+    let (tenant, name) = api.authorize_resource(&read.caller, "store", &path)?;
+    Ok(Json(api.backends.kv.kv_settings(&read, &tenant, &name).await?))
+}
+
+async fn set_settings(
+    api: ApiState,
+    write: Write,
+    path: ResourcePath,
+    JsonBody(new): JsonBody<KvSettings>,
+) -> ApiResult<StatusCode> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "store", &path)?;
+    api.backends.kv.set_kv_settings(&write, &tenant, &name, new).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 async fn put(

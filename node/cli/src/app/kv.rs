@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use fabric::human;
 use fabric::model::KvLink;
 use serde_json::json;
 use smartnode_api_types::ops::content::Binary;
 use smartnode_api_types::ops::{self, Call};
-use smartnode_api_types::types::StoredKey;
+use smartnode_api_types::types::{KvDurability, KvSettings, StoredKey};
 use smartnode_kv::limits::{LARGE_REQUEST_TIMEOUT, LIST_MAX, VALUE_BYTES_MAX};
 use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -86,6 +86,21 @@ pub enum KvCommand {
         #[arg(long, conflicts_with = "keys")]
         prefix: Option<String>,
     },
+    /// Show or set when a write is acknowledged
+    Durability {
+        #[command(flatten)]
+        store: StoreArgs,
+        /// New setting [default: show the current one]
+        durability: Option<Durability>,
+    },
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum Durability {
+    /// A second node must have the write, unless a quorum confirms that the others are down
+    Replicated,
+    /// A node that is cut off accepts writes, which are lost if it never returns
+    Local,
 }
 
 #[derive(Debug, Args)]
@@ -227,7 +242,26 @@ pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()>
         }
         KvCommand::Restore(args) => restore::run(session, args).await,
         KvCommand::Delete { store, keys, prefix } => delete(session, store, keys, prefix).await,
+        KvCommand::Durability { store, durability } => show_or_set_durability(session, store, durability).await,
     }
+}
+
+async fn show_or_set_durability(session: &mut Session, store: StoreArgs, new: Option<Durability>) -> Result<()> {
+    let store = namespaces::resolve(session, store).await?;
+    namespaces::check_app(session, &store).await?;
+    let name = store.name()?;
+    let (durability, label) = match new {
+        Some(Durability::Replicated) => (KvDurability::Replicated, "replicated"),
+        Some(Durability::Local) => (KvDurability::Local, "local"),
+        None => {
+            let settings = session.client.call(ops::GetKvSettings::at(session.tenant(), &name)).await?;
+            return output::print_details(session.global.output, &settings, &name);
+        }
+    };
+    let call = ops::SetKvSettings::at(session.tenant(), &name).dry_run(session.global.dry_run);
+    session.client.call_only(call.body(&KvSettings { durability })).await?;
+    session.report_dry_run();
+    session.report_done(&format!("{store}: durability set to {label}"))
 }
 
 async fn put(session: &mut Session, mut args: PutArgs) -> Result<()> {

@@ -167,6 +167,7 @@ async fn a_committed_import_resumes_after_a_crash_and_keeps_later_writes() {
     let data = tempfile::tempdir().unwrap();
     let (net, [crashing, other]) = cluster(data.path()).await;
     let staging = staging_id(STORE, 1);
+    net.allow_local_writes();
     for key in ["a", "b", "old"] {
         let value = if key == "a" { vec![b'x'; 2 << 20] } else { b"imported".into() };
         let request = KvRequestV1::Put { key: key.into(), value, metadata: None, expiry: None };

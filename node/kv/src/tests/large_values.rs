@@ -41,6 +41,7 @@ async fn the_largest_value_is_pushed_and_synced_in_both_directions() {
     net.cut_off(3);
     write(&all[0], "first", &first).await.unwrap();
     assert!(stored(&all[1], APP, "first").as_ref() == Some(&first), "it is on two disks when it is acknowledged");
+    net.allow_local_writes();
     write(&all[2], "second", &second).await.unwrap();
     net.heal();
     all[2].sync_once().await.unwrap();
@@ -59,6 +60,7 @@ async fn a_failed_transfer_keeps_the_old_value_and_delays_no_small_one() {
     let (net, all) = cluster(data.path(), [1, 2]);
     let (old, new) = (large(1, 3 << 20), large(2, 2 << 20));
     write(&all[0], "a", &old).await.unwrap();
+    net.allow_local_writes();
     net.cut_off(2);
     write(&all[0], "a", &new).await.unwrap();
     write(&all[0], "z", b"small").await.unwrap();
