@@ -19,8 +19,8 @@ demo-release: ## the demo with an optimized build
 	cargo build --release --locked -p smartnode
 	target/release/smartnode demo
 
-test: ## formatting, lints, licences, unit tests, the simulator and core end-to-end tests (root; ROOTLESS=1 for a subset)
-	$(call prepare,packages tools linters clients workerd)
+test: ## unit tests, the simulator and core end-to-end tests (root; ROOTLESS=1 for a subset)
+	$(call prepare,packages nextest linters clients workerd)
 	./scripts/test quick
 
 test-e2e: ## most other cluster tests, Chromium and QEMU (root)
@@ -33,7 +33,7 @@ test-long: ## the simulator's scenarios and swarms, and cluster tests that take 
 
 test-all: export SMARTNODE_TEST_ALL = 1
 test-all: ## test, test-e2e, test-long and proofs, with the longest tests at full size (root)
-	$(call prepare,packages tools linters clients workerd $(call unless_rootless,browser releases databases runtimes outside images cloud webapp tutorial catalog))
+	$(call prepare,packages nextest linters clients workerd $(call unless_rootless,browser releases databases runtimes outside images cloud webapp tutorial catalog))
 	./scripts/test all
 
 unit: ## unit tests of one package: P=package, ONLY=filter
@@ -41,9 +41,12 @@ unit: ## unit tests of one package: P=package, ONLY=filter
 	@./scripts/setup compiler nextest
 	PATH="$$PWD/target/tools/nextest/bin:$$PATH" cargo nextest run --locked --lib -p $(P) $(ONLY)
 
-lint: ## lint shell and JavaScript files
-	@./scripts/setup linters
+lint: ## check formatting, licences, and the lints of Rust, shell and JavaScript
+	$(call prepare,compiler tools linters)
+	cargo fmt --all -- --check
 	./scripts/lint
+	PATH="$$PWD/target/tools/deny/bin:$$PATH" cargo deny --log-level error check bans licenses sources
+	cargo clippy --profile quick --locked --workspace --all-targets --all-features -- -D warnings
 
 lint-workflows: ## check the GitHub Actions workflow; needs actionlint, or micromamba to install it
 	@./scripts/setup actionlint

@@ -25,7 +25,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-e2e, test-long]
+        target: [lint, test, test-e2e, test-long]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
