@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 use raft_store::ledger::LedgerStatus;
 use smartnode_api_types::backend::{Liveness, Read, StatusBackend, StatusView};
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{AlertKind, AlertSummary, REJOIN_STEPS, Voter};
+use smartnode_api_types::types::{AlertKind, AlertSummary, REJOIN_STEPS, UpgradeImpact, Voter};
 use smartnode_cluster::{Cluster, clock_ahead_ms, liveness, staleness_ms};
 
 use crate::alerts::{Alert, collector, identity};
@@ -179,9 +179,19 @@ fn status_view(telemetry: &Telemetry) -> StatusView {
         feature_level,
         feature_level_held: (cluster.role() == fabric::model::Role::Voter)
             .then(|| cluster.ledger().read(|state| state.is_level_held())),
+        upgrade_impacts: upgrade_impacts(cluster),
         started_ms: cluster.started_ms(),
         staleness_ms: staleness_ms(cluster),
     }
+}
+
+/// Empty on workers and witnesses, which see only a part of the ledger.
+fn upgrade_impacts(cluster: &Cluster) -> Vec<UpgradeImpact> {
+    if cluster.role() != fabric::model::Role::Voter {
+        return Vec::new();
+    }
+    let impacts = cluster.ledger().read(|state| state.upgrade_impacts()).into_iter();
+    impacts.map(|it| UpgradeImpact { resource: it.resource, change: it.change, hint: it.hint }).collect()
 }
 
 /// Builds one series per alert. Label values are validated names, so they need no escaping.

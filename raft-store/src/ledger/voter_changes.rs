@@ -1,6 +1,6 @@
 //! Applies the Raft membership changes that `voters::plan` proposes. The leader makes one change at a time, after the
 //! previous one has committed. Also raises the cluster's feature level once all nodes support a higher one,
-//! unless the level is held.
+//! unless the level is held or the upgrade needs a confirmation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{PoisonError, Weak};
@@ -13,7 +13,7 @@ use openraft::raft::VoteRequest;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Inner;
+use super::{Inner, Ledger};
 use crate::codes;
 use crate::command::{Actor, Command, Envelope};
 use crate::policies::level_hold;
@@ -86,6 +86,15 @@ pub(super) async fn membership_loop(inner: Weak<Inner>) {
                 return;
             }
         }
+    }
+}
+
+impl Ledger {
+    /// The command that finalizes an upgrade which waits for an operator's confirmation. `None` if no upgrade waits,
+    /// or if some nodes do not support it yet. `is_discovering`: nodes that seem down may only be undiscovered.
+    pub fn upgrade_confirmation(&self, is_discovering: bool) -> Option<Command> {
+        let level = self.inner.supported_level(is_discovering);
+        self.read(|state| state.unconfirmed_level(level) < level).then_some(Command::SetFeatureLevel { level })
     }
 }
 
@@ -180,9 +189,24 @@ impl Inner {
         }
     }
 
-    /// Raises the feature level to the highest that all Raft members and all live nodes support. A member with an
-    /// unknown level blocks this, since it may return with its old binary. A non-member that is down does not block it,
-    /// and must be upgraded before it can rejoin, because the level is never lowered.
+    /// The highest feature level that all Raft members and all live nodes support. A member with an unknown level
+    /// counts as 0, since it may return with its old binary. A non-member that is down counts only with
+    /// `includes_down_nodes`. It must be upgraded before it can rejoin, because the level is never lowered.
+    fn supported_level(&self, includes_down_nodes: bool) -> u32 {
+        let members =
+            self.server_metrics().membership_config.nodes().map(|(member, _)| member.0).collect::<BTreeSet<_>>();
+        // A node outside Raft does not know which nodes are members.
+        let includes_down_nodes = includes_down_nodes || !members.contains(&self.me);
+        let alive = self.gossip.alive();
+        let admitted: Vec<NodeId> = {
+            let machine = self.shared.read();
+            machine.state.nodes.keys().filter(|node| includes_down_nodes || alive.contains(node)).copied().collect()
+        };
+        let others = members.into_iter().chain(admitted).filter(|node| *node != self.me);
+        others.map(|node| self.gossip.feature_level(node).unwrap_or(0)).fold(self.shared.max_feature_level, u32::min)
+    }
+
+    /// Raises the feature level as far as the nodes support it, and as it rises without an operator's confirmation.
     async fn raise_feature_level(&self, is_discovering: bool) {
         let is_expiring = || self.shared.read().state.has_expiring_level_hold();
         if is_expiring() && self.apply_whole_log().await && is_expiring() {
@@ -193,19 +217,14 @@ impl Inner {
         if current == 0 || current >= self.shared.max_feature_level || is_held() {
             return;
         }
-        let members =
-            self.server_metrics().membership_config.nodes().map(|(member, _)| member.0).collect::<BTreeSet<_>>();
-        let alive = self.gossip.alive();
-        let admitted: Vec<NodeId> = {
-            let machine = self.shared.read();
-            machine.state.nodes.keys().filter(|node| is_discovering || alive.contains(node)).copied().collect()
-        };
-        let others = members.into_iter().chain(admitted).filter(|node| *node != self.me);
-        let level = others.map(|node| self.gossip.feature_level(node).unwrap_or(0)).min();
-        let level = level.map_or(self.shared.max_feature_level, |others| others.min(self.shared.max_feature_level));
+        let supported = self.supported_level(is_discovering);
         // A new or restarted leader may not have applied the hold yet. The state machine cannot make this check,
         // because an older version halts at the entry even if it was rejected.
-        if level <= current || !self.apply_whole_log().await || is_held() {
+        if supported <= current || !self.apply_whole_log().await || is_held() {
+            return;
+        }
+        let level = self.shared.read().state.unconfirmed_level(supported);
+        if level <= current {
             return;
         }
         tracing::info!(name: "level-raised", level, "raising the feature level because all nodes now support the new level");

@@ -79,6 +79,8 @@ impl HeldUpgrade {
                 if cluster.ledger().read(|state| state.is_level_held()) {
                     // The next pass retries.
                     let _ = cluster.submit(level_hold::release()).await;
+                } else if let Some(confirmation) = cluster.ledger().upgrade_confirmation(true) {
+                    let _ = cluster.submit(confirmation).await;
                 }
             } else if let Some(violation) = cluster.ledger().read(held_level::check) {
                 return boot.recorder.violation(&violation);

@@ -687,9 +687,13 @@ impl Software for Nodes {
             violations.extend(ledger.read(|state| self.script.as_ref()?.final_violation(state)));
             let level = ledger.read(|state| state.settings.feature_level);
             self.roster.record_coverage(&format!("feature-level-{level}"));
-            if level < FEATURE_LEVEL && self.is_upgrade_final() {
-                violations
-                    .push(format!("I9: all nodes support feature level {FEATURE_LEVEL}, but the cluster has {level}"));
+            // Only the workload that holds the level confirms an upgrade.
+            let expected = match self.held_upgrade {
+                Some(_) => FEATURE_LEVEL,
+                None => ledger.read(|state| state.unconfirmed_level(FEATURE_LEVEL)),
+            };
+            if level < expected && self.is_upgrade_final() {
+                violations.push(format!("I9: all nodes support feature level {expected}, but the cluster has {level}"));
             }
             violations.extend(ledger.read(|state| self.volume_store.check_lost_writes(state)));
             violations.extend(ledger.read(deployments::check));

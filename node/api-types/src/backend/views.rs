@@ -299,6 +299,7 @@ pub struct StatusView {
     pub feature_level: u32,
     /// `None` if this node lacks that part of the ledger.
     pub feature_level_held: Option<bool>,
+    pub upgrade_impacts: Vec<crate::types::UpgradeImpact>,
     /// When this daemon started, Unix milliseconds.
     pub started_ms: u64,
     /// Maximum age of the data.

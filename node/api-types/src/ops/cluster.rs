@@ -78,7 +78,8 @@ operations! {
         request: Empty, response: 204 Empty = "The level is held",
     }
 
-    /// Release the hold. The feature level rises once all nodes support a higher one, and is never lowered. Operators only.
+    /// Release the hold. The feature level rises once all nodes support a higher one, and is never lowered. If they do
+    /// already, this also confirms the `upgrade_impacts` of the status. Operators only.
     ReleaseFeatureLevel() = DELETE "/v1/feature-level/hold" {
         id: "release_feature_level", permission: allow("update", "node", OPERATOR_ONLY), options: [WriteOptions],
         request: Empty, response: 204 Empty = "The level is not held",

@@ -300,12 +300,26 @@ pub struct Status {
     /// Whether an operator holds the feature level. Absent on workers and witnesses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feature_level_held: Option<bool>,
+    /// What stops working when the upgrade is finalized. While this list has entries, the upgrade waits for an operator.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub upgrade_impacts: Vec<UpgradeImpact>,
     /// When this daemon started.
     pub started_ms: u64,
     /// Maximum age of this data.
     pub staleness_ms: u64,
     /// Live nodes that did not report the health of their resources in time.
     pub unreachable: Vec<String>,
+}
+
+/// Something that works now, and stops working when the upgrade is finalized.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct UpgradeImpact {
+    /// The resource's kind and full name.
+    pub resource: String,
+    /// What changes.
+    pub change: String,
+    /// How to keep the resource working.
+    pub hint: String,
 }
 
 /// One reason why a drain cannot finish.
@@ -385,6 +399,7 @@ impl From<StatusView> for Status {
             retired_ca: view.retired_ca,
             feature_level: view.feature_level,
             feature_level_held: view.feature_level_held,
+            upgrade_impacts: view.upgrade_impacts,
             started_ms: view.started_ms,
             staleness_ms: view.staleness_ms,
             unreachable: view.alerts.unreachable.iter().map(ToString::to_string).collect(),

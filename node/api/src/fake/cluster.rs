@@ -138,6 +138,7 @@ impl StatusBackend for Fake {
             blocked_drains: vec![],
             feature_level: 1,
             feature_level_held: Some(false),
+            upgrade_impacts: vec![],
             started_ms: 1,
             staleness_ms: 0,
         })

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Node, Role, Status};
+use smartnode_api_types::types::{Node, Role, Status, UpgradeImpact};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
 
@@ -27,7 +27,7 @@ pub enum LevelCommand {
     Hold,
     /// Release the hold and enable the new version's features
     ///
-    /// Nodes cannot return to the previous version afterwards.
+    /// Lists what would stop working, and asks for confirmation. Nodes cannot return to the previous version afterwards.
     Finalize {
         /// Release the hold even if some nodes run an older version
         #[arg(long)]
@@ -49,6 +49,12 @@ pub(super) fn version_of(level: u32) -> String {
 /// Describes a held feature level, or one that is behind the node's version.
 pub(crate) fn upgrade_state(status: &Status) -> Option<String> {
     let (level, version) = (status.feature_level, version_of(status.feature_level));
+    if !status.upgrade_impacts.is_empty() {
+        return Some(format!(
+            "held at feature level {level}; finalizing changes what works now. To list the changes: smartnode node \
+             feature-level finalize --dry-run"
+        ));
+    }
     let is_behind = level > 0 && level_of(&status.version) > Some(level);
     match (status.feature_level_held, is_behind) {
         (Some(true), true) => Some(format!(
@@ -62,6 +68,17 @@ pub(crate) fn upgrade_state(status: &Status) -> Option<String> {
         )),
         (None, true) => Some(format!("not final; the cluster has feature level {level}")),
         (_, false) => None,
+    }
+}
+
+/// Lists what stops working when the upgrade is finalized.
+pub(super) fn print_impacts(session: &Session, status: &Status) {
+    if status.upgrade_impacts.is_empty() {
+        return;
+    }
+    session.info("finalizing the upgrade changes what works now:");
+    for UpgradeImpact { resource, change, hint } in &status.upgrade_impacts {
+        session.info(&format!("  {resource}: {change}\n    hint: {hint}"));
     }
 }
 
@@ -148,6 +165,7 @@ async fn finalize(session: &mut Session, status: &Status, force: bool) -> Result
             .hint("upgrade or start them first, or pass --force to release the hold anyway"));
     }
     if target > current {
+        print_impacts(session, status);
         session.confirm(&format!("Nodes cannot return to {old} afterwards. Finalize the upgrade to {new}"))?;
     }
     set_held(session, false).await?;
@@ -157,6 +175,8 @@ async fn finalize(session: &mut Session, status: &Status, force: bool) -> Result
     } else if target > current && outdated.is_empty() {
         wait_for_level(session, target).await?;
         format!("finalized the upgrade to {new}; the feature level is {target}")
+    } else if !status.upgrade_impacts.is_empty() {
+        "released the hold; finalize again once all nodes are upgraded, to confirm the changes".to_owned()
     } else {
         format!("feature level {current} is not held, and rises when all nodes run a version after {old}")
     };

@@ -13,7 +13,7 @@ use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
 
 use super::add::SSH_LABEL;
-use super::feature_level::level_of;
+use super::feature_level::{level_of, print_impacts};
 use super::install::InstallArgs;
 use super::packages::PackageStep;
 use super::replicas;
@@ -360,10 +360,20 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
                 .info(&format!("skipped rebooting {}, since this command runs on it; reboot it manually", node.name));
         }
     }
-    if is_held && !args.way_back.rollback {
-        session.info(HELD_NOTE);
+    if !args.way_back.rollback {
+        report_hold(session, is_held).await?;
     }
     session.report_done(&format!("{done}: {}", names(&hosts)))
+}
+
+/// Says how to finalize an upgrade that an operator holds, or that holds by itself.
+async fn report_hold(session: &mut Session, is_held: bool) -> Result<()> {
+    let status = session.client.call(ops::GetStatus::at()).await?;
+    print_impacts(session, &status);
+    if is_held || !status.upgrade_impacts.is_empty() {
+        session.info(HELD_NOTE);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

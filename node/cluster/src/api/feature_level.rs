@@ -1,4 +1,4 @@
-//! Admin API handlers that hold and release the feature level.
+//! Admin API handlers that hold the feature level, and finalize an upgrade.
 
 use std::sync::{Arc, Weak};
 
@@ -27,8 +27,14 @@ impl Requests {
     async fn release_level(self: Arc<Self>, write: Write) -> Result<StatusCode> {
         require_operator(&write.caller)?;
         match self.set_policy(&write, level_hold::release()).await {
-            Err(failure) if failure.refusal.code != codes::NOT_FOUND => Err(failure),
-            _ => Ok(StatusCode::NO_CONTENT),
+            Err(failure) if failure.refusal.code != codes::NOT_FOUND => return Err(failure),
+            _ => {}
         }
+        let cluster = self.cluster();
+        if let Some(confirmation) = cluster.ledger().upgrade_confirmation(!cluster.has_settled()) {
+            // The release has used the request's idempotency key, and repeating this command changes nothing.
+            self.write(&Write { idempotency: None, ..write }, confirmation).await?;
+        }
+        Ok(StatusCode::NO_CONTENT)
     }
 }

@@ -12,7 +12,12 @@ use super::deletion_wait::would_succeed;
 pub(super) fn can_help(state: &State, refusal: &Refusal) -> bool {
     // Level 0 means unknown, as on a worker.
     (1..FEATURE_LEVEL).contains(&state.settings.feature_level)
-        && (refusal.code != codes::FEATURE_LEVEL || state.is_level_held())
+        && (refusal.code != codes::FEATURE_LEVEL || is_held(state))
+}
+
+/// Whether the upgrade waits for `finalize`.
+fn is_held(state: &State) -> bool {
+    state.is_level_held() || !state.upgrade_impacts().is_empty()
 }
 
 /// Adds an upgrade hint if the command would succeed at the latest feature level. `state` is the state in which it was
@@ -26,7 +31,7 @@ pub(super) fn with_upgrade_hint(refusal: Refusal, mut state: State, envelope: En
             format!("this request is unavailable while feature level {} is held", state.settings.feature_level);
         return Refusal { message, hint: None, ..refusal };
     }
-    let upgrade = match state.is_level_held() {
+    let upgrade = match is_held(&state) {
         true => "finalize the upgrade to enable this: smartnode node feature-level finalize",
         false => "upgrade all nodes to enable this (`smartnode node list` shows versions)",
     };

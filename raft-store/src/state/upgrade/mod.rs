@@ -32,6 +32,14 @@ impl State {
         impacts
     }
 
+    /// The highest level, up to `supported`, that the cluster reaches without an operator's confirmation.
+    pub fn unconfirmed_level(&self, supported: u32) -> u32 {
+        if supported >= SAFE_DEFAULTS_LEVEL && !self.upgrade_impacts().is_empty() {
+            return SAFE_DEFAULTS_LEVEL - 1;
+        }
+        supported
+    }
+
     /// Whether the safe defaults of version 0.7 apply.
     pub fn has_safe_defaults(&self) -> bool {
         self.settings.feature_level >= SAFE_DEFAULTS_LEVEL
