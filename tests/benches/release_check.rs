@@ -14,8 +14,8 @@ use crate::ledger::{self, READERS};
 use crate::load;
 use crate::nodes::{ms_since, until_image_everywhere};
 
-/// Release 0.5. `baseline` in scripts/setup builds the same commit.
-pub(crate) const PREVIOUS_RELEASE: &str = "987965bc";
+/// Release 0.6. `baseline` in scripts/setup builds the same commit.
+pub(crate) const PREVIOUS_RELEASE: &str = "4e83c0a6";
 const ROUNDS: usize = 9;
 const ROUND_DURATION: Duration = Duration::from_millis(400);
 const WRITERS: usize = 64;

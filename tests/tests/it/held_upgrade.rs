@@ -13,7 +13,7 @@ use smartnode_tests::routers::shell;
 use smartnode_tests::{Cluster, poll, smartnode};
 
 use crate::formats::declared_files;
-use crate::releases::{RELEASE_0_5 as PREVIOUS_RELEASE, release_binary, restart_with};
+use crate::releases::{RELEASE_0_6 as PREVIOUS_RELEASE, release_binary, restart_with};
 use crate::ssh::{SshHost, cli_ssh};
 
 const NODES: usize = 3;
@@ -148,11 +148,11 @@ fn a_held_upgrade_is_undone_repeated_and_finalized() {
     cluster.lab.start_daemon(0, &["init", "--ingress"]).unwrap();
     cluster.wait_ready(0);
     cluster.join_all();
-    // The hold must outlast the mute's expiry, and the pruning by a later mute.
-    cluster.run_ok("alert mute upgrade-hold --for 1s");
+    cluster.run_ok("node feature-level hold");
     install_everywhere(&mut cluster, &new);
     wait_for_new_versions(&cluster, cluster.leader(0));
     create_workloads(&cluster);
+    // A mute prunes expired mutes, and the hold is stored as one.
     cluster.run_ok("alert mute overload");
     write_stage(&cluster, "upgraded");
     expect_traffic(&cluster);

@@ -21,6 +21,7 @@ const RELEASE_0_1: &str = "850829c";
 const RELEASE_0_3: &str = "f84ac8b";
 const RELEASE_0_4: &str = "0673b402";
 pub(crate) const RELEASE_0_5: &str = "987965bc";
+pub(crate) const RELEASE_0_6: &str = "4e83c0a6";
 
 fn fixture_path(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("data").join(release).join(name)
@@ -394,6 +395,12 @@ fn a_cluster_of_release_0_5_is_upgraded_node_by_node() {
     cluster.cli(0, &["log-retention", "--size", "64MiB"]).ok();
     assert!(cluster.cli(0, &["log-retention", "--for", "2d"]).ok().stdout.starts_with("64 MiB for 2d"));
     check_mixed_quorum_and_upgrade(cluster, 5);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_cluster_of_release_0_6_is_upgraded_node_by_node() {
+    check_mixed_quorum_and_upgrade(released_cluster(RELEASE_0_6, "from6"), 6);
 }
 
 fn check_mixed_quorum_and_upgrade(mut cluster: Cluster, old_level: u64) {

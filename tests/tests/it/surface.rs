@@ -18,8 +18,9 @@ fn assert_none_lost(lost: Vec<String>) {
 }
 
 /// The recorded CLI and API surface of each release.
-fn released_surfaces() -> [Value; 4] {
-    ["850829c", "f84ac8b", "0673b402", "987965bc"].map(|release| read_json(&format!("data/{release}/surface.json")))
+fn released_surfaces() -> [Value; 5] {
+    ["850829c", "f84ac8b", "0673b402", "987965bc", "4e83c0a6"]
+        .map(|release| read_json(&format!("data/{release}/surface.json")))
 }
 
 #[test]

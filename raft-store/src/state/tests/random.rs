@@ -676,7 +676,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_histories_preserve_invariants(level in 3..=6_u32, inputs in proptest::collection::vec(any_entry(), 1..60)) {
+    fn random_histories_preserve_invariants(level in 3..=crate::limits::FEATURE_LEVEL, inputs in proptest::collection::vec(any_entry(), 1..60)) {
         let mut world = World::new();
         if level >= 4 {
             // Multi-writer volumes require level 4.

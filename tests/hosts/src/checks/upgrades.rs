@@ -7,8 +7,8 @@ use crate::host::Host;
 use crate::network::{HOST_V4, assert_serves};
 use crate::shell::{local, quote, quote_path, until};
 
-/// Packs the released binary of 0.5 with that release's unit and maintainer scripts.
-const PACK_PREVIOUS_RELEASE: &str = r#"release=987965bc root=run/old
+/// Packs the released binary of 0.6 with that release's unit and maintainer scripts.
+const PACK_PREVIOUS_RELEASE: &str = r#"release=4e83c0a6 root=run/old
     released() { git -C "$project" show "$release:contrib/$1"; }
     mkdir -p $root/{DEBIAN,usr/bin,usr/lib/systemd/system}
     { cat "$project/target/releases/$release/smartnode" ||
@@ -17,7 +17,7 @@ const PACK_PREVIOUS_RELEASE: &str = r#"release=987965bc root=run/old
     chmod 755 $root/DEBIAN{,/p*} $root/usr/bin/smartnode
     released smartnode.service | sed s,/usr/local/bin,/usr/bin, > $root/usr/lib/systemd/system/smartnode.service
     released debian/control |
-        sed 's/@version@/0.5.0/; s/@architecture@/amd64/; s/@depends@/libc6/; /@size@/d' > $root/DEBIAN/control
+        sed 's/@version@/0.6.0/; s/@architecture@/amd64/; s/@depends@/libc6/; /@size@/d' > $root/DEBIAN/control
     dpkg-deb --root-owner-group -Znone --build $root run/old.deb"#;
 const APT_INSTALL: &str = "apt-get install --yes --allow-downgrades --no-install-recommends";
 
@@ -34,7 +34,7 @@ pub(super) fn hold_and_downgrade(host: &Host) {
         sn init --detach --name n1; sn stop; systemctl start smartnode
         sn image from-host busybox /bin/busybox; sn volume create web --size 64MiB
         sn machine create web --image busybox -v web:/data -p {WEB_PORT}:80 --wait -- /bin/busybox httpd -f -h /data
-        sn alert mute upgrade-hold --for 30d"
+        sn node feature-level hold"
     ));
     let pid = host.run("pgrep --full '^/bin/busybox httpd'");
     let install = |package: &str| {
@@ -53,15 +53,15 @@ pub(super) fn hold_and_downgrade(host: &Host) {
     ));
     assert_serves(HOST_V4, WEB_PORT, WEB_DOMAIN, WEB_BODY);
     let status = host.json("status");
-    assert!(status["feature_level"] == 5 && status["feature_level_held"] == true, "{status}");
+    assert!(status["feature_level"] == 6 && status["feature_level_held"] == true, "{status}");
 
     install("old");
-    host.run("smartnode version | grep -F ' 0.5.'; sn snapshot list | grep held");
+    host.run("smartnode version | grep -F ' 0.6.'; sn snapshot list | grep held");
     assert_serves(HOST_V4, WEB_PORT, WEB_DOMAIN, WEB_BODY);
 
     install("new");
     host.run("sn node feature-level finalize; cksum < /dev/shm/new.deb > installed");
-    assert_eq!(host.json("status")["feature_level"], 6);
+    assert_eq!(host.json("status")["feature_level"], 7);
 }
 
 /// A node outside the host installs the package over SSH, and runs `join --systemd`.

@@ -137,7 +137,7 @@ fn former_names_mean_the_same_as_the_standard_names() {
 fn released_commands_and_flags_are_still_accepted() {
     let mut parser = built_parser();
     let mut lost = Vec::new();
-    for release in ["850829c", "f84ac8b", "0673b402", "987965bc"] {
+    for release in ["850829c", "f84ac8b", "0673b402", "987965bc", "4e83c0a6"] {
         let surface = std::fs::read(root().join(format!("tests/data/{release}/surface.json"))).unwrap();
         let surface: serde_json::Value = serde_json::from_slice(&surface).unwrap();
         for (command, flags) in surface["cli"].as_object().unwrap() {
