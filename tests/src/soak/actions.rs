@@ -40,6 +40,7 @@ pub(super) fn execute(world: &mut World, at: usize, step: &Step) -> Option<Comma
         ["wait", seconds] => poll::holds_for("time passes", Duration::from_secs(seconds.parse().ok()?), || true),
         ["commit", version] => delivery::commit(world, version),
         ["push", tag] => return Some(delivery::push(world, at, &step.tenant, tag)),
+        ["defaults-only"] => world.uses_defaults = true,
         ["heal"] => heal(world),
         ["sink-outage"] => world.monitor.received().is_sink_down = true,
         ["fault", "site-link"] => cut_sites(world),

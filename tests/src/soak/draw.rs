@@ -13,6 +13,30 @@ const NAMES: [&str; 9] = ["a", "a", "b", "b", "c", "c", "d", "e", "f"];
 /// A seed favours two topics by this factor, since a bug usually needs several related commands.
 const FOCUS_FACTOR: usize = 8;
 const ROUNDS_PER_CHECK: usize = 20;
+/// The flags that override a default which decides whether a write survives. Each takes one value.
+const OVERRIDES: [&str; 5] = ["--copies", "--every", "--max-loss", "--verify", "--on-loss"];
+/// The commands that exist to override such a default.
+const OVERRIDING_COMMANDS: [&str; 2] = ["volume copies ", "protect set "];
+
+/// Removes the overrides from a row that creates a volume. `None` if the row makes no sense without its overrides.
+fn with_defaults(row: &str) -> Option<String> {
+    if OVERRIDING_COMMANDS.iter().any(|command| row.contains(command)) || row.contains("copies_wanted=") {
+        return None;
+    }
+    if !row.contains("volume create ") {
+        return Some(row.to_owned());
+    }
+    let mut words = row.split(' ');
+    let mut kept = Vec::new();
+    while let Some(word) = words.next() {
+        if OVERRIDES.contains(&word) {
+            words.next();
+        } else {
+            kept.push(word);
+        }
+    }
+    Some(kept.join(" "))
+}
 
 fn pick<T: Clone>(rng: &mut SplitMix, choices: &[T]) -> T {
     choices[rng.below(choices.len())].clone()
@@ -99,15 +123,24 @@ pub(super) struct Generator {
     round: usize,
     hosts: usize,
     heal_round: Option<usize>,
+    /// True for even seeds.
+    uses_defaults: bool,
 }
 
 impl Generator {
     pub(super) fn new(seed: u64, templates: &[Template]) -> Self {
         let mut rng = SplitMix(seed);
+        let uses_defaults = seed.is_multiple_of(2);
+        let adapt = |it: &Template| match uses_defaults {
+            true => Some(Template { text: with_defaults(&it.text)?, ..it.clone() }),
+            false => Some(it.clone()),
+        };
+        let templates: Vec<Template> = templates.iter().filter_map(adapt).collect();
         let weighted: Vec<&Template> = templates.iter().flat_map(|it| std::iter::repeat_n(it, it.weight)).collect();
         let focus = [(); 2].map(|()| &pick(&mut rng, &weighted).topic);
         let repeat = |it: &&Template| vec![(*it).clone(); if focus.contains(&&it.topic) { FOCUS_FACTOR } else { 1 }];
-        Generator { rng, templates: weighted.iter().flat_map(repeat).collect(), round: 0, hosts: 2, heal_round: None }
+        let templates = weighted.iter().flat_map(repeat).collect();
+        Generator { rng, templates, round: 0, hosts: 2, heal_round: None, uses_defaults }
     }
 
     fn arguments<'a>(&mut self, inventory: &'a Inventory, site: usize, tenant: &'a str) -> Arguments<'a> {
@@ -124,10 +157,14 @@ impl Generator {
         let nodes = nodes.unwrap_or(pick(&mut self.rng, &[1, 2, 2, 3, 3, 3, 4, 5]));
         let join = |_| Step::new("fra", NO_TENANT, &format!("join {} voter", self.new_host()));
         let (mut steps, empty): (Vec<Step>, _) = ((1..nodes).map(join).collect(), Inventory::default());
+        if self.uses_defaults {
+            steps.push(Step::new("fra", NO_TENANT, "defaults-only"));
+        }
         for row in rows(table) {
+            let row = if self.uses_defaults { with_defaults(row).expect("a setup step") } else { row.to_owned() };
             let mut arguments = self.arguments(&empty, FRA, NO_TENANT);
             arguments.values.insert("copies".into(), (nodes - 1).min(1 + self.rng.below(2)).to_string());
-            steps.push(arguments.fill(row).parse().expect("a valid step"));
+            steps.push(arguments.fill(&row).parse().expect("a valid step"));
         }
         steps
     }
@@ -191,6 +228,18 @@ mod tests {
             steps
         };
         assert!(draw(1) == draw(1) && draw(1) != draw(2));
+    }
+
+    #[test]
+    fn even_seeds_override_no_default_of_a_volume() {
+        let overrides = |seed| {
+            let mut generator = Generator::new(seed, &templates());
+            let mut steps = generator.setup(&read_table("setup.txt"), None);
+            steps.extend((0..500).flat_map(|_| generator.next_round(&Inventory::default())));
+            steps.retain(|step| step.command.contains("volume c") && step.command.contains("--every"));
+            steps.len()
+        };
+        assert!(overrides(1) > 0 && overrides(2) == 0);
     }
 
     #[test]

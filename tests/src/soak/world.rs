@@ -50,6 +50,8 @@ pub(super) struct World {
     pub members: Vec<usize>,
     pub faults: BTreeMap<usize, FaultKind>,
     pub are_sites_cut: bool,
+    /// No command of the run overrides a default, so only a command that asks for it may discard a write.
+    pub uses_defaults: bool,
     pub inventory: Inventory,
 }
 
@@ -77,6 +79,7 @@ impl World {
             members: vec![FRA, AMS],
             faults: BTreeMap::new(),
             are_sites_cut: false,
+            uses_defaults: false,
             inventory: Inventory::default(),
         };
         world.cli(FRA, NO_TENANT, "volume backups key backup.key").ok();

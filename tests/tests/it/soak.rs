@@ -80,3 +80,16 @@ fn loss_of_a_node_is_no_worse_than_predicted() {
     let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/prediction"));
     assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");
 }
+
+/// With release 0.6, the oracles report a destroyed disk, a machine without its files, and exposed content.
+#[test]
+#[ignore = "needs root and namespaces"]
+fn defaults_keep_disks_and_expose_no_protected_app() {
+    let list = fs::read_to_string(root().join("tests/soak/defaults.txt")).unwrap();
+    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
+    let report = soak.replay(&parse_list(&list).unwrap(), &root().join("target/soak/defaults"));
+    assert!(report.failures.is_empty(), "{:?}", report.failures);
+    for (step, code) in &report.steps {
+        assert_eq!(*code, Some(0), "{step}");
+    }
+}

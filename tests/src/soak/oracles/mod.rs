@@ -2,8 +2,10 @@
 
 mod bills;
 mod convergence;
+mod disks;
 pub(super) mod drills;
 mod effects;
+mod exposure;
 pub(super) mod leaks;
 mod predictions;
 mod settings;
@@ -21,6 +23,8 @@ pub(super) fn all() -> Vec<Box<dyn Oracle>> {
         Box::<settings::Settings>::default(),
         Box::<stores::Stores>::default(),
         Box::<volumes::Volumes>::default(),
+        Box::<disks::Disks>::default(),
+        Box::<exposure::Exposure>::default(),
         Box::new(bills::Bills::start()),
     ]
 }

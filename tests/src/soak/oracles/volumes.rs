@@ -1,4 +1,5 @@
 //! A volume has every acknowledged write, except those that a failover has reported and that are within its bound.
+//! With default settings, a report excuses nothing: only a command that accepts a loss does.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -29,12 +30,13 @@ struct ReportedLoss {
 }
 
 /// Checks the loss of the writes that were acknowledged at these times.
-fn validate_loss(lost_ms: &[u64], reports: &[&ReportedLoss]) -> Result<(), &'static str> {
+fn validate_loss(lost_ms: &[u64], reports: &[&ReportedLoss], uses_defaults: bool) -> Result<(), &'static str> {
     let is_covered =
         |at: &u64, is_accepted| reports.iter().any(|it| it.is_accepted == is_accepted && it.period_ms.contains(at));
     let unaccepted: Vec<u64> = lost_ms.iter().copied().filter(|at| !is_covered(at, true)).collect();
     match unaccepted[..] {
         _ if !unaccepted.iter().all(|at| is_covered(at, false)) => Err("lost volume writes"),
+        [_, ..] if uses_defaults => Err("writes discarded by a failover"),
         [first, .., last] if last - first > LOSS_MAX_MS + SLACK_MS => Err("volume loss above the bound"),
         _ => Ok(()),
     }
@@ -124,7 +126,7 @@ impl Volumes {
             let (journal, present) = (&received.journals[id], found.get(id).map_or(0, |it| *it).min(*count));
             let (lost_ms, origin) = (&journal.acked_ms[present..*count], volume_of(world, journal));
             let reports: Vec<_> = self.losses.iter().filter(|it| [key, &origin].contains(&&it.volume)).collect();
-            if let Err(kind) = validate_loss(lost_ms, &reports) {
+            if let Err(kind) = validate_loss(lost_ms, &reports, world.uses_defaults) {
                 let (period, node) = (lost_ms[0]..=lost_ms[lost_ms.len() - 1], journal.host + 1);
                 let reported: Vec<_> = reports.iter().map(|it| &it.period_ms).collect();
                 let details = format!(
@@ -230,10 +232,12 @@ mod tests {
     fn loss_must_be_reported_and_either_bounded_or_accepted() {
         let volume = || Key::new(0, "acme", "volume", "a");
         let report = |is_accepted| ReportedLoss { volume: volume(), period_ms: 1_000..=99_000, is_accepted };
-        assert_eq!(validate_loss(&[], &[]), Ok(()));
-        assert_eq!(validate_loss(&[1_000, 9_000], &[&report(false)]), Ok(()));
-        assert_eq!(validate_loss(&[999, 9_000], &[&report(true)]), Err("lost volume writes"));
-        assert_eq!(validate_loss(&[1_000, 99_000], &[&report(false)]), Err("volume loss above the bound"));
-        assert_eq!(validate_loss(&[1_000, 99_000], &[&report(true)]), Ok(()));
+        assert_eq!(validate_loss(&[], &[], false), Ok(()));
+        assert_eq!(validate_loss(&[1_000, 9_000], &[&report(false)], false), Ok(()));
+        assert_eq!(validate_loss(&[999, 9_000], &[&report(true)], false), Err("lost volume writes"));
+        assert_eq!(validate_loss(&[1_000, 99_000], &[&report(false)], false), Err("volume loss above the bound"));
+        assert_eq!(validate_loss(&[1_000, 99_000], &[&report(true)], false), Ok(()));
+        assert_eq!(validate_loss(&[1_000], &[&report(false)], true), Err("writes discarded by a failover"));
+        assert_eq!(validate_loss(&[1_000], &[&report(true)], true), Ok(()));
     }
 }
