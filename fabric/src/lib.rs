@@ -41,7 +41,7 @@ pub use events::{Event, EventId, Events, ExpiredCursor, NewEvent, ParseCursorErr
 pub use gossip::{Gossip, GossipConfig, GossipStates, Supplement, Supplements, register_gossip_handler};
 pub use identity::{
     CERTIFICATE_FILE, CaKey, Credentials, IdentityError, KEY_FILE, NodeKey, SharedTrust, TRUST_FILE, Trust,
-    verify_signature,
+    server_names, server_names_in_pem, verify_signature,
 };
 pub use ids::{ClusterId, Digest, IdempotencyKey, MachineId, MoveId, NodeId, OperationId, TokenId, VolumeId};
 pub use membership::link::GOSSIP;

@@ -34,7 +34,7 @@ pub(crate) use changes::{Changes, Checkpoint};
 pub(crate) use delta::{Update, encode_state_delta, update_state};
 pub use ingress::{
     DORMANT_MACHINE, IngressRoute, IngressRouteV1, IngressView, LoginV1, REGISTRY_MACHINE, ROUTE_APP_PREFIX,
-    RouteOptionsV1,
+    RouteOptionsV1, route_options_text,
 };
 pub(crate) use ingress_table::{IngressDelta, IngressTable};
 pub(crate) use networks::DELTA_LEVEL;

@@ -8,6 +8,7 @@
 mod ca;
 mod certificate;
 mod credentials;
+mod host_names;
 mod key;
 mod trust;
 
@@ -21,6 +22,7 @@ use crate::wire::WireError;
 
 pub use ca::CaKey;
 pub use credentials::{CERTIFICATE_FILE, Credentials};
+pub use host_names::{server_names, server_names_in_pem};
 pub use key::{KEY_FILE, NodeKey};
 pub use trust::{SharedTrust, TRUST_FILE, Trust};
 

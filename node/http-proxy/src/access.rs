@@ -108,7 +108,7 @@ impl Admission {
     }
 
     pub(crate) fn authenticates(&self) -> bool {
-        self.policies.iter().any(|it| !it.options.basic_auth.is_empty() || it.options.forward_auth.is_some())
+        self.policies.iter().any(|policy| policy.options.authenticates())
     }
 
     /// Whether these rules include all that `vhost` has for the path.
@@ -126,6 +126,16 @@ impl Admission {
                 self.headers.append(&name, value.clone());
             }
         }
+    }
+}
+
+/// Removes the headers with which a client could claim an identity, or a path with other rules. A server that trusts
+/// them on one route also trusts them on the others. `kept` names those that a trusted proxy may set.
+pub(crate) fn remove_claims(vhost: &VirtualHost, headers: &mut HeaderMap, kept: &[String]) {
+    let named = vhost.policies.auth_headers().filter(|name| !matches!(*name, "authorization" | "cookie"));
+    forward_auth::remove_headers(headers, named.chain(["x-original-url", "x-rewrite-url"]));
+    if vhost.policies.has_forward_auth() && !vhost.has_legacy_auth {
+        forward_auth::remove_identity(headers, kept);
     }
 }
 
@@ -181,7 +191,7 @@ impl AccessControl {
         Ok(())
     }
 
-    /// Applies basic and forward authentication, and removes the headers that must not reach the machine.
+    /// Applies basic and forward authentication, and removes the credentials that must not reach the machine.
     pub(crate) async fn authenticate(
         &self,
         transport: &dyn AuthTransport,
@@ -190,9 +200,6 @@ impl AccessControl {
         admission: &mut Admission,
         request: &mut Request<ClientBody>,
     ) -> Result<(), Denial> {
-        // A server that trusts these headers on one route also trusts them on the others.
-        let identifying = vhost.policies.auth_headers().filter(|name| !matches!(*name, "authorization" | "cookie"));
-        forward_auth::remove_headers(request.headers_mut(), identifying.chain(["x-original-url", "x-rewrite-url"]));
         let (policies, mut consumed) = (admission.policies.clone(), Vec::new());
         for policy in &policies {
             let options = &policy.options;
@@ -208,8 +215,16 @@ impl AccessControl {
                 consumed.push("authorization");
             }
             if let Some(url) = &options.forward_auth {
-                let description = forward_auth::describe(request, origin, url).ok_or(Denial::UnknownService)?;
-                let response = call_service(transport, vhost, url, description).await?;
+                let check = forward_auth::describe(request, origin, url, vhost).ok_or(Denial::UnknownService)?;
+                let second = forward_auth::with_method(&check, request.method());
+                let response = call_service(transport, vhost, url, check).await?;
+                // A service may admit anonymous requests by the method of the check, and ignore X-Forwarded-Method.
+                if let Some(second) = second
+                    && !vhost.has_legacy_auth
+                    && !forward_auth::names_user(&response, &options.auth_headers)
+                {
+                    call_service(transport, vhost, url, second).await?;
+                }
                 admission.copy_from_service(&response, &options.auth_headers);
                 consumed.extend(options.auth_headers.iter().map(String::as_str));
             }
@@ -256,15 +271,16 @@ async fn call_service(
     let service = forward_auth::find_service(&table, vhost, url).filter(|service| service.route(path).is_some());
     // The service's own rules apply only to clients, so checks cannot recurse.
     request.extensions.insert(Admission::new(service.ok_or(Denial::UnknownService)?, path));
+    let method = request.method.clone();
     let response = timeout_at(deadline, transport.send_auth_request(&url.host, request)).await;
     let response = response.ok().flatten().ok_or(Denial::Unavailable)?;
+    if forward_auth::admits(&method, response.status()) {
+        let (head, body) = response.into_parts();
+        // The connection can be reused only after the body has been read.
+        let _ = timeout_at(deadline, discard(body)).await;
+        return Ok(head.headers);
+    }
     match response.status().as_u16() {
-        200..300 => {
-            let (head, body) = response.into_parts();
-            // The connection can be reused only after the body has been read.
-            let _ = timeout_at(deadline, discard(body)).await;
-            Ok(head.headers)
-        }
         300..500 => Err(Denial::Service(Box::new(response))),
         _ => Err(Denial::Unavailable),
     }

@@ -81,8 +81,7 @@ impl Certificate {
 /// Whether a route of the domain requires HTTPS, which this node cannot serve with the domain's certificate.
 pub fn lacks_https(vhost: &VirtualHost, is_port_open: bool) -> bool {
     let can_serve = is_port_open && vhost.key.is_some();
-    let allows_http = |prefix: &String| vhost.rule(prefix).is_some_and(|options| options.allow_http);
-    vhost.is_https_only() && !can_serve && !vhost.paths.keys().all(allows_http)
+    vhost.is_https_only() && !can_serve && !vhost.paths.keys().all(|prefix| vhost.allows_http(prefix))
 }
 
 /// Selects the certificate for the requested domain, falling back to a self-signed one.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::access::{AccessControl, Admission, AuthTransport, Denial};
+use crate::access::{AccessControl, Admission, AuthTransport, Denial, remove_claims};
 use crate::access_log::{Attempt, Cause, RequestInfo};
 use crate::backends::Backends;
 use crate::body::{ClientBody, RequestBody, ResponseBody};
@@ -241,6 +241,8 @@ impl Gateway {
             Access::NeedsLogin => return Box::pin(self.login_response(route, None, request)).await,
         };
         if !vhost.policies.is_empty() {
+            let kept: &[String] = if is_from_trusted_proxy { &options.keep_headers } else { &[] };
+            remove_claims(vhost, request.headers_mut(), kept);
             let checked = Box::pin(self.access.authenticate(self, vhost, origin, &mut admission, &mut request)).await;
             if let Err(denial) = checked {
                 return respond_early(request, route.with_headers(denial.into_response()));
@@ -428,7 +430,9 @@ fn canonical_redirect(
         format!("{scheme}://{}{port}{}", url.host, request.uri().path_and_query().map_or("/", |path| path.as_str()))
     };
     let is_unknown_host = || normalize_host(&url.authority) != url.host;
-    let needs_https = origin.scheme == "http" && vhost.is_https_only() && !options.allow_http;
+    let is_plain = origin.scheme == "http";
+    let exposes_credentials = is_plain && vhost.credentials_need_https(&url.path);
+    let needs_https = exposes_credentials || (is_plain && vhost.is_https_only() && !options.allow_http);
     let location = match https {
         HttpsRedirect::To(port) if needs_https => {
             // A client that used port 80 may have passed a router that forwards the default ports to this node's.
@@ -437,6 +441,11 @@ fn canonical_redirect(
         }
         HttpsRedirect::PortClosed if needs_https => {
             return Some(refusal(Cause::HttpsUnavailable, StatusCode::SERVICE_UNAVAILABLE));
+        }
+        HttpsRedirect::SchemeUnknown if exposes_credentials => {
+            let text =
+                "503 Service Unavailable\n\nThis page requires HTTPS, but the proxy sent no X-Forwarded-Proto.\n";
+            return Some(Cause::HttpsUnavailable.tag(pages::text(StatusCode::SERVICE_UNAVAILABLE, text)));
         }
         // Sessions, and the rules of authentication services, depend on the host name.
         _ if (vhost.requires_login || vhost.policies.has_forward_auth()) && is_unknown_host() => {

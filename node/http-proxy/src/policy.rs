@@ -19,7 +19,7 @@ pub(crate) struct Policy {
 
 impl Policy {
     fn new(prefix: &str, all: &RouteOptions) -> Option<Self> {
-        let authenticates = !all.basic_auth.is_empty() || all.forward_auth.is_some();
+        let authenticates = all.authenticates();
         if !authenticates && all.allow.is_empty() && all.rate.is_none() {
             return None;
         }

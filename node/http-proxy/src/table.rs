@@ -15,7 +15,7 @@ use crate::load::Load;
 use crate::metrics::DomainMetrics;
 use crate::policy::{Policies, Policy};
 use crate::rotation::Rotation;
-use crate::{paths, rules};
+use crate::{login, paths, rules};
 
 /// A machine behind a domain.
 #[derive(Debug, Clone)]
@@ -75,6 +75,8 @@ pub struct VirtualHost {
     pub tenant: Arc<str>,
     /// Whether access is restricted to the tenant's members.
     pub requires_login: bool,
+    /// Authenticates like version 0.6, also over plain HTTP. Set until the upgrade from that version is finalized.
+    pub has_legacy_auth: bool,
     /// Request counter for billing.
     pub billable_requests: Arc<AtomicU64>,
 }
@@ -98,6 +100,25 @@ impl VirtualHost {
     /// Whether plain HTTP is served only on routes with `allow-http`.
     pub fn is_https_only(&self) -> bool {
         self.requires_https || self.key.is_some()
+    }
+
+    pub(crate) fn allows_http(&self, prefix: &str) -> bool {
+        self.rule(prefix).is_some_and(|options| options.allow_http)
+    }
+
+    /// Whether a request for `path` needs a password or a login that no route permits over plain HTTP.
+    pub fn credentials_need_https(&self, path: &str) -> bool {
+        if self.has_legacy_auth {
+            return false;
+        }
+        if self.requires_login && path.starts_with(login::AUTH_PREFIX) {
+            // The login pages belong to all routes, and may match none.
+            return !self.paths.keys().any(|prefix| self.allows_http(prefix));
+        }
+        if self.requires_login && !self.route(path).is_some_and(|(prefix, _)| self.allows_http(prefix)) {
+            return true;
+        }
+        self.policies_for(path).iter().any(|it| it.options.authenticates() && !self.allows_http(&it.prefix))
     }
 
     /// Whether this site can serve every route by itself.

@@ -170,7 +170,7 @@ struct State {
 #[derive(Debug, PartialEq, Eq)]
 struct StatusInputs {
     health: Health,
-    is_level_5: bool,
+    feature_level: u32,
     tenants_revision: u64,
     running: Vec<(MachineId, Option<Digest>)>,
     unready: BTreeSet<MachineId>,
@@ -225,9 +225,9 @@ impl Controller {
         // Gossip lacks this node's own machines just after a restart.
         let local = self.ingress.agent.machine_states().list().await.unwrap_or_default();
         let me = self.ingress.cluster.me();
-        let is_level_5 = self.ingress.cluster.ledger().read(|state| state.settings.feature_level == 5);
+        let feature_level = self.ingress.cluster.ledger().read(|state| state.settings.feature_level);
         let inputs = StatusInputs {
-            is_level_5,
+            feature_level,
             health: if view.routes.is_empty() { Health::default() } else { Health::of(&self.ingress.cluster) },
             tenants_revision: self.ingress.cluster.ledger().revision(&[Topic::Tenants]),
             running: local.iter().filter(|machine| machine.is_up()).map(|it| (it.id, it.image)).collect(),
@@ -259,7 +259,7 @@ impl Controller {
         let mut ready: Vec<MachineId> = ready.map(|route| route.machine).collect();
         ready.sort();
         self.state.status_inputs = is_complete.then_some(inputs);
-        Some(RouteStatus { is_level_5, ready, exposed_ports, payers: self.payers(view), https_port: None })
+        Some(RouteStatus { feature_level, ready, exposed_ports, payers: self.payers(view), https_port: None })
     }
 
     async fn exposed_port(&mut self, machine: MachineId, image: Option<Digest>) -> Option<u16> {

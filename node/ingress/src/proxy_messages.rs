@@ -26,7 +26,7 @@ pub(crate) struct ProxySettings {
 /// The inputs that change independently of the routes.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RouteStatus {
-    pub is_level_5: bool,
+    pub feature_level: u32,
     /// Sorted.
     pub ready: Vec<MachineId>,
     /// The ports that the images of local machines expose.

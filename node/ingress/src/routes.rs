@@ -6,7 +6,8 @@ use std::sync::Arc;
 use fabric::human::with_causes;
 use fabric::model::{BasicUser, Name, RouteOptions, wildcard_of};
 use fabric::{MachineId, NodeId};
-use raft_store::feed::{DORMANT_MACHINE, IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX};
+use raft_store::feed::{DORMANT_MACHINE, IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX, route_options_text};
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use raft_store::state::CertificateRecord;
 use smartnode_http_proxy::certificates::Certificate;
 use smartnode_http_proxy::limits::APP_WAIT_TIMEOUT;
@@ -16,7 +17,7 @@ use smartnode_http_proxy::rules;
 use smartnode_http_proxy::table::{MachinePort, Table, Target, VirtualHost};
 
 use crate::coverage::Coverage;
-use crate::site_routes::{REMOTE_NODE, options_text, routes_without_primary, site_routes};
+use crate::site_routes::{REMOTE_NODE, routes_without_primary, site_routes};
 
 /// Bounds the hashes that one request can be checked against.
 const PASSWORD_LISTS_MAX: usize = 4;
@@ -32,11 +33,16 @@ pub(crate) struct TableBuilder {
     coverage: Coverage,
     /// When each app's route last had a ready machine, by host and path.
     apps_ready_ms: BTreeMap<(String, String), u64>,
-    /// Omits the redirects that 0.5 nodes do not send, and that routes cannot yet turn off.
-    pub is_level_5: bool,
+    /// 0 until this node has read the ledger, which selects the current rules.
+    pub feature_level: u32,
 }
 
 impl TableBuilder {
+    /// Whether to omit the redirects that 0.5 nodes do not send, and that routes cannot yet turn off.
+    fn is_level_5(&self) -> bool {
+        self.feature_level == 5
+    }
+
     /// Builds the table for the time `now_ms`.
     pub(crate) fn build(
         &mut self,
@@ -48,7 +54,7 @@ impl TableBuilder {
         self.read_certificates(&config.certificates);
         self.coverage.update(&config.certificates);
         let mut hosts: BTreeMap<String, VirtualHost> = BTreeMap::new();
-        let options = parse_options(config, self.is_level_5);
+        let options = parse_options(config, self.is_level_5());
         let app_groups = config.options.iter().filter(|group| group.text.starts_with(ROUTE_APP_PREFIX));
         let app_routes: BTreeSet<u32> = app_groups.flat_map(|group| group.routes.iter().copied()).collect();
         for ((route, options), at) in config.routes.iter().zip(&options).zip(0..) {
@@ -124,6 +130,7 @@ impl TableBuilder {
             metrics: metrics.for_domain(&route.host),
             tenant: route.tenant.as_str().into(),
             requires_login: config.logins.binary_search(&LoginV1(exact.0, exact.1)).is_ok(),
+            has_legacy_auth: (1..SAFE_DEFAULTS_LEVEL).contains(&self.feature_level),
             billable_requests: metrics.billing_counter(&route.tenant, &route.host),
             name: route.host.clone(),
             ..VirtualHost::default()
@@ -132,10 +139,10 @@ impl TableBuilder {
 
     fn select_certificate(&self, tenant: &Name, host: &str, now_ms: u64) -> Option<&CertificateRecord> {
         let has_record = |name: String| self.certificates.contains_key(&(tenant.clone(), name));
-        let applies = !self.is_level_5 || has_record(host.to_owned()) || wildcard_of(host).is_some_and(has_record);
+        let applies = !self.is_level_5() || has_record(host.to_owned()) || wildcard_of(host).is_some_and(has_record);
         // Workers have no keys. They keep the behaviour of 0.5 until routes can have `allow-http`.
         let has_key = |record: &CertificateRecord| record.certificate.as_ref().is_some_and(|it| it.key.is_some());
-        self.coverage.select(tenant, host, now_ms).filter(|record| applies && (!self.is_level_5 || has_key(record)))
+        self.coverage.select(tenant, host, now_ms).filter(|record| applies && (!self.is_level_5() || has_key(record)))
     }
 
     fn parsed(&self, record: &CertificateRecord) -> Option<&Certificate> {
@@ -184,8 +191,8 @@ fn parse_options(config: &IngressView, is_level_5: bool) -> Vec<Arc<RouteOptions
     let mut all: Vec<Arc<RouteOptions>> = std::iter::repeat_n(Arc::default(), config.routes.len()).collect();
     for group in &config.options {
         // The ledger has validated the text. Options that this version cannot read may restrict access.
-        let mut options =
-            RouteOptions::parse(options_text(&group.text)).unwrap_or_else(|_| smartnode_http_proxy::policy::deny_all());
+        let mut options = RouteOptions::parse(route_options_text(&group.text))
+            .unwrap_or_else(|_| smartnode_http_proxy::policy::deny_all());
         options.no_slash_redirect |= is_level_5 && options.strip_prefix;
         let options = Arc::new(options);
         for at in &group.routes {
@@ -314,9 +321,21 @@ mod tests {
             let tls = |host: &str| table.find(host).map(|it| (it.key.is_some(), it.requires_https)).unwrap();
             assert_eq!(["a.c.test", "c.test", "x.d.test"].map(tls), [(has_key, true); 3]);
             assert_eq!(["y.d.test", "foreign.test"].map(tls), [(false, false); 2]);
-            let mut mixed = TableBuilder { is_level_5: true, ..TableBuilder::default() };
+            let mut mixed = TableBuilder { feature_level: 5, ..TableBuilder::default() };
             let mixed = mixed.build(&config, &IngressMetrics::default(), (now_ms, None), |_, _| true);
             assert_eq!(mixed.hosts["a.c.test"].is_https_only(), has_key);
+        }
+    }
+
+    #[test]
+    fn login_requires_https_unless_the_upgrade_is_held() {
+        let routes = vec![route(1, "a.example", "", Some(1))];
+        let logins = vec![LoginV1(routes[0].tenant.clone(), "a.example".to_owned())];
+        let config = IngressView { routes, logins, ..IngressView::default() };
+        for (feature_level, expected) in [(0, true), (6, false), (SAFE_DEFAULTS_LEVEL, true)] {
+            let mut builder = TableBuilder { feature_level, ..TableBuilder::default() };
+            let table = builder.build(&config, &IngressMetrics::default(), (0, None), |_, _| true);
+            assert_eq!(table.hosts["a.example"].credentials_need_https("/"), expected, "{feature_level}");
         }
     }
 

@@ -2,7 +2,7 @@
 
 use fabric::model::{Name, RouteOptions};
 use fabric::{Digest, MachineId, NodeId};
-use raft_store::feed::{IngressRoute, IngressView, ROUTE_APP_PREFIX};
+use raft_store::feed::{IngressRoute, IngressView, route_options_text};
 use raft_store::state::{ROUTE_LACKS_PRIMARY, ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
 
 /// No key hashes to this id.
@@ -33,12 +33,6 @@ impl SiteRoute {
     }
 }
 
-/// The options of a route, without its sites and [`ROUTE_APP_PREFIX`].
-pub(crate) fn options_text(text: &str) -> &str {
-    let text = text.strip_prefix(ROUTE_APP_PREFIX).unwrap_or(text);
-    text.split_once(ROUTE_SITES_SEPARATOR).map_or(text, |(options, _)| options)
-}
-
 /// The routes whose application needs a primary at a site that is unreachable.
 pub(crate) fn routes_without_primary(view: &IngressView) -> impl Iterator<Item = &IngressRoute> {
     let is_marked = |text: &str| {
@@ -53,7 +47,7 @@ pub(crate) fn site_routes(view: &IngressView) -> Vec<(SiteRoute, usize, u8)> {
     let mut found = Vec::new();
     for group in &view.options {
         let Some((_, sites)) = group.text.split_once(ROUTE_SITES_SEPARATOR) else { continue };
-        let protections = RouteOptions::parse(options_text(&group.text)).unwrap_or_default().protections();
+        let protections = RouteOptions::parse(route_options_text(&group.text)).unwrap_or_default().protections();
         for at in group.routes.iter().map(|at| *at as usize) {
             let Some(IngressRoute { tenant, host, path, .. }) = view.routes.get(at) else { continue };
             for (site, rank) in sites.split(' ').filter(|site| *site != ROUTE_LACKS_PRIMARY).zip(1..=u8::MAX) {

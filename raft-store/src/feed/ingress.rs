@@ -64,6 +64,12 @@ pub struct LoginV1(pub Name, pub String);
 /// Precedes the options of a route to an app's machine.
 pub const ROUTE_APP_PREFIX: char = '\u{1}';
 
+/// The [`RouteOptions`] in [`RouteOptionsV1::text`], without the app marker and the sites.
+pub fn route_options_text(text: &str) -> &str {
+    let text = text.strip_prefix(ROUTE_APP_PREFIX).unwrap_or(text);
+    text.split_once(ROUTE_SITES_SEPARATOR).map_or(text, |(options, _)| options)
+}
+
 /// Route options, stored once for the routes that have them. Requires feature level 5.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RouteOptionsV1 {
@@ -82,10 +88,7 @@ records!(IngressRoutesV1 = (132, 1), RouteOptionsV1 = (760, 1), RouteLevelV1 = (
 
 /// Encodes a [`RouteLevelV1`] if any of these options come from a ledger of feature level 6, which names all sources.
 pub(super) fn level_frame<'a>(mut options: impl Iterator<Item = &'a String>) -> Option<Vec<u8>> {
-    let has_source = options.any(|text| {
-        let mut parts = text.trim_start_matches(ROUTE_APP_PREFIX).split(ROUTE_SITES_SEPARATOR);
-        parts.next().and_then(RouteSource::in_options).is_some()
-    });
+    let has_source = options.any(|text| RouteSource::in_options(route_options_text(text)).is_some());
     has_source.then(|| wire::encode(&RouteLevelV1(ROUTE_SOURCE_LEVEL)))
 }
 

@@ -104,7 +104,7 @@ pub struct RouteOptions {
     pub buffer: bool,
     /// `None` uses the ingress's default.
     pub keep_alive: Option<KeepAlive>,
-    /// Serves plain HTTP instead of redirecting to HTTPS.
+    /// Serves plain HTTP instead of redirecting to HTTPS, even with a certificate, a password or a login.
     pub allow_http: bool,
     /// `None` accepts any certificate.
     pub verify: Option<BackendVerify>,
@@ -144,6 +144,11 @@ impl RouteOptions {
     #[inline]
     pub fn is_from_loopback(&self) -> bool {
         self.source != Some(RouteSource::Network)
+    }
+
+    /// Whether clients send a password or another service's session with their requests.
+    pub fn authenticates(&self) -> bool {
+        !self.basic_auth.is_empty() || self.forward_auth.is_some()
     }
 
     /// The names of the options that keep requests from a machine. Linked sites exchange them.

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use fabric::human;
 use fabric::model::host_matches;
+use fabric::{human, server_names};
 use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
-use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
 
@@ -59,15 +58,6 @@ fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ChainError> {
     X509Certificate::from_der(der).map(|(_, certificate)| certificate).map_err(|_| ChainError::Malformed)
 }
 
-fn dns_names(certificate: &X509Certificate<'_>) -> Vec<String> {
-    let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let names = extension.value.general_names.iter().filter_map(|name| match name {
-        GeneralName::DNSName(name) if name.bytes().all(|it| it.is_ascii_graphic()) => Some(name.to_ascii_lowercase()),
-        _ => None,
-    });
-    names.collect()
-}
-
 impl Chain {
     pub fn from_pem(text: &str) -> Result<Self, ChainError> {
         let der = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>()?;
@@ -76,7 +66,7 @@ impl Chain {
         let usage = leaf.extended_key_usage().ok().flatten();
         Ok(Chain {
             der,
-            names: dns_names(&leaf),
+            names: server_names(&first),
             issuer: leaf.issuer().to_string().chars().filter(|it| !it.is_control()).take(ISSUER_CHARS_MAX).collect(),
             not_before_ms: unix_ms(leaf.validity().not_before),
             not_after_ms: unix_ms(leaf.validity().not_after),

@@ -13,7 +13,7 @@ use crate::limits::*;
 use crate::login::{AuthCheckV1, AuthVerdictV1};
 
 const AUTH_HOST: &str = "auth.example.org";
-const FORWARD_AUTH: &str = "forward-auth=http://auth.example.org/check?a=b auth-header=Remote-User";
+const FORWARD_AUTH: &str = "forward-auth=http://auth.example.org/check?a=b auth-header=Remote-User allow-http";
 const OTHERS_ONLY: &str = "allow=198.51.100.0/24";
 
 /// Machine 0 echoes requests. Connections to machine 1 go to the test.
@@ -109,8 +109,13 @@ fn expect(response: &str, status: &str, parts: &[&str]) {
     assert!(&response[9..12] == status && parts.iter().all(|it| response.to_lowercase().contains(it)), "{response}");
 }
 
-fn user(name: &str, password: &str) -> String {
+fn https_user(name: &str, password: &str) -> String {
     format!("basic-auth={name}:{}", bcrypt::hash_with_salt(password, 4, [7; 16]).unwrap())
+}
+
+/// A user who may log in over the plain connections of these tests.
+fn user(name: &str, password: &str) -> String {
+    https_user(name, password) + " allow-http"
 }
 
 fn basic(credentials: &str) -> String {
@@ -160,8 +165,8 @@ async fn rules_cover_every_spelling_of_their_path() {
 
 #[tokio::test(start_paused = true)]
 async fn request_must_pass_the_rules_of_all_machines() {
-    let (old, new) = (user("ann", "a") + " " + &user("bob", "b"), user("ann", "a") + " allow=192.0.2.0/24");
-    let ingress = Ingress::new(&[("", ""), ("", &(old + " rate=3/h")), ("", &(new + " rate=3/h"))]);
+    let (old, new) = (https_user("ann", "a") + " " + &user("bob", "b"), user("ann", "a") + " allow=192.0.2.0/24");
+    let ingress = Ingress::new(&[("", "allow-http"), ("", &(old + " rate=3/h")), ("", &(new + " rate=3/h"))]);
     expect(&ingress.get_from("198.51.100.1", "/", &basic("ann:a")).await, "403", &[]);
     for (credentials, status) in [("", "401"), ("bob:b", "401"), ("ann:a", "200"), ("ann:a", "429")] {
         expect(&ingress.get("/", &basic(credentials)).await, status, &[]);
@@ -271,7 +276,7 @@ async fn service_must_be_a_route_of_the_same_tenant() {
     let changes: [fn(&mut VirtualHost); 3] =
         [|it| it.tenant = "other".into(), |it| it.requires_login = true, |it| it.paths.clear()];
     for change in changes {
-        let ingress = Ingress::new(&[("", FORWARD_AUTH), ("/a", "forward-auth=http://unknown.example")]);
+        let ingress = Ingress::new(&[("", FORWARD_AUTH), ("/a", "forward-auth=http://unknown.example allow-http")]);
         ingress.edit(|table| table.default_host = Some(HOST.into()));
         ingress.edit_host(AUTH_HOST, change);
         expect(&ingress.get("/", "").await, "503", &[]);
@@ -282,7 +287,7 @@ async fn service_must_be_a_route_of_the_same_tenant() {
 
 #[tokio::test(start_paused = true)]
 async fn unknown_hosts_use_the_default_domain_and_its_rules() {
-    let (ingress, health) = (Ingress::new(&[("", ""), ("/admin", OTHERS_ONLY)]), crate::gateway::HEALTH_PATH);
+    let (ingress, health) = (Ingress::new(&[("", "allow-http"), ("/admin", OTHERS_ONLY)]), crate::gateway::HEALTH_PATH);
     let fetch = async |request: String| send(&mut ingress.connect("192.0.2.7"), &request).await;
     for request in [get("192.0.2.1", health), get("[2001:db8::1]:80", health), format!("GET {health} HTTP/1.0\r\n\r\n")]
     {
@@ -304,6 +309,76 @@ async fn https_domain_serves_plain_http_only_where_allowed() {
         ingress.edit(|table| table.https_port = port);
         expect(&ingress.get("/", "X-Forwarded-Proto: https\r\n").await, status, &[]);
         expect(&ingress.get("/crl", "").await, "200", &[]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn credentials_are_refused_over_plain_http_without_a_certificate() {
+    let password = https_user("ann", "a");
+    let forward = "forward-auth=http://auth.example.org/check";
+    let ingress = Ingress::new(&[("", ""), ("/admin", &password), ("/wiki", forward), ("/lan", &user("ann", "a"))]);
+    let header = basic("ann:a");
+    for (port, status) in [(None, "503"), (Some(443), "301")] {
+        ingress.edit(|table| table.https_port = port);
+        for path in ["/admin", "/ADMIN", "/lan/../admin", "/wiki"] {
+            expect(&ingress.get(path, &header).await, status, &[]);
+        }
+        for path in ["/", "/lan"] {
+            expect(&ingress.get(path, &header).await, "200", &[]);
+        }
+    }
+    assert!(ingress.service.lock().await.is_empty());
+    for (scheme, status) in
+        [("X-Forwarded-Proto: https\r\n", "200"), ("X-Forwarded-Proto: http\r\n", "301"), ("", "503")]
+    {
+        expect(&ingress.get_from("10.0.0.1", "/admin", &format!("{header}{scheme}")).await, status, &[]);
+    }
+    ingress.edit_host(HOST, |vhost| vhost.has_legacy_auth = true);
+    expect(&ingress.get("/admin", &header).await, "200", &[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn login_form_is_served_over_plain_http_only_if_a_route_allows_it() {
+    for (options, page, form) in [("", "301", "301"), ("allow-http", "401", "200")] {
+        let ingress = Ingress::new(&[("/app", options), ("/other", "")]);
+        ingress.edit(|table| table.https_port = Some(443));
+        ingress.edit_host(HOST, |vhost| vhost.requires_login = true);
+        expect(&ingress.get("/app", "").await, page, &[]);
+        expect(&ingress.get("/.smartnode/login?token", "").await, form, &[]);
+        expect(&ingress.get("/other", "").await, "301", &["location: https://shop.example.org/other\r"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn identity_headers_that_the_route_does_not_name_are_removed() {
+    let ingress = Ingress::new(&[("", FORWARD_AUTH), ("/public", "keep-header=Remote-Email")]);
+    let names = ["Remote-Groups", "Remote_Name", "Remote-Email", "X-Auth-Request-Groups", "X-authentik-username"];
+    let headers = names.map(|name| format!("{name}: forged\r\n")).concat() + "Remote-Control: mine\r\n";
+    let (response, check) = tokio::join!(ingress.get("/", &headers), ingress.decide("200 OK\r\nRemote-User: ann"));
+    assert!(!check.contains("x-original-uri"), "{check}");
+    for text in [response, check, ingress.get("/public", &headers).await] {
+        assert!(!text.contains("forged") && text.contains("mine"), "{text}");
+    }
+    let proxied = ingress.get_from("10.0.0.1", "/public", &headers).await;
+    expect(&proxied, "200", &["remote-email: forged"]);
+    assert_eq!(proxied.matches("forged").count(), 1, "{proxied}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn anonymous_request_is_also_checked_with_its_own_method() {
+    let ingress = Ingress::new(&[("", FORWARD_AUTH)]);
+    let request = format!("DELETE /public HTTP/1.1\r\nHost: {HOST}\r\n\r\n");
+    let delete = async || send(&mut ingress.connect("192.0.2.7"), &request).await;
+    for (second_verdict, status) in
+        [("401 Unauthorized", "401"), ("500 Failed", "503"), ("202 Accepted", "200"), ("405 Method Not Allowed", "200")]
+    {
+        let decide = async { [ingress.decide("202 Accepted").await, ingress.decide(second_verdict).await] };
+        let (response, [first, second]) = tokio::join!(delete(), decide);
+        assert!(first.starts_with("get /check") && second.starts_with("delete /check"), "{first}{second}");
+        expect(&response, status, &[]);
+    }
+    for (only_verdict, status) in [("202 Accepted\r\nRemote-User: ann", "200"), ("405 Method Not Allowed", "405")] {
+        expect(&tokio::join!(delete(), ingress.decide(only_verdict)).0, status, &[]);
     }
 }
 

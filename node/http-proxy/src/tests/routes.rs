@@ -118,9 +118,10 @@ async fn sticky_client_keeps_its_machine_while_that_is_ready() {
 async fn only_open_paths_and_preflights_pass_the_login() {
     let world = world(&[Behavior::Responds]);
     edit(&world.tables, |vhost| vhost.requires_login = true);
+    configure(&world.tables, "", "allow-http");
     let preflight = "Origin: http://b.example\r\nAccess-Control-Request-Method: PUT\r\n";
     assert!(request(&world, "OPTIONS /a", preflight).await.starts_with("HTTP/1.1 401"));
-    configure(&world.tables, "", "preflight open=/hooks");
+    configure(&world.tables, "", "preflight open=/hooks allow-http");
     for (line, headers, status) in
         [("OPTIONS /a", preflight, "200"), ("OPTIONS /a", "", "401"), ("GET /a", preflight, "401")]
     {

@@ -82,7 +82,7 @@ impl IngressServer {
                 && (node == crate::site_routes::REMOTE_NODE || status.ready.binary_search(&machine).is_ok())
         };
         let now_ms = KernelClock.wall().as_millis() as u64;
-        builder.is_level_5 = status.is_level_5;
+        builder.feature_level = status.feature_level;
         let mut table = builder.build(view, &self.metrics, (now_ms, status.https_port), is_ready);
         for vhost in table.hosts.values_mut() {
             vhost.account = self.context.budgets.account(payer(status, &vhost.tenant));

@@ -49,6 +49,5 @@ impl State {
     pub(super) fn convert_to_safe_defaults(&mut self) {
         apps::convert(self);
         machines::convert(self);
-        routes::convert(self);
     }
 }

@@ -1,9 +1,118 @@
-//! Safe defaults of existing routes.
+//! Safe defaults of existing routes: passwords and logins require HTTPS, unless the route has `allow-http`.
+
+use std::collections::BTreeSet;
+
+use fabric::model::{Name, RouteOptions, wildcard_of};
+use fabric::server_names_in_pem;
 
 use super::{State, UpgradeImpact};
+use crate::feed::{IngressRoute, IngressView, LoginV1, route_options_text};
+use crate::snapshot::CaKeys;
 
-pub(super) fn impacts(_state: &State) -> Vec<UpgradeImpact> {
-    Vec::new()
+/// The routes that accept credentials over plain HTTP now. A domain with a certificate already requires HTTPS.
+pub(super) fn impacts(state: &State) -> Vec<UpgradeImpact> {
+    if !state.settings.extension.ingress_ports.keys().any(|node| state.nodes.contains_key(node)) {
+        return Vec::new();
+    }
+    let view = IngressView::from_state(state, (0, 0), CaKeys::Without);
+    let certified = certified_names(state);
+    let has_certificate = |tenant: &Name, host: &str| {
+        let mut names = wildcard_of(host).into_iter().chain([host.to_owned()]);
+        names.any(|name| certified.contains(&(tenant.clone(), name)))
+    };
+    let mut impacts = BTreeSet::new();
+    for (route, options) in view.routes.iter().zip(options_by_route(&view)) {
+        if options.allow_http {
+            continue;
+        }
+        let mut hosts = hosts_with_login(&view, route);
+        if options.authenticates() {
+            hosts.push(&route.host);
+        }
+        hosts.retain(|host| !has_certificate(&route.tenant, host));
+        impacts.extend(hosts.into_iter().map(|host| impact(route, host)));
+    }
+    impacts.into_iter().collect()
 }
 
-pub(super) fn convert(_state: &mut State) {}
+fn impact(route: &IngressRoute, host: &str) -> UpgradeImpact {
+    let IngressRoute { tenant, path, .. } = route;
+    UpgradeImpact {
+        resource: format!("route {tenant}/{host}{path}"),
+        change: "its password or login requires HTTPS, but the domain has no certificate".to_owned(),
+        hint: format!(
+            "smartnode --tenant {tenant} certificate add '{host}' --cert chain.pem --key key.pem \
+             (or add allow-http to the route)"
+        ),
+    }
+}
+
+/// The names that each tenant has a certificate for, including wildcards.
+fn certified_names(state: &State) -> BTreeSet<(Name, String)> {
+    let mut certified = BTreeSet::new();
+    for record in state.certificates.values() {
+        let Some(certificate) = &record.certificate else { continue };
+        let further = if record.is_uploaded { server_names_in_pem(&certificate.chain) } else { Vec::new() };
+        let names = further.into_iter().chain([record.domain.clone()]);
+        certified.extend(names.map(|name| (record.tenant.clone(), name)));
+    }
+    certified
+}
+
+fn options_by_route(view: &IngressView) -> Vec<RouteOptions> {
+    let mut all = vec![RouteOptions::default(); view.routes.len()];
+    for group in &view.options {
+        let Ok(options) = RouteOptions::parse(route_options_text(&group.text)) else { continue };
+        for at in &group.routes {
+            all[*at as usize] = options.clone();
+        }
+    }
+    all
+}
+
+/// The names with a login that the route serves. A wildcard serves those without a route of their own.
+fn hosts_with_login<'a>(view: &'a IngressView, route: &IngressRoute) -> Vec<&'a str> {
+    let is_served = |host: &str| {
+        let is_below_wildcard = wildcard_of(host).is_some_and(|wildcard| wildcard == route.host);
+        host == route.host || (is_below_wildcard && view.routes.iter().all(|other| other.host != host))
+    };
+    let logins = view.logins.iter().filter(|LoginV1(tenant, host)| *tenant == route.tenant && is_served(host));
+    logins.map(|LoginV1(_, host)| host.as_str()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::{MachineOptions, MachineSpec};
+
+    use crate::command::{CertificateCommand, Command, Policy, TenantPolicyCommand};
+    use crate::state::tests::*;
+
+    #[test]
+    fn only_routes_that_take_credentials_over_plain_http_are_listed() {
+        let mut world = World::at_level(6);
+        let password = format!("basic-auth=ann:$2b$04${}", "a".repeat(53));
+        let domains = vec![
+            "public.example rate=1/s".to_owned(),
+            format!("public.example/admin {password}"),
+            format!("lan.example {password} allow-http"),
+            format!("a.secure.example {password}"),
+            "forward.example forward-auth=http://public.example/check".to_owned(),
+            "login.example".to_owned(),
+            "login.example/crl allow-http".to_owned(),
+            "*.wild.example".to_owned(),
+        ];
+        world.create(1, MachineSpec { options: MachineOptions { domains, ..MachineOptions::default() }, ..spec(GIB) });
+        for host in ["login.example", "a.wild.example", "unrouted.example"] {
+            world.ok(put_policy("default", host, Policy::IngressLogin));
+        }
+        let upload = CertificateCommand::Upload(Box::new(certificate(1)));
+        world.ok(certificate_command("default", "*.secure.example", upload));
+        assert!(super::impacts(&world.state).is_empty(), "no node has an ingress");
+
+        let ports = TenantPolicyCommand::IngressPorts { node: node_id(1), ports: vec![80, 443] };
+        world.ok(Command::TenantPolicy(Box::new(ports)));
+        let listed: Vec<String> = super::impacts(&world.state).into_iter().map(|impact| impact.resource).collect();
+        let expected = ["a.wild.example", "forward.example", "login.example", "public.example/admin"];
+        assert_eq!(listed, expected.map(|route| format!("route default/{route}")));
+    }
+}
