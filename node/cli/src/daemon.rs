@@ -23,6 +23,7 @@ use smartnode_settings::config::{
     LOG_FILE, LogFormat, NodeArgs, NodeOptions, RESTARTED_ENV, StartMode, is_member, text,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_settings::ingress::{AcmeDirectory, LETS_ENCRYPT};
 use smartnode_settings::units;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
@@ -35,7 +36,7 @@ use super::logfile::{self, LogFile};
 use super::output;
 use super::progress::Progress;
 use super::session::{is_locked, local_token};
-use super::stdin::read_join_token;
+use super::stdin::{ask, is_interactive, read_join_token};
 use super::systemd_unit::start::{self as unit, DaemonPaths};
 
 /// Set in a background daemon's environment to make it detach from the terminal.
@@ -160,7 +161,7 @@ impl JoinArgs {
 
 /// `init`, `join` and `start`.
 pub(crate) fn run(global: &Global, run: DaemonLaunch, daemon: Daemon) -> Result<()> {
-    let options = NodeOptions::resolve(&global.place, run.node)?;
+    let options = resolve_options(global, run.node, &run.mode, || ask_for_lets_encrypt(global))?;
     let warnings = (daemon.warnings)(&options);
     if run.detach || run.systemd {
         for warning in warnings.iter().filter(|_| !global.quiet) {
@@ -185,6 +186,38 @@ pub(crate) fn run(global: &Global, run: DaemonLaunch, daemon: Daemon) -> Result<
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(worker_threads()).enable_all().build()?;
     let mode = if is_restarted() { StartMode::Start { peers: Vec::new() } } else { run.mode };
     runtime.block_on((daemon.run)(options, mode))
+}
+
+/// Resolves the options. If they create a cluster with an ingress but name no CA, offers Let's Encrypt.
+fn resolve_options(
+    global: &Global,
+    flags: NodeArgs,
+    mode: &StartMode,
+    accepts_lets_encrypt: impl FnOnce() -> Result<bool>,
+) -> Result<NodeOptions> {
+    let options = NodeOptions::resolve(&global.place, flags.clone())?;
+    let is_new_cluster = matches!(mode, StartMode::Init { .. }) && !is_restarted() && !is_member(&options.data_dir);
+    let lacks_ca = options.ingress.0.is_some() && options.acme.directory == AcmeDirectory::Inherited;
+    if !is_new_cluster || !lacks_ca || !accepts_lets_encrypt()? {
+        return Ok(options);
+    }
+    let flags = NodeArgs { acme_directory: Some(LETS_ENCRYPT.to_owned()), ..flags };
+    Ok(NodeOptions::resolve(&global.place, flags)?)
+}
+
+/// `--yes` skips the question, because it must not accept a third party's terms.
+fn ask_for_lets_encrypt(global: &Global) -> Result<bool> {
+    if global.yes || !is_interactive() {
+        return Ok(false);
+    }
+    output::print_diagnostic(
+        "Let's Encrypt issues free HTTPS certificates. Terms: https://letsencrypt.org/repository/",
+    );
+    let is_accepted = ask("Accept these terms, and get certificates for all domains from Let's Encrypt")?;
+    if !is_accepted {
+        output::print_diagnostic("hint: to enable it later, start a node with --acme-directory letsencrypt");
+    }
+    Ok(is_accepted)
 }
 
 fn is_restarted() -> bool {
@@ -252,6 +285,10 @@ fn spawn_detached(global: &Global, options: &NodeOptions, start: &StartMode) -> 
     // arguments.
     if let StartMode::Join { token, .. } = start {
         command.env("SMARTNODE_TOKEN", token);
+    }
+    // The user may have chosen the CA at the prompt, so that the arguments lack it.
+    if let AcmeDirectory::Url(url) = &options.acme.directory {
+        command.env("SMARTNODE_ACME_DIRECTORY", url);
     }
     command.env(DETACHED_ENV, "1").stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
     let child = command.spawn()?;
@@ -467,6 +504,24 @@ mod tests {
         let accepts = |file, is_restart| check_unsaved_options(&zone(Some("a")), &zone(file), is_restart).is_ok();
         assert!(accepts(None, false) && accepts(Some("a"), true));
         assert!(!accepts(Some("b"), false) && !accepts(None, true));
+    }
+
+    #[test]
+    fn lets_encrypt_is_offered_only_for_a_new_ingress_without_a_ca() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut global = Global::from_flags(&[]);
+        global.place.data_dir = Some(directory.path().into());
+        let init = StartMode::Init { default_copies: 0 };
+        let ingress = NodeArgs { ingress: "80,443".parse().ok(), ..NodeArgs::default() };
+        let answered = |answer| resolve_options(&global, ingress.clone(), &init, || Ok(answer)).unwrap().acme.directory;
+        assert_eq!(answered(true), AcmeDirectory::Url(LETS_ENCRYPT.to_owned()));
+        assert_eq!(answered(false), AcmeDirectory::Inherited);
+
+        let declined = NodeArgs { acme_directory: Some("off".to_owned()), ..ingress.clone() };
+        let start = StartMode::Start { peers: vec![] };
+        for (flags, mode) in [(NodeArgs::default(), &init), (declined, &init), (ingress.clone(), &start)] {
+            resolve_options(&global, flags, mode, || panic!("the user was asked")).unwrap();
+        }
     }
 
     #[test]

@@ -111,11 +111,18 @@ pub(crate) fn confirm(question: &str) -> Result<(), CliError> {
         return Err(CliError::new(Exit::Usage, "cannot prompt for confirmation: stdin is not a terminal")
             .hint("pass --yes to confirm"));
     }
+    if ask(question)? { Ok(()) } else { Err(CliError::new(Exit::Failed, "cancelled; nothing was changed")) }
+}
+
+/// Asks a question whose default answer is no.
+pub(crate) fn ask(question: &str) -> Result<bool, CliError> {
     output::print_prompt(&format!("{question}? [y/N] "));
-    match read_stdin_line()?.to_ascii_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CliError::new(Exit::Failed, "cancelled; nothing was changed")),
-    }
+    Ok(matches!(read_stdin_line()?.to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
+/// Whether a user can see and answer a question. A background job would be suspended if it read from its terminal.
+pub(crate) fn is_interactive() -> bool {
+    io::stderr().is_terminal() && nix::unistd::tcgetpgrp(io::stdin()) == Ok(nix::unistd::getpgrp())
 }
 
 /// Reads a join token from standard input. A piped token may be wrapped over several lines. From a terminal, only one

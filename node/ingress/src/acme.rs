@@ -10,6 +10,7 @@ mod order;
 mod origin;
 mod provider;
 mod rfc2136;
+mod server;
 mod settings;
 mod subject;
 #[cfg(test)]
@@ -24,9 +25,10 @@ use fabric::model::Name;
 use fabric::{Backoff, NewEvent, Refusal};
 use raft_store::command::CertificateCommand;
 use raft_store::feed::IngressView;
+use raft_store::state::Topic;
 use smartnode_cluster::Cluster;
 use smartnode_settings::config::NodeOptions;
-use smartnode_settings::ingress::Acme;
+use smartnode_settings::ingress::{AcmeDirectory, AcmeOptions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -38,6 +40,8 @@ use self::failure::{OrderError, throttle_pause};
 use self::order::Order;
 use self::origin::Origin;
 use self::provider::find_provider;
+use self::server::Acme;
+pub(crate) use self::server::share_server;
 use self::settings::Settings;
 use self::subject::Subject;
 use crate::coverage::Coverage;
@@ -57,8 +61,8 @@ type Due<'a> = BTreeMap<&'a Name, Vec<&'a str>>;
 /// Why a node that starts with these options cannot use its `--acme-config`.
 pub fn acme_config_warning(options: &NodeOptions) -> Option<String> {
     let path = options.saved.extension.acme_config.as_deref().filter(|path| *path != "off")?;
-    if options.acme.is_none() || options.ingress.0.is_none() {
-        return Some("--acme-config has no effect without both --ingress and --acme-directory".to_owned());
+    if options.acme.directory == AcmeDirectory::Off || options.ingress.0.is_none() {
+        return Some("--acme-config has no effect without --ingress, or with --acme-directory off".to_owned());
     }
     Some(match Settings::load(path.as_ref()) {
         Ok(settings) => format!("DNS hook {} in {path} is missing or not executable", settings.unusable_hook()?),
@@ -66,8 +70,37 @@ pub fn acme_config_warning(options: &NodeOptions) -> Option<String> {
     })
 }
 
+/// Orders certificates while this node has an ACME server, and starts over when that changes. Runs until dropped.
+pub(crate) async fn run(ingress: &Ingress, options: AcmeOptions, config: watch::Receiver<Arc<IngressView>>) {
+    let ledger = ingress.cluster.ledger();
+    let mut changes = ledger.watch(&[Topic::Settings]);
+    let selected = || {
+        ledger
+            .read(|state| server::select(&options, state.settings.extension.acme_default.as_ref().map(|it| &it.server)))
+    };
+    loop {
+        let current = selected();
+        let replaced = async {
+            while selected() == current {
+                if changes.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        match current.clone() {
+            Some(acme) => tokio::select! {
+                biased;
+                () = replaced => {}
+                () = order_due(ingress, acme, config.clone()) => {}
+            },
+            None => replaced.await,
+        }
+        *ingress.has_invalid_acme_config.lock() = false;
+    }
+}
+
 /// Orders due certificates one at a time, round-robin over tenants, until dropped.
-pub(crate) async fn run(ingress: &Ingress, acme: Acme, mut config: watch::Receiver<Arc<IngressView>>) {
+async fn order_due(ingress: &Ingress, acme: Acme, mut config: watch::Receiver<Arc<IngressView>>) {
     let mut issuer = Issuer::new(ingress.cluster.clone(), acme);
     loop {
         let current = config.borrow_and_update().clone();

@@ -29,8 +29,11 @@ fn pending_reason(state: &State, domain: &str, record: Option<&CertificateRecord
              (or with --acme-config, for names in smartnode domain list)"
         }
         Some(record) if record.last_error.is_some() => "order failed; waiting for an ingress node to repeat it",
+        _ if state.acme_accounts.is_empty() && settings.acme_default.is_some() => {
+            "no ACME account yet; a voter must run with --ingress, and reach the ACME server"
+        }
         _ if state.acme_accounts.is_empty() => {
-            "no ACME account yet; a voter must run with --ingress and --acme-directory, and reach that server"
+            "no ACME account yet; start a voter with --ingress and --acme-directory letsencrypt"
         }
         _ => "waiting for an ingress node to place the order",
     };

@@ -15,7 +15,7 @@ use raft_store::ledger::Ledger;
 use raft_store::state::Topic;
 use smartnode_cluster::{Cluster, Health, sleep_or_shutdown, unready_machines};
 use smartnode_proxy::{ListenerV1, ProtocolV1, ProxyHandle, Section, encode_table};
-use smartnode_settings::ingress::{Acme, IngressPorts};
+use smartnode_settings::ingress::{AcmeOptions, IngressPorts};
 use smartnode_settings::traffic::TrafficOptions;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -59,11 +59,12 @@ impl Ingress {
         self: &Arc<Self>,
         proxy: Arc<ProxyHandle>,
         setting: IngressPorts,
-        acme: Option<Acme>,
+        acme: AcmeOptions,
         trusted: Vec<Subnet>,
         traffic: &TrafficOptions,
     ) -> Option<RunningIngress> {
         tokio::spawn(record_ports(self.cluster.clone(), setting.0.into_iter().flatten().collect()));
+        tokio::spawn(acme::share_server(self.cluster.clone(), acme.clone()));
         let _ = self.proxy.set(proxy.clone());
         let listener = |protocol, port: u16| ListenerV1 { protocol, address: (Ipv6Addr::UNSPECIFIED, port).into() };
         let listeners =
@@ -104,7 +105,7 @@ async fn record_ports(cluster: Cluster, ports: Vec<u16>) {
     }
 }
 
-async fn run(mut controller: Controller, acme: Option<Acme>, stop: CancellationToken) {
+async fn run(mut controller: Controller, acme: AcmeOptions, stop: CancellationToken) {
     let (ingress, proxy) = (controller.ingress.clone(), controller.proxy.clone());
     let (config_tx, config) = watch::channel(Arc::<IngressView>::default());
     let (current_tx, current) = oneshot::channel();
@@ -140,11 +141,11 @@ async fn watch_config(ledger: &Ledger, proxy: &ProxyHandle, config_tx: &watch::S
     }
 }
 
-/// Runs the ACME renewal loop if ACME is configured and this node is a voter.
-async fn order_certificates(ingress: &Ingress, acme: Option<Acme>, config: watch::Receiver<Arc<IngressView>>) {
-    match acme {
+/// Runs the ACME renewal loop if this node is a voter.
+async fn order_certificates(ingress: &Ingress, acme: AcmeOptions, config: watch::Receiver<Arc<IngressView>>) {
+    match ingress.cluster.role() {
         // Workers get no private keys from the ledger.
-        Some(acme) if ingress.cluster.role() == Role::Voter => acme::run(ingress, acme, config).await,
+        Role::Voter => acme::run(ingress, acme, config).await,
         _ => std::future::pending().await,
     }
 }

@@ -19,7 +19,7 @@ use thiserror::Error;
 
 use crate::admin_tls::AdminTls;
 use crate::cluster_file::{self, ClusterFile, SavedOptions, SavedOptionsExtension};
-use crate::ingress::{self, Acme, IngressPorts};
+use crate::ingress::{self, AcmeOptions, IngressPorts};
 use crate::traffic::{InvalidOption, TrafficArgs, TrafficOptions};
 use crate::units;
 
@@ -152,8 +152,9 @@ pub struct NodeArgs {
     #[arg(long, alias = "front-door", env = env_name("SMARTNODE_INGRESS", "SMARTNODE_FRONT_DOOR"),
         value_name = "HTTP,HTTPS", num_args = 0..=1, require_equals = true, default_missing_value = "80,443")]
     pub ingress: Option<IngressPorts>,
-    /// ACME directory URL for automatic TLS certificates; setting it accepts the provider's terms [default: off]
-    #[arg(long, env = "SMARTNODE_ACME_DIRECTORY", value_name = "URL")]
+    /// CA for automatic TLS certificates: letsencrypt, an ACME directory URL, or off; setting it accepts the CA's terms
+    /// [default: the cluster's CA, if any]
+    #[arg(long, env = "SMARTNODE_ACME_DIRECTORY", value_name = "CA")]
     pub acme_directory: Option<String>,
     /// Contact email address for the ACME account
     #[arg(long, env = "SMARTNODE_ACME_CONTACT", value_name = "ADDRESS")]
@@ -288,7 +289,7 @@ pub struct NodeOptions {
     /// The HTTP and HTTPS ports of the ingress.
     pub ingress: IngressPorts,
     /// The ACME server that issues domain certificates.
-    pub acme: Option<Acme>,
+    pub acme: AcmeOptions,
     /// Proxies whose forwarding headers the ingress trusts.
     pub trusted_proxies: Vec<Subnet>,
     pub traffic: TrafficOptions,
@@ -430,11 +431,11 @@ fn acme_config_path(path: &Path) -> Result<String, ConfigError> {
     if is_off(path) { Ok(ingress::OFF.to_owned()) } else { saved_path("acme_config", path) }
 }
 
-fn resolve_acme(saved: &SavedOptionsExtension) -> Result<Option<Acme>, ConfigError> {
-    let acme = Acme::from_options(saved.acme_directory.as_deref(), saved.acme_contact.as_deref())
+fn resolve_acme(saved: &SavedOptionsExtension) -> Result<AcmeOptions, ConfigError> {
+    let acme = AcmeOptions::parse(saved.acme_directory.as_deref(), saved.acme_contact.as_deref())
         .map_err(|error| ConfigError::Invalid { option: "acme_directory", message: error.to_string() })?;
     let config = saved.acme_config.as_ref().map(PathBuf::from).filter(|path| !is_off(path));
-    Ok(acme.map(|acme| Acme { config, ..acme }))
+    Ok(AcmeOptions { config, ..acme })
 }
 
 /// Converts a path to the absolute UTF-8 form in which it is saved.
@@ -479,6 +480,7 @@ impl NodeOptions {
         previous: SavedOptions,
     ) -> Result<Self, ConfigError> {
         let traffic = flags.traffic.or(file.traffic());
+        let acme_directory = flags.acme_directory.or(file.acme_directory).map(ingress::expand_acme_directory);
         let acme_config = flags.acme_config.or(file.acme_config).as_deref().map(acme_config_path).transpose()?;
         let flag_labels = if flags.labels.is_empty() { flags.all_labels } else { flags.labels };
         let labels = if flag_labels.is_empty() { file.labels } else { Some(flag_labels.into_iter().collect()) };
@@ -506,7 +508,7 @@ impl NodeOptions {
                 unprotected_sync_volumes: unprotected.or(extension.unprotected_sync_volumes),
                 admin_tls: admin_tls.or(extension.admin_tls),
                 ingress: flags.ingress.or(file.ingress).or(extension.ingress),
-                acme_directory: flags.acme_directory.or(file.acme_directory).or(extension.acme_directory),
+                acme_directory: acme_directory.or(extension.acme_directory),
                 acme_contact: flags.acme_contact.or(file.acme_contact).or(extension.acme_contact),
                 trusted_proxies: proxies.or(extension.trusted_proxies),
                 acme_config: acme_config.or(extension.acme_config),

@@ -15,13 +15,20 @@ const DEFAULT_PORTS: [u16; 2] = [80, 443];
 /// Disables an option that an earlier start saved.
 pub(crate) const OFF: &str = "off";
 
+/// The directory that `--acme-directory letsencrypt` stands for.
+pub const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+/// Limit for the ACME directory and contact, which the ledger stores.
+const ACME_TEXT_BYTES_MAX: usize = 2_048;
+
 /// An invalid ingress option.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionError {
     #[error("invalid ports {text:?}: expected HTTP,HTTPS (such as 80,443) or {OFF}")]
     Ports { text: String },
-    #[error("invalid ACME directory {directory:?}: expected an https:// URL")]
+    #[error("invalid ACME directory {directory:?}: expected letsencrypt, an https:// URL or {OFF}")]
     AcmeDirectory { directory: String },
+    #[error("the ACME directory or contact exceeds the limit of {ACME_TEXT_BYTES_MAX} bytes")]
+    AcmeLength,
     #[error("{count} proxies exceed the limit of {PROXIES_MAX}; specify subnets instead")]
     TooManyProxies { count: usize },
     #[error(transparent)]
@@ -79,38 +86,53 @@ impl From<IngressPorts> for String {
     }
 }
 
-/// The ACME server from which ingress nodes order certificates.
+/// The ACME server from which a node orders certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Acme {
-    /// URL of the server's directory.
-    pub directory: String,
+pub enum AcmeDirectory {
+    /// The cluster's default, if it has one.
+    Inherited,
+    Off,
+    Url(String),
+}
+
+/// A node's ACME options.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AcmeOptions {
+    pub directory: AcmeDirectory,
     /// Contact email address for the ACME account.
     pub contact: Option<String>,
     /// The file with DNS providers and an external account binding.
     pub config: Option<PathBuf>,
 }
 
-impl Acme {
-    /// Parses the options. `None` if the directory is unset or `off`.
-    ///
+impl AcmeOptions {
     /// # Errors
     /// Rejects plain HTTP to a remote host, which others could eavesdrop on.
-    pub fn from_options(directory: Option<&str>, contact: Option<&str>) -> Result<Option<Self>, OptionError> {
-        let Some(directory) = directory.filter(|directory| *directory != OFF) else { return Ok(None) };
-        let host = directory.strip_prefix("http://").map(|rest| rest.split(['/', '?']).next().unwrap_or_default());
-        let is_local = |host: &str| {
-            if host.contains('@') {
-                return false;
-            }
-            let host = host.rsplit_once(':').map_or(host, |(host, _)| host).trim_matches(['[', ']']);
-            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-        };
-        if !directory.starts_with("https://") && !host.is_some_and(is_local) {
-            return Err(OptionError::AcmeDirectory { directory: directory.to_owned() });
+    pub fn parse(directory: Option<&str>, contact: Option<&str>) -> Result<Self, OptionError> {
+        if directory.into_iter().chain(contact).any(|text| text.len() > ACME_TEXT_BYTES_MAX) {
+            return Err(OptionError::AcmeLength);
         }
-        let contact = contact.filter(|contact| *contact != OFF).map(str::to_owned);
-        Ok(Some(Acme { directory: directory.to_owned(), contact, config: None }))
+        let directory = match directory {
+            None => AcmeDirectory::Inherited,
+            Some(OFF) => AcmeDirectory::Off,
+            Some(url) if url.starts_with("https://") || is_local_http(url) => AcmeDirectory::Url(url.to_owned()),
+            Some(other) => return Err(OptionError::AcmeDirectory { directory: other.to_owned() }),
+        };
+        let contact = contact.filter(|contact| !contact.is_empty() && *contact != OFF).map(str::to_owned);
+        Ok(AcmeOptions { directory, contact, config: None })
     }
+}
+
+/// Replaces a CA's name by its URL, which is the only form that earlier versions can read from the saved options.
+pub(crate) fn expand_acme_directory(directory: String) -> String {
+    if directory == "letsencrypt" { LETS_ENCRYPT.to_owned() } else { directory }
+}
+
+fn is_local_http(url: &str) -> bool {
+    let Some(rest) = url.strip_prefix("http://") else { return false };
+    let authority = rest.split(['/', '?']).next().unwrap_or_default();
+    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host).trim_matches(['[', ']']);
+    !authority.contains('@') && (host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()))
 }
 
 /// Parses trusted proxies: addresses, subnets or `off`.
@@ -160,16 +182,17 @@ mod tests {
 
     #[test]
     fn acme_directory_requires_https_except_on_loopback() {
-        let parse = |directory| Acme::from_options(Some(directory), None).map(|acme| acme.is_some());
-        assert_eq!(
-            [parse("https://acme.example/dir"), parse("http://127.0.0.1:1/dir"), parse("off")],
-            [Ok(true), Ok(true), Ok(false)]
-        );
+        let parse = |directory| AcmeOptions::parse(Some(directory), None).map(|acme| acme.directory);
+        for url in ["https://acme.example/dir", "http://127.0.0.1:1/dir"] {
+            assert_eq!(parse(url), Ok(AcmeDirectory::Url(url.to_owned())));
+        }
+        assert_eq!(parse("off"), Ok(AcmeDirectory::Off));
         for bad in
             ["http://acme.example/dir", "acme.example", "http://localhost.example/", "http://localhost:1@a.example/"]
         {
             assert!(parse(bad).is_err(), "{bad}");
         }
-        assert_eq!(Acme::from_options(None, Some("a@example.org")), Ok(None));
+        assert_eq!(AcmeOptions::parse(None, Some("a@example.org")).unwrap().directory, AcmeDirectory::Inherited);
+        assert_eq!(AcmeOptions::parse(None, Some(&"a".repeat(ACME_TEXT_BYTES_MAX + 1))), Err(OptionError::AcmeLength));
     }
 }

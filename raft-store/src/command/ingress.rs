@@ -96,6 +96,16 @@ pub struct AcmeZoneV1 {
 }
 pub type AcmeZone = AcmeZoneV1;
 
+/// A node's ACME options, as far as other nodes can inherit them.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct AcmeServerV1 {
+    pub directory: String,
+    pub contact: Option<String>,
+    /// The node has a file with DNS providers or an external account, without which orders could fail.
+    pub needs_config: bool,
+}
+pub type AcmeServer = AcmeServerV1;
+
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum IngressCommandV1 {
     Certificate {
@@ -109,6 +119,8 @@ pub enum IngressCommandV1 {
     Account(AcmeAccount),
     /// Enables or disables DNS-01 challenges.
     Zone(Option<Box<AcmeZone>>),
+    /// Reports the sender's own ACME server, which may become the cluster's default. `None` means `off`.
+    Server(Option<Box<AcmeServer>>),
 }
 pub type IngressCommand = IngressCommandV1;
 
@@ -120,6 +132,8 @@ impl IngressCommandV1 {
             IngressCommandV1::Account(_) => "put-acme-account",
             IngressCommandV1::Zone(Some(_)) => "set-acme-dns",
             IngressCommandV1::Zone(None) => "delete-acme-dns",
+            IngressCommandV1::Server(Some(_)) => "set-acme-server",
+            IngressCommandV1::Server(None) => "delete-acme-server",
         }
     }
 
@@ -128,6 +142,7 @@ impl IngressCommandV1 {
         match self {
             IngressCommandV1::Zone(_) | IngressCommandV1::Certificate { command: DnsChallenge(_) | Retry, .. } => 5,
             IngressCommandV1::Certificate { command: Postpone { .. }, .. } => 6,
+            IngressCommandV1::Server(_) => crate::limits::SAFE_DEFAULTS_LEVEL,
             _ => 3,
         }
     }
@@ -138,6 +153,7 @@ impl IngressCommandV1 {
             IngressCommandV1::Certificate { tenant, domain, .. } => (Some(tenant), domain),
             IngressCommandV1::Account(account) => (None, &account.directory),
             IngressCommandV1::Zone(zone) => (None, zone.as_ref().map_or("", |zone| &zone.zone)),
+            IngressCommandV1::Server(server) => (None, server.as_ref().map_or("", |server| &server.directory)),
         }
     }
 }

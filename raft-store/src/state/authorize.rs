@@ -132,7 +132,7 @@ impl State {
                 IngressCommand::Certificate { tenant, command: request, .. } => {
                     request.is_from_tenant() && self.is_within(tenant, actor)
                 }
-                IngressCommand::Account(_) | IngressCommand::Zone(_) => false,
+                IngressCommand::Account(_) | IngressCommand::Zone(_) | IngressCommand::Server(_) => false,
             },
             // A command that names no secret, such as key rotation, is cluster-wide and denied to tenants.
             Secret(request) => request.qualified_name().is_some_and(|(tenant, _)| self.is_within(tenant, actor)),

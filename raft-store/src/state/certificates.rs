@@ -91,7 +91,7 @@ fn check_domain(domain: &str) -> Result<(), Refusal> {
         .hint(reason!(DomainExample)))
 }
 
-fn check_length(field: &str, text: &str, bytes_max: usize) -> Result<(), Refusal> {
+pub(super) fn check_length(field: &str, text: &str, bytes_max: usize) -> Result<(), Refusal> {
     if (1..=bytes_max).contains(&text.len()) {
         return Ok(());
     }
@@ -123,6 +123,7 @@ impl State {
             }
             IngressCommand::Account(account) => self.put_account(account),
             IngressCommand::Zone(zone) => self.set_acme_zone(zone.as_deref()),
+            IngressCommand::Server(server) => self.report_acme_server(node, server.as_deref()),
         }
     }
 

@@ -13,6 +13,7 @@
 
 mod access;
 mod acme;
+mod acme_default;
 mod acme_dns;
 mod alerts;
 mod architectures;
@@ -96,6 +97,7 @@ use fabric::{Digest, IdempotencyKey, MachineId, NodeId, Refusal, TokenId, Volume
 use imbl::{OrdMap, Vector};
 
 pub use access::*;
+pub use acme_default::AcmeDefault;
 pub use acme_dns::{AcmeDns, AcmeDnsV1, DnsChallengeV1};
 pub use alerts::*;
 pub use certificates::*;

@@ -77,6 +77,9 @@ pub struct SettingsExtension {
     /// `None` disables DNS-01 challenges.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_dns: Option<Box<super::AcmeDns>>,
+    /// The ACME server of the ingress nodes that name none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme_default: Option<Box<super::AcmeDefault>>,
     /// The CPU architecture that each node has reported.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub architectures: BTreeMap<NodeId, String>,

@@ -5,8 +5,8 @@ use raft_store::command::{AcmeAccount, Command, IngressCommand};
 use raft_store::feed::IngressView;
 use smartnode_cluster::Cluster;
 use smartnode_http_proxy::acme::{AcmeClient, AcmeError};
-use smartnode_settings::ingress::Acme;
 
+use super::server::Acme;
 use super::settings::Settings;
 
 #[derive(Debug, thiserror::Error)]

@@ -110,6 +110,12 @@ fn file_may_have_bom_crlf_and_dashed_keys() {
 }
 
 #[test]
+fn lets_encrypt_is_saved_as_its_url() {
+    let options = merge(NodeArgs::default(), "acme_directory = 'letsencrypt'").unwrap();
+    assert_eq!(options.saved.extension.acme_directory.as_deref(), Some(crate::ingress::LETS_ENCRYPT));
+}
+
+#[test]
 fn traffic_and_acme_options_persist_until_reset() {
     let text = "ingress_default_domain = 'A.example'\ningress_idle_timeout = '2m'\ningress_threads = 3\n\
         dnat = false\ntcp_tunnels = false\nacme_directory = 'https://acme.example'\nacme_config = 'acme.toml'";
@@ -124,13 +130,13 @@ fn traffic_and_acme_options_persist_until_reset() {
         forward_interfaces: Vec::new(),
     };
     assert_eq!(again.traffic, expected);
-    assert!(again.acme.unwrap().config.unwrap().is_absolute());
+    assert!(again.acme.config.unwrap().is_absolute());
 
     let text = "ingress_default_domain = 'off'\ningress_idle_timeout = 'auto'\ningress_threads = 0\n\
         dnat = true\ntcp_tunnels = true\nacme_config = 'off'";
     let reset = merge_saved(NodeArgs::default(), text, again.saved).unwrap();
     assert_eq!(reset.traffic, merge(NodeArgs::default(), "").unwrap().traffic);
-    assert_eq!(reset.acme.unwrap().config, None);
+    assert_eq!(reset.acme.config, None);
 }
 
 #[test]

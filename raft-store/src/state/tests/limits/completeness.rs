@@ -14,7 +14,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("AccessCommand", "RemoveMember RevokeToken"),
     ("CertificateCommand", "Delete Issued DnsChallenge Retry Postpone"),
     ("DeployAction", "Claim End Cancel Monitor Lock"),
-    ("IngressCommand", "Account Zone"),
+    ("IngressCommand", "Account Zone Server"),
     ("GroupAction", "Restore"),
     ("PolicyCommand", "Delete Test UpdateStatus ReleaseUsage SetGateway HandOverSinks"),
     ("SecretCommand", "Delete Rotate Reseal"),
