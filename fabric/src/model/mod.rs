@@ -6,6 +6,7 @@
 mod access;
 mod architecture;
 mod check;
+mod exposure;
 mod firewall;
 mod folder;
 mod follower;
@@ -29,6 +30,7 @@ pub use architecture::{
     IDLE_FLAG, ImageVariant, ImageVariants, MissingVariant, VM_ARCHITECTURE, VariantPulls, node_architecture,
 };
 pub use check::{addresses_overlap, check_firewall, check_labels, check_network, check_spec, check_zone};
+pub use exposure::{APP_LABEL, AUTOMATIC_NETWORK_LABEL, AUTOMATIC_PORT_LABEL, PREVIEW_LABEL, is_app_command};
 pub use firewall::{
     FirewallAction, FirewallDirection, FirewallPeer, FirewallProtocol, FirewallRule, FirewallRuleError, FirewallTag,
     NewFlow,

@@ -15,7 +15,6 @@ pub const DRILL_LABEL: &str = "drill";
 const PROJECT_LABEL: &str = "project";
 /// Distinguishes a project's workloads from others that a user gave [`PROJECT_LABEL`].
 const COMPOSED_LABEL: &str = "aliases";
-const APP_LABEL: &str = "app";
 /// Marks a service that only forwards to another site.
 pub const IMPORTED_LABEL: &str = "imported-from";
 
@@ -99,10 +98,6 @@ const BUILD_LABEL: &str = "build";
 /// The kind and name of a unit within its tenant.
 type UnitRef<'a> = (UnitKind, &'a str);
 
-fn is_app_command(command: &[String]) -> bool {
-    command.iter().take(2).any(|word| word == "app-server") && command.iter().any(|word| word.starts_with("--packed"))
-}
-
 /// The unit of a workload with this spec. `alone` is its unit if it is not part of a project or app.
 fn classify<'a>(spec: &'a MachineSpec, alone: UnitRef<'a>) -> Option<UnitRef<'a>> {
     let labels = &spec.labels;
@@ -111,9 +106,8 @@ fn classify<'a>(spec: &'a MachineSpec, alone: UnitRef<'a>) -> Option<UnitRef<'a>
         return None;
     }
     let project = labels.get(PROJECT_LABEL).filter(|_| labels.contains_key(COMPOSED_LABEL));
-    let app = labels.get(APP_LABEL).filter(|_| is_app_command(&spec.command));
     let project = project.map(|name| (UnitKind::Project, name.as_str()));
-    Some(project.or(app.map(|name| (UnitKind::App, name.as_str()))).unwrap_or(alone))
+    Some(project.or(spec.app().map(|name| (UnitKind::App, name))).unwrap_or(alone))
 }
 
 fn classify_service(service: &ServiceRecord) -> Option<UnitRef<'_>> {

@@ -34,6 +34,7 @@ mod domain_logins;
 mod domains;
 mod eligibility;
 pub mod encryption;
+mod exposure;
 mod folders;
 mod git_sources;
 mod groups;

@@ -22,6 +22,7 @@ use fabric::model::{
 };
 use fabric::{Digest, MachineId, NodeId, Refusal, reason};
 
+use super::exposure::close_automatic_port;
 use super::routes::RouteChange;
 use super::service_tokens::issue_token_if_enabled;
 use super::{State, check_name, check_revision};
@@ -133,6 +134,9 @@ impl State {
         spec.machine.labels.insert(SERVICE_LABEL.to_owned(), name.to_string());
         // A template carries no machine history.
         spec.machine.options.history = MachineHistory::default();
+        if self.has_safe_defaults() {
+            close_automatic_port(self.service(tenant, name).map(|old| &old.spec.machine), &mut spec.machine);
+        }
         spec.check_with(self.has_groups())?;
         if let Some(node) = spec.machine.pinned {
             self.node_of(node)?;

@@ -9,6 +9,7 @@ use fabric::model::{MachineRecord, MachineSpec, Name, Publish, Resources, SERVIC
 use fabric::{Refusal, reason};
 
 use super::domains::domain_hosts;
+use super::exposure::may_bypass_rules;
 use super::resources::{Resource, Tally};
 use super::shares::Growth;
 use super::table::changed_records;
@@ -219,8 +220,9 @@ impl State {
                 || binds_operators
                 || !self.tenant_policies.is_empty()
                 || !self.domains.is_empty());
+        let checks_access = self.has_safe_defaults() && is_limited && may_bypass_rules(command);
         // These commands change one known record, so the tables need not be cloned and compared.
-        if !may_fail
+        if !(may_fail || checks_access)
             && let Command::UpdateLabels { machine, .. } | Command::SetMachineFirewall { machine, .. } = command
         {
             let old = self.machines.get(machine).map(machine_tally);
@@ -230,16 +232,23 @@ impl State {
         }
         // The index is only needed for a rollback. Avoid cloning it otherwise, because every change to a shared index
         // copies part of it.
-        let before = if may_fail { self.clone() } else { self.clone_tables() };
+        let before = if may_fail || checks_access { self.clone() } else { self.clone_tables() };
         let result = self.execute(entry, command, actor);
+        if result.is_ok() && self.has_safe_defaults() {
+            self.update_previews(&before);
+        }
         self.sync_image_variants(&before);
         let grown = self.update_tallies(&before);
+        let mut checked = Ok(());
         if may_fail && result.is_ok() {
-            let checked = self
+            checked = self
                 .check_new_claims(&before, token_tenant.is_some())
                 .and_then(|()| self.check_changes(&before, &grown, token_tenant));
-            checked.inspect_err(|_| *self = before)?;
         }
+        if checks_access && result.is_ok() {
+            checked = checked.and_then(|()| self.check_new_bypasses(&before));
+        }
+        checked.inspect_err(|_| *self = before)?;
         if is_limited && result.is_ok() && token_tenant == actor.tenant.as_ref() {
             self.record_requester(command, token_tenant);
         }

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+pub use fabric::model::{APP_LABEL, is_app_command};
 use serde::{Deserialize, Serialize};
 
 use super::{Attachment, Commit, NodeName, SetSecret, VolumeReplication};
 
-/// The label that marks services as apps.
-pub const APP_LABEL: &str = "app";
 /// The port on which an app listens inside its machines.
 pub const APP_PORT: u16 = 8080;
 /// Prefix of the machine environment variables that hold an app's variables.
@@ -17,18 +16,15 @@ pub const APP_STORES_KEY_VARIABLE: &str = "SMARTNODE_STORES_KEY";
 
 /// The tenant whose engine is available to all tenants. It must have no parent, so only operators can create it.
 pub const SHARED_ENGINES_TENANT: &str = "smartnode-engines";
+/// In [`AppSettings::clear`], declines a port that was not requested.
+pub const APP_AUTOMATIC_PORT: &str = "automatic_port";
 /// The values of [`AppSettings::clear`].
-pub const APP_CLEARABLE_SETTINGS: [&str; 5] = ["port", "domains", "networks", "schedules", "health_path"];
+pub const APP_CLEARABLE_SETTINGS: [&str; 6] =
+    ["port", APP_AUTOMATIC_PORT, "domains", "networks", "schedules", "health_path"];
 /// Maximum size of [`AppWorker::manifest`].
 pub const APP_MANIFEST_BYTES_MAX: usize = 8 << 20;
 /// Maximum secrets of an app, which is the limit for a machine.
 pub const APP_SECRETS_MAX: usize = 48;
-
-/// Whether a machine's command line runs an app. [`APP_LABEL`] alone does not show that, since users also put this label
-/// on ordinary services. In version 0.3, the path of the binary came first.
-pub fn is_app_command(command: &[String]) -> bool {
-    command.iter().take(2).any(|word| word == "app-server") && command.iter().any(|word| word.starts_with("--packed"))
-}
 
 /// The name of the service that serves the stores of an app whose instances have no volume.
 pub fn app_stores_service(app: &str) -> String {
@@ -197,7 +193,8 @@ pub struct AppBinding {
 pub struct AppSettings {
     /// Variables available in `env`.
     pub env: BTreeMap<String, String>,
-    /// The port published on every node. An app with neither a port nor a domain is assigned a free port.
+    /// The port published on every node. A new app with neither a port nor a domain is assigned a free port, which
+    /// closes when it gets a domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// Domains that the ingress routes to the app.
@@ -226,7 +223,7 @@ pub struct AppSettings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remove_env: Vec<String>,
     /// Settings whose current values are not kept: `port`, `domains`, `networks`, `schedules` or `health_path`.
-    /// Requires feature level 6.
+    /// `automatic_port` clears only a port that was not requested, from feature level 7 on. Requires feature level 6.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub clear: Vec<String>,
     /// Bindings and Durable Object classes whose data this version may leave unbound. With this field, even if it is

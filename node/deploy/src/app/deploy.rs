@@ -1,6 +1,8 @@
 //! Deploys an app version: packs its modules into an image, and runs that image as a service.
 
-use fabric::model::{DEFAULT_NETWORK, KV_SOCKET, NODE_SOCKETS_DIR, normalize_route};
+use fabric::model::{
+    AUTOMATIC_NETWORK_LABEL, AUTOMATIC_PORT_LABEL, DEFAULT_NETWORK, KV_SOCKET, NODE_SOCKETS_DIR, normalize_route,
+};
 use fabric::{Digest, Refusal, codes, human};
 use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
@@ -22,7 +24,9 @@ use super::service::{Service, find_app, image_name, require_app, versions, with_
 use super::uploaded::{self, EXTERNAL_ENGINE_BYTES, EXTERNAL_ENGINES};
 use super::version::WorkerInfo;
 use super::worker::{QUICKJS, Target, Worker};
-use super::{copies, database, health, hosting, links, previews, schedules, scope, secrets, staged, stores, version};
+use super::{
+    copies, database, exposure, health, hosting, links, previews, schedules, scope, secrets, staged, stores, version,
+};
 use crate::client::{DeployJob, Kind, to_json};
 use crate::commit::check_commit;
 use crate::context::{DEPLOY_LEVEL, ImageFile, WORKERS_LEVEL};
@@ -185,7 +189,9 @@ impl Deploy {
         reserved_version: u32,
         dry_run: bool,
     ) -> Result<(Self, bool)> {
-        check_new_settings(&request.settings, job.context.feature_level())?;
+        let level = job.context.feature_level();
+        let refuses_port = exposure::take_port_refusal(&mut request.settings) && !request.preview;
+        check_new_settings(&request.settings, level)?;
         check_commit(job, request.commit.as_ref())?;
         health::validate(&request.settings, job.context.feature_level())?;
         let before = if request.preview { Some(require_app(job, name).await?) } else { find_app(job, name).await? };
@@ -194,7 +200,8 @@ impl Deploy {
             job.context.check_permission("create", "service").map_err(|failure| failure.hint(hint))?;
         }
         let target = Target { name, before: before.as_ref(), modules: &modules_path(name, before.as_ref()), dry_run };
-        let mut notes = Vec::new();
+        let closed_port = exposure::clear_automatic_port(&mut request.settings, before.as_ref(), refuses_port, level);
+        let mut notes = Vec::from_iter(closed_port);
         let worker = Worker::prepare(job, &target, &mut request, &mut notes).await?;
         let info = worker.as_ref().map(|worker| &worker.info);
         validate_app(name, &request, before.as_ref(), info)?;
@@ -472,7 +479,8 @@ impl Deploy {
             if let (Some(Some(new)), Some(current)) = (&mut scaling, &app.spec.scaling) {
                 new.cpu_percent = current.cpu_percent;
             }
-            let (machine, update) = (Some(self.requested_fields_patch(&machine, app)), update_patch(app));
+            let machine = Some(self.requested_fields_patch(&machine, app, job.context.feature_level()));
+            let update = update_patch(app);
             patch_service(job, name, ServicePatch { machine, replicas, scaling, share: None, update }).await?;
             warn_removed_rules(job, &app.spec.machine.domains, &self.settings.domains).await;
         } else {
@@ -485,9 +493,16 @@ impl Deploy {
     }
 
     /// Creates the service. A Workers project expects `fetch` and service bindings to work, so it joins the `default`
-    /// network if the tenant can have one.
-    async fn create(&self, job: &DeployJob<'_>, name: &str, spec: ServiceSpec) -> Result<()> {
+    /// network if the tenant can have one. The network's other machines stay closed to it.
+    async fn create(&self, job: &DeployJob<'_>, name: &str, mut spec: ServiceSpec) -> Result<()> {
         let is_port_fixed = self.settings.port.is_some();
+        let level = job.context.feature_level();
+        for (label, value) in exposure::requested_labels(&self.settings, level) {
+            spec.machine.labels.extend(value.map(|value| (label.to_owned(), value)));
+        }
+        if !is_port_fixed && !spec.machine.publish.is_empty() {
+            exposure::mark_automatic(&mut spec.machine, AUTOMATIC_PORT_LABEL, level);
+        }
         if !spec.machine.networks.is_empty()
             || self.settings.clears("networks")
             || !self.worker_is(|it| it.info.workerd.is_some() || it.is_called)
@@ -496,6 +511,7 @@ impl Deploy {
         }
         let mut connected = spec.clone();
         connected.machine.networks = vec![Attachment { network: DEFAULT_NETWORK.to_owned(), addresses: vec![] }];
+        exposure::mark_automatic(&mut connected.machine, AUTOMATIC_NETWORK_LABEL, level);
         let Err(failure) = create_service(job, name, connected, is_port_fixed).await else { return Ok(()) };
         create_service(job, name, spec, is_port_fixed).await?;
         job.note(format!("the app has no network, so fetch() will fail: {}", failure.refusal.message));
@@ -549,7 +565,7 @@ impl Deploy {
     }
 
     /// The merge patch for an existing app's machines: only the fields that the request sets.
-    fn requested_fields_patch(&self, machine: &MachineSpec, app: &Service) -> Value {
+    fn requested_fields_patch(&self, machine: &MachineSpec, app: &Service, feature_level: u32) -> Value {
         let AppSettings { port, domains, networks, db, .. } = &self.settings;
         let links = create_merge_patch(&to_json(&app.spec.machine.kv_links), &to_json(&machine.kv_links));
         let links = (app.spec.machine.kv_links != machine.kv_links).then_some(links);
@@ -570,6 +586,9 @@ impl Deploy {
                     fields.entry(field).or_insert(Value::Null);
                 }
             }
+        }
+        for (label, value) in exposure::requested_labels(&self.settings, feature_level) {
+            machine["labels"][label] = value.into();
         }
         if let Some(check) = health::requested(&self.settings) {
             machine["health"] = create_merge_patch(&to_json(&app.spec.machine.health), &to_json(&check));

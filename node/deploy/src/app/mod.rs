@@ -10,6 +10,7 @@ mod copies;
 mod database;
 mod deletion;
 mod deploy;
+mod exposure;
 mod health;
 mod home;
 mod hosting;

@@ -1,10 +1,11 @@
-//! Previews: versions that run alongside the app's current one. Each is a service with its own address, and may receive
-//! a share of the ingress traffic.
+//! Previews: versions that run alongside the app's current one. Each is a service that has a port if the app has one,
+//! and may receive a share of the ingress traffic.
 
 use std::collections::BTreeSet;
 
 use fabric::codes;
-use fabric::model::{self, SERVICE_LABEL};
+use fabric::model::{self, RouteOptions, SERVICE_LABEL};
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
@@ -91,7 +92,7 @@ pub(crate) async fn deploy_preview(
         None if is_restricted(job, app).await? => {
             create_preview(job, &name, new_spec(vec![])).await?;
             job.note(format!(
-                "version {version} has no public port because the app requires a login or is private; connect with \
+                "version {version} has no port because the app has none that is open to everyone; connect with \
                  `smartnode machine forward {name}-1 {APP_PORT}:{APP_PORT}`"
             ));
         }
@@ -115,16 +116,20 @@ async fn delete_preview(job: &DeployJob<'_>, name: &str) -> Result<()> {
     job.delete(Kind::Service, name).await.map(drop)
 }
 
-/// Whether the app has no port, and either no domain or one that requires a login. A published preview port would
-/// expose it.
+/// Whether a port of a preview would admit clients that the app does not.
 async fn is_restricted(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
     let machine = &app.spec.machine;
-    if !machine.publish.is_empty() || machine.domains.is_empty() {
-        return Ok(machine.publish.is_empty());
+    let routes = Vec::from_iter(machine.domains.iter().filter_map(|text| model::Domain::parse(text)));
+    let domains: Vec<Domain> = if routes.is_empty() { Vec::new() } else { job.domains().await? };
+    let has_login = routes.iter().any(|route| domains.iter().any(|domain| domain.login && domain.domain == route.host));
+    if job.context.feature_level() < SAFE_DEFAULTS_LEVEL {
+        return Ok(machine.publish.is_empty() && (routes.is_empty() || has_login));
     }
-    let routes: Vec<Domain> = job.domains().await?;
-    let mut domains = machine.domains.iter().filter_map(|text| model::Domain::parse(text));
-    Ok(domains.any(|domain| routes.iter().any(|route| route.login && route.domain == domain.host)))
+    // An app from before that level can have both a requested port and access rules.
+    let has_rule =
+        |route: &model::Domain| RouteOptions::parse(&route.options).is_ok_and(|it| it.access_rule().is_some());
+    let is_published = machine.publish.iter().any(|port| port.ip.is_none());
+    Ok(!is_published || has_login || routes.iter().any(has_rule))
 }
 
 /// Rejects a version that cannot run beside the app's current one.

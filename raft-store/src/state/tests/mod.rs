@@ -15,6 +15,7 @@ mod damage;
 mod deployments;
 mod disks;
 mod eligibility;
+mod exposure;
 mod external;
 pub(crate) mod failovers;
 mod git_sources;
