@@ -502,7 +502,7 @@ async fn firewall_filters_new_connections_and_allows_replies() {
     let (on_a, on_b) = (a.start_network(&all).await, b.start_network(&all).await);
     let (one, two) = (attach_machine(&on_a, &all[0]).await, attach_machine(&on_b, &all[1]).await);
     let rules = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
-    let firewall = |rules| [MachineFirewall { port: port(&all[1]), rules }];
+    let firewall = |rules| [MachineFirewall { port: port(&all[1]), has_public_egress_only: false, rules }];
 
     // Block all inbound connections to machine 11. Its outbound connections must still work.
     on_b.switch.set_firewall(&firewall(rules(&["deny in any"])), &LabelsByAddress::new()).await.unwrap();
@@ -538,7 +538,11 @@ async fn firewall_filters_new_connections_and_allows_replies() {
     assert!(!succeeded && on_b.switch.denied_packets().await.unwrap() > denied);
 
     // The firewall of machine 10's own node can restrict it as well.
-    let own = MachineFirewall { port: port(&all[0]), rules: rules(&["deny out icmp to 10.9.0.0/24"]) };
+    let own = MachineFirewall {
+        port: port(&all[0]),
+        has_public_egress_only: false,
+        rules: rules(&["deny out icmp to 10.9.0.0/24"]),
+    };
     on_b.switch.set_firewall(&[], &LabelsByAddress::new()).await.unwrap();
     on_a.switch.set_firewall(&[own], &LabelsByAddress::new()).await.unwrap();
     assert_ping_fails(&one, "10.9.0.11").await;
@@ -561,7 +565,13 @@ async fn firewall_filters_untracked_midstream_packets() {
 
     // The firewall did not see this connection begin, so it cannot tell its packets from forged ones.
     let rules = vec!["deny in any".parse().unwrap()];
-    on_b.switch.set_firewall(&[MachineFirewall { port: port(&all[1]), rules }], &LabelsByAddress::new()).await.unwrap();
+    on_b.switch
+        .set_firewall(
+            &[MachineFirewall { port: port(&all[1]), has_public_egress_only: false, rules }],
+            &LabelsByAddress::new(),
+        )
+        .await
+        .unwrap();
     writer.write_all(b"a secret").unwrap();
     let started = tokio::time::Instant::now();
     while on_b.switch.denied_packets().await.unwrap() == 0 {
@@ -593,7 +603,10 @@ async fn a_connection_survives_the_move_of_its_machine() {
     // After the move the firewall allows the machine no new connection in either direction.
     let rules = ["deny in any", "deny out any"].map(|text| text.parse().unwrap()).to_vec();
     on_c.switch
-        .set_firewall(&[MachineFirewall { port: port(&after[1]), rules }], &LabelsByAddress::new())
+        .set_firewall(
+            &[MachineFirewall { port: port(&after[1]), has_public_egress_only: false, rules }],
+            &LabelsByAddress::new(),
+        )
         .await
         .unwrap();
     on_c.switch.allow_migrated(&port(&after[1])).unwrap();

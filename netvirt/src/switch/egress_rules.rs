@@ -35,12 +35,30 @@ add rule inet outside input drop
 add rule inet outside leaves oifname \"out\" masquerade
 ";
 
+/// The addresses of machines that reach only public addresses, even if their tenant is not restricted.
+const PUBLIC_ONLY_SETS: &str = "table inet outside {
+  set public-only4 { type ipv4_addr; }
+  set public-only6 { type ipv6_addr; }
+}
+";
+
+/// Replaces the members of [`PUBLIC_ONLY_SETS`]. Part of the firewall's script, which precedes a machine's start.
+pub(super) fn public_only_members(addresses: impl Iterator<Item = IpAddr>) -> String {
+    let mut text = format!("{PUBLIC_ONLY_SETS}flush set inet outside public-only4\n");
+    text += "flush set inet outside public-only6\n";
+    for address in addresses {
+        let version = if address.is_ipv4() { 4 } else { 6 };
+        let _ = writeln!(text, "add element inet outside public-only{version} {{ {address} }}");
+    }
+    text
+}
+
 /// Restrictions on a network's external traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EgressPolicy {
     /// The network's tenant, which may reach its own published ports.
     pub tenant: Option<Name>,
-    /// Blocks private ranges and host subnets.
+    /// Blocks private ranges and host subnets for all machines, and not only for those in `PUBLIC_ONLY_SETS`.
     pub is_restricted: bool,
     /// Exceptions to the blocked ranges. Other tenants' published ports are open there too.
     pub allowed_ranges: Vec<Subnet>,
@@ -65,21 +83,19 @@ impl EgressPolicy {
             rules.push(format!("{side} \"out\" limit rate over {rate} bytes/second burst 131072 bytes drop"));
         }
         rules.push("oifname \"out\" ct state new jump cluster".to_owned());
-        let EgressFilter { blocked, allowed, .. } = if self.is_restricted {
-            EgressFilter::new(host_ranges, self.allowed_ranges.clone())
-        } else {
-            EgressFilter::default()
-        };
+        let EgressFilter { blocked, allowed, .. } = EgressFilter::new(host_ranges, self.allowed_ranges.clone());
         for (range, verdict) in
             allowed.iter().map(|range| (range, "accept")).chain(blocked.iter().map(|range| (range, "goto refuse")))
         {
-            let family = if range.base().is_ipv4() { "ip" } else { "ip6" };
-            rules.push(format!("oifname \"out\" ct state new {family} daddr {range} {verdict}"));
+            let (family, version) = if range.base().is_ipv4() { ("ip", 4) } else { ("ip6", 6) };
+            let source =
+                if self.is_restricted { String::new() } else { format!("{family} saddr @public-only{version} ") };
+            rules.push(format!("oifname \"out\" ct state new {source}{family} daddr {range} {verdict}"));
         }
         rules.extend(["iifname != \"out\" accept", "ct state established,related accept", "drop"].map(str::to_owned));
-        rules
-            .iter()
-            .fold(NAMESPACE_RULES.to_owned(), |text, rule| text + "add rule inet outside forward " + rule + "\n")
+        rules.iter().fold(PUBLIC_ONLY_SETS.to_owned() + NAMESPACE_RULES, |text, rule| {
+            text + "add rule inet outside forward " + rule + "\n"
+        })
     }
 }
 
@@ -168,6 +184,17 @@ flush chain inet {table} to_node
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unrestricted_tenant_blocks_private_ranges_only_for_listed_machines() {
+        let policy = EgressPolicy { allowed_ranges: vec!["10.1.0.0/16".parse().unwrap()], ..EgressPolicy::default() };
+        let text = policy.rules(Vec::new());
+        let allowed = text.find("new ip saddr @public-only4 ip daddr 10.1.0.0/16 accept").unwrap();
+        let blocked = text.find("new ip saddr @public-only4 ip daddr 10.0.0.0/8 goto refuse").unwrap();
+        assert!(allowed < blocked && !text.contains("new ip daddr"), "{text}");
+        let restricted = EgressPolicy { is_restricted: true, ..policy }.rules(Vec::new());
+        assert!(restricted.contains("new ip daddr 10.0.0.0/8 goto refuse"), "{restricted}");
+    }
 
     #[test]
     fn node_addresses_are_blocked() {

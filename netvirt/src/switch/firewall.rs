@@ -10,7 +10,7 @@
 //! Multicast cannot be matched to a machine by address, so each machine has a third chain at its bridge port. That
 //! chain applies the inbound rules to multicast.
 //!
-//! Machines without rules have no chains, so starting or deleting one does not change the script.
+//! Machines without rules have no chains, so starting or deleting one changes the script only if its egress is limited.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -21,6 +21,7 @@ use fabric::model::{
 };
 
 use super::Port;
+use super::egress_rules::public_only_members;
 use super::nftables::Batch;
 use super::rules::{DENIED, LINK_RULES};
 
@@ -58,6 +59,8 @@ pub struct MachineFirewall {
     pub port: Port,
     /// Rules in the order in which they apply: the machine's own first, then the network's.
     pub rules: Vec<FirewallRule>,
+    /// Blocks private addresses outside the cluster's networks, as for a restricted tenant.
+    pub has_public_egress_only: bool,
 }
 
 /// Labels of all machines in the network, by address. Used to resolve tags in rules.
@@ -65,6 +68,8 @@ pub type LabelsByAddress = BTreeMap<IpAddr, Labels>;
 
 /// Generates a script that replaces the whole firewall and preserves the counters.
 pub(super) fn ruleset(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> String {
+    let public_only = firewalls.iter().filter(|firewall| firewall.has_public_egress_only);
+    let egress = public_only_members(public_only.flat_map(|firewall| firewall.port.addresses.iter().copied()));
     let firewalls: Vec<_> = firewalls.iter().filter(|firewall| !firewall.rules.is_empty()).collect();
     let mut text = format!("table {TABLE} {{\n{MIGRATED_SETS}  counter {DENIED} {{ }}\n  chain deny {{ }}\n");
     for (map, kind) in MAPS {
@@ -96,7 +101,7 @@ pub(super) fn ruleset(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -
             }
         }
     }
-    text + &port_rules(&firewalls, tagged)
+    text + &port_rules(&firewalls, tagged) + &egress
 }
 
 /// Accepts the open TCP connections of a migrated machine. A connection that stays idle for the first ten minutes is
@@ -194,6 +199,7 @@ mod tests {
         MachineFirewall {
             port: Port { machine: machine(n), mac, addresses, is_router: false },
             rules: rules.iter().map(|rule| rule.parse().unwrap()).collect(),
+            has_public_egress_only: false,
         }
     }
 
@@ -251,6 +257,14 @@ mod tests {
     fn machines_without_rules_do_not_change_the_script() {
         let (strict, labels) = (firewall(2, &["deny in any"]), LabelsByAddress::new());
         assert_eq!(ruleset(&[firewall(1, &[]), strict.clone()], &labels), ruleset(&[strict], &labels));
+    }
+
+    #[test]
+    fn machines_with_public_egress_are_listed_for_the_egress_rules() {
+        let app = MachineFirewall { has_public_egress_only: true, ..firewall(1, &[]) };
+        let text = ruleset(&[app, firewall(2, &[])], &LabelsByAddress::new());
+        let elements: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("add element inet outside ")).collect();
+        assert_eq!(elements, ["public-only4 { 10.0.0.11 }", "public-only6 { fd00::b }"]);
     }
 
     #[test]

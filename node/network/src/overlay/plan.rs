@@ -10,6 +10,7 @@ use fabric::{MachineId, NodeId};
 use netvirt::directory::{Endpoint, Entries, Network, RoutedEndpoint, Tenant};
 use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service};
 use raft_store::feed::{FeedView, Neighbour, NetworkUpdate};
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use raft_store::policies::drills::is_clone_name;
 use raft_store::state::ChangedMembers;
 use smartnode_cluster::Health;
@@ -143,7 +144,7 @@ impl Planner {
         let mut planned = Vec::new();
         for topology in &mut self.networks {
             let delta = topology.settle(&self.health, &Conditions { now, health: &health, start_time: &|_| None });
-            let plan = topology.plan(&local);
+            let plan = topology.plan(&local, view.feature_level >= SAFE_DEFAULTS_LEVEL);
             if !plan.local_ports.is_empty() || incoming.contains(&plan.network.vni) {
                 planned.push(PlannedNetwork { plan, delta });
             }
@@ -273,7 +274,7 @@ impl Topology {
         (!std::mem::take(&mut self.is_new)).then_some(delta)
     }
 
-    fn plan(&mut self, local: &BTreeMap<MachineId, &MachineRecord>) -> NetworkPlan {
+    fn plan(&mut self, local: &BTreeMap<MachineId, &MachineRecord>, has_safe_defaults: bool) -> NetworkPlan {
         let NetworkRecord { vni, tenant, subnets, mtu, firewall, .. } = self.record();
         let network = Network::new(*vni, Tenant::from_name(tenant.as_str()), subnets.clone(), mtu.unwrap_or(MTU));
         let mut plan = NetworkPlan::empty(network, tenant.clone());
@@ -289,8 +290,13 @@ impl Topology {
                 addresses: addresses.clone(),
                 is_router,
             };
-            let rules = spec.into_iter().flat_map(|spec| &spec.firewall).chain(firewall).cloned().collect();
-            plan.local_ports.push(MachineFirewall { port, rules });
+            let mut rules: Vec<_> = spec.into_iter().flat_map(|spec| &spec.firewall).chain(firewall).cloned().collect();
+            let mut has_public_egress_only = false;
+            if has_safe_defaults && let Some(spec) = spec {
+                rules.extend(spec.implied_firewall(self.record(), &plan.routed_subnets));
+                has_public_egress_only = spec.has_public_egress_only();
+            }
+            plan.local_ports.push(MachineFirewall { port, rules, has_public_egress_only });
             plan.serves_api |= spec.is_some_and(|spec| spec.options.api);
         }
         self.track_tags(&plan.local_ports);
