@@ -52,7 +52,12 @@ pub struct PreviewOptions<'a> {
     pub web: Option<&'a WebDomain>,
     /// Secret values, by the secret's key or by the name in its `environment`.
     pub secrets: &'a Variables,
+    /// Adds the source's access rules to the routes of each service, while they still have the branch's hosts.
+    pub protect: &'a dyn Fn(&mut ServiceRoutes),
 }
+
+/// The routes of each service, by its key.
+pub type ServiceRoutes = BTreeMap<String, Vec<String>>;
 
 /// A volume that starts as a clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -191,6 +196,14 @@ impl Preview {
                 web.host
             }
         };
+        let mut texts = ServiceRoutes::new();
+        for (key, all) in &routes.0 {
+            texts.insert(key.clone(), all.iter().map(Route::to_text).collect());
+        }
+        (options.protect)(&mut texts);
+        for (key, all) in texts {
+            routes.0.insert(key, all.iter().map(|text| Route::parse(text)).collect());
+        }
         let mut hosts = BTreeMap::from([(main, host.clone())]);
         for route in routes.0.values_mut().flatten() {
             let prefix = slug(route.host.split('.').next().unwrap_or_default(), PREFIX_BYTES_MAX);

@@ -41,6 +41,10 @@ impl Route {
         Route { host, path, port: port.to_owned(), options: options.to_owned() }
     }
 
+    pub(crate) fn to_text(&self) -> String {
+        format!("{}{}{}{}", self.host, self.path, self.port, self.options)
+    }
+
     pub(crate) fn is_redirect(&self) -> bool {
         self.options.contains(" redirect=")
     }
@@ -76,8 +80,7 @@ impl Routes {
         let Some(services) = project.root.map_mut().get_mut("services") else { return };
         let Some(service) = services.map_mut().get_mut(key) else { return };
         let location = service.location.clone();
-        let to_node =
-            |it: &Route| Node::from_text(&location, format!("{}{}{}{}", it.host, it.path, it.port, it.options));
+        let to_node = |it: &Route| Node::from_text(&location, it.to_text());
         let nodes = self.0.get(key).into_iter().flatten().map(to_node).collect();
         if let Some(labels) = service.map_mut().get_mut("labels") {
             labels.map_mut().remove("domain");

@@ -152,7 +152,7 @@ impl UpArgs {
     }
 
     /// Loads and plans the project, with the flags' variables and domain, or as a preview.
-    fn plan(&mut self, isolation: Option<&Isolation>) -> Result<(Project, Plan)> {
+    fn plan(&mut self, isolation: Option<&Isolation>, deployed: &git::DeployedRoutes) -> Result<(Project, Plan)> {
         self.project.variables.clone_from(&self.variables);
         if let Some(Isolation { preview, domain, .. }) = isolation {
             self.project.project_name = Some(preview.name.clone());
@@ -160,9 +160,10 @@ impl UpArgs {
         }
         let (mut project, web) = (self.project.load(&self.services)?, self.web_domain());
         let changed = match isolation {
-            Some(Isolation { preview, domain, secrets, .. }) => {
-                preview.isolate(&mut project, PreviewOptions { domain, web: web.as_ref(), secrets })
-            }
+            Some(Isolation { preview, domain, secrets, .. }) => preview.isolate(
+                &mut project,
+                PreviewOptions { domain, web: web.as_ref(), secrets, protect: &|routes| deployed.protect(routes) },
+            ),
             None => web.map_or(Ok(()), |web| project.add_domain(&web)),
         };
         let plan = changed.and_then(|()| plan::plan_services(&LocalFiles, &project, &self.services));
@@ -242,7 +243,8 @@ async fn deploy_files(session: &mut Session, mut args: UpArgs) -> Result<()> {
     }
     // A supplied secret value must replace the generated one.
     args.overwrite |= isolation.is_some();
-    let (project, plan) = args.plan(isolation.as_ref())?;
+    let deployed = git::DeployedRoutes::fetch(session, isolation.as_ref()).await?;
+    let (project, plan) = args.plan(isolation.as_ref(), &deployed)?;
     check_plan(session, &plan)?;
     args.check_scale(&plan)?;
     let options = UpOptions { left_out: project.disabled_services.keys().cloned().collect(), ..args.options(session) };

@@ -7,6 +7,7 @@ pub(crate) mod child;
 mod follow;
 pub(crate) mod pattern;
 mod preview;
+mod preview_access;
 mod removal;
 mod settings;
 mod view;
@@ -19,6 +20,7 @@ use smartnode_settings::error::Result;
 
 pub(crate) use self::follow::{FollowRequest, follow};
 pub(crate) use self::preview::{CommitArgs, Isolation, PreviewArgs, source_variables};
+pub(crate) use self::preview_access::DeployedRoutes;
 pub(crate) use self::removal::{announce_end, finish_end, remove_preview};
 pub(crate) use self::settings::{SharedFlags, SourceArgs, parse_domain};
 pub(crate) use self::view::{

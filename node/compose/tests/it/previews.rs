@@ -34,7 +34,9 @@ fn preview() -> Preview {
 fn isolate(text: &str, web: Option<&WebDomain>, secrets: &[(&str, &str)]) -> Result<Project> {
     let secrets: Variables = secrets.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
     let mut project = load_as(&preview().name, text);
-    preview().isolate(&mut project, PreviewOptions { domain: DOMAIN, web, secrets: &secrets }).map(|()| project)
+    preview()
+        .isolate(&mut project, PreviewOptions { domain: DOMAIN, web, secrets: &secrets, protect: &|_| {} })
+        .map(|()| project)
 }
 
 fn preview_plan(text: &str, web: Option<&WebDomain>, secrets: &[(&str, &str)]) -> Plan {
