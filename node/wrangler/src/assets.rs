@@ -1,5 +1,7 @@
 //! Collects a project's static assets.
 
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use smartnode_platform::worker::Assets;
@@ -15,7 +17,8 @@ const FILE_BYTES_MAX: u64 = 25 << 20;
 const RULES_BYTES_MAX: u64 = 1 << 20;
 
 /// Secrets, local state and server code. A `!pattern` in `.assetsignore` cannot publish them.
-const PRIVATE: &str = "*.dev.vars*\n.env*\n.npmrc\n.git\n.wrangler\n.smartnode\n/_worker.js\n/_routes.json\n\
+const PRIVATE: &str = "*.dev.vars*\n.env*\n*.env\nsecrets.json\n.npmrc\n.git\n.wrangler\n.smartnode\n\
+                       /_worker.js\n/_routes.json\n\
                        /.assetsignore\n/_headers\n/_redirects\nwrangler.toml\nwrangler.json\nwrangler.jsonc\n\
                        wrangler.*.toml\nwrangler.*.json\nwrangler.*.jsonc\n";
 /// Ignored by default if the assets directory contains the project.
@@ -26,8 +29,10 @@ const IGNORE_FILE: &str = ".assetsignore";
 
 struct Filter {
     root: PathBuf,
-    /// The output directory and the wrangler file, which can have any name.
+    /// The output directory, the wrangler file and the file of secrets, which can have any name.
     private_paths: Vec<PathBuf>,
+    /// Skips the files that only their owner can read, as exports of an app's data are.
+    skips_unreadable: bool,
     private: IgnoreList,
     ignored: IgnoreList,
 }
@@ -55,10 +60,16 @@ impl Filter {
             .any(|parent| target != path && parent.canonicalize().is_ok_and(|real| real == target))
         {
             Err("symbolic link to a parent directory")
+        } else if self.skips_unreadable && target.metadata().is_ok_and(|it| it.is_file() && is_owner_only(&it)) {
+            Err("only its owner can read it")
         } else {
             Ok(target)
         }
     }
+}
+
+fn is_owner_only(metadata: &Metadata) -> bool {
+    metadata.mode() & 0o044 == 0
 }
 
 fn read_rules(directory: &Path, name: &str) -> Result<String> {
@@ -108,7 +119,16 @@ pub(crate) struct Layout<'a> {
     pub(crate) project: &'a Path,
     pub(crate) out: &'a Path,
     pub(crate) wrangler_file: &'a Path,
+    pub(crate) secrets_file: Option<&'a Path>,
     pub(crate) is_pages: bool,
+}
+
+impl Layout<'_> {
+    /// Whether the assets directory contains the project, and has no ignore file.
+    pub(crate) fn publishes_project(&self) -> Result<bool> {
+        let root = self.assets.canonicalize().map_err(read_error(self.assets))?;
+        Ok(self.project.starts_with(&root) && files::find(&root, IGNORE_FILE).is_none())
+    }
 }
 
 /// Adds the files and rules of a directory to `assets`.
@@ -129,8 +149,12 @@ pub(crate) fn collect(
         notes.push(format!("{IGNORE_FILE} has no effect: it must be in the assets directory {directory}"));
     }
     let out = layout.out.canonicalize().map_err(read_error(layout.out))?;
+    let named_files = std::iter::once(layout.wrangler_file).chain(layout.secrets_file);
+    // With a umask of 077, every file is private, and the mode means nothing.
+    let has_open_umask = layout.wrangler_file.metadata().is_ok_and(|metadata| !is_owner_only(&metadata));
     let filter = Filter {
-        private_paths: std::iter::once(out).chain(layout.wrangler_file.canonicalize()).collect(),
+        private_paths: named_files.flat_map(Path::canonicalize).chain([out]).collect(),
+        skips_unreadable: layout.project.starts_with(&root) && has_open_umask,
         private: IgnoreList::parse(PRIVATE),
         ignored: IgnoreList::parse(&format!("{defaults}{}", read_rules(&root, IGNORE_FILE)?)),
         root,

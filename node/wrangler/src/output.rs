@@ -26,8 +26,12 @@ pub struct Build {
     pub manifest: Manifest,
     pub crons: Vec<String>,
     pub cpu_ms: Option<u64>,
-    /// The wrangler file gives the Worker no address: `workers_dev` is false, and there are no routes.
+    /// `workers_dev` is false, so the Worker has no address apart from its routes.
     pub is_private: bool,
+    /// The routes of the wrangler file, as `HOST[/PATH]`.
+    pub routes: Vec<String>,
+    /// The assets directory contains the project, and no `.assetsignore` selects the files to publish.
+    pub publishes_project: bool,
     /// The names in `secrets.required`, and those that bindings need.
     pub required_secrets: Vec<String>,
     /// Defaults for `app dev`, from `localConnectionString`. They are never deployed.
@@ -66,10 +70,13 @@ impl Build {
     pub(crate) fn assemble(config: Config, mut modules: Modules, project: &Path, out_dir: &Path) -> Result<Self> {
         let Config { mut manifest, mut notes, .. } = config;
         let mut blobs = BlobWriter::create(out_dir)?;
+        let mut publishes_project = false;
         // Assets come first, so that a change to the code leaves the start of the file as it was uploaded.
         if let (Some(directory), Some(assets)) = (&config.assets_directory, &mut manifest.assets) {
             let (wrangler_file, is_pages) = (&config.file, config.is_pages);
-            let layout = Layout { assets: directory, project, out: out_dir, wrangler_file, is_pages };
+            let secrets_file = config.secrets_file.as_deref();
+            let layout = Layout { assets: directory, project, out: out_dir, wrangler_file, secrets_file, is_pages };
+            publishes_project = layout.publishes_project()?;
             assets::collect(&layout, assets, &mut blobs, &mut notes)?;
         }
         for (name, database) in &config.databases {
@@ -91,7 +98,8 @@ impl Build {
             manifest.source_maps.insert(name, blobs.add(map.as_bytes())?.content);
         }
         blobs.finish()?;
-        let Config { name, crons, cpu_ms, is_private, required_secrets, local_secrets, unsupported, .. } = config;
+        let Config { name, crons, cpu_ms, is_private, routes, required_secrets, local_secrets, unsupported, .. } =
+            config;
         let mut build = Build {
             name,
             program: modules.program,
@@ -99,6 +107,8 @@ impl Build {
             crons,
             cpu_ms,
             is_private,
+            routes,
+            publishes_project,
             required_secrets,
             local_secrets,
             notes,

@@ -16,14 +16,17 @@ use crate::tools::Tools;
 
 const ROUTES_FILE: &str = "_routes.json";
 const ROUTES_BYTES_MAX: u64 = 1 << 20;
-/// The usual output directories of a site. The project's own is last, since its `index.html` may be a build's input.
-const OUTPUT_DIRECTORIES: [&str; 5] = ["dist", "build", "out", "public", "."];
+/// The usual output directories of a site. The project's own is never proposed, since it also has private files.
+const OUTPUT_DIRECTORIES: [&str; 4] = ["dist", "build", "out", "public"];
 pub const FUNCTIONS_HINT: &str = "to compile the Pages Functions, run `npm install --save-dev wrangler`";
 
 /// The steps that make a directory without a main module a Pages project. `None` if it does not resemble one.
 pub fn pages_hint(folder: &Path) -> Option<String> {
     let contains = |directory: &str, name: &str| folder.join(directory).join(name).exists();
-    let output = OUTPUT_DIRECTORIES.into_iter().find(|it| contains(it, "index.html") || contains(it, "_worker.js"));
+    let has_site = |directory: &str| contains(directory, "index.html") || contains(directory, "_worker.js");
+    let output = OUTPUT_DIRECTORIES.into_iter().find(|directory| has_site(directory));
+    let must_move = output.is_none() && has_site(".");
+    let output = output.or(must_move.then_some("public"));
     let has_functions = folder.join("functions").is_dir();
     let output = output.or(has_functions.then_some("OUTPUT_DIRECTORY"))?;
     let mut hint = match config_files(folder).first() {
@@ -38,8 +41,12 @@ pub fn pages_hint(folder: &Path) -> Option<String> {
             app_name(&folder.file_name().unwrap_or_default().to_string_lossy())
         ),
     };
+    if must_move {
+        hint += &format!("; move the site's files to {output}");
+    }
     let tools = Tools { folder, environment: None, allows_commands: true };
-    if has_functions && !contains(output, "_worker.js") && tools.find_wrangler().is_none() {
+    if has_functions && !contains(if must_move { "." } else { output }, "_worker.js") && tools.find_wrangler().is_none()
+    {
         hint += &format!("; {FUNCTIONS_HINT}");
     }
     Some(hint)

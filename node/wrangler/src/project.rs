@@ -42,6 +42,7 @@ pub struct Project {
     /// Notes about the other wrangler files in the directory.
     file_notes: Vec<String>,
     omitted_bindings: BTreeSet<String>,
+    secrets_file: Option<PathBuf>,
 }
 
 /// A wrangler file that a framework generated.
@@ -113,6 +114,7 @@ impl Project {
             allows_commands: true,
             file_notes,
             omitted_bindings: BTreeSet::new(),
+            secrets_file: None,
         }))
     }
 
@@ -139,6 +141,11 @@ impl Project {
     /// Leaves bindings out of the build, also if only a framework's output declares them.
     pub fn omit_bindings(&mut self, names: &[String]) {
         self.omitted_bindings.extend(names.iter().cloned());
+    }
+
+    /// Keeps a file of secrets out of the assets, whatever its name.
+    pub fn set_secrets_file(&mut self, path: Option<&Path>) {
+        self.secrets_file = path.map(Path::to_owned);
     }
 
     /// Makes a build fail instead of running the project's shell commands, which would have the caller's rights.
@@ -305,6 +312,7 @@ impl Project {
         if self.has_default_database && !config.has_binding("DB") {
             config.databases.insert("DB".to_owned(), Database::new(&self.folder));
         }
+        config.secrets_file.clone_from(&self.secrets_file);
         Build::assemble(config, modules, &self.folder, out_dir)
     }
 

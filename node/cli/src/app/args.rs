@@ -167,7 +167,7 @@ pub struct DeployArgs {
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// TCP port to publish on every node, or "none" [default: unchanged; for a new app without --domain, the first free
-    /// port from 8080]
+    /// port from 8080, until it gets a domain]
     #[arg(short, long, value_name = "PORT", value_parser = |text: &str| or_none(text, str::parse::<NonZeroU16>))]
     pub(super) port: Option<OrNone<NonZeroU16>>,
     /// Remove a variable (repeatable)
@@ -224,7 +224,7 @@ pub struct DeployArgs {
     /// [default: unchanged; true for a second app of one project]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub private_stores: Option<bool>,
-    /// Deploy the new code beside the current version, at its own URL and with the same settings
+    /// Deploy the new code beside the current version, with the same settings, and at its own port if the app has one
     #[arg(
         long,
         conflicts_with_all = ["environment", "port", "domains", "instances", "schedules", "db", "networks", "cpu_time", "memory", "run_time", "body", "subrequests", "sites", "shared_kv"]

@@ -3,11 +3,11 @@
 
 use std::path::Path;
 
-use fabric::model::{Name, Schedule};
+use fabric::model::{Domain, Name, Schedule};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    APP_MANIFEST_BYTES_MAX, App, AppEngine, AppInstances, AppLimits, AppSettings, AppWorker, PutApp, PutSiteDeployment,
-    SiteDeploymentKind,
+    APP_AUTOMATIC_PORT, APP_MANIFEST_BYTES_MAX, App, AppEngine, AppInstances, AppLimits, AppSettings, AppWorker,
+    PutApp, PutSiteDeployment, SiteDeploymentKind,
 };
 use smartnode_platform::worker::{BLOBS_FILE, Binding, Blobs};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -102,7 +102,45 @@ async fn find_project(session: &mut Session, args: &DeployArgs) -> Result<(Optio
 
 /// Whether neither the wrangler file nor a flag gives the app an address.
 fn stays_private(args: &DeployArgs, build: Option<&Build>) -> bool {
-    build.is_some_and(|build| build.is_private) && args.port.is_none() && values(&args.domains).is_empty()
+    let has_no_address = build.is_some_and(|build| build.is_private && build.routes.is_empty());
+    has_no_address && args.port.is_none() && values(&args.domains).is_empty()
+}
+
+/// Whether the app has or would get a port that `workers_dev = false` rules out, unless it was requested earlier.
+fn declines_port(args: &DeployArgs, app: Option<&App>, build: Option<&Build>) -> bool {
+    let may_have_port = match app {
+        Some(app) => app.port.is_some(),
+        None => !stays_private(args, build) && values(&args.domains).is_empty(),
+    };
+    build.is_some_and(|build| build.is_private) && args.port.is_none() && may_have_port
+}
+
+/// Explains why an app has no address, and proposes the routes of the wrangler file.
+fn report_address(session: &Session, app: &App, build: &Build) {
+    let routes = build.routes.iter().filter_map(|route| Domain::parse(route));
+    let flags = Vec::from_iter(routes.map(|route| format!("--domain '{route}'"))).join(" ");
+    let is_unpublished = build.is_private && app.url.is_empty();
+    if is_unpublished {
+        session.info("the app is not published, because workers_dev is false");
+    }
+    if app.url.is_empty() && !flags.is_empty() {
+        session.info(&format!("hint: to serve the routes of the wrangler file, pass {flags}"));
+    } else if is_unpublished {
+        session.info("hint: to publish it, pass --port or --domain");
+    }
+}
+
+/// Asks before the files beside the wrangler file become public.
+fn confirm_assets(session: &Session, build: &Build) -> Result<()> {
+    if !build.publishes_project {
+        return Ok(());
+    }
+    let count = build.manifest.assets.as_ref().map_or(0, |assets| assets.files.len());
+    let files = fabric::human::count(count, "file");
+    session.info(&format!("the assets directory contains the whole project, so {files} would be public"));
+    session.confirm("Publish the project's directory").map_err(|error| {
+        error.hint("move the site to its own directory, list private files in .assetsignore, or pass --yes")
+    })
 }
 
 pub(super) fn settings(
@@ -117,6 +155,7 @@ pub(super) fn settings(
     let cpu_ms = build.and_then(|build| build.cpu_ms).unwrap_or(current.cpu_ms);
     let cleared = [
         ("port", has_none(args.port.as_slice()) || (app.is_none() && stays_private(args, build))),
+        (APP_AUTOMATIC_PORT, declines_port(args, app, build)),
         ("domains", has_none(&args.domains)),
         ("networks", has_none(&args.networks)),
         ("schedules", has_none(&args.schedules)),
@@ -216,22 +255,8 @@ async fn check_sites(session: &mut Session, rollout: &Rollout, name: &str, build
     })
 }
 
-fn report_notes(
-    session: &Session,
-    args: &DeployArgs,
-    request: &PutApp,
-    Target { name, app }: &Target,
-    build: &Build,
-    staged: &[String],
-) {
+fn report_notes(session: &Session, request: &PutApp, Target { name, app }: &Target, build: &Build, staged: &[String]) {
     build.notes.iter().for_each(|note| session.info(note));
-    if app.is_none() && stays_private(args, Some(build)) {
-        session.info("the app is not published, because workers_dev is false; to publish it, pass --port or --domain");
-    } else if let Some(port) = app.as_ref().and_then(|app| app.port).filter(|_| build.is_private && args.port.is_none())
-    {
-        session
-            .info(&format!("warning: workers_dev is false, but port {port} is public; to close it, pass --port none"));
-    }
     let is_set = |key: &String| {
         let mut stored = app.iter().flat_map(|app| app.secrets.iter().chain(&app.variables)).chain(staged);
         stored.any(|it| it == key) || request.settings.env.contains_key(key) || request.secrets.contains_key(key)
@@ -267,6 +292,7 @@ pub(crate) async fn run(session: &mut Session, mut args: DeployArgs) -> Result<(
     let (mut project, target) = find_project(session, &args).await?;
     let (name, app) = (&target.name, target.app.as_ref());
     project.iter_mut().filter(|_| args.from_source || isolation.is_some()).for_each(Project::forbid_commands);
+    project.iter_mut().for_each(|project| project.set_secrets_file(args.secrets_file.as_deref()));
     if app.is_some() && !args.from_source && !args.preview {
         crate::git::warn_if_followed(session, name).await;
     }
@@ -293,7 +319,11 @@ pub(crate) async fn run(session: &mut Session, mut args: DeployArgs) -> Result<(
     adapt_to_old_node(session, name, &mut request).await?;
     if let Some(build) = &version.build {
         check_sites(session, &rollout, name, build).await?;
-        report_notes(session, &args, &request, &target, build, &staged);
+        report_notes(session, &request, &target, build, &staged);
+        // A checkout has only committed files, and its follower cannot respond.
+        if !args.from_source && isolation.is_none() {
+            confirm_assets(session, build)?;
+        }
         if let Some(worker) = request.worker.as_mut().filter(|_| !session.global.dry_run) {
             worker.files = upload(session, "files", std::fs::File::open(out.0.join(BLOBS_FILE))?).await?;
         }
@@ -311,10 +341,16 @@ pub(crate) async fn run(session: &mut Session, mut args: DeployArgs) -> Result<(
         source::remove_stale_secrets(session, &app, isolation).await?;
     }
     if !request.preview {
+        version.build.iter().for_each(|build| report_address(session, &app, build));
         rollout.finish(session, true).await?;
         return output::print_object(session.global.output, &app, name, || format!("{}\n", app.url));
     }
-    let preview = app.previews.iter().find(|preview| Some(preview.version.into()) == operation.version);
+    print_preview(session, &app, operation.version)
+}
+
+fn print_preview(session: &Session, app: &App, version: Option<u64>) -> Result<()> {
+    let name = &app.name;
+    let preview = app.previews.iter().find(|preview| Some(u64::from(preview.version)) == version);
     let preview =
         preview.ok_or_else(|| CliError::new(Exit::Conflict, format!("the preview of {name} no longer exists")))?;
     output::print_object(session.global.output, preview, name, || format!("{}\n", preview.url))

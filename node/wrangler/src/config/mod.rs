@@ -83,6 +83,9 @@ pub(crate) struct Config {
     /// The directory of Pages Functions, if they are the script and wrangler is installed to compile them.
     pub(crate) functions: Option<PathBuf>,
     pub(crate) is_private: bool,
+    pub(crate) routes: Vec<String>,
+    /// The file of secrets that the deployment sets.
+    pub(crate) secrets_file: Option<PathBuf>,
     pub(crate) script: Script,
     pub(crate) crons: Vec<String>,
     pub(crate) cpu_ms: Option<u64>,
@@ -119,6 +122,20 @@ fn worker_first(field: &Field<'_>) -> Result<WorkerFirst> {
     field.texts().map(WorkerFirst::Patterns)
 }
 
+/// The patterns of `route` and `routes` as `HOST[/PATH]`. Malformed entries are skipped, since they are only proposed.
+fn routes(scope: &Scope<'_>) -> Result<Vec<String>> {
+    let mut entries = scope.inherited("routes")?.items().unwrap_or_default();
+    entries.push(scope.inherited("route")?);
+    let to_address = |entry: &Field<'_>| {
+        let pattern = entry.get("pattern").unwrap_or_else(|_| entry.clone()).text().ok()??;
+        let address = pattern.split_once("://").map_or(pattern, |(_, address)| address);
+        // `*example.org` also matches the domain itself.
+        let address = if address.starts_with("*.") { address } else { address.trim_start_matches('*') };
+        Some(address.trim_end_matches(['*', '/']).to_owned()).filter(|address| !address.is_empty())
+    };
+    Ok(entries.iter().filter_map(to_address).collect())
+}
+
 impl Config {
     pub(crate) fn read(document: &Document, path: &Path, environment: Option<&str>) -> Result<Self> {
         let scope = Scope::new(document.root(), environment)?;
@@ -134,9 +151,8 @@ impl Config {
             directory: path.parent().unwrap_or(path).to_owned(),
             name: name.map(|name| app_name(&name)).filter(|name| !name.is_empty()),
             cpu_ms: scope.inherited("limits")?.get("cpu_ms")?.number(1, CPU_MS_MAX)?.map(|ms| ms as u64),
-            is_private: scope.inherited("workers_dev")?.flag()? == Some(false)
-                && scope.inherited("route")?.is_empty()
-                && scope.inherited("routes")?.is_empty(),
+            is_private: scope.inherited("workers_dev")?.flag()? == Some(false),
+            routes: routes(&scope)?,
             required_secrets: scope.own("secrets")?.get("required")?.texts()?,
             notes: keys::notes(&scope, &file)?,
             unsupported: keys::unsupported(&scope)?,

@@ -1,4 +1,5 @@
-use std::os::unix::fs::symlink;
+use std::fs::Permissions;
+use std::os::unix::fs::{PermissionsExt, symlink};
 
 use smartnode_platform::worker::{NotFoundHandling, WorkerFirst};
 
@@ -28,6 +29,29 @@ fn secrets_are_not_published_from_the_project_root() {
     assert_eq!(std::fs::read_to_string(out.join("worker.bin")).unwrap(), "pagecontact");
     assert!(build.manifest.is_static);
     assert_eq!(build.manifest.assets.unwrap().headers, "/*\n  X: y");
+}
+
+#[test]
+fn files_of_secrets_and_exports_are_not_published() {
+    let fixture = Fixture::new(&[("wrangler.toml", "pages_build_output_dir = '.'"), ("index.html", "")]);
+    ["secrets.env", "a/secrets.json", "values", "keys.json"].iter().for_each(|name| fixture.write(name, b"secret"));
+    for (name, mode) in [("wrangler.toml", 0o644), ("index.html", 0o644), ("values", 0o644), ("keys.json", 0o600)] {
+        std::fs::set_permissions(fixture.path(name), Permissions::from_mode(mode)).unwrap();
+    }
+    let mut project = Project::find(&fixture.path(""), None).unwrap().unwrap();
+    project.set_secrets_file(Some(&fixture.path("a/../values")));
+    let build = project.build(&fixture.out()).unwrap();
+    assert_eq!(published(&build), ["/index.html"]);
+    assert!(build.notes.contains(&"skipped the asset keys.json: only its owner can read it".to_owned()), "{build:?}");
+    assert!(build.publishes_project);
+    fixture.write(".assetsignore", b"");
+    assert!(!fixture.build().publishes_project);
+}
+
+#[test]
+fn pages_hint_never_proposes_the_project_root() {
+    let hint = crate::pages_hint(&Fixture::new(&[("index.html", "")]).path("")).unwrap();
+    assert!(hint.contains(r#""pages_build_output_dir": "public""#) && hint.ends_with("files to public"), "{hint}");
 }
 
 #[test]

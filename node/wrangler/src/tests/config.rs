@@ -223,15 +223,16 @@ fn bindings_can_be_omitted_but_access_rules_cannot() {
 }
 
 #[test]
-fn worker_without_any_address_is_private() {
-    for (toml, expected) in [
-        ("", false),
-        ("workers_dev = true", false),
-        ("workers_dev = false\nroutes = []", true),
-        ("workers_dev = false\nroute = 'example.org/*'", false),
-        ("workers_dev = false\nroutes = [{ pattern = 'example.org', custom_domain = true }]", false),
+fn worker_without_workers_dev_is_private_also_with_routes() {
+    for (toml, is_private, routes) in [
+        ("", false, ""),
+        ("workers_dev = true\nroute = '*example.org/*'", false, "example.org"),
+        ("workers_dev = false\nroutes = []", true, ""),
+        ("workers_dev = false\nroute = 'https://example.org/api/*'", true, "example.org/api"),
+        ("workers_dev = false\nroutes = [{ pattern = 'a.example' }, '*.b.example/*']", true, "a.example *.b.example"),
     ] {
-        assert_eq!(Fixture::with_toml(toml, &[]).build().is_private, expected, "{toml}");
+        let build = Fixture::with_toml(toml, &[]).build();
+        assert_eq!((build.is_private, build.routes.join(" ").as_str()), (is_private, routes), "{toml}");
     }
 }
 
