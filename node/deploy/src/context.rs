@@ -143,6 +143,8 @@ pub(crate) trait DeployImages: Send + Sync {
     /// The digest and variables of a packed image. `None` if there is no such image, or if it is unavailable and has no
     /// engine.
     async fn image_variables(&self, image: &str) -> Result<Option<(Digest, Vec<(String, String)>)>>;
+    /// Whether an image of that name exists and contains `path`. Fails if the image is unavailable.
+    async fn has_image_file(&self, image: &str, path: &str) -> Result<bool>;
     async fn read_image_file(&self, file: &BorrowedFile) -> Result<Vec<u8>>;
     fn active_engine(&self) -> Option<ActiveEngine>;
     /// The CPU architectures of the nodes that run machines.

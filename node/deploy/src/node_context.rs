@@ -114,13 +114,18 @@ impl<'a> NodeDeployContext<'a> {
         Ok(inputs)
     }
 
-    /// The entry of a file, after fetching its image to this node.
-    async fn stored_file(&self, BorrowedFile { image, path }: &BorrowedFile) -> Result<ImageEntryV1> {
+    /// The entry of a file, after fetching its image to this node. `None` if the image lacks the file.
+    async fn find_stored_file(&self, BorrowedFile { image, path }: &BorrowedFile) -> Result<Option<ImageEntryV1>> {
         let store = self.deployer.images.store();
         store.download(*image, self.deployer.cluster.image_sources(*image)).await?;
-        let entries = store.manifest(*image, Vec::new()).await?.map(|manifest| manifest.entries).unwrap_or_default();
-        let entry = entries.into_iter().find(|entry| entry.path == path.trim_start_matches('/'));
-        entry.ok_or_else(|| Failure::new("image", format!("file {path} not found in image {}", image.short())))
+        let manifest = store.manifest(*image, Vec::new()).await?;
+        let entries = manifest.map(|manifest| manifest.entries).unwrap_or_default();
+        Ok(entries.into_iter().find(|entry| entry.path == path.trim_start_matches('/')))
+    }
+
+    async fn stored_file(&self, file: &BorrowedFile) -> Result<ImageEntryV1> {
+        let missing = || Failure::new("image", format!("file {} not found in image {}", file.path, file.image.short()));
+        self.find_stored_file(file).await?.ok_or_else(missing)
     }
 
     async fn register_image(&self, image: &str, PackedImage { digest, size_bytes, .. }: &PackedImage) -> Result<()> {

@@ -43,7 +43,15 @@ async fn retain(job: &DeployJob<'_>, name: &str, app: Option<&Service>) -> Resul
     let key = serving_key(job, name, app).await?.filter(|_| is_used);
     let Some(app) = app else { return Ok(key.is_some()) };
     notes(job, app).await?.into_iter().for_each(|note| job.note(note));
-    let info = version::current(job, app).await.unwrap_or_default();
+    let info = match version::read(job, name, app.version()).await {
+        Ok(read) => read.map(|(_, info)| info).unwrap_or_default(),
+        // The companion needs the layout of the stores that other apps keep using.
+        Err(failure) if key.is_some() => return Err(failure),
+        Err(failure) => {
+            job.note(format!("warning: a new app {name} must list any renamed classes again: {failure}"));
+            Default::default()
+        }
+    };
     if database::is_enabled(app)
         && !info.renamed_classes.is_empty()
         && let Err(failure) = database::retain_keys(job, name, &info.renamed_classes).await

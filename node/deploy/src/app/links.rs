@@ -24,6 +24,17 @@ pub(crate) struct Peer {
     dead_letter_queues: Vec<String>,
 }
 
+/// The description of another app's version. An unreadable one is an error, since it may have any links.
+async fn read_peer(job: &DeployJob<'_>, app: &str, number: u32) -> Result<Option<WorkerInfo>> {
+    match version::read(job, app, number).await {
+        Ok(read) => Ok(read.map(|(_, info)| info)),
+        Err(mut failure) => {
+            failure.refusal.message = format!("failed to read the bindings of app {app}: {}", failure.refusal.message);
+            Err(failure.hint(format!("retry when its image is available, or run `smartnode service delete {app}`")))
+        }
+    }
+}
+
 /// The tenant's other Workers projects that can have links.
 pub(crate) async fn peers(job: &DeployJob<'_>, app: &str) -> Result<Vec<Peer>> {
     let mut peers = Vec::new();
@@ -33,7 +44,7 @@ pub(crate) async fn peers(job: &DeployJob<'_>, app: &str) -> Result<Vec<Peer>> {
         if service.is_app()
             && service.name != app
             && can_link
-            && let Some(mut info) = version::current(job, &service).await
+            && let Some(mut info) = read_peer(job, &service.name, service.version()).await?
         {
             if copies::is_copy(&service) {
                 info.bindings.retain(|it| it.kind != QUEUE_CONSUMER && it.app.is_some());
@@ -85,7 +96,7 @@ pub(crate) async fn dependants(job: &DeployJob<'_>, app: &str) -> Result<Dependa
         let machine = &service.spec.machine;
         let Some(name) = machine.labels.get(APP_LABEL).filter(|name| *name != app) else { continue };
         let Some(number) = parse_version(name, &machine.image) else { continue };
-        let Some((_, info)) = version::read(job, name, number).await.ok().flatten() else { continue };
+        let Some(info) = read_peer(job, name, number).await? else { continue };
         for binding in info.bindings.iter().filter(|binding| binding.app.as_deref() == Some(app)) {
             let apps = match Kind::of(binding) {
                 None => &mut found.callers,

@@ -7,7 +7,6 @@ use smartnode_api_types::types::MachineSpec;
 
 use super::version::{limits_of, machine_memory};
 use crate::client::DeployJob;
-use crate::context::BorrowedFile;
 
 pub(crate) const EXTERNAL_ENGINES: [&str; 3] = ["workerd", "deno", "bun"];
 /// Additional memory for an external engine.
@@ -25,12 +24,9 @@ pub(crate) fn flags(engine: &str) -> [String; 4] {
 
 /// The engine in the image of a version that has no manifest.
 pub(crate) async fn find(job: &DeployJob<'_>, image: &str) -> Result<Option<&'static str>> {
-    let Some((image, _)) = job.context.image_variables(image).await? else { return Ok(None) };
     for engine in EXTERNAL_ENGINES {
-        // A binary exceeds the size limit for reads, so this only looks it up.
-        match job.context.read_image_file(&BorrowedFile { image, path: binary_path(engine) }).await {
-            Err(failure) if failure.refusal.code != "too-large" => {}
-            _ => return Ok(Some(engine)),
+        if job.context.has_image_file(image, &binary_path(engine)).await? {
+            return Ok(Some(engine));
         }
     }
     Ok(None)

@@ -117,6 +117,13 @@ impl DeployImages for NodeDeployContext<'_> {
         }
     }
 
+    async fn has_image_file(&self, image: &str, path: &str) -> Result<bool> {
+        let key = (self.tenant.clone(), parse_name("image", image)?);
+        let digest = self.deployer.cluster.ledger().read(|state| state.images.get(&key).map(|record| record.digest));
+        let Some(image) = digest else { return Ok(false) };
+        Ok(self.find_stored_file(&BorrowedFile { image, path: path.to_owned() }).await?.is_some())
+    }
+
     async fn read_image_file(&self, file: &BorrowedFile) -> Result<Vec<u8>> {
         let mut content = Vec::new();
         if let ImageKindV1::File { size, chunks } = self.stored_file(file).await?.kind {

@@ -46,10 +46,30 @@ impl Definition {
     }
 }
 
+/// The warning about an app that may use stores of the restored `unit`. `links` is `None` if they could not be read.
+fn describe_dependant(unit: &Unit, other: &str, links: Option<&[AppBinding]>) -> Option<String> {
+    let Some(links) = links else {
+        return Some(format!(
+            "warning: restoring {unit} may also change data of app {other}, whose bindings could not be read"
+        ));
+    };
+    let shared = links.iter().filter(|link| link.app.as_ref() == Some(&unit.name));
+    let stores = Vec::from_iter(shared.filter_map(|it| Some(format!("{} {}", store_noun(it)?, it.name))));
+    (!stores.is_empty())
+        .then(|| format!("warning: restoring {unit} also changes data of app {other}: {}", stores.join(", ")))
+}
+
 impl Protect {
-    /// An app's bindings that other apps serve. `None` if it is not an app, or its image cannot be read.
+    /// An app's bindings that other apps serve. `None` if they are unknown, which callers must not treat as no links.
     pub(super) async fn links_of(&self, tenant: &Name, app: &str) -> Option<Vec<AppBinding>> {
-        let app = self.call(&self.controller_caller(tenant), ops::GetApp::at(tenant.as_str(), app)).await.ok()?.item;
+        let app = match self.call(&self.controller_caller(tenant), ops::GetApp::at(tenant.as_str(), app)).await {
+            Ok(response) => response.item,
+            Err(error) => {
+                tracing::warn!(%tenant, app, %error, "failed to read the bindings of an app");
+                return None;
+            }
+        };
+        // The response lacks the engine if the image is unavailable.
         app.engine.map(|_| app.bindings.into_iter().filter(|binding| binding.app.is_some()).collect())
     }
 
@@ -65,20 +85,39 @@ impl Protect {
             ))
         };
         let mut notes: Vec<String> = definition.links.iter().flatten().filter_map(omitted).collect();
+        if definition.links.is_none() {
+            notes.push(format!(
+                "warning: the backup does not say whether {unit} uses stores of other apps, which it omits"
+            ));
+        }
         let others: Vec<String> = self.read(|state| {
             let labels = state.services_of(tenant).map(|it| (it.name.to_string(), &it.spec.machine.labels));
             let apps = labels.filter(|(service, labels)| labels.get(APP_LABEL) == Some(service) && service != name);
             apps.map(|(service, _)| service).collect()
         });
         for other in others.iter().filter(|_| !definition.volumes.is_empty()) {
-            let links = self.links_of(tenant, other).await.unwrap_or_default();
-            let shared = links.iter().filter(|link| link.app.as_ref() == Some(name));
-            let stores = Vec::from_iter(shared.filter_map(|it| Some(format!("{} {}", store_noun(it)?, it.name))));
-            if !stores.is_empty() {
-                notes
-                    .push(format!("warning: restoring {unit} also changes data of app {other}: {}", stores.join(", ")));
-            }
+            notes.extend(describe_dependant(unit, other, self.links_of(tenant, other).await.as_deref()));
         }
         notes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_app_with_unreadable_bindings_gets_a_warning() {
+        let unit = Unit { tenant: "default".parse().unwrap(), kind: UnitKind::App, name: "shop".to_owned() };
+        let link = |app: &str| AppBinding {
+            name: "DB".into(),
+            kind: "d1".into(),
+            app: Some(app.into()),
+            ..AppBinding::default()
+        };
+        let warning = |links: Option<&[AppBinding]>| describe_dependant(&unit, "admin", links).unwrap_or_default();
+        assert!(warning(None).contains("may also change data of app admin"));
+        assert!(warning(Some(&[link("shop")])).ends_with("also changes data of app admin: database DB"));
+        assert_eq!(warning(Some(&[link("other")])), "");
     }
 }
