@@ -40,7 +40,7 @@ use std::sync::Arc;
 use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::{HOST_CHECK_RPC, STATUS_RPC, Starting};
 
-pub use smartnode_runtime::session::ExportSpec;
+pub use smartnode_runtime::session::{COPY_SOURCE_MISSING, ExportSpec};
 
 pub use self::agent::{Agent, AgentParts};
 pub use self::api::disks::routes;

@@ -10,6 +10,9 @@ use raft_store::state::ProjectVersion;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Method, Result};
 use smartnode_project::Claims;
+use smartnode_project::manifest::Manifest;
+
+use crate::archive_scan::ArchiveScan;
 
 /// The feature level that introduced deployments stored in the ledger, per-machine volumes, custom hostnames, and the
 /// built-in app engine.
@@ -62,7 +65,7 @@ pub(crate) trait DeployContext: DeployImages + DeployVersions + DeployVolumes {
     fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String>;
     /// Checks that the caller's role allows a verb on a kind of resource.
     fn check_permission(&self, verb: &str, kind: &str) -> Result<()>;
-    /// This context, in which a deployer has the role member. Only for resources that are part of an existing app.
+    /// This context, in which a deployer has the role member. Only for resources that are part of an app or service.
     fn as_member(&self) -> Box<dyn DeployContext + '_>;
     /// Whether the caller's token is limited to specific services. Requests of this context do not have that limit.
     fn is_service_scoped(&self) -> bool;
@@ -177,6 +180,8 @@ pub(crate) trait DeployVolumes: Send + Sync {
     async fn set_manifest(&self, volume: &str, packed: &[u8]) -> Result<()>;
     /// Unpacks a tar archive in a running machine, with owners, modes and times.
     async fn unpack_archive(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()>;
+    /// Passes a file or directory of a running machine through `scan`. The result is empty if the path does not exist.
+    async fn scan_files(&self, machine: &str, path: &str, scan: ArchiveScan<'_>) -> Result<Manifest>;
     /// Deletes files in a running machine.
     async fn remove_files(&self, machine: &str, paths: &[String]) -> Result<()>;
 }

@@ -13,6 +13,7 @@
 mod api;
 mod app;
 mod app_api;
+mod archive_scan;
 mod build;
 mod builder_name;
 mod cancel;

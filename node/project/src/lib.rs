@@ -3,6 +3,7 @@
 //!
 //! They are separate from `smartnode-deploy` so that the CLI compiles in parallel with the daemon's packages.
 
+pub mod conflicts;
 mod content;
 mod layout;
 pub mod manifest;

@@ -4,7 +4,7 @@
 //! last upload's manifest and not with the volume, so application writes survive unless the local file changed.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 
 use fabric::Digest;
 use fabric::human::count;
@@ -18,17 +18,74 @@ const BLOCK_BYTES: u64 = 1 << 20;
 const LISTED_MAX: usize = 10;
 /// Suffix of the fingerprint of an executable file.
 pub const EXECUTABLE_SUFFIX: &str = "x";
+/// The fingerprint of a named pipe.
+pub const FIFO_FINGERPRINT: &str = "fifo";
+const DIGEST_BYTES: usize = 32;
 
-/// Hashes a file's content and appends its executable flag. Do not change the format: stored manifests depend on it.
-pub fn fingerprint(mut content: impl Read, is_executable: bool) -> io::Result<String> {
-    let mut block = vec![0; 32];
-    while content.by_ref().take(BLOCK_BYTES).read_to_end(&mut block)? > 0 {
-        let digest = Digest::of(&block);
-        block.clear();
-        block.extend(digest.0);
+/// Hashes content that arrives in parts. Do not change the format: stored manifests depend on it.
+#[derive(Debug)]
+pub struct Fingerprinter {
+    /// The digest of the earlier blocks, followed by the current block.
+    block: Vec<u8>,
+}
+
+impl Default for Fingerprinter {
+    fn default() -> Self {
+        Fingerprinter { block: vec![0; DIGEST_BYTES] }
     }
-    let hash: String = block[..6].iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(hash + if is_executable { EXECUTABLE_SUFFIX } else { "" })
+}
+
+impl Fingerprinter {
+    pub fn push(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let free = DIGEST_BYTES + BLOCK_BYTES as usize - self.block.len();
+            let (part, rest) = bytes.split_at(free.min(bytes.len()));
+            self.block.extend_from_slice(part);
+            if part.len() == free {
+                self.end_block();
+            }
+            bytes = rest;
+        }
+    }
+
+    fn end_block(&mut self) {
+        let digest = Digest::of(&self.block);
+        self.block.clear();
+        self.block.extend(digest.0);
+    }
+
+    /// The fingerprint, without an executable flag.
+    pub fn finish(mut self) -> String {
+        if self.block.len() > DIGEST_BYTES {
+            self.end_block();
+        }
+        self.block[..6].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+}
+
+impl Write for Fingerprinter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.push(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Hashes a file's content and appends its executable flag.
+pub fn fingerprint(mut content: impl Read, is_executable: bool) -> io::Result<String> {
+    let mut fingerprinter = Fingerprinter::default();
+    io::copy(&mut content, &mut fingerprinter)?;
+    Ok(fingerprinter.finish() + if is_executable { EXECUTABLE_SUFFIX } else { "" })
+}
+
+/// The fingerprint of a symbolic link.
+pub fn link_fingerprint(target: &[u8]) -> String {
+    let mut fingerprinter = Fingerprinter::default();
+    fingerprinter.push(target);
+    fingerprinter.finish() + "l"
 }
 
 /// A hash of all paths and fingerprints.
@@ -126,6 +183,17 @@ mod tests {
         assert_eq!(Changes::between([Some(&current)], &current), Changes::default());
         assert!(Changes::between([None], &current).describe("html", false, false)[0].contains("not recorded"));
         assert_eq!(subtree(copied, "a"), manifest(&[("edited", "1")]));
+    }
+
+    #[test]
+    fn fingerprints_keep_the_stored_format() {
+        let block = vec![1; BLOCK_BYTES as usize];
+        let chained = |digest: [u8; 32], bytes: &[u8]| Digest::of(&[&digest[..], bytes].concat());
+        let first = chained([0; 32], &block);
+        assert_eq!(fingerprint(&block[..], false).unwrap(), first.to_string()[..12]);
+        let longer = [&block[..], &b"end"[..]].concat();
+        assert_eq!(fingerprint(&longer[..], false).unwrap(), chained(first.0, b"end").to_string()[..12]);
+        assert_eq!(fingerprint(io::empty(), true).unwrap(), "000000000000x");
     }
 
     #[test]

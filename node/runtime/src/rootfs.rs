@@ -8,6 +8,7 @@
 mod cgroupfs;
 pub(crate) mod devices;
 mod external;
+mod file_store;
 mod injected;
 mod nested;
 pub(crate) mod standard_files;
@@ -209,7 +210,7 @@ pub(crate) fn configure(root: RootMounts, launch: &LaunchRecord, secrets: &Secre
     standard_files::populate(launch, launch.resolv_conf())?;
     nested::mount(options, &root.volumes)?;
     root.sockets.iter().try_for_each(system_mounts::attach_sockets)?;
-    injected::mount_files(&options.files, secrets)?;
+    injected::mount_files(options, secrets)?;
     io_context(&launch.workdir, fs::create_dir_all(&launch.workdir))?;
     if options.read_only {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;

@@ -59,6 +59,9 @@ pub struct CopySpecV1 {
 }
 pub type CopySpec = CopySpecV1;
 
+/// The exit code of a copy out of a container whose source path does not exist. Other failures have code 1.
+pub const COPY_SOURCE_MISSING: i32 = 2;
+
 /// An image in buildah's storage, streamed as an archive through the session's output. The fields are those of
 /// [`smartnode_build_cache::Export`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]

@@ -1,9 +1,10 @@
-//! Files whose contents are inlined in a machine spec, such as configuration and keys. They are kept in memory, never
-//! on a node's disk.
+//! Files whose contents are inlined in a machine spec, such as configuration and keys. They are kept in memory,
+//! except writable files of a machine that has a volume for them.
 
 use std::collections::BTreeMap;
 
 use super::TmpfsMount;
+use crate::model::VolumeMount;
 use crate::model::check::Invalid;
 use crate::reason;
 use crate::reason::Reason;
@@ -22,7 +23,8 @@ const UID_COUNT: u32 = 65_536;
 pub struct InlineFile {
     /// Absolute path.
     pub path: String,
-    /// The file is read-only. Otherwise changes last until the next start of the machine.
+    /// The file is read-only. Otherwise changes are kept in the volume at [`Self::STORE_PATH`], or without one, until the
+    /// next start of the machine.
     pub read_only: bool,
     pub mode: u32,
     pub uid: u32,
@@ -31,7 +33,27 @@ pub struct InlineFile {
     pub hex: bool,
 }
 
+impl VolumeMount {
+    /// Whether this volume stores the machine's writable inline files.
+    pub fn is_file_store(&self) -> bool {
+        !self.read_only && self.path == InlineFile::STORE_PATH
+    }
+}
+
 impl InlineFile {
+    /// The mount path of the volume that stores a machine's writable files.
+    pub const STORE_PATH: &'static str = "/.mounted-files";
+
+    /// The file's path in the store, relative to its root.
+    pub fn stored_path(&self) -> String {
+        format!("{}/current/file", self.path.trim_matches('/'))
+    }
+
+    /// The path in the store of the content from which the stored file started.
+    pub fn deployed_path(&self) -> String {
+        format!("{}/current/deployed", self.path.trim_matches('/'))
+    }
+
     pub fn parse(text: &str) -> Option<Self> {
         let (path, options) = text.split_once(':').unwrap_or((text, ""));
         // Reuse the tmpfs parser to validate the path, since all mount types accept the same paths.

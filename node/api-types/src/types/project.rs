@@ -89,7 +89,7 @@ pub struct UpOptions {
     pub remove_orphans: bool,
     /// Services that belong only to inactive profiles. They are not treated as orphans.
     pub left_out: Vec<String>,
-    /// Also copy folders into non-empty volumes.
+    /// Rerun exited services that mount a folder. Below feature level 7, also required to copy into non-empty volumes.
     pub sync: bool,
     /// With `sync`, also delete previously copied files that are no longer in their folder. Applies to folders sent in
     /// `files`. Nothing below `.git` or `node_modules` is deleted.
@@ -111,7 +111,8 @@ pub struct UpOptions {
     /// Replica counts by service, overriding the file.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub scale: BTreeMap<String, u32>,
-    /// Also reset the machine settings and secrets that were changed outside the file.
+    /// Also reset the machine settings and secrets that were changed outside the file, and replace mounted files that a
+    /// service has changed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub overwrite: bool,
     /// Take a group snapshot of the project's volumes before changing any service.
@@ -270,6 +271,9 @@ pub struct PlannedFolder {
     /// Whether the cluster records the `fingerprints` of copied files.
     #[serde(default)]
     pub tracked: bool,
+    /// Whether uploaded changes are copied without the `sync` option, and refused if a service has changed the same files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub checks_conflicts: bool,
     /// Fingerprints of the files that were copied, by path; absent if they are unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copied: Option<BTreeMap<String, String>>,

@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use smartnode_project::manifest::{Manifest, checksum, fingerprint};
+use smartnode_project::manifest::{FIFO_FINGERPRINT, Manifest, checksum, fingerprint, link_fingerprint};
 use smartnode_settings::config::text;
 
 /// File sizes are rounded up to whole blocks.
@@ -42,9 +42,9 @@ fn fingerprint_entry(path: &Path, meta: &Metadata) -> io::Result<String> {
     if meta.is_file() {
         fingerprint(fs::File::open(path)?, meta.mode() & 0o111 != 0)
     } else if meta.is_symlink() {
-        Ok(fingerprint(fs::read_link(path)?.as_os_str().as_encoded_bytes(), false)? + "l")
+        Ok(link_fingerprint(fs::read_link(path)?.as_os_str().as_encoded_bytes()))
     } else {
-        Ok("fifo".to_owned())
+        Ok(FIFO_FINGERPRINT.to_owned())
     }
 }
 
@@ -86,8 +86,11 @@ impl FolderScan {
                 |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", directory.display()));
             for entry in fs::read_dir(&directory).map_err(with_path)? {
                 let entry = entry?;
-                // The entry may have been deleted since the directory was read.
-                let Ok(meta) = entry.metadata() else { continue };
+                let meta = match entry.metadata() {
+                    // The entry was deleted after the directory was read.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                    meta => meta.map_err(with_path)?,
+                };
                 let (path, kind) = (relative.join(entry.file_name()), meta.file_type());
                 scan.bytes += meta.len().div_ceil(BLOCK_BYTES) * BLOCK_BYTES;
                 if kind.is_dir() {

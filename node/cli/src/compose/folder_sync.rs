@@ -1,4 +1,4 @@
-//! Uploads local folders: the whole folder for a new volume, and later changes on request. A folder that is stored as
+//! Uploads local folders: the whole folder for a new volume, and later its changes. A folder that is stored as
 //! content is uploaded whenever it has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +44,7 @@ pub(crate) enum SyncMode {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SyncPolicy<'a> {
     pub mode: Option<SyncMode>,
-    /// Set for a release that nobody attends. Only a folder with `x-folder: volume` in this plan may then change.
+    /// Set for a release that nobody attends. Below feature level 7, only a folder with `x-folder: volume` in this plan may then change.
     pub unattended: Option<&'a Plan>,
 }
 
@@ -160,8 +160,8 @@ impl FolderUploads {
         Ok(content)
     }
 
-    /// Prints the files that changed since the folder was last uploaded to `volumes`. If the policy has a mode,
-    /// also uploads them.
+    /// Prints the files that changed since the folder was last uploaded to `volumes`. Uploads them if the policy has a
+    /// mode, or if the cluster checks for conflicts.
     async fn sync_changes(
         &mut self,
         session: &Session,
@@ -170,7 +170,9 @@ impl FolderUploads {
         state: Option<SyncState>,
         policy: SyncPolicy<'_>,
     ) -> Result<ProjectFolder> {
-        let (folder, mut current, sync) = (&volumes[0].path, scan.manifest(), policy.mode);
+        let PlannedFolder { path: folder, checks_conflicts, .. } = volumes[0];
+        let sync = policy.mode.or(checks_conflicts.then_some(SyncMode::Changes));
+        let mut current = scan.manifest();
         let is_unrecorded = volumes.iter().all(|volume| volume.copied.is_none());
         let state = state.filter(|state| is_unrecorded || state.folder == *folder).unwrap_or_default();
         let local = (is_unrecorded && !state.files.is_empty()).then(|| state.manifest(&scan));
@@ -178,7 +180,9 @@ impl FolderUploads {
         changes.removed.retain(|path| is_deleted(folder, path));
         current.retain(|path, _| sync == Some(SyncMode::All) || state.permissions_changed(&scan, path));
         changes.changed.append(&mut current);
-        policy.check(folder, &changes)?;
+        if !checks_conflicts {
+            policy.check(folder, &changes)?;
+        }
         let deletes = sync == Some(SyncMode::Delete);
         changes.describe(folder, sync.is_some(), deletes).iter().for_each(|line| session.info(line));
 

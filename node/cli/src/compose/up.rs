@@ -65,8 +65,8 @@ pub struct UpArgs {
     /// Delete services that are no longer in the compose file
     #[arg(long)]
     remove_orphans: bool,
-    /// Copy changed files from mounted directories into their volumes; =delete also removes files deleted locally, =all
-    /// also copies unchanged files
+    /// Rerun exited services that mount a directory; =delete also removes files deleted locally, =all also copies
+    /// unchanged files
     #[arg(long, value_name = "MODE", num_args = 0..=1, require_equals = true, default_missing_value = "changes")]
     sync: Option<SyncMode>,
     /// Roll back to the last successful version, or to VERSION, and ignore the local files
@@ -84,7 +84,7 @@ pub struct UpArgs {
     /// Override the replica count of a service (repeatable)
     #[arg(long, value_name = "SERVICE=N", value_parser = parse_scale)]
     scale: Vec<(String, u32)>,
-    /// Also reset machine settings and secrets that were changed outside the compose file
+    /// Also reset machine settings, secrets and mounted files that were changed in the cluster
     #[arg(long)]
     overwrite: bool,
     /// Take a group snapshot of the project's volumes first

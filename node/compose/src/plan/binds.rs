@@ -13,7 +13,7 @@ pub(crate) const FILES_BYTES_MAX: usize = 160 << 10;
 /// Temporary host folders, whose contents are never copied.
 pub(crate) const SCRATCH_FOLDERS: [&str; 2] = ["/tmp", "/var/tmp"];
 /// Files that set the time zone of a host. A machine without them uses UTC.
-const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+pub const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
 /// The cluster's substitute for a bind-mounted host path.
 pub(crate) enum BindSource {
@@ -71,17 +71,6 @@ impl ServiceContext<'_> {
             Some(rest) if rest.is_empty() || rest.starts_with('/') => format!(".{rest}"),
             _ => source.to_owned(),
         }
-    }
-
-    /// The warning for a single file that is mounted writable.
-    pub(crate) fn lost_writes_warning(&self, source: &str) -> Option<String> {
-        (!TIME_ZONE_FILES.contains(&source)).then(|| {
-            format!(
-                "writes to {} are lost on restart because each machine gets its own copy of the file; mount its \
-                 directory to keep them, or add :ro",
-                self.project_relative_path(source)
-            )
-        })
     }
 
     /// The name of the volume that replaces a folder. Services that mount the same folder get the same volume.

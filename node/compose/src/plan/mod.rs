@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+pub use binds::TIME_ZONE_FILES;
 pub use builds::{BUILDERS, Build, BuildLimits};
 pub use machine::{Attachment, Health, Machine, Publish, RESERVED_LABELS};
 pub(crate) use machine::{DIRECT_FIELDS, MachineField};

@@ -191,9 +191,6 @@ impl ServiceContext<'_> {
             ("bind", Some(source)) => match self.resolve_bind(source, target, owner) {
                 Ok(BindSource::Volume(volume)) => *volume,
                 Ok(BindSource::File(text)) => {
-                    if let Some(warning) = self.lost_writes_warning(source).filter(|_| !read_only) {
-                        report(Level::Warning, warning);
-                    }
                     let options = [(read_only, "ro"), (self.disk.is_executable(source), "mode=555")];
                     let options = options.into_iter().filter(|(is_set, _)| *is_set).map(|(_, option)| option);
                     let (key, text) = file_entry(target, &options.collect::<Vec<_>>().join(","), &text);

@@ -125,12 +125,11 @@ secrets: {key: {file: key.txt}, tls: {external: true}}
 }
 
 #[test]
-fn a_writable_single_file_gets_a_warning_and_no_volume() {
+fn single_files_are_embedded_with_their_access_mode() {
     let text = "services: {a: {image: a, volumes: ['./state.json:/state.json', './a.conf:/a.conf:ro']}}";
     let plan = plan_files(&[("compose.yaml", text), ("state.json", "old"), ("a.conf", "")]).unwrap();
-    let warnings = messages(&plan, Level::Warning);
-    assert!(warnings.len() == 1 && warnings[0].contains("writes to ./state.json are lost"), "{warnings:?}");
-    assert!(plan.services[0].machine.volumes.is_empty(), "files do not restrict placement");
+    assert_eq!(messages(&plan, Level::Warning), Vec::<String>::new());
+    assert_eq!(plan.services[0].machine.files.keys().collect::<Vec<_>>(), ["/a.conf:ro", "/state.json"]);
 }
 
 #[test]

@@ -3,16 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use fabric::Digest;
 use fabric::model::{EpochOrigin, VolumeRecord};
+use fabric::{Digest, codes};
 use futures_util::{Stream, StreamExt, stream};
 use raft_store::command::OriginChange;
+use smartnode_agent::COPY_SOURCE_MISSING;
 use smartnode_api_types::backend::*;
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
 use smartnode_api_types::types::{CopyFiles, parse_name};
+use smartnode_project::manifest::Manifest;
 use smartnode_project::{Claims, PROJECT_LABEL};
+use tokio::time::timeout;
 
-use super::{NodeDeployContext, wait_for_exit};
+use super::{IDLE_TIMEOUT, NodeDeployContext, STDERR_BYTES_MAX, wait_for_exit};
+use crate::archive_scan::ArchiveScan;
 use crate::context::{DeployContext, DeployVolumes, RestoredVolume};
 
 /// Maximum number of paths per `rm` command.
@@ -118,6 +123,31 @@ impl DeployVolumes for NodeDeployContext<'_> {
     async fn unpack_archive(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()> {
         let query = CopyFiles { path: path.to_owned(), into: true, follow: false, unpack: false, owners: true };
         self.copy_archive(machine, query, archive).await
+    }
+
+    async fn scan_files(&self, machine: &str, path: &str, mut scan: ArchiveScan<'_>) -> Result<Manifest> {
+        let failed = |cause: &str| {
+            Failure::new(codes::FAILED, format!("failed to read {path} in machine {machine}: {cause}"))
+                .hint("retry the command, or skip the check for changed files with `smartnode up --overwrite`")
+        };
+        let query = CopyFiles { path: path.to_owned(), ..CopyFiles::default() };
+        let name = parse_name("machine", machine)?;
+        let mut stream = self.deployer.agent.copy(&self.authorize_session()?, &self.tenant, &name, query).await?;
+        let mut stderr = Vec::new();
+        loop {
+            let Ok(Ok(Some(frame))) = timeout(IDLE_TIMEOUT, ExecFrame::read(&mut stream)).await else {
+                return Err(failed("lost the connection"));
+            };
+            match frame {
+                ExecFrame::Stdout(bytes) => scan.push(&bytes).map_err(|error| failed(&error.to_string()))?,
+                ExecFrame::Stderr(bytes) if stderr.len() < STDERR_BYTES_MAX => stderr.extend(bytes),
+                ExecFrame::Exit(0) => return scan.finish().map_err(|error| failed(&error.to_string())),
+                ExecFrame::Exit(COPY_SOURCE_MISSING) => return Ok(Manifest::new()),
+                ExecFrame::Exit(_) => return Err(failed(String::from_utf8_lossy(&stderr).trim())),
+                ExecFrame::Failed(reason) => return Err(failed(&reason)),
+                _ => {}
+            }
+        }
     }
 
     async fn remove_files(&self, machine: &str, paths: &[String]) -> Result<()> {

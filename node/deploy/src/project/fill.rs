@@ -1,13 +1,16 @@
-//! Copies uploaded folders into volumes. A new volume receives the whole folder before any service uses it, and `up
-//! --sync` copies later changes.
+//! Copies uploaded folders into volumes. A new volume receives the whole folder before any service uses it, and each
+//! later `up` copies the changes.
 //!
 //! Files are written through a running machine that mounts the volume, or else through a temporary *helper* machine.
+
+mod conflicts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use fabric::codes;
-use fabric::model::{Constraint, IDLE_FLAG, VolumeMount, node_architecture};
+use fabric::model::{Constraint, IDLE_FLAG, SERVICE_LABEL, VolumeMount, node_architecture};
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_api_types::HIDDEN;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -19,8 +22,9 @@ use smartnode_compose::plan::{self, Plan, Service};
 use smartnode_project::manifest::{self, Manifest};
 use smartnode_project::{ORIGIN_LEVEL, PROJECT_LABEL, mount_source};
 
+use super::file_stores::store_of;
 use super::images::Images;
-use super::storage::Volumes;
+use super::storage::{Volumes, per_machine_volumes};
 use super::uploads::FolderUpload;
 use crate::client::{DeployJob, Kind};
 use crate::encoding::unpack;
@@ -87,6 +91,7 @@ impl VolumeFiller<'_> {
                 volume_id: existing.map(|existing| existing.id.clone()),
                 empty: self.needs_fill(name),
                 tracked: self.job.context.feature_level() >= ORIGIN_LEVEL,
+                checks_conflicts: self.job.context.feature_level() >= SAFE_DEFAULTS_LEVEL,
                 copied: self
                     .manifest(name)
                     .filter(|_| !self.needs_fill(name))
@@ -109,7 +114,7 @@ impl VolumeFiller<'_> {
             .collect()
     }
 
-    /// Populates new volumes. With `sync`, also copies changes into existing volumes.
+    /// Populates new volumes, and copies changes into existing ones. Below feature level 7, the latter needs `sync`.
     pub(crate) async fn fill_all(&self, folders: &BTreeMap<String, FolderUpload>, sync: bool) -> Result<()> {
         for volume in &self.plan.volumes {
             let Some(folder) = volume.filled_from.as_ref().or(volume.folder.as_ref()) else { continue };
@@ -148,30 +153,36 @@ impl VolumeFiller<'_> {
                 Ok(())
             };
         }
-        if !is_new && !sync {
+        if !is_new && !sync && !upload.is_update {
             return Ok(());
         }
-        let writer = match self.find_running_writer(volume).filter(|_| !self.needs_fill(name)) {
-            Some(writer) => Some(writer),
-            None => {
-                self.start_helper(name, &[mount_spec(name, MOUNT_POINT.to_owned(), &volume.subpath)], is_new).await?
-            }
-        };
-        let (Some(writer), context) = (writer, self.job.context) else { return Ok(()) };
-        // On failure, the helper is deliberately left in place. It marks an initial copy as incomplete for the next
-        // run.
-        if !upload.chunks.is_empty() {
-            context.unpack_archive(&writer.machine, &writer.path, &upload.chunks).await?;
+        // A crashing machine may have exited since it was listed, so a helper makes a second attempt.
+        if let Some(writer) = self.find_running_writer(volume).filter(|_| !self.needs_fill(name))
+            && self.copy(&writer, upload).await.is_ok()
+        {
+            self.update_manifest(volume, upload, is_new).await?;
+        } else {
+            let mounts = [mount_spec(name, MOUNT_POINT.to_owned(), &volume.subpath)];
+            let Some(helper) = self.start_helper(name, &mounts, is_new).await? else { return Ok(()) };
+            // On failure, the helper is deliberately left in place. It marks an initial copy as incomplete for the next
+            // run.
+            self.copy(&helper, upload).await?;
+            self.update_manifest(volume, upload, is_new).await?;
+            self.release_writer(helper).await?;
         }
-        let removed: Vec<String> = upload.removed.iter().map(|path| format!("{}/{path}", writer.path)).collect();
-        context.remove_files(&writer.machine, &removed).await?;
-        self.update_manifest(volume, upload, is_new).await?;
-        self.release_writer(writer).await?;
         self.job.note(match is_new {
             true => format!("copied {folder} to volume {name}"),
             false => format!("volume {name} synced with {folder}"),
         });
         Ok(())
+    }
+
+    async fn copy(&self, writer: &Writer, upload: &FolderUpload) -> Result<()> {
+        if !upload.chunks.is_empty() {
+            self.job.context.unpack_archive(&writer.machine, &writer.path, &upload.chunks).await?;
+        }
+        let removed: Vec<String> = upload.removed.iter().map(|path| format!("{}/{path}", writer.path)).collect();
+        self.job.context.remove_files(&writer.machine, &removed).await
     }
 
     /// Updates the volume's manifest after a copy.
@@ -240,6 +251,17 @@ impl VolumeFiller<'_> {
         self.plan.services.iter().filter(uses).collect()
     }
 
+    /// The service that stores its single files in this volume, or did so until this deployment.
+    fn store_owner(&self, volume: &str) -> Option<&Service> {
+        let user = self.machines.iter().find(|it| store_of(&it.spec.volumes).as_deref() == Some(volume));
+        let deployed = user.and_then(|machine| machine.spec.labels.get(SERVICE_LABEL));
+        self.plan.services.iter().find(|service| {
+            let patterns: BTreeSet<String> = store_of(&service.machine.volumes).into_iter().collect();
+            deployed == Some(&service.name)
+                || per_machine_volumes(self.existing, &patterns, &BTreeSet::new()).contains(volume)
+        })
+    }
+
     /// A running machine of the project that can write to the whole folder.
     fn find_running_writer(&self, volume: &plan::Volume) -> Option<Writer> {
         let running = self
@@ -264,11 +286,14 @@ impl VolumeFiller<'_> {
     async fn start_helper(&self, volume: &str, mounts: &[String], is_first_copy: bool) -> Result<Option<Writer>> {
         let mut labels = BTreeMap::from([(PROJECT_LABEL.to_owned(), self.plan.project.clone())]);
         labels.extend((!is_first_copy).then(|| (SYNC_LABEL.to_owned(), "true".to_owned())));
-        let (job, users) = (&self.job, self.services_mounting(volume));
+        let job = &self.job;
+        let owner = self.store_owner(volume);
+        let users = owner.map_or_else(|| self.services_mounting(volume), |owner| vec![owner]);
         // A new volume stays on the helper's node, whose CPU must therefore run the least portable image.
         let images = users.iter().filter_map(|service| self.images.get(&service.key));
         let Some(image) = images.min_by_key(|image| job.context.count_nodes_for(&image.name)) else { return Ok(None) };
-        let (helper, node) = (helper_name(volume), self.preferred_node(&users).await?);
+        let helper = helper_name(volume);
+        let node = if owner.is_some() { None } else { self.preferred_node(&users).await? };
         let architecture = users
             .iter()
             .flat_map(|service| &service.machine.constraints)
@@ -287,7 +312,7 @@ impl VolumeFiller<'_> {
             node: node.map(Into::into),
             ..MachineSpec::with_image(&image.name)
         };
-        job.context.set_phase(&format!("populating volume {volume}"));
+        job.context.set_phase(&format!("{} volume {volume}", if is_first_copy { "populating" } else { "mounting" }));
         if !job.exists(Kind::Machine, &helper).await? {
             job.create_machine(&CreateMachine { name: helper.clone(), spec, desired: Desired::Running }).await?;
         }

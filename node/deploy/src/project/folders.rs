@@ -164,6 +164,7 @@ impl Selector<'_> {
                 // With these two, a client of version 0.5 uploads all files.
                 empty: true,
                 tracked: true,
+                checks_conflicts: false,
                 copied: None,
                 size_bytes: VOLUME_BYTES_DEFAULT,
                 users: Vec::new(),

@@ -11,6 +11,7 @@ mod deadline;
 mod diff;
 mod down;
 mod edit;
+mod file_stores;
 mod fill;
 mod folders;
 mod history;
@@ -145,7 +146,13 @@ async fn prepare_up(
     plan.notes.append(&mut up.notes);
     plan.remarks = planned.remarks.iter().map(ToString::to_string).collect();
     selector.check_refilled(&plan)?;
-    selection.inline.extend(uploads::diff_inline_folders(source, &loaded.bundle, &up.options, &mut plan));
+    selection.inline.extend(uploads::diff_inline_folders(
+        source,
+        &loaded.bundle,
+        &up.options,
+        base.is_some(),
+        &mut plan,
+    ));
     plan.folders.extend(selection.planned);
     plan.notes.extend(selection.notes);
     // Clear this option, since version 0.4 nodes reject a stored request that has it. The deletions are already listed
@@ -154,6 +161,7 @@ async fn prepare_up(
     if !dry_run {
         check_losses(&plan.losses, &up.options)?;
         up.folders = uploads::store(job, source, &loaded.bundle, selection.inline).await?;
+        uploads::mark_updates(&mut up.folders, &plan, up.options.sync);
         set_secrets(job, planned, &mut spec, SecretOptions { dry_run: false, ..secret_options }, &mut vec![]).await?;
     }
     up.notes.clone_from(&plan.notes);

@@ -35,7 +35,7 @@ use super::steps::hand_over_ports;
 use super::storage::{self, StorageReport, Volumes};
 use super::update_rules::detect_one_shots;
 use super::uploads::FolderUpload;
-use super::{claims, legacy_fields, release, snapshots};
+use super::{claims, file_stores, legacy_fields, release, snapshots};
 use crate::client::DeployJob;
 use crate::context::{DEPLOY_LEVEL, GoodTemplate};
 use crate::existing_service::ExistingService;
@@ -258,6 +258,7 @@ impl Up {
         .apply(&mut plan);
         let mut report = storage::resolve(&mut plan, &full_plan.volumes, &volumes, &images, &before, level)?;
         report.notes.extend(note.into_iter().chain(claims::check_collisions(&plan, &volumes, &claims, in_use)?));
+        report.notes.extend(file_stores::add(&mut plan, &volumes, level));
         report.notes.extend(split_folder_notes(&plan, &machines, level));
         let ports = |machine: &Machine| {
             let service = machine.spec.labels.get(SERVICE_LABEL).cloned().unwrap_or_default();
@@ -353,12 +354,12 @@ impl Up {
         Ok(DeploymentPlan { changes, folders, mounts, losses, notes, ..DeploymentPlan::default() })
     }
 
-    /// The service's exited machines that run again: failed ones of a one-shot service, and with `--sync` all that
-    /// mount a folder. Those are rerun even if no file changed, so that a retried sync does not skip them.
+    /// The service's exited machines that run again: failed ones of a one-shot service, and all that mount a changed
+    /// folder. With `--sync`, every folder counts as changed, so that a retried sync does not skip them.
     fn machines_to_rerun<'a>(&self, plan: &Plan, service: &plan::Service, machines: &'a [Machine]) -> Vec<&'a Machine> {
-        let is_folder =
-            |mount: &String| plan.volumes.iter().any(|it| it.filled_from.is_some() && it.name == mount_source(mount));
-        let is_synced = self.options.sync && service.machine.volumes.iter().any(is_folder);
+        let is_changed = |folder: &String| self.options.sync || self.folders.get(folder).is_some_and(|it| it.is_update);
+        let mut changed = plan.volumes.iter().filter(|it| it.filled_from.as_ref().is_some_and(is_changed));
+        let is_synced = changed.any(|it| service.machine.volumes.iter().any(|mount| it.name == mount_source(mount)));
         let is_due = |it: &Machine| is_synced || (service.is_one_shot && it.status.exit_code.is_some_and(|it| it != 0));
         let own = machines.iter().filter(|it| is_due(it) && it.spec.labels.get(SERVICE_LABEL) == Some(&service.name));
         own.filter(|it| it.status.state == MachineState::Exited && it.desired != Desired::Deleted).collect()
@@ -377,6 +378,18 @@ impl Up {
             undeployed,
             ..reconciler.resolve(services)?
         })
+    }
+
+    /// Creates, claims and fills the volumes.
+    async fn prepare_volumes(&self, job: &DeployJob<'_>, state: &ProjectState, volumes: &mut Volumes) -> Result<()> {
+        let ProjectState { plan, images, machines, .. } = state;
+        file_stores::create(job, plan, volumes).await?;
+        storage::reconcile(job, plan, volumes).await?;
+        storage::create_named(job, plan, volumes).await?;
+        self.prepare_declared_mode(job, plan).await?;
+        claims::record(job, plan).await?;
+        let filler = VolumeFiller { job: *job, plan, images, existing: volumes, machines };
+        filler.fill_all(&self.folders, self.options.sync).await
     }
 
     /// Deploys the project, and returns its monitor if the result is pending. Safe to rerun after an interruption.
@@ -417,13 +430,12 @@ impl Up {
             let timeout = if self.extends_waits { DEPLOY_TIMEOUT_MAX } else { job.timeout };
             snapshots::take(&DeployJob { timeout, ..*job }, name, version.unwrap_or_default(), machines, plan).await?;
         }
+        if !self.options.overwrite {
+            let filler = VolumeFiller { job: *job, plan, images, existing: &volumes, machines };
+            filler.check_conflicts(&self.folders, &services).await?;
+        }
         let retained = self.delete_conflicting_orphans(&reconciler, &state).await?;
-        storage::reconcile(job, plan, &mut volumes).await?;
-        storage::create_named(job, plan, &volumes).await?;
-        self.prepare_declared_mode(job, plan).await?;
-        claims::record(job, plan).await?;
-        let filler = VolumeFiller { job: *job, plan, images, existing: &volumes, machines };
-        filler.fill_all(&self.folders, self.options.sync).await?;
+        self.prepare_volumes(job, &state, &mut volumes).await?;
         let changed = self.roll_out(&reconciler, &state, changes).await?;
         self.stop_later_services(job, &state).await?;
         // Record claims again, since machines may have created volumes in the meantime.

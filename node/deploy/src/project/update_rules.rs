@@ -12,8 +12,9 @@ use smartnode_compose::plan::Service;
 use super::deadline::ready_within_ms;
 use crate::existing_service::ExistingService;
 
+/// A store of single files does not count: most hold only configuration, which must not prevent a rollback.
 pub(super) fn writes_volumes(mounts: &[String]) -> bool {
-    mounts.iter().filter_map(|mount| VolumeMount::parse(mount)).any(|mount| !mount.read_only)
+    mounts.iter().filter_map(|mount| VolumeMount::parse(mount)).any(|mount| !mount.read_only && !mount.is_file_store())
 }
 
 /// Whether an older image could find data that a newer one has converted, and the file does not accept that.

@@ -14,7 +14,7 @@ use smartnode_compose::bundle::FileBundle;
 use smartnode_compose::files::join;
 use smartnode_project::manifest::{Changes, EXECUTABLE_SUFFIX, Manifest, fingerprint};
 
-use super::spec::base_directory;
+use super::spec::{REDACTED, base_directory};
 use crate::client::DeployJob;
 use crate::encoding::pack;
 
@@ -36,7 +36,13 @@ pub(crate) struct FolderUpload {
     /// sent none.
     #[serde(default)]
     pub fingerprints: Vec<Digest>,
+    /// The files go into a volume that is in use, after a check for conflicts. A resumed first copy must not do that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_update: bool,
 }
+
+/// Uploads by the absolute path of their folder.
+pub(crate) type FolderUploads = BTreeMap<String, FolderUpload>;
 
 /// The inline files to copy for a folder.
 pub(crate) struct InlineFolder {
@@ -56,15 +62,17 @@ pub(crate) fn diff_inline_folders(
     source: &ProjectSource,
     bundle: &FileBundle,
     options: &UpOptions,
+    is_edit: bool,
     plan: &mut DeploymentPlan,
 ) -> Vec<InlineFolder> {
     let (directory, mut all) = (base_directory(source), vec![]);
     for folder in plan.folders.iter().map(|planned| &planned.path).collect::<BTreeSet<_>>() {
         let volumes = || plan.folders.iter().filter(|planned| planned.path == *folder);
         let partial = volumes().all(|volume| !volume.empty);
+        let copies = options.sync || volumes().all(|volume| volume.checks_conflicts);
         let display_path = folder.strip_prefix(&format!("{directory}/")).unwrap_or(folder);
         if let Some((_, uploaded)) = source.folders.iter().find(|(path, _)| join(&directory, path) == *folder) {
-            if partial && !options.sync && !uploaded.chunks.is_empty() {
+            if partial && !copies && !uploaded.chunks.is_empty() {
                 plan.notes.push(format!(
                     "skipped {display_path} because its volume is not empty; copy the files anyway with `smartnode up \
                          --sync`"
@@ -88,12 +96,15 @@ pub(crate) fn diff_inline_folders(
             let is_directory = bundle.files_in(&format!("{folder}/{path}")).next().is_some();
             is_relative(path) && !is_directory && !path.split('/').any(|part| BROWSER_SKIPPED_DIRS.contains(&part))
         });
+        // An edit inherits placeholders for the files of secrets, which must not replace the real files.
+        let is_placeholder = |path: &str| bundle.files.get(path).is_some_and(|file| file.bytes == REDACTED.as_bytes());
+        changes.changed.retain(|path, _| !is_edit || !is_placeholder(&format!("{folder}/{path}")));
         let deletes = options.sync && options.sync_delete;
         if partial {
-            plan.notes.extend(changes.describe(display_path, options.sync, deletes));
+            plan.notes.extend(changes.describe(display_path, copies, deletes));
         }
         changes.removed.retain(|_| deletes);
-        if partial && (!options.sync || (changes.changed.is_empty() && changes.removed.is_empty())) {
+        if partial && (!copies || (changes.changed.is_empty() && changes.removed.is_empty())) {
             continue;
         }
         for change in plan.changes.iter_mut().filter(|it| it.kind == "volume" && it.action != PlannedAction::Create) {
@@ -116,7 +127,7 @@ pub(crate) async fn store(
     source: &ProjectSource,
     bundle: &FileBundle,
     inline: Vec<InlineFolder>,
-) -> Result<BTreeMap<String, FolderUpload>> {
+) -> Result<FolderUploads> {
     let (mut all, directory) = (BTreeMap::new(), base_directory(source));
     for (path, folder) in &source.folders {
         if let Some(path) = folder.removed.iter().find(|path| !is_relative(path)) {
@@ -124,7 +135,8 @@ pub(crate) async fn store(
         }
         let chunks = parse_chunks(&folder.chunks)?;
         let fingerprints = job.context.store_chunks(folder.fingerprints.as_ref().map(pack).unwrap_or_default()).await?;
-        let upload = FolderUpload { chunks, partial: folder.partial, removed: folder.removed.clone(), fingerprints };
+        let removed = folder.removed.clone();
+        let upload = FolderUpload { chunks, partial: folder.partial, removed, fingerprints, is_update: false };
         all.insert(join(&directory, path), upload);
     }
     for InlineFolder { folder, changes, partial } in inline {
@@ -132,9 +144,20 @@ pub(crate) async fn store(
         let archive = archive.map_err(|error| Failure::malformed("files", &folder, error.to_string()))?;
         let (chunks, fingerprints) =
             (job.context.store_chunks(archive).await?, job.context.store_chunks(pack(&changes.changed)).await?);
-        all.insert(folder, FolderUpload { chunks, partial, removed: changes.removed, fingerprints });
+        all.insert(folder, FolderUpload { chunks, partial, removed: changes.removed, fingerprints, is_update: false });
     }
     Ok(all)
+}
+
+/// Marks the uploads that change a volume in use. Deletions still need `sync`.
+pub(crate) fn mark_updates(uploads: &mut FolderUploads, plan: &DeploymentPlan, sync: bool) {
+    for planned in plan.folders.iter().filter(|planned| planned.checks_conflicts && !planned.empty) {
+        let Some(upload) = uploads.get_mut(&planned.path) else { continue };
+        if !sync {
+            upload.removed.clear();
+        }
+        upload.is_update = !upload.chunks.is_empty() || !upload.removed.is_empty();
+    }
 }
 
 /// A tar archive of the `wanted` files of a folder, owned by root and readable by all. Web servers derive their cache

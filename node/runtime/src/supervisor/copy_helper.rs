@@ -24,15 +24,20 @@ use smartnode_build_cache::Export;
 use super::{exec_helper, init};
 use crate::confine::confine;
 use crate::confine::identity::Identity;
-use crate::files::{Tree, UnpackOptions, pack, unpack};
+use crate::files::{FileKind, Tree, UnpackOptions, pack, unpack};
 use crate::limits::UIDS_PER_MACHINE;
 use crate::process::Process;
 use crate::record::{self, LaunchRecord, MERGED, PID_FILE};
-use crate::session::CopySpec;
+use crate::session::{COPY_SOURCE_MISSING, CopySpec};
 use crate::{rootfs, sys};
 
 /// The kernel's default capacity of a pipe.
 const PIPE_BYTES: usize = 64 << 10;
+
+/// The path to copy out does not exist.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct MissingSource(io::Error);
 
 /// Encodes the copy options as one argument.
 pub fn encode_switches(files: &CopySpec) -> String {
@@ -51,7 +56,8 @@ pub fn main(run: fn(&[String]) -> io::Result<()>, args: &[OsString]) -> i32 {
         Ok(()) => 0,
         Err(error) => {
             let _ = writeln!(io::stderr(), "{error}");
-            1
+            let is_missing = error.get_ref().is_some_and(|cause| cause.is::<MissingSource>());
+            if is_missing { COPY_SOURCE_MISSING } else { 1 }
         }
     }
 }
@@ -78,8 +84,17 @@ pub fn copy(args: &[String]) -> io::Result<()> {
         return unpack(&tree, &files.path, options, io::stdin().lock()).map(drop);
     }
     let mut output = binary_output()?;
-    pack(&tree, &files.path, files.follow, &mut output)?;
-    output.flush()
+    match pack(&tree, &files.path, files.follow, &mut output) {
+        Ok(_) => output.flush(),
+        // The same kind of error results if a file inside a directory disappears during the copy.
+        Err(error)
+            if error.kind() == io::ErrorKind::NotFound
+                && matches!(tree.kind(files.path.as_bytes()), Ok(FileKind::Missing)) =>
+        {
+            Err(io::Error::other(MissingSource(error)))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 pub fn export(args: &[String]) -> io::Result<()> {
