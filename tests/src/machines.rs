@@ -56,14 +56,17 @@ impl Cluster {
         poll::until("the image has a copy", check);
     }
 
-    /// Creates a machine that runs a shell script, and waits until it runs.
+    /// Creates a machine that runs a shell script and fails over by default, and waits until it runs.
     pub fn create_machine(&self, at: usize, name: &str, flags: &[&str], script: &str) -> Value {
         let head = ["machine", "create", name, "--image", IMAGE, "--wait", "-o", "json"];
         // Most tests need no network. Pass the flag only to the current binary: the first release lacks it, and
         // attaches no network by default.
         let disable_network = !flags.contains(&"--network") && self.lab.host(at).binary == smartnode();
         let network: &[&str] = if disable_network { &["--network", "none"] } else { &[] };
-        let args = [&head[..], flags, network, &["--", "/bin/sh", "-c", script]].concat();
+        // Many tests observe a failover through this machine.
+        let fails_over = !flags.contains(&"--on-loss") && self.lab.host(at).binary == smartnode();
+        let on_loss: &[&str] = if fails_over { &["--on-loss", "restart"] } else { &[] };
+        let args = [&head[..], flags, network, on_loss, &["--", "/bin/sh", "-c", script]].concat();
         self.cli(at, &args).ok().json()
     }
 

@@ -125,6 +125,9 @@ pub struct MachineOptions {
     pub workdir: String,
     #[serde(skip_serializing_if = "OnLoss::is_default")]
     pub on_loss: OnLoss,
+    /// The owner chose [`OnLoss::Restart`], which is otherwise indistinguishable from no choice.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restart_on_loss_stated: bool,
     /// Required of the node: see [`Constraint`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub constraints: Vec<String>,
@@ -280,6 +283,16 @@ impl MachineOptions {
     /// Whether the options give access beyond the machine's own namespaces. Only operators may ask for those.
     pub fn is_privileged(&self) -> bool {
         !self.cap_add.is_empty() || !self.devices.is_empty()
+    }
+
+    /// The policy for node failures, unless it was left open.
+    pub fn stated_on_loss(&self) -> Option<OnLoss> {
+        (self.on_loss == OnLoss::Wait || self.restart_on_loss_stated).then_some(self.on_loss)
+    }
+
+    pub fn set_on_loss(&mut self, stated: Option<OnLoss>) {
+        self.on_loss = stated.unwrap_or_default();
+        self.restart_on_loss_stated = stated == Some(OnLoss::Restart);
     }
 
     /// The minimum cluster feature level for these options. Nodes below that level would silently ignore some of them.

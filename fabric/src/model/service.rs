@@ -7,7 +7,7 @@ mod eviction;
 mod record;
 mod schedule;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use rkyv::with::Skip;
@@ -195,6 +195,10 @@ pub struct ServiceOptions {
     /// Planned moves in progress. Set in the service record, never in a spec.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub evictions: Vec<ReplicaEviction>,
+    /// The machines that the current rollout restarts in place, instead of replacing them. Set in the service record,
+    /// never in a spec.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub restarting: BTreeSet<crate::ids::MachineId>,
     /// The routes (`HOST/PATH`) that any template had before feature level 6. They default to `source=loopback`. Set in
     /// the service record, never in a spec.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -265,6 +269,11 @@ pub enum ServiceChangeV1 {
     },
     /// Start a stopped service.
     Start,
+    /// Restart the machines in turn, each with its disk.
+    RestartInPlace {
+        /// Whether the machines get the current version of each secret.
+        update_secrets: bool,
+    },
 }
 pub type ServiceChange = ServiceChangeV1;
 

@@ -742,6 +742,7 @@ catalogue! {
     LeaseKilled "killed because the machine could not be frozen before its lease expired"
     ReplicaEvicting "moving a replica off {0:node}"
     EvictionEnded "ended the move of a replica"
+    RestartingInPlace "restarting machines in place"
     ConstraintSyntax "zone==ZONE or labels.KEY==VALUE, or the same with !=, in at most 512 bytes"
     RequiredConstraint "constraint {0}"
     RequiredLan "the LAN subnet of network {0}"

@@ -64,7 +64,10 @@ impl DiskMonitor {
         let sample = DiskSample { disk, has_reserve: self.agent.host.has_reserve(), stopping };
         let step = decide_disk_action(&state, &sample);
         let full = is_disk_full(&state, &sample);
-        // Remove quarantined volume contents before stopping any machine.
+        // Remove the disks of replaced replicas, and then quarantined volume contents, before stopping any machine.
+        if full && self.evict_retired_disk().await {
+            return;
+        }
         if full
             && let Ok(volumes) = self.agent.volumes()
             && let Some(event) = volumes.evict_retained().await
@@ -106,6 +109,26 @@ impl DiskMonitor {
                 }
             },
         }
+    }
+
+    /// Returns whether a disk was removed.
+    async fn evict_retired_disk(&self) -> bool {
+        let disk = match self.agent.runtime.evict_retired().await {
+            Ok(Some(disk)) => disk,
+            Ok(None) => return false,
+            Err(error) => {
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove a quarantined disk");
+                return false;
+            }
+        };
+        let machine = disk.launch.map_or_else(|| disk.machine.short(), |(tenant, name, _)| format!("{tenant}/{name}"));
+        let node = self.agent.cluster.name();
+        let message = format!(
+            "disk on {node} is nearly full; removed quarantined disk {} of replaced machine {machine}",
+            disk.id
+        );
+        self.record_event("kept-volume-removed", message);
+        true
     }
 
     fn record_event(&self, kind: &'static str, message: String) {

@@ -110,10 +110,11 @@ pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Resul
         }
         ServiceCommand::Update(args) => update(session, *args).await,
         ServiceCommand::Scale(args) => scale(session, &args).await,
-        ServiceCommand::Restart { names, keep_secrets } => {
+        ServiceCommand::Restart { names, keep_secrets, recreate } => {
             let restart = |tenant: &str, name: &str| {
                 ops::RestartService::at(tenant, name)
                     .with_each(ops::RestartServiceQuery::KEEP_SECRETS, keep_secrets.then_some(true))
+                    .with_each(ops::RestartServiceQuery::RECREATE, recreate.then_some(true))
             };
             lifecycle::run(session, &names, LifecycleAction::Restart, restart).await
         }

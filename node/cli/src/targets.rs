@@ -110,7 +110,7 @@ async fn change_state(session: &mut Session, mut command: MachineCommand) -> Res
         let for_services = match command {
             MachineCommand::Start(_) => ServiceCommand::Start { names },
             MachineCommand::Stop { force, .. } => ServiceCommand::Stop { names, force },
-            _ => ServiceCommand::Restart { names, keep_secrets: false },
+            _ => ServiceCommand::Restart { names, keep_secrets: false, recreate: false },
         };
         service::run(session, for_services).await?;
     }

@@ -7,7 +7,7 @@ import { capital } from './words.js';
 /** @typedef {'project' | 'service' | 'machine'} Kind */
 
 const INTROS = {
-  restart: 'Restarts the machines in a rolling update, with the current value of each secret. Volumes are preserved.',
+  restart: 'Restarts the machines in turn, with the current value of each secret. Disks and volumes are preserved.',
   stop: 'Disks and volumes are preserved.',
   start: 'Starts the stopped machines.',
 };

@@ -337,6 +337,12 @@ impl DeployJob<'_> {
         self.call_only(call.dry_run(dry_run)).await
     }
 
+    /// Replaces a service's machines in a rolling update.
+    pub(crate) async fn recreate_service(&self, name: &str) -> Result<()> {
+        let restart = ops::RestartService::at(self.tenant_name(), name);
+        self.call_only(restart.with_each(ops::RestartServiceQuery::RECREATE, Some(true))).await
+    }
+
     pub(crate) async fn roll_back_service(&self, name: &str, template: u64) -> Result<()> {
         let request = RollBackService { to: Some(template) };
         self.call_only(ops::RollBackService::at(self.tenant_name(), name).body(&request)).await

@@ -37,6 +37,9 @@ use super::sys::{self, attr};
 
 /// Terminal of the machine's main process.
 const CONSOLE: &str = "/dev/console";
+/// Path and content of the files that are created if the image lacks them.
+pub(crate) const ACCOUNT_FILES: [(&str, &str); 2] =
+    [("/etc/passwd", "root:x:0:0:root:/root:/bin/sh\n"), ("/etc/group", "root:x:0:\n")];
 
 /// Prefixes an error with the step that failed.
 fn io_context<T>(step: impl std::fmt::Display, result: io::Result<T>) -> io::Result<T> {

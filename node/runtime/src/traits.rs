@@ -144,6 +144,17 @@ pub trait MachineDisks: MachineStates {
     /// from [`MachineStates::list`]. If the machine never started, its empty disk is destroyed instead.
     async fn quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError>;
 
+    /// Like [`Self::quarantine`], for a replica that its service has replaced or removed. Services do that often, so a
+    /// disk without writes is destroyed, and only the newest and the largest disks of each service stay.
+    async fn retire(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
+        self.quarantine(id, now).await
+    }
+
+    /// Deletes the largest disk that [`Self::retire`] has quarantined, to free space. Returns that disk, if there is one.
+    async fn evict_retired(&self) -> Result<Option<QuarantinedDisk>, RuntimeError> {
+        Ok(None)
+    }
+
     /// Lists up to 1000 quarantined disks, sorted by machine.
     async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError>;
 

@@ -149,7 +149,7 @@ async fn reconcile(controller: &ServiceController, history: &mut History, is_swe
             if condition == Condition::Ready {
                 ready.insert(run, *history.ready_since.get(&run).unwrap_or(&now));
             }
-            if status.is_some_and(|status| status.state == MachineState::Running) {
+            if status.is_some_and(|it| it.state == MachineState::Running && it.requested_restarts >= record.restarts) {
                 up.insert(run, *history.up_since.get(&run).unwrap_or(&now));
             }
             let elapsed = |since: &BTreeMap<RunKey, Duration>| now.saturating_sub(*since.get(&run).unwrap_or(&now));

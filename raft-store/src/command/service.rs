@@ -60,6 +60,10 @@ pub enum ServiceStepV1 {
     Evict(Box<ReplicaEviction>),
     /// Releases that claim.
     EndEviction { machine: MachineId },
+    /// Restarts a machine with its disk and the secrets of the current template.
+    Restart { machine: MachineId },
+    /// Removes a machine from published ports and DNS for its restart, or adds it again.
+    Withdraw { machine: MachineId, is_withdrawn: bool },
 }
 pub type ServiceStep = ServiceStepV1;
 
@@ -100,7 +104,10 @@ impl ServiceCommandV1 {
             ServiceCommandV1::Change { change: ServiceChange::Resume, .. } => "resume-service",
             ServiceCommandV1::Change { change: ServiceChange::Run, .. } => "run-job",
             ServiceCommandV1::Change { change: ServiceChange::RotateToken, .. } => "rotate-service-token",
-            ServiceCommandV1::Change { change: ServiceChange::Restart { .. }, .. } => "restart-service",
+            ServiceCommandV1::Change {
+                change: ServiceChange::Restart { .. } | ServiceChange::RestartInPlace { .. },
+                ..
+            } => "restart-service",
             ServiceCommandV1::Change { change: ServiceChange::Stop { .. }, .. } => "stop-service",
             ServiceCommandV1::Change { change: ServiceChange::Start, .. } => "start-service",
             ServiceCommandV1::Delete { .. } => "delete-service",
@@ -111,7 +118,15 @@ impl ServiceCommandV1 {
     /// See [`super::CommandV1::needs_level`].
     pub fn needs_level(&self) -> u32 {
         let is_eviction = |step: &ServiceStep| matches!(step, ServiceStep::Evict(_) | ServiceStep::EndEviction { .. });
+        let is_restart =
+            |step: &ServiceStep| matches!(step, ServiceStep::Restart { .. } | ServiceStep::Withdraw { .. });
         match self {
+            ServiceCommandV1::Reconcile(plan) if plan.steps.iter().any(is_restart) => {
+                crate::limits::SAFE_DEFAULTS_LEVEL
+            }
+            ServiceCommandV1::Change { change: ServiceChange::RestartInPlace { .. }, .. } => {
+                crate::limits::SAFE_DEFAULTS_LEVEL
+            }
             ServiceCommandV1::Reconcile(plan) if plan.steps.iter().any(is_eviction) => crate::limits::EVICTION_LEVEL,
             ServiceCommandV1::Change { change: ServiceChange::Spec(update), .. }
                 if update.spec.options.image_digest.is_some() =>

@@ -11,6 +11,7 @@ mod evictions;
 mod lifecycle;
 mod reconcile;
 mod replacement;
+mod restart;
 mod surge;
 
 use std::collections::BTreeSet;
@@ -266,6 +267,7 @@ impl State {
             ServiceChange::Run => with_new_run(service, now_ms)?,
             ServiceChange::RotateToken => self.with_rotated_token(service)?,
             ServiceChange::Restart { update_secrets } => self.with_restart(service, *update_secrets)?,
+            ServiceChange::RestartInPlace { update_secrets } => self.with_restart_in_place(service, *update_secrets)?,
             ServiceChange::Stop { .. } => self.with_stopped(service, true)?,
             ServiceChange::Start => self.with_stopped(service, false)?,
         };
@@ -371,6 +373,7 @@ impl State {
         if let Some(service) = service {
             service.members.remove(&machine);
             service.options.surge = None;
+            service.options.restarting.remove(&machine);
             service.options.evictions.retain(|eviction| eviction.machine != machine);
         }
     }

@@ -281,7 +281,11 @@ impl State {
         let Command::Service { tenant, name, command } = command else { return };
         let is_given = matches!(
             **command,
-            ServiceCommand::Create(_) | ServiceCommand::Change { change: ServiceChange::Restart { .. }, .. }
+            ServiceCommand::Create(_)
+                | ServiceCommand::Change {
+                    change: ServiceChange::Restart { .. } | ServiceChange::RestartInPlace { .. },
+                    ..
+                }
         );
         let Some(spec) = self.service(tenant, name).map(|it| &it.spec.machine).filter(|_| is_given) else { return };
         let Some(site) = labelled_site(spec) else { return };

@@ -276,11 +276,11 @@ fn options_for(machine: &Name) -> MachineOptions {
     let sum = machine.as_str().bytes().map(u64::from).sum::<u64>();
     let variant = sum % 4;
     let unknown = (variant == 0).then(|| ("later".to_owned(), machine.to_string().into()));
-    let on_loss = if variant == 1 { OnLoss::Wait } else { OnLoss::Restart };
     let volumes =
         [(variant == 2).then(|| format!("{machine}:/data")), (sum % 8 == 6).then(|| format!("{machine}-b:/b"))];
     let volumes = volumes.into_iter().flatten().chain(sharing::shared_mount(sum)).collect();
-    let options = MachineOptions { on_loss, unknown: unknown.into_iter().collect(), volumes, ..Default::default() };
+    let mut options = MachineOptions { unknown: unknown.into_iter().collect(), volumes, ..Default::default() };
+    options.set_on_loss(Some(if variant == 1 { OnLoss::Wait } else { OnLoss::Restart }));
     guests::adjust_options(options, machine, sum)
 }
 

@@ -98,6 +98,9 @@ pub fn next_command(ledger: &Ledger, rng: &mut StdRng) -> Command {
             } else if spec.update.parallelism > 1 && rng.random_bool(LIFECYCLE_CHANCE) {
                 // With a parallelism of 1, a restart might not finish within the fault-free phase.
                 match rng.random() {
+                    true if ledger.read(|state| state.has_safe_defaults()) => {
+                        ServiceChange::RestartInPlace { update_secrets: true }
+                    }
                     true => ServiceChange::Restart { update_secrets: true },
                     false => ServiceChange::Stop { force: rng.random() },
                 }

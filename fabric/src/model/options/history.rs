@@ -70,6 +70,10 @@ pub struct MachineHistory {
     /// The machine's `restarts` counter at its last forced stop. Runs up to that one get no grace period.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub killed_run: Option<u64>,
+    /// The machine's service deleted it in an update, a drain or a scale-in. No user named it, so its disk is
+    /// quarantined.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub retired: bool,
     /// The epoch of an unconfirmed placement in which the machine may already run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub starting_epoch: Option<u64>,

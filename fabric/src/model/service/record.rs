@@ -34,7 +34,7 @@ pub struct ServiceMemberV1 {
     /// Appended to the service name to form the machine name.
     pub number: u32,
     /// Number of the template that the machine was created from. Reset to 0 by a restart or token rotation, which
-    /// forces a replacement.
+    /// makes the machine outdated.
     pub template: u64,
     /// The assigned node, for `every_node` services.
     pub node: Option<NodeId>,
@@ -230,6 +230,9 @@ impl ServiceRecordV1 {
 
     /// Sets the current template and moves the previous one to the history.
     pub fn set_template(&mut self, machine: MachineSpec, image: Digest, now_ms: u64) {
+        if image != self.image || !differs_only_in_secrets(&machine, &self.spec.machine) {
+            self.options.restarting.clear();
+        }
         let existing = self.history.iter().position(|earlier| earlier.machine == machine && earlier.image == image);
         let number = match existing {
             Some(at) => self.history.remove(at).number,
@@ -247,6 +250,27 @@ impl ServiceRecordV1 {
             // The last good template is kept, since a rollback needs it.
             let oldest = self.history.iter().position(|earlier| Some(earlier.number) != self.last_good_template);
             self.history.remove(oldest.unwrap_or(0));
+        }
+    }
+
+    /// Whether a restart in place has yet to reach this machine.
+    pub fn awaits_restart(&self, machine: MachineId) -> bool {
+        let is_outdated = self.members.get(&machine).is_some_and(|member| member.template != self.template);
+        is_outdated && self.options.restarting.contains(&machine)
+    }
+
+    /// Whether the machine is draining in order to be deleted. One that drains for a restart stays.
+    pub fn is_leaving(&self, machine: MachineId) -> bool {
+        let is_draining = self.members.get(&machine).is_some_and(|member| member.drain_start_ms.is_some());
+        is_draining && !self.options.restarting.contains(&machine)
+    }
+
+    /// Routes requests to all machines again that were withdrawn for a restart.
+    pub fn readmit_restarting(&mut self) {
+        for machine in &self.options.restarting {
+            if let Some(member) = self.members.get_mut(machine) {
+                member.drain_start_ms = None;
+            }
         }
     }
 
@@ -272,6 +296,7 @@ impl ServiceRecordV1 {
         if self.spec.job.is_some() || self.members.is_empty() {
             return;
         }
+        self.options.restarting.clear();
         self.members.values_mut().for_each(|member| member.template = 0);
         if matches!(self.rollout.state, RolloutState::Done | RolloutState::RolledBack) {
             self.rollout = Rollout { state: RolloutState::Running, since_ms: now_ms, reason: None };
@@ -288,6 +313,13 @@ impl ServiceRecordV1 {
             self.runs.remove(oldest.unwrap_or(0));
         }
     }
+}
+
+/// A machine reads its secrets at each start, so such a difference needs no new machine.
+fn differs_only_in_secrets(one: &MachineSpec, other: &MachineSpec) -> bool {
+    let mut one = one.clone();
+    one.options.secrets.clone_from(&other.options.secrets);
+    one == *other
 }
 
 #[cfg(test)]

@@ -145,7 +145,10 @@ impl Agent {
                 Err(Failure::new(codes::NOT_FOUND, format!("this disk belonged to machine {name}, which was deleted"))
                     .hint(match is_recreated {
                         true => format!("restore the disk to the new machine {name} with `{restore}`"),
-                        false => format!("recreate machine {name} from image {image}, then run `{restore}`"),
+                        false => format!(
+                            "recreate machine {name} from image {image}, then run `{restore}`; for a replica, pass \
+                             one of the service's current machines to --to"
+                        ),
                     }))
             }
             (None, None, None) => {

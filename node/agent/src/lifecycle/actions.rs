@@ -173,10 +173,13 @@ pub(crate) async fn perform(
             submit(&agent.cluster, lock, Command::Ended { machine, epoch, restarts, code }).await?;
         }
         Action::Stop(machine) => stop_machine(agent, machine).await?,
-        Action::Destroy(machine, epoch) => {
+        Action::Destroy(machine, epoch) | Action::Retire(machine, epoch) => {
             stop_machine(agent, machine).await?;
             agent.telemetry()?.flush_logs(machine).await;
-            runtime.destroy(machine).await?;
+            match action {
+                Action::Retire(..) => runtime.retire(machine, quarantine_time(&agent.cluster)).await?,
+                _ => runtime.destroy(machine).await?,
+            }
             forget(agent, lock, machine, epoch).await?;
         }
         Action::Forget(machine, epoch) => forget(agent, lock, machine, epoch).await?,

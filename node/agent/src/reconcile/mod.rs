@@ -5,7 +5,8 @@
 //! another owner. If the record is missing, the node first verifies that with a linearizable read.
 //!
 //! When this node no longer owns a machine, it destroys the local disk only if it moved the machine away or the machine
-//! is being deleted. Otherwise the disk may hold data that the new owner lacks, so it is quarantined.
+//! is being deleted. Otherwise the disk may hold data that the new owner lacks, so it is quarantined. So is the disk of a
+//! replica that its service has deleted, which no user asked for.
 //!
 //! Each placement of a machine has an increasing epoch, which the runtime saves in the machine's launch record. If that
 //! record is damaged, the machine is neither started on that disk nor given a new one.
@@ -131,6 +132,8 @@ pub(crate) enum Action {
     Stop(MachineId),
     /// Stop, destroy the disk, then report that to the ledger.
     Destroy(MachineId, u64),
+    /// Like `Destroy`, but quarantine the disk.
+    Retire(MachineId, u64),
     /// Report to the ledger that nothing of a deleted machine is left here.
     Forget(MachineId, u64),
     /// Another node owns the machine: stop it and quarantine its disk.
@@ -154,6 +157,7 @@ impl Action {
             | Action::Resize(machine)
             | Action::Stop(machine)
             | Action::Destroy(machine, _)
+            | Action::Retire(machine, _)
             | Action::Forget(machine, _)
             | Action::Quarantine(machine)
             | Action::Discard(machine)
@@ -224,6 +228,7 @@ fn decide_owned(
     }
     if record.desired == Desired::Deleted {
         return Some(match local {
+            Some(_) if record.spec.options.history.retired => Action::Retire(id, placement.epoch),
             Some(_) => Action::Destroy(id, placement.epoch),
             None => Action::Forget(id, placement.epoch),
         });
@@ -404,7 +409,7 @@ fn decide_foreign(
         }
         // The new owner has not confirmed that the machine runs, so the local disk may still be the only good one.
         Some(previous) if previous.node == inputs.me && !placement.confirmed && !placement.needs_new_disk => None,
-        _ if record.desired == Desired::Deleted => Some(Action::Discard(id)),
+        _ if record.desired == Desired::Deleted && !record.spec.options.history.retired => Some(Action::Discard(id)),
         // This node moved the machine away, and the ledger shows that the transferred disk is still in use.
         _ if !placement.needs_new_disk && inputs.moved_away.contains(&(id, local.epoch)) => Some(Action::Discard(id)),
         _ => Some(Action::Quarantine(id)),

@@ -337,6 +337,9 @@ fn delete_destroys_then_forgets() {
     let mut deleted = record(Some(placement_on(ME, 3)));
     deleted.desired = Desired::Deleted;
     assert_eq!(actions(Some(deleted.clone()), Some(local(3, Phase::Up)), true), [Action::Destroy(ID, 3)]);
+    let mut retired = deleted.clone();
+    retired.spec.options.history.retired = true;
+    assert_eq!(actions(Some(retired), Some(local(3, Phase::Up)), true), [Action::Retire(ID, 3)]);
     assert_eq!(actions(Some(deleted), None, true), [Action::Forget(ID, 3)]);
 }
 

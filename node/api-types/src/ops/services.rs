@@ -50,7 +50,7 @@ operations! {
         request: Json<types::UpdateService>, response: 200 Json<types::UpdatedService>,
     }
 
-    /// Replace a service's machines in a rolling update, with the current values of its secrets.
+    /// Restart a service's machines in turn, with their disks and the current values of its secrets.
     RestartService(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/services/{name}/restart" {
         id: "restart_service", permission: allow_scoped("restart", "service", DEPLOY), options: [WriteOptions],
         query: RestartServiceQuery,
@@ -114,6 +114,8 @@ parameters! {
     pub struct RestartServiceQuery {
         /// Keep the secret versions that the service uses now
         Optional KEEP_SECRETS: bool = "keep_secrets";
+        /// Replace the machines with new ones, and quarantine their disks
+        Optional RECREATE: bool = "recreate";
     }
 
     /// Parameters of [`StopService`].

@@ -6,20 +6,13 @@ use serde::{Deserialize, Serialize};
 use super::NodeName;
 
 /// A machine's behaviour when its node fails.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnLoss {
     /// Restart on another node with a new disk.
-    #[default]
     Restart,
     /// Wait for the node that has the disk.
     Wait,
-}
-
-impl OnLoss {
-    pub fn is_default(&self) -> bool {
-        *self == OnLoss::default()
-    }
 }
 
 convert_variants!(OnLoss => model::OnLoss, and back: Restart, Wait);

@@ -185,9 +185,10 @@ pub struct MachineSpec {
     /// Working directory. Empty uses the image's default.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub workdir: String,
-    /// Behaviour when the machine's node fails.
-    #[serde(default, skip_serializing_if = "OnLoss::is_default")]
-    pub on_loss: OnLoss,
+    /// Behaviour when the machine's node fails. If a request omits it, a standalone machine without volumes gets `wait`,
+    /// and any other machine restarts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_loss: Option<OnLoss>,
     /// Required of the node, such as `zone==home` or `labels.disk!=hdd`. At most 16.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub constraints: Vec<String>,
@@ -360,23 +361,26 @@ macro_rules! options {
                     node: None,
                     networks: vec![],
                     firewall: vec![],
+                    on_loss: options.stated_on_loss().map(Into::into),
                     $($name: options.$name.into(),)*
                 }
             }
 
             /// Moves the options out of the spec into the model type.
             fn take_options(&mut self) -> model::MachineOptions {
-                model::MachineOptions {
+                let mut options = model::MachineOptions {
                     $($name: std::mem::take(&mut self.$name).into(),)*
                     ..model::MachineOptions::default()
-                }
+                };
+                options.set_on_loss(self.on_loss.map(Into::into));
+                options
             }
         }
     };
 }
 
 options! {
-    api cap_add cap_drop devices domains entrypoint files health hosts init kv no_new_privileges on_loss read_only secrets
+    api cap_add cap_drop devices domains entrypoint files health hosts init kv no_new_privileges read_only secrets
     shm_bytes stdin stop_signal stop_timeout_ms sysctls tmpfs tty ulimits user volumes workdir
     hostname unset_env engine kind uefi host_cpu cpu_model windows no_virtio ssh_keys cloud_init constraints preferences
     folders kv_links builder

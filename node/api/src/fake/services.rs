@@ -67,7 +67,9 @@ impl ServiceBackend for Fake {
         check_revision(write, "service", service, record.revision)?;
         match change {
             ServiceChange::Spec(update) => record.spec = update.spec,
-            ServiceChange::Resume | ServiceChange::Restart { .. } => record.rollout.state = RolloutState::Running,
+            ServiceChange::Resume | ServiceChange::Restart { .. } | ServiceChange::RestartInPlace { .. } => {
+                record.rollout.state = RolloutState::Running
+            }
             ServiceChange::Stop { .. } => record.options.stopped = true,
             ServiceChange::Start => record.options.stopped = false,
             ServiceChange::RollBack(_) => {

@@ -235,8 +235,11 @@ async fn restart(
     params: Params<ops::RestartService>,
     path: ResourcePath,
 ) -> ApiResult<WithEtag<Service>> {
-    let change =
-        ServiceChange::Restart { update_secrets: !params.flag(ops::RestartServiceQuery::KEEP_SECRETS, false)? };
+    let update_secrets = !params.flag(ops::RestartServiceQuery::KEEP_SECRETS, false)?;
+    let change = match params.flag(ops::RestartServiceQuery::RECREATE, false)? {
+        true => ServiceChange::Restart { update_secrets },
+        false => ServiceChange::RestartInPlace { update_secrets },
+    };
     Ok(change_service(api, write, path, change).await?)
 }
 

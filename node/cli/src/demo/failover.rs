@@ -105,6 +105,7 @@ pub(crate) async fn pack_counter(cluster: &DemoCluster, binary: &Path) -> Result
     let mut spec = MachineSpec::with_image(MACHINE);
     spec.command = command.into_iter().map(str::to_owned).collect();
     spec.publish = vec![Publish::new(PORT, PORT)];
+    spec.on_loss = Some(OnLoss::Restart);
     Ok(spec)
 }
 

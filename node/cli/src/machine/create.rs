@@ -99,8 +99,9 @@ pub struct MachineFlags {
     #[arg(long, value_name = "POLICY", default_value = "always", value_parser = parse_restart_policy)]
     pub restart: Restart,
     /// Action when the node fails: "restart" on another node with a new disk, or "wait" for the node to return
-    #[arg(long, value_name = "POLICY", default_value = "restart", value_parser = parse_on_loss)]
-    pub on_loss: OnLoss,
+    /// [default: wait for a standalone machine without volumes, otherwise restart]
+    #[arg(long, value_name = "POLICY", value_parser = parse_on_loss)]
+    pub on_loss: Option<OnLoss>,
     #[command(flatten)]
     pub placement: crate::constraint_flags::ConstraintFlags,
     #[command(flatten)]

@@ -145,7 +145,7 @@ fn one_off_spec(service: MachineSpec, overrides: &MachineSpec, has_networks: boo
     // Never restart or reschedule the machine: the command must not run twice, even if its node fails.
     Ok(MachineSpec {
         restart: Restart::Never,
-        on_loss: OnLoss::Wait,
+        on_loss: Some(OnLoss::Wait),
         ..serde_json::from_slice(spec.to_string().as_bytes())?
     })
 }

@@ -44,7 +44,7 @@ pub enum ServiceCommand {
     Scale(ScaleArgs),
     /// Restart services, and apply changed secrets
     ///
-    /// The machines are replaced in a rolling update. Files outside of volumes are not kept.
+    /// The machines restart in turn, and keep their files.
     Restart {
         /// Names of the services.
         #[arg(required = true, value_name = "NAME")]
@@ -52,6 +52,9 @@ pub enum ServiceCommand {
         /// Keep the secret versions that are in use
         #[arg(long)]
         keep_secrets: bool,
+        /// Replace the machines in a rolling update, and quarantine their disks
+        #[arg(long)]
+        recreate: bool,
     },
     /// Stop services, and keep their machines and data
     Stop {

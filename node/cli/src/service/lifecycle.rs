@@ -22,7 +22,7 @@ pub(super) async fn run<O: DryRun + JsonOperation<Output = Service>>(
         if action == LifecycleAction::Restart && !session.global.dry_run {
             let secrets: Vec<&str> = service.spec.machine.secrets.values().map(String::as_str).collect();
             let with = if secrets.is_empty() { "" } else { " with secrets " };
-            session.info(&format!("restarting {name}{with}{} (rolling update)", secrets.join(", ")));
+            session.info(&format!("restarting {name}{with}{}", secrets.join(", ")));
         }
         done.push(match action {
             LifecycleAction::Stop => wait_until_stopped(session, service).await?,

@@ -468,7 +468,7 @@ impl<'a> ServiceReconciler<'a> {
         let Some(before) = self.existing_service(service).filter(|_| !is_done) else { return Ok(()) };
         if self.job.inspect::<ExistingService>(&service.name).await?.template == before.template {
             self.wait_for_earlier_run(service).await?;
-            self.job.switch_service(&service.name, LifecycleAction::Restart, false).await?;
+            self.job.recreate_service(&service.name).await?;
             self.job.note(format!("replacing the machines of service {}", service.name));
         }
         Ok(())

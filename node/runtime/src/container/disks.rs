@@ -45,6 +45,21 @@ impl MachineDisks for ContainerRuntime {
         Ok(())
     }
 
+    async fn retire(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
+        match self.shut_down(id, libc::SIGKILL, Duration::ZERO).await {
+            Ok(()) | Err(RuntimeError::NotFound(_)) => {}
+            Err(error) => return Err(error),
+        }
+        if !self.shared.mark_retired(id).await {
+            return self.destroy(id).await;
+        }
+        self.quarantine(id, now).await
+    }
+
+    async fn evict_retired(&self) -> Result<Option<QuarantinedDisk>, RuntimeError> {
+        self.shared.evict_retired().await
+    }
+
     async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError> {
         Ok(self.shared.quarantined_disks())
     }

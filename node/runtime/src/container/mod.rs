@@ -25,6 +25,7 @@ mod ports;
 mod quarantine;
 mod reply_routing;
 mod resize;
+mod retired;
 mod sessions;
 mod sweep;
 mod telemetry;

@@ -22,14 +22,14 @@ use crate::{DualTimestamp, QuarantinedDisk, RuntimeError};
 /// Maximum number of disks in a list.
 const LISTED_MAX: usize = 1_000;
 /// The file that caches a quarantined disk's size in bytes.
-const SIZE_FILE: &str = "bytes";
+pub(super) const SIZE_FILE: &str = "bytes";
 
 fn disk_id(name: &str) -> String {
     Digest::of(name.as_bytes()).short()
 }
 
 /// Describes a quarantined disk from its directory name and launch record. `None` if the directory holds no disk.
-fn read_disk_info(dir: &Path) -> Option<QuarantinedDisk> {
+pub(super) fn read_disk_info(dir: &Path) -> Option<QuarantinedDisk> {
     let name = dir.file_name()?.to_str()?;
     let mut parts = name.split('-');
     let (machine, epoch) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
@@ -53,7 +53,9 @@ fn read_disk_info(dir: &Path) -> Option<QuarantinedDisk> {
     Some(QuarantinedDisk { id: disk_id(name), machine, epoch, launch, since_ms: since, bytes, created_host_ms })
 }
 
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+pub(super) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
 }
 
@@ -76,6 +78,8 @@ impl Shared {
     pub(crate) async fn shift_layer_owners(&self, dir: &Path, base: u32) -> Result<(), RuntimeError> {
         // The size is no longer valid once the machine uses the disk.
         let _ = fs::remove_file(dir.join(SIZE_FILE));
+        let unmarked = fabric::ignore_not_found(fs::remove_file(dir.join(super::retired::RETIRED_FILE)));
+        unmarked.map_err(io_error(format!("restore {}", dir.display())))?;
         let upper = dir.join(UPPER);
         let result = run_blocking(move || shift_owners(&upper, base)).await;
         result.map_err(io_error(format!("change file ownership in {}", dir.display())))

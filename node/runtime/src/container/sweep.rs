@@ -64,8 +64,13 @@ impl Shared {
 
     /// Removes a disk from quarantine. Its files are removed by the next sweep.
     pub(crate) fn discard_disk(&self, dir: &Path) -> Result<(), RuntimeError> {
+        rename(dir, &self.discarded_path(dir)).map(drop)
+    }
+
+    /// The destination of [`Self::discard_disk`].
+    pub(super) fn discarded_path(&self, dir: &Path) -> PathBuf {
         let name = dir.file_name().unwrap_or_default().to_string_lossy();
-        rename(dir, &self.machines_dir().join(format!("{TRASH_PREFIX}{name}"))).map(drop)
+        self.machines_dir().join(format!("{TRASH_PREFIX}{name}"))
     }
 
     /// See `crate::traits::MachineDisks::sweep`.
@@ -76,6 +81,10 @@ impl Shared {
             Err(error) if outcome.is_ok() => outcome = Err(error),
             Err(_) => {}
         };
+        for dir in self.surplus_retired() {
+            let discarded = self.discard_disk(&dir);
+            record("a surplus disk of a replaced replica", dir.display().to_string(), discarded);
+        }
         let trash = list_matching(&self.machines_dir(), |name| name.starts_with(TRASH_PREFIX));
         let expired = list_matching(&self.quarantine_dir(), |name| {
             quarantined_since(name).is_some_and(|since| now.has_elapsed(since, retention))

@@ -65,8 +65,9 @@ pub(crate) fn populate(launch: &LaunchRecord, resolv_conf: Option<String>) -> io
     ensure_dir("/etc", 0o755)?;
     ensure_dir("/tmp", 0o1777)?;
     ensure_dir("/run", 0o755)?;
-    io_context("/etc/passwd", ensure_file("/etc/passwd", "root:x:0:0:root:/root:/bin/sh\n"))?;
-    io_context("/etc/group", ensure_file("/etc/group", "root:x:0:\n"))?;
+    for (path, text) in super::ACCOUNT_FILES {
+        io_context(path, ensure_file(path, text))?;
+    }
     let name = launch.host_name();
     replace("/etc/hostname", &format!("{name}\n"))?;
     let extra: Vec<HostEntry> = launch.spec.options.hosts.iter().filter_map(|text| HostEntry::parse(text)).collect();

@@ -44,6 +44,10 @@ pub(crate) fn condition_of(record: &MachineRecord, status: Option<&MachineStatus
         let confirmed = record.placement.is_some_and(|placement| placement.confirmed);
         return if confirmed { Condition::Unknown } else { Condition::Starting };
     };
+    if status.requested_restarts < record.restarts {
+        // The status describes the run before a restart.
+        return Condition::Starting;
+    }
     let code =
         status.exit_code.map_or_else(|| "keeps restarting".to_owned(), |code| format!("exited with code {code}"));
     let reason = || status.reason.clone().or_else(|| status.details.last_exit.clone()).unwrap_or(code);

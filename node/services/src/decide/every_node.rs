@@ -10,7 +10,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let service = facts.service;
     let mut steps = facts.remove_drained();
     let active = facts.active_machines();
-    let is_current = |machine: &&ActiveMachine<'_>| machine.member.template == service.template;
+    let is_current = |machine: &&ActiveMachine<'_>| facts.is_current(machine);
     let current: Vec<ActiveMachine<'_>> = active.iter().filter(is_current).copied().collect();
     if let Some(failure) = facts.update_failure(&current) {
         steps.push(ServiceStep::FinishUpdate { failure: Some(failure) });
@@ -38,7 +38,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
         return steps;
     }
     // Nodes with a replacement in progress count against the update's parallelism.
-    let has_old = |node| active.iter().any(|it| is_on_node(it, node) && it.member.template != service.template);
+    let has_old = |node| active.iter().any(|it| is_on_node(it, node) && !facts.is_current(it));
     let pending =
         nodes.iter().filter(|(node, _)| !has_replaced(*node) && (!has_old(*node) || has_machine_on(&current, *node)));
     let mut budget = (service.spec.update.parallelism as usize).saturating_sub(pending.count());

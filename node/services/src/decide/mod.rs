@@ -12,6 +12,7 @@ mod every_node;
 mod evictions;
 mod jobs;
 mod replicas;
+mod restarts;
 mod surge;
 #[cfg(test)]
 mod tests;
@@ -118,13 +119,14 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
         None if facts.service.spec.every_node => every_node::decide(facts),
         None => replicas::decide(facts),
     };
+    restarts::adjust(facts, &mut steps);
     evictions::adjust(facts, &mut steps);
     surge::adjust(facts, &mut steps);
     steps.truncate(STEPS_MAX);
     steps
 }
 
-/// A machine that is neither draining nor being deleted.
+/// A machine that is neither leaving nor being deleted.
 #[derive(Debug, Clone, Copy)]
 struct ActiveMachine<'a> {
     id: MachineId,
@@ -164,30 +166,37 @@ impl Facts<'_> {
     }
 
     fn active_machines(&self) -> Vec<ActiveMachine<'_>> {
-        let members = self.service.members.iter().filter(|(_, member)| member.drain_start_ms.is_none());
+        let members = self.service.members.iter().filter(|(id, _)| !self.service.is_leaving(**id));
         members
             .filter_map(|(id, member)| Some(ActiveMachine { id: *id, member, facts: self.undeleted_machine(id)? }))
             .collect()
+    }
+
+    /// Whether the machine needs no replacement: it has the current template, or gets it by a restart.
+    fn is_current(&self, machine: &ActiveMachine<'_>) -> bool {
+        machine.member.template == self.service.template || self.service.awaits_restart(machine.id)
     }
 
     /// The number of machines that count against the service's limit. If drains may overlap with replacements, up to
     /// `parallelism` draining machines are not counted.
     fn occupied_slots(&self) -> usize {
         let existing = self.service.members.iter().filter(|(id, _)| self.undeleted_machine(id).is_some());
-        let (leaving, active): (Vec<_>, Vec<_>) = existing.partition(|(_, member)| member.drain_start_ms.is_some());
+        let (leaving, active): (Vec<_>, Vec<_>) = existing.partition(|(id, _)| self.service.is_leaving(**id));
         let exempt = if self.can_overlap_drain { self.service.spec.update.parallelism as usize } else { 0 };
         active.len() + leaving.len().saturating_sub(exempt)
     }
 
     /// Returns removal steps for draining machines whose drain time has elapsed.
     fn remove_drained(&self) -> Vec<ServiceStep> {
-        let drained = self.service.members.iter().filter(|(id, member)| {
-            let facts = self.undeleted_machine(id);
-            let end_ms =
-                facts.zip(member.drain_start_ms).map(|(facts, since)| since.saturating_add(self.drain_ms(facts)));
-            end_ms.is_some_and(|end_ms| end_ms <= self.now_ms)
-        });
-        drained.map(|(machine, _)| ServiceStep::Remove { machine: *machine }).collect()
+        let drained = self.service.members.keys().filter(|id| self.service.is_leaving(**id) && self.has_drained(id));
+        drained.map(|machine| ServiceStep::Remove { machine: *machine }).collect()
+    }
+
+    /// Whether the machine is draining, and its drain time has elapsed.
+    fn has_drained(&self, id: &MachineId) -> bool {
+        let since_ms = self.service.members.get(id).and_then(|member| member.drain_start_ms);
+        let (Some(facts), Some(since_ms)) = (self.undeleted_machine(id), since_ms) else { return false };
+        since_ms.saturating_add(self.drain_ms(facts)) <= self.now_ms
     }
 
     /// Whether nodes have had time to stop sending new connections to draining machines. Until then, clients can still
@@ -228,7 +237,7 @@ impl Facts<'_> {
     /// Why a new machine has failed to become ready, if it has.
     fn machine_failure(&self, machine: &ActiveMachine<'_>) -> Option<String> {
         let (record, condition) = (&machine.facts.record, &machine.facts.condition);
-        if *condition == Condition::Ready || self.is_health_waived(machine) {
+        if *condition == Condition::Ready || self.is_health_waived(machine) || self.service.awaits_restart(machine.id) {
             return None;
         }
         let name = &record.name;
@@ -247,6 +256,9 @@ impl Facts<'_> {
     /// Whether the update may proceed past this new machine: it has been ready for long enough, or its failure is
     /// tolerated.
     fn is_settled(&self, machine: &ActiveMachine<'_>) -> bool {
+        if self.service.awaits_restart(machine.id) {
+            return false;
+        }
         let (policy, facts) = (&self.service.spec.update, machine.facts);
         let monitor_period = Duration::from_millis(policy.monitor_ms);
         let is_stable = facts.condition == Condition::Ready && facts.ready_for >= monitor_period;

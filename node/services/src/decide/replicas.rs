@@ -21,7 +21,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
         return steps;
     }
     let (current, mut old): (Vec<ActiveMachine<'_>>, Vec<ActiveMachine<'_>>) =
-        active.into_iter().partition(|machine| machine.member.template == service.template);
+        active.into_iter().partition(|machine| facts.is_current(machine));
     if let Some(failure) = facts.update_failure(&current) {
         steps.push(ServiceStep::FinishUpdate { failure: Some(failure) });
         return steps;

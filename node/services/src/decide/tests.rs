@@ -5,6 +5,8 @@ use smartnode_cluster::fixtures;
 
 use super::*;
 
+mod restarts;
+
 const SECOND: u64 = 1_000;
 
 /// A service on nodes that accept every machine.
@@ -138,6 +140,17 @@ impl World {
             ServiceStep::EndRun { run, failure, .. } => {
                 let run = self.service.runs.iter_mut().find(|it| it.number == run).unwrap();
                 (run.ended_ms, run.failure) = (Some(now_ms), failure);
+            }
+            ServiceStep::Restart { machine } => {
+                self.service.members.get_mut(&machine).unwrap().template = self.service.template;
+                let facts = self.machines.get_mut(&machine).unwrap();
+                facts.record.restarts += 1;
+                facts.condition = Condition::Starting;
+                facts.ready_for = Duration::ZERO;
+                facts.up_for = Duration::ZERO;
+            }
+            ServiceStep::Withdraw { machine, is_withdrawn } => {
+                self.service.members.get_mut(&machine).unwrap().drain_start_ms = is_withdrawn.then_some(now_ms);
             }
             // All machines have a node from the start.
             ServiceStep::EndEviction { .. } => self.service.options.evictions.clear(),

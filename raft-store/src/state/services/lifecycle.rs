@@ -56,6 +56,7 @@ impl State {
                 (changed.scaled_replicas, changed.scaled_ms) = (1, self.now_ms());
             }
         }
+        changed.options.restarting.clear();
         for member in changed.members.values_mut().filter(|member| member.template == changed.template) {
             member.template = 0;
         }
@@ -69,6 +70,7 @@ impl State {
         changed.options.stopped = stopped;
         if stopped {
             changed.options.evictions.clear();
+            changed.readmit_restarting();
         }
         if service.options.stopped && !stopped && is_rolling(service) {
             // Time spent stopped does not count towards the readiness deadline.
@@ -88,17 +90,21 @@ impl State {
         for (id, member) in &service.members {
             let Some(machine) = self.machines.get(id) else { continue };
             let killed_run = force.then_some(machine.restarts);
+            let resumes_rollout =
+                desired == Desired::Running && machine.desired == Desired::Stopped && is_rolling(&service);
+            if resumes_rollout && service.awaits_restart(*id) {
+                // Fails only if the machine is already being deleted.
+                let _ = self.restart_member(&(tenant.clone(), name.clone()), *id);
+                continue;
+            }
             // An old version must not run again only to be replaced: it may no longer match the data.
-            let is_outdated = desired == Desired::Running
-                && machine.desired == Desired::Stopped
-                && is_rolling(&service)
-                && member.template != service.template;
+            let is_outdated = resumes_rollout && member.template != service.template;
             // These calls fail only if the machine is already being deleted.
             if !is_outdated {
                 let _ = self.set_desired(*id, desired, killed_run, None);
             }
             if is_outdated || (desired == Desired::Stopped && member.drain_start_ms.is_some()) {
-                let _ = self.set_desired(*id, Desired::Deleted, None, None);
+                let _ = self.retire_machine(*id);
             }
         }
     }

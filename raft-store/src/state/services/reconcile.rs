@@ -90,6 +90,7 @@ impl State {
         }
         match step {
             ServiceStep::Place { number, candidates } => return self.place_member(key, *number, candidates),
+            ServiceStep::Restart { machine } => return self.restart_member(key, *machine),
             ServiceStep::Stop { machine } if self.index.machine_services.get(machine) == Some(key) => {
                 return self.set_desired(*machine, Desired::Stopped, None, None).map(drop);
             }
@@ -103,10 +104,15 @@ impl State {
             ServiceStep::Add { .. }
             | ServiceStep::Remove { .. }
             | ServiceStep::Place { .. }
+            | ServiceStep::Restart { .. }
             | ServiceStep::Stop { .. } => {}
+            ServiceStep::Withdraw { machine, is_withdrawn } => {
+                super::restart::set_withdrawn(service, *machine, is_withdrawn.then_some(now_ms));
+            }
             ServiceStep::Evict(eviction) => super::evictions::record(service, eviction, now_ms),
             ServiceStep::EndEviction { machine } => service.options.evictions.retain(|it| it.machine != *machine),
             ServiceStep::Retire { machine } => {
+                service.options.restarting.remove(machine);
                 if let Some(member) = service.members.get_mut(machine) {
                     member.drain_start_ms.get_or_insert(now_ms);
                 }
@@ -238,9 +244,19 @@ impl State {
     /// Deletes a machine, if it belongs to the service.
     fn remove_member(&mut self, key: &ServiceKey, machine: MachineId) -> Result<(), Refusal> {
         if self.index.machine_services.get(&machine) == Some(key) {
-            self.set_desired(machine, Desired::Deleted, None, None)?;
+            self.retire_machine(machine)?;
         }
         Ok(())
+    }
+
+    /// Deletes a machine that its service no longer needs, and has its node quarantine the disk. The disk of a job's run
+    /// ends with the run.
+    pub(super) fn retire_machine(&mut self, id: MachineId) -> Result<(), Refusal> {
+        let is_replica = self.service_of(id).is_some_and(|service| service.spec.job.is_none());
+        if self.has_safe_defaults() && is_replica && self.machine_of(id)?.desired != Desired::Deleted {
+            self.change_machine(id, |machine| machine.spec.options.history.retired = true);
+        }
+        self.set_desired(id, Desired::Deleted, None, None).map(drop)
     }
 
     /// Audit details for reconcile steps: the event kind, followed by a description.
@@ -261,6 +277,9 @@ impl State {
             }
             ServiceStep::Evict(it) => Some(("service-machines", reason!(ReplicaEvicting, self.name_of(it.from)))),
             ServiceStep::EndEviction { .. } => Some(("service-machines", reason!(EvictionEnded))),
+            ServiceStep::Restart { .. } | ServiceStep::Withdraw { .. } => {
+                Some(("service-machines", reason!(RestartingInPlace)))
+            }
             ServiceStep::StartRun { skipped: true, .. } => Some(("job-skipped", reason!(RunSkipped))),
             ServiceStep::StartRun { .. } => Some(("job-begun", reason!(RunStarted))),
             ServiceStep::EndRun { failure: Some(failure), .. } => Some(("job-failed", reason!(RunFailed, failure))),
@@ -297,6 +316,8 @@ fn finish_update(service: &mut ServiceRecord, failure: Option<&str>, now_ms: u64
     };
     if failure.is_none() {
         service.last_good_template = Some(service.template);
+        service.readmit_restarting();
+        service.options.restarting.clear();
     }
     let reason = failure.map(|failure| truncate(failure, REASON_BYTES_MAX)).or_else(|| service.rollout.reason.take());
     (service.rollout.state, service.rollout.since_ms, service.rollout.reason) = (state, now_ms, reason);

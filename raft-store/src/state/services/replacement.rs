@@ -34,7 +34,8 @@ impl State {
             let Some(owner) = old.placement.map(|placement| placement.node) else { continue };
             // In a service with one machine per node, a machine on an ineligible node is removed without a replacement.
             let is_stray = member.node.is_some_and(|node| !self.is_service_node(service, node, Purpose::Running));
-            if member.template == service.template || member.drain_start_ms.is_some() || is_stray {
+            let stays = member.template == service.template || service.awaits_restart(*id);
+            if stays || member.drain_start_ms.is_some() || is_stray {
                 continue;
             }
             let mut new = MachineRecord { spec: service.spec.machine.clone(), image: service.image, ..old.clone() };

@@ -106,3 +106,23 @@ fn deleted_machine_on_a_dead_node_is_removed_after_lease_check() {
     assert_eq!(world.ok(forget_lost(1, 1, 2, 1)), Outcome::Removed, "again");
     world.create(1, spec(GIB));
 }
+
+#[test]
+fn upgrade_makes_standalone_machines_wait_unless_their_owner_chose() {
+    let mut world = World::at_level(6);
+    let mut stated = spec(GIB);
+    stated.options.set_on_loss(Some(OnLoss::Restart));
+    let mut with_volume = spec(GIB);
+    with_volume.options.volumes = vec!["data:/data".into()];
+    let mut replica = spec(GIB);
+    replica.labels.insert(fabric::model::SERVICE_LABEL.into(), "web".into());
+    world.run(1, spec(GIB), 2);
+    for (number, spec) in [(2, stated), (3, with_volume), (4, replica)] {
+        world.ok(create(number, spec));
+    }
+    let waiting = |world: &World| [1, 2, 3, 4].map(|number| world.machine(number).spec.options.on_loss == OnLoss::Wait);
+    assert_eq!(waiting(&world), [false; 4]);
+    world.ok(Command::SetFeatureLevel { level: 7 });
+    assert_eq!(waiting(&world), [true, false, false, false]);
+    assert_eq!(world.machine(1).restarts, 0);
+}

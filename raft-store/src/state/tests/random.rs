@@ -551,6 +551,7 @@ fn any_service_command() -> impl Strategy<Value = Command> {
         2 => proptest::sample::select(vec![
             ServiceChange::RotateToken,
             ServiceChange::Restart { update_secrets: true },
+            ServiceChange::RestartInPlace { update_secrets: true },
             ServiceChange::Stop { force: true },
             ServiceChange::Start,
         ])

@@ -96,3 +96,69 @@ fn lifecycle_changes_wait_for_the_feature_level() {
         assert_eq!(world.err(change_service("web", change)), fabric::codes::FEATURE_LEVEL);
     }
 }
+
+const IN_PLACE: ServiceChange = ServiceChange::RestartInPlace { update_secrets: true };
+
+/// The replica's secret and number of requested restarts.
+fn current_run(world: &World) -> (&str, u64) {
+    (replica(world).spec.options.secrets.values().next().unwrap().as_str(), replica(world).restarts)
+}
+
+#[test]
+fn restart_in_place_and_its_rollback_keep_the_machine() {
+    let mut world = deployed(7);
+    let machine = replica(&world).id;
+    world.ok(set_secret("default", "db", 0));
+    world.ok(change_service("web", IN_PLACE));
+    world.ok(step(&world, ServiceStep::Withdraw { machine, is_withdrawn: true }));
+    assert!(world.state.is_machine_draining(machine) && !web(&world).is_leaving(machine));
+    for _ in 0..2 {
+        world.ok(step(&world, ServiceStep::Restart { machine }));
+        assert_eq!(current_run(&world), ("db@2", 1));
+    }
+    world.ok(step(&world, ServiceStep::FinishUpdate { failure: Some("wrong password".into()) }));
+    world.ok(step(&world, ServiceStep::Restart { machine }));
+    assert_eq!(current_run(&world), ("db@1", 2));
+    world.ok(step(&world, ServiceStep::FinishUpdate { failure: None }));
+    assert!(web(&world).options.restarting.is_empty() && !world.state.is_machine_draining(machine));
+}
+
+#[test]
+fn stop_during_a_restart_keeps_the_machine() {
+    let mut world = deployed(7);
+    let machine = replica(&world).id;
+    world.ok(set_secret("default", "db", 0));
+    world.ok(change_service("web", IN_PLACE));
+    world.ok(step(&world, ServiceStep::Withdraw { machine, is_withdrawn: true }));
+    world.ok(change_service("web", STOP));
+    world.ok(change_service("web", ServiceChange::Start));
+    assert_eq!((replica(&world).id, replica(&world).desired), (machine, Desired::Running));
+    assert_eq!(current_run(&world), ("db@2", 1));
+}
+
+#[test]
+fn update_during_a_restart_replaces_the_machine() {
+    let mut world = deployed(7);
+    let machine = replica(&world).id;
+    world.ok(change_service("web", IN_PLACE));
+    let mut spec = web(&world).spec.clone();
+    spec.machine.command.push("next".into());
+    world.ok(change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false }))));
+    world.ok(change_service("web", IN_PLACE));
+    assert!(!web(&world).awaits_restart(machine));
+}
+
+#[test]
+fn only_a_replica_that_its_service_removes_is_retired() {
+    let is_retired = |level: u32, is_service_deleted: bool| {
+        let mut world = deployed(level);
+        let machine = replica(&world).id;
+        world.ok(step(&world, ServiceStep::Place { number: 1, candidates: vec![node_id(2)] }));
+        world.ok(match is_service_deleted {
+            true => service_command("web", ServiceCommand::Delete { expected_revision: None }),
+            false => step(&world, ServiceStep::Remove { machine }),
+        });
+        world.state.machines[&machine].spec.options.history.retired
+    };
+    assert_eq!([is_retired(7, false), is_retired(7, true), is_retired(6, false)], [true, false, false]);
+}
