@@ -79,6 +79,7 @@ pub struct Agent {
     pub(crate) reachability: Arc<Reachability>,
     /// Cached autoscaling metrics.
     pub(crate) scaling_metrics: Readings,
+    pub(crate) declared_volumes: crate::api::defaults::DeclaredVolumes,
 }
 
 impl Agent {
@@ -108,6 +109,7 @@ impl Agent {
             restart_backoffs: watch::Sender::default(),
             interruptions: Interruptions::default(),
             scaling_metrics: Readings::default(),
+            declared_volumes: Mutex::default(),
             disk_space,
             cluster,
             requests,

@@ -43,6 +43,7 @@ use smartnode_cluster::{HOST_CHECK_RPC, STATUS_RPC, Starting};
 pub use smartnode_runtime::session::{COPY_SOURCE_MISSING, ExportSpec};
 
 pub use self::agent::{Agent, AgentParts};
+pub use self::api::defaults::SpecOwner;
 pub use self::api::disks::routes;
 pub use self::api::guest_image::check_new_image;
 pub use self::api::machines::add_metrics;

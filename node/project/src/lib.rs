@@ -5,11 +5,13 @@
 
 pub mod conflicts;
 mod content;
+mod image_volumes;
 mod layout;
 pub mod manifest;
 mod source;
 
 pub use content::{ReadOnlyFolder, mount_as_content, mounts_folder};
+pub use image_volumes::image_volume_mounts;
 pub use layout::{Claims, Layout, ORIGIN_LEVEL, is_folder, mount_source, nest_folders, relative_path};
 pub use source::source_of;
 

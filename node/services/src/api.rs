@@ -11,7 +11,7 @@ use fabric::model::{
 use fabric::{Digest, MachineId};
 use raft_store::command::{Command, ServiceCommand};
 use raft_store::state::State;
-use smartnode_agent::check_new_image;
+use smartnode_agent::{SpecOwner, check_new_image};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{MachineState, ServiceMachine, ServiceMetric, ServiceView, from_thousandths};
@@ -42,6 +42,22 @@ impl ServiceController {
             }
             None => record.image,
         }
+    }
+
+    /// Adds the volumes that the image declares to an update that replaces the machines.
+    pub(crate) async fn add_image_volumes(
+        &self,
+        write: &Write,
+        record: &ServiceRecord,
+        update: &mut ServiceSpecUpdate,
+    ) -> Result<()> {
+        if update.spec.machine == record.spec.machine && self.image_after(record, update) == record.image {
+            return Ok(());
+        }
+        let keeps_image = !update.pull && update.spec.machine.image == record.spec.machine.image;
+        let image = update.spec.options.image_digest.or(keeps_image.then_some(record.image));
+        let owner = SpecOwner { write, tenant: &record.tenant, name: &record.name };
+        self.agent.update_service_volumes(owner, record, &mut update.spec.machine, image).await
     }
 
     /// Fetches the status of each service's machines. Also returns the names of the nodes that did not respond.
@@ -95,7 +111,7 @@ impl ServiceController {
                     state,
                     ready: condition == Condition::Ready,
                     template: member.template,
-                    leaving: member.drain_start_ms.is_some() || machine.desired == Desired::Deleted,
+                    leaving: record.is_leaving(*id) || machine.desired == Desired::Deleted,
                     health: status.and_then(|status| status.details.health).map(Into::into),
                     reason: reason.filter(|_| condition != Condition::Ready),
                     restarts: status.map(|status| status.restarts).filter(|count| *count > 0),
@@ -150,9 +166,10 @@ impl ServiceBackend for ServiceController {
         write: &Write,
         tenant: &Name,
         name: &Name,
-        spec: ServiceSpec,
+        mut spec: ServiceSpec,
     ) -> Result<ServiceView> {
         check_schedule(&spec)?;
+        self.agent.add_service_volumes(SpecOwner { write, tenant, name }, &mut spec.machine).await?;
         self.tenancy.check_protections(tenant, None, &spec.machine)?;
         self.tenancy.check_default_network(&spec.machine).await?;
         let machine = self.tenancy.with_default_network(write, tenant, &spec.machine).await?;
@@ -194,8 +211,11 @@ impl ServiceBackend for ServiceController {
 
     async fn service(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<ServiceView>> {
         self.requests.prepare_read(read).await?;
-        let record = self.service_record(tenant, name)?;
+        let mut record = self.service_record(tenant, name)?;
         let age = self.requests.read_age();
+        if record.wait_reason.is_none() {
+            record.wait_reason = self.release_blocked_by_data(&record).await;
+        }
         let (statuses, unreachable) = self.fetch_statuses(std::slice::from_ref(&record)).await;
         Ok(One {
             unreachable,
@@ -219,7 +239,13 @@ impl ServiceBackend for ServiceController {
             }
             self.tenancy.check_protections(tenant, Some(before), after)?;
             check_schedule(&request.spec)?;
+            self.add_image_volumes(write, &record, request).await?;
             request.spec.machine = self.tenancy.with_default_network(write, tenant, &request.spec.machine).await?;
+        }
+        if let ServiceChange::RestartInPlace { update_secrets } = change
+            && !self.cluster.ledger().read(|state| state.has_safe_defaults())
+        {
+            change = ServiceChange::Restart { update_secrets };
         }
         let action = ServiceCommand::Change { change: change.clone(), expected_revision: write.if_revision };
         let command = Command::Service { tenant: tenant.clone(), name: name.clone(), command: Box::new(action) };

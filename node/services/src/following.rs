@@ -12,7 +12,7 @@ use raft_store::command::{Command, ServiceCommand};
 use raft_store::state::registry::{FOLLOW_TAG_LABEL, followed_image};
 use raft_store::state::{State, Topic, changed_records};
 use smartnode_agent::check_new_image;
-use smartnode_api_types::backend::{Caller, Method, Result, Rights};
+use smartnode_api_types::backend::{Caller, Method, Result, Rights, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::parse_name;
 use smartnode_scheduler::reschedulers;
@@ -48,6 +48,18 @@ impl ServiceController {
             self.requests.dry_run_command(self.requests.actor(&caller_for(service))?, command).map(drop)
         };
         let failure = service.options.release_pending.then(check)?.err()?;
+        Some(format!("failed to release the pushed image: {failure}"))
+    }
+
+    /// Why the volumes that a pushed image declares prevent its release.
+    pub(crate) async fn release_blocked_by_data(&self, service: &ServiceRecord) -> Option<String> {
+        if !service.options.release_pending {
+            return None;
+        }
+        let mut update = ServiceSpecUpdate { spec: service.spec.clone(), pull: true };
+        update.spec.machine.image = followed_image(service)?.parse().ok()?;
+        let write = Write { caller: caller_for(service), idempotency: None, if_revision: None, dry_run: true };
+        let failure = self.add_image_volumes(&write, service, &mut update).await.err()?;
         Some(format!("failed to release the pushed image: {failure}"))
     }
 

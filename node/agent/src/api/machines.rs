@@ -17,6 +17,7 @@ use smartnode_api_types::types::MachineChange;
 use smartnode_cluster::{Cluster, find_node, liveness, unexpected_outcome};
 use smartnode_runtime::ObservedMachine;
 
+use super::defaults::SpecOwner;
 use super::views::machine_view;
 use crate::agent::Agent;
 
@@ -69,13 +70,16 @@ impl Agent {
 
 #[async_trait]
 impl MachineBackend for Agent {
-    async fn create_machine(&self, write: &Write, tenant: &Name, new: NewMachine) -> Result<MachineView> {
+    async fn create_machine(&self, write: &Write, tenant: &Name, mut new: NewMachine) -> Result<MachineView> {
         self.tenancy.check_protections(tenant, None, &new.spec)?;
+        let id = MachineId(random_bytes(&*self.cluster.seams().entropy));
+        let owner = SpecOwner { write, tenant, name: &new.name };
+        self.apply_machine_defaults(owner, id, &mut new.spec, true).await?;
         if new.desired == Desired::Running {
             self.tenancy.check_default_network(&new.spec).await?;
         }
         let command = Command::CreateMachine {
-            id: MachineId(random_bytes(&*self.cluster.seams().entropy)),
+            id,
             tenant: tenant.clone(),
             name: new.name.clone(),
             spec: Box::new(self.tenancy.with_default_network(write, tenant, &new.spec).await?),
@@ -194,7 +198,7 @@ impl MachineBackend for Agent {
         change: MachineChange,
     ) -> Result<MachineView> {
         let record = self.requests.write_target(write, tenant, name)?;
-        let MachineChange { spec, needs_restart: restart, pull, keep_disk } = change;
+        let MachineChange { mut spec, needs_restart: restart, pull, keep_disk } = change;
         let image = match spec.image == record.spec.image && !pull {
             true => record.image,
             false => self.requests.image_digest(tenant, &spec.image),
@@ -202,6 +206,8 @@ impl MachineBackend for Agent {
         if image != record.image && image != Default::default() && !keep_disk && record.epoch > 0 {
             super::guest_image::check_new_image("machine", name.as_str(), &record.spec, &spec)?;
         }
+        let has_new_disk = image != record.image && !keep_disk;
+        self.apply_machine_defaults(SpecOwner { write, tenant, name }, record.id, &mut spec, has_new_disk).await?;
         let revision = write.if_revision.unwrap_or(record.revision);
         self.tenancy.check_protections(tenant, Some(&record.spec), &spec)?;
         let wanted = self.tenancy.with_default_network(write, tenant, &spec).await?;

@@ -2,10 +2,9 @@
 //! any service.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use fabric::human;
-use fabric::model::{VolumeMount, round_volume_size};
+use fabric::model::round_volume_size;
 use raft_store::limits::PROTECTION_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -13,9 +12,8 @@ use smartnode_api_types::types::{
     CreateVolume, PlannedAction, PlannedChange, SnapshotSchedule, UpdateSnapshotSchedule, UpdateVolume, Volume,
     VolumeReplication, VolumeVerification,
 };
-use smartnode_compose::plan::names::{fnv1a, per_machine_volume};
 use smartnode_compose::plan::{self, Plan, Replication, Service, SnapshotOptions, VolumeOptions};
-use smartnode_project::mount_source;
+use smartnode_project::{image_volume_mounts, mount_source};
 
 use super::images::Images;
 use super::spec::with_location;
@@ -62,28 +60,16 @@ pub(crate) fn keep_legacy_volumes(plan: &mut Plan, all_volumes: &[plan::Volume],
 
 /// Adds the volumes that an image declares. Paths inside another mount of the service are skipped.
 fn add_image_volumes(service: &mut Service, declared: &[String]) -> Vec<plan::Volume> {
-    let mut added = vec![];
-    for path in declared {
-        let path = format!("/{}", path.trim_matches('/'));
-        let machine = &service.machine;
-        let mounted = machine.volumes.iter().filter_map(|mount| mount.split(':').nth(1));
-        let mounted = mounted.chain(machine.tmpfs.iter().map(|mount| mount_source(mount)));
-        let files = machine.files.keys().chain(machine.secrets.keys()).map(|file| mount_source(file));
-        if mounted.chain(files).any(|other| Path::new(&path).starts_with(other)) {
-            continue;
-        }
-        let mut name = per_machine_volume(&service.name, &path);
-        if machine.volumes.iter().any(|mount| mount_source(mount) == name) {
-            // Two paths were sanitized to the same volume name, so add a hash.
-            name = per_machine_volume(&service.name, &format!("{path}-{:08x}", fnv1a(&path) as u32));
-        }
-        let mount = format!("{name}:{path}");
-        let is_in_kernel = ["/proc", "/sys", "/dev"].iter().any(|part| Path::new(&path).starts_with(part));
-        if path != "/" && !is_in_kernel && VolumeMount::parse(&mount).is_some() {
-            service.machine.volumes.push(mount);
-            added.push(plan::Volume { wanted: service.unnamed, ..plan::Volume::named(name) });
-        }
-    }
+    let machine = &service.machine;
+    let others = machine.tmpfs.iter().chain(machine.files.keys()).chain(machine.secrets.keys());
+    let other_paths: Vec<&str> = others.map(|mount| mount_source(mount)).collect();
+    let mounts = image_volume_mounts(&service.name, declared, &machine.volumes, &other_paths);
+    let planned = |mount: &String| plan::Volume {
+        wanted: service.unnamed,
+        ..plan::Volume::named(mount_source(mount).to_owned())
+    };
+    let added = mounts.iter().map(planned).collect();
+    service.machine.volumes.extend(mounts);
     added
 }
 
