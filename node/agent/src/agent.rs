@@ -17,6 +17,7 @@ use smartnode_tenancy::Tenancy;
 use tokio::sync::watch;
 
 use crate::engine::Engine;
+use crate::health_gate::Responses;
 use crate::hooks::{AgentHooks, MigrationHooks, NetworkHooks, STOPPING, StartGate, TelemetryHooks, VolumeHooks};
 use crate::interruptions::Interruptions;
 use crate::lease::Lease;
@@ -80,6 +81,7 @@ pub struct Agent {
     /// Cached autoscaling metrics.
     pub(crate) scaling_metrics: Readings,
     pub(crate) declared_volumes: crate::api::defaults::DeclaredVolumes,
+    pub(crate) responses: Responses,
 }
 
 impl Agent {
@@ -110,6 +112,7 @@ impl Agent {
             interruptions: Interruptions::default(),
             scaling_metrics: Readings::default(),
             declared_volumes: Mutex::default(),
+            responses: Responses::default(),
             disk_space,
             cluster,
             requests,

@@ -14,6 +14,7 @@ mod engine;
 mod fencing;
 mod garbage_collection;
 mod guests;
+mod health_gate;
 mod hooks;
 mod host_load;
 mod interruptions;
@@ -53,6 +54,7 @@ pub use self::crashes::{STABLE_AFTER, exit_reason};
 pub use self::disk_space::release_reserve_if_full;
 pub use self::garbage_collection::driver::{QUARANTINE, quarantine_time};
 pub use self::guests::configure_monitor;
+pub use self::health_gate::{ErrorRate, ResponseCountsV1, UNDECIDED_WAIT_MAX};
 pub use self::hooks::{AgentHooks, MigrationHooks, NetworkHooks, StartGate, TelemetryHooks, VolumeHooks};
 pub use self::lease::{LEASE_WAIVERS_FILE, Lease};
 pub use self::locks::{MachineGuard, MachineLocks};
@@ -71,6 +73,7 @@ pub use self::tunnel_state::protocol::UpstreamRequestV1;
 pub mod messages {
     pub use crate::data_age::DataAgesV1;
     pub use crate::disks::{DeleteRequestV1, DisksV1, RestoreRequestV1};
+    pub use crate::health_gate::{ErrorRateQueryV1, ErrorRateV1, ResponderV1, ResponseReportV1, ResponseSourceV1};
     pub use crate::move_markers::MarkersV1;
     pub use crate::sessions::SessionRequestV1;
     pub use crate::sessions::logs::LogRequestV1;
@@ -81,6 +84,7 @@ pub mod messages {
 pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<Agent>) {
     disks::register(router, starting);
     data_age::register(router, starting);
+    health_gate::register(router, starting);
     router.on_with(STATUS_RPC, starting, rpc_handlers::serve_status);
     router.on_with(HOST_CHECK_RPC, starting, rpc_handlers::serve_host_check);
     rpc_handlers::register(streams, starting);
@@ -104,6 +108,8 @@ impl Agent {
             Box::pin(crashes::watch(self.cluster.clone(), self.runtime.clone(), self.cluster.events().clone())),
             Box::pin(resource_pool::run(self.clone())),
             Box::pin(tenant_bounds::run(self.clone())),
+            Box::pin(health_gate::send_reports(self.clone())),
+            Box::pin(health_gate::serve_sockets(self.clone())),
             Box::pin(garbage_collection::driver::run(self.clone())),
             Box::pin(fencing::freeze_on_revival(self.cluster.clone(), self.lease.clone())),
         ]

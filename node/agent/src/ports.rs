@@ -108,7 +108,7 @@ pub(crate) fn is_routed(machine: &MachineRecord, port: u16) -> bool {
 }
 
 /// Picks from exposed ports such as `80/tcp`: a web port, else the lowest, else 80.
-fn pick_web_port(ports: &[String]) -> u16 {
+pub(crate) fn pick_web_port(ports: &[String]) -> u16 {
     let tcp = |text: &String| text.strip_suffix("/tcp").unwrap_or(text).parse::<u16>().ok();
     let ports: Vec<u16> = ports.iter().filter_map(tcp).collect();
     WEB_PORTS.into_iter().find(|port| ports.contains(port)).or(ports.into_iter().min()).unwrap_or(WEB_PORTS[0])

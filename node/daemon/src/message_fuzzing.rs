@@ -100,6 +100,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(InstallCaV1, RetainedMoveV1, CopyHelloV1, CommitV1, SyncOptionsV1, DescribeRequestV1, DescribeResponseV1);
     feed!(BackupRequestV1, BackupProgressV1, TargetRequestV1, TargetResponseV1);
     feed!(DecryptRequestV1, EncryptRequestV1, EncryptResponseV1, MatchingVersionsV1, smartnode_runtime::SecretFiles);
+    feed!(ErrorRateQueryV1, ErrorRateV1, ResponseReportV1);
     feed!(RatesV1, WakeRequestV1, ClockResponseV1, BootingNodesV1, ConfirmAppliedV1);
 }
 

@@ -8,6 +8,7 @@ use fabric::Digest;
 use fabric::model::{Name, ServiceRecord, ServiceSpec};
 use raft_store::state::ProjectVersion;
 use serde::{Deserialize, Serialize};
+use smartnode_agent::ErrorRate;
 use smartnode_api_types::backend::{Method, Result};
 use smartnode_project::Claims;
 use smartnode_project::manifest::Manifest;
@@ -95,6 +96,9 @@ pub(crate) trait DeployVersions: Send + Sync {
     /// See [`raft_store::command::DeployAction::Resolve`].
     async fn resolve_version(&self, is_new_version: bool, offset: u32, bytes: Vec<u8>) -> Result<()>;
     fn last_good_template(&self, service: &str) -> Option<GoodTemplate>;
+    /// Compares the responses of a service's current template with those of an earlier one. `None` if no voter
+    /// responds.
+    async fn error_rate(&self, service: &str, previous_template: u64) -> Option<ErrorRate>;
 }
 
 /// The last template of a service whose rollout completed.

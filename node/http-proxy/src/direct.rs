@@ -210,6 +210,7 @@ impl Session<'_> {
         };
         let respond = |entry: Entry, response: Response<ResponseBody>| {
             vhost.metrics.record(response.status().as_u16(), start.elapsed());
+            target.load.record_response(response.status().as_u16());
             Err(Exit::Handover(FirstRequest::Responded(Box::new(entry.attach(response)))))
         };
         let fail = |entry, status, cause: Cause| respond(entry, cause.tag(pages::error_page(status)));
@@ -226,6 +227,7 @@ impl Session<'_> {
             }
             Outcome::Plain(head, machine) => {
                 vhost.metrics.record(head.status, start.elapsed());
+                target.load.record_response(head.status);
                 entry.respond(head.status);
                 let keep_alive = rules::keep_alive(&target.options);
                 Ok(OpenResponse { head, machine, endpoint, keep_alive, entry, busy })

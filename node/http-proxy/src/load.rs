@@ -14,11 +14,21 @@ pub struct Load {
     since: Instant,
     in_flight: AtomicUsize,
     requests: AtomicU64,
+    /// Responses with a 5xx status, and all others, since [`Load::take_responses`].
+    server_errors: AtomicU64,
+    other_responses: AtomicU64,
     /// When the penalty for a failed request ends, in milliseconds after `since`.
     penalized_until_ms: AtomicU64,
     /// When the node's readiness report expires, in milliseconds after `since`.
     ready_until_ms: AtomicU64,
     is_awaited: AtomicBool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Responses {
+    pub total: u64,
+    /// Those with a 5xx status.
+    pub errors: u64,
 }
 
 impl Default for Load {
@@ -27,6 +37,8 @@ impl Default for Load {
             since: Instant::now(),
             in_flight: AtomicUsize::new(0),
             requests: AtomicU64::new(0),
+            server_errors: AtomicU64::new(0),
+            other_responses: AtomicU64::new(0),
             penalized_until_ms: AtomicU64::new(0),
             ready_until_ms: AtomicU64::new(0),
             is_awaited: AtomicBool::new(false),
@@ -41,6 +53,18 @@ impl Load {
 
     pub fn total_requests(&self) -> u64 {
         self.requests.load(Ordering::Relaxed)
+    }
+
+    /// Counts the final status of a request that reached the machine.
+    pub(crate) fn record_response(&self, status: u16) {
+        let counter = if status >= 500 { &self.server_errors } else { &self.other_responses };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns and resets the response counts.
+    pub fn take_responses(&self) -> Responses {
+        let errors = self.server_errors.swap(0, Ordering::Relaxed);
+        Responses { total: errors + self.other_responses.swap(0, Ordering::Relaxed), errors }
     }
 
     /// Whether the machine recently failed to accept a request.

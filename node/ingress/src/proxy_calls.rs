@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::auth::{AuthCheckRequestV1, AuthCheckResponseV1, Authenticator};
 use crate::handle::Ingress;
-use crate::proxy_messages::{ProxyRatesV1, ProxyUsageV1};
+use crate::proxy_messages::{ProxyRatesV1, ProxyResponsesV1, ProxyUsageV1};
 use crate::rates::{self, REPORT_INTERVAL, Rates};
 use crate::route_counts::ProxySamplesV1;
 use crate::scale_from_zero::{self, WakeRequestV1};
@@ -62,6 +62,10 @@ impl ProxyCalls {
                 {
                     return Ok(None);
                 }
+            }
+            ProxyResponsesV1::TYPE => {
+                let ProxyResponsesV1(machines) = wire::decode(request)?;
+                self.ingress.agent.add_ingress_responses(machines);
             }
             ProxyRatesV1::TYPE => {
                 let total = self.add_rates(wire::decode(request)?);

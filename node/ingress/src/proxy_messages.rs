@@ -3,6 +3,7 @@
 use fabric::model::{Name, Subnet};
 use fabric::{MachineId, records};
 use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_agent::ResponseCountsV1;
 
 use crate::rates::RatesV1;
 
@@ -48,4 +49,8 @@ pub(crate) struct ProxyRatesV1 {
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProxyUsageV1(pub Vec<((Name, String), u64)>);
 
-records!(ProxyRatesV1 = (753, 1), ProxyUsageV1 = (754, 1));
+/// The responses of each machine since the last report.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ProxyResponsesV1(pub Vec<(MachineId, ResponseCountsV1)>);
+
+records!(ProxyRatesV1 = (753, 1), ProxyUsageV1 = (754, 1), ProxyResponsesV1 = (1433, 1));

@@ -16,6 +16,7 @@ pub mod export;
 pub mod limits;
 pub mod placement;
 pub mod program;
+pub mod responses;
 pub mod server;
 pub mod socket;
 pub mod template;

@@ -14,7 +14,7 @@ use raft_store::codes;
 use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
 use raft_store::limits::{BACKGROUND_DRAIN_LEVEL, JOB_STOP_LEVEL};
 use raft_store::state::{Purpose, State, Topic};
-use smartnode_agent::Agent;
+use smartnode_agent::{Agent, ErrorRate};
 use smartnode_cluster::Cluster;
 use smartnode_ingress::Rates;
 use smartnode_scheduler::{Candidate, ImageFit, inventory, rejection_reason, rescheduler_of, reschedulers};
@@ -168,6 +168,7 @@ async fn reconcile(controller: &ServiceController, history: &mut History, is_swe
             used_numbers,
             nodes: &nodes,
             blocked,
+            error_rate: update_error_rate(agent, &service),
             due_ms,
             now_ms,
             can_overlap_drain: level >= BACKGROUND_DRAIN_LEVEL,
@@ -184,6 +185,14 @@ async fn reconcile(controller: &ServiceController, history: &mut History, is_swe
     while proposals.join_next().await.is_some() {}
     (history.ready_since, history.up_since) = (ready, up);
     is_busy
+}
+
+/// Compares the version of a running update with the last good one.
+fn update_error_rate(agent: &Agent, service: &ServiceRecord) -> ErrorRate {
+    match service.last_good_template {
+        Some(good) if service.rollout.state == RolloutState::Running => agent.local_error_rate(service, good),
+        _ => ErrorRate::Normal,
+    }
 }
 
 /// Visits the services that are due, and schedules their next visits.

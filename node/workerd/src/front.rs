@@ -10,6 +10,7 @@ use smartnode_bindings::{Body, text_response};
 use smartnode_http_escape::edge_headers;
 use smartnode_platform::client_headers::{FORWARDED_FOR, REAL_IP, TrustedProxies};
 use smartnode_platform::engine::Log;
+use smartnode_platform::responses;
 use smartnode_platform::server::ScheduledEvent;
 use tokio::time::Instant;
 
@@ -30,9 +31,10 @@ const CLIENT_HEADER: &str = "cf-connecting-ip";
 const TRUE_CLIENT_HEADER: &str = "true-client-ip";
 
 /// Whether requests must pass through the supervisor. Connecting to workerd itself is faster, but workerd cannot tell
-/// proxies from other clients, or end streams before other requests.
+/// proxies from other clients, count its responses, or end streams before other requests.
 pub(crate) fn is_needed(bundle: &Bundle, has_volume: bool) -> bool {
-    bundle.manifest.assets.is_some()
+    responses::is_reporting()
+        || bundle.manifest.assets.is_some()
         || bundle.manifest.is_static
         || (has_volume && may_stream(bundle))
         || bundle.program.modules.values().any(|source| names_client_header(source))
@@ -69,7 +71,11 @@ impl Front {
         let front = Arc::new(self);
         Arc::new(move |request| {
             let front = front.clone();
-            Box::pin(async move { front.handle(request).await })
+            Box::pin(async move {
+                let response = front.handle(request).await;
+                responses::record(response.status());
+                response
+            })
         })
     }
 

@@ -35,6 +35,9 @@ pub struct HealthCheck {
     /// Keeps an unhealthy machine running instead of restarting it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub report_only: bool,
+    /// Replaces `test` with a [`Probe::Ports`]. Set by the node at start; never stored in the ledger.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub port_groups: Vec<Vec<u16>>,
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -50,6 +53,8 @@ pub enum Probe {
     Tcp(u16),
     /// Sends an HTTP request; healthy on status 200 to 399.
     Http(u16, String),
+    /// Passes when one TCP port of each group accepts a connection. Ends with its first success.
+    Ports(Vec<Vec<u16>>),
 }
 
 /// A health check's `test` is malformed. The message lists the accepted forms.
@@ -62,6 +67,10 @@ impl HealthCheck {
     const DEFAULT_DURATION: Duration = Duration::from_secs(30);
     /// Default number of failures in a row that make a machine unhealthy.
     const DEFAULT_RETRIES: u64 = 3;
+    /// Default time for a process to open its ports.
+    const PORTS_START_PERIOD_MS: u64 = 120_000;
+    /// Interval and time-out of a port check.
+    const PORTS_INTERVAL_MS: u64 = 2_000;
 
     pub fn is_default(&self) -> bool {
         *self == HealthCheck::default()
@@ -75,6 +84,7 @@ impl HealthCheck {
         let args: Vec<&str> = self.test.iter().map(String::as_str).collect();
         let port = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0).ok_or(InvalidProbe);
         Ok(Some(match args[..] {
+            [] if !self.port_groups.is_empty() => Probe::Ports(self.port_groups.clone()),
             [] | ["NONE"] => return Ok(None),
             ["CMD", program, ..] if !program.is_empty() => Probe::Exec(self.test[1..].to_vec()),
             ["CMD-SHELL", line] => Probe::Exec(["/bin/sh", "-c", line].map(str::to_owned).to_vec()),
@@ -89,6 +99,9 @@ impl HealthCheck {
 
     /// Fills unset fields from the image, then from the defaults. Returns an empty check if there is nothing to run.
     pub fn with_defaults(&self, image: &HealthCheck) -> HealthCheck {
+        if !self.port_groups.is_empty() {
+            return self.as_port_check();
+        }
         let test = if self.test.is_empty() { &image.test } else { &self.test };
         if matches!(test.first().map(String::as_str), None | Some("NONE")) {
             return HealthCheck::default();
@@ -104,6 +117,20 @@ impl HealthCheck {
             start_period_ms: first_set(self.start_period_ms, image.start_period_ms, 0),
             retries: first_set(self.retries, image.retries, Self::DEFAULT_RETRIES),
             report_only: self.report_only,
+            port_groups: Vec::new(),
+        }
+    }
+
+    /// A port check never restarts a process, since its owner has not asked for a check.
+    fn as_port_check(&self) -> HealthCheck {
+        HealthCheck {
+            test: Vec::new(),
+            interval_ms: Self::PORTS_INTERVAL_MS,
+            timeout_ms: Self::PORTS_INTERVAL_MS,
+            start_period_ms: if self.start_period_ms > 0 { self.start_period_ms } else { Self::PORTS_START_PERIOD_MS },
+            retries: 1,
+            report_only: true,
+            port_groups: self.port_groups.clone(),
         }
     }
 
@@ -242,6 +269,16 @@ mod tests {
             check(&["NONE"]).with_defaults(&image).is_default()
                 && own.with_defaults(&HealthCheck::default()).is_default()
         );
+    }
+
+    #[test]
+    fn port_check_has_a_start_period_and_restarts_nothing() {
+        let own = HealthCheck { port_groups: vec![vec![80]], ..HealthCheck::default() };
+        let resolved = own.with_defaults(&check(&["NONE"]));
+        assert_eq!(resolved.probe(), Ok(Some(Probe::Ports(vec![vec![80]]))));
+        assert_eq!((resolved.start_period_ms, resolved.report_only), (120_000, true));
+        let slow = HealthCheck { start_period_ms: 600_000, ..own };
+        assert_eq!(slow.with_defaults(&HealthCheck::default()).start_period_ms, 600_000);
     }
 
     #[test]

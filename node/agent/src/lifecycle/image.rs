@@ -30,6 +30,6 @@ fn to_runtime_health_check(check: config::HealthCheck) -> HealthCheck {
         timeout_ms: millis(check.timeout),
         start_period_ms: millis(check.start_period),
         retries: check.retries.into(),
-        report_only: false,
+        ..HealthCheck::default()
     }
 }

@@ -15,6 +15,7 @@ use tokio::io::BufReader;
 
 use crate::agent::Agent;
 use crate::guests;
+use crate::health_gate;
 use crate::hooks::STOPPING;
 use crate::mounts::{VOLUME_POPULATING, mounted_volumes};
 use crate::reconcile::{LocalMachine, can_resume, effective_limits, local_machine};
@@ -91,6 +92,9 @@ pub(crate) async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) ->
     // Keep the volumes attached until the machine has mounted them.
     let (volumes, is_announced) = (volumes?, announced?);
     launch.spec.options.volumes.extend(super::folders::resolve(agent, &record.spec.options).await?);
+    if agent.cluster.ledger().read(|state| state.has_safe_defaults()) {
+        health_gate::adapt_spec(&mut launch.spec, &launch.config);
+    }
     guests::adapt_launch(agent, record, &mut launch).await?;
     // Recompute the deadline, since the image and volumes may have taken a long time.
     launch.lease_deadline = lease_deadline(agent, record, epoch)?;

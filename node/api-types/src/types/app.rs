@@ -23,6 +23,9 @@ pub const APP_CLEARABLE_SETTINGS: [&str; 6] =
     ["port", APP_AUTOMATIC_PORT, "domains", "networks", "schedules", "health_path"];
 /// Maximum size of [`AppWorker::manifest`].
 pub const APP_MANIFEST_BYTES_MAX: usize = 8 << 20;
+/// The variable that names the socket to which an app reports its response counts. Its node sets it if the app has a
+/// published port.
+pub const APP_RESPONSES_VARIABLE: &str = "SMARTNODE_RESPONSES_SOCKET";
 /// Maximum secrets of an app, which is the limit for a machine.
 pub const APP_SECRETS_MAX: usize = 48;
 

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use smartnode_api_types::types::{APP_PORT, APP_STORES_KEY_VARIABLE};
+use smartnode_api_types::types::{APP_PORT, APP_RESPONSES_VARIABLE, APP_STORES_KEY_VARIABLE};
 use smartnode_bindings::embedded;
 use smartnode_platform::compatibility;
 use smartnode_platform::database::Database;
@@ -28,6 +28,9 @@ pub(crate) async fn serve(args: AppServerArgs) -> Result<()> {
         let (settings, key) = (workerd_settings(&args, None)?, stores_key()?);
         let served = smartnode_workerd::serve_stores(&settings, key, args.follows_miniflare, stop_signal()?).await;
         return served.map_err(workerd_error);
+    }
+    if let Some(socket) = std::env::var_os(APP_RESPONSES_VARIABLE) {
+        smartnode_platform::responses::start_reporting(socket.into());
     }
     let packed = args.packed.as_deref().filter(|packed| packed.with_file_name(MANIFEST_FILE).exists());
     let Some(packed) = packed else {

@@ -27,6 +27,9 @@ pub(crate) struct Pending {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct GoodVersion {
     number: u32,
+    /// The service's template that ran this version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    template: Option<u64>,
     machine: MachineSpec,
     replicas: u32,
     scaling: Option<Scaling>,
@@ -48,7 +51,14 @@ impl Pending {
         {
             let (number, schedules) = (app.version(), schedules::list(job, &app).await?);
             let (machine, scaling) = (app.spec.machine, app.spec.scaling);
-            good = Some(GoodVersion { number, machine, replicas: app.wanted.max(1), scaling, schedules });
+            good = Some(GoodVersion {
+                number,
+                template: Some(app.template),
+                machine,
+                replicas: app.wanted.max(1),
+                scaling,
+                schedules,
+            });
         }
         Ok(Pending { version, stable_ms, good })
     }
@@ -68,7 +78,12 @@ impl Pending {
         Monitor {
             subject: format!("version {} of app {name}", self.version),
             stable_ms: self.stable_ms,
-            services: vec![Watched { name: name.to_owned(), is_updated: self.good.is_some(), reverts: false }],
+            services: vec![Watched {
+                name: name.to_owned(),
+                is_updated: self.good.is_some(),
+                reverts: false,
+                good_template: self.good.as_ref().and_then(|good| good.template),
+            }],
             ..Monitor::default()
         }
     }

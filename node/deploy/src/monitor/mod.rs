@@ -12,10 +12,11 @@ use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::RolloutState;
 use tokio::time::{Instant, sleep};
 
 pub(crate) use self::undo::{Undo, has_started, report_kept};
-use self::watch::{Verdict, Watch};
+use self::watch::{ErrorRates, Verdict, Watch};
 use crate::client::DeployJob;
 use crate::existing_service::ExistingService;
 use crate::output::FailedMachineLog;
@@ -31,6 +32,9 @@ pub(crate) struct Watched {
     pub is_updated: bool,
     /// Whether this service's failure reverts the version.
     pub reverts: bool,
+    /// The last good template before this version, whose error rate the service must not clearly exceed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub good_template: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -58,6 +62,20 @@ pub(crate) fn interrupted_failure() -> Failure {
     Failure::new(codes::FAILED, "a service failed during the deployment").hint("smartnode events")
 }
 
+/// The error rates of the services whose update has finished. Until then, the service's own controller decides.
+async fn error_rates(job: &DeployJob<'_>, services: &[(&Watched, ExistingService)]) -> ErrorRates {
+    let mut rates = ErrorRates::new();
+    for (watched, service) in services {
+        if let Some(good) = watched.good_template
+            && good < service.template
+            && service.rollout.state == RolloutState::Done
+        {
+            rates.insert(service.name.clone(), job.context.error_rate(&service.name, good).await);
+        }
+    }
+    rates
+}
+
 impl Monitor {
     fn period(&self) -> Duration {
         Duration::from_millis(self.stable_ms.unwrap_or(STABLE_MS))
@@ -75,7 +93,10 @@ impl Monitor {
         self.undo.splice(..0, earlier.undo.iter().cloned());
         for service in &earlier.services {
             match self.services.iter_mut().find(|own| own.name == service.name) {
-                Some(own) => own.is_updated |= service.is_updated,
+                Some(own) => {
+                    own.is_updated |= service.is_updated;
+                    own.good_template = service.good_template.or(own.good_template);
+                }
                 None => self.services.push(service.clone()),
             }
         }
@@ -129,7 +150,9 @@ impl Monitor {
                 }
             }
             let is_gone = |it: &Watched| it.is_updated && services.iter().all(|(_, found)| found.name != it.name);
-            match watch.observe(&services, std::mem::replace(&mut polled, Instant::now()).elapsed()) {
+            let error_rates = error_rates(job, &services).await;
+            let verdict = watch.observe(&services, std::mem::replace(&mut polled, Instant::now()).elapsed());
+            match watch.with_error_rates(verdict, &error_rates) {
                 verdict if services.is_empty() || (verdict == Verdict::Stable && self.services.iter().any(is_gone)) => {
                     return Err(Failure::new(codes::CANCELLED, "a monitored service was stopped or deleted"));
                 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use smartnode_agent::{ErrorRate, UNDECIDED_WAIT_MAX};
 use smartnode_api_types::types::{Health, MachineState, RolloutState, ServiceMachine, describe_progress};
 
 use super::Watched;
@@ -12,6 +13,9 @@ use crate::existing_service::ExistingService;
 const CRASHES_MAX: u32 = 3;
 /// Bounds the wait for a rolling update or a pending health check.
 const PROGRESS_WAIT_MAX: Duration = Duration::from_secs(3600);
+
+/// By service name. `None` if the rate could not be read.
+pub(super) type ErrorRates = BTreeMap<String, Option<ErrorRate>>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -87,6 +91,25 @@ impl Watch {
         }
     }
 
+    /// Fails a version that responds worse than its predecessor, and delays the success of one that may.
+    pub(super) fn with_error_rates(&self, verdict: Verdict, rates: &ErrorRates) -> Verdict {
+        if matches!(verdict, Verdict::Failed { .. }) {
+            return verdict;
+        }
+        if let Some((service, reason)) = rates.iter().find_map(|(name, rate)| Some((name, rate.as_ref()?.failure()?))) {
+            let reason = format!("service {service}: {reason}");
+            return Verdict::Failed { service: service.clone(), machine: None, reason };
+        }
+        let may_wait = !self.period.is_zero() && self.healthy_for < self.period + UNDECIDED_WAIT_MAX;
+        let is_open = |rate: &Option<ErrorRate>| rate.is_none_or(|rate| may_wait && rate == ErrorRate::Undecided);
+        match rates.iter().find(|(_, rate)| is_open(rate)) {
+            Some((service, _)) if verdict == Verdict::Stable => {
+                Verdict::Pending(format!("checking the error rate of service {service}"))
+            }
+            _ => verdict,
+        }
+    }
+
     fn failure(&mut self, watched: &Watched, service: &ExistingService) -> Option<Verdict> {
         match service.rollout.state {
             RolloutState::RollingBack => return None,
@@ -148,7 +171,7 @@ mod tests {
 
     /// Polls once per letter, a second apart: `r` ready, `c` crashed, `u` unhealthy, `?` its node is down.
     fn verdict(is_updated: bool, polls: &str) -> &'static str {
-        let watched = Watched { name: "web".into(), is_updated, reverts: true };
+        let watched = Watched { name: "web".into(), is_updated, reverts: true, good_template: None };
         let (mut watch, mut restarts) = (Watch::new(Duration::from_secs(3), Duration::from_secs(6)), 0);
         for poll in polls.chars() {
             restarts += u32::from(poll == 'c');
@@ -176,6 +199,21 @@ mod tests {
     fn updated_service_must_stay_healthy_for_the_whole_period() {
         let verdicts = ["rrr", "rrrr", "rrrc", "rru", "rr??rr", "rr??rrr", "r??????"].map(|it| verdict(true, it));
         assert_eq!(verdicts, ["pending", "stable", "failed", "failed", "pending", "stable", "timed out"]);
+    }
+
+    #[test]
+    fn error_rate_fails_or_delays_a_stable_version() {
+        let judge = |healthy_for_s, rate| {
+            let healthy_for = Duration::from_secs(healthy_for_s);
+            let watch = Watch { healthy_for, ..Watch::new(Duration::from_secs(15), Duration::from_secs(60)) };
+            watch.with_error_rates(Verdict::Stable, &[("web".to_owned(), rate)].into())
+        };
+        let worse = ErrorRate::Worse { errors: 10, responses: 10, previous_percent: 0 };
+        assert!(matches!(judge(15, Some(worse)), Verdict::Failed { service, .. } if service == "web"));
+        assert_eq!(judge(15, Some(ErrorRate::Normal)), Verdict::Stable);
+        assert!(matches!(judge(44, Some(ErrorRate::Undecided)), Verdict::Pending(_)));
+        assert_eq!(judge(45, Some(ErrorRate::Undecided)), Verdict::Stable);
+        assert!(matches!(judge(45, None), Verdict::Pending(_)), "a failed read is no success");
     }
 
     #[test]

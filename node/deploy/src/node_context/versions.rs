@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use raft_store::command::{Command, DeployAction, DeployCommand, DeploymentKey, DeploymentKind, FencingToken};
 use raft_store::state::ProjectVersion;
+use smartnode_agent::ErrorRate;
 use smartnode_api_types::backend::{Caller, Result};
 use smartnode_api_types::failure::Failure;
 
@@ -42,5 +43,9 @@ impl DeployVersions for NodeDeployContext<'_> {
             .cluster
             .ledger()
             .read(|state| GoodTemplate::of(state.service(&self.tenant, &service.parse().ok()?)?))
+    }
+
+    async fn error_rate(&self, service: &str, previous_template: u64) -> Option<ErrorRate> {
+        self.deployer.agent.error_rate(&self.tenant, &service.parse().ok()?, previous_template).await.ok()
     }
 }

@@ -70,11 +70,13 @@ pub(crate) fn prepare_manual_version(
     if !after.spec.options.ignores_health {
         // A failure must not undo a rollback.
         let reverts = after.spec.update.on_failure == OnFailure::RollBack && after.template > before.template;
-        monitor.services.push(Watched { name: name.clone(), is_updated: true, reverts });
         // A version can succeed before the rollouts of its services have ended.
         let verified = (last.succeeded && before.rollout.state == RolloutState::Running)
             .then(|| GoodTemplate { number: before.template, image_digest: before.image.to_string() });
-        if let good @ Some(_) = verified.or_else(|| GoodTemplate::of(before)).filter(|_| reverts) {
+        let good = verified.or_else(|| GoodTemplate::of(before));
+        let good_template = good.as_ref().map(|good| good.number);
+        monitor.services.push(Watched { name: name.clone(), is_updated: true, reverts, good_template });
+        if good.is_some() && reverts {
             let downgrade_command = writes_volumes(&after.spec.machine.options.volumes)
                 .then(|| format!("smartnode service rollback {name}"));
             monitor.undo.push(Undo {

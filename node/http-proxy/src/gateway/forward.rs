@@ -240,7 +240,10 @@ impl Gateway {
                 *message.attempt = Attempt { machine: Some(target.endpoint.machine), failure: None };
             }
             let failure = match self.send_to_target(Hop { host: &vhost.name, prefix, target }, message).await {
-                Ok(upstream) => return Ok((upstream, target.clone())),
+                Ok(upstream) => {
+                    target.load.record_response(upstream.response.status().as_u16());
+                    return Ok((upstream, target.clone()));
+                }
                 Err(failure) => failure,
             };
             last = Failure::of_exchange(failure);
@@ -250,7 +253,10 @@ impl Gateway {
                 ExchangeFailure::Lost(_) if message.can_retry && lost_connections + 1 < FAILED_ATTEMPTS_MAX => {
                     lost_connections += 1;
                 }
-                _ => return Err(last),
+                _ => {
+                    target.load.record_response(last.status.as_u16());
+                    return Err(last);
+                }
             }
             target.load.penalize();
             failed.push(target.endpoint);

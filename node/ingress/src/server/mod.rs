@@ -17,11 +17,13 @@ use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::registry::Registry;
 use raft_store::feed::{IngressRoute, IngressView};
+use smartnode_agent::ResponseCountsV1;
 use smartnode_http_proxy::balancer::continue_rotations;
 use smartnode_http_proxy::forwarded::TrustedProxies;
+use smartnode_http_proxy::load::Responses;
 use smartnode_http_proxy::metrics::IngressMetrics;
 use smartnode_http_proxy::server::{Proxy, Scheme};
-use smartnode_http_proxy::table::{MachinePort, Table};
+use smartnode_http_proxy::table::{MachinePort, Table, Target};
 use smartnode_proxy::{Context, HttpServer, decode_table};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -29,7 +31,7 @@ use tokio::time::sleep;
 
 use self::recording::Recording;
 use self::upstreams::{NodeUpstreams, RoutedMachine};
-use crate::proxy_messages::{ProxyRatesV1, ProxySettings, ProxyUsageV1, RouteStatus, TableInputs};
+use crate::proxy_messages::{ProxyRatesV1, ProxyResponsesV1, ProxySettings, ProxyUsageV1, RouteStatus, TableInputs};
 use crate::rates::{REPORT_INTERVAL, TableMeter};
 use crate::routes::TableBuilder;
 
@@ -38,6 +40,8 @@ const PRUNE_INTERVAL: Duration = Duration::from_millis(500);
 const PRUNES_PER_REBUILD: u32 = 20;
 /// Keeps a usage report within the size of a frame.
 const HOSTS_PER_REPORT: usize = 4_096;
+/// Shorter than the monitoring period of an update.
+const RESPONSES_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct State {
@@ -135,6 +139,21 @@ impl IngressServer {
         }
     }
 
+    /// Sends the daemon the counts by which it compares releases. A lost report only delays that decision.
+    async fn report_responses(self: Arc<Self>) {
+        let take = |target: &Target| {
+            let Responses { total, errors } = target.load.take_responses();
+            (total > 0).then_some((target.endpoint.machine, ResponseCountsV1 { total, errors }))
+        };
+        loop {
+            sleep(RESPONSES_INTERVAL).await;
+            let machines: Vec<_> = self.tables.borrow().targets().filter_map(take).collect();
+            for part in machines.chunks(HOSTS_PER_REPORT) {
+                let _ = self.context.call_daemon(&wire::encode(&ProxyResponsesV1(part.to_vec()))).await;
+            }
+        }
+    }
+
     /// Sends the billable requests to the daemon, or keeps them until it is back.
     async fn report_usage(&self) {
         for counts in self.metrics.take_requests().chunks(HOSTS_PER_REPORT) {
@@ -157,6 +176,7 @@ impl HttpServer for IngressServer {
             let _ = self.proxy.set(proxy.map_err(io::Error::other)?);
             tokio::spawn(self.clone().maintain());
             tokio::spawn(self.clone().report());
+            tokio::spawn(self.clone().report_responses());
             tokio::spawn(self.clone().follow_reachability(self.context.watch_unreachable()));
             self.recording.start();
         }

@@ -202,7 +202,11 @@ fn spawn_connection(
         let service = service_fn(move |mut request: Request<Incoming>| {
             app.proxies.sanitize(request.headers_mut(), peer);
             let app = app.clone();
-            async move { Ok::<_, Infallible>(app.handle(request).await) }
+            async move {
+                let response = app.handle(request).await;
+                crate::responses::record(response.status());
+                Ok::<_, Infallible>(response)
+            }
         });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);

@@ -67,7 +67,7 @@ pub(super) struct Destination {
     pub dir: PathBuf,
     pub status: watch::Receiver<LastStatus>,
     pub is_vm: bool,
-    pub is_app_with_tcp_check: bool,
+    pub has_connect_check: bool,
     pub guest_address: Option<IpAddr>,
     /// Without these, each socket is requested from the supervisor.
     pub namespaces: Option<Namespaces>,

@@ -73,12 +73,12 @@ impl MachineDialer {
         })
     }
 
-    /// Whether the machine passes its health check, or has none. An app's check only connects to its port, so a client
-    /// that is about to do the same need not wait for the first result.
+    /// Whether the machine passes its health check, or has none. A port check and an app's default check only connect,
+    /// so a client that is about to do the same need not wait for the first result.
     pub async fn is_healthy(self: &Arc<Self>, id: MachineId) -> bool {
         self.find(id).await.is_ok_and(|it| match it.status.borrow().line.health {
             None | Some(Health::Healthy) => true,
-            Some(health) => health == Health::Starting && it.is_app_with_tcp_check,
+            Some(health) => health == Health::Starting && it.has_connect_check,
         })
     }
 
@@ -109,8 +109,11 @@ impl MachineDialer {
             _ => None,
         };
         let options = read_launch(&dir).map(|launch| launch.spec.options);
-        let is_app_with_tcp_check =
-            options.as_ref().is_some_and(|it| it.engine && matches!(it.health.probe(), Ok(Some(Probe::Tcp(_)))));
+        let has_connect_check = options.as_ref().is_some_and(|it| match it.health.probe() {
+            Ok(Some(Probe::Tcp(_))) => it.engine,
+            Ok(Some(Probe::Ports(_))) => true,
+            _ => false,
+        });
         let vm = options.filter(|options| options.is_vm());
         let (is_vm, guest_address) = (vm.is_some(), vm.and_then(|options| options.guest_address()));
         let (pid, fallback_ports, udp_rules) = (line.pid, self.fallback_ports.clone(), self.udp_rules.clone());
@@ -126,7 +129,7 @@ impl MachineDialer {
             dir,
             status,
             is_vm,
-            is_app_with_tcp_check,
+            has_connect_check,
             guest_address,
             namespaces,
             fallback_ports,

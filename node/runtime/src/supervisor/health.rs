@@ -30,7 +30,7 @@ impl HealthTracker {
             interval: Duration::from_millis(check.interval_ms),
             start_period: Duration::from_millis(check.start_period_ms),
             // A TCP check costs the machine almost nothing.
-            start_divisor: if matches!(check.probe(), Ok(Some(Probe::Tcp(_)))) { 4 } else { 1 },
+            start_divisor: if matches!(check.probe(), Ok(Some(Probe::Tcp(_) | Probe::Ports(_)))) { 4 } else { 1 },
             retries: check.retries.max(1),
             failures: 0,
             has_passed: false,

@@ -33,7 +33,7 @@ pub(crate) enum NextCheck {
     Now,
     /// Poll again at this time.
     At(Duration),
-    /// A check is still running; wait for it to exit.
+    /// Nothing is due until a running check or the process exits.
     AfterExit,
 }
 
@@ -68,6 +68,16 @@ impl HealthChecker {
         self.tracker.as_ref().map_or(Health::Starting, |tracker| tracker.health)
     }
 
+    /// The health in the machine's status. A port check shows only while a running process has not passed it.
+    pub(crate) fn reported_health(&self, is_running: bool) -> Option<Health> {
+        let is_hidden = matches!(self.probe, Probe::Ports(_)) && (!is_running || self.is_finished());
+        (!is_hidden).then(|| self.health())
+    }
+
+    fn is_finished(&self) -> bool {
+        matches!(self.probe, Probe::Ports(_)) && self.health() == Health::Healthy
+    }
+
     /// Whether the process must be restarted because it is unhealthy.
     pub(crate) fn needs_restart(&self, now: Duration) -> bool {
         !self.check.report_only && self.tracker.as_ref().is_some_and(|tracker| tracker.needs_restart(now))
@@ -75,6 +85,12 @@ impl HealthChecker {
 
     /// User-facing reason why the process is unhealthy.
     pub(crate) fn failure_reason(&self) -> String {
+        if let Probe::Ports(groups) = &self.probe {
+            let describe = |ports: &Vec<u16>| Vec::from_iter(ports.iter().map(u16::to_string)).join(" or ");
+            let ports = Vec::from_iter(groups.iter().map(describe)).join(" and ");
+            let period = human::duration(Duration::from_millis(self.check.start_period_ms));
+            return format!("not listening on port {ports} after {period}");
+        }
         format!("{HEALTH_CHECK_FAILED} {} times: {}", self.check.retries, self.last_error)
     }
 
@@ -93,11 +109,14 @@ impl HealthChecker {
     }
 
     fn initial_delay(&self) -> Duration {
-        if matches!(self.probe, Probe::Tcp(_)) { INITIAL_TCP_DELAY } else { INITIAL_DELAY }
+        if matches!(self.probe, Probe::Tcp(_) | Probe::Ports(_)) { INITIAL_TCP_DELAY } else { INITIAL_DELAY }
     }
 
     /// Returns when the next check is due. Kills a check that has timed out.
     pub(crate) fn poll_next_check(&mut self, now: Duration) -> NextCheck {
+        if self.is_finished() {
+            return NextCheck::AfterExit;
+        }
         let Some(running) = &mut self.running else {
             return if self.next_at > now { NextCheck::At(self.next_at) } else { NextCheck::Now };
         };
@@ -196,6 +215,10 @@ fn run_probe(
         Probe::Exec(command) => exec_helper::run_command(machine, launch, command),
         Probe::Tcp(port) => enter().and_then(|()| net::dial((guest, *port), timeout)).map(|_| 0),
         Probe::Http(port, path) => enter().and_then(|()| net::http_check((guest, *port), path, timeout)).map(|()| 0),
+        Probe::Ports(groups) => enter().map(|()| {
+            let is_open = |port: &u16| net::dial((guest, *port), timeout).is_ok();
+            i32::from(!groups.iter().all(|ports| ports.iter().any(is_open)))
+        }),
     });
     result.unwrap_or_else(|error| {
         let _ = writeln!(io::stderr(), "{error}");

@@ -26,6 +26,7 @@ use fabric::model::{
 use fabric::{MachineId, NodeId, human};
 use raft_store::command::ServiceStep;
 use raft_store::state::{Purpose, State};
+use smartnode_agent::{ErrorRate, UNDECIDED_WAIT_MAX};
 
 pub(crate) use conditions::{Condition, condition_of};
 
@@ -75,6 +76,8 @@ pub(crate) struct Facts<'a> {
     pub nodes: &'a BTreeMap<NodeId, NodeFacts>,
     /// Outdated machines that must keep running because their replacements cannot be placed.
     pub blocked: &'a BTreeSet<MachineId>,
+    /// How the responses of the current template compare with those of the last good one.
+    pub error_rate: ErrorRate,
     /// When a job is to run next, Unix milliseconds.
     pub due_ms: Option<u64>,
     /// The cluster's time, Unix milliseconds.
@@ -261,7 +264,8 @@ impl Facts<'_> {
         }
         let (policy, facts) = (&self.service.spec.update, machine.facts);
         let monitor_period = Duration::from_millis(policy.monitor_ms);
-        let is_stable = facts.condition == Condition::Ready && facts.ready_for >= monitor_period;
+        let is_stable = facts.condition == Condition::Ready
+            && facts.ready_for >= monitor_period + self.extra_monitoring(monitor_period);
         // Even if the service ignores health checks, wait for the new machine's check result as long as an old machine
         // is ready.
         let is_decided = matches!(facts.condition, Condition::Unhealthy(_)) || self.is_overdue(&facts.record);
@@ -272,6 +276,11 @@ impl Facts<'_> {
         is_stable
             || is_accepted
             || (policy.on_failure == OnFailure::Continue && was_placed && self.machine_failure(machine).is_some())
+    }
+
+    /// Gives a version with a few errors time to receive enough requests for a decision.
+    fn extra_monitoring(&self, period: Duration) -> Duration {
+        if self.error_rate == ErrorRate::Undecided && !period.is_zero() { UNDECIDED_WAIT_MAX } else { Duration::ZERO }
     }
 
     /// Whether this new machine may replace an old one: it has settled, or it fails and the service has never had a
@@ -303,7 +312,7 @@ impl Facts<'_> {
         if !self.is_rolling() || !can_fail || service.spec.update.on_failure == OnFailure::Continue {
             return None;
         }
-        new.iter().find_map(|machine| self.machine_failure(machine))
+        new.iter().find_map(|machine| self.machine_failure(machine)).or_else(|| self.error_rate.failure())
     }
 
     /// Free numbers for new machines. Empty while the service backs off after failing to create machines.

@@ -21,6 +21,8 @@ struct World {
     /// Whether clients have open connections to draining machines, if known.
     in_use: Option<bool>,
     blocked: BTreeSet<MachineId>,
+    /// Applies while an update runs.
+    error_rate: ErrorRate,
     overlaps_drain: bool,
     due_ms: Option<u64>,
     now_ms: u64,
@@ -51,6 +53,7 @@ impl World {
             unhealthy: BTreeSet::new(),
             in_use: None,
             blocked: BTreeSet::new(),
+            error_rate: ErrorRate::Normal,
             overlaps_drain: false,
             due_ms: None,
             now_ms: SECOND,
@@ -69,6 +72,11 @@ impl World {
             used_numbers: &taken,
             nodes,
             blocked: &self.blocked,
+            error_rate: if service.rollout.state == RolloutState::Running {
+                self.error_rate
+            } else {
+                ErrorRate::Normal
+            },
             due_ms,
             now_ms,
             can_overlap_drain: overlaps_drain,
@@ -300,6 +308,31 @@ fn failed_update_rolls_back_without_downtime() {
     assert!(reason.contains("exited with code 3; its last output: no such table"), "{reason}");
     assert_eq!((world.templates(), world.service.template), (vec![1; 3], 1));
     assert_eq!(world.extremes, (3, 4));
+}
+
+#[test]
+fn update_with_more_errors_keeps_the_old_machines_and_rolls_back() {
+    let mut world = World::new(spec(2));
+    world.settle();
+    world.start_update();
+    world.error_rate = ErrorRate::Undecided;
+    (0..20).for_each(|_| world.tick());
+    assert_eq!(world.templates(), [1, 1, 2]);
+    assert!(world.service.members.values().all(|member| member.drain_start_ms.is_none()));
+    world.error_rate = ErrorRate::Worse { errors: 12, responses: 12, previous_percent: 0 };
+    world.settle();
+    assert_eq!((world.templates(), world.extremes.0), (vec![1; 2], 2));
+    assert!(world.service.rollout.reason.as_ref().is_some_and(|reason| reason.contains("12 of 12 requests")));
+}
+
+#[test]
+fn too_few_requests_delay_an_update_but_do_not_block_it() {
+    let mut world = World::new(spec(1));
+    world.settle();
+    world.start_update();
+    world.error_rate = ErrorRate::Undecided;
+    assert!((35..60).contains(&world.settle()));
+    assert_eq!((world.templates(), world.service.rollout.state), (vec![2], RolloutState::Done));
 }
 
 #[test]

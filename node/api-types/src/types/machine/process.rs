@@ -94,13 +94,13 @@ impl HealthCheck {
 impl From<HealthCheck> for model::HealthCheck {
     fn from(check: HealthCheck) -> Self {
         let HealthCheck { test, interval_ms, timeout_ms, start_period_ms, retries, report_only } = check;
-        model::HealthCheck { test, interval_ms, timeout_ms, start_period_ms, retries, report_only }
+        model::HealthCheck { test, interval_ms, timeout_ms, start_period_ms, retries, report_only, port_groups: vec![] }
     }
 }
 
 impl From<model::HealthCheck> for HealthCheck {
     fn from(check: model::HealthCheck) -> Self {
-        let model::HealthCheck { test, interval_ms, timeout_ms, start_period_ms, retries, report_only } = check;
+        let model::HealthCheck { test, interval_ms, timeout_ms, start_period_ms, retries, report_only, .. } = check;
         HealthCheck { test, interval_ms, timeout_ms, start_period_ms, retries, report_only }
     }
 }

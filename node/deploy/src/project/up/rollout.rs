@@ -124,8 +124,10 @@ impl Up {
                 reconciler.existing_service(service).filter(|_| !reconciler.has_written("create-service", service));
             let is_changed = changed.iter().any(|it| it.name == service.name);
             let is_updated = is_changed && before.is_some_and(|it| !it.stopped);
-            (is_changed || (changed.is_empty() && self.superseded.is_none()) || before.is_none_or(is_healthy))
-                .then(|| Watched { name: service.name.clone(), is_updated, reverts: rolls_back(service) })
+            let good_template = self.last_good.get(&service.name).map(|good| good.number);
+            (is_changed || (changed.is_empty() && self.superseded.is_none()) || before.is_none_or(is_healthy)).then(
+                || Watched { name: service.name.clone(), is_updated, reverts: rolls_back(service), good_template },
+            )
         };
         let (gated, exempt): (Vec<&Service>, Vec<&Service>) =
             services.iter().partition(|it| it.has_health_gate && !it.is_one_shot);

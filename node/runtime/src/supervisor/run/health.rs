@@ -6,7 +6,7 @@ use fabric::model::{Health, MachineState, Restart};
 
 use super::Supervisor;
 use crate::limits::READY_UPTIME;
-use crate::supervisor::health_checker::{HealthChecker, NextCheck};
+use crate::supervisor::health_checker::NextCheck;
 use crate::supervisor::log_error;
 
 /// Default stop grace period for an unhealthy process.
@@ -37,10 +37,11 @@ impl Supervisor {
         }
     }
 
-    /// A machine is ready when its checks pass or, without checks, after a short uptime. Returns the next wakeup time.
+    /// A machine is ready when its health check passes. Without one, it needs a short uptime and its port check, if any.
+    /// Returns the next wakeup time.
     pub(super) fn update_readiness(&mut self, now: Duration) -> Option<Duration> {
         let running = self.status.state == MachineState::Running && !self.should_freeze();
-        let health = self.checks.as_ref().map(HealthChecker::health);
+        let health = self.checks.as_ref().and_then(|it| it.reported_health(self.status.state == MachineState::Running));
         let ready_at = self.running_since + READY_UPTIME;
         self.status.health = health;
         self.status.ready = Some(running && health.map_or(now >= ready_at, |health| health == Health::Healthy));
