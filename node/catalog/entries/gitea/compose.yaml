@@ -1,7 +1,7 @@
 x-catalog:
   description: Gitea git hosting, with SQLite
   passwords: [admin-password]
-  notes: Sign in as "gitea-admin" on port 3000 of any node. Set GITEA_HOST in .env to the host name for clone URLs.
+  notes: Sign in as "gitea-admin" at http://localhost:3000 on any node. For other clients, set x-domains in compose.yaml.
 
 # Keeps a copy of each volume on another node. With only one node, the project runs without a copy and raises the alert
 # protection-broken: add a node, or set 0. For backups, add "backup: TARGET" (see smartnode protect target list).
@@ -41,9 +41,9 @@ services:
       - data:/var/lib/gitea
       - config:/etc/gitea
     ports:
-      - ${GITEA_PORT:-3000}:3000
+      - 127.0.0.1:${GITEA_PORT:-3000}:3000
       - ${GITEA_SSH_PORT:-2222}:2222
-    # Port 3000 has no TLS. For HTTPS, remove it from ports, use the ingress, and change ROOT_URL to match.
+    # Port 3000 has no TLS, so only the nodes can reach it. For HTTPS, add a domain, and change ROOT_URL to match.
     # x-domains: [git.example.org=3000]
     stop_grace_period: 1m
     healthcheck:

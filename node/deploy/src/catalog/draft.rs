@@ -28,7 +28,7 @@ struct DomainEdit {
 const DOMAIN_EDITS: [DomainEdit; 2] = [
     DomainEdit {
         entry: "gitea",
-        removed: &["- ${GITEA_PORT:-3000}:3000", "# Port 3000 has no TLS"],
+        removed: &["- 127.0.0.1:${GITEA_PORT:-3000}:3000", "# Port 3000 has no TLS"],
         replaced: &[
             ("http://${GITEA_HOST:-localhost}:${GITEA_PORT:-3000}/", "https://{domain}/"),
             ("${GITEA_HOST:-localhost}", "{domain}"),
@@ -215,6 +215,13 @@ mod tests {
             assert_eq!((&machine.domains[..], machine.publish.len()), (&[route.to_owned()][..], ports));
             assert!(routed.notes.contains("shop.test"));
         }
+    }
+
+    #[test]
+    fn gitea_takes_passwords_over_plain_http_only_from_loopback() {
+        let planned = plan_of(&draft(json!({ "entry": "gitea" })).unwrap().source);
+        let http = planned.services[0].machine.publish.iter().find(|port| port.machine_port == 3000).unwrap();
+        assert_eq!(http.ip.as_deref(), Some("127.0.0.1"));
     }
 
     #[test]
