@@ -1,5 +1,7 @@
 //! Checks the connection string of a Hyperdrive binding. Pure. Errors never quote it, since it has a password.
 
+use std::net::IpAddr;
+
 use percent_encoding::percent_decode_str;
 use url::Url;
 
@@ -34,9 +36,36 @@ pub fn check_url(text: &str) -> Result<(), UrlError> {
     if parts.into_iter().all(is_decodable) { Ok(()) } else { Err(UrlError::Encoding) }
 }
 
+/// Whether the host is this one, or has a name that the cluster's DNS resolves. An address may be on a LAN, even a
+/// private one.
+fn is_in_cluster(host: &str) -> bool {
+    match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) => address.is_loopback(),
+        Err(_) => !host.contains('.') || host.to_ascii_lowercase().trim_end_matches('.').ends_with(".internal"),
+    }
+}
+
+/// Whether the binding must enable TLS: the database is outside the cluster, and the URL has no option for TLS.
+pub fn needs_tls(text: &str) -> bool {
+    let Ok(url) = Url::parse(text) else { return true };
+    let is_stated = url.query_pairs().any(|(name, _)| matches!(&*name, "sslmode" | "ssl-mode" | "ssl"));
+    !is_stated && !url.host_str().is_some_and(is_in_cluster)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tls_is_needed_outside_the_cluster_unless_the_url_decides() {
+        for rest in ["db.example.org/a", "10.1.2.3/a", "[fd00::1]/a", "db.example.org/a?application_name=shop"] {
+            assert!(needs_tls(&format!("postgres://ada@{rest}")), "{rest}");
+        }
+        for rest in ["db/a", "db.acme.internal/a", "localhost/a", "[::1]:1/a", "db.example.org/a?sslmode=disable"] {
+            assert!(!needs_tls(&format!("postgres://ada@{rest}")), "{rest}");
+        }
+        assert!(!needs_tls("mysql://ada@db.example.org/a?ssl-mode=disabled"));
+    }
 
     #[test]
     fn only_complete_database_urls_are_accepted() {

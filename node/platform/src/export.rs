@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use smartnode_http_escape::edge_headers;
 
 use crate::program::{Program, SyntaxError};
 
@@ -75,6 +76,14 @@ fn server_script(program: &Program, variables: &BTreeMap<String, String>, run: O
     serve.replace("MAIN", &program.main).replace("VARIABLES", &variables)
 }
 
+/// The counterpart of [`crate::client_headers`] for Deno and Bun.
+fn client_headers_script() -> String {
+    let address_names = json!(edge_headers::ADDRESS).to_string();
+    let edge_names = Value::from_iter(edge_headers::all()).to_string();
+    let script = include_str!("../template/client-headers.js");
+    script.replace("ADDRESS_NAMES", &address_names).replace("EDGE_NAMES", &edge_names)
+}
+
 /// Builds `env.KV` for Deno and Bun: the library's `web/kv.js`, with its imports replaced by `template/kv.js`.
 fn kv_script(run: &LocalRun<'_>) -> String {
     let prelude = include_str!("../template/kv.js").replace("\"PATH\"", &quoted(&run.store_socket.to_string_lossy()));
@@ -94,6 +103,7 @@ pub fn files(
         program.modules.iter().map(|(name, source)| (format!("app/{name}"), source.clone())).collect();
     files.push(("worker.capnp".to_owned(), configuration));
     files.push(("serve.js".to_owned(), server_script(program, variables, run)));
+    files.push(("client-headers.js".to_owned(), client_headers_script()));
     files.extend(run.map(|run| ("kv.js".to_owned(), kv_script(run))));
     files.push(("README.md".to_owned(), include_str!("../template/README.md").to_owned()));
     Ok(files)
@@ -122,6 +132,7 @@ mod tests {
             files["serve.js"].contains("\"./app/src/main.ts\"") && files["serve.js"].contains(r#"...{"A":"b\""},"#)
         );
         assert!(!files.contains_key("kv.js"));
+        assert!(files["client-headers.js"].contains("\"cf-access-authenticated-user-email\""));
         let capnp = &files["worker.capnp"];
         let at = |text: &str| capnp.find(text).unwrap_or_else(|| panic!("no {text} in {capnp}"));
         assert!(at("embed \"app/src/main.ts\"") < at("embed \"app/data.json.js\""));

@@ -1,5 +1,6 @@
 // Runs the app on Deno and Bun, instead of the embedded engine.
 import app from "./app/MAIN";
+import { withClientHeaders } from "./client-headers.js";
 import { KVNamespace } from "./kv.js";
 
 const env = { KV: new KVNamespace(), ...VARIABLES };
@@ -9,4 +10,4 @@ const ctx = {
   props: {},
 };
 
-export default { ...LISTEN, fetch: (request) => app.fetch(request, env, ctx) };
+export default { ...LISTEN, fetch: withClientHeaders(env, (request) => app.fetch(request, env, ctx)) };

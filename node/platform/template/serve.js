@@ -1,5 +1,6 @@
 // Runs the app on Deno and Bun. README.md has the commands.
 import app from "./app/MAIN";
+import { withClientHeaders } from "./client-headers.js";
 
 const env = { ...VARIABLES, ...(globalThis.Deno ? Deno.env.toObject() : process.env) };
 const ctx = {
@@ -8,4 +9,4 @@ const ctx = {
   props: {},
 };
 
-export default { fetch: (request) => app.fetch(request, env, ctx) };
+export default { fetch: withClientHeaders(env, (request) => app.fetch(request, env, ctx)) };

@@ -20,6 +20,8 @@ use smartnode_platform::worker::{Binding, Blob, Consumer, Manifest, ModuleKind, 
 use crate::background;
 use crate::error::Error;
 
+/// The node sets this variable for apps that start while the upgrade from 0.6 is held.
+const UPGRADE_HELD_VARIABLE: &str = "SMARTNODE_UPGRADE_HELD";
 /// The socket for requests from clients.
 pub(crate) const HTTP_SOCKET: &str = "http";
 /// The socket for scheduled events and queue batches.
@@ -244,13 +246,14 @@ impl<'a> Builder<'a> {
         format!("\"peer-{index}\"")
     }
 
-    /// A binding whose value a module creates from the `inner` binding. The app cannot import that module.
-    fn wrapped(&mut self, module: &'static str, source: &'static str, inner: &str) -> String {
+    /// A binding whose value a module creates from the `inner` bindings. The app cannot import that module.
+    fn wrapped(&mut self, module: &'static str, source: &'static str, inner: &[String]) -> String {
         if !self.extensions.contains_key(module) {
             let source = self.embed(Content::Text(source));
             self.extensions
                 .insert(module, format!("(name = \"smartnode:{module}\", internal = true, esModule = {source})"));
         }
+        let inner = inner.join("), (");
         format!("wrapped = (moduleName = \"smartnode:{module}\", innerBindings = [({inner})])")
     }
 
@@ -356,7 +359,9 @@ impl<'a> Builder<'a> {
         let (secret, variables) = (hyperdrive_secret(name), self.input.variables);
         let Some(url) = variables.get(&secret) else { return Ok("json = \"null\"".to_owned()) };
         hyperdrive::check_url(url).map_err(|problem| Error::ConnectionString { secret, problem })?;
-        let inner = format!("name = \"url\", {}", self.variable(url));
+        let needs_tls = hyperdrive::needs_tls(url) && !variables.contains_key(UPGRADE_HELD_VARIABLE);
+        let inner =
+            [format!("name = \"url\", {}", self.variable(url)), format!("name = \"needsTls\", json = \"{needs_tls}\"")];
         Ok(self.wrapped("hyperdrive", include_str!("hyperdrive.js"), &inner))
     }
 
@@ -388,7 +393,7 @@ impl<'a> Builder<'a> {
             Binding::RateLimit { namespace, limit, period_secs } => {
                 let settings = json!({ "namespace": namespace, "limit": limit, "period": period_secs });
                 let inner = format!("name = \"settings\", json = {}", quote(&settings.to_string()));
-                self.wrapped("rate-limit", include_str!("rate_limit.js"), &inner)
+                self.wrapped("rate-limit", include_str!("rate_limit.js"), &[inner])
             }
             Binding::Hyperdrive => self.hyperdrive(name)?,
             Binding::Module { module } => {

@@ -23,6 +23,7 @@ mod block_server;
 mod ca_rotation;
 mod catalog;
 mod certificates;
+mod client_headers;
 mod client_only;
 mod clients;
 mod clocks;

@@ -8,6 +8,7 @@ use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{MachineRecord, MachineSpec};
 use futures_util::future::BoxFuture;
 use raft_store::command::{Actor, Command};
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_cluster::Cluster;
 use smartnode_runtime::{INCOMING_EPOCH, Launch, RuntimeError, SecretFiles};
 use smartnode_vm::protocol;
@@ -21,6 +22,8 @@ use crate::mounts::{VOLUME_POPULATING, mounted_volumes};
 use crate::reconcile::{LocalMachine, can_resume, effective_limits, local_machine};
 use crate::sessions::logs;
 
+/// Keeps the defaults of 0.6 in an app's engine, which cannot read the feature level.
+const UPGRADE_HELD_VARIABLE: &str = "APP_VAR_SMARTNODE_UPGRADE_HELD";
 /// Time between SIGTERM and SIGKILL.
 pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Failure code when this node has no valid lease for the start. Does not count as a machine failure.
@@ -228,6 +231,10 @@ impl Agent {
                 (restricted.is_some(), restricted.map(|bounds| bounds.root));
             if spec.options.is_vm() {
                 self.hypervisor(record).await?;
+            }
+            let level = self.cluster.ledger().read(|state| state.settings.feature_level);
+            if spec.options.engine && (1..SAFE_DEFAULTS_LEVEL).contains(&level) {
+                spec.env.push((UPGRADE_HELD_VARIABLE.to_owned(), "1".to_owned()));
             }
             self.engine.apply(&**self.images.store(), &*self.host, &mut spec.options).await?;
             Ok(Launch {

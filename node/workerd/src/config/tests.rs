@@ -106,8 +106,19 @@ fn connection_string_reaches_only_its_binding() {
     let url = "postgres://ada:hunter2@db/shop";
     with_config(json!({ "bindings": bindings }), &[("HYPERDRIVE_PG_URL", url)], |config| {
         assert_eq!(config.environment, [("BINDING_0".to_owned(), url)]);
-        assert!(config.text.contains(r#"[(name = "url", fromEnvironment = "BINDING_0")]"#), "{}", config.text);
+        assert!(config.text.contains(r#"[(name = "url", fromEnvironment = "BINDING_0"), "#), "{}", config.text);
         assert!(config.text.contains(r#"(name = "UNSET", json = "null")"#), "{}", config.text);
         assert!(!config.text.contains("hunter2") && !config.text.contains("HYPERDRIVE_PG_URL"));
     });
+}
+
+#[test]
+fn hyperdrive_needs_tls_outside_the_cluster_unless_the_upgrade_is_held() {
+    let url = ("HYPERDRIVE_PG_URL", "postgres://ada@db.example.org/shop");
+    for (variables, needs_tls) in [(vec![url], true), (vec![url, (UPGRADE_HELD_VARIABLE, "1")], false)] {
+        with_config(json!({ "bindings": { "PG": { "type": "hyperdrive" } } }), &variables, |config| {
+            let expected = format!(r#"(name = "needsTls", json = "{needs_tls}")]"#);
+            assert!(config.text.contains(&expected), "{}", config.text);
+        });
+    }
 }

@@ -84,6 +84,12 @@ fn app_impacts(state: &State, app: &ServiceRecord) -> Vec<UpgradeImpact> {
         let change = "machines in the default network become unreachable, except through bindings".to_owned();
         impacts.push(impact("app", app, change, format!("{deploy} --network {DEFAULT_NETWORK}")));
     }
+    // The connection string is an encrypted secret, so its host is unknown here.
+    if app.spec.machine.has_hyperdrive() {
+        let change = "Hyperdrive requires TLS, unless the database is in the cluster or its URL has sslmode".to_owned();
+        let hint = format!("{deploy} --secrets-file FILE (with ?sslmode=disable, for a database without TLS)");
+        impacts.push(impact("app", app, change, hint));
+    }
     if closing.is_some() || !state.has_open_port(tenant, &app.spec.machine) {
         for preview in state.app_previews(app) {
             let Some(port) = preview.spec.machine.publish.first() else { continue };
