@@ -32,7 +32,7 @@ const FIELDS = [
   { id: 'max-body', label: 'Request body limit', help: 'Example: 10M' },
   { id: 'buffer', label: 'Buffer request bodies', check: true },
   { id: 'keep-alive', label: 'Backend keep-alive', help: 'Idle time from 1s to 24h, or off' },
-  { id: 'allow-http', label: 'Serve plain HTTP without a redirect', check: true },
+  { id: 'allow-http', label: 'Serve plain HTTP, including passwords and logins', check: true },
   { id: 'verify', label: 'Verify the backend certificate', help: 'The name in the certificate, or "on" for this domain' },
   { id: 'verify-ca', label: 'Trusted CAs', area: 2, help: 'PEM certificates. Default: public CAs' },
   { id: 'verify-pin', label: 'Pinned certificates', area: 2, help: 'One SHA-256 fingerprint per line' },

@@ -18,6 +18,7 @@ const WILDCARD_ASCII: &str = "*.xn--bcher-kva.example.org";
 /// Has no address record, so only DNS-01 can validate it.
 const INTRANET: &str = "intranet.example.org";
 
+const DIRECTORY: &str = "https://10.77.0.254:14000/dir";
 const PEBBLE_CONFIG: &str = r#"{"pebble": {
     "listenAddress": "10.77.0.254:14000", "managementListenAddress": "10.77.0.254:15000",
     "certificate": "pebble.pem", "privateKey": "pebble.key", "httpPort": 80, "tlsPort": 443
@@ -83,8 +84,8 @@ fn start_pebble(cluster: &Cluster) -> KillOnDrop {
     server
 }
 
-/// Starts two ingress nodes: a voter that orders certificates, and a worker.
-fn start_nodes(cluster: &mut Cluster) {
+/// Starts a daemon that trusts Pebble and uses the test's resolver.
+fn start_with_pebble(cluster: &mut Cluster, at: usize, arguments: &[&str]) {
     let (wrapper, directory) = (cluster.path("daemon"), cluster.path("").display().to_string());
     fs::write(cluster.path("resolv.conf"), "nameserver 10.77.0.254\n").unwrap();
     let script = format!(
@@ -93,10 +94,15 @@ fn start_nodes(cluster: &mut Cluster) {
         smartnode().display()
     );
     fs::write(&wrapper, script).and_then(|()| fs::set_permissions(&wrapper, Permissions::from_mode(0o755))).unwrap();
-    cluster.lab.host_mut(0).binary = wrapper;
-    cluster.lab.start_daemon(0, &["init", "--ingress", "--acme-directory", "https://10.77.0.254:14000/dir"]).unwrap();
-    cluster.lab.host_mut(0).binary = smartnode();
-    cluster.wait_ready(0);
+    cluster.lab.host_mut(at).binary = wrapper;
+    cluster.lab.start_daemon(at, arguments).unwrap();
+    cluster.lab.host_mut(at).binary = smartnode();
+    cluster.wait_ready(at);
+}
+
+/// Starts two ingress nodes: a voter that orders certificates, and a worker.
+fn start_nodes(cluster: &mut Cluster) {
+    start_with_pebble(cluster, 0, &["init", "--ingress", "--acme-directory", DIRECTORY]);
     let token = cluster.run("token create --role worker -o json").ok().json();
     let token = token["token"].as_str().unwrap();
     cluster.lab.start_daemon(1, &["join", "10.77.0.1:7420", "--token", token, "--ingress"]).unwrap();
@@ -226,4 +232,37 @@ fn wildcard_certificate_is_issued_once_the_printed_records_exist() {
     check_worker_is_reported(&cluster);
     check_settings_below_wildcard(&cluster);
     check_console(&cluster, &records[..3]);
+}
+
+#[test]
+#[ignore = "needs root, namespaces, Pebble and Unbound"]
+fn joining_node_orders_certificates_from_the_clusters_ca() {
+    let mut cluster = Cluster::with_hosts(2, "inherit");
+    let _resolver = start_resolver(&cluster, "shop.example.org. A 10.77.0.2\n");
+    let _pebble = start_pebble(&cluster);
+    // The first node has no ingress, so it orders nothing itself.
+    start_with_pebble(&mut cluster, 0, &["init", "--acme-directory", DIRECTORY]);
+    let token = cluster.run("token create -o json").ok().json();
+    let join = ["join", "10.77.0.1:7420", "--token", token["token"].as_str().unwrap(), "--ingress"];
+    start_with_pebble(&mut cluster, 1, &join);
+    cluster.run("image from-host perl /usr/bin/perl").ok();
+    create_server(&cluster, "shop", "shop.example.org");
+    wait_certificate(&cluster, "shop.example.org", "until_ms");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn init_asks_about_lets_encrypt_only_on_a_terminal() {
+    let cluster = Cluster::with_hosts(1, "askca");
+    // The host does not have this address, so the node exits right after the question.
+    let init = format!(
+        "{} init --ingress --data-dir {} --listen 10.77.0.99:7420",
+        smartnode().display(),
+        cluster.path("unused").display()
+    );
+    let output = |script: &str| cluster.run_on(0, "sh", &["-c", script]).stdout;
+    let declined = output(&format!("echo n | timeout 60 script -qec '{init}' /dev/null"));
+    assert!(declined.contains("Let's Encrypt? [y/N]") && declined.contains("to enable it later"), "{declined}");
+    let piped = output(&format!("echo n | timeout 60 {init} 2>&1"));
+    assert!(piped.contains("10.77.0.99") && !piped.contains("Encrypt"), "{piped}");
 }

@@ -93,6 +93,9 @@ fn check_domain_login(cluster: &Cluster, acme: &Tenant<'_>, wiki: &Tenant<'_>) {
     assert!(refused.status == 409 && refused.body.contains("another tenant"), "{}", refused.body);
 
     acme.cli(&require).ok();
+    wait_for_status(cluster, host, 301);
+    let route = format!("{host}=80 allow-http");
+    cluster.cli(0, &["--tenant", "wiki", "machine", "update", "site", "--domain", &route]).ok();
     wait_for_status(cluster, host, 401);
     assert!(wiki.cli("door list").ok().stdout.contains("(members)"));
     wiki.cli("member add anna --role viewer").ok();

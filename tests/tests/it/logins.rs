@@ -96,6 +96,8 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
         );
         cluster.run_on(0, "curl", &[&words(&head)[..], extra].concat()).stdout
     };
+    poll::until_true("the form requires HTTPS", || curl("/.smartnode/login?token", &[]).contains("location: https://"));
+    cluster.cli(0, &["machine", "update", "wiki", "--domain", &format!("{HOST}=80 allow-http")]).ok();
     poll::until_true("the ingress requires a login", || {
         curl("/", &["-H", "X-Forwarded-User: root"]).starts_with("HTTP/1.1 401")
     });
@@ -146,7 +148,7 @@ fn check_bearer_tokens(cluster: &Cluster, curl: &dyn Fn(&str, &[&str]) -> String
     });
     let get = |header: &str| curl("/", &["-H", header]).to_lowercase();
     assert!(get(&member).starts_with("http/1.1 401"));
-    cluster.cli(0, &["machine", "update", "wiki", "--domain", &format!("{HOST}=80 bearer")]).ok();
+    cluster.cli(0, &["machine", "update", "wiki", "--domain", &format!("{HOST}=80 bearer allow-http")]).ok();
     poll::until_true("the route accepts tokens", || get(&member).contains("x-forwarded-user: ben\r"));
     assert!(!get(&member).contains("authorization") && get(&operator).contains("www-authenticate: bearer"));
 }

@@ -49,12 +49,13 @@ fn access_rules_apply_to_curl_and_git() {
     cluster.run_ok("image from-host perl /usr/bin/perl");
     create_server(&cluster, "auth", &["auth.example.org".to_owned()]);
     let routes = [
-        " bearer",
+        " bearer allow-http",
         "/office allow=10.77.0.2",
         "/admin allow=192.0.2.0/24",
         "/search rate=1/h burst=2",
-        &format!("/private basic-auth={USER}"),
-        "/wiki forward-auth=http://auth.example.org/check auth-header=Remote-User",
+        &format!("/private basic-auth={USER} allow-http"),
+        &format!("/secure basic-auth={USER}"),
+        "/wiki forward-auth=http://auth.example.org/check auth-header=Remote-User allow-http",
     ];
     create_server(&cluster, "code", &routes.map(|route| format!("{HOST}{route}")));
     let curl = |rest: &str| {
@@ -66,7 +67,12 @@ fn access_rules_apply_to_curl_and_git() {
     wait_eq("ok\n", || cluster.fetch_on(1, "http://10.77.0.1/.well-known/smartnode-health"));
     // A default domain with forward authentication redirects unknown hosts to itself.
     assert!(curl("/ -H Host:other.example").contains("location: http://code.example.org/\r"));
-    assert_eq!(["/office", "/admin", "/%61dmin", "/office/../admin"].map(status), ["200", "403", "403", "403"]);
+    assert_eq!(["/office", "/admin", "/%61dmin"].map(status), ["200", "403", "403"]);
+    // An ambiguous path is subject to the rules of all routes, and one of them requires HTTPS.
+    assert_eq!(status("/office/../admin"), "301");
+    let flags = format!("-sik --noproxy * --path-as-is -m 30 --resolve {HOST}:443:10.77.0.1");
+    let ambiguous = cluster.run_on(1, "curl", &words(&format!("{flags} https://{HOST}/office/../admin"))).stdout;
+    assert_eq!(ambiguous.split(' ').nth(1), Some("403"), "{ambiguous}");
     assert_eq!(["/search"; 3].map(status), ["200", "200", "429"]);
 
     assert_eq!(status("/private"), "401");
@@ -74,8 +80,15 @@ fn access_rules_apply_to_curl_and_git() {
     assert!(list_branches(&cluster, "ann:secret", "/private/a.git").ok().stdout.contains("refs/heads/main"));
     list_branches(&cluster, "ann:wrong", "/private/a.git").expect(128, &["Authentication failed"]);
 
+    // The domain has no certificate, so HTTPS uses the self-signed one.
+    assert!(curl("/secure -u ann:secret").contains(&format!("location: https://{HOST}/secure\r")));
+    let secure = curl(&format!("/secure -u ann:secret --location-trusted -k --resolve {HOST}:443:10.77.0.1"));
+    assert!(secure.contains("x-forwarded-user: ann\r"), "{secure}");
+
     wait_eq("302", || status("/wiki"));
-    assert!(curl("/wiki -b session=1").contains("remote-user: cleo\r"));
+    let echoed = curl("/wiki -b session=1 -H Remote-Groups:admins");
+    assert!(echoed.contains("remote-user: cleo\r") && !echoed.contains("admins"), "{echoed}");
+    assert_eq!(["/wiki -X POST", "/wiki -X POST -b session=1"].map(status), ["302", "200"]);
     cluster.run_ok("machine update auth --domain none");
     wait_eq("503", || status("/wiki -b session=1"));
 
@@ -84,6 +97,7 @@ fn access_rules_apply_to_curl_and_git() {
     let credentials = format!("git:{}", created["token"].as_str().unwrap());
     cluster.run_ok(&format!("ingress update {HOST} --login members"));
     wait_eq("401", || status("/"));
+    assert_eq!(status("/office"), "301");
     assert!(list_branches(&cluster, &credentials, "/a.git").ok().stdout.contains("refs/heads/main"));
     let echoed = curl(&format!("/ -u {credentials}"));
     assert!(echoed.contains("x-forwarded-user: ben\r") && !echoed.contains("authorization"), "{echoed}");

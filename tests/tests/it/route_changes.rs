@@ -35,7 +35,7 @@ fn with_route(cluster: &Cluster, command: &str, route: &str) -> CommandOutput {
 }
 
 fn check_password_change(cluster: &Cluster) {
-    let [old, new] = ["ann", "ben"].map(|user| format!("a.localhost basic-auth={user}:{HASH}"));
+    let [old, new] = ["ann", "ben"].map(|user| format!("a.localhost basic-auth={user}:{HASH} allow-http"));
     let statuses = || ["/", "/ -u ann:secret", "/ -u ben:secret"].map(|rest| status(cluster, rest)).join(" ");
     with_route(cluster, "machine create one --wait", &old);
     with_route(cluster, "machine create two --wait", &old);

@@ -60,7 +60,7 @@ fn routes_of_release_0_5_keep_loopback_and_new_ones_do_not() {
 
     let hash = format!("echo secret | {} ingress hash-password anna --cost 4 --compose", smartnode().display());
     let user = cluster.run_on(0, "sh", &["-c", &hash]).ok().stdout;
-    let protected = format!("new.localhost/café=80 basic-auth={}", user.trim());
+    let protected = format!("new.localhost/café=80 basic-auth={} allow-http", user.trim());
     let routes = ["old.localhost=80", "local.localhost=80 source=loopback", &protected];
     up(&cluster, &routes);
     wait_eq("network", || fetch(&cluster, "-u anna:secret http://new.localhost/caf%C3%A9"));

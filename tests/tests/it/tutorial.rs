@@ -15,7 +15,7 @@ use smartnode_tests::{Cluster, CommandOutput, poll, postgres, project, smartnode
 /// Pairs of text in the tutorial and its replacement in this test.
 const SUBSTITUTIONS: [(&str, &str); 3] = [
     ("192.0.2.1", "10.77.0.1"),
-    ("https://acme-v02.api.letsencrypt.org/directory", "https://10.77.0.254:14000/dir"),
+    ("--acme-directory letsencrypt", "--acme-directory https://10.77.0.254:14000/dir"),
     ("postgres:17", "http://127.0.0.1:5000/postgres:17"),
 ];
 
@@ -54,7 +54,8 @@ const BUILD_POSTGRES_IMAGE: &str = r#"
         chown postgres "$PGDATA" /var/run/postgresql
         as="setpriv --reuid=postgres --regid=postgres --init-groups"
         if [ ! -s "$PGDATA/PG_VERSION" ]; then
-            echo "$POSTGRES_PASSWORD" > /password
+            read -r password < "$POSTGRES_PASSWORD_FILE"
+            echo "$password" > /password
             $as initdb --pwfile=/password --auth=scram-sha-256 --encoding=UTF8
             echo 'host all all all scram-sha-256' >> "$PGDATA/pg_hba.conf"
         fi

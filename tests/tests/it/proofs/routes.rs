@@ -21,6 +21,7 @@ services:
         protocol: https
         strip_prefix: true
         bearer: true
+        allow_http: true
         preflight: true
         open: [/api/hooks]
         headers: {Access-Control-Allow-Origin: "http://shop.localhost", X-Version: 1.10}
