@@ -633,7 +633,7 @@ impl CommandV1 {
                 crate::limits::SERVICE_LIFECYCLE_LEVEL
             }
             CommandV1::Image(_) => IMAGE_RETENTION_LEVEL,
-            CommandV1::Policy(request) if request.is_kv_durability() => crate::limits::SAFE_DEFAULTS_LEVEL,
+            CommandV1::Policy(request) if request.needs_safe_defaults() => crate::limits::SAFE_DEFAULTS_LEVEL,
             CommandV1::Policy(request) if request.is_credit() => policy::CREDIT_LEVEL,
             CommandV1::Policy(request) if request.is_catalog_source() => policy::CATALOG_LEVEL,
             CommandV1::Policy(request) if request.is_git_source() => GIT_SOURCE_LEVEL,

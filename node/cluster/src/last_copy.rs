@@ -92,6 +92,11 @@ impl DataStores {
         self.stores.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
+    /// Whether a store with this [name](DataStore::name) is registered.
+    pub fn contains(&self, name: &str) -> bool {
+        self.all().iter().any(|store| store.name() == name)
+    }
+
     pub(crate) fn seal(&self) -> Seal {
         Seal { _count: self.seal.clone() }
     }

@@ -92,6 +92,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(DenialsRequestV1, DenialsResponseV1, OutboxRequestV1, OutboxResponseV1, AccessQueryV1, AccessLinesV1);
     feed!(FolderRequestV1, FolderResponseV1, ConfirmSyncV1, TimesRequestV1, TimesResponseV1, BlockStreamRequestV1);
     feed!(StoreMessageV1, UsageMessageV1, UnsentUsageV1, UsageCheckpointV1, RetainLogsRequestV1);
+    feed!(smartnode_ingress::access_log::AccessLogPartV1);
     feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::LogMatchesV1);
     feed!(AuthCheckRequestV1, AuthCheckResponseV1, PeerEventsRequestV1, PeerEventsResponseV1);
     feed!(PortConflictRequestV1, PortConflictResponseV1, DhcpLeaseRequestV1, DhcpLeaseResponseV1);

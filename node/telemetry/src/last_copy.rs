@@ -14,6 +14,7 @@ use crate::audit_repair;
 use crate::handle::Telemetry;
 use crate::logs::inventory::{log_store, members};
 use crate::logs::{repair, resend, ship};
+use crate::traffic::handover::AccessLogs;
 
 struct Logs(Weak<Telemetry>);
 struct Audit(Weak<Telemetry>);
@@ -23,13 +24,14 @@ struct SinkQueues(Weak<Telemetry>);
 pub(crate) fn data_stores(handle: &Weak<Telemetry>) -> Vec<Arc<dyn DataStore>> {
     vec![
         Arc::new(Logs(handle.clone())),
+        Arc::new(AccessLogs::new(handle.clone())),
         Arc::new(Audit(handle.clone())),
         Arc::new(Usage(handle.clone())),
         Arc::new(SinkQueues(handle.clone())),
     ]
 }
 
-fn upgrade(handle: &Weak<Telemetry>) -> Result<Arc<Telemetry>, Refusal> {
+pub(crate) fn upgrade(handle: &Weak<Telemetry>) -> Result<Arc<Telemetry>, Refusal> {
     handle.upgrade().ok_or_else(|| Refusal::new("not-ready", "this node is stopping"))
 }
 

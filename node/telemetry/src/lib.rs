@@ -72,6 +72,7 @@ pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &
     audit_repair::register(router, starting);
     logs::copies::register(router, starting);
     logs::retention::register(router, starting);
+    traffic::handover::register(router, starting);
     traffic::rpc::register(router, starting);
     traffic::search::register(router, starting);
 }

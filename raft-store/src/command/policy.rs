@@ -74,6 +74,8 @@ pub enum PolicyKindV1 {
     GitSource,
     /// A key-value store that acknowledges writes without a second replica. The name is the store's.
     LocalKvWrites,
+    /// A node that has access log lines, although it runs no ingress. The name is the node's id.
+    AccessLogHolder,
 }
 pub type PolicyKind = PolicyKindV1;
 
@@ -300,6 +302,7 @@ pub enum PolicyV1 {
     CatalogSource(Box<CatalogSourceV1>),
     GitSource(Box<GitSourceV1>),
     LocalKvWrites,
+    AccessLogHolder,
 }
 pub type Policy = PolicyV1;
 
@@ -332,6 +335,7 @@ impl PolicyV1 {
             Policy::CatalogSource(_) => PolicyKind::CatalogSource,
             Policy::GitSource(_) => PolicyKind::GitSource,
             Policy::LocalKvWrites => PolicyKind::LocalKvWrites,
+            Policy::AccessLogHolder => PolicyKind::AccessLogHolder,
         }
     }
 }
@@ -446,6 +450,7 @@ impl PolicyCommandV1 {
             (_, Some(PolicyKind::CatalogSource)) => "set-catalog-source",
             (_, Some(PolicyKind::StagedSecret)) => "stage-secret",
             (_, Some(PolicyKind::LocalKvWrites)) => "set-kv-durability",
+            (_, Some(PolicyKind::AccessLogHolder)) => "locate-access-log",
             (_, Some(PolicyKind::Credit)) => "add-credit",
             (_, Some(PolicyKind::Protection)) => "set-protection",
             (_, Some(PolicyKind::NamedTarget)) => "put-backup-target",
@@ -495,9 +500,14 @@ impl PolicyCommandV1 {
             || self.key().is_some_and(|key| key.kind == PolicyKind::StagedSecret)
     }
 
-    pub(super) fn is_kv_durability(&self) -> bool {
-        matches!(self, PolicyCommand::Put { policy: Policy::LocalKvWrites, .. })
-            || self.key().is_some_and(|key| key.kind == PolicyKind::LocalKvWrites)
+    pub(super) fn needs_safe_defaults(&self) -> bool {
+        let is_new = |kind| matches!(kind, PolicyKind::LocalKvWrites | PolicyKind::AccessLogHolder);
+        let policy = match self {
+            PolicyCommand::Put { policy, .. } => Some(policy),
+            PolicyCommand::Replace { policy, .. } => policy.as_deref(),
+            _ => None,
+        };
+        policy.is_some_and(|policy| is_new(policy.kind())) || self.key().is_some_and(|key| is_new(key.kind))
     }
 
     pub(super) fn is_catalog_source(&self) -> bool {

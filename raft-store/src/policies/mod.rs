@@ -3,6 +3,7 @@
 //! [`Policy`] is a released format that holds unrelated kinds of records. Only this package matches on it. Other
 //! packages use the module of their subject.
 
+pub mod access_logs;
 pub mod billing;
 pub mod catalog;
 pub mod connectivity;

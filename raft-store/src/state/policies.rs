@@ -89,6 +89,7 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::Drill => ("drill".into(), 32),
         PolicyKind::StagedSecret => ("staged secret".into(), 1_000),
         PolicyKind::LocalKvWrites => ("durability setting".into(), 1_000),
+        PolicyKind::AccessLogHolder => ("access log location".into(), 1_000),
         PolicyKind::CatalogSource => ("catalog source".into(), 16),
         PolicyKind::GitSource => ("git source".into(), 100),
         PolicyKind::Floating => ("floating address".into(), 64),
@@ -232,6 +233,7 @@ impl State {
             PolicyKind::Prices
             | PolicyKind::Credit
             | PolicyKind::CatalogSource
+            | PolicyKind::AccessLogHolder
             | PolicyKind::Provider
             | PolicyKind::SiteLink
             | PolicyKind::NamedTarget => key.tenant.is_none(),

@@ -154,3 +154,39 @@ fn manual_lists_every_cause() {
         assert!(manual.contains(&format!("`{}`", cause.as_str())), "{cause:?}");
     }
 }
+
+fn transfer(from: &Node, to: &Node) {
+    for segment in from.files.segment_files().unwrap() {
+        for part in segment.read_parts().unwrap() {
+            to.files.store_part(fabric::NodeId([1; 32]), &part, u64::MAX).unwrap();
+        }
+    }
+}
+
+#[test]
+fn repeated_transfer_adds_only_new_lines() {
+    let mut old = Node::new();
+    let mut new = Node::new();
+    new.write("acme", "2 a.test own\n");
+    old.write("acme", "1 a.test first\n");
+    old.write("rival", "1 b.test foreign\n");
+    transfer(&old, &new);
+    old.write("acme", "3 a.test second\n4 a.test torn");
+    transfer(&old, &new);
+    assert_eq!(new.find(&query("")), ["first", "own", "second"]);
+    assert_eq!(new.files.segment_files().unwrap().len(), 3);
+}
+
+#[test]
+fn large_segment_is_transferred_in_parts_and_keeps_its_age() {
+    let mut old = Node::new();
+    let new = Node::new();
+    let text: String = (1..=3_000).map(|at_us| format!("{at_us} a.test {}\n", "x".repeat(500))).collect();
+    old.write("acme", &text);
+    transfer(&old, &new);
+    assert_eq!(new.files.segment_files().unwrap().len(), 2);
+    assert_eq!(new.find(&AccessQueryV1 { limit: 10_000, ..query("") }).len(), 3_000);
+    let retention = TenantRetentionV1 { created_ms: 1, root: acme(), bytes: u64::MAX, for_ms: 1_000 };
+    new.files.apply_retention(&acme(), Some(&retention), 60_000);
+    assert_eq!(new.files.segment_files().unwrap(), []);
+}

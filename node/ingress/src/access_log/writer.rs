@@ -15,11 +15,20 @@ use super::files::{AccessLogFiles, BLOCK_BYTES, DIRECTORY, timestamp_us};
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 const SEGMENT_US: u64 = 6 * 3_600_000_000;
-const TENANT_BYTES_MAX: u64 = 128 << 20;
+pub(super) const TENANT_BYTES_MAX: u64 = 128 << 20;
 /// Limit for all tenants, further capped at 2 % of the disk.
 const TOTAL_BYTES_MAX: u64 = 1 << 30;
 /// The limits are applied whenever this fraction of the total has been written.
 const TRIM_DIVISOR: u64 = 64;
+
+/// Logging stops before the node counts as full, which would affect its machines.
+pub(super) fn is_nearly_full(disk: Option<DiskSpace>) -> bool {
+    disk.is_some_and(|disk| disk.free_bytes < watermarks(disk.total_bytes).high)
+}
+
+pub(super) fn total_bytes_max(disk: Option<DiskSpace>) -> u64 {
+    disk.map_or(TOTAL_BYTES_MAX, |disk| TOTAL_BYTES_MAX.min(disk.total_bytes / 50))
+}
 
 #[derive(Debug)]
 struct OpenSegment {
@@ -51,8 +60,7 @@ impl Writer {
     }
 
     pub(super) fn write_within(&mut self, batches: Vec<(Arc<str>, Batch)>, disk: Option<DiskSpace>) -> u64 {
-        // Stop before the node counts as full, which would affect its machines.
-        let is_full = disk.as_ref().is_some_and(|disk| disk.free_bytes < watermarks(disk.total_bytes).high);
+        let is_full = is_nearly_full(disk);
         let (mut dropped, mut failure) = (0, None);
         for (tenant, batch) in batches {
             let unreported = self.unreported.remove(&tenant).unwrap_or(0) + batch.dropped;
@@ -71,7 +79,7 @@ impl Writer {
             tracing::warn!(%error, "failed to write the access log; dropping lines");
         }
         self.is_failing = failure.is_some();
-        let total_bytes = disk.map_or(TOTAL_BYTES_MAX, |disk| TOTAL_BYTES_MAX.min(disk.total_bytes / 50));
+        let total_bytes = total_bytes_max(disk);
         if self.bytes_since_trim >= total_bytes / TRIM_DIVISOR {
             self.files.trim(TENANT_BYTES_MAX, total_bytes);
             self.segments.retain(|_, segment| segment.path.exists());

@@ -7,6 +7,7 @@ use smartnode_cluster::sleep_or_shutdown;
 use smartnode_ingress::access_log::AccessLogFiles;
 use smartnode_storage::stream::blocking;
 
+use super::handover::reconcile_location;
 use super::rpc::{TrafficRequestV1, TrafficResponseV1, call_any};
 use crate::handle::Telemetry;
 
@@ -15,6 +16,10 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn run(telemetry: Arc<Telemetry>, files: AccessLogFiles) {
     while sleep_or_shutdown(&telemetry.cluster, PRUNE_INTERVAL).await {
         telemetry.cluster.shutdown().run_until_cancelled(prune(&telemetry, files.clone())).await;
+        let located = telemetry.cluster.shutdown().run_until_cancelled(reconcile_location(&telemetry.cluster)).await;
+        if let Some(Err(refusal)) = located {
+            tracing::debug!(%refusal, "failed to record the location of the access log");
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Searches the access logs of all ingress nodes.
+//! Searches the access logs of all nodes that have any.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -65,10 +65,8 @@ async fn search_node(telemetry: &Telemetry, node: NodeId, query: &AccessQueryV1)
 
 async fn search_all(telemetry: &Telemetry, state: &State, query: &AccessQueryV1) -> LogMatches {
     let mut searches = Vec::new();
-    for (&id, ports) in &state.settings.extension.ingress_ports {
-        if !ports.is_empty() && state.nodes.contains_key(&id) {
-            searches.push(async move { (id, search_node(telemetry, id, query).await) });
-        }
+    for id in state.access_log_nodes() {
+        searches.push(async move { (id, search_node(telemetry, id, query).await) });
     }
     let (mut newest, mut unreachable) = (NewestAccessLines::new(query.limit), BTreeSet::<String>::new());
     let mut responses = stream::iter(searches).buffer_unordered(CONCURRENT_NODES);
