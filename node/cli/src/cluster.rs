@@ -353,7 +353,7 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
     }
     let body = LeaveCluster { purge: args.purge, force: args.force };
     let mut warnings = Vec::from_iter(version_warning.clone());
-    if (args.force || is_last) && (session.global.dry_run || !session.global.yes) {
+    if (args.force || args.purge || is_last) && (session.global.dry_run || !session.global.yes) {
         warnings.extend(forecast_leave(session, &status, &last_copies, &body).await?);
     }
     warnings.iter().for_each(|warning| session.info(&format!("warning: {warning}")));

@@ -249,18 +249,20 @@ async fn stop_all_machines(runtime: &dyn MachineLifecycle) {
     futures_util::future::join_all(stops).await;
 }
 
-/// Purges or marks the data of a node that is no longer a member, and restarts a node whose role has changed.
+/// Marks and erases the data of a node that is no longer a member, and restarts a node whose role has changed.
 fn clean_up(agent: &Agent, migrator: &Migrator, data_dir: &Path, reason: StopReason) -> Result<(), CliError> {
     match (reason, migrator.purge_on_exit()) {
-        (_, Some(true)) => {
-            crate::uninstall::remove_networks(agent.cluster().me());
-            super::purge::purge(data_dir);
-            Ok(())
-        }
-        (_, Some(false)) => {
+        (_, Some(purge)) => {
             crate::uninstall::remove_networks(agent.cluster().me());
             mark_removed(&*agent.cluster().seams().disk);
-            Ok(())
+            let erased = super::purge::erase_ledger(data_dir);
+            if purge {
+                super::purge::purge(data_dir);
+            }
+            erased.map_err(|error| {
+                CliError::new(Exit::Failed, format!("failed to erase the ledger in {}: {error}", data_dir.display()))
+                    .hint("wipe this disk, because it may hold the CA key")
+            })
         }
         (StopReason::Removed, None) => {
             crate::uninstall::remove_networks(agent.cluster().me());

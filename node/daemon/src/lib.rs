@@ -7,6 +7,7 @@
 mod announce;
 mod components;
 pub mod daemon;
+mod data_directory;
 pub mod dns_standby;
 #[cfg(test)]
 mod message_fuzzing;
@@ -211,6 +212,7 @@ impl Node {
         let changes = watch::Sender::new(0);
         let api = LocalServer::new(components.backends(changes.subscribe()));
         components.bind(&api);
+        debug_assert_eq!(data_directory::entries_without_store(cluster.data_stores()), [""; 0]);
         // Resume the previous daemon's unfinished migrations and machine releases before any task can act on those
         // machines.
         components.migrator.resume_pending_moves()?;

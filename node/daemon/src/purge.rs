@@ -1,80 +1,54 @@
-//! `leave --purge`: removes the files that a node wrote into its data directory, and nothing else. Other files in it stay.
+//! Deletes the files of a node that has left: always its ledger, and with `--purge` all that it wrote into its data
+//! directory. Other files in it stay.
 #![expect(clippy::disallowed_methods, reason = "removes files after the node has stopped")]
 
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::Path;
-use std::{fs, io};
 
-use fabric::{BOOT_FILE, CERTIFICATE_FILE, KEY_FILE, MachineId, MoveId, TRUST_FILE, VolumeId, remove_tree};
+use fabric::remove_tree;
 use raft_store::ledger;
-use smartnode_cluster::RESERVE_FILE;
-use smartnode_settings::config::{CA_FILE, LOCK_FILE, LOG_FILE, LOG_FILE_OLD, SOCKET_FILE};
-use smartnode_storage::images;
+use smartnode_settings::config::LOCK_FILE;
 use smartnode_storage::logs;
 
-/// The files that a node creates at the top level of its data directory. Their temporary versions have a `.tmp` or
-/// `.new` suffix.
-const FILES: &[&str] = &[
-    KEY_FILE,
-    CERTIFICATE_FILE,
-    TRUST_FILE,
-    BOOT_FILE,
-    fabric::BROWSER_CERT_FILE,
-    fabric::host_changes::FILE,
-    smartnode_settings::cluster_file::CLUSTER_FILE,
-    smartnode_settings::cluster_file::HOST_FILE,
-    smartnode_tenancy::ADMIN_TOKEN_FILE,
-    RESERVE_FILE,
-    CA_FILE,
-    SOCKET_FILE,
-    smartnode_proxy::PROXY_SOCKET,
-    smartnode_proxy::RELAY_SOCKET,
-    smartnode_proxy::dns::DNS_SOCKET,
-    LOG_FILE,
-    LOG_FILE_OLD,
-    smartnode_agent::MOVES_IN_FILE,
-    smartnode_agent::MOVES_OUT_FILE,
-    smartnode_agent::MOVES_DONE_FILE,
-    smartnode_agent::MOVES_GIVEN_UP_FILE,
-    smartnode_agent::LEASE_WAIVERS_FILE,
-    smartnode_volumes::SYNC_TIMES_FILE,
-    smartnode_telemetry::DENIALS_FILE,
-    smartnode_kv::DB_FILE,
-    smartnode_cluster::STORE_FILE,
-    smartnode_telemetry::USAGE_FILE,
-];
+use crate::data_directory::{DIRECTORIES, Directory, is_ledger_file, is_node_file};
 
-/// A subdirectory, and a predicate for the entries that belong to the node.
-type Directory = (&'static str, fn(&str) -> bool);
+/// Overwrites and deletes the ledger's files, which hold the CA key and the secrets.
+pub(crate) fn erase_ledger(data_dir: &Path) -> io::Result<()> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(data_dir)? {
+        names.push(entry?.file_name().to_string_lossy().into_owned());
+    }
+    names.retain(|name| is_ledger_file(name));
+    for name in removal_order(names) {
+        let path = data_dir.join(name);
+        // A copy-on-write file system needs free space for this.
+        if let Err(error) = overwrite_with_zeros(&path) {
+            tracing::warn!(path = %path.display(), %error, "failed to overwrite a ledger file before deleting it");
+        }
+        fs::remove_file(path)?;
+    }
+    File::open(data_dir)?.sync_all()
+}
 
-const DIRECTORIES: &[Directory] = &[
-    (smartnode_telemetry::AUDIT_DIRECTORY, |name| smartnode_telemetry::AUDIT_FILES.contains(&name)),
-    (smartnode_ingress::access_log::DIRECTORY, |name| name.parse::<fabric::model::Name>().is_ok()),
-    ("images", |name| images::store::DIRECTORIES.contains(&name)),
-    (logs::DIRECTORY, |name| logs::parse_tenant_dir(name).is_some() || name.ends_with(".json")),
-    ("machines", |name| leading_id(name).parse::<MachineId>().is_ok()),
-    ("quarantine", |name| leading_id(name).parse::<MachineId>().is_ok()),
-    ("staging", |name| leading_id(name).parse::<MoveId>().is_ok()),
-    ("uploads", |name| name.rsplit_once('.').is_some_and(|(_, ms)| ms.parse::<u64>().is_ok())),
-    ("volumes", |name| leading_id(name).parse::<VolumeId>().is_ok()),
-];
+fn overwrite_with_zeros(path: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).open(path)?;
+    let length = file.metadata()?.len();
+    io::copy(&mut io::repeat(0).take(length), &mut file)?;
+    file.sync_all()
+}
 
 /// Removes the audit files, retained logs and uploads, which a worker must not have.
 pub(crate) fn erase_voter_directories(data_dir: &Path) -> io::Result<()> {
     let voter_only = [smartnode_telemetry::AUDIT_DIRECTORY, logs::DIRECTORY, "uploads"];
-    for (directory, is_own) in DIRECTORIES.iter().filter(|(directory, _)| voter_only.contains(directory)) {
-        let path = data_dir.join(directory);
+    for Directory { name, is_own, .. } in DIRECTORIES.iter().filter(|directory| voter_only.contains(&directory.name)) {
+        let path = data_dir.join(name);
         // The JSON files record how far this node has shipped its own machines' logs.
         for child in entry_names(&path).into_iter().filter(|child| is_own(child) && !child.ends_with(".json")) {
             remove(&path.join(child))?;
         }
     }
     Ok(())
-}
-
-/// Extracts the id from a directory name, ignoring the prefix and suffixes added to quarantined or partly deleted
-/// directories.
-fn leading_id(name: &str) -> &str {
-    name.trim_start_matches(".gone-").split(['.', '-']).next().unwrap_or_default()
 }
 
 /// Removes the node's files, and the data directory itself if it is then empty. Returns the names of the remaining
@@ -88,8 +62,8 @@ pub(crate) fn purge(data_dir: &Path) -> Vec<String> {
     };
     for name in removal_order(entry_names(data_dir)) {
         let path = data_dir.join(&name);
-        match DIRECTORIES.iter().find(|(directory, _)| *directory == name) {
-            Some((_, is_own)) => {
+        match DIRECTORIES.iter().find(|directory| directory.name == name) {
+            Some(Directory { is_own, .. }) => {
                 for child in entry_names(&path).into_iter().filter(|child| is_own(child)) {
                     log_error(&path.join(&child), remove(&path.join(child)));
                 }
@@ -118,11 +92,6 @@ fn removal_order(mut names: Vec<String>) -> Vec<String> {
     names
 }
 
-fn is_node_file(name: &str) -> bool {
-    let plain = name.strip_suffix(".tmp").or(name.strip_suffix(".new")).unwrap_or(name);
-    FILES.iter().chain(&ledger::FILES).any(|file| *file == plain)
-}
-
 fn remove(path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() { remove_tree(path) } else { fs::remove_file(path) }
 }
@@ -136,7 +105,7 @@ fn entry_names(directory: &Path) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use fabric::Digest;
+    use fabric::{Digest, MachineId};
 
     use super::*;
 
@@ -181,6 +150,19 @@ mod tests {
         for path in own {
             assert!(!data.join(&path).exists(), "{path}");
         }
+    }
+
+    #[test]
+    fn erasure_overwrites_the_ledger_and_keeps_other_data() {
+        let temporary = tempfile::tempdir().unwrap();
+        let data = temporary.path().join("data");
+        for path in ledger::FILES.into_iter().chain(["ledger.redb.new", "kv.redb", "volumes/image"]) {
+            write(&data, path);
+        }
+        let mut blocks = File::open(data.join("ledger.redb")).unwrap();
+        erase_ledger(&data).unwrap();
+        assert_eq!(entry_names(&data), ["kv.redb", "volumes"]);
+        assert_eq!(io::read_to_string(&mut blocks).unwrap(), "\0");
     }
 
     #[test]

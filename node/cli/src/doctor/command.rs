@@ -216,6 +216,7 @@ fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
     findings.extend(facts::disk_space(data_dir).map(|space| host::check_disk_space(space, data_dir)));
     findings.extend(smartnode_storage::volumes::count_buffered_volumes(data_dir).map(host::check_btrfs));
     findings.extend(reflinks);
+    findings.push(super::encryption::inspect(data_dir));
     findings.extend(super::sync_volumes::inspect(data_dir, options.is_some_and(|it| it.unprotected_sync_volumes)));
     findings
 }

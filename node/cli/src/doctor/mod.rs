@@ -9,6 +9,7 @@ mod apps;
 mod changes;
 pub(crate) mod cluster;
 pub(crate) mod command;
+mod encryption;
 pub(crate) mod facts;
 mod firewall;
 pub(crate) mod host;

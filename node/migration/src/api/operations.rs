@@ -150,6 +150,17 @@ impl Migrator {
         }
     }
 
+    /// A quarantined disk can be restored only on its node, so no other node takes it over.
+    async fn note_quarantined_disks(&self, progress: &Progress, purge: bool) {
+        let disks = match self.runtime.quarantined_disks().await {
+            Ok(disks) if disks.is_empty() => return,
+            Ok(disks) => fabric::human::count(disks.len(), "quarantined disk"),
+            Err(_) => "any quarantined disks".to_owned(),
+        };
+        let outcome = if purge { "deleted by --purge" } else { "kept in quarantine/ in the data directory" };
+        progress.add_note(format!("{disks} not moved to another node, but {outcome}"));
+    }
+
     /// Dissolves the cluster when its last node leaves. There is no other node to take over the machines or to remove
     /// this node from the ledger. The daemon stops the machines after shutting down.
     async fn dissolve_cluster(
@@ -161,6 +172,7 @@ impl Migrator {
         let progress = self.requests.operations().begin("leave", None, self.cluster.name().as_str())?;
         let notes = if write.dry_run { forecast_notes(self.cluster.name(), &loss) } else { loss.describe() };
         notes.into_iter().for_each(|note| progress.add_note(note));
+        self.note_quarantined_disks(&progress, purge).await;
         let (id, view) = (progress.id(), progress.view());
         progress.succeed();
         if !write.dry_run {
@@ -282,6 +294,7 @@ impl MigrationBackend for Migrator {
             let loss = self.cluster.data_loss(&[node].into()).await;
             forecast_notes(self.cluster.name(), &loss).into_iter().for_each(|note| progress.add_note(note));
         }
+        self.note_quarantined_disks(&progress, params.purge).await;
         let view = progress.view();
         if write.dry_run {
             progress.succeed();
