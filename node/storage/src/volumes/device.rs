@@ -2,6 +2,9 @@
 //!
 //! A device is released automatically when it is neither open nor mounted, so a crash leaves none behind. A file never has
 //! two devices: they would overwrite each other's data.
+//!
+//! Devices use direct I/O where they can. Some kernels report a buffered write as complete although the host's disk
+//! filled up during it, so the file of a buffered device has its space reserved.
 #![expect(unsafe_code, reason = "no dependency wraps these system calls")]
 #![expect(clippy::disallowed_methods, reason = "loop devices are not simulated")]
 
@@ -14,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use fabric::Digest;
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen,
 };
@@ -24,16 +27,20 @@ use super::btrfs;
 use super::child::{self, Call};
 use super::gate::Gate;
 use super::superblock::{self, Superblock};
+use crate::space::{DiskSpace, space, watermarks};
 
 /// Major number of loop devices.
 pub(crate) const MAJOR: u32 = 7;
 /// Attempts to claim a free loop device, since another process may take it first.
 const ATTACH_ATTEMPTS: u32 = 16;
+/// The smallest block size of a device, which suits every volume.
+const SECTOR_BYTES: u32 = 512;
 
 // Constants from linux/loop.h, linux/fs.h and fs/ext4/ext4.h.
 const LOOP_GET_STATUS64: u32 = 0x4C05;
 const LOOP_SET_CAPACITY: u32 = 0x4C07;
 const LOOP_SET_DIRECT_IO: u32 = 0x4C08;
+const LOOP_SET_BLOCK_SIZE: u32 = 0x4C09;
 const LOOP_CONFIGURE: u32 = 0x4C0A;
 const LOOP_CTL_GET_FREE: u32 = 0x4C82;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
@@ -89,6 +96,32 @@ pub(crate) fn ioctl<T>(fd: impl AsFd, request: u32, argument: Option<&mut T>) ->
     u32::try_from(result).map_err(|_| io::Error::last_os_error())
 }
 
+/// Calls an `ioctl` whose argument is a number.
+fn ioctl_with_value(fd: impl AsFd, request: u32, value: u32) -> io::Result<()> {
+    // SAFETY: each caller passes a request that does not use its argument as an address.
+    let result = unsafe { libc::ioctl(fd.as_fd().as_raw_fd(), request as _, libc::c_ulong::from(value)) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Whether a reservation leaves half of the space that the disk has above its high watermark.
+fn can_reserve(disk: DiskSpace, bytes: u64) -> bool {
+    bytes <= disk.free_bytes.saturating_sub(watermarks(disk.total_bytes).high) / 2
+}
+
+/// Allocates the holes of a file.
+fn reserve_space(image: &Path) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).open(image)?;
+    let meta = file.metadata()?;
+    let missing_bytes = meta.len().saturating_sub(meta.blocks() * 512);
+    if missing_bytes == 0 {
+        return Ok(());
+    }
+    if !space(image).is_some_and(|disk| can_reserve(disk, missing_bytes)) {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    Ok(fallocate(&file, FallocateFlags::KEEP_SIZE, 0, meta.len())?)
+}
+
 /// The tag that identifies a file's device. It includes the inode: by path alone, nodes in different containers of one
 /// host would mistake each other's volumes for their own.
 fn device_tag(image: &Path, inode: u64) -> [u8; 64] {
@@ -122,6 +155,12 @@ impl Device {
     /// Returns the loop device for `image`, attaching a free one if needed. The path must be absolute. Fails if no loop
     /// device is available.
     pub(crate) fn attach(image: &Path) -> io::Result<Self> {
+        let device = Self::find_or_create(image)?;
+        device.reserve_if_buffered(image);
+        Ok(device)
+    }
+
+    fn find_or_create(image: &Path) -> io::Result<Self> {
         let meta = fs::metadata(image)?;
         if let Some(device) = Self::find_attached(image, &meta)? {
             return Ok(device);
@@ -135,15 +174,17 @@ impl Device {
             let remedy = "volumes need the kernel module loop: modprobe loop";
             io::Error::other(fabric::MissingRequirement(format!("{message}; {remedy}")))
         })?;
+        let wants_direct_io = is_served || !btrfs::has_checksums(&file);
         for _ in 0..ATTACH_ATTEMPTS {
             let number = ioctl::<u8>(&control, LOOP_CTL_GET_FREE, None)?;
             let device = Device { is_served, ..Self::open(number, true)? };
-            let flags =
-                LO_FLAGS_AUTOCLEAR | if !is_served && btrfs::has_checksums(&file) { 0 } else { LO_FLAGS_DIRECT_IO };
+            let flags = LO_FLAGS_AUTOCLEAR | if wants_direct_io { LO_FLAGS_DIRECT_IO } else { 0 };
             let info = LoopInfo { flags, file_name: device_tag(image, meta.ino()), ..NO_INFO };
-            let file = file.as_raw_fd().unsigned_abs();
-            let mut config = LoopConfig { file, block_size: 0, info, reserved: [0; 8] };
+            // The default block size depends on the kernel's version, and may exceed that of the volume.
+            let block_size = if is_served { 0 } else { SECTOR_BYTES };
+            let mut config = LoopConfig { file: file.as_raw_fd().unsigned_abs(), block_size, info, reserved: [0; 8] };
             match ioctl(&device.file, LOOP_CONFIGURE, Some(&mut config)) {
+                Ok(_) if wants_direct_io && !is_served => return device.match_disk_block_size(&file).map(|()| device),
                 Ok(_) => return Ok(device),
                 // Another process took the device first.
                 Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {}
@@ -153,14 +194,51 @@ impl Device {
         Err(io::Error::new(io::ErrorKind::ResourceBusy, "other processes claimed all free loop devices"))
     }
 
-    /// Switches a file's existing device to buffered I/O if [`btrfs`] needs that. Versions before 0.6 always used direct
-    /// I/O, and their devices outlive an upgrade.
-    pub(crate) fn correct_io_mode(image: &Path) -> io::Result<()> {
-        if File::open(image).is_ok_and(|file| btrfs::has_checksums(&file))
-            && let Some(device) = Self::find(image)?.filter(|device| !device.is_served)
-        {
-            ioctl::<u8>(&device.file, LOOP_SET_DIRECT_IO, None)?;
+    /// The kernel silently uses buffered I/O if a device has smaller blocks than the disk. Selects the smallest block
+    /// size that allows direct I/O, up to that of the volume's file system.
+    fn match_disk_block_size(&self, content: &File) -> io::Result<()> {
+        if self.is_direct()? {
+            return Ok(());
         }
+        let mut block = [0; superblock::BYTES];
+        // The mount reports a volume that cannot be read.
+        let read = content.read_exact_at(&mut block, superblock::OFFSET);
+        let Some(volume_bytes) = read.ok().and_then(|()| superblock::block_bytes(&block)) else { return Ok(()) };
+        for bytes in [1024, 2048, 4096].into_iter().filter(|bytes| *bytes <= volume_bytes) {
+            let switched = ioctl_with_value(&self.file, LOOP_SET_BLOCK_SIZE, bytes)
+                .and_then(|()| ioctl_with_value(&self.file, LOOP_SET_DIRECT_IO, 1));
+            if switched.is_ok() && self.is_direct()? {
+                return Ok(());
+            }
+        }
+        ioctl_with_value(&self.file, LOOP_SET_BLOCK_SIZE, SECTOR_BYTES)
+    }
+
+    fn is_direct(&self) -> io::Result<bool> {
+        let mut info = NO_INFO;
+        ioctl(&self.file, LOOP_GET_STATUS64, Some(&mut info))?;
+        Ok(info.flags & LO_FLAGS_DIRECT_IO != 0)
+    }
+
+    /// Reserves the space of a buffered device's file. A volume that is too large for that stays usable.
+    pub(crate) fn reserve_if_buffered(&self, image: &Path) {
+        if self.is_served {
+            return;
+        }
+        let reserved = self.is_direct().and_then(|is_direct| if is_direct { Ok(()) } else { reserve_space(image) });
+        if let Err(error) = reserved {
+            tracing::warn!(path = %image.display(), %error, "failed to reserve space for a volume with buffered I/O");
+        }
+    }
+
+    /// Switches a file's existing device to buffered I/O if [`btrfs`] needs that, and reserves its space. Versions
+    /// before 0.6 always used direct I/O, and their devices outlive an upgrade.
+    pub(crate) fn correct_io_mode(image: &Path) -> io::Result<()> {
+        let Some(device) = Self::find(image)?.filter(|device| !device.is_served) else { return Ok(()) };
+        if btrfs::has_checksums(&File::open(image)?) {
+            ioctl_with_value(&device.file, LOOP_SET_DIRECT_IO, 0)?;
+        }
+        device.reserve_if_buffered(image);
         Ok(())
     }
 
@@ -304,6 +382,14 @@ impl Device {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reservation_never_fills_the_disk() {
+        let disk = |free_bytes| DiskSpace { total_bytes: 100 << 30, free_bytes };
+        assert!(can_reserve(disk(50 << 30), 20 << 30));
+        assert!(!can_reserve(disk(50 << 30), 25 << 30));
+        assert!(!can_reserve(disk(2 << 30), 1));
+    }
 
     #[test]
     fn ioctl_structs_match_the_kernel_layout() {

@@ -51,6 +51,11 @@ impl Superblock {
     }
 }
 
+/// The block size of the file system; `None` if this is not ext4.
+pub(crate) fn block_bytes(block: &[u8; BYTES]) -> Option<u32> {
+    Superblock::parse(block).map(|_| 1024 << block[0x18].min(6))
+}
+
 /// CRC-32C as in ext4: it starts with all ones and is not inverted at the end.
 fn crc32c(bytes: &[u8]) -> u32 {
     bytes.iter().fold(u32::MAX, |sum, byte| {

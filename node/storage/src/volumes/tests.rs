@@ -21,6 +21,7 @@ use crate::images::Pipe;
 
 mod btrfs;
 mod large;
+mod sectors;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const COPY: NodeId = NodeId([2; 32]);

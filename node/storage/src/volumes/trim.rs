@@ -59,6 +59,7 @@ pub(crate) fn step(dir: &VolumeDir, device: &Device, root: &OwnedFd, from: u64) 
         let length = (data_end - start).next_multiple_of(BLOCK);
         ioctl(root, FITRIM, Some(&mut TrimRange { start, length, minimum: HOLE_BYTES_MIN }))?;
     }
+    device.reserve_if_buffered(&dir.file(IMAGE));
     checkpoint(&dir.0)?;
     Ok(TrimStep { next, freed_bytes: used_bytes.saturating_sub(dir.disk_usage()) })
 }

@@ -1,8 +1,9 @@
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use super::*;
 
-fn run(directory: &Path, script: &str) {
+pub(super) fn run(directory: &Path, script: &str) {
     let output = Command::new("sh").args(["-ec", script]).current_dir(directory).output().unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
 }
@@ -11,7 +12,7 @@ fn loop_device(image: &Path) -> String {
     format!("loop{}", device::Device::find(image).unwrap().unwrap().number)
 }
 
-fn is_direct(image: &Path) -> bool {
+pub(super) fn is_direct(image: &Path) -> bool {
     fs::read_to_string(format!("/sys/block/{}/loop/dio", loop_device(image))).unwrap().trim() == "1"
 }
 
@@ -24,7 +25,7 @@ async fn checksummed_btrfs_files_never_use_direct_io() {
     }
     unshare_mounts();
     let directory = tempfile::tempdir().unwrap();
-    run(directory.path(), "truncate -s 1G disk; mkfs.btrfs -q disk; mkdir host; mount disk host; chattr +c host");
+    run(directory.path(), "truncate -s 2G disk; mkfs.btrfs -q disk; mkdir host; mount disk host; chattr +c host");
     let host = Mounted(directory.path().join("host"));
     let open = |name: &str| {
         HostVolumes::new(host.0.join(name).join("volumes"), format!("smartnode-btrfs-{name}-{}", std::process::id()))
@@ -44,6 +45,7 @@ async fn checksummed_btrfs_files_never_use_direct_io() {
     let image = old.image_path(VOLUME).unwrap();
     let mounted = Mounted::new(&old, VOLUME, directory.path().join("volume")).await;
     assert!(!is_direct(&image));
+    assert!(fs::metadata(&image).unwrap().blocks() * 512 >= SIZE, "its space is reserved");
     sync_copy(&old, &other, &mut nonce).await;
     fs::write(mounted.0.join("file"), "buffered").unwrap();
     sync_copy(&old, &other, &mut nonce).await;
