@@ -1,6 +1,7 @@
 //! Invariant I35: a key-value write that a leaving node has acknowledged stays on another node, unless a disk fails.
+//! A node that is cut off acknowledges none.
 //!
-//! Source: docs/operations/nodes.md.
+//! Source: docs/operations/nodes.md and docs/guides/apps.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +15,7 @@ pub struct KvChecker {
     acknowledged: BTreeSet<u64>,
     stored: BTreeMap<NodeId, BTreeSet<u64>>,
     departed: BTreeSet<NodeId>,
+    lone_writer: Option<NodeId>,
 }
 
 impl KvChecker {
@@ -24,6 +26,10 @@ impl KvChecker {
 
     pub fn acknowledge(&mut self, key: u64) {
         self.acknowledged.insert(key);
+    }
+
+    pub fn record_lone_write(&mut self, node: NodeId) {
+        self.lone_writer = Some(node);
     }
 
     pub fn has_writes(&self) -> bool {
@@ -46,6 +52,9 @@ impl KvChecker {
     }
 
     pub fn check(&self) -> Option<String> {
+        if let Some(node) = self.lone_writer {
+            return Some(format!("I35: node {} acknowledged a write while it was cut off", node.short()));
+        }
         let mut required = self.acknowledged.range(self.first_required..);
         let lost = required.find(|key| !self.stored.values().any(|keys| keys.contains(*key)))?;
         Some(format!("I35: key {lost} was acknowledged, but no remaining node has it"))

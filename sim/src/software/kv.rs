@@ -1,4 +1,4 @@
-//! Writes keys through nodes while they leave, and samples each replica for `invariants::kv_handover`.
+//! Writes keys through nodes that leave or are cut off, and samples each replica for `invariants::kv_handover`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use fabric::model::{Name, Role};
 use parking_lot::{Mutex, MutexGuard};
+use raft_store::state::State;
 use smartnode_cluster::DEFAULT_TENANT;
 use smartnode_daemon::Node;
 use smartnode_kv::Replica;
@@ -38,6 +39,14 @@ async fn stored_keys(replica: &Replica) -> Option<BTreeSet<u64>> {
     Some(keys)
 }
 
+/// Whether the node sees no other replica, although every quorum includes one.
+fn is_cut_off(node: &Node) -> bool {
+    let ledger = node.cluster().ledger();
+    let group = ledger.raft_group();
+    let needs_peer = group.voters.len() > 1 && group.witnesses.is_empty();
+    needs_peer && ledger.read(State::has_safe_defaults) && node.kv_replica().live_peers().is_empty()
+}
+
 impl KvWorkload {
     pub fn checker(&self) -> MutexGuard<'_, KvChecker> {
         self.0.lock()
@@ -53,7 +62,7 @@ impl KvWorkload {
     }
 
     pub async fn run(&self, boot: &Boot, node: &Node, roster: &Roster) {
-        tokio::join!(self.write(boot, node, roster), self.sample(node));
+        tokio::join!(self.write(boot, node, roster), self.sample(node, roster));
     }
 
     async fn write(&self, boot: &Boot, node: &Node, roster: &Roster) {
@@ -77,9 +86,21 @@ impl KvWorkload {
         }
     }
 
-    async fn sample(&self, node: &Node) {
+    /// Uses the replica itself, since the service would forward the write once the partition heals.
+    async fn write_while_cut_off(&self, node: &Node, roster: &Roster) {
+        let put = KvRequestV1::Put { key: "cut-off".to_owned(), value: Vec::new(), metadata: None, expiry: None };
+        match node.kv_replica().handle("default.0/default", put).await {
+            Ok(_) => self.checker().record_lone_write(node.cluster().me()),
+            Err(_) => roster.record_coverage("kv-refused-while-cut-off"),
+        }
+    }
+
+    async fn sample(&self, node: &Node, roster: &Roster) {
         loop {
             sleep(SAMPLE_INTERVAL).await;
+            if node.cluster().ledger().is_in_raft_group() && is_cut_off(node) {
+                self.write_while_cut_off(node, roster).await;
+            }
             let has_writes = self.checker().has_writes();
             if has_writes && let Some(keys) = stored_keys(node.kv_replica()).await {
                 self.checker().record_keys(node.cluster().me(), keys);

@@ -158,3 +158,4 @@ mod waits;
 mod witness;
 mod workers;
 mod workers_projects;
+mod write_confirmation;
