@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use hyper::StatusCode;
+use hyper::header::{HeaderMap, USER_AGENT};
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 
@@ -17,6 +18,11 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 static IS_REPORTING: AtomicBool = AtomicBool::new(false);
 static SERVER_ERRORS: AtomicU64 = AtomicU64::new(0);
 static OTHER_RESPONSES: AtomicU64 = AtomicU64::new(0);
+
+/// Whether a request is a health check of the node. Those may fail while the app starts, and are not counted.
+pub fn is_health_check(headers: &HeaderMap) -> bool {
+    headers.get(USER_AGENT).is_some_and(|agent| agent == "smartnode")
+}
 
 pub fn record(status: StatusCode) {
     let counter = if status.is_server_error() { &SERVER_ERRORS } else { &OTHER_RESPONSES };

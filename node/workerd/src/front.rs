@@ -72,8 +72,11 @@ impl Front {
         Arc::new(move |request| {
             let front = front.clone();
             Box::pin(async move {
+                let is_health_check = responses::is_health_check(request.headers());
                 let response = front.handle(request).await;
-                responses::record(response.status());
+                if !is_health_check {
+                    responses::record(response.status());
+                }
                 response
             })
         })

@@ -42,7 +42,8 @@ pub enum ErrorRateV1 {
     Worse {
         errors: u64,
         responses: u64,
-        previous_percent: u8,
+        /// `None` if no predecessor has sent a response.
+        previous_percent: Option<u8>,
     },
 }
 pub type ErrorRate = ErrorRateV1;
@@ -51,10 +52,8 @@ impl ErrorRateV1 {
     /// Why the version fails, if it does.
     pub fn failure(self) -> Option<String> {
         let ErrorRateV1::Worse { errors, responses, previous_percent } = self else { return None };
-        Some(format!(
-            "{errors} of {responses} requests failed with a 5xx status, against {previous_percent}% with the previous \
-             version"
-        ))
+        let previous = previous_percent.map(|percent| format!(", against {percent}% with the previous version"));
+        Some(format!("{errors} of {responses} requests failed with a 5xx status{}", previous.unwrap_or_default()))
     }
 }
 
@@ -82,7 +81,7 @@ pub(super) fn compare(current: ResponseCountsV1, previous: &[ResponseCountsV1]) 
     if current.total < RESPONSES_MIN || rise * new < EXTRA_ERRORS_MIN || rise < SIGNIFICANCE_MIN * standard_error {
         return ErrorRate::Undecided;
     }
-    let previous_percent = (baseline * 100.0).round() as u8;
+    let previous_percent = (all.total > 0).then(|| (baseline * 100.0).round() as u8);
     ErrorRate::Worse { errors: current.errors, responses: current.total, previous_percent }
 }
 
@@ -104,7 +103,10 @@ mod tests {
         assert_eq!(compare(counts(0, 0), &good), ErrorRate::Normal);
         assert_eq!(compare(counts(9, 9), &good), ErrorRate::Undecided);
         assert_eq!(compare(counts(4, 10), &good), ErrorRate::Undecided);
-        assert_eq!(compare(counts(10, 10), &good), ErrorRate::Worse { errors: 10, responses: 10, previous_percent: 0 });
+        assert_eq!(
+            compare(counts(10, 10), &good),
+            ErrorRate::Worse { errors: 10, responses: 10, previous_percent: Some(0) }
+        );
     }
 
     #[test]

@@ -14,6 +14,9 @@ use super::{database, previews, schedules};
 use crate::client::DeployJob;
 use crate::monitor::{Monitor, Watched, interrupted_failure};
 
+/// Precedes all templates and has no responses, so a first version fails only if nearly all its requests do.
+const NO_TEMPLATE: u64 = 0;
+
 /// A version that has not succeeded yet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Pending {
@@ -82,7 +85,7 @@ impl Pending {
                 name: name.to_owned(),
                 is_updated: self.good.is_some(),
                 reverts: false,
-                good_template: self.good.as_ref().and_then(|good| good.template),
+                good_template: self.good.as_ref().map_or(Some(NO_TEMPLATE), |good| good.template),
             }],
             ..Monitor::default()
         }

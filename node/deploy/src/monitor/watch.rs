@@ -208,7 +208,7 @@ mod tests {
             let watch = Watch { healthy_for, ..Watch::new(Duration::from_secs(15), Duration::from_secs(60)) };
             watch.with_error_rates(Verdict::Stable, &[("web".to_owned(), rate)].into())
         };
-        let worse = ErrorRate::Worse { errors: 10, responses: 10, previous_percent: 0 };
+        let worse = ErrorRate::Worse { errors: 10, responses: 10, previous_percent: Some(0) };
         assert!(matches!(judge(15, Some(worse)), Verdict::Failed { service, .. } if service == "web"));
         assert_eq!(judge(15, Some(ErrorRate::Normal)), Verdict::Stable);
         assert!(matches!(judge(44, Some(ErrorRate::Undecided)), Verdict::Pending(_)));

@@ -36,6 +36,7 @@ use crate::egress::{flatten_headers, unflatten_headers, with_causes};
 use crate::engine::{AppRequest, AppResponse, Engine, Fault, ResponseBody, Settings};
 use crate::limits::{CONNECTIONS_MAX, HEADER_TIMEOUT};
 use crate::program::{Program, ProgramError};
+use crate::responses;
 use crate::socket::accept_key;
 use body::Body;
 
@@ -203,8 +204,11 @@ fn spawn_connection(
             app.proxies.sanitize(request.headers_mut(), peer);
             let app = app.clone();
             async move {
+                let is_health_check = responses::is_health_check(request.headers());
                 let response = app.handle(request).await;
-                crate::responses::record(response.status());
+                if !is_health_check {
+                    responses::record(response.status());
+                }
                 Ok::<_, Infallible>(response)
             }
         });

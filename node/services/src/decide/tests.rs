@@ -319,7 +319,7 @@ fn update_with_more_errors_keeps_the_old_machines_and_rolls_back() {
     (0..20).for_each(|_| world.tick());
     assert_eq!(world.templates(), [1, 1, 2]);
     assert!(world.service.members.values().all(|member| member.drain_start_ms.is_none()));
-    world.error_rate = ErrorRate::Worse { errors: 12, responses: 12, previous_percent: 0 };
+    world.error_rate = ErrorRate::Worse { errors: 12, responses: 12, previous_percent: Some(0) };
     world.settle();
     assert_eq!((world.templates(), world.extremes.0), (vec![1; 2], 2));
     assert!(world.service.rollout.reason.as_ref().is_some_and(|reason| reason.contains("12 of 12 requests")));
