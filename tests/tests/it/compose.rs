@@ -110,7 +110,9 @@ fn check_errors(cluster: &Cluster) {
     let folder = cluster.path("street");
     fs::create_dir(&folder).expect("a folder");
     let up = |services: &str, flags: &[&str]| {
-        let services = services.replace("IDLE", &format!("image: {IMAGE}, command: [/bin/sh, -c, '{IDLE}']"));
+        // These services publish ports, but do not listen.
+        let idle = format!("image: {IMAGE}, command: [/bin/sh, -c, '{IDLE}'], healthcheck: {{disable: true}}");
+        let services = services.replace("IDLE", &idle);
         fs::write(folder.join("compose.yaml"), format!("services:\n{services}\n")).expect("a compose file");
         cli_in(cluster, 0, &folder, &[&["up"][..], flags].concat())
     };

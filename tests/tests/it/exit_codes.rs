@@ -67,7 +67,7 @@ fn write_fixtures(directory: &Path) {
     fs::write(directory.join("disk.raw"), disk).unwrap();
     write_file(&directory.join("source/Dockerfile"), "FROM scratch\n", 0o644);
     write_file(&directory.join("bin/docker"), "#!/bin/sh\nexit 1\n", 0o755);
-    let web = |key: &str, value: Value| json!({"image": "base", "command": ["/bin/sleep", "999"], key: value});
+    let web = |key: &str, value: Value| json!({"image": "base", "command": ["/bin/sleep", "999"], "healthcheck": {"disable": true}, key: value});
     for (name, services) in [
         ("port", json!({"web": web("ports", json!(["7553:80"]))})),
         ("large", json!({"web": web("volumes", json!(["./large:/media"]))})),

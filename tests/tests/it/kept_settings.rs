@@ -124,7 +124,7 @@ fn commands_change_only_what_they_name() {
     cluster.run_ok("volume create data --size 64MiB");
     cluster.create_machine(0, "db", &["-v", "data:/data"], IDLE);
     cluster.run_ok("snapshot create data before");
-    create_service(&cluster, "web --label app=web --label project=web --domain web.example.org=80");
+    create_service(&cluster, "web --label app=web --label project=web --no-healthcheck --domain web.example.org=80");
     create_service(&cluster, "nightly --schedule @yearly --label app=shop --label project=shop");
     updates_keep_omitted_settings(&cluster);
 

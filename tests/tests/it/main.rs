@@ -56,6 +56,7 @@ mod guest_disks;
 mod guest_hardware;
 mod guests;
 mod handover;
+mod health_gate;
 mod held_upgrade;
 mod host_network;
 mod hostile;

@@ -57,6 +57,8 @@ impl Site {
         });
         if is_public {
             (web["ports"], web["x-domains"]) = (json!(["7655:80"]), json!(["shop.example.org=80"]));
+            // The idle command does not listen.
+            web["healthcheck"] = json!({ "disable": true });
         }
         let small = json!({ "x-size": "32MiB" });
         let project = json!({
