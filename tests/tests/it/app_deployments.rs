@@ -125,7 +125,8 @@ fn renamed_class_keeps_its_data_in_a_new_app(cluster: &Cluster, project: &Path) 
     let toml = fs::read_to_string(&file).unwrap();
     let rename = "migrations = [{ tag = 'v2', renamed_classes = [{ from = 'First', to = 'Second' }] }]";
     fs::write(&file, format!("{toml}\n{rename}")).unwrap();
-    deploy(cluster, project, "--secrets-file secrets").expect(0, &["port 8093 is public"]);
+    deploy(cluster, project, "--secrets-file secrets").ok();
+    assert_eq!(inspect(cluster, "counter")["port"], 8093, "a requested port stays despite workers_dev = false");
     assert!(count_with(cluster, "pa$word") > before);
     assert_eq!(inspect(cluster, "counter")["limits"]["cpu_ms"], 7_000);
 
@@ -164,6 +165,7 @@ fn pages_project_gets_its_production_settings(cluster: &Cluster) {
     fs::create_dir(&project).unwrap();
     let toml = "name = 'site'\npages_build_output_dir = '.'\nvars.STAGE = 'local'\nenv.production.vars.STAGE = 'live'";
     fs::write(project.join("wrangler.toml"), toml).unwrap();
+    fs::write(project.join(".assetsignore"), "").unwrap();
     fs::write(project.join("_worker.js"), "export default { fetch: (_, env) => new Response(env.STAGE) };").unwrap();
     for (flags, stage) in [("--port 8095", "live"), ("--wrangler-env=", "local"), ("", "live")] {
         deploy(cluster, &project, flags).ok();

@@ -249,7 +249,8 @@ fn preview_uses_the_stores_of_its_app(account: &Account) {
 
     account.redeploy("notes", "--instances 0..2 --port none --domain notes.test").ok();
     poll::until_true("the domain responds", || account.get_at(80, "notes.test", "count/MAIN/previewed") == "1");
-    assert_eq!(account.get_at(port, "notes", "count/MAIN/kept"), "1");
+    let app = account.0.run_ok("app inspect notes -o json").json();
+    assert!(app["previews"][0]["version"].is_u64() && app["previews"][0]["port"].is_null(), "{app}");
 }
 
 fn edited_class_migration_is_refused(account: &Account) {

@@ -110,13 +110,13 @@ fn a_virtual_machine_is_used_like_any_machine() {
     send_and_expect(&cluster, "exec -i web -- smartnode-screen", b"RFB 003.008\n\x01\x01", b"QEMU");
     check_screen(&cluster);
 
-    // The VM has a DNS name and can resolve other machines. A deny rule blocks traffic from other machines, but not
-    // traffic to the VM's published port.
+    // The VM has a DNS name and can resolve other machines. A rule for their subnet blocks them, but not the
+    // clients of the VM's published port.
     cluster.pack_tools("default");
     cluster.create_http_server("other", "machine create");
     assert_eq!(cluster.fetch("other", "http://web/"), GUEST_PAGE);
     assert!(cluster.exec_in_guest(0, "web", "wget -qO- http://other/").starts_with("other 10."));
-    cluster.cli(0, &["machine", "update", "web", "--set", r#"firewall=["deny in tcp 80 from any"]"#]).ok();
+    cluster.cli(0, &["machine", "update", "web", "--set", r#"firewall=["deny in tcp 80 from 10.0.0.0/8"]"#]).ok();
     wait_eq("", || cluster.fetch("other", "http://web/"));
     assert_eq!(cluster.fetch_on(0, "http://127.0.0.1:8080/"), GUEST_PAGE);
 

@@ -10,6 +10,7 @@ mod api_tokens;
 mod app_compatibility;
 mod app_data;
 mod app_deployments;
+mod app_exposure;
 mod app_operations;
 mod app_stores;
 mod apps;

@@ -143,7 +143,9 @@ fn kernel_forwards_ports_to_local_machines_without_the_daemon() {
     create_server(&cluster, "any", "--node n1 --network lan -p 8080:80 -p 8080:80/udp");
     create_server(&cluster, "own 10.9.0.7", "--node n1 --network lan:10.9.0.7 -p 8081:80 -p 8081:80/udp");
     create_server(&cluster, "local 127.0.0.1", "--node n1 --network lan -p 8082:80");
-    cluster.cli(0, &["network", "firewall", "lan", "deny in any", "deny out any"]).ok();
+    cluster.cli(0, &["network", "firewall", "lan", "deny in any"]).expect_failure("would bypass the firewall");
+    let rules = ["deny in any from 10.0.0.0/8", "deny in any from fd00::/8", "deny out any"];
+    cluster.cli(0, &[&["network", "firewall", "lan"][..], &rules].concat()).ok();
 
     let (port, expected) = (address(&cluster, 0, 8080), format!("any {CLIENT_IP}"));
     let (stream, datagrams) = check_both_protocols(&cluster, port, &expected);

@@ -82,7 +82,7 @@ fn tls_endpoint(cluster: &Cluster) -> Endpoint {
 }
 
 fn logged_in_endpoint(cluster: &Cluster) -> Endpoint {
-    cluster.cli(0, &["machine", "update", "proxied", "--domain", &format!("{LOGIN_HOST} allow-http")]).ok();
+    cluster.cli(0, &["machine", "update", "members", "--domain", &format!("{LOGIN_HOST} allow-http")]).ok();
     cluster.run_ok(&format!("door update {LOGIN_HOST} --login members"));
     cluster.run_ok("member add ben --role viewer");
     let created = cluster.run_ok("token create --api --member ben -o json").json();
@@ -144,7 +144,8 @@ fn ten_restarts_and_an_upgrade_fail_no_request() {
     cluster.run_ok("image from-host perl /usr/bin/perl");
     create_server(&cluster, &format!("direct --publish {DNAT_PORT}:80 --domain {PLAIN_HOST} --domain {TLS_HOST}"));
     let ports = format!("--publish {PROXIED_PORT}:80 --publish {PROXIED_PORT}:80/udp");
-    create_server(&cluster, &format!("proxied --network none {ports} --domain {LOGIN_HOST}"));
+    create_server(&cluster, &format!("proxied --network none {ports}"));
+    create_server(&cluster, &format!("members --network none --domain {LOGIN_HOST}"));
     let [dnat, proxied, plain] = [DNAT_PORT, PROXIED_PORT, 80].map(|port| endpoint(&cluster, 0, PLAIN_HOST, port));
     let udp = cluster.in_network(None, || UdpSocket::bind("0.0.0.0:0")).unwrap();
     udp.connect(proxied.address).and_then(|()| udp.set_read_timeout(Some(Duration::from_millis(200)))).unwrap();

@@ -181,7 +181,7 @@ impl Developer<'_> {
     fn check_static_site(&self) {
         let site = copy_project("static", &self.cluster.path(""));
         fs::write(site.join(".dev.vars"), "API_KEY=local\n").unwrap();
-        self.deploy(&site, "--domain static.example.org").ok();
+        self.deploy(&site, "--domain static.example.org --yes").ok();
         let get = |path| self.get(80, "static.example.org", path);
         poll::until("the site responds", || (get("/")? == (200, "<h1>Static</h1>".to_owned())).then_some(()));
         assert_eq!(get("/.dev.vars").unwrap().0, 404);

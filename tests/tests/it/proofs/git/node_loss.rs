@@ -71,6 +71,8 @@ impl Setup {
     fn start(tag: &str) -> Self {
         let cluster = start_cluster(tag);
         allow_builds(&cluster, "default");
+        // The build steps ask the gate.
+        cluster.run_ok("tenant update default --allow-egress 10.77.0.254/32");
         let (gitea, gate) = (Gitea::start(&cluster), Arc::new(Gate::default()));
         let (repository, shared) = (gitea.work_tree(&cluster), gate.clone());
         let server = WebServer::start(&cluster, None, move |request| {
