@@ -11,6 +11,7 @@ const native = {
 };
 const answered = (response) => response;
 const text = (value) => String(value).toWellFormed();
+const isStream = (value) => value instanceof ReadableStream;
 const packed = (bytes) => bytes;
 const utf8 = (value) => new TextEncoder().encode(value);
 const fromUtf8 = (bytes) => new TextDecoder().decode(bytes);

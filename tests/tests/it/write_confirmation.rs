@@ -2,11 +2,12 @@
 #![expect(clippy::disallowed_methods, reason = "reads the data directories of real nodes")]
 
 use std::net::SocketAddr;
+use std::process::Command;
 
 use serde_json::{Value, json};
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, http, poll};
+use smartnode_tests::{Cluster, CommandOutput, http, poll};
 
 /// The operations that work without a quorum, by the end of their path. A unit test of the daemon has the exact list.
 const WITHOUT_QUORUM: [&str; 20] = [
@@ -136,6 +137,22 @@ fn voter_of_two_nodes_writes_keys_once_the_other_is_down() {
     cluster.kill_host(1);
     poll::until_true("the voter writes alone", || put_key(&cluster, 0, "shop", "alone") == 204);
     assert_eq!(get_key(&cluster, 0, "shop"), "alone");
+}
+
+#[test]
+#[ignore = "needs Node.js"]
+fn kv_of_deno_and_bun_sends_metadata_and_binary_values() {
+    let library = include_str!("../../../node/platform/web/kv.js").lines().filter(|line| !line.starts_with("import "));
+    let driver = r#"
+        globalThis.fetch = async (url, { headers, body }) => {
+          console.log(headers.get("smartnode-namespace"), headers.get("cf-kv-metadata"), body.length);
+          return new Response();
+        };
+        await new KVNamespace("KV").put("a", new Uint8Array(3), { metadata: { m: 1 } });"#;
+    let prelude = include_str!("../../../node/platform/template/kv.js");
+    let script = [prelude].into_iter().chain(library).chain([driver]).collect::<Vec<_>>().join("\n");
+    let output = Command::new("node").args(["--input-type=module", "--eval", &script]).output().unwrap();
+    assert_eq!(CommandOutput::from_output(&output).ok().stdout, "KV {\"m\":1} 3\n");
 }
 
 /// Sends a request through the ingress of a node, and waits until its line is in the access log.
