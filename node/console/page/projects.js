@@ -59,10 +59,10 @@ export function projects(name, tab, version) {
 }
 
 const loss = { id: 'loss', label: 'Replace machines even though data on their disks will be lost', check: true };
-const syncFields = [{ id: 'sync', label: 'Overwrite changed files in mounted folders (--sync)', check: true },
-  { id: 'prune', label: 'Overwrite changed files and delete removed ones (--sync=delete)', check: true }];
+const syncFields = [{ id: 'sync', label: 'Rerun exited services that mount a folder (--sync)', check: true },
+  { id: 'prune', label: 'Delete files that were removed from mounted folders (--sync=delete)', check: true }];
 const releaseFields = [{ id: 'snapshot', label: 'Take a snapshot of the volumes first', check: true },
-  { id: 'reset', label: 'Overwrite settings and secrets that were changed outside the file', check: true }];
+  { id: 'reset', label: 'Overwrite settings, secrets and mounted files that were changed in the cluster', check: true }];
 const planned = { role: 'deployer', says: plan, revision: (dry) => dry.revision, against: (dry, v) => dry.losses?.length > 0 && !v.loss && 'data would be lost' };
 const lossField = () => (S.form.rehearsal?.answer?.losses?.length || S.form.values.loss ? [loss] : []);
 const changes = (dry) => (dry?.changes || []).filter((c) => c.action !== 'keep').length;

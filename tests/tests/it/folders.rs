@@ -110,10 +110,10 @@ fn check_project_files(cluster: &Cluster) {
 
     shop.write("site/index", "2\n");
     fs::remove_file(site.join("old")).expect("a file");
-    assert!(shop.up("two", 2, &[]).contains("up --sync copies the changes"));
-    assert!(shop.up("two", 2, &[]).contains("(index) changed"), "every up names the files");
-    shop.up("two", 2, &["--sync=delete"]);
+    assert!(shop.up("two", 2, &[]).contains("(index) to copy"));
     shop.wait_file("shop-reader-1", "/srv/index", "2\n");
+    assert!(shop.up("two", 2, &[]).contains("(old) deleted locally"), "every up names the files");
+    shop.up("two", 2, &["--sync=delete"]);
     let left = cluster.exec(0, "shop-reader-1", &["/bin/ls", "/srv"]).ok().stdout;
     assert_eq!(left, "index\nupload\n", "files written by the application are preserved");
 

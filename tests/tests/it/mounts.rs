@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Stdio;
 
 use serde_json::{Value, json};
-use smartnode_tests::machines::{IDLE, IMAGE};
+use smartnode_tests::machines::{IDLE, IMAGE, owner};
 use smartnode_tests::{Cluster, CommandOutput, external_files, http, poll, smartnode};
 
 fn form_with_image(cluster: &mut Cluster) {
@@ -67,15 +67,13 @@ fn write_volume_project(cluster: &Cluster, project: &str, key: &str, declaration
 #[ignore = "needs root and namespaces"]
 fn nested_folders_share_data_and_links_stay_inside_the_volume() {
     let cluster = &single_node("nested");
-    let reader = service(&["./data/uploads:/uploads:ro", "./state.json:/state.json"]);
+    let reader = service(&["./data/uploads:/uploads:ro"]);
     write_file(cluster, "site/compose.yaml", json!({ "services": { "a": service(&["./data:/data"]), "b": reader } }));
     write_file(cluster, "site/data/seed", "seed\n");
-    write_file(cluster, "site/state.json", "old");
     let plan = run_in_project(cluster, "site", &["up", "--dry-run"]).ok().stdout;
-    let up = run_in_project(cluster, "site", &["up"]).ok();
+    run_in_project(cluster, "site", &["up"]).ok();
     exec_in_service(cluster, "site-a", "echo new > /data/uploads/f");
     assert_eq!(exec_in_service(cluster, "site-b", "(: > /uploads/f); cat /uploads/f"), "new\n");
-    up.expect(0, &["writes to ./state.json are lost"]);
     assert!(plan.contains("site-data") && !plan.contains("site-data-uploads"), "{plan}");
 
     write_file(cluster, "outside/file", "");
@@ -90,7 +88,7 @@ fn nested_folders_share_data_and_links_stay_inside_the_volume() {
     // The inner folder keeps its data when the outer one is no longer mounted.
     write_file(cluster, "site/compose.yaml", json!({ "services": { "b": reader } }));
     write_file(cluster, "site/data/uploads/g", "synced\n");
-    run_in_project(cluster, "site", &["up", "--remove-orphans", "--sync"]).ok();
+    run_in_project(cluster, "site", &["up", "--remove-orphans"]).ok();
     assert_eq!(exec_in_service(cluster, "site-b", "cat /uploads/*"), "new\nsynced\n");
 }
 
@@ -109,7 +107,7 @@ fn deploy_inline(cluster: &Cluster, source: &Value, options: &Value) -> String {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn changed_files_are_reported_and_copied_only_by_sync() {
+fn changed_files_are_copied_by_every_client() {
     let cluster = &single_node("sync");
     let compose = json!({ "services": { "web": service(&["./html:/www"]) } });
     write_file(cluster, "site/compose.yaml", &compose);
@@ -121,18 +119,16 @@ fn changed_files_are_reported_and_copied_only_by_sync() {
     run_in_project(cluster, "site", &["down"]).ok();
     write_file(cluster, "site/html/db", "1");
     write_file(cluster, "site/html/index", "2");
-    for arguments in [&["up"][..], &["up", "--dry-run"], &["up"]] {
-        run_in_project(cluster, "site", arguments).expect(0, &["1 file (index) changed but not copied"]);
+    for arguments in [&["up", "--dry-run"][..], &["up"]] {
+        run_in_project(cluster, "site", arguments).expect(0, &["1 file (index) to copy"]);
     }
-    assert_eq!(content(), "written\n11");
-    run_in_project(cluster, "site", &["up", "--sync"]).ok();
     assert_eq!(content(), "written\n21");
 
     let source =
         json!({ "compose": compose, "files": { "html/db": { "content": "1" }, "html/index": { "content": "3" } } });
     let notes = deploy_inline(cluster, &source, &json!({}));
-    assert!(notes.contains("1 file (index) changed") && notes.contains("(old) deleted"), "{notes}");
-    assert_eq!(content(), "written\n21");
+    assert!(notes.contains("1 file (index) to copy") && notes.contains("(old) deleted"), "{notes}");
+    assert_eq!(content(), "written\n31");
     deploy_inline(cluster, &source, &json!({ "sync": true, "sync_delete": true }));
     assert_eq!(content(), "written\n3");
     assert!(!deploy_inline(cluster, &source, &json!({})).contains("--sync"));
@@ -140,8 +136,7 @@ fn changed_files_are_reported_and_copied_only_by_sync() {
     let browser = cluster.open_console(0);
     browser.navigate("projects");
     browser.drop_file(&cluster.path("site"));
-    browser.wait_text("2 files (index, old) changed but not copied");
-    browser.wait_until("!document.getElementById('field-sync').click()");
+    browser.wait_text("2 files (index, old) to copy");
     browser.wait_text("Update volume site-html");
     browser.click("Apply ");
     browser.wait_text("Done.");
@@ -150,13 +145,113 @@ fn changed_files_are_reported_and_copied_only_by_sync() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_sync_runs_a_completed_service_again() {
+fn up_refuses_to_replace_files_that_the_service_has_changed() {
+    let cluster = &single_node("clash");
+    write_file(cluster, "site/compose.yaml", json!({ "services": { "web": service(&["./:/app"]) } }));
+    write_file(cluster, "site/src/code", "1");
+    write_file(cluster, "site/src/db", "1");
+    let up = |flags: &[&str]| run_in_project(cluster, "site", &[&["up"], flags].concat());
+    let content = || exec_in_service(cluster, "site-web", "cat /app/src/*");
+    up(&[]).ok();
+    exec_in_service(cluster, "site-web", "echo written > /app/src/db; echo uploaded > /app/src/new");
+
+    ["code", "db", "new"].iter().for_each(|name| write_file(cluster, &format!("site/src/{name}"), "2"));
+    up(&[]).expect(5, &["2 files: src/db in volume site-project, src/new in volume site-project", "--overwrite"]);
+    fs::remove_file(cluster.path("site/src/db")).unwrap();
+    write_file(cluster, "site/src/new", "uploaded\n");
+    up(&["--sync=delete"]).expect(5, &["1 file: src/db in volume"]);
+    assert_eq!(content(), "1written\nuploaded\n", "a refused deployment copies nothing");
+
+    write_file(cluster, "site/added", "");
+    up(&[]).ok();
+    assert_eq!(content(), "2written\nuploaded\n");
+
+    // These files are too many to be read one by one, and no machine is left to read them through.
+    run_in_project(cluster, "site", &["down"]).ok();
+    (0..20).for_each(|number| write_file(cluster, &format!("site/{number}"), ""));
+    write_file(cluster, "site/src/db", "3");
+    up(&[]).expect(5, &["1 file: src/db in volume"]);
+    up(&["--overwrite"]).ok();
+    assert_eq!(content(), "23uploaded\n");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_single_file_keeps_its_writes_and_follows_local_edits() {
+    let cluster = &single_node("onefile");
+    let web = service(&["./state.json:/state.json", "./web.conf:/etc/web.conf"]);
+    write_file(cluster, "site/compose.yaml", json!({ "services": { "web": web } }));
+    write_file(cluster, "site/state.json", "old ");
+    write_file(cluster, "site/web.conf", "one");
+    let run = |line: &str| run_in_project(cluster, "site", &Vec::from_iter(line.split(' ')));
+    let up = |flags: &str| run(&format!("up --wait --stable-for=0s{flags}"));
+    let content = || exec_in_service(cluster, "site-web", "cat /state.json /etc/web.conf");
+    up("").expect(0, &["gets a volume for its writes to /etc/web.conf, /state.json"]);
+    exec_in_service(cluster, "site-web", "echo written >> /state.json");
+    run("restart site-web --wait").ok();
+    assert_eq!(content(), "old written\none");
+    up("").expect(0, &["site-web unchanged"]);
+
+    write_file(cluster, "site/web.conf", "two");
+    up("").ok();
+    assert_eq!(content(), "old written\ntwo");
+
+    write_file(cluster, "site/state.json", "new ");
+    let conflict = "/state.json in volume site-web-at--mounted-files-1";
+    up("").expect(5, &[conflict]);
+    run("down").ok();
+    up("").expect(5, &[conflict]);
+    up(" --overwrite").ok();
+    assert_eq!(content(), "new two");
+    up(" --rollback=1").ok();
+    assert_eq!(content(), "old written\none");
+
+    run("down --volumes --yes").ok();
+    assert_eq!(run("volume list -o name").ok().stdout, "");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn replicas_with_a_writable_file_spread_and_fail_over_with_their_writes() {
+    let mut cluster = Cluster::with_hosts(3, "filefo");
+    form_with_image(&mut cluster);
+    let mut web = service(&["./state.json:/state.json", "./web.conf:/etc/web.conf"]);
+    web["scale"] = json!(2);
+    web["x-copies"] = json!(1);
+    write_file(&cluster, "site/compose.yaml", json!({ "services": { "web": web } }));
+    write_file(&cluster, "site/state.json", "");
+    let replicas = ["site-web-1", "site-web-2"];
+    let read = |cluster: &Cluster, at: usize, replica: &str| {
+        cluster.exec(at, replica, &["/bin/cat", "/state.json", "/etc/web.conf"]).stdout
+    };
+    for version in ["one", "two"] {
+        write_file(&cluster, "site/web.conf", version);
+        run_in_project(&cluster, "site", &["up", "--wait", "--stable-for=0s"]).ok();
+        assert_eq!(replicas.map(|replica| read(&cluster, 0, replica)), [version; 2]);
+    }
+    let [first, second] = replicas.map(|replica| owner(&cluster.inspect(0, replica).unwrap()).unwrap());
+    assert_ne!(first, second, "the file ties the replicas to one node");
+
+    cluster.exec(0, replicas[0], &["/bin/sh", "-c", "echo written > /state.json"]).ok();
+    cluster.cli(0, &["volume", "copies", "site-web-at--mounted-files-1", "1", "--every", "1s"]).ok();
+    cluster.wait_synced(0, "site-web-at--mounted-files-1");
+    cluster.wait_tolerance(0);
+    cluster.kill_host(first);
+    cluster.wait_elsewhere(second, replicas[0], first);
+    assert_eq!(read(&cluster, second, replicas[0]), "written\ntwo");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_changed_file_or_a_sync_runs_a_completed_service_again() {
     let cluster = &single_node("rerun");
     let (mut job, mut web) = (service(&["./src:/src"]), service(&["./src:/src"]));
     job["command"][2] = json!("cat /src/schema >> /src/applied");
     web["depends_on"] = json!({ "job": { "condition": "service_completed_successfully" } });
     write_file(cluster, "site/compose.yaml", json!({ "services": { "job": job, "web": web } }));
-    for (schema, arguments, applied) in [("1", &["up"][..], "1"), ("2", &["up"], "1"), ("2", &["up", "--sync"], "12")] {
+    for (schema, arguments, applied) in
+        [("1", &["up"][..], "1"), ("1", &["up"], "1"), ("2", &["up"], "12"), ("2", &["up", "--sync"], "122")]
+    {
         write_file(cluster, "site/src/schema", schema);
         run_in_project(cluster, "site", arguments).ok();
         assert_eq!(exec_in_service(cluster, "site-web", "cat /src/applied"), applied);

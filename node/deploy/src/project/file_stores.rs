@@ -123,7 +123,7 @@ mod tests {
     use super::super::storage::tests::{plan_of, volumes_named};
     use super::*;
 
-    const STORE: &str = "shop-web-at-mounted-files-#";
+    const STORE: &str = "shop-web-at--mounted-files-#";
 
     fn planned(service: &str, target: &str, existing: &Volumes, level: u32) -> (Plan, Vec<String>) {
         let mut plan = plan_of(&format!("services: {{web: {{image: x, {service}}}}}\nvolumes: {{data: , other: }}"));

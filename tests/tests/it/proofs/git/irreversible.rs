@@ -49,7 +49,7 @@ fn a_commit_neither_abandons_a_volume_nor_deletes_its_service_before_the_health_
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_commit_changes_a_writable_directory_only_on_request() {
+fn a_commit_changes_a_writable_directory_unless_the_service_changed_the_same_file() {
     let (cluster, repository) = &start("gwrite", "--interval 1s");
     let (source, mut project) = (Source::new(cluster, "shop"), web_project("v1"));
     let push = |project: &Value, text: &str| {
@@ -63,12 +63,14 @@ fn a_commit_changes_a_writable_directory_only_on_request() {
     };
     project["services"]["web"]["volumes"] = json!(["./site:/site"]);
     source.expect("main", &push(&project, "first"), "released");
-    expect_failure(source, &push(&project, "second"), "1 file in directory site");
-    assert_eq!(mounted(), "first");
+    source.expect("main", &push(&project, "second"), "released");
+    assert_eq!(mounted(), "second");
 
-    project["services"]["web"]["x-folder"] = json!("volume");
-    source.expect("main", &push(&project, "third"), "released");
-    assert_eq!(mounted(), "third");
+    let machine = source.get("services/shop-web")["machines"][0]["name"].take();
+    let write = "open(my $page, '>', '/site/page') or die; print $page 'written'";
+    cluster.exec(0, machine.as_str().unwrap(), &["/usr/bin/perl", "-e", write]).ok();
+    expect_failure(source, &push(&project, "third"), "page in volume shop-site");
+    assert_eq!(mounted(), "written");
 
     project["services"]["web"]["x-folder"] = json!("content");
     project["services"]["web"]["volumes"] = json!(["./site:/site:ro"]);
