@@ -320,7 +320,12 @@ async fn remove(session: &mut Session, node: &str, force: bool) -> Result<(), Cl
     let remove = ops::RemoveNode::at(node).with(ops::RemoveNodeQuery::FORCE, force);
     let remove_and_report = remove.clone().with(ops::RemoveNodeQuery::REPORT, true);
     // Nodes up to version 0.5 reject `report`, and name only volumes. The removal itself repeats any other error.
-    let plan: Option<DataLoss> = session.client.call(remove_and_report.clone().dry_run(true)).await.ok();
+    let planned = session.client.call(remove_and_report.clone().dry_run(true)).await;
+    let plan: Option<DataLoss> = match planned.map_err(CliError::from) {
+        // The removal could still succeed, after a confirmation that names no loss.
+        Err(error) if force && matches!(error.exit, Exit::Timeout | Exit::Unreachable) => return Err(error),
+        planned => planned.ok(),
+    };
     let has_report = plan.is_some();
     if !has_report {
         crate::retained_volumes::warn_before_removal(session, node).await;

@@ -142,7 +142,7 @@ pub(crate) fn run(command: UnitCommand, global: &Global) -> Result<(), CliError>
 fn install(global: &Global, directory: &Path) -> Result<(), CliError> {
     let path = directory.join(UNIT_NAME);
     let binary = std::env::current_exe()?;
-    let existing = std::fs::read_to_string(&path).ok();
+    let existing = fabric::if_found(std::fs::read_to_string(&path)).map_err(|error| io_error("read", &path, &error))?;
     let installed = |flag: &str| start_argument(existing.as_deref()?, flag);
     let (data_dir, _) = global.place.resolve()?;
     let is_default = global.place.data_dir.is_none() && data_dir == Path::new(DATA_DIR);

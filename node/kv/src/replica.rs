@@ -203,9 +203,10 @@ impl Replica {
         holders.filter(|node| *node != me && self.env().is_alive(*node)).collect()
     }
 
-    /// Whether the database file exists. The first request creates it.
+    /// Whether the database file exists. The first request creates it. Also true if the check fails, so that a backup or
+    /// handover opens the file and reports the error.
     pub fn is_created(&self) -> bool {
-        self.shared.storage.lock().is_some() || self.shared.disk.exists(DB_FILE).unwrap_or(false)
+        self.shared.storage.lock().is_some() || self.shared.disk.exists(DB_FILE).unwrap_or(true)
     }
 
     /// Each store with the bytes that count towards its limit. Does not create the database.

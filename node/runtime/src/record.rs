@@ -97,7 +97,8 @@ pub(crate) fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result
 /// Older supervisors run machines without removing [`UNUSED_MARKER`]. The marker therefore holds a copy of the pid
 /// file, and is valid only while the two match.
 pub(crate) fn is_unused(dir: &Path) -> bool {
-    fs::read(dir.join(UNUSED_MARKER)).is_ok_and(|writer| writer == fs::read(dir.join(PID_FILE)).unwrap_or_default())
+    let Ok(pid_file) = fabric::if_found(fs::read(dir.join(PID_FILE))) else { return false };
+    fs::read(dir.join(UNUSED_MARKER)).is_ok_and(|writer| writer == pid_file.unwrap_or_default())
 }
 
 /// Flushes the launch record of a new disk, which is written without waiting for the disk. The caller flushes `dir`.
@@ -320,6 +321,9 @@ mod tests {
         assert!(!is_unused(dir), "nothing is known of it");
         fs::write(dir.join(UNUSED_MARKER), "").unwrap();
         assert!(is_unused(dir), "it has been made");
+        fs::create_dir(dir.join(PID_FILE)).unwrap();
+        assert!(!is_unused(dir), "the pid file is unreadable");
+        fs::remove_dir(dir.join(PID_FILE)).unwrap();
         fs::write(dir.join(PID_FILE), "7 100").unwrap();
         assert!(!is_unused(dir), "a supervisor was killed, or does not know the note");
         fs::copy(dir.join(PID_FILE), dir.join(UNUSED_MARKER)).unwrap();

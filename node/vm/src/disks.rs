@@ -37,10 +37,10 @@ pub(crate) fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
             )));
         }
     }
-    if plan.hardware.uefi && !first.join(UEFI_VARS).exists() {
+    if plan.hardware.uefi && !first.join(UEFI_VARS).try_exists()? {
         create_file(&first, UEFI_VARS, |to| fs::copy(UEFI_FILES[1], to).map(drop))?;
     }
-    if !plan.hardware.cd && !first.join(DISK).exists() {
+    if !plan.hardware.cd && !first.join(DISK).try_exists()? {
         create_file(&first, DISK, |to| convert_image(plan, to))?;
     }
     for (number, _) in plan.hardware.disks.iter().enumerate().filter(|(_, disk)| !disk.read_only) {

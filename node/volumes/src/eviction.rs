@@ -83,8 +83,8 @@ async fn candidate(manager: &VolumeManager, content: RetainedContent) -> Candida
             Some(state.sibling_volumes(volume).iter().map(|sibling| sibling.id).collect())
         })
     };
-    // A full disk cannot wait for a voter or the primary to return.
-    let is_protected = retained::is_protected(manager, &content).await.unwrap_or(false);
+    // If no voter responds, this may be the last good data of a volume. The node stops machines instead.
+    let is_protected = retained::is_protected(manager, &content).await.unwrap_or(true);
     let has_open_loss = ledger.read(|state| {
         state.volumes.get(&content.volume).is_some_and(|it| it.open_losses().any(|loss| loss.epoch == content.epoch))
     });

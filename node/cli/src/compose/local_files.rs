@@ -13,7 +13,15 @@ pub(crate) struct LocalFiles;
 
 impl Files for LocalFiles {
     fn kind_of(&self, path: &str) -> Option<FileKind> {
-        let kind = std::fs::metadata(path).ok()?.file_type();
+        use io::ErrorKind::{InvalidFilename, InvalidInput, NotADirectory, NotFound};
+        let kind = match std::fs::metadata(path) {
+            Ok(meta) => meta.file_type(),
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory | InvalidFilename | InvalidInput) => {
+                return None;
+            }
+            // Reading the path then reports the error. A missing directory would be deployed as an empty volume.
+            Err(_) => return Some(FileKind::File),
+        };
         Some(match (kind.is_file(), kind.is_dir()) {
             (true, _) => FileKind::File,
             (_, true) => FileKind::Folder,
@@ -34,4 +42,19 @@ impl Files for LocalFiles {
 
 pub(crate) fn is_empty_dir(folder: &str) -> bool {
     std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_path_is_not_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("data").display().to_string();
+        assert_eq!(LocalFiles.kind_of(&path), None);
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert_eq!(LocalFiles.kind_of(&path), Some(FileKind::File));
+        assert_ne!(LocalFiles.read(&path, 1).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
 }

@@ -197,8 +197,22 @@ impl Rollout {
         let mut sites = match self.has_changes() {
             _ if session.global.dry_run => return Ok(()),
             true => self.put(session, false).await?.sites,
-            // Most workloads have no other sites, and older nodes lack the route.
-            false if follows => self.fetch(session).await.unwrap_or_default(),
+            false if follows => match self.fetch(session).await {
+                // A token may allow only the update.
+                Err(error) if error.exit == Exit::Denied => Vec::new(),
+                // Success with `--wait` means that every site runs the change.
+                Err(error)
+                    if session.global.wait
+                        && matches!(error.exit, Exit::Timeout | Exit::Unreachable | Exit::Failed) =>
+                {
+                    return Err(error);
+                }
+                Err(error) => {
+                    session.info(&format!("warning: failed to check the deployment at other sites: {error}"));
+                    Vec::new()
+                }
+                Ok(sites) => sites,
+            },
             false => return Ok(()),
         };
         session.global.allow_for_shutdown((!session.global.wait).then_some(ROLLOUT_TIMEOUT_MS));

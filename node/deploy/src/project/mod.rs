@@ -256,7 +256,12 @@ async fn prepare_down(
     // Repeating `down` succeeds, unless that would suggest that something else with this name was deleted.
     if is_unknown && plan.changes.is_empty() {
         for kind in [Kind::Service, Kind::Machine] {
-            if job.exists(kind, name).await.unwrap_or(false) {
+            let exists = match job.exists(kind, name).await {
+                // Unlike those names, a project name may contain underscores.
+                Err(failure) if failure.refusal.code == fabric::codes::INVALID => false,
+                exists => exists?,
+            };
+            if exists {
                 return Err(
                     Failure::not_found("project", name).hint(format!("smartnode {} inspect {name}", kind.as_str()))
                 );

@@ -51,7 +51,9 @@ impl MachineLifecycle for ContainerRuntime {
                 // A crash may have left frozen processes in the machine's control group, and a process that joins a
                 // frozen group is frozen, too.
                 let dir = self.shared.dir(id);
-                let is_new = !dir.join(UPPER).exists();
+                // A disk that is marked as new is later deleted without a quarantine.
+                let has_disk = dir.join(UPPER).try_exists().map_err(io_error(format!("read {}", dir.display())))?;
+                let is_new = !has_disk;
                 // `reap` would search all groups for a machine that has no directory.
                 let was_here = dir.exists();
                 if was_here {

@@ -70,9 +70,14 @@ fn list(root: &Path, folder: &str) -> io::Result<Vec<Object>> {
 }
 
 fn list_folders(root: &Path) -> io::Result<Vec<String>> {
-    let entries = fs::read_dir(root)?.collect::<io::Result<Vec<_>>>()?;
-    let folders = entries.into_iter().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+    let mut folders = Vec::new();
+    for entry in fs::read_dir(root)? {
+        let entry = entry?;
+        if fabric::if_found(entry.file_type())?.is_some_and(|kind| kind.is_dir()) {
+            folders.extend(entry.file_name().into_string().ok());
+        }
+    }
+    Ok(folders)
 }
 
 impl Directory {

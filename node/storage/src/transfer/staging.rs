@@ -273,7 +273,7 @@ pub fn adopt(root: &Path, id: MoveId, upper: &Path) -> Result<(), StagingError> 
     }
     let tree = dir.join("tree");
     // If the tree is missing, an earlier adoption renamed it and was interrupted before the clean-up.
-    if tree.exists() || !upper.exists() {
+    if tree.try_exists().map_err(io_error(&tree))? || !upper.try_exists().map_err(io_error(upper))? {
         std::fs::rename(&tree, upper).map_err(io_error(upper))?;
     }
     // The removal need not be flushed: remnants that reappear after a power failure do not count as a staged layer.

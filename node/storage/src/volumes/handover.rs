@@ -236,8 +236,11 @@ pub(super) fn copy(from: &VolumeDir, to: &VolumeDir) -> io::Result<()> {
 /// Moves received content into place. Retained content that is already complete stays as it is.
 pub(super) fn install(root: &Path, received: &VolumeDir, content: ContentId) -> io::Result<()> {
     let target = content_dir(root, content);
-    let is_missing = |name: &&str| received.file(name).exists() && !target.file(name).exists();
-    if content.retained.is_none() || FILES.iter().any(is_missing) {
+    let mut is_incomplete = false;
+    for name in FILES.iter() {
+        is_incomplete |= received.file(name).try_exists()? && !target.file(name).try_exists()?;
+    }
+    if content.retained.is_none() || is_incomplete {
         sync_dir(&received.0)?;
         if target.0.try_exists()? {
             fs::rename(&target.0, received.0.with_extension("old"))?;

@@ -265,14 +265,16 @@ pub(crate) fn remove(root: &Path, id: VolumeId) -> Result<(), VolumeError> {
     with_context("remove", &dir, fs::remove_dir_all(&dir))
 }
 
-/// The volumes with content in a data directory: by name if recorded, otherwise by short id.
+/// The volumes with content in a data directory: by name if recorded, otherwise by short id. Unreadable content counts,
+/// since an empty result suggests that the directory can be deleted.
 pub fn names_in_data_dir(data_dir: &Path) -> Vec<String> {
     let root = data_dir.join("volumes");
     let mut names: Vec<String> = Vec::new();
-    for dir in list_dir(&root).unwrap_or_default() {
+    let Ok(dirs) = list_dir(&root) else { return vec![format!("{} (unreadable)", root.display())] };
+    for dir in dirs {
         let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let (Ok(volume), volume_dir) = (name.parse::<VolumeId>(), VolumeDir::new(dir.clone())) else { continue };
-        if volume_dir.meta().is_ok_and(|meta| meta.epoch > 0) {
+        if !volume_dir.meta().is_ok_and(|meta| meta.epoch == 0) {
             let identity = volume_dir.read::<VolumeIdentity>(IDENTITY_FILE).ok().flatten();
             names.push(
                 identity.map_or_else(|| volume.short(), |identity| format!("{}/{}", identity.tenant, identity.name)),

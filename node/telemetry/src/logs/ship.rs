@@ -184,7 +184,10 @@ pub(crate) async fn flush_machine(telemetry: &Telemetry, machine: MachineId) {
 
 /// Ships the unsent lines of all local machines before this node is removed.
 pub(crate) async fn flush_all(telemetry: &Telemetry) -> Result<(), Refusal> {
-    for machine in telemetry.runtime.list().await.unwrap_or_default() {
+    let listed = telemetry.runtime.list().await;
+    let machines =
+        listed.map_err(|error| Refusal::new("not-ready", format!("failed to list this node's machines: {error}")))?;
+    for machine in machines {
         send_outbox(telemetry).await;
         queue_new_lines(telemetry, machine.id, true).await;
     }

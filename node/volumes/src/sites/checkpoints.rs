@@ -40,13 +40,21 @@ impl VolumeManager {
     /// Retains the earlier checkpoints of standby volumes that are about to be promoted, copying for at most `timeout`.
     /// A failure must not stop the promotion, so it is only reported. Returns the volumes whose checkpoints will be lost.
     pub async fn retain_before_promotion(&self, volumes: &[VolumeId], timeout: Duration) -> Vec<String> {
-        let (stored, start) = (self.store.list_local().await.unwrap_or_default(), tokio::time::Instant::now());
+        let start = tokio::time::Instant::now();
+        let listed = self.store.list_local().await;
         let mut lost = Vec::new();
         for id in volumes.iter().copied() {
             let record = self.cluster.ledger().read(|state| state.volumes.get(&id).cloned());
-            let Some((volume, stored)) = record.filter(|it| it.options.is_standby()).zip(stored.get(&id)) else {
-                continue;
+            let Some(volume) = record.filter(|it| it.options.is_standby()) else { continue };
+            let stored = match &listed {
+                Ok(stored) => stored.get(&id),
+                Err(error) => {
+                    self.report_dropped(&volume, &format!("failed to list them for a promotion: {error}"));
+                    lost.push(volume.name.to_string());
+                    continue;
+                }
             };
+            let Some(stored) = stored else { continue };
             let mut claim = self.agent.incoming_bytes().claim();
             let free_bytes = self.agent.host().disk().map(|disk| claim.try_reserve(stored.bytes, usable_bytes(disk)));
             let has_space = free_bytes.is_none_or(|bytes| bytes >= stored.bytes);

@@ -69,7 +69,8 @@ impl Checkpoint {
         };
         let saved: Checkpoint = serde_json::from_str(&json)
             .map_err(|error| CliError::new(Exit::Failed, format!("{} is damaged: {error}", path.display())))?;
-        let node = fs::read(data_dir.join(CLUSTER_FILE)).ok();
+        let path = data_dir.join(CLUSTER_FILE);
+        let node = fabric::if_found(fs::read(&path)).map_err(|error| file_error("read", &path, &error))?;
         let node: Option<ClusterFile> = node.and_then(|frame| fabric::extension::decode(&frame).ok());
         Ok(node.is_some_and(|node| !node.removed && node.cluster.to_string() == saved.cluster).then_some(saved))
     }
