@@ -84,7 +84,7 @@ settle() {
   local name="$1"
   shift
   witness=1
-  on 1 "$smartnode machine create $name --image shell --wait $* -- /bin/sleep infinity" > /dev/null
+  on 1 "$smartnode machine create $name --image shell --on-loss restart --wait $* -- /bin/sleep infinity" > /dev/null
   ask "machine exec $name -- /bin/sh -c 'echo kept > /kept'"
   read -r home _ <<< "$(owner "$name")"
   [ -n "$home" ] || fail "machine $name is not scheduled"

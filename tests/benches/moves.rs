@@ -33,7 +33,7 @@ pub(crate) fn create_counter(cluster: &Cluster) -> u16 {
     let (port, publish) = (PORT.to_string(), format!("{PORT}:{PORT}"));
     let head = ["machine", "create", "counter", "--image", IMAGE, "--network", "none", "--publish", &publish, "--wait"];
     let command = [binary.as_str(), "counter-server", "--port", &port, "--file", "/data/count"];
-    cluster.cli(0, &[&head[..], &["--"], &command].concat()).ok();
+    cluster.cli(0, &[&head[..], &["--on-loss", "restart", "--"], &command].concat()).ok();
     PORT
 }
 

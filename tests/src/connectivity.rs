@@ -48,7 +48,8 @@ impl Cluster {
     /// Creates a machine or service that responds with its name. `line` is the CLI command without name, image and
     /// entrypoint.
     pub fn create_http_server(&self, name: &str, line: &str) -> Value {
-        let line = format!("{line} {name} --image tools --wait -o json -- /bin/sh -c");
+        let on_loss = if line.contains("machine create") { "--on-loss restart " } else { "" };
+        let line = format!("{line} {name} {on_loss}--image tools --wait -o json -- /bin/sh -c");
         self.cli(0, &[&words(&line)[..], &[SERVER_SCRIPT, name]].concat()).ok().json()
     }
 

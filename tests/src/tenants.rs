@@ -69,10 +69,11 @@ impl<'a> Tenant<'a> {
         self.cli_with_script(line, "")
     }
 
-    /// Creates a machine that runs a script, without waiting for it. It has no network unless the flags name one.
+    /// Creates a machine that runs a script, without waiting for it. By default, it has no network and fails over.
     pub fn create_machine(&self, name: &str, flags: &str, script: &str) -> CommandOutput {
         let network = if flags.contains("--network") { "" } else { "--network none" };
-        self.cli_with_script(&format!("machine create {name} --image base {network} {flags}"), script)
+        let on_loss = if flags.contains("--on-loss") { "" } else { "--on-loss restart" };
+        self.cli_with_script(&format!("machine create {name} --image base {network} {on_loss} {flags}"), script)
     }
 
     /// The status of one of the tenant's machines, as an operator sees it.

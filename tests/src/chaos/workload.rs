@@ -50,7 +50,7 @@ pub(crate) fn create(hosts: &dyn Hosts, monitor: SocketAddr) {
         run(&format!("volume create {name} --size 32MiB --copies {copies} --every 1s"));
         start(name, &format!("machine create {name} -v {name}:/data -p {port}:80"));
     }
-    start("alone", "machine create alone --exclusive");
+    start("alone", "machine create alone --exclusive --on-loss restart");
     start("web", &format!("service create web --replicas 2 -p {WEB_PORT}:80"));
     start("spy", "--tenant other service create spy --every-node");
 }

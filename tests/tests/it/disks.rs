@@ -48,7 +48,7 @@ fn machine_disks_are_never_lost_silently() {
     create_on(&cluster, victim, "gone", &["--publish", "8088:80"]);
     cluster.kill_host(victim);
 
-    // By default a machine fails over without its disk, and an event reports that.
+    // With `--on-loss restart`, a machine fails over without its disk, and an event reports that.
     cluster.wait_elsewhere(0, "db", victim);
     let machine = cluster.inspect(1, "db").unwrap();
     assert_eq!(machine["left_disk"]["node"], "n3", "{machine}");

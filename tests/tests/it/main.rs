@@ -42,6 +42,7 @@ mod deaths;
 mod demo;
 mod deployments;
 mod destructive;
+mod disk_defaults;
 mod disks;
 mod docker_compat;
 mod doctor;

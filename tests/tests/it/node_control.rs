@@ -121,7 +121,7 @@ fn node_of(cluster: &Cluster, tenant: &str, machine: &str) -> Value {
 fn check_relocation(cluster: &Cluster) {
     cluster.run("node cordon n1").ok();
     for (tenant, arguments) in [("acme", "own"), ("default", "guest"), ("default", "writer --volume data:/data")] {
-        let flags = "--image base --network none --cpu 0.01 --stop-timeout 1s --wait";
+        let flags = "--image base --network none --cpu 0.01 --on-loss restart --stop-timeout 1s --wait";
         let line = format!("--tenant {tenant} machine create {arguments} {flags} -- /bin/sh -c");
         cluster.cli(0, &[&words(&line)[..], &[IDLE]].concat()).ok();
     }

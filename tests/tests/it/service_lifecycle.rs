@@ -87,10 +87,12 @@ fn a_rolled_back_secret_returns_only_with_a_restart() {
     cli("run --token-file ../token --rm -T web ls /");
     cli("exec web dd count=0 of=/old");
     cli("service restart web --keep-secrets --wait");
-    assert!(!cli("exec web ls /").stdout.contains("old"));
     assert_eq!(secret(), "one");
     cli("projects restart --token-file ../token");
     assert_eq!(secret(), "two");
+    cli("exec web ls /old");
+    cli("service restart web --recreate --wait");
+    assert!(!cli("exec web ls /").stdout.contains("old"));
 }
 
 #[test]

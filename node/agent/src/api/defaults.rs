@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::model::{MachineSpec, Name, OnLoss, Restart, ServiceRecord};
+use fabric::model::{MachineRecord, MachineSpec, Name, OnLoss, Restart, ServiceRecord};
 use fabric::{Digest, MachineId, NodeId};
 use parking_lot::Mutex;
 use raft_store::policies::units::DRILL_LABEL;
@@ -62,6 +62,17 @@ fn data_on_disk_error(service: &Name, mount: &str) -> Failure {
         "save the data with `smartnode machine cp -a MACHINE:{path}/. DIR`, repeat the update with `-v '{mount}'`, and \
          copy the data back"
     ))
+}
+
+/// Rejects an update that would hide the files on a machine's disk behind a volume at `/`.
+pub(super) fn check_disk_stays(machine: &MachineRecord, spec: &MachineSpec) -> Result<()> {
+    let gains_volume = machine.spec.options.root_disk().is_none() && spec.options.root_disk().is_some();
+    if !gains_volume || machine.epoch == 0 {
+        return Ok(());
+    }
+    let message = format!("cannot mount a volume at / in machine {}: its files would be lost", machine.name);
+    Err(Failure::new(fabric::codes::LOSS, message)
+        .hint("create another machine with that volume, and copy the files with `smartnode machine cp`"))
 }
 
 impl Agent {

@@ -207,6 +207,9 @@ impl MachineBackend for Agent {
             super::guest_image::check_new_image("machine", name.as_str(), &record.spec, &spec)?;
         }
         let has_new_disk = image != record.image && !keep_disk;
+        if !has_new_disk && self.cluster.ledger().read(|state| state.has_safe_defaults()) {
+            super::defaults::check_disk_stays(&record, &spec)?;
+        }
         self.apply_machine_defaults(SpecOwner { write, tenant, name }, record.id, &mut spec, has_new_disk).await?;
         let revision = write.if_revision.unwrap_or(record.revision);
         self.tenancy.check_protections(tenant, Some(&record.spec), &spec)?;

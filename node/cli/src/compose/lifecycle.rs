@@ -18,7 +18,7 @@ pub(crate) enum LifecycleCommand {
     Start(ProjectName),
     /// Restart a project's services, and apply changed secrets
     ///
-    /// Each service's machines are replaced in a rolling update. Files outside of volumes are not kept.
+    /// Each service's machines restart in turn, and keep their files.
     Restart(ProjectName),
     /// Cancel a project's running deployment
     ///

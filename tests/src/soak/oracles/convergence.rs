@@ -88,7 +88,9 @@ fn is_blocked(inventory: &Inventory, key: &Key, spec: &Value) -> bool {
 fn workloads(world: &World) -> Vec<Problem> {
     let (inventory, mut problems) = (&world.inventory, Vec::new());
     for (key, machine) in inventory.all("machine").chain(inventory.all("replica")) {
-        if machine["spec"]["restart"] != "always" || is_blocked(inventory, key, &machine["spec"]) {
+        // A machine that waits for the disk on a removed node needs `disk abandon`.
+        let lost_its_node = text(&machine["waiting"]).contains("which was removed from the cluster");
+        if machine["spec"]["restart"] != "always" || lost_its_node || is_blocked(inventory, key, &machine["spec"]) {
             continue;
         }
         let mut hosts = world.hosts.cluster().supervisor_hosts(text(&machine["id"]));
