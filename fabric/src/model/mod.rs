@@ -4,6 +4,7 @@
 //! [`MachineOptions`] for a machine spec. Values are plain data; functions such as [`check_spec`] validate input.
 
 mod access;
+mod access_rules;
 mod architecture;
 mod check;
 mod exposure;
@@ -26,6 +27,7 @@ mod vm_spec;
 mod volume;
 
 pub use access::{AccessRole, AccessRoleError, AccessRoleV1, SERVICE_SUBJECT_PREFIX};
+pub use access_rules::{RestoredRoutes, deletion_order, protected_routes, public_successor, select_route};
 pub use architecture::{
     IDLE_FLAG, ImageVariant, ImageVariants, MissingVariant, VM_ARCHITECTURE, VariantPulls, node_architecture,
 };

@@ -1,8 +1,7 @@
 //! Every reason code, with its template.
 //!
-//! `{0}` is the first parameter, and `{0?}` quotes it. A template may omit parameters. Templates can be reworded freely,
-//! except in the last section. The ledger stores a code's name and parameters, so changing those, or using a new code,
-//! needs a feature level.
+//! `{0}` is the first parameter, and `{0?}` quotes it. A template may omit parameters. Reword templates freely, except in
+//! the last section. The ledger stores a code's name and parameters, so a new or changed code needs a feature level.
 //!
 //! `{0:node}`, `{0:transport}`, `{0:capacity}` and `{0:tenant}` declare the types that [`super::private`] hides from
 //! tenants. A second template, after `=>`, gives tenants a wording that reads better than the first with its values
@@ -363,6 +362,8 @@ catalogue! {
     ClosePortOrNameIt "close the port (for an app: --port none) or bind it to 127.0.0.1; if the route uses another port, name it: {0}=PORT"
     PortBypassesFirewall "published port {0} of {1} would bypass the firewall rule that denies it"
     ClosePortOrAllowIt "close the port, allow port {0} in an earlier rule, or deny only the network's subnet"
+    PathBecomesPublic "{0} would become public: without the route of {1}, its requests go to {2}, which has no access rule"
+    MoveOrRemoveRule "first add the route with its rules to {0}, or delete {0}; to make the path public, stop {1} and remove the rules from its route"
     ForeignMachine "a machine of another tenant"
     NamedMachine "machine {0}"
     PortInUse "port {0} is already published by {1}"

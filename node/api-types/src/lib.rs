@@ -3,6 +3,7 @@
 //! `ops` declares the operations. `types` has their JSON types, `backend` the traits that the feature packages
 //! implement, `failure` the only mapping of errors to HTTP statuses and exit codes, and `frames` the framing of `exec`.
 
+pub mod access_rules;
 pub mod backend;
 pub mod client;
 #[cfg(test)]

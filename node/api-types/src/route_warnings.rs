@@ -2,7 +2,7 @@
 //!
 //! `entries` are those of a spec's `domains`.
 
-use fabric::model::{Domain as Route, RouteOptions, has_path_prefix, host_matches};
+use fabric::model::{Domain as Route, RouteOptions, select_route as select};
 
 use crate::types::Domain;
 
@@ -12,13 +12,6 @@ fn parse(entries: &[String]) -> Vec<Route> {
 
 fn options(route: &Route) -> RouteOptions {
     RouteOptions::parse(&route.options).unwrap_or_default()
-}
-
-/// The route that the ingress selects. A host with its own routes does not use those of a wildcard.
-fn select<'a>(routes: &'a [Route], host: &str, path: &str) -> Option<&'a Route> {
-    let is_exact = routes.iter().any(|it| it.host == host);
-    let at_host = routes.iter().filter(|it| if is_exact { it.host == host } else { host_matches(&it.host, host) });
-    at_host.filter(|it| has_path_prefix(path, &it.path)).max_by_key(|it| it.path.len())
 }
 
 /// Names the access rules of `old` that `new` lacks, if any.

@@ -1,8 +1,31 @@
-//! Warnings about the routes that a deployment changes. A failed lookup omits the warning.
+//! The routes that a deployment changes, and warnings about them. A failed lookup omits the warning.
 
+use serde::Deserialize;
+use serde_json::{Value, json};
+use smartnode_api_types::access_rules::keep_access_rules;
 use smartnode_api_types::route_warnings;
+use smartnode_api_types::types::Publish;
 
 use crate::client::DeployJob;
+
+/// The `domains` of a machine spec.
+pub(crate) fn routes_of(machine: &Value) -> Vec<String> {
+    machine["domains"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+}
+
+/// Gives a machine spec that a rollback restores the access rules of the `current` one.
+pub(crate) fn keep_current_rules(restored: &mut Value, current: &Value) {
+    let mut routes = routes_of(restored);
+    let mut ports = Vec::<Publish>::deserialize(&restored["publish"]).unwrap_or_default();
+    let port_count = ports.len();
+    keep_access_rules(&mut routes, &mut ports, &routes_of(current));
+    if !routes.is_empty() {
+        restored["domains"] = json!(routes);
+    }
+    if ports.len() < port_count {
+        restored["publish"] = json!(ports);
+    }
+}
 
 fn as_notes(warnings: Vec<String>) -> impl Iterator<Item = String> {
     warnings.into_iter().map(|warning| format!("warning: {warning}"))
@@ -30,4 +53,17 @@ pub(crate) async fn warn_missing_auth(job: &DeployJob<'_>, routes: Vec<String>) 
 pub(crate) async fn lost_source_notes(job: &DeployJob<'_>, services: Vec<String>) -> Vec<String> {
     let domains = job.domains().await.unwrap_or_default();
     as_notes(route_warnings::lost_sources(&domains, |name| services.iter().any(|it| it == name))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_spec_gets_the_current_rules_and_loses_the_port_that_bypasses_them() {
+        let ssh = json!({ "host_port": 2222, "machine_port": 22 });
+        let mut restored = json!({ "domains": ["h=80"], "publish": [{ "host_port": 81, "machine_port": 80 }, ssh] });
+        keep_current_rules(&mut restored, &json!({ "domains": ["h=80 allow=10.0.0.0/8"] }));
+        assert_eq!(restored, json!({ "domains": ["h=80 allow=10.0.0.0/8"], "publish": [ssh] }));
+    }
 }

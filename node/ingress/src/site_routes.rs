@@ -1,6 +1,6 @@
 //! Routes to other sites. The routing table lists each site as a machine on the node [`REMOTE_NODE`].
 
-use fabric::model::{Name, RouteOptions};
+use fabric::model::{Name, RouteOptions, host_matches};
 use fabric::{Digest, MachineId, NodeId};
 use raft_store::feed::{IngressRoute, IngressView, route_options_text};
 use raft_store::state::{ROUTE_LACKS_PRIMARY, ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
@@ -15,11 +15,16 @@ pub struct SiteRoute {
     pub tenant: Name,
     pub host: String,
     pub path: String,
-    /// See [`RouteOptions::protections`].
+    /// See [`RouteOptions::protections`] and [`SiteRoute::login_protection`].
     pub protections: Vec<String>,
 }
 
 impl SiteRoute {
+    /// The entry of `protections` that states that the ingress requires a login at a host or wildcard.
+    pub fn login_protection(host: &str) -> String {
+        format!("login={host}")
+    }
+
     pub(crate) fn id(&self) -> MachineId {
         let SiteRoute { site, tenant, host, path, protections } = self;
         // A route that loses a protection must not reuse the connections that the other site accepted with it.
@@ -50,6 +55,8 @@ pub(crate) fn site_routes(view: &IngressView) -> Vec<(SiteRoute, usize, u8)> {
         let protections = RouteOptions::parse(route_options_text(&group.text)).unwrap_or_default().protections();
         for at in group.routes.iter().map(|at| *at as usize) {
             let Some(IngressRoute { tenant, host, path, .. }) = view.routes.get(at) else { continue };
+            let covered = view.logins.iter().filter(|login| login.0 == *tenant && host_matches(host, &login.1));
+            let logins: Vec<String> = covered.map(|login| SiteRoute::login_protection(&login.1)).collect();
             for (site, rank) in sites.split(' ').filter(|site| *site != ROUTE_LACKS_PRIMARY).zip(1..=u8::MAX) {
                 let (site, rank) = site.strip_prefix(ROUTE_SITE_ACTIVE).map_or((site, rank), |site| (site, 0));
                 let route = SiteRoute {
@@ -57,7 +64,7 @@ pub(crate) fn site_routes(view: &IngressView) -> Vec<(SiteRoute, usize, u8)> {
                     tenant: tenant.clone(),
                     host: host.clone(),
                     path: path.clone(),
-                    protections: protections.clone(),
+                    protections: [&protections[..], &logins[..]].concat(),
                 };
                 found.push((route, at, rank));
             }

@@ -243,7 +243,7 @@ pub(crate) enum Request {
         tenant: Name,
         host: String,
         path: String,
-        /// The protective route options that the sender's ingress enforces. Sites of version 0.5 send none.
+        /// The protective route options and, since version 0.7, the logins that the sender's ingress enforces.
         #[serde(default)]
         protections: Vec<String>,
     },

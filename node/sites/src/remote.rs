@@ -13,7 +13,9 @@ use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::content::JsonContent;
 use smartnode_api_types::ops::{self, Accepts, Any, Call};
-use smartnode_api_types::types::{ImageArchitectures, MachineSpec, SetSecret, is_app_command, parse_name};
+use smartnode_api_types::types::{
+    ImageArchitectures, IngressLogin, MachineSpec, SetIngressLogin, SetSecret, is_app_command, parse_name,
+};
 use smartnode_storage::stream::{IDLE_TIMEOUT, StreamError, check_not_refused, read_frame};
 
 use self::aliases::candidates;
@@ -123,6 +125,11 @@ impl Remote<'_> {
         existing: Option<&Value>,
     ) -> Result<()> {
         self.check_app(spec, image).await?;
+        // Before the routes exist, since that site's ingress serves them too.
+        for host in self.sites.read(|state| state.site_logins(self.tenant, &spec.domains)) {
+            let login = SetIngressLogin { login: IngressLogin::Members };
+            self.call(ops::SetIngressLogin::at(self.tenant.as_str(), &host).body(&login)).await?;
+        }
         let (is_new, existing) = (existing.is_none(), existing.unwrap_or(&Value::Null));
         let current = existing["spec"].get("machine").unwrap_or(&existing["spec"]);
         let in_use: Option<Name> = current["image"].as_str().and_then(|text| text.parse().ok());

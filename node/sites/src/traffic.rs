@@ -2,6 +2,7 @@
 //!
 //! The receiving site connects only to its own machines, so a connection crosses one link at most.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::model::{Desired, Domain, MachineRecord, Name, RolloutState, RouteOptions, RouteSource};
@@ -97,6 +98,16 @@ fn check_protections(route: &Domain, enforced: &[String]) -> Result<()> {
     }
 }
 
+/// The other ingress must also require a login at each of the `hosts` that have one here. `route_host` can be a
+/// wildcard, whose login covers them all.
+fn check_logins(route_host: &str, hosts: &BTreeSet<String>, enforced: &[String]) -> Result<()> {
+    let is_enforced = |host: &str| enforced.contains(&SiteRoute::login_protection(host));
+    match hosts.iter().find(|host| !is_enforced(host) && !is_enforced(route_host)) {
+        Some(host) => Err(Failure::denied(format!("domain {host} needs a login at both sites"))),
+        None => Ok(()),
+    }
+}
+
 impl Sites {
     fn health(&self) -> Health {
         let mut health = Health::of(&self.cluster);
@@ -151,6 +162,7 @@ impl Sites {
     ) -> Result<Pipe> {
         let (tenant, deadline) = (granted.tenant(), Instant::now() + WAKE_TIMEOUT);
         loop {
+            check_logins(host, &self.read(|state| state.site_logins(tenant, &[host.to_owned()])), enforced)?;
             let health = self.health();
             let (backends, scales_to_zero) = self.read(|state| {
                 let route = |domains: &[String]| {
@@ -323,6 +335,16 @@ mod tests {
         assert_eq!(proxy_name("db", "fra"), "db-via-fra");
         let [first, second] = ["fra", "ams"].map(|site| proxy_name(&"a".repeat(60), site));
         assert!(first != second && first.len() == NAME_BYTES_MAX && first.parse::<Name>().is_ok());
+    }
+
+    #[test]
+    fn domains_with_a_login_refuse_sites_without_one() {
+        let hosts = BTreeSet::from(["a.h.example".to_owned()]);
+        for (login, is_admitted) in [("a.h.example", true), ("*.h.example", true), ("b.h.example", false)] {
+            assert_eq!(check_logins("*.h.example", &hosts, &[SiteRoute::login_protection(login)]).is_ok(), is_admitted);
+        }
+        assert!(check_logins("a.h.example", &hosts, &[]).is_err());
+        assert!(check_logins("a.h.example", &BTreeSet::new(), &[]).is_ok());
     }
 
     #[test]

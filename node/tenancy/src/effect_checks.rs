@@ -56,7 +56,7 @@ fn check_no_login(state: &State, caller: &Caller, tenant: &Name, host: &str) -> 
     match visible.find_map(|server| state.domain_login(server, host)) {
         Some(PolicyKey { name, .. }) if name != host => {
             Err(Failure::new("conflict", format!("domain {host} still requires the login of {name}"))
-                .hint(format!("give the domain its own route: --domain {host}")))
+                .hint(format!("to make it public, give it a route that admits everyone: --domain '{host} open=/'")))
         }
         Some(PolicyKey { tenant: Some(other), .. }) => {
             Err(wrong_tenant_error(state, caller, &format!("domain {host} still requires a login, set in"), other))

@@ -110,6 +110,13 @@ fn route_groups<'a>(
                     logins.push(LoginV1(route.tenant.clone(), login.key.name.clone()));
                 }
             }
+            if state.has_safe_defaults()
+                && let Some(wildcard) = wildcard_of(&route.host)
+                && let Some(candidates) = by_host.get(wildcard.as_str())
+                && candidates.iter().any(|it| it.key.name == wildcard && state.login_applies(it, &route.tenant))
+            {
+                logins.push(LoginV1(route.tenant.clone(), route.host.clone()));
+            }
         }
         logins.sort();
         logins.dedup();

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use fabric::model::{Name, wildcard_of};
+use fabric::model::{Name, host_matches, is_wildcard, wildcard_of};
 
+use super::domains::domain_hosts;
 use super::{PolicyRecord, State};
 use crate::command::{PolicyKey, PolicyKind};
 
@@ -24,15 +25,44 @@ impl State {
         tenants
     }
 
-    /// The key of a login requirement that applies while `serving_tenant` serves `host`. A wildcard's requirement
-    /// covers the names that have no route of their own.
+    /// The key of a login requirement that applies while `serving_tenant` serves `host`. Below feature level 7, a
+    /// wildcard's requirement covers only the names that have no route of their own.
     pub fn domain_login(&self, serving_tenant: &Name, host: &str) -> Option<&PolicyKey> {
-        let has_route = self.index.domains.contains_key(host) || self.index.scale_to_zero.contains_key(host);
-        let wildcard = wildcard_of(host).filter(|_| !has_route);
-        self.exact_login(serving_tenant, host).or_else(|| self.exact_login(serving_tenant, &wildcard?))
+        let exact = self.exact_login(serving_tenant, host);
+        if exact.is_some() || (self.has_own_route(host) && !self.has_safe_defaults()) {
+            return exact;
+        }
+        self.exact_login(serving_tenant, &wildcard_of(host)?)
     }
 
-    fn exact_login(&self, serving_tenant: &Name, host: &str) -> Option<&PolicyKey> {
+    /// The hosts at which these routes require a login. For a wildcard without a login, these are the names that it
+    /// serves and that have one. Another site or cluster must require them before it serves the routes.
+    pub fn route_logins(&self, serving_tenant: &Name, routes: &[String]) -> BTreeSet<String> {
+        let mut hosts = BTreeSet::new();
+        for host in domain_hosts(routes) {
+            if self.domain_login(serving_tenant, &host).is_some() {
+                hosts.insert(host);
+            } else if is_wildcard(&host) {
+                let served = self.policies_of(PolicyKind::IngressLogin).filter(|login| {
+                    let name = &login.key.name;
+                    host_matches(&host, name) && !self.has_own_route(name) && self.login_applies(login, serving_tenant)
+                });
+                hosts.extend(served.map(|login| login.key.name.clone()));
+            }
+        }
+        hosts
+    }
+
+    /// The [logins](Self::route_logins) that linked sites must require too. None below feature level 7.
+    pub fn site_logins(&self, serving_tenant: &Name, routes: &[String]) -> BTreeSet<String> {
+        if self.has_safe_defaults() { self.route_logins(serving_tenant, routes) } else { BTreeSet::new() }
+    }
+
+    fn has_own_route(&self, host: &str) -> bool {
+        self.index.domains.contains_key(host) || self.index.scale_to_zero.contains_key(host)
+    }
+
+    pub(super) fn exact_login(&self, serving_tenant: &Name, host: &str) -> Option<&PolicyKey> {
         let own = self.policies.get(&PolicyKey::new(PolicyKind::IngressLogin, Some(serving_tenant), host));
         let mut candidates = own.into_iter().chain(self.policies_of(PolicyKind::IngressLogin));
         candidates

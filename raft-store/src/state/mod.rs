@@ -12,6 +12,7 @@
 //! offset. A time correction only changes that offset, so entries need no extra field for it.
 
 mod access;
+mod access_rules;
 mod acme;
 mod acme_default;
 mod acme_dns;

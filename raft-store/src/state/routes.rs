@@ -67,7 +67,8 @@ impl State {
         move |tenant, host, text| {
             let is_imposed = !text.is_empty()
                 && by_parent.get(parent(host)).into_iter().flatten().any(|login| {
-                    let overlaps = login.key.name == host || is_wildcard(host);
+                    let covers_all = self.has_safe_defaults() && is_wildcard(&login.key.name);
+                    let overlaps = login.key.name == host || is_wildcard(host) || covers_all;
                     overlaps && login.key.tenant.as_ref() != Some(tenant) && self.login_applies(login, tenant)
                 });
             if !is_imposed {
@@ -79,7 +80,7 @@ impl State {
     }
 
     /// The routes of a tenant's services and standalone machines at one host, each with its workload's name.
-    fn tenant_routes(&self, tenant: &Name, host: &str) -> Vec<(&Name, Domain)> {
+    pub(super) fn tenant_routes(&self, tenant: &Name, host: &str) -> Vec<(&Name, Domain)> {
         let machines = self.machines_at(host).filter(|machine| {
             machine.tenant == *tenant && machine.desired != Desired::Deleted && self.service_of(machine.id).is_none()
         });

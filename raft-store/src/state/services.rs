@@ -281,6 +281,7 @@ impl State {
             return Ok(Outcome::Done { revision: service.revision });
         }
         self.check_replacements(service, &changed)?;
+        let replaced_routes = service.spec.machine.options.domains.clone();
         let revision = self.revision();
         changed = self.with_addresses(changed);
         changed.revision = revision;
@@ -292,6 +293,9 @@ impl State {
             changed.rollout = Rollout { state: RolloutState::Done, since_ms: now_ms, reason: None };
         }
         self.put_service(changed);
+        if matches!(change, ServiceChange::RollBack(_)) {
+            self.keep_access_rules(tenant, name, &replaced_routes);
+        }
         Ok(Outcome::Done { revision })
     }
 

@@ -221,8 +221,10 @@ impl State {
                 || !self.tenant_policies.is_empty()
                 || !self.domains.is_empty());
         let checks_access = self.has_safe_defaults() && is_limited && may_bypass_rules(command);
+        let protected = self.protected_workload(envelope);
+        let may_undo = may_fail || checks_access || protected.is_some();
         // These commands change one known record, so the tables need not be cloned and compared.
-        if !(may_fail || checks_access)
+        if !may_undo
             && let Command::UpdateLabels { machine, .. } | Command::SetMachineFirewall { machine, .. } = command
         {
             let old = self.machines.get(machine).map(machine_tally);
@@ -232,7 +234,7 @@ impl State {
         }
         // The index is only needed for a rollback. Avoid cloning it otherwise, because every change to a shared index
         // copies part of it.
-        let before = if may_fail || checks_access { self.clone() } else { self.clone_tables() };
+        let before = if may_undo { self.clone() } else { self.clone_tables() };
         let result = self.execute(entry, command, actor);
         if result.is_ok() && self.has_safe_defaults() {
             self.update_previews(&before);
@@ -248,6 +250,7 @@ impl State {
         if checks_access && result.is_ok() {
             checked = checked.and_then(|()| self.check_new_bypasses(&before));
         }
+        checked = checked.and_then(|()| protected.iter().try_for_each(|it| self.check_paths_stay_protected(it)));
         checked.inspect_err(|_| *self = before)?;
         if is_limited && result.is_ok() && token_tenant == actor.tenant.as_ref() {
             self.record_requester(command, token_tenant);

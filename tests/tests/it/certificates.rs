@@ -168,6 +168,7 @@ fn check_settings_below_wildcard(cluster: &Cluster) {
     wait_https(cluster, &public, "root.pem", "[200]");
     cluster.run(&format!("ingress update {WILDCARD} --login members")).ok();
     wait_https(cluster, &public, "root.pem", "[401]");
+    wait_https(cluster, &WILDCARD_ASCII.replace('*', "shop"), "root.pem", "[401]");
     cluster.run(&format!("ingress update {public} --login none")).expect(5, &[WILDCARD_ASCII]);
 }
 

@@ -55,7 +55,17 @@ fn check_service_without_replicas(cluster: &Cluster) {
     wait_eq("200", || status(cluster, "/.well-known/smartnode-health"));
     with_route(cluster, "service update admin --wait", "a.localhost/admin forward-auth=http://typo.localhost/check")
         .expect(0, &["no longer protected by allow", "typo.localhost/check has no route"]);
-    cluster.run("service rollback admin").expect(0, &["no longer protected by forward-auth"]);
+    cluster.run_ok("service rollback admin");
+    assert!(cluster.run_ok("service inspect admin -o json").stdout.contains("forward-auth="));
+    cluster.run("service delete admin --force").expect(5, &["a.localhost/admin would become public"]);
+}
+
+fn check_failed_update_keeps_its_password(cluster: &Cluster) {
+    let protected = format!("a.localhost/shop=80 basic-auth=ann:{HASH} allow-http");
+    with_route(cluster, "service create shop --wait", "a.localhost/shop=80");
+    let failing = ["--domain", &protected, "--", "/usr/bin/perl", "-e", "exit 1"];
+    cluster.cli(0, &[&words("service update shop --wait")[..], &failing].concat()).expect(5, &["rolled back"]);
+    wait_eq("401 200", || ["/shop", "/shop -u ann:secret"].map(|rest| status(cluster, rest)).join(" "));
 }
 
 fn check_follow(cluster: &Cluster) {
@@ -103,4 +113,5 @@ fn access_rules_change_without_outages_and_with_warnings() {
     check_follow(&cluster);
     check_plain_passwords(&cluster);
     check_service_without_replicas(&cluster);
+    check_failed_update_keeps_its_password(&cluster);
 }

@@ -1,9 +1,12 @@
 //! Monitors a new version of an app, and returns to the last good one if it fails.
 //!
-//! The rollback writes a new template instead of restoring the old one, since it must keep the current secrets.
+//! The rollback writes a new template instead of restoring the old one, since it must keep the current secrets
+//! and access rules.
 
 use fabric::codes;
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use serde::{Deserialize, Serialize};
+use smartnode_api_types::access_rules::keep_access_rules;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_LABEL, Machine, MachineSpec, RolloutState, Scaling};
@@ -125,7 +128,7 @@ impl Pending {
             return Ok(());
         }
         if app.version() != number {
-            patch_service(job, name, good.patch(&app)).await?;
+            patch_service(job, name, good.patch(&app, job.context.feature_level())).await?;
         }
         // Recreate the jobs, since their runs would keep the failed image in use. A deployer can only update them.
         if job.context.check_permission("delete", "service").is_ok() {
@@ -148,8 +151,11 @@ impl Pending {
 }
 
 impl GoodVersion {
-    fn patch(&self, app: &Service) -> ServicePatch {
-        let machine = MachineSpec { secrets: app.spec.machine.secrets.clone(), ..self.machine.clone() };
+    fn patch(&self, app: &Service, feature_level: u32) -> ServicePatch {
+        let mut machine = MachineSpec { secrets: app.spec.machine.secrets.clone(), ..self.machine.clone() };
+        if feature_level >= SAFE_DEFAULTS_LEVEL {
+            keep_access_rules(&mut machine.domains, &mut machine.publish, &app.spec.machine.domains);
+        }
         let scaling =
             self.scaling.as_ref().map(|it| ScalingPatch { min: it.min, max: it.max, cpu_percent: it.cpu_percent });
         ServicePatch {

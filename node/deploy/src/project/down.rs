@@ -17,7 +17,7 @@ use super::{claims, storage};
 use crate::builder_name::{builder_name, with_substitutes};
 use crate::client::{DeployJob, Kind};
 use crate::existing_service::ExistingService;
-use crate::route_changes::lost_source_notes;
+use crate::route_changes::{lost_source_notes, routes_of};
 
 /// The request to delete a project. Networks, secrets and volumes are discovered through the project's services, so
 /// they are listed here before the services are deleted.
@@ -186,7 +186,7 @@ async fn services_of(job: &DeployJob<'_>, project: &str) -> Result<Vec<ExistingS
 
 /// Deletes services, and waits until their machines are gone, which frees their networks and volumes.
 pub(crate) async fn delete_services(job: &DeployJob<'_>, services: &[ExistingService]) -> Result<()> {
-    for service in services {
+    for service in fabric::model::deletion_order(services, |service| routes_of(&service.spec["machine"])) {
         delete(job, Kind::Service, &service.name).await?;
     }
     for machine in services.iter().flat_map(|service| &service.machines) {

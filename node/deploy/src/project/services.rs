@@ -28,7 +28,7 @@ use super::update_rules;
 use crate::client::{DeployJob, ServiceWrite, not_found_as_none};
 use crate::context::DEPLOY_LEVEL;
 use crate::existing_service::ExistingService;
-use crate::route_changes::warn_removed_rules;
+use crate::route_changes::{keep_current_rules, warn_removed_rules};
 
 const LISTED_VARIABLES_MAX: usize = 10;
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(300);
@@ -141,6 +141,15 @@ impl<'a> ServiceReconciler<'a> {
 
     /// A service's machine settings after this deployment, or `None` if they stay.
     fn target_machine(&self, existing: &ExistingService, desired: &DesiredService) -> Option<Value> {
+        let mut machine = self.merged_machine(existing, desired)?;
+        if self.restored.is_some() && self.job.context.feature_level() >= raft_store::limits::SAFE_DEFAULTS_LEVEL {
+            keep_current_rules(&mut machine, &existing.spec["machine"]);
+        }
+        Some(machine)
+    }
+
+    /// The file's machine settings with the manual changes that stay, or `None` if nothing changes.
+    fn merged_machine(&self, existing: &ExistingService, desired: &DesiredService) -> Option<Value> {
         let (name, current, file) = (&existing.name, &existing.spec["machine"], &desired.spec["machine"]);
         let merged = match self.history.fields(name, existing.checksum()) {
             _ if self.checksum_only_changes.contains(name) => return None,

@@ -195,6 +195,8 @@ fn add_references(state: &State, definition: &mut Definition, needs: &ProjectNee
     let routes = specs.iter().flat_map(|spec| &spec.domains).filter_map(|text| Domain::parse(text));
     let owned = routes.filter_map(|route| state.domain_of(&route.host)).filter(|domain| domain.tenant == *tenant);
     let domains: BTreeSet<String> = owned.map(|domain| domain.host.clone()).collect();
+    let logins: BTreeSet<String> = specs.iter().flat_map(|spec| state.route_logins(tenant, &spec.domains)).collect();
+    definition.logins = logins.into_iter().collect();
     definition.networks = networks;
     definition.external_volumes = external.into_iter().collect();
     definition.domains = domains.into_iter().collect();
@@ -229,6 +231,7 @@ fn define(state: &State, unit: &Unit) -> Result<Definition> {
         earlier_images: Vec::new(),
         earlier_secrets: Vec::new(),
         links: None,
+        logins: Vec::new(),
     };
     add_references(state, &mut definition, &needs)?;
     if let Some(record) = record.as_deref().filter(|_| unit.kind == UnitKind::Project) {

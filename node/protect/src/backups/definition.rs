@@ -45,6 +45,9 @@ pub(crate) struct Definition {
     /// An app's bindings that other apps serve. `None` if they are unknown.
     #[serde(default)]
     pub links: Option<Vec<AppBinding>>,
+    /// The hosts at which the routes require a login.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub logins: Vec<String>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -221,6 +224,7 @@ pub(super) mod fixtures {
             earlier_images: Vec::new(),
             earlier_secrets: Vec::new(),
             links: None,
+            logins: Vec::new(),
         }
     }
 

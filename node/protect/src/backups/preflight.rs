@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::model::{self, KvLink, MachineOptions, Name, SecretRef, ServiceChange, ServiceSpecUpdate};
 use fabric::{Digest, MachineId, VolumeId, codes};
 use raft_store::command::{Actor, Command, Envelope, ImageAction, ImageCommand, ImageContent, ServiceCommand};
+use raft_store::policies::logins::require_login;
 use raft_store::policies::units::{Unit, UnitKind};
 use raft_store::state::{EntryContext, State};
+use smartnode_api_types::access_rules::keep_access_rules;
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{CreateMachine, CreateNetwork, Desired, parse_name};
@@ -226,6 +228,11 @@ pub(super) fn adapt(state: &State, caller: &Caller, definition: &mut Definition,
             notes.push("warning: a service or machine is no longer pinned to its node".to_owned());
         }
     }
+    if state.has_safe_defaults() {
+        keep_current_rules(state, definition);
+    }
+    definition.logins.retain(|host| state.domain_login(&unit.tenant, host).is_none());
+    notes.extend(definition.logins.iter().map(|host| format!("domain {host} requires a login, as in the backup")));
     definition.services.retain(|service| {
         let runs_once = service.spec.job.as_ref().is_some_and(|job| job.schedule.is_none());
         notes.extend(runs_once.then(|| format!("job {} is skipped, because it would run again", service.name)));
@@ -238,6 +245,19 @@ pub(super) fn adapt(state: &State, caller: &Caller, definition: &mut Definition,
         }
     }
     notes.dedup();
+}
+
+/// Like a rollback, a restore over an existing workload keeps its access rules.
+fn keep_current_rules(state: &State, definition: &mut Definition) {
+    let tenant = &definition.unit.tenant;
+    let services = definition.services.iter_mut().map(|it| (&it.name, &mut it.spec.machine));
+    for (name, spec) in services.chain(definition.machines.iter_mut().map(|it| (&it.name, &mut it.spec))) {
+        let Ok(name) = name.parse::<Name>() else { continue };
+        let template = state.service(tenant, &name).map(|service| &service.spec.machine);
+        if let Some(current) = template.or_else(|| state.machine_by_name(tenant, &name).map(|machine| &machine.spec)) {
+            keep_access_rules(&mut spec.domains, &mut spec.publish, &current.options.domains);
+        }
+    }
 }
 
 /// Applies a restore's main commands to a copy of the ledger, which checks names, ports, routes, rights and quotas.
@@ -284,6 +304,9 @@ impl Rehearsal {
                 self.register_image(tenant, image, Vec::new())?;
             }
             self.register_image(tenant, image, image.layers.clone())?;
+        }
+        for host in &definition.logins {
+            self.apply(require_login(tenant, host))?;
         }
         for network in networks {
             let new = network.into_model()?;

@@ -204,6 +204,7 @@ impl Definition {
             store.owner = owner.to_string();
         }
         renamed.domains.clear();
+        renamed.logins.clear();
         renamed.protection = renamed.protection.take().map(|it| Protection { standby: None, drill: None, ..it });
         names.apply_to_project(&mut renamed)?;
         check_names(&renamed, to.len() > self.unit.name.len())?;

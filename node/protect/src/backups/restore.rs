@@ -10,7 +10,7 @@ use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{RestoreUnit, parse_name};
+use smartnode_api_types::types::{IngressLogin, RestoreUnit, SetIngressLogin, parse_name};
 use smartnode_cluster::Progress;
 
 use super::capture::deployment_key;
@@ -257,6 +257,11 @@ impl Protect {
             let step = progress.within(0, VOLUMES_START_PERMILLE);
             self.restore_images(caller, backup, (definition, &plan.missing_images), &step).await?;
             let kept = self.download_volumes(caller, plan, (&mut journal, staged), progress).await?;
+            // Before any route exists.
+            for host in &definition.logins {
+                let login = SetIngressLogin { login: IngressLogin::Members };
+                self.send(caller, ops::SetIngressLogin::at(unit.tenant.as_str(), host).body(&login)).await?;
+            }
             self.pause_git_source(caller, unit, progress).await?;
             journal.stage = Stage::Changing;
             self.save_journal(unit, Some(&journal))?;

@@ -137,6 +137,7 @@ impl Deployment {
         for service in &services {
             text.push_str(&format!("{}{:?}{}{}", service.name, service.spec, service.image, service.options.stopped));
             text.extend(state.variant_digests(&service.tenant, service.image).iter().skip(1).map(Digest::to_string));
+            text.extend(state.site_logins(&service.tenant, &service.spec.machine.options.domains));
         }
         let mut id = Digest::of(text.as_bytes());
         if let Some(lineage) = lineage_id(state, target.mode) {

@@ -138,7 +138,11 @@ impl Remote<'_> {
             }
             None => Vec::new(),
         };
-        for service in listed.iter().filter(|it| it["spec"]["machine"]["labels"][ORIGIN_LABEL] == origin) {
+        let own = listed.iter().filter(|it| it["spec"]["machine"]["labels"][ORIGIN_LABEL] == origin);
+        let routes_of = |service: &&serde_json::Value| {
+            serde_json::from_value(service["spec"]["machine"]["domains"].clone()).unwrap_or_default()
+        };
+        for service in fabric::model::deletion_order(own, routes_of) {
             let name = parse_name("name", service["name"].as_str().unwrap_or_default())?;
             if !kept.contains(&name) {
                 found(self.call(self.at(ops::DeleteService::at, &name)).await)?;

@@ -46,6 +46,7 @@ fn machine_text(state: &State, machine: &MachineRecord) -> String {
     spec.options.history = Default::default();
     let mut text = format!("{spec:?}{}", machine.image);
     text.extend(state.variant_digests(&machine.tenant, machine.image).iter().skip(1).map(Digest::to_string));
+    text.extend(state.site_logins(&machine.tenant, &spec.options.domains));
     text
 }
 
@@ -132,6 +133,7 @@ impl Group {
         for service in self.record.machines.iter().filter_map(|name| state.service(self.tenant(), name)) {
             text.push_str(&format!("{:?}{}", service.spec, service.image));
             text.extend(state.variant_digests(&service.tenant, service.image).iter().skip(1).map(Digest::to_string));
+            text.extend(state.site_logins(&service.tenant, &service.spec.machine.options.domains));
         }
         Digest::of(text.as_bytes())
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use fabric::Digest;
-use fabric::model::{Domain, MachineSpec, Name, SecretRef, ServiceRecord};
+use fabric::model::{MachineSpec, Name, SecretRef, ServiceRecord};
 use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::policies::protection::Protection;
 use raft_store::policies::units::{Unit, UnitKind};
@@ -103,9 +103,8 @@ impl Definition {
             false => state.services_to_start(unit),
         };
         running.retain(|name| services.contains(name));
-        let hosts = specs.iter().flat_map(|(_, spec)| &spec.options.domains).filter_map(|text| Domain::parse(text));
         let logins: BTreeSet<String> =
-            hosts.filter_map(|domain| Some(state.domain_login(&unit.tenant, &domain.host)?.name.clone())).collect();
+            specs.iter().flat_map(|(_, spec)| state.route_logins(&unit.tenant, &spec.options.domains)).collect();
         let mut definition = Definition {
             protection: state.effective_protection(unit),
             grouped: specs.iter().map(|(name, _)| (*name).clone()).filter(|name| !services.contains(name)).collect(),

@@ -179,7 +179,12 @@ impl Sites {
         let present: Vec<Name> =
             self.read(|state| state.ungrouped_services(unit).iter().map(|it| it.name.clone()).collect());
         let (kept, removed): (Vec<Name>, Vec<Name>) = present.into_iter().partition(|name| services.contains(name));
-        for name in removed {
+        let routes_of = |name: &Name| {
+            let routes =
+                self.read(|state| Some(state.service(&unit.tenant, name)?.spec.machine.options.domains.clone()));
+            routes.unwrap_or_default()
+        };
+        for name in fabric::model::deletion_order(removed, routes_of) {
             found(self.call_api(&write.caller, ops::DeleteService::at(tenant, name.as_str())).await)?;
         }
         let mut received: Vec<Name> = self.read(|state| {

@@ -128,10 +128,16 @@ impl Purge {
                 break;
             }
             let revokes_access = matches!(stage, Stage::Access) && !matches!(command, Command::Deploy(_));
-            match self.requests.write_with_index(&self.write, command).await {
+            match self.requests.write_with_index(&self.write, command.clone()).await {
                 Ok(applied) => {
                     self.last_deletion = Instant::now();
                     self.revoked_at = revokes_access.then_some(applied.index).or(self.revoked_at);
+                }
+                // The workload that would take over a protected path is deleted too, and a tenant must not be able to
+                // block its deletion with routes that protect each other.
+                Err(failure) if failure.refusal.field.as_deref() == Some("domains") => {
+                    cluster.submit(command).await?;
+                    self.last_deletion = Instant::now();
                 }
                 // A later command may remove the obstacle, such as an unfinished clone of a volume.
                 Err(failure) if failure.refusal.code == codes::IN_USE => result = Err(failure),

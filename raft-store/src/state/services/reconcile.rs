@@ -121,11 +121,16 @@ impl State {
                 // Reindex the domains, because a rollback may restore a template with different ones.
                 self.index.index_domains(service, false);
                 let had_token = service.spec.machine.options.api;
-                if finish_update(service, failure.as_deref(), now_ms, level) {
+                let replaced_routes = service.spec.machine.options.domains.clone();
+                let rolls_back = finish_update(service, failure.as_deref(), now_ms, level);
+                if rolls_back {
                     issue_token_if_enabled(service, had_token, token_generation, now_ms);
                     service.revision = revision;
                 }
                 self.index.index_domains(service, true);
+                if rolls_back {
+                    self.keep_access_rules(&key.0, &key.1, &replaced_routes);
+                }
             }
             ServiceStep::Scale { replicas } => (service.scaled_replicas, service.scaled_ms) = (*replicas, now_ms),
             ServiceStep::StartRun { due_ms, skipped } => start_run(service, *due_ms, *skipped, now_ms, level),

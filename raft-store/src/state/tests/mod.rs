@@ -1,6 +1,7 @@
 //! Tests of the state machine: one file for each kind of command, and one with random commands.
 
 mod access;
+mod access_rules;
 mod addresses;
 mod alerts;
 mod audit;

@@ -7,6 +7,7 @@ use super::State;
 use crate::limits::SAFE_DEFAULTS_LEVEL;
 
 mod apps;
+mod logins;
 mod machines;
 mod routes;
 
@@ -27,7 +28,8 @@ impl State {
         if self.has_safe_defaults() {
             return Vec::new();
         }
-        let mut impacts = [apps::impacts(self), machines::impacts(self), routes::impacts(self)].concat();
+        let mut impacts =
+            [apps::impacts(self), logins::impacts(self), machines::impacts(self), routes::impacts(self)].concat();
         impacts.sort();
         impacts
     }

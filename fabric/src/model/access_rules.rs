@@ -1,0 +1,196 @@
+//! Keeps access rules in force when a workload returns to an earlier spec or gives up a route. Pure.
+//!
+//! Routes are entries of a spec's `domains`. An access rule is an allow list, a password or forward authentication.
+
+use super::{Domain, MachineSpec, Publish, RouteOptions, has_path_prefix, host_matches};
+
+fn parse(entries: &[String]) -> Vec<Domain> {
+    entries.iter().filter_map(|text| Domain::parse(text)).collect()
+}
+
+/// `None` for a redirect, which reaches no machine.
+fn forwarding_options(route: &Domain) -> Option<RouteOptions> {
+    RouteOptions::parse(&route.options).ok().filter(|options| options.redirect.is_none())
+}
+
+fn is_protected(route: &Domain) -> bool {
+    forwarding_options(route).is_some_and(|options| options.access_rule().is_some())
+}
+
+fn is_public(route: &Domain) -> bool {
+    forwarding_options(route).is_some_and(|options| options.access_rule().is_none())
+}
+
+fn has_same_address(one: &Domain, other: &Domain) -> bool {
+    one.host == other.host && one.path == other.path
+}
+
+/// The route that the ingress selects. A host with its own routes does not use those of a wildcard.
+pub fn select_route<'a>(routes: &'a [Domain], host: &str, path: &str) -> Option<&'a Domain> {
+    let is_exact = routes.iter().any(|it| it.host == host);
+    let at_host = routes.iter().filter(|it| if is_exact { it.host == host } else { host_matches(&it.host, host) });
+    at_host.filter(|it| has_path_prefix(path, &it.path)).max_by_key(|it| it.path.len())
+}
+
+/// Replaces the rules of a route at `path`, and their exemptions, with the `current` ones. If there are none, the route
+/// keeps its own.
+fn with_current_rules(restored: &RouteOptions, current: &RouteOptions, path: &str) -> RouteOptions {
+    let mut options = restored.clone();
+    if current.access_rule().is_some() {
+        options.inherit_access(current);
+        let open = current.open_paths.iter().filter(|open| has_path_prefix(open, path));
+        options.open_paths = open.cloned().collect();
+        options.preflight = current.preflight;
+        options.allow_http = current.allow_http;
+    } else if restored.access_rule().is_none() {
+        // The domain may have a login, so an exemption that was removed does not return.
+        options.inherit_access(current);
+    }
+    options
+}
+
+/// The routes of an earlier spec, with the access rules that are in force now.
+pub struct RestoredRoutes {
+    pub entries: Vec<String>,
+    earlier: Vec<Domain>,
+}
+
+impl RestoredRoutes {
+    pub fn new(earlier_entries: &[String], current_entries: &[String]) -> Self {
+        let earlier = parse(earlier_entries);
+        let current = parse(current_entries);
+        let changed_entry = |text: &str| {
+            let route = Domain::parse(text)?;
+            let old = forwarding_options(&route)?;
+            let source = forwarding_options(select_route(&current, &route.host, &route.path)?)?;
+            let new = with_current_rules(&old, &source, &route.path);
+            (new != old).then(|| Domain { options: new.to_string(), ..route }.to_string())
+        };
+        // The port and the other options come from the wider route, since the earlier image serves that one.
+        let added_entry = |route: &Domain| {
+            let wider = select_route(&earlier, &route.host, &route.path).filter(|it| !has_same_address(it, route))?;
+            let source = forwarding_options(route)?;
+            let mut options = with_current_rules(&forwarding_options(wider)?, &source, &route.path);
+            options.strip_prefix &= source.strip_prefix;
+            options.no_slash_redirect &= options.strip_prefix;
+            Some(Domain { port: wider.port, options: options.to_string(), ..route.clone() }.to_string())
+        };
+        let mut entries: Vec<String> =
+            earlier_entries.iter().map(|text| changed_entry(text).unwrap_or_else(|| text.clone())).collect();
+        entries.extend(current.iter().filter(|route| is_protected(route)).filter_map(added_entry));
+        RestoredRoutes { entries, earlier }
+    }
+
+    /// Whether publishing this TCP port of the machine would bypass a rule, and did not in the earlier spec.
+    pub fn closes_port(&self, machine_port: u16) -> bool {
+        let protects = |route: &Domain| route.port.is_none_or(|port| port == machine_port) && is_protected(route);
+        parse(&self.entries).iter().any(protects) && !self.earlier.iter().any(protects)
+    }
+}
+
+impl MachineSpec {
+    /// Gives an earlier spec the access rules of the `current` routes, and closes the ports that would bypass them.
+    pub fn keep_access_rules(&mut self, current: &[String]) {
+        let restored = RestoredRoutes::new(&self.options.domains, current);
+        let stays_open = |port: &Publish| {
+            port.ip.is_some_and(|ip| ip.to_canonical().is_loopback()) || !restored.closes_port(port.machine_port)
+        };
+        self.publish.retain(stays_open);
+        self.options.publish_proxy.retain(stays_open);
+        self.options.no_dnat_tcp.retain(stays_open);
+        self.options.domains = restored.entries;
+    }
+}
+
+/// The routes that have an access rule.
+pub fn protected_routes(entries: &[String]) -> Vec<Domain> {
+    let mut routes = parse(entries);
+    routes.retain(is_protected);
+    routes
+}
+
+/// The route without an access rule that gets the requests of `dropped`, if it belongs to another workload. `own` has
+/// the routes that the workload of `dropped` keeps, and `others` those of the tenant's other workloads.
+pub fn public_successor(dropped: &Domain, own: &[String], others: &[Domain]) -> Option<Domain> {
+    let own = parse(own);
+    let all = [&own[..], others].concat();
+    let selected = select_route(&all, &dropped.host, &dropped.path)?;
+    let is_own = own.iter().any(|route| has_same_address(route, selected));
+    // The rules of all workloads on a route apply.
+    let is_open = others.iter().filter(|route| has_same_address(route, selected)).all(is_public);
+    (!is_own && is_open).then(|| selected.clone())
+}
+
+/// Orders workloads so that each is deleted after those whose public routes would take over its protected paths.
+pub fn deletion_order<T>(workloads: impl IntoIterator<Item = T>, routes_of: impl Fn(&T) -> Vec<String>) -> Vec<T> {
+    let mut remaining: Vec<T> = workloads.into_iter().collect();
+    let mut routes: Vec<Vec<String>> = remaining.iter().map(routes_of).collect();
+    let mut ordered = Vec::new();
+    while !remaining.is_empty() {
+        let is_safe = |at: &usize| {
+            protected_routes(&routes[*at]).iter().all(|dropped| {
+                let others = routes.iter().enumerate().filter(|(other, _)| other != at);
+                let others: Vec<Domain> = others.flat_map(|(_, entries)| parse(entries)).collect();
+                public_successor(dropped, &[], &others).is_none()
+            })
+        };
+        // Without a safe order, the ledger refuses the deletion and names the route.
+        let next = (0..routes.len()).find(is_safe).unwrap_or(0);
+        routes.remove(next);
+        ordered.push(remaining.remove(next));
+    }
+    ordered
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entries(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    fn restored(earlier: &[&str], current: &[&str]) -> Vec<String> {
+        RestoredRoutes::new(&entries(earlier), &entries(current)).entries
+    }
+
+    #[test]
+    fn rollback_keeps_added_and_changed_rules() {
+        let current = ["h=90 allow=10.0.0.0/8"];
+        assert_eq!(restored(&["h=80 sticky"], &current), ["h=80 sticky allow=10.0.0.0/8"]);
+        assert_eq!(restored(&["h allow=192.0.2.0/24"], &current), ["h allow=10.0.0.0/8"]);
+        assert_eq!(restored(&["h/api"], &current), ["h/api allow=10.0.0.0/8"]);
+        assert_eq!(restored(&["a.h.test"], &["*.h.test allow=10.0.0.0/8"]), ["a.h.test allow=10.0.0.0/8"]);
+        assert_eq!(restored(&["other", "h redirect=other"], &current), ["other", "h redirect=other"]);
+    }
+
+    #[test]
+    fn rollback_keeps_a_protected_path_below_a_restored_route() {
+        let current = ["h=90", "h/admin=90 allow=10.0.0.0/8", "h/public=90", "new allow=10.0.0.0/8"];
+        assert_eq!(restored(&["h=80"], &current), ["h=80", "h/admin=80 allow=10.0.0.0/8"]);
+        assert_eq!(restored(&current, &current), current);
+    }
+
+    #[test]
+    fn rollback_restores_a_removed_rule_but_no_removed_exemption() {
+        assert_eq!(restored(&["h allow=10.0.0.0/8"], &["h"]), ["h allow=10.0.0.0/8"]);
+        assert_eq!(restored(&["h open=/hooks"], &["h"]), ["h"]);
+        assert_eq!(restored(&["h"], &["h open=/hooks"]), ["h"]);
+    }
+
+    #[test]
+    fn rollback_closes_only_the_ports_that_bypass_a_kept_rule() {
+        let current = entries(&["h=80 allow=10.0.0.0/8"]);
+        let routes = RestoredRoutes::new(&entries(&["h=80"]), &current);
+        assert!(routes.closes_port(80) && !routes.closes_port(22));
+        assert!(!RestoredRoutes::new(&current, &current).closes_port(80));
+    }
+
+    #[test]
+    fn public_routes_are_deleted_before_the_protected_paths_below_them() {
+        let admin = entries(&["status", "h/admin allow=10.0.0.0/8"]);
+        let web = entries(&["h", "h/metrics allow=10.0.0.0/8"]);
+        let ordered = deletion_order([admin.clone(), Vec::new(), web.clone()], Vec::clone);
+        assert_eq!(ordered, [Vec::new(), web, admin]);
+    }
+}
