@@ -145,8 +145,7 @@ pub(crate) fn collect(
         false => "",
     };
     if files::find(layout.project, IGNORE_FILE).is_some() && files::find(&root, IGNORE_FILE).is_none() {
-        let directory = files::relative(layout.project, &root);
-        notes.push(format!("{IGNORE_FILE} has no effect: it must be in the assets directory {directory}"));
+        return Err(Error::MisplacedIgnoreFile(files::relative(layout.project, &root)));
     }
     let out = layout.out.canonicalize().map_err(read_error(layout.out))?;
     let named_files = std::iter::once(layout.wrangler_file).chain(layout.secrets_file);

@@ -34,6 +34,17 @@ pub enum Error {
     NoModuleRule(String),
     #[error("the build output is for environment {built:?}, not {selected:?}; build with CLOUDFLARE_ENV={selected}")]
     OtherEnvironment { built: String, selected: String },
+    #[error("the build output is for environment {0:?}; pass --wrangler-env {0}, or build without CLOUDFLARE_ENV")]
+    UnselectedEnvironment(String),
+    #[error("the build output lacks the settings of environment {0:?}; build with CLOUDFLARE_ENV={0}")]
+    IgnoredEnvironment(String),
+    #[error(
+        "the wrangler file has no environment {0:?}, so the app would share the top-level stores; add env.{0}, or \
+         deploy a separate app with --wrangler-env '' --name NAME"
+    )]
+    UndefinedEnvironment(String),
+    #[error(".assetsignore has no effect beside the wrangler file; move it to the assets directory {0}")]
+    MisplacedIgnoreFile(String),
     #[error("the project's packages are not installed; run: npm install")]
     NotInstalled,
     #[error("esbuild or wrangler is required to bundle {0}; run: npm install --save-dev esbuild")]

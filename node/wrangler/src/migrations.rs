@@ -39,6 +39,11 @@ impl Database {
         }
     }
 
+    /// Whether the wrangler file names a directory that does not exist.
+    pub(crate) fn is_missing(&self) -> bool {
+        self.is_directory_configured && !self.directory.is_dir()
+    }
+
     /// The names of the migrations, in the order in which they apply.
     pub(crate) fn names(&self, notes: &mut Vec<String>) -> Result<Vec<String>> {
         if !self.directory.is_dir() {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use smartnode_platform::program::Program;
 use smartnode_platform::worker::{Binding, MANIFEST_FILE, Manifest, Module};
@@ -34,6 +34,8 @@ pub struct Build {
     pub publishes_project: bool,
     /// The names in `secrets.required`, and those that bindings need.
     pub required_secrets: Vec<String>,
+    /// A `migrations_dir` that does not exist.
+    pub missing_migrations: Option<PathBuf>,
     /// Defaults for `app dev`, from `localConnectionString`. They are never deployed.
     pub local_secrets: BTreeMap<String, String>,
     /// One-line messages about settings and files that were left out.
@@ -82,6 +84,7 @@ impl Build {
         for (name, database) in &config.databases {
             manifest.bindings.insert(name.clone(), database.binding(&mut blobs, &mut notes)?);
         }
+        let missing_migrations = config.databases.values().find(|it| it.is_missing()).map(|it| it.directory.clone());
         manifest.is_service_worker = modules.is_service_worker();
         for module in modules.data.keys().filter(|_| manifest.is_service_worker) {
             // The global name by which a bundled service worker refers to a file that it imported.
@@ -110,6 +113,7 @@ impl Build {
             routes,
             publishes_project,
             required_secrets,
+            missing_migrations,
             local_secrets,
             notes,
             unsupported,

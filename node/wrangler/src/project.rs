@@ -26,6 +26,8 @@ const CONFIG_BYTES_MAX: u64 = 1 << 20;
 const REDIRECT_FILE: &str = ".wrangler/deploy/config.json";
 /// Directories that build tools write to.
 const OUTPUT_DIRECTORIES: [&str; 5] = ["build", "coverage", "dist", "out", "target"];
+/// Every Pages project has these, also if its wrangler file does not define them.
+const PAGES_ENVIRONMENTS: [&str; 2] = ["preview", "production"];
 /// Stands in for the script of a static site, since every app has a main module.
 const STATIC_MAIN: &str = "export default { fetch: () => new Response(null, { status: 404 }) };\n";
 
@@ -82,6 +84,13 @@ fn modified(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
 }
 
+fn check_assets(config: &Config) -> Result<()> {
+    match &config.assets_directory {
+        Some(path) if !path.is_dir() => Err(Error::Missing { what: "the assets directory", path: path.clone() }),
+        _ => Ok(()),
+    }
+}
+
 impl Project {
     /// Reads the wrangler file in a directory, or the one that `path` names. If `path` is a script, it replaces the
     /// main module of its project. `None` if there is no wrangler file.
@@ -136,6 +145,21 @@ impl Project {
     pub fn unsupported(&self) -> Vec<Unsupported> {
         let is_needed = |it: &&Unsupported| !(it.is_binding() && self.omitted_bindings.contains(&it.name));
         self.config.unsupported.iter().filter(is_needed).cloned().collect()
+    }
+
+    /// Refuses an environment that the file does not define. Its app would have another name, but the top-level ids of
+    /// all stores. Local commands accept it, since it also selects a file such as `.dev.vars.staging`.
+    pub fn check_environment(&self) -> Result<()> {
+        let Some(name) = &self.config.undefined_environment else { return Ok(()) };
+        if self.config.is_pages && PAGES_ENVIRONMENTS.contains(&name.as_str()) {
+            return Ok(());
+        }
+        Err(Error::UndefinedEnvironment(name.clone()))
+    }
+
+    /// Refuses a missing assets directory, which [`Project::describe`] tolerates for local commands.
+    pub fn check_assets(&self) -> Result<()> {
+        check_assets(&self.config)
     }
 
     /// Leaves bindings out of the build, also if only a framework's output declares them.
@@ -213,9 +237,14 @@ impl Project {
         }
         let document = read_document(&self.folder, &file)?;
         let environment = document.root().get("targetEnvironment")?.text()?.filter(|name| !name.is_empty());
+        // Some frameworks copy all environments instead of applying one.
+        let copied = match self.environment.as_deref() {
+            Some(name) if environment.is_none() && document.root().get("env")?.get(name)?.is_present() => Some(name),
+            _ => None,
+        };
         let mut config = match self.uses_production {
             true => Config::read_production(&document, &file)?,
-            false => Config::read(&document, &file, None)?,
+            false => Config::read(&document, &file, copied)?,
         };
         // The user can only act on notes about their own file. Generators also copy migration paths unchanged.
         config.notes.clone_from(&self.config.notes);
@@ -226,18 +255,20 @@ impl Project {
         Ok(Some(Generated { config, environment: environment.map(str::to_owned), source }))
     }
 
-    /// Checks that a framework used the selected file and environment. Its build script may select others.
+    /// Checks that a framework used the selected file and environment. Its build script may select another file.
     fn accept(&self, Generated { mut config, environment, source }: Generated) -> Result<Config> {
         match (environment, self.environment.clone()) {
             (Some(built), Some(selected)) if built != selected => {
                 return Err(Error::OtherEnvironment { built, selected });
             }
-            (Some(built), None) => {
-                config.notes.push(format!("the build output has the settings of environment {built:?}"));
+            (Some(built), None) if !(self.uses_production && built == "production") => {
+                return Err(Error::UnselectedEnvironment(built));
             }
             // Some frameworks do not record the environment, but it is part of the name.
-            (None, Some(selected)) if config.name != self.config.name => {
-                config.notes.push(format!("the build output lacks the settings of environment {selected:?}"));
+            (None, Some(selected))
+                if config.name != self.config.name && self.config.undefined_environment.is_none() =>
+            {
+                return Err(Error::IgnoredEnvironment(selected));
             }
             _ => {}
         }
@@ -352,9 +383,7 @@ impl Project {
             modules.program = Program { modules: [(main.clone(), STATIC_MAIN.to_owned())].into(), main, map: None };
         }
         config.notes.append(&mut notes);
-        if let Some(path) = config.assets_directory.take_if(|directory| !directory.is_dir()) {
-            return Err(Error::Missing { what: "the assets directory", path });
-        }
+        check_assets(&config)?;
         self.assemble(config, modules, out_dir)
     }
 

@@ -83,6 +83,29 @@ fn project_does_not_replace_an_app_with_its_directorys_name(cluster: &Cluster) {
     assert!(inspect(cluster, "api")["version"] == 1 && inspect(cluster, "chat")["port"] == 8092);
 }
 
+fn update_has_all_that_its_file_declares(cluster: &Cluster) {
+    let update = |toml: &str, flags: &str| {
+        deploy(cluster, &write_project(cluster, "api", &format!("name = 'chat'\n{toml}"), PLAIN), flags)
+    };
+    let bucket = "r2_buckets = [{ binding = 'FILES', bucket_name = 'files' }]";
+    for (toml, flags, cause) in [
+        ("", "--wrangler-env staging", "has no environment"),
+        ("ai.binding = 'AI'", "", "--without-binding AI"),
+        (bucket, "", "would lack env.FILES"),
+        ("d1_databases = [{ binding = 'DB' }]", "", "would lack env.DB"),
+        ("d1_databases = [{ binding = 'DB', migrations_dir = 'sql' }]", "--db", "--skip-migrations"),
+        ("secrets.required = ['KEY']", "", "secrets are not set: KEY"),
+        ("triggers.crons = ['0 3 L * *']", "", "cannot run"),
+        ("assets.directory = 'public'", "", "the assets directory"),
+    ] {
+        update(toml, flags).expect(1, &[cause]);
+    }
+    cluster.run(&format!("app deploy {} --name chat", cluster.path("plain.js").display())).expect(1, &["would lose"]);
+    assert_eq!(inspect(cluster, "chat")["version"], 1);
+    update(&format!("{bucket}\nsecrets.required = ['KEY']"), "--engine quickjs -e KEY=a").ok();
+    update("secrets.required = ['KEY']", "").ok();
+}
+
 /// Waits for a response of [`COUNTER`] with this secret, and returns its count.
 fn count_with(cluster: &Cluster, secret: &str) -> u64 {
     let url = format!("http://{}:8093/", cluster.lab.host(0).address);
@@ -180,6 +203,7 @@ fn deployments_are_complete_or_refused() {
     new_app_keeps_its_bindings_without_workerd(&cluster);
     deployer_updates_schedules_but_adds_none(&cluster);
     project_does_not_replace_an_app_with_its_directorys_name(&cluster);
+    update_has_all_that_its_file_declares(&cluster);
     wrangler::install_engine(&cluster);
     let project = private_worker_starts_with_its_secrets(&cluster);
     renamed_class_keeps_its_data_in_a_new_app(&cluster, &project);

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use fabric::model::{Domain, Name, Schedule};
+use fabric::model::{Domain, Name};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     APP_AUTOMATIC_PORT, APP_MANIFEST_BYTES_MAX, App, AppEngine, AppInstances, AppLimits, AppSettings, AppWorker,
@@ -19,7 +19,7 @@ use super::errors::app_error;
 use super::version::{Builder, Version};
 use super::view::{get_app, get_app_with_urls};
 use super::workerd::Scratch;
-use super::{choice, db, secrets, source};
+use super::{choice, db, declared, secrets, source};
 use crate::output;
 use crate::session::Session;
 use crate::site::deployments::Rollout;
@@ -84,7 +84,10 @@ impl Target {
 /// Reads the wrangler file, and finds the app.
 async fn find_project(session: &mut Session, args: &DeployArgs) -> Result<(Option<Project>, Target)> {
     let error = match Project::find(&args.source.folder, args.source.wrangler_env.as_deref()) {
-        Ok(project) => return Target::find(session, args, project.as_ref()).await.map(|target| (project, target)),
+        Ok(project) => {
+            project.iter().try_for_each(Project::check_environment).map_err(app_error)?;
+            return Target::find(session, args, project.as_ref()).await.map(|target| (project, target));
+        }
         Err(error) => app_error(error),
     };
     // An app that was deployed while the file was ignored can still be updated.
@@ -180,16 +183,6 @@ pub(super) fn settings(
     }
 }
 
-/// The cron triggers that can run. Warns about the others.
-fn usable_crons(session: &Session, build: &Build, has_handler: bool) -> Vec<String> {
-    let is_usable = |cron: &&String| {
-        let problem = cron.parse::<Schedule>().err().map(|error| error.to_string());
-        let problem = problem.or_else(|| (!has_handler).then(|| "the app has no `scheduled` handler".to_owned()));
-        problem.map(|problem| session.info(&format!("warning: cron trigger {cron:?} is ignored: {problem}"))).is_none()
-    };
-    build.crons.iter().filter(is_usable).cloned().collect()
-}
-
 /// The request for a version, without its files and secrets.
 fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version: &Version) -> Result<PutApp> {
     let Version { program, build, engine } = version;
@@ -199,7 +192,8 @@ fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version:
             return Err(CliError::new(Exit::Failed, "the app's variables and file names exceed the limit of 8 MiB")
                 .hint("list unneeded assets in .assetsignore"));
         }
-        let crons = usable_crons(session, build, program.modules.values().any(|source| source.contains("scheduled")));
+        let has_handler = program.modules.values().any(|source| source.contains("scheduled"));
+        let crons = declared::usable_crons(&build.crons, has_handler, !args.schedules.is_empty())?;
         Ok(AppWorker { project: build.name.clone(), manifest, files: Vec::new(), crons })
     };
     Ok(PutApp {
@@ -255,17 +249,6 @@ async fn check_sites(session: &mut Session, rollout: &Rollout, name: &str, build
     })
 }
 
-fn report_notes(session: &Session, request: &PutApp, Target { name, app }: &Target, build: &Build, staged: &[String]) {
-    build.notes.iter().for_each(|note| session.info(note));
-    let is_set = |key: &String| {
-        let mut stored = app.iter().flat_map(|app| app.secrets.iter().chain(&app.variables)).chain(staged);
-        stored.any(|it| it == key) || request.settings.env.contains_key(key) || request.secrets.contains_key(key)
-    };
-    for key in build.required_secrets.iter().filter(|key| !is_set(key)) {
-        session.info(&format!("warning: secret {key} is not set; run `smartnode app secrets set {name} {key}`"));
-    }
-}
-
 /// Applies new migrations in the running instance, so that a failing one does not interrupt the app.
 async fn migrate(session: &mut Session, app: &App, request: &PutApp, build: &Build, out: &Path) -> Result<()> {
     let has_migrations =
@@ -303,9 +286,8 @@ pub(crate) async fn run(session: &mut Session, mut args: DeployArgs) -> Result<(
     super::rights::check(session, &args, (name, app), &secrets, None).await?;
     let sites = PutSiteDeployment { shared_kv: args.shared_kv, ..args.sites.request() };
     let rollout = Rollout::check(session, (SiteDeploymentKind::App, name), sites).await?;
-    if project.is_none() && app.is_some_and(|app| app.project.is_some()) {
-        session
-            .info("warning: there is no wrangler file, so this version lacks the app's earlier variables and bindings");
+    if project.is_none() && args.engine.is_none() {
+        app.map_or(Ok(()), declared::check_without_project)?;
     }
     let out = Scratch::within(&std::env::temp_dir())?;
     let builder = Builder { session, args: &args, name, app, project, secrets: &secrets, staged: &staged, out: &out.0 };
@@ -319,7 +301,7 @@ pub(crate) async fn run(session: &mut Session, mut args: DeployArgs) -> Result<(
     adapt_to_old_node(session, name, &mut request).await?;
     if let Some(build) = &version.build {
         check_sites(session, &rollout, name, build).await?;
-        report_notes(session, &request, &target, build, &staged);
+        build.notes.iter().for_each(|note| session.info(note));
         // A checkout has only committed files, and its follower cannot respond.
         if !args.from_source && isolation.is_none() {
             confirm_assets(session, build)?;

@@ -8,6 +8,7 @@ mod choice;
 mod cron;
 mod data_files;
 mod db;
+mod declared;
 mod deploy;
 mod dev;
 mod engine;

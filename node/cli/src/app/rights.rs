@@ -49,10 +49,10 @@ pub(super) async fn check(
     }
 }
 
-/// The cron triggers that a deployment would not ignore.
+/// The cron triggers that can run.
 fn usable_crons(build: &Build) -> Vec<String> {
     let has_handler = build.program.modules.values().any(|source| source.contains("scheduled"));
-    build.crons.iter().filter(|cron| has_handler && cron.parse::<fabric::model::Schedule>().is_ok()).cloned().collect()
+    build.crons.iter().filter(|cron| super::declared::cron_problem(cron, has_handler).is_none()).cloned().collect()
 }
 
 /// Checks that the caller may install workerd.

@@ -1,7 +1,6 @@
 //! Builds and test-starts the version that `app deploy` uploads.
 //!
-//! A new app is refused unless its engine serves all its bindings. An app that smartnode 0.4 could have deployed gets a
-//! warning instead, so that it can still be updated.
+//! A version is refused unless it has all that its project declares, or a flag leaves that out.
 #![expect(clippy::disallowed_methods, reason = "reads the user's files, which no seam covers")]
 
 use std::collections::BTreeMap;
@@ -19,11 +18,11 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_wrangler::{Build, Error, Project, Unsupported};
 
 use super::args::{DeployArgs, Engine};
-use super::choice;
 use super::errors::{app_error, build_error, program_error, start_error, unsupported_error, workerd_error};
 use super::installed::{self, Package};
 use super::process::{app_folder, dev_settings};
 use super::workerd::{self, Release};
+use super::{choice, declared};
 use crate::session::Session;
 use crate::upload::upload;
 
@@ -69,6 +68,23 @@ fn cached_binary(engines: &AppEngines) -> Option<PathBuf> {
     Release::pinned(&engines.architecture).ok()?.of_binary(&active.version).cached()
 }
 
+fn refuse_unsupported(unsupported: &[Unsupported]) -> Result<()> {
+    if unsupported.is_empty() { Ok(()) } else { Err(unsupported_error(unsupported)) }
+}
+
+/// Whether another engine would deploy other files than the user expects, such as a failed command's earlier output.
+fn rules_out_fallback(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::CommandFailed { .. }
+            | Error::CommandForbidden { .. }
+            | Error::OtherEnvironment { .. }
+            | Error::UnselectedEnvironment(_)
+            | Error::IgnoredEnvironment(_)
+            | Error::MisplacedIgnoreFile(_)
+    )
+}
+
 impl Builder<'_> {
     pub(crate) async fn run(mut self) -> Result<Version> {
         let uses_production = self.uses_production().await?;
@@ -83,10 +99,6 @@ impl Builder<'_> {
             None => return Err(CliError::new(Exit::Usage, "--without-binding requires a wrangler file")),
         }
         let engine = choice::engine(self.args.engine, self.app, self.project.is_some());
-        let running = self.app.and_then(|app| app.engine.as_deref()).filter(|it| ["deno", "bun"].contains(it));
-        if let Some(running) = running.filter(|_| self.args.engine.is_none()) {
-            self.warn(&format!("the app moves from {running} to QuickJS; to stay, pass --engine {running}"));
-        }
         if matches!(engine, Engine::Deno | Engine::Bun) {
             return self.with_uploaded_engine(engine, &format!("{} does not support it", engine.name())).await;
         }
@@ -192,19 +204,25 @@ impl Builder<'_> {
         Ok(version)
     }
 
+    fn describe(&self, project: &Project) -> smartnode_wrangler::Result<Build> {
+        project.check_assets()?;
+        project.describe(self.out)
+    }
+
     async fn on_quickjs(&self) -> Result<Version> {
         let started = self.start_on_quickjs().await;
         let mut build = match &self.project {
-            Some(project) => project.describe(self.out),
+            Some(project) => self.describe(project),
             None => {
                 Build::without_config(&self.args.source.folder, started.as_ref().map_err(Clone::clone)?, true, self.out)
             }
         }
         .map_err(app_error)?;
-        self.select_migrations(&mut build);
+        self.select_migrations(&mut build)?;
         if let (Some(project), true, Err(_)) = (&self.project, build.manifest.is_static, &started) {
             let mut build = project.build(self.out).map_err(app_error)?;
-            self.select_migrations(&mut build);
+            self.select_migrations(&mut build)?;
+            refuse_unsupported(&build.unsupported)?;
             return Ok(Version { program: build.program.clone(), build: Some(build), engine: named(Engine::Quickjs) });
         }
         let suggest = |error: CliError| match error.hint {
@@ -213,64 +231,59 @@ impl Builder<'_> {
         };
         let program = started.map_err(suggest)?;
         build.manifest.is_static = false;
-        self.warn_unsupported(&build.unsupported);
-        let removed = choice::remove_workerd_bindings(&mut build.manifest);
-        if !removed.is_empty() {
-            self.warn(&format!("QuickJS lacks {}; deploy with --engine workerd", removed.join(", ")));
-        }
+        refuse_unsupported(&build.unsupported)?;
+        let unused_secrets: Vec<String> = build.manifest.hyperdrive_secrets().collect();
+        build.required_secrets.retain(|name| !unused_secrets.contains(name));
+        self.accept_removal(&choice::remove_workerd_bindings(&mut build.manifest), "--engine workerd")?;
         // A database would reduce a running app to one instance.
         if !self.args.db && (self.has_many() || self.app.is_some_and(|app| app.volume.is_none())) {
             let removed = choice::remove_bindings(&mut build.manifest, &|it| matches!(it, Binding::D1 { .. }));
-            if !removed.is_empty() {
-                self.warn(&format!("the app lacks {}; --db adds databases, with one instance", removed.join(", ")));
-            }
+            self.accept_removal(&removed, "--db, with one instance")?;
         }
+        self.require_secrets(&build)?;
         // The description has no code, and the schedules depend on its handlers.
         build.program = program.clone();
         self.check_rights(&build).await?;
         Ok(Version { program, build: Some(build), engine: named(Engine::Quickjs) })
     }
 
-    fn select_migrations(&self, build: &mut Build) {
+    /// Only `--engine quickjs` deploys a project without the bindings that it would lack there.
+    fn accept_removal(&self, removed: &[String], remedy: &str) -> Result<()> {
+        if removed.is_empty() {
+            return Ok(());
+        }
+        if self.args.engine != Some(Engine::Quickjs) {
+            return Err(declared::unserved_on_quickjs(removed, remedy));
+        }
+        self.warn(&format!("the app lacks {}; to add them, pass {remedy}", removed.join(", ")));
+        Ok(())
+    }
+
+    fn select_migrations(&self, build: &mut Build) -> Result<()> {
         if self.args.skip_migrations {
             build.manifest.remove_migrations();
+        } else if let Some(directory) = &build.missing_migrations {
+            return Err(declared::missing_migrations(directory));
         }
+        Ok(())
     }
 
     async fn check_rights(&self, build: &Build) -> Result<()> {
         super::rights::check(self.session, self.args, (self.name, self.app), self.secrets, Some(build)).await
     }
 
-    fn warn_unsupported(&self, unsupported: &[Unsupported]) {
-        for binding in unsupported {
-            self.warn(&format!("{binding} is not supported; code that uses it will fail"));
-        }
-    }
-
-    async fn refuse_unsupported(&self, unsupported: &[Unsupported]) -> Result<()> {
-        if unsupported.is_empty() {
-            return Ok(());
-        }
-        if let Some(app) = self.app
-            && (choice::is_plain(app) || self.start_on_quickjs().await.is_ok())
-        {
-            return Ok(());
-        }
-        Err(unsupported_error(unsupported))
-    }
-
-    /// Refuses a new app whose Hyperdrive binding would be null. A deployed app gets a warning for the missing secret.
-    fn require_connection_strings(&self, build: &Build) -> Result<()> {
+    fn require_secrets(&self, build: &Build) -> Result<()> {
+        let is_stored = |name: &String| {
+            let has_variable = |app: &App| app.variables.contains(name) && !self.args.remove_env.contains(name);
+            self.app.is_some_and(|app| app.secrets.contains(name) || has_variable(app))
+        };
         let is_set = |name: &String| {
-            self.secrets.contains_key(name)
+            is_stored(name)
+                || self.secrets.contains_key(name)
                 || self.staged.contains(name)
                 || self.args.source.environment.iter().any(|(key, _)| key == name)
         };
-        let missing = build.manifest.hyperdrive_secrets().find(|name| self.app.is_none() && !is_set(name));
-        let Some(secret) = missing else { return Ok(()) };
-        let cause = format!("Hyperdrive needs a connection string in the secret {secret}; nothing was deployed");
-        let hint = format!("pass --secrets-file with the line {secret}=postgres://USER:PASSWORD@HOST/DATABASE");
-        Err(CliError::new(Exit::Failed, cause).hint(hint))
+        declared::check_secrets(self.name, &build.required_secrets, is_set)
     }
 
     /// Nodes of version 0.5 accept any binding, and then fail to start the app. So this plans an empty deployment with
@@ -291,25 +304,22 @@ impl Builder<'_> {
     async fn on_workerd(&self, engines: &AppEngines) -> Result<Version> {
         let built = match &self.project {
             Some(project) => {
-                self.refuse_unsupported(&project.unsupported()).await?;
+                refuse_unsupported(&project.unsupported())?;
                 project.build(self.out)
             }
             None => Build::without_config(&self.args.source.folder, &self.load()?, self.has_database(), self.out),
         };
         let mut build = match built {
             Ok(build) => build,
-            // The command's earlier output would be deployed in place of the current sources.
-            Err(error @ (Error::CommandFailed { .. } | Error::CommandForbidden { .. })) => {
-                return Err(app_error(error));
-            }
+            Err(error) if rules_out_fallback(&error) => return Err(app_error(error)),
             Err(error) => return self.fall_back(build_error(error)).await,
         };
-        self.select_migrations(&mut build);
+        self.select_migrations(&mut build)?;
         if build.manifest.bindings.values().any(Binding::is_new_in_0_6) && self.has_old_nodes().await? {
             build.reject_bindings(Binding::is_new_in_0_6, "requires smartnode 0.6 on every node");
         }
-        self.refuse_unsupported(&build.unsupported).await?;
-        self.require_connection_strings(&build)?;
+        refuse_unsupported(&build.unsupported)?;
+        self.require_secrets(&build)?;
         self.check_rights(&build).await?;
         let (dry_run, mut engine) = (self.session.global.dry_run, named(Engine::Workerd));
         if !build.manifest.is_static {
@@ -342,7 +352,6 @@ impl Builder<'_> {
                 engine = named(Engine::Quickjs);
             }
         }
-        self.warn_unsupported(&build.unsupported);
         Ok(Version { program: build.program.clone(), build: Some(build), engine })
     }
 
@@ -352,7 +361,7 @@ impl Builder<'_> {
             return Err(error);
         }
         if let Some(project) = self.project.as_ref().filter(|_| self.app.is_none()) {
-            let Ok(build) = project.describe(self.out) else { return Err(error) };
+            let Ok(build) = self.describe(project) else { return Err(error) };
             // This host's workerd ignores the wrangler file.
             let lacks =
                 |it: &Binding| self.args.engine.is_some() || (self.has_many() && matches!(it, Binding::D1 { .. }));
@@ -417,9 +426,7 @@ impl Builder<'_> {
             self.warn(&format!("the test start failed, possibly for lack of a secret (see --secrets-file): {error}"));
         }
         checked.apply(&mut build.program, &mut build.manifest);
-        if !checked.has_scheduled && !std::mem::take(&mut build.crons).is_empty() {
-            self.warn("the cron triggers are ignored, because the app has no `scheduled` handler");
-        }
+        build.crons = declared::usable_crons(&build.crons, checked.has_scheduled, !self.args.schedules.is_empty())?;
         Ok(())
     }
 }

@@ -80,6 +80,8 @@ pub(crate) struct Config {
     pub(crate) is_pages: bool,
     /// A Pages project has `env.production`, but no environment is selected.
     pub(crate) has_unused_production: bool,
+    /// The selected environment, if the file defines none.
+    pub(crate) undefined_environment: Option<String>,
     /// The directory of Pages Functions, if they are the script and wrangler is installed to compile them.
     pub(crate) functions: Option<PathBuf>,
     pub(crate) is_private: bool,
@@ -160,6 +162,7 @@ impl Config {
         };
         if let (Some(environment), None) = (environment, &scope.environment) {
             config.notes.push(format!("{file} has no environment {environment:?}; using the top-level settings"));
+            config.undefined_environment = Some(environment.to_owned());
         }
         for trigger in scope.inherited("triggers")?.get("crons")?.texts()? {
             let schedule = crons::schedule(&trigger);

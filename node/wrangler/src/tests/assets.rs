@@ -72,7 +72,9 @@ fn links_are_followed_only_to_published_files() {
 fn missing_and_oversized_assets_are_errors() {
     let fixture = Fixture::with_toml("assets.directory = 'public'", &[]);
     assert!(fixture.error().starts_with("the assets directory "));
-    let described = Project::find(&fixture.path(""), None).unwrap().unwrap().describe(&fixture.out()).unwrap();
+    let project = Project::find(&fixture.path(""), None).unwrap().unwrap();
+    assert_eq!(project.check_assets().unwrap_err().to_string(), fixture.error());
+    let described = project.describe(&fixture.out()).unwrap();
     assert_eq!(described.notes, ["the assets directory public does not exist"]);
     fixture.write_sparse("public/film.mp4", 26 << 20);
     assert!(fixture.error().ends_with("public/film.mp4 exceeds the limit of 25 MiB"));
@@ -135,9 +137,9 @@ fn empty_directory_setting_does_not_publish_the_project() {
 }
 
 #[test]
-fn ignore_file_is_applied_or_reported() {
+fn ignore_file_is_applied_or_refused() {
     let fixture = Fixture::with_toml("assets.directory = 'public'", &[("public/a", ""), (".assetsignore", "a")]);
-    assert_eq!(fixture.build().notes, [".assetsignore has no effect: it must be in the assets directory public"]);
+    assert!(fixture.error().ends_with("move it to the assets directory public"));
     fixture.write("public/.AssetsIgnore", b"a");
     fixture.write("public/_HEADERS", b"# a\r/*\r  X: y");
     let build = fixture.build();

@@ -156,8 +156,10 @@ fn output_for_other_settings_is_refused_or_reported() {
     let live = r#""targetEnvironment": "live""#;
     assert_eq!(notes(Some("live"), live).unwrap(), "");
     assert!(notes(Some("test"), live).unwrap_err().ends_with("build with CLOUDFLARE_ENV=test"));
-    assert!(notes(None, live).unwrap().ends_with(r#"has the settings of environment "live""#));
-    assert!(notes(Some("test"), "").unwrap().ends_with(r#"lacks the settings of environment "test""#));
+    assert!(notes(None, live).unwrap_err().contains("pass --wrangler-env live"));
+    assert!(notes(Some("test"), "").unwrap_err().contains(r#"lacks the settings of environment "test""#));
+    assert_eq!(notes(Some("test"), r#""env": {"test": {"vars": {"STAGE": "test"}}}"#).unwrap(), "");
+    assert_eq!(fixture.build_for(Some("test")).unwrap().manifest.vars["STAGE"], "test");
     assert!(notes(None, r#""userConfigPath": "/a/b.toml""#).unwrap().ends_with("b.toml, not those of wrangler.toml"));
 }
 

@@ -277,3 +277,30 @@ fn local_connection_string_stays_out_of_the_manifest() {
     assert_eq!(build.required_secrets, ["HYPERDRIVE_PG_URL"]);
     assert_eq!(build.local_secrets["HYPERDRIVE_PG_URL"], "postgres://a:hunter2@db/shop");
 }
+
+#[test]
+fn undefined_environment_can_be_built_but_not_deployed() {
+    let check = |toml: &str, environment| {
+        let fixture = Fixture::with_toml(toml, &[("public/index.html", "")]);
+        let project = Project::find(&fixture.path(""), environment).unwrap().unwrap();
+        project.describe(&fixture.out()).unwrap();
+        project.check_environment().map_err(|error| error.to_string())
+    };
+    let pages = "pages_build_output_dir = 'public'";
+    for (toml, environment) in [("", "staging"), ("", "production"), (pages, "staging")] {
+        assert!(check(toml, Some(environment)).unwrap_err().contains("would share the top-level stores"));
+    }
+    for (toml, environment) in [("", None), ("", Some("")), ("[env.live]", Some("live")), (pages, Some("preview"))] {
+        assert_eq!(check(toml, environment), Ok(()), "{toml}");
+    }
+}
+
+#[test]
+fn only_a_named_migrations_directory_can_be_missing() {
+    let missing = |settings: &str, files: &[(&str, &str)]| {
+        Fixture::with_toml(&format!("[[d1_databases]]\nbinding = 'A'\n{settings}"), files).build().missing_migrations
+    };
+    assert_eq!(missing("", &[]), None);
+    assert_eq!(missing("migrations_dir = 'sql'", &[("sql/1.sql", "")]), None);
+    assert!(missing("migrations_dir = 'sql'", &[]).unwrap().ends_with("sql"));
+}
