@@ -43,6 +43,10 @@ fn up_keeps_rotated_secrets_and_snapshots_volumes() {
     let restore = "smartnode snapshot restore shop-data-before-v1 --group";
     up("--snapshot").expect(0, &["of shop-data, shop-wal created", restore]);
     up("--snapshot --token-file token").expect(4, &["failed to snapshot project shop"]);
+    up("--token-file token").expect(0, &["shop-db unchanged"]);
+    write("word", "new");
+    up("--token-file token").expect(4, &["secret"]);
+    assert_eq!(secret(), "one");
     run("exec db dd count=0 of=/wal/later");
 
     rotate("two");

@@ -110,7 +110,7 @@ fn tenants_use_named_targets_within_their_roles() {
     let misplaced = json!({ "name": "a", "services": { "db": { "image": IMAGE, "x-protect": { "copies": 1 } } } });
     fs::write(&file, misplaced.to_string()).unwrap();
     as_role("member", &format!("up --dry-run --file {}", file.display()))
-        .expect(0, &["services.db.x-protect: ignored"]);
+        .expect(2, &["services.db.x-protect: misplaced"]);
     let up = write_project(&cluster, Some(json!({ "backup": "private" })));
     as_role("member", &up).expect(3, &["backup target private not found"]);
     assert_eq!(cluster.run("volume list -o json").ok().json()["items"], json!([]));

@@ -65,6 +65,9 @@ fn a_read_only_folder_follows_versions_and_survives_its_node() {
         run(&cluster, 0, "usage -o csv").ok().stdout.contains(",shop-site(folder),disk,")
     });
 
+    fs::rename(cluster.path("shop/site"), cluster.path("moved")).unwrap();
+    run(&cluster, 0, UP).expect(2, &["does not exist on this host"]);
+    fs::rename(cluster.path("moved"), cluster.path("shop/site")).unwrap();
     write(&cluster, "site/page", "one");
     run(&cluster, 0, UP).expect(0, &["shop-web unchanged"]);
     write(&cluster, "site/page", "two");

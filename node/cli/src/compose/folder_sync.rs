@@ -225,8 +225,8 @@ async fn upload_content(
 ) -> Result<Option<ProjectFolder>> {
     let folder = &planned.path;
     if LocalFiles.kind_of(folder) != Some(FileKind::Folder) {
-        session.info(&format!("warning: {folder} does not exist on this host, so its deployed files stay"));
-        return Ok(None);
+        let message = format!("read-only directory {folder} does not exist on this host; nothing was changed");
+        return Err(CliError::new(Exit::Usage, message).hint("build or check out the directory, and retry"));
     }
     let bytes = FolderScan::size(folder).map_err(|error| scan_error(folder, &error))?;
     if bytes > planned.size_bytes {

@@ -124,9 +124,10 @@ impl ServiceContext<'_> {
         FolderStorage::parse(self.service, &format!("services.{}", self.key), diagnostics);
         for mount in self.service.items("volumes") {
             if let Some(option) = mount.text_of(UNKNOWN_OPTION_KEY) {
-                let effect = if mount.is_true("read_only") { "" } else { ", so the mount is writable" };
-                let message = format!("unknown mount option {option:?} is ignored{effect}; expected ro, rw or nocopy");
-                diagnostics.push(Diagnostic::at(Level::Warning, &mount.location, self.key_path("volumes"), message));
+                // The option may be a misspelling of `ro`.
+                let level = if mount.is_true("read_only") { Level::Warning } else { Level::Refused };
+                let message = format!("unknown mount option {option:?}; expected ro, rw or nocopy");
+                diagnostics.push(Diagnostic::at(level, &mount.location, self.key_path("volumes"), message));
             }
             self.add_mount(mount, self.key, mount.is_true("read_only"), machine, storage, diagnostics);
         }

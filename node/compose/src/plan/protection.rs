@@ -61,13 +61,13 @@ fn parse_command(node: &Node) -> Option<Vec<String>> {
 }
 
 /// Other `x-` keys are ignored silently, but a user relies on this one.
-fn warn_of_misplaced_rules(root: &Node, diagnostics: &mut Vec<Diagnostic>) {
+fn refuse_misplaced_rules(root: &Node, diagnostics: &mut Vec<Diagnostic>) {
     let mut check = |parent: &Node, prefix: &str| {
         for (key, value) in parent.map().into_iter().flatten() {
             let is_meant = [KEY, "x-protection"].contains(&key.to_ascii_lowercase().as_str());
             if is_meant && !(prefix.is_empty() && key.as_str() == KEY) {
-                let message = "ignored; declare the protection of the whole project with the top-level key x-protect";
-                diagnostics.push(Diagnostic::at(Level::Warning, &value.location, format!("{prefix}{key}"), message));
+                let message = "misplaced; declare the protection of the whole project with the top-level key x-protect";
+                diagnostics.push(Diagnostic::at(Level::Refused, &value.location, format!("{prefix}{key}"), message));
             }
         }
     };
@@ -81,7 +81,7 @@ fn warn_of_misplaced_rules(root: &Node, diagnostics: &mut Vec<Diagnostic>) {
 
 impl Protection {
     pub(super) fn parse(project: &Project, diagnostics: &mut Vec<Diagnostic>) -> Self {
-        warn_of_misplaced_rules(&project.root, diagnostics);
+        refuse_misplaced_rules(&project.root, diagnostics);
         let Some(node) = project.root.get(KEY).filter(|node| node.value != Value::Null) else { return Self::default() };
         let mut keys = Keys { node, path: KEY, diagnostics };
         let Some(map) = node.map() else {

@@ -9,7 +9,7 @@ use crate::yaml::{Map, MergeTag, Node, Value};
 
 /// Maximum number of ports that a service can publish.
 pub(crate) const PORTS_MAX: usize = 256;
-/// Carries the last unknown option of a mount to the plan, which warns about it. Never printed.
+/// Carries the last unknown option of a mount to the plan, which reports it. Never printed.
 pub(crate) const UNKNOWN_OPTION_KEY: &str = "x-smartnode-unknown-option";
 
 fn entry(location: &Location, key: &str, value: Value) -> (String, Node) {

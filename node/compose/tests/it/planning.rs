@@ -319,11 +319,32 @@ fn buildah_and_podman_keep_health_checks_and_cache_steps() {
 }
 
 #[test]
-fn unknown_mount_option_is_ignored_with_a_warning() {
-    let plan = plan_for("services: {web: {image: a, volumes: ['v:/d:roz']}}\nvolumes: {v: {}}");
-    assert_eq!((plan.errors().count(), plan.services[0].machine.volumes.len()), (0, 1));
-    let warnings = messages(&plan, Level::Warning).join("\n");
-    assert!(warnings.contains(r#"option "roz" is ignored, so the mount is writable"#), "{warnings}");
+fn unknown_mount_option_is_refused_unless_the_mount_is_read_only() {
+    for (options, level) in [("readonly", Level::Refused), ("ro,readonly", Level::Warning)] {
+        let plan = plan_for(&format!("services: {{web: {{image: a, volumes: ['v:/d:{options}']}}}}\nvolumes: {{v: }}"));
+        assert!(messages(&plan, level).concat().contains(r#"unknown mount option "readonly""#), "{options}");
+    }
+}
+
+#[test]
+fn misplaced_protection_is_refused() {
+    for (service, top) in [("x-protect: {backup: nightly}", ""), ("", "x-protection: {backup: nightly}")] {
+        let plan = plan_for(&format!("services:\n  db:\n    image: a\n    {service}\n{top}"));
+        assert!(messages(&plan, Level::Refused).concat().contains("top-level key x-protect"), "{service}{top}");
+    }
+}
+
+#[test]
+fn route_with_a_middleware_gets_no_line_to_paste() {
+    let rule = "'traefik.http.routers.web.rule=Host(`a.example`)'";
+    for keys in [
+        format!("labels: [{rule}, 'traefik.http.routers.web.middlewares=auth']"),
+        "labels: ['traefik.http.middlewares.auth.basicauth.users=a:b'], environment: [SERVICE_FQDN_WEB]".to_owned(),
+    ] {
+        let plan = plan_for(&format!("services: {{web: {{image: a, {keys}}}}}"));
+        let warnings = messages(&plan, Level::Warning).concat();
+        assert!(warnings.contains("these middlewares: auth") && !warnings.contains("x-domains: ["), "{warnings}");
+    }
 }
 
 #[test]

@@ -34,6 +34,16 @@ enum Difference {
     Unknown,
 }
 
+/// The value that a deployment gives a secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Choice {
+    /// The file has the current value.
+    Unchanged,
+    /// The stored value takes precedence over the file's.
+    Stored,
+    File,
+}
+
 /// `supplied` is the version that the file last supplied. `matching` are those of the `retained` earlier versions that
 /// have the file's present value.
 fn classify(supplied: Option<u64>, current: u64, retained: &[u64], matching: Option<&[u64]>) -> Difference {
@@ -60,23 +70,24 @@ pub(super) async fn set_secrets(
         let name = &secret.name;
         let locate = |failure| with_location(&["secrets", name], "", failure);
         let stored = job.find::<Secret>(name).await?;
-        let keeps = match &stored {
+        let choice = match &stored {
             Some(stored) if !secret.external => {
                 let last = supplied.get(name).copied();
-                keeps_stored_value(job, secret, stored, last, options.overwrite, notes).await.map_err(locate)?
+                let comparison = Comparison { project: &plan.project, secret, stored, supplied: last };
+                comparison.choose(job, options.overwrite, notes).await.map_err(locate)?
             }
-            _ => false,
+            _ => Choice::File,
         };
         let version = match &stored {
-            Some(stored) if secret.external => stored.version,
-            Some(stored) if keeps => version_in_use(job, &plan.project, stored, notes).await?,
+            Some(stored) if secret.external || choice == Choice::Unchanged => stored.version,
+            Some(stored) if choice == Choice::Stored => version_in_use(job, &plan.project, stored, notes).await?,
             None if secret.content.is_empty() => return Err(locate(no_value_error(secret))),
             _ => {
                 let value = SetSecret::from_bytes(secret.content.clone());
                 job.set_secret(name, &value, options.dry_run).await.map_err(locate)?.version
             }
         };
-        if !keeps {
+        if choice != Choice::Stored {
             supplied.insert(name.clone(), version);
         }
         let action = match stored {
@@ -111,44 +122,61 @@ pub(super) async fn file_versions(
     Ok(versions.collect())
 }
 
-/// Decides whether the stored value takes precedence over the file's, and adds a note that explains it.
-async fn keeps_stored_value(
-    job: &DeployJob<'_>,
-    secret: &plan::Secret,
-    stored: &Secret,
+/// A secret of the compose file that is already stored.
+#[derive(Clone, Copy)]
+struct Comparison<'a> {
+    project: &'a str,
+    secret: &'a plan::Secret,
+    stored: &'a Secret,
+    /// The version that the file last supplied.
     supplied: Option<u64>,
-    overwrite: bool,
-    notes: &mut Vec<String>,
-) -> Result<bool> {
-    let name = &secret.name;
-    if secret.content.is_empty() {
-        notes.extend(secret.missing.iter().map(|cause| format!("secret {name} keeps its stored value: {cause}")));
-        return Ok(true);
+}
+
+impl Comparison<'_> {
+    /// Chooses between the stored value and the file's, and adds a note that explains it.
+    async fn choose(self, job: &DeployJob<'_>, overwrite: bool, notes: &mut Vec<String>) -> Result<Choice> {
+        let Comparison { project, secret, stored, supplied } = self;
+        let name = &secret.name;
+        if secret.content.is_empty() {
+            notes.extend(secret.missing.iter().map(|cause| format!("secret {name} keeps its stored value: {cause}")));
+            return Ok(Choice::Stored);
+        }
+        let value = SetSecret::from_bytes(secret.content.clone());
+        let (checked, may_set) = match job.set_secret(name, &value, true).await {
+            // A deployer can read the project's own secrets through its services, so a comparison reveals nothing.
+            Err(failure) if failure.class == Class::Denied && supplied.is_some() => {
+                let member = job.context.as_member();
+                let member_job = DeployJob { context: &*member, timeout: job.timeout };
+                (member_job.set_secret(name, &value, true).await?, false)
+            }
+            checked => (checked?, true),
+        };
+        if checked.version == stored.version {
+            return Ok(Choice::Unchanged);
+        }
+        let matching = checked.matching_versions;
+        if !may_set {
+            let in_use = version_in_use(job, project, stored, &mut Vec::new()).await?;
+            if matching.iter().flatten().any(|version| *version == in_use) {
+                return Ok(Choice::Stored);
+            }
+        }
+        let changed = format!("secret {name} was changed outside the compose file");
+        let difference = classify(supplied, stored.version, &stored.earlier, matching.as_deref());
+        let keeps = !overwrite && matches!(difference, Difference::ClusterChanged | Difference::Unknown);
+        notes.extend(match difference {
+            Difference::FileChanged => {
+                let earlier = matching.into_iter().flatten().max();
+                earlier.map(|version| format!("warning: secret {name} returns to the value of its version {version}"))
+            }
+            _ if !keeps => Some(format!("{changed}; the file's value replaces that change")),
+            Difference::Unknown => Some(format!(
+                "warning: {changed} and keeps that value; if the file's value is newer, apply it with --overwrite"
+            )),
+            _ => Some(format!("{changed} and keeps that value; --overwrite applies the file's older value")),
+        });
+        Ok(if keeps { Choice::Stored } else { Choice::File })
     }
-    let matching = match job.set_secret(name, &SetSecret::from_bytes(secret.content.clone()), true).await {
-        Ok(checked) if checked.version == stored.version => return Ok(false),
-        Ok(checked) => checked.matching_versions,
-        Err(failure) if failure.class == Class::Denied => {
-            notes.push(format!("secret {name} not updated: this token is not allowed to set secrets"));
-            return Ok(true);
-        }
-        Err(failure) => return Err(failure),
-    };
-    let changed = format!("secret {name} was changed outside the compose file");
-    let difference = classify(supplied, stored.version, &stored.earlier, matching.as_deref());
-    let keeps = !overwrite && matches!(difference, Difference::ClusterChanged | Difference::Unknown);
-    notes.extend(match difference {
-        Difference::FileChanged => {
-            let earlier = matching.into_iter().flatten().max();
-            earlier.map(|version| format!("warning: secret {name} returns to the value of its version {version}"))
-        }
-        _ if !keeps => Some(format!("{changed}; the file's value replaces that change")),
-        Difference::Unknown => Some(format!(
-            "warning: {changed} and keeps that value; if the file's value is newer, apply it with --overwrite"
-        )),
-        _ => Some(format!("{changed} and keeps that value; --overwrite applies the file's older value")),
-    });
-    Ok(keeps)
 }
 
 fn no_value_error(secret: &plan::Secret) -> Failure {

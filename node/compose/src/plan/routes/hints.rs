@@ -1,5 +1,7 @@
 //! Suggests `x-domains` for services that declare their routes for Traefik or Coolify.
 
+use std::collections::BTreeSet;
+
 use crate::error::{Diagnostic, Level};
 use crate::yaml::Node;
 
@@ -14,7 +16,16 @@ pub(super) fn suggest(service: &Node, key_path: &str) -> Option<Diagnostic> {
     let mut routes: Vec<&str> = found.iter().map(|(_, route)| route.as_str()).collect();
     routes.sort_unstable();
     routes.dedup();
-    let message = format!("{source} create no ingress route; add `x-domains: {routes:?}`");
+    let middlewares = traefik_middlewares(service).join(", ");
+    // A line to paste would publish the service without the authentication that a middleware may provide.
+    let message = if middlewares.is_empty() {
+        format!("{source} create no ingress route; add `x-domains: {routes:?}`")
+    } else {
+        format!(
+            "{source} create no ingress route; add one to x-domains, with route options such as basic-auth, allow or \
+             forward-auth in place of these middlewares: {middlewares}"
+        )
+    };
     Some(Diagnostic::at(Level::Warning, &found[0].0.location, key_path, message))
 }
 
@@ -31,9 +42,26 @@ fn matcher_arguments<'a>(rule: &'a str, matcher: &str) -> Vec<&'a str> {
     list.split(',').take(SUGGESTIONS_MAX).map(|argument| argument.trim_matches([' ', '`', '"'])).collect()
 }
 
-fn traefik_routes(service: &Node) -> Vec<(&Node, String)> {
+fn all_labels(service: &Node) -> Vec<(&String, &Node)> {
     let deploy = service.get("deploy").into_iter().flat_map(|deploy| deploy.entries("labels"));
-    let labels: Vec<(&String, &Node)> = service.entries("labels").chain(deploy).collect();
+    service.entries("labels").chain(deploy).collect()
+}
+
+/// The middlewares that the service's routers use, and those that it defines, which Coolify applies by itself.
+fn traefik_middlewares(service: &Node) -> Vec<&str> {
+    let mut names = BTreeSet::new();
+    for (key, node) in all_labels(service) {
+        if let Some(definition) = key.strip_prefix("traefik.http.middlewares.") {
+            names.extend(definition.split('.').next());
+        } else if key.starts_with("traefik.http.routers.") && key.ends_with(".middlewares") {
+            names.extend(node.text().unwrap_or_default().split(',').take(SUGGESTIONS_MAX).map(str::trim));
+        }
+    }
+    names.into_iter().filter(|name| !name.is_empty()).take(SUGGESTIONS_MAX).collect()
+}
+
+fn traefik_routes(service: &Node) -> Vec<(&Node, String)> {
+    let labels = all_labels(service);
     let mut routes = Vec::new();
     if find_label(&labels, "traefik.enable", "") == Some("false") {
         return routes;
