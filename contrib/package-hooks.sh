@@ -45,7 +45,7 @@ stop_node() {
   ! has_systemd || "$@" smartnode.service || true
   [ -e "$data/cluster" ] || return 0
   # A daemon that was started by hand.
-  ! has_daemon || env -i "$program" stop --data-dir "$data" >/dev/null 2>&1 || true
+  ! has_daemon || env -i "$program" stop --yes --data-dir "$data" >/dev/null 2>&1 || true
   # The proxy and DNS standby processes exit once their sockets are gone.
   rm -f "$data/proxy.sock" "$data/relay.sock" "$data/dns.sock"
   mkdir -p "${removal_record%/*}"

@@ -35,9 +35,9 @@ pub enum MemberCommand {
     Remove {
         /// Name of the member.
         name: String,
-        /// Also revoke the other tokens, VPN clients and sinks that the member created
-        #[arg(long)]
-        revoke_created: bool,
+        /// Also revoke the other tokens, VPN clients and sinks that the member created; =false keeps them
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        revoke_created: Option<bool>,
         /// Also remove members with this name from all other tenants that you manage
         #[arg(long)]
         all_tenants: bool,

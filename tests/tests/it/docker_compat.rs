@@ -120,7 +120,9 @@ fn unknown_names_are_reported(inside: &dyn Fn(&str) -> CommandOutput) {
 fn script_forms_are_accepted(inside: &dyn Fn(&str) -> CommandOutput) {
     inside("exec -T web /bin/cat /etc/hosts").ok();
     inside("stop --dry-run").expect(0, &["projects stop"]);
-    inside("run --pull never web /bin/cat").expect(3, &["run --like web"]);
+    inside("stop").expect(2, &["projects stop", "--yes"]);
+    inside("run --pull never web /bin/cat").expect(2, &["run --like web", "--yes"]);
+    inside("run --yes --pull never web /bin/cat").expect(3, &["run --like web"]);
     assert!(inside("ps -q").ok().stdout.starts_with("NAME"));
     inside("logs -p meet --tail all").ok();
     inside("-p meet run --dry-run web /bin/cat").ok();

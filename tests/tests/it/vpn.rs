@@ -154,6 +154,7 @@ fn members_manage_own_vpn_clients_until_removed() {
     cluster.run_ok(&format!("--tenant acme sink create team {}", web.url("/")));
     let listed = ["(spare)", "VPN client tablet", "VPN client desktop", "sink private", "ben in tenant default"];
     cluster.run_ok("--tenant acme member remove ben --revoke-created --dry-run").expect(0, &listed);
+    cluster.run("--tenant acme member remove ben --yes").expect(2, &["(spare)", "--revoke-created=false"]);
     run_with_spare("whoami").ok();
     cluster.run_ok("--tenant acme member remove ben --revoke-created --all-tenants --yes").expect(0, &["3 revoked"]);
     run_with_spare("whoami").expect(4, &["revoked"]);

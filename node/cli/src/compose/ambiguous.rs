@@ -1,5 +1,4 @@
-//! Commands that mean something else in Docker Compose. They keep their meaning and print a hint. Only users at a
-//! terminal are asked to confirm.
+//! Commands that mean something else in Docker Compose. They keep their meaning, but need a confirmation.
 
 use std::io::{self, IsTerminal};
 
@@ -10,28 +9,20 @@ use crate::flags::{Global, Output};
 use crate::session::Session;
 use crate::{image, output};
 
-fn warn_or_confirm(session: &Session, warning: &str, question: &str) -> Result<()> {
-    if io::stdin().is_terminal() && io::stderr().is_terminal() {
-        return session.explain_and_confirm(warning, question);
-    }
-    session.info(warning);
-    Ok(())
-}
-
 /// `stop` without a name.
 pub(crate) fn confirm_daemon_stop(session: &Session) -> Result<()> {
     if !is_in_project(&session.global) {
         return Ok(());
     }
     let warning = "warning: this stops the node's daemon; to stop the compose project, run `smartnode projects stop`";
-    warn_or_confirm(session, warning, "Stop the daemon")
+    session.explain_and_confirm(warning, "Stop the daemon")
 }
 
 /// `run NAME`, where the compose file has a service of that name.
 pub(crate) async fn confirm_image(session: &mut Session, name: &str) -> Result<()> {
     let warning = format!("warning: {name} is taken as an image; for the service, use `smartnode run --like {name}`");
     if matches!(image::find(session, name).await, Ok(None)) {
-        return warn_or_confirm(session, &warning, &format!("Pull and run the image {name}"));
+        return session.explain_and_confirm(&warning, &format!("Pull and run the image {name}"));
     }
     session.info(&warning);
     Ok(())

@@ -37,7 +37,7 @@ const JOIN: &str = r#"if [ -d /run/systemd/system ]; then
   systemctl cat smartnode >/dev/null 2>&1 || smartnode unit install
   case $(smartnode join --help) in
     *--systemd*) smartnode join "$@" --systemd ;;
-    *) smartnode join "$@" --detach; smartnode stop; systemctl enable --now smartnode ;;
+    *) smartnode join "$@" --detach; smartnode stop --yes; systemctl enable --now smartnode ;;
   esac
 else
   smartnode join "$@" --detach

@@ -41,7 +41,7 @@ done"#;
 const RESTART: &str = "if systemctl is-active --quiet smartnode 2>/dev/null; then
   systemctl restart smartnode
 else
-  smartnode stop
+  smartnode stop --yes
   smartnode start --detach
 fi";
 const READ_BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";

@@ -13,7 +13,8 @@ use crate::stdin;
 
 pub(super) struct Removal {
     pub name: String,
-    pub revoke_created: bool,
+    /// `None` asks on a terminal.
+    pub revoke_created: Option<bool>,
     pub all_tenants: bool,
 }
 
@@ -46,9 +47,14 @@ pub(super) async fn remove(session: &mut Session, removal: &Removal) -> Result<(
     let (name, mut inventory) = (removal.name.as_str(), Inventory::default());
     match inventory.load(session, removal).await {
         Ok(()) => {}
-        Err(error) if removal.revoke_created || removal.all_tenants => return Err(error),
+        Err(error) if removal.revoke_created != Some(false) || removal.all_tenants => {
+            return Err(error.hint(format!("to remove only {name} and their own tokens, pass --revoke-created=false")));
+        }
         // A failed list must not prevent an urgent removal.
         Err(error) => session.info(&format!("warning: failed to list all access of {name}: {}", error.cause)),
+    }
+    if session.global.yes && !session.global.dry_run {
+        inventory.require_choice(removal)?;
     }
     let question = format!("Remove member {name} and revoke all their tokens");
     match inventory.summary(removal).as_str() {
@@ -57,8 +63,10 @@ pub(super) async fn remove(session: &mut Session, removal: &Removal) -> Result<(
     }
     // Without these flags, the first question has already required a terminal.
     let can_offer = !(session.global.yes || session.global.dry_run || inventory.created.is_empty());
-    let revokes = removal.revoke_created
-        || (can_offer && stdin::confirm(&format!("Also revoke the listed resources that {name} created")).is_ok());
+    let revokes = match removal.revoke_created {
+        Some(revokes) => revokes,
+        None => can_offer && stdin::ask(&format!("Also revoke the listed resources that {name} created"))?,
+    };
     // The member goes last, so that the command can be repeated after a failure.
     revoke(session, &inventory.remote_clients).await?;
     if revokes {
@@ -246,9 +254,20 @@ impl Inventory {
         Ok(())
     }
 
+    /// Refuses to leave the member's access in place when nobody can be asked about it.
+    fn require_choice(&self, removal: &Removal) -> Result<()> {
+        if removal.revoke_created.is_some() || self.created.is_empty() {
+            return Ok(());
+        }
+        let created: Vec<&str> = self.created.iter().map(|(_, description)| description.as_str()).collect();
+        let message = format!("{} created access that would stay active: {}", removal.name, created.join(", "));
+        Err(CliError::new(Exit::Usage, message).hint("pass --revoke-created, or --revoke-created=false to keep it"))
+    }
+
     fn summary(&self, removal: &Removal) -> String {
         let created: Vec<String> = self.created.iter().map(|(_, description)| description.clone()).collect();
-        let fate = if removal.revoke_created { "also revoked" } else { "revoked only with --revoke-created" };
+        let fate =
+            if removal.revoke_created == Some(true) { "also revoked" } else { "revoked only with --revoke-created" };
         let created_title = format!("created by {}, and {fate}", removal.name);
         let sections = [
             ("revoked with the member", &self.owned),
@@ -306,7 +325,20 @@ created by anna, and also revoked:
   admin token 04 of member ben in tenant acme
 not revoked:
   admin token 07 in tenant acme (used by this command; replace it)";
-        let removal = Removal { name: "anna".into(), revoke_created: true, all_tenants: false };
+        let removal = Removal { name: "anna".into(), revoke_created: Some(true), all_tenants: false };
         assert_eq!(inventory.summary(&removal), expected);
+    }
+
+    #[test]
+    fn created_access_requires_a_choice() {
+        let removal = |revoke_created| Removal { name: "anna".into(), revoke_created, all_tenants: false };
+        let mut inventory = Inventory { members: ["member acme/anna".to_owned()].into(), ..Inventory::default() };
+        inventory.add_tokens(vec![token("01", Some("anna"), "member acme/anna")], None);
+        assert_eq!(inventory.require_choice(&removal(None)), Ok(()));
+        inventory.add_tokens(vec![token("02", None, "member acme/anna")], None);
+        assert!(inventory.require_choice(&removal(None)).unwrap_err().cause.contains("admin token 02"));
+        for choice in [true, false] {
+            assert_eq!(inventory.require_choice(&removal(Some(choice))), Ok(()));
+        }
     }
 }
