@@ -177,7 +177,9 @@ async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     let CreateArgs { name, image, mut flags, command } = args.machine;
     let rollout = Rollout::check(session, (SiteDeploymentKind::Service, &name), args.sites.request()).await?;
     if flags.guest.is_vm() && !flags.disk.wants_volume() && !flags.inside.volumes.iter().any(|it| it.ends_with(":/")) {
-        flags.inside.volumes.push(format!("{name}-disk-#:/"));
+        let source = format!("{name}-disk-#");
+        machine::guest::check_unused_boot_volume(session, &name, &source).await?;
+        flags.inside.volumes.push(format!("{source}:/"));
     }
     let Some(machine) = machine::create::build_spec(session, (&name, &image), flags, command).await? else {
         return Ok(());

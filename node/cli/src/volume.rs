@@ -261,8 +261,8 @@ pub struct DiskFlags {
 }
 
 impl DiskFlags {
-    /// Creates the volume for a machine's disk and adds its mount to the spec. Reuses a volume left by an
-    /// earlier machine with this name.
+    /// Creates the volume for a machine's disk and adds its mount to the spec. Reuses an existing volume with
+    /// that name.
     pub async fn add_disk(
         &self,
         session: &mut Session,

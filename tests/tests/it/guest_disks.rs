@@ -85,3 +85,14 @@ fn a_new_image_needs_a_new_boot_volume() {
         assert!(!reply.stderr.contains("replaced"), "{reply:?}");
     }
 }
+
+#[test]
+#[ignore = "needs root, namespaces and QEMU"]
+fn a_new_machine_boots_an_earlier_disk_only_on_request() {
+    let cluster = cluster_with_host_folder("vmreuse");
+    let create = "machine create nas --kind vm --image one --memory 128MiB";
+    cluster.run(create).expect(5, &["already exists"]);
+    cluster.run_ok("machine delete nas --yes --wait");
+    cluster.run(create).expect(5, &["disk of an earlier machine", "-v 'nas-disk:/'"]);
+    cluster.run_ok(&format!("{create} -v nas-disk:/"));
+}

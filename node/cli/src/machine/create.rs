@@ -151,6 +151,9 @@ pub(crate) async fn build_spec(
         return Err(error.hint("create larger volumes named big-1, big-2 and so on, and mount them with -v 'big-#:/'"));
     }
     let min_bytes = min_bytes.filter(|_| !args.inside.volumes.iter().any(|volume| volume.ends_with(":/")));
+    if min_bytes.is_some() {
+        guest::check_unused_boot_volume(session, name, &format!("{name}-disk")).await?;
+    }
     let size =
         min_bytes.map(|min_bytes| guest::volume_bytes(args.disk.size, min_bytes)).transpose()?.or(args.disk.size);
     let spec = MachineSpec {

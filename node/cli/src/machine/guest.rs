@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use fabric::human;
 use fabric::model::{DISK_BYTES_LABEL, DISK_FORMAT_LABEL, MachineOptions, Name};
+use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{MachineKind, MachineSpec};
+use smartnode_api_types::types::{Desired, MachineKind, MachineSpec};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -178,6 +179,34 @@ pub(crate) fn volume_bytes(requested: Option<u64>, min_bytes: u64) -> Result<u64
         }
         _ => Ok(requested.unwrap_or(min_bytes.max(fabric::model::VOLUME_BYTES_DEFAULT))),
     }
+}
+
+/// Refuses to give a new VM the boot volume of an earlier one, whose system would run in place of the image. `source`
+/// is the volume's name as in a mount, where `#` is a machine's number.
+pub(crate) async fn check_unused_boot_volume(session: &mut Session, owner: &str, source: &str) -> Result<()> {
+    let name = source.replace('#', "1");
+    let volume = match session.client.call(ops::GetVolume::at(session.tenant(), &name)).await {
+        Err(failure) if failure.class == Class::NotFound => return Ok(()),
+        found => found?.item,
+    };
+    if volume.node.is_none() && !volume.lost {
+        return Ok(());
+    }
+    // The request to create it then reports the conflict, or is a retry that gets its earlier response.
+    let is_taken = match session.client.call(ops::GetService::at(session.tenant(), owner)).await {
+        Ok(_) => true,
+        Err(_) => {
+            let machine = session.client.call(ops::GetMachine::at(session.tenant(), owner)).await;
+            machine.is_ok_and(|machine| machine.item.desired != Desired::Deleted)
+        }
+    };
+    if is_taken {
+        return Ok(());
+    }
+    let message = format!("volume {name} has the disk of an earlier machine, which would boot in place of the image");
+    let hint =
+        format!("to boot it, pass -v '{source}:/' without --disk and --copies; or run: smartnode volume delete {name}");
+    Err(CliError::new(Exit::Conflict, message).hint(hint))
 }
 
 #[cfg(test)]
