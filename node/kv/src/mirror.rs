@@ -111,8 +111,20 @@ impl Replica {
     }
 
     /// Fetches the writes that only other replicas have, before the last mirror of a move.
-    pub async fn catch_up(&self) -> Result<(), Refusal> {
-        self.sync_once().await
+    ///
+    /// # Errors
+    /// Fails if the replicas that did not respond could have confirmed a write of `store` among themselves.
+    pub async fn catch_up(&self, store: &str) -> Result<(), Refusal> {
+        let synced = self.sync_pass().await?;
+        let env = self.env();
+        let replicas = env.replica_nodes().into_iter().chain(env.standby_nodes());
+        let missing = replicas.filter(|node| *node != env.node() && !synced.contains(node)).count();
+        let copies_per_write = if env.allows_local_writes(store) { 1 } else { 2 };
+        if missing < copies_per_write {
+            return Ok(());
+        }
+        Err(Refusal::new(NOT_READY, "unreachable replicas of a key-value store may have its latest writes")
+            .hint("start or remove the nodes that `smartnode status` shows as down, then try again"))
     }
 
     /// Serves one message of [`Replica::mirror_to_site`].

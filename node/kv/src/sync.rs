@@ -100,6 +100,11 @@ impl Replica {
     /// complete, as in a new cluster, syncing with a majority of replicas is enough. If no peer is reachable, a replica
     /// that was synced before keeps serving the entries that it has.
     pub(crate) async fn sync_once(&self) -> Result<(), Refusal> {
+        self.sync_pass().await.map(drop)
+    }
+
+    /// Like [`Replica::sync_once`], and returns the peers with which this replica has synced.
+    pub(crate) async fn sync_pass(&self) -> Result<Vec<NodeId>, Refusal> {
         let (me, now_ms, started_at) = (self.env().node(), self.env().now_ms(), Instant::now());
         self.settle_imports().await?;
         self.with_storage(|storage| storage.purge_expired(self.env().confirmed_ms()))?;
@@ -128,7 +133,7 @@ impl Replica {
         } else if synced == 1 && last_ms != 0 {
             self.set_sync_state(SyncState { is_ready: true, last_synced_ms: last_ms });
         }
-        Ok(())
+        Ok(sources)
     }
 
     /// Sends all entries to the replicas among `successors`, or else to the first few, which pass them on.

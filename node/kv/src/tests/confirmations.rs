@@ -54,3 +54,24 @@ async fn one_replica_suffices_if_a_quorum_confirms_that_the_others_are_down() {
     sync_all(&all).await;
     assert_eq!(get(&all[1], "key").await.as_deref(), Some("alone"));
 }
+
+#[tokio::test]
+async fn catching_up_fails_if_unreachable_replicas_may_have_a_write() {
+    let data = tempfile::tempdir().unwrap();
+    let net = Arc::new(Net::default());
+    let all = [1, 2, 3].map(|node| net.add(node, data.path()));
+    net.advance(1_000);
+    assert_eq!(all[0].catch_up(STORE).await, Ok(()));
+    net.cut_off(1);
+    put(&all[1], "key", "new", None).await;
+    net.heal();
+    net.cut_off(2);
+    net.cut_off(3);
+    assert_eq!(all[0].catch_up(STORE).await.unwrap_err().code, NOT_READY);
+    net.heal();
+    net.cut_off(2);
+    assert_eq!(all[0].catch_up(STORE).await, Ok(()));
+    assert_eq!(get(&all[0], "key").await.as_deref(), Some("new"));
+    net.allow_local_writes();
+    assert_eq!(all[0].catch_up(STORE).await.unwrap_err().code, NOT_READY);
+}

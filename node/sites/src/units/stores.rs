@@ -96,7 +96,7 @@ impl Sites {
         };
         let (replica, start_ms) = (self.parts.kv.replica(), self.cluster.now_ms());
         if own.phase == Phase::Stopping {
-            replica.catch_up().await?;
+            replica.catch_up(&id).await?;
         }
         replica.mirror_to_site(&id, &call).await?;
         self.store_entry(sent_key(tenant, store), start_ms, lineage.into_bytes());
