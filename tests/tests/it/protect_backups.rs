@@ -225,4 +225,12 @@ fn a_project_and_an_app_are_restored_in_an_empty_cluster() {
     assert_eq!(site.stored_keys(EMPTY, "news"), "order=apples");
     site.run(EMPTY, "app deploy @app.js --name news --port 8284").ok();
     site.run(EMPTY, "app rollback news").ok();
+
+    for unit in ["shop", "news"] {
+        site.run(EMPTY, &format!("protect set {unit} --backup none")).ok();
+    }
+    site.run(EMPTY, "protect target delete nightly --yes").ok();
+    site.run(EMPTY, "protect target set other --to @target --key @key --every 1d").ok();
+    site.run(EMPTY, "protect restore blog --key @key --to late").expect(3, &["has no backups", "--backup TARGET"]);
+    assert_eq!(site.stored_keys(EMPTY, "late"), "order=apples");
 }

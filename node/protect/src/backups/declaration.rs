@@ -3,7 +3,8 @@
 use fabric::model::Name;
 use raft_store::policies::protection::Protection;
 use raft_store::policies::units::Unit;
-use smartnode_api_types::backend::Caller;
+use smartnode_api_types::backend::{Caller, Result};
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::UpdateProtection;
 use smartnode_cluster::Progress;
@@ -48,15 +49,24 @@ pub(super) fn omitted_rules(unit: &Unit, declared: &Protection) -> Option<String
     })
 }
 
+/// The error of a restore whose unit gets no backups. Without a declaration, no alert would report that.
+fn backup_rule_error(unit: &Unit, mut failure: Failure) -> Failure {
+    failure.refusal.message = format!("{unit} is restored, but has no backups: {}", failure.refusal.message);
+    failure.hint(format!("smartnode protect set {unit} --tenant {} --backup TARGET", unit.tenant))
+}
+
 impl Protect {
     /// Declares each rule on its own, since this cluster may refuse some.
+    ///
+    /// # Errors
+    /// Fails if the backup rule was refused, after declaring the others.
     pub(super) async fn restore_protection(
         &self,
         caller: &Caller,
         unit: &Unit,
         declared: &Protection,
         progress: &Progress,
-    ) {
+    ) -> Result<()> {
         let off = |is_off: bool| is_off.then(|| "none".to_owned());
         let rules = [
             UpdateProtection { copies: declared.copies, ..UpdateProtection::default() },
@@ -69,11 +79,16 @@ impl Protect {
             UpdateProtection { drill_every_ms: declared.no_drill.then_some(0), ..UpdateProtection::default() },
         ];
         let set = ops::SetProtection::at(unit.tenant.as_str(), &unit.to_string());
+        let mut result = Ok(());
         for rule in rules.into_iter().filter(|rule| *rule != UpdateProtection::default()) {
             if let Err(failure) = self.send(caller, set.clone().body(&rule)).await {
                 progress.add_note(format!("warning: failed to protect {unit} as before: {}", failure.refusal.message));
+                if rule.backup.is_some() && declared.backup.is_some() {
+                    result = Err(backup_rule_error(unit, failure));
+                }
             }
         }
+        result
     }
 }
 

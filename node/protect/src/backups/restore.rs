@@ -284,10 +284,18 @@ impl Protect {
             journal.stage = Stage::Installed;
             self.save_journal(unit, Some(&journal))?;
         }
+        // A refused rule fails the restore only at its end, so that the unit runs.
+        let protected = match &definition.protection {
+            Some(declared) if self.read(|state| state.declared_protection(unit).is_none()) => {
+                self.restore_protection(caller, unit, declared, progress).await
+            }
+            _ => Ok(()),
+        };
         progress.set_phase("checking health", 950);
         installer.wait_healthy().await?;
         progress.add_note(format!("{unit} restored"));
-        self.save_journal(unit, Some(&Journal { stage: Stage::Done, ..Journal::default() }))
+        self.save_journal(unit, Some(&Journal { stage: Stage::Done, ..Journal::default() }))?;
+        protected
     }
 
     /// Keeps a new commit from replacing the restored version.
@@ -394,7 +402,7 @@ impl Protect {
         installer.start().await
     }
 
-    /// Restores a project's versions, the tenant's domains, and the protection unless the unit has a declaration.
+    /// Restores a project's versions and the tenant's domains.
     async fn restore_records(&self, caller: &Caller, definition: &Definition, progress: &Progress) -> Result<()> {
         let (unit, tenant, write) = (&definition.unit, &definition.unit.tenant, write_as(caller));
         let secrets = |name: &str, version: u64| {
@@ -411,11 +419,6 @@ impl Protect {
             {
                 progress.add_note(format!("warning: failed to add domain {domain}: {}", failure.refusal.message));
             }
-        }
-        if let Some(declared) = &definition.protection
-            && self.read(|state| state.declared_protection(unit).is_none())
-        {
-            self.restore_protection(caller, unit, declared, progress).await;
         }
         Ok(())
     }
