@@ -142,7 +142,8 @@ async fn connect(target: &Target, hello: &ClientId) -> Result<AsyncSmtpConnectio
     start_session(tls::handshake(address, socket).await?, b"220 ready\r\n", hello).await
 }
 
-/// Sends one mail with all messages to the recipients that the server accepts. Fails if it accepts none.
+/// Sends one mail with all messages to the recipients that the server accepts. Fails if it accepts none, or
+/// defers one: the retry then reaches each recipient once.
 pub(crate) async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), MailError> {
     let mail = compose(target, messages)?;
     let (from, content) = (mail.envelope().from(), mail.formatted());
@@ -161,6 +162,9 @@ pub(crate) async fn send(target: &Target, messages: &[Message], delivery: &mut D
     for recipient in mail.envelope().to() {
         match session.command(Rcpt::new(recipient.clone(), Vec::new())).await {
             Ok(_) => {}
+            Err(error) if error.is_transient() => {
+                return Err(MailError::Refused { recipients: vec![recipient.to_string()], error });
+            }
             Err(error) if error.status().is_some() => {
                 refused.push(recipient.to_string());
                 last_error = Some(error);

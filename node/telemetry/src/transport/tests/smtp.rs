@@ -15,6 +15,7 @@ async fn serve(mut stream: Box<dyn Stream>, tls: Option<TlsAcceptor>) -> String 
         let reply = match line.split([' ', '\r']).next().unwrap() {
             "EHLO" if tls.is_some() => "250-relay\r\n250-AUTH PLAIN\r\n250 STARTTLS",
             "RCPT" if line.contains("gone") => "550 no\u{1b}[2J such user",
+            "RCPT" if line.contains("later") => "450 greylisted",
             "EHLO" | "AUTH" | "MAIL" | "RCPT" | "." | "QUIT" => "250 ok",
             "STARTTLS" => "220 ok",
             "DATA" => "354 ok",
@@ -59,6 +60,14 @@ async fn a_refused_recipient_is_reported_and_the_others_get_the_mail() {
     assert!(received.contains("RCPT TO:<ops@b.example>\r\nDATA") && received.is_ascii(), "{received}");
     let (delivery, _) = send("smtp://HOST?to=gone@b.example", false).await;
     assert_eq!(delivery, Delivery { error: Some(reason.into()), ..Delivery::default() });
+}
+
+#[tokio::test]
+async fn a_deferred_recipient_keeps_the_mail_for_a_retry() {
+    let reason = "mail to later@b.example was refused: the mail server returned 450 greylisted";
+    let (delivery, received) = send("smtp://HOST?to=ops@b.example,later@b.example", false).await;
+    assert_eq!(delivery, Delivery { error: Some(reason.into()), ..Delivery::default() });
+    assert!(!received.contains("DATA"), "{received}");
 }
 
 #[tokio::test]
