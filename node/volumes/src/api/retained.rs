@@ -279,7 +279,8 @@ impl OriginalVolume {
                 notes.push(format!("warning: copies reduced from {wanted} to {copies} because the quota is too low or there are too few nodes"));
             }
         } else if volume.id != self.id {
-            notes.push(format!("warning: {name} is a new volume without copies or a backup schedule"));
+            notes
+                .push(format!("warning: {name} is a new volume, without the original's copy count or backup schedule"));
             if snapshots > 0 {
                 notes.push(format!("snapshots of the original volume can be cloned, but not restored into {name}"));
             }
