@@ -2,7 +2,7 @@
 //!
 //! Before feature level 6 it was always 127.0.0.1, and servers may rely on that. The upgrade therefore records the
 //! routes that each workload has. The list is outside the spec, so that the upgrade replaces no machine, and updates
-//! and rollbacks keep it.
+//! and rollbacks keep it. From feature level 7 on it is ignored, because it makes every client look local.
 
 use std::collections::BTreeSet;
 
@@ -59,11 +59,9 @@ impl State {
         }
     }
 
-    fn default_source(&self, loopback_routes: &[String], route: &Domain) -> RouteSource {
-        match self.settings.feature_level < ROUTE_SOURCE_LEVEL || loopback_routes.contains(&route.host_path()) {
-            true => RouteSource::Loopback,
-            false => RouteSource::Network,
-        }
+    pub(super) fn default_source(&self, loopback_routes: &[String], route: &Domain) -> RouteSource {
+        let is_old = self.settings.feature_level < ROUTE_SOURCE_LEVEL || loopback_routes.contains(&route.host_path());
+        if is_old && !self.has_safe_defaults() { RouteSource::Loopback } else { RouteSource::Network }
     }
 
     /// A spec's routes for the ingress table. From [`ROUTE_SOURCE_LEVEL`] on, each names its source.

@@ -37,7 +37,7 @@ fn fetch(cluster: &Cluster, arguments: &str) -> String {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn routes_of_release_0_5_keep_loopback_and_new_ones_do_not() {
+fn routes_of_release_0_5_keep_loopback_until_the_upgrade_is_finalized() {
     let mut cluster = Cluster::with_hosts(1, "source");
     cluster.lab.host_mut(0).binary = release_binary(&cluster, RELEASE_0_5);
     cluster.lab.start_daemon(0, &["init", "--ingress"]).unwrap();
@@ -53,7 +53,11 @@ fn routes_of_release_0_5_keep_loopback_and_new_ones_do_not() {
     let before = machine_id(&cluster);
 
     restart_with(&mut cluster, 0, &smartnode());
+    cluster.wait_output(0, "status", "finalizing changes what works now");
+    wait_eq("loopback", || fetch(&cluster, "http://old.localhost/"));
+    cluster.run("node feature-level finalize --yes").expect(0, &["route default/old.localhost", "source=loopback"]);
     wait_feature_level(&cluster, 0);
+    wait_eq("network", || fetch(&cluster, "http://old.localhost/"));
     let output = up(&cluster, &["old.localhost=80"]);
     assert!(output.contains("unchanged"), "{output}");
     assert_eq!(machine_id(&cluster), before);
@@ -65,13 +69,8 @@ fn routes_of_release_0_5_keep_loopback_and_new_ones_do_not() {
     up(&cluster, &routes);
     wait_eq("network", || fetch(&cluster, "-u anna:secret http://new.localhost/caf%C3%A9"));
     assert!(fetch(&cluster, "-i http://new.localhost/caf%C3%A9").starts_with("HTTP/1.1 401"));
-    for url in ["http://old.localhost/", "http://local.localhost/"] {
-        assert_eq!(fetch(&cluster, url), "loopback");
-    }
+    assert_eq!(fetch(&cluster, "http://local.localhost/"), "loopback");
     assert!(up(&cluster, &routes).contains("unchanged"));
     let report = cluster.run("doctor").stdout;
-    assert!(report.contains("old.localhost reaches service default/shop-web from 127.0.0.1"), "{report}");
-    assert_eq!(report.matches("clients look local").count(), 1, "{report}");
-    let down = cluster.cli(0, &["down", "--yes", "--file", &cluster.path("compose.yaml").display().to_string()]).ok();
-    assert!(down.stderr.contains("route old.localhost will no longer connect from 127.0.0.1"), "{}", down.stderr);
+    assert!(!report.contains("clients look local"), "{report}");
 }

@@ -1,19 +1,49 @@
-//! Safe defaults of existing routes: passwords and logins require HTTPS, unless the route has `allow-http`.
+//! Safe defaults of existing routes: passwords and logins require HTTPS, and clients do not look local. Both follow
+//! from the feature level, so no record is converted.
 
 use std::collections::BTreeSet;
 
-use fabric::model::{Name, RouteOptions, wildcard_of};
+use fabric::model::{Desired, Domain, MachineSpec, Name, RouteOptions, RouteSource, wildcard_of};
 use fabric::server_names_in_pem;
 
 use super::{State, UpgradeImpact};
 use crate::feed::{IngressRoute, IngressView, LoginV1, route_options_text};
 use crate::snapshot::CaKeys;
 
-/// The routes that accept credentials over plain HTTP now. A domain with a certificate already requires HTTPS.
 pub(super) fn impacts(state: &State) -> Vec<UpgradeImpact> {
     if !state.settings.extension.ingress_ports.keys().any(|node| state.nodes.contains_key(node)) {
         return Vec::new();
     }
+    let mut impacts = plain_credentials(state);
+    for machine in state.machines_with_domains() {
+        if machine.desired != Desired::Deleted && state.service_of(machine.id).is_none() {
+            impacts.extend(local_clients(state, &machine.tenant, &machine.spec, state.loopback_routes(machine)));
+        }
+    }
+    for service in state.services.values() {
+        impacts.extend(local_clients(state, &service.tenant, &service.spec.machine, &service.options.loopback_routes));
+    }
+    impacts.into_iter().collect()
+}
+
+/// The routes of a workload that connect from 127.0.0.1 only because they are older than 0.6. Apps keep that address.
+fn local_clients(state: &State, tenant: &Name, spec: &MachineSpec, loopback_routes: &[String]) -> Vec<UpgradeImpact> {
+    if spec.options.engine {
+        return Vec::new();
+    }
+    let routes = spec.options.domains.iter().filter_map(|text| Domain::parse(text));
+    let unstated = routes.filter(|route| RouteSource::in_options(&route.options).is_none());
+    let local = unstated.filter(|route| state.default_source(loopback_routes, route) == RouteSource::Loopback);
+    let impact = |route: Domain| UpgradeImpact {
+        resource: format!("route {tenant}/{}", route.host_path()),
+        change: "requests no longer arrive from 127.0.0.1".to_owned(),
+        hint: "add source=loopback to the route in --domain or x-domains, if its server needs that address".to_owned(),
+    };
+    local.map(impact).collect()
+}
+
+/// The routes that accept credentials over plain HTTP now. A domain with a certificate already requires HTTPS.
+fn plain_credentials(state: &State) -> BTreeSet<UpgradeImpact> {
     let view = IngressView::from_state(state, (0, 0), CaKeys::Without);
     let certified = certified_names(state);
     let has_certificate = |tenant: &Name, host: &str| {
@@ -30,12 +60,12 @@ pub(super) fn impacts(state: &State) -> Vec<UpgradeImpact> {
             hosts.push(&route.host);
         }
         hosts.retain(|host| !has_certificate(&route.tenant, host));
-        impacts.extend(hosts.into_iter().map(|host| impact(route, host)));
+        impacts.extend(hosts.into_iter().map(|host| https_impact(route, host)));
     }
-    impacts.into_iter().collect()
+    impacts
 }
 
-fn impact(route: &IngressRoute, host: &str) -> UpgradeImpact {
+fn https_impact(route: &IngressRoute, host: &str) -> UpgradeImpact {
     let IngressRoute { tenant, path, .. } = route;
     UpgradeImpact {
         resource: format!("route {tenant}/{host}{path}"),
@@ -87,6 +117,32 @@ mod tests {
     use crate::command::{CertificateCommand, Command, Policy, TenantPolicyCommand};
     use crate::state::tests::*;
 
+    fn enable_ingress(world: &mut World) {
+        let ports = TenantPolicyCommand::IngressPorts { node: node_id(1), ports: vec![80, 443] };
+        world.ok(Command::TenantPolicy(Box::new(ports)));
+    }
+
+    #[test]
+    fn route_from_before_level_6_loses_loopback_unless_it_states_it() {
+        let with_routes = |routes: [&str; 2]| {
+            let options = MachineOptions { domains: routes.map(String::from).into(), ..MachineOptions::default() };
+            MachineSpec { options, ..spec(GIB) }
+        };
+        let mut world = World::at_level(5);
+        enable_ingress(&mut world);
+        world.run(1, with_routes(["old", "stated"]), 2);
+        assert_eq!(super::impacts(&world.state).len(), 2);
+        world.ok(Command::SetFeatureLevel { level: 6 });
+        world.ok(update(1, with_routes(["old", "stated source=loopback"]), world.machine(1).revision));
+        let listed: Vec<String> = super::impacts(&world.state).into_iter().map(|impact| impact.resource).collect();
+        assert_eq!(listed, ["route default/old"]);
+
+        world.ok(Command::SetFeatureLevel { level: 7 });
+        let view = super::IngressView::from_state(&world.state, (1, 9), super::CaKeys::Without);
+        let options: Vec<&str> = view.options.iter().map(|group| group.text.as_str()).collect();
+        assert_eq!(options, ["source=network", "source=loopback"]);
+    }
+
     #[test]
     fn only_routes_that_take_credentials_over_plain_http_are_listed() {
         let mut world = World::at_level(6);
@@ -109,8 +165,7 @@ mod tests {
         world.ok(certificate_command("default", "*.secure.example", upload));
         assert!(super::impacts(&world.state).is_empty(), "no node has an ingress");
 
-        let ports = TenantPolicyCommand::IngressPorts { node: node_id(1), ports: vec![80, 443] };
-        world.ok(Command::TenantPolicy(Box::new(ports)));
+        enable_ingress(&mut world);
         let listed: Vec<String> = super::impacts(&world.state).into_iter().map(|impact| impact.resource).collect();
         let expected = ["a.wild.example", "forward.example", "login.example", "public.example/admin"];
         assert_eq!(listed, expected.map(|route| format!("route default/{route}")));
