@@ -156,7 +156,7 @@ fn a_held_upgrade_is_undone_repeated_and_finalized() {
     cluster.run_ok("alert mute overload");
     write_stage(&cluster, "upgraded");
     expect_traffic(&cluster);
-    cluster.run("volume copies data 1 --max-loss 5m").expect(5, &["feature-level finalize"]);
+    cluster.run("app kv durability notes local").expect(5, &["feature-level finalize"]);
     expect_only_declared_files(&cluster);
     expect_held(&cluster);
     let web = pid(&cluster.wait_running_on(0, "web", 1).0);
@@ -171,7 +171,7 @@ fn a_held_upgrade_is_undone_repeated_and_finalized() {
     cluster.run_ok("node feature-level finalize --yes");
     assert_eq!(status(&cluster)["feature_level"], FEATURE_LEVEL);
     expect_stages(&cluster, &["upgraded", "returned"]);
-    cluster.run_ok("volume copies data 1 --max-loss 5m");
+    cluster.run_ok("app kv durability notes local");
     assert_eq!(pid(&cluster.wait_running_on(0, "web", 1).0), web, "the machine was never restarted");
 }
 
@@ -206,4 +206,37 @@ fn node_upgrade_rolls_back_until_the_upgrade_is_final() {
     expect_held(&cluster);
     cluster.run_ok("node feature-level finalize --yes");
     roll_back().expect(5, &["is final", "nothing was changed"]);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn an_upgrade_that_closes_a_port_waits_for_confirmation() {
+    let mut cluster = Cluster::with_hosts(1, "impact");
+    let old = release_binary(&cluster, PREVIOUS_RELEASE);
+    cluster.lab.host_mut(0).binary = old.clone();
+    cluster.lab.start_daemon(0, &["init", "--ingress"]).unwrap();
+    cluster.wait_ready(0);
+    let app = input_file(&cluster, "app.js", "export default { fetch: () => new Response('wiki') };");
+    cluster.run_ok(&format!("app deploy {app} --name wiki"));
+    cluster.run_ok(&format!("app deploy {app} --name wiki --domain wiki.localhost"));
+    let at_port = |cluster: &Cluster| cluster.fetch_on(0, "http://127.0.0.1:8080/");
+
+    restart_with(&mut cluster, 0, &smartnode());
+    cluster.wait_output(0, "status", "held at feature level");
+    assert_eq!(status(&cluster)["upgrade_impacts"][0]["resource"], "app default/wiki");
+    cluster.run("node feature-level finalize").expect(2, &["app default/wiki: port 8080 closes", "--port 8080"]);
+    cluster.run_ok("node feature-level finalize --dry-run");
+    wait_eq("wiki", || at_port(&cluster));
+
+    // The previous release would halt if the level had risen.
+    restart_with(&mut cluster, 0, &old);
+    cluster.run_ok("tenant create acme");
+    restart_with(&mut cluster, 0, &smartnode());
+    assert_eq!(status(&cluster)["feature_level"], FEATURE_LEVEL - 1);
+
+    cluster.run_ok("node feature-level finalize --yes");
+    let finalized = status(&cluster);
+    assert!(finalized["feature_level"] == FEATURE_LEVEL && finalized["upgrade_impacts"].is_null(), "{finalized}");
+    wait_eq("", || at_port(&cluster));
+    wait_eq("wiki", || cluster.fetch_on(0, "http://wiki.localhost/"));
 }
