@@ -44,7 +44,7 @@ pub(crate) enum SyncMode {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SyncPolicy<'a> {
     pub mode: Option<SyncMode>,
-    /// Set for a release that nobody attends. Below feature level 7, only a folder with `x-folder: volume` in this plan may then change.
+    /// Set for a release that nobody attends. Only a folder with `x-folder: volume` in this plan may then change.
     pub unattended: Option<&'a Plan>,
 }
 
@@ -180,9 +180,7 @@ impl FolderUploads {
         changes.removed.retain(|path| is_deleted(folder, path));
         current.retain(|path, _| sync == Some(SyncMode::All) || state.permissions_changed(&scan, path));
         changes.changed.append(&mut current);
-        if !checks_conflicts {
-            policy.check(folder, &changes)?;
-        }
+        policy.check(folder, &changes)?;
         let deletes = sync == Some(SyncMode::Delete);
         changes.describe(folder, sync.is_some(), deletes).iter().for_each(|line| session.info(line));
 

@@ -49,7 +49,7 @@ fn a_commit_neither_abandons_a_volume_nor_deletes_its_service_before_the_health_
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_commit_changes_a_writable_directory_unless_the_service_changed_the_same_file() {
+fn a_commit_changes_a_writable_directory_only_on_request_and_without_a_conflict() {
     let (cluster, repository) = &start("gwrite", "--interval 1s");
     let (source, mut project) = (Source::new(cluster, "shop"), web_project("v1"));
     let push = |project: &Value, text: &str| {
@@ -63,6 +63,10 @@ fn a_commit_changes_a_writable_directory_unless_the_service_changed_the_same_fil
     };
     project["services"]["web"]["volumes"] = json!(["./site:/site"]);
     source.expect("main", &push(&project, "first"), "released");
+    expect_failure(source, &push(&project, "unrequested"), "1 file in directory site");
+    assert_eq!(mounted(), "first");
+
+    project["services"]["web"]["x-folder"] = json!("volume");
     source.expect("main", &push(&project, "second"), "released");
     assert_eq!(mounted(), "second");
 
