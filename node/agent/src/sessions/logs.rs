@@ -1,4 +1,5 @@
 //! Machine logs from any node: read from the owner, followed across moves, and copied along when a machine moves.
+//! The copy is fetched after the move has committed, so versions may differ and a failed fetch delays nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
