@@ -36,16 +36,8 @@ fn decode_as_all_types(body: &[u8]) {
     macro_rules! feed {
         ($($record:ty),+ $(,)?) => { $( let _ = decode_message::<$record>(&framed::<$record>(body)); )+ };
     }
-    feed!(
-        StatusRequestV1,
-        StatusResponseV1,
-        TombstonesV1,
-        IssueRequestV1,
-        IssueResponseV1,
-        ExecRequestV1,
-        LogsRequestV1,
-        LogLineV1
-    );
+    feed!(StatusRequestV1, StatusResponseV1, TombstonesV1, IssueRequestV1, IssueResponseV1);
+    feed!(ExecRequestV1, LogsRequestV1, LogLineV1);
     feed!(
         UploadedChunkV1,
         ConnectRequestV1,

@@ -15,3 +15,10 @@ pub fn check(state: &State) -> Option<String> {
     let machine = state.machines.values().find(|machine| machine.spec.options.needs_level() > HELD_LEVEL)?;
     Some(format!("I40: machine {} has fields that feature level {HELD_LEVEL} lacks", machine.name))
 }
+
+/// Checks part of I9 once all nodes are upgraded. `is_confirmed`: an operator has finalized the upgrade.
+pub fn check_final(state: &State, is_confirmed: bool) -> Option<String> {
+    let level = state.settings.feature_level;
+    let expected = if is_confirmed { FEATURE_LEVEL } else { state.unconfirmed_level(FEATURE_LEVEL) };
+    (level < expected).then(|| format!("I9: all nodes support feature level {expected}, but the cluster has {level}"))
+}

@@ -31,7 +31,7 @@ use crate::faults::Action;
 use crate::invariants::converged::{self, View};
 use crate::invariants::migrated_disks::DestroyedCopy;
 use crate::invariants::takeovers::Takeover;
-use crate::invariants::{deployments, last_copies, roles, trusted_cas, volumes};
+use crate::invariants::{deployments, held_level, last_copies, roles, trusted_cas, volumes};
 use crate::kernel::RunningMachine;
 use crate::net::address;
 use crate::ports::FakePorts;
@@ -687,13 +687,8 @@ impl Software for Nodes {
             violations.extend(ledger.read(|state| self.script.as_ref()?.final_violation(state)));
             let level = ledger.read(|state| state.settings.feature_level);
             self.roster.record_coverage(&format!("feature-level-{level}"));
-            // Only the workload that holds the level confirms an upgrade.
-            let expected = match self.held_upgrade {
-                Some(_) => FEATURE_LEVEL,
-                None => ledger.read(|state| state.unconfirmed_level(FEATURE_LEVEL)),
-            };
-            if level < expected && self.is_upgrade_final() {
-                violations.push(format!("I9: all nodes support feature level {expected}, but the cluster has {level}"));
+            if self.is_upgrade_final() {
+                violations.extend(ledger.read(|state| held_level::check_final(state, self.held_upgrade.is_some())));
             }
             violations.extend(ledger.read(|state| self.volume_store.check_lost_writes(state)));
             violations.extend(ledger.read(deployments::check));

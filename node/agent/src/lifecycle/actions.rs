@@ -154,20 +154,7 @@ pub(crate) async fn perform(
             runtime.resize(machine, effective_limits(&record.spec, agent.offered_capacity)).await?;
         }
         Action::Confirm(machine, epoch) => {
-            // A machine that was moved while stopped must adopt its disk now, since the source destroys its copy after
-            // the confirmation.
-            if let Some(record) = record.filter(|record| record.desired == Desired::Stopped) {
-                let stays = raft_store::state::may_have_run(&record) && has_disk(agent, &record, epoch).await;
-                match prepare(agent, &record, epoch).await {
-                    Ok(_) => logs::import(agent, &record).await,
-                    Err(failure) if is_premature(&failure) => return Err(failure),
-                    Err(failure) => return Err(report_failure(agent, lock, (&record, epoch), failure, stays).await),
-                }
-            }
-            // Make the local disk durable first: the source of a move destroys its copy after the confirmation.
-            persist_disk(agent, machine).await?;
-            submit(&agent.cluster, lock, Command::Confirm { machine, epoch }).await?;
-            agent.migration()?.clear_markers(machine, epoch)?;
+            confirm(agent, lock, machine, epoch, record).await?;
         }
         Action::RecordExit { machine, epoch, restarts, code } => {
             submit(&agent.cluster, lock, Command::Ended { machine, epoch, restarts, code }).await?;
@@ -199,6 +186,30 @@ pub(crate) async fn perform(
         }
     }
     Ok(false)
+}
+
+async fn confirm(
+    agent: &Agent,
+    lock: &MachineGuard,
+    machine: MachineId,
+    epoch: u64,
+    record: Option<MachineRecord>,
+) -> Result<(), Refusal> {
+    // A machine that was moved while stopped must adopt its disk now, since the source destroys its copy after
+    // the confirmation.
+    if let Some(record) = record.filter(|record| record.desired == Desired::Stopped) {
+        let stays = raft_store::state::may_have_run(&record) && has_disk(agent, &record, epoch).await;
+        match prepare(agent, &record, epoch).await {
+            Ok(_) => logs::import(agent, &record).await,
+            Err(failure) if is_premature(&failure) => return Err(failure),
+            Err(failure) => return Err(report_failure(agent, lock, (&record, epoch), failure, stays).await),
+        }
+    }
+    // Make the local disk durable first: the source of a move destroys its copy after the confirmation.
+    persist_disk(agent, machine).await?;
+    submit(&agent.cluster, lock, Command::Confirm { machine, epoch }).await?;
+    agent.migration()?.clear_markers(machine, epoch)?;
+    Ok(())
 }
 
 /// Syncs the machine's disk, if it has one. A machine that was stopped before its first start has none.

@@ -127,10 +127,7 @@ async fn prepare_up(
     let mut up = Up::new(job, options)?;
     let services: Vec<ExistingService> = job.list(Some(&label_selector(name))).await?;
     up.record_start(job, &services, record);
-    match record.and_then(DeploymentRecord::running).and_then(DeploymentRequest::decode) {
-        Some(DeploymentRequest::Up(earlier) | DeploymentRequest::Revert(earlier)) => up.inherit(*earlier, &services),
-        _ => up.superseded = record.and_then(running_monitor),
-    }
+    take_over(&mut up, record, &services);
     let (source, loaded, planned, base, sync) = (&source, &loaded, &planned, base.as_ref(), up.options.sync);
     let selector = Selector { job: *job, source, loaded, planned, services: &services, versions, base, sync, dry_run };
     let mut selection = selector.select().await?;
@@ -146,13 +143,8 @@ async fn prepare_up(
     plan.notes.append(&mut up.notes);
     plan.remarks = planned.remarks.iter().map(ToString::to_string).collect();
     selector.check_refilled(&plan)?;
-    selection.inline.extend(uploads::diff_inline_folders(
-        source,
-        &loaded.bundle,
-        &up.options,
-        base.is_some(),
-        &mut plan,
-    ));
+    let inline = uploads::diff_inline_folders(source, &loaded.bundle, &up.options, base.is_some(), &mut plan);
+    selection.inline.extend(inline);
     plan.folders.extend(selection.planned);
     plan.notes.extend(selection.notes);
     // Clear this option, since version 0.4 nodes reject a stored request that has it. The deletions are already listed
@@ -172,6 +164,14 @@ async fn prepare_up(
         logins,
         ..PreparedDeployment::new("up", DeploymentRequest::Up(Box::new(up)), plan)
     })
+}
+
+/// Lets `up` continue the deployment that is running, or supersede its monitor.
+fn take_over(up: &mut Up, record: Option<&DeploymentRecord>, services: &[ExistingService]) {
+    match record.and_then(DeploymentRecord::running).and_then(DeploymentRequest::decode) {
+        Some(DeploymentRequest::Up(earlier) | DeploymentRequest::Revert(earlier)) => up.inherit(*earlier, services),
+        _ => up.superseded = record.and_then(running_monitor),
+    }
 }
 
 async fn prepare_rollback(

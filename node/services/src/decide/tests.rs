@@ -89,36 +89,36 @@ impl World {
     }
 
     /// Applies a step as the ledger does.
+    fn add(&mut self, member: ServiceMember) {
+        let ServiceMember { node, run_number: run, .. } = member;
+        let exempt = if self.overlaps_drain { self.service.surplus_draining(&BTreeSet::new()) } else { vec![] };
+        let exempt: BTreeSet<MachineId> = exempt.into_iter().collect();
+        assert!(!self.service.is_full(self.overlaps_drain, &exempt, node) || run > 0, "more machines than allowed");
+        self.created += 1;
+        let owner = node.unwrap_or(self::node(1 + self.created % 4));
+        let mut record = fixtures::machine(self.created, Some(fixtures::placement_on(owner, 1)));
+        (record.created_ms, record.spec) = (self.now_ms, self.service.spec.machine.clone());
+        let id = record.id;
+        let facts = MachineFacts {
+            record,
+            condition: Condition::Starting,
+            ready_for: Duration::ZERO,
+            up_for: Duration::ZERO,
+            in_use: None,
+            last_lines: vec![],
+        };
+        self.machines.insert(id, facts);
+        self.service.members.insert(id, member);
+        if let Some(run) = self.service.runs.iter_mut().find(|it| it.number == run) {
+            run.attempts += 1;
+        }
+    }
+
     fn apply(&mut self, step: ServiceStep) {
         let now_ms = self.now_ms;
         match step {
             ServiceStep::Add { number, template, node, run } => {
-                let exempt = if self.overlaps_drain { self.service.surplus_draining(&BTreeSet::new()) } else { vec![] };
-                let exempt: BTreeSet<MachineId> = exempt.into_iter().collect();
-                assert!(
-                    !self.service.is_full(self.overlaps_drain, &exempt, node) || run > 0,
-                    "more machines than allowed"
-                );
-                self.created += 1;
-                let owner = node.unwrap_or(self::node(1 + self.created % 4));
-                let mut record = fixtures::machine(self.created, Some(fixtures::placement_on(owner, 1)));
-                (record.created_ms, record.spec) = (now_ms, self.service.spec.machine.clone());
-                let id = record.id;
-                let facts = MachineFacts {
-                    record,
-                    condition: Condition::Starting,
-                    ready_for: Duration::ZERO,
-                    up_for: Duration::ZERO,
-                    in_use: None,
-                    last_lines: vec![],
-                };
-                self.machines.insert(id, facts);
-                self.service
-                    .members
-                    .insert(id, ServiceMember { number, template, node, run_number: run, drain_start_ms: None });
-                if let Some(run) = self.service.runs.iter_mut().find(|it| it.number == run) {
-                    run.attempts += 1;
-                }
+                self.add(ServiceMember { number, template, node, run_number: run, drain_start_ms: None });
             }
             ServiceStep::Stop { machine } => {
                 self.machines.get_mut(&machine).unwrap().record.desired = fabric::model::Desired::Stopped
