@@ -35,6 +35,7 @@ mod store;
 mod time;
 mod tuning;
 mod types;
+mod upgrade;
 pub mod voters;
 mod witness;
 

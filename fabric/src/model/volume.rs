@@ -21,7 +21,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::check::Invalid;
 use super::check::rule::{check_list, invalid};
-use super::{MachineOptions, Name, TmpfsMount};
+use super::{InlineFile, MachineOptions, Name, TmpfsMount};
 use crate::human;
 use crate::ids::{NodeId, VolumeId};
 use crate::reason;
@@ -256,6 +256,11 @@ fn is_subpath(path: &str) -> bool {
 }
 
 impl VolumeMount {
+    /// Whether this volume stores the machine's writable inline files.
+    pub fn is_file_store(&self) -> bool {
+        !self.read_only && self.path == InlineFile::STORE_PATH
+    }
+
     pub fn parse(text: &str) -> Option<Self> {
         let (text, subpath) = match text.split_once(SUBPATH_SEPARATOR) {
             Some((_, subpath)) if !is_subpath(subpath) => return None,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::model::Capacity;
-use fabric::{MachineId, Refusal};
+use fabric::{Digest, MachineId, Refusal};
 use parking_lot::Mutex;
 use smartnode_cluster::{Cluster, DiskSpaceState, Host, IncomingBytes, Requests, offered_capacity};
 use smartnode_images::ImageService;
@@ -17,13 +17,13 @@ use smartnode_tenancy::Tenancy;
 use tokio::sync::watch;
 
 use crate::engine::Engine;
-use crate::health_gate::Responses;
 use crate::hooks::{AgentHooks, MigrationHooks, NetworkHooks, STOPPING, StartGate, TelemetryHooks, VolumeHooks};
 use crate::interruptions::Interruptions;
 use crate::lease::Lease;
 use crate::locks::MachineLocks;
 use crate::move_markers::MoveMarkers;
 use crate::reconcile::backoff::Retries;
+use crate::responses::Responses;
 use crate::scaling_metrics::Readings;
 use crate::tunnel_state::drain::Drain;
 use crate::tunnel_state::reachability::Reachability;
@@ -80,7 +80,8 @@ pub struct Agent {
     pub(crate) reachability: Arc<Reachability>,
     /// Cached autoscaling metrics.
     pub(crate) scaling_metrics: Readings,
-    pub(crate) declared_volumes: crate::api::defaults::DeclaredVolumes,
+    /// Caches the `VOLUME` directories of images, which may have to be fetched from another node.
+    pub(crate) declared_volumes: Mutex<BTreeMap<Digest, Vec<String>>>,
     pub(crate) responses: Responses,
 }
 

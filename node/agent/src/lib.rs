@@ -29,6 +29,7 @@ mod observed;
 mod ports;
 mod reconcile;
 mod resource_pool;
+mod responses;
 mod rpc_handlers;
 mod scaling_metrics;
 mod sessions;
@@ -54,7 +55,6 @@ pub use self::crashes::{STABLE_AFTER, exit_reason};
 pub use self::disk_space::release_reserve_if_full;
 pub use self::garbage_collection::driver::{QUARANTINE, quarantine_time};
 pub use self::guests::configure_monitor;
-pub use self::health_gate::{ErrorRate, ResponseCountsV1, UNDECIDED_WAIT_MAX};
 pub use self::hooks::{AgentHooks, MigrationHooks, NetworkHooks, StartGate, TelemetryHooks, VolumeHooks};
 pub use self::lease::{LEASE_WAIVERS_FILE, Lease};
 pub use self::locks::{MachineGuard, MachineLocks};
@@ -66,6 +66,7 @@ pub use self::move_markers::{
 pub use self::observed::Observations;
 pub use self::ports::{EXPOSED_PORT, PortStream, READY_TIMEOUT};
 pub use self::reconcile::{LocalMachine, Phase, local_machine};
+pub use self::responses::{ErrorRate, ResponseCountsV1, UNDECIDED_WAIT_MAX};
 pub use self::tunnel_state::protocol::UpstreamRequestV1;
 
 /// Wire messages, exported for decoder tests.
@@ -73,8 +74,9 @@ pub use self::tunnel_state::protocol::UpstreamRequestV1;
 pub mod messages {
     pub use crate::data_age::DataAgesV1;
     pub use crate::disks::{DeleteRequestV1, DisksV1, RestoreRequestV1};
-    pub use crate::health_gate::{ErrorRateQueryV1, ErrorRateV1, ResponderV1, ResponseReportV1, ResponseSourceV1};
+    pub use crate::health_gate::{ErrorRateQueryV1, ResponseReportV1};
     pub use crate::move_markers::MarkersV1;
+    pub use crate::responses::{ErrorRateV1, ResponderV1, ResponseSourceV1};
     pub use crate::sessions::SessionRequestV1;
     pub use crate::sessions::logs::LogRequestV1;
     pub use crate::tunnel_state::protocol::{ProbeRequestV1, UpstreamRequestV1};

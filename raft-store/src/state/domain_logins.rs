@@ -62,7 +62,7 @@ impl State {
         self.index.domains.contains_key(host) || self.index.scale_to_zero.contains_key(host)
     }
 
-    pub(super) fn exact_login(&self, serving_tenant: &Name, host: &str) -> Option<&PolicyKey> {
+    pub(crate) fn exact_login(&self, serving_tenant: &Name, host: &str) -> Option<&PolicyKey> {
         let own = self.policies.get(&PolicyKey::new(PolicyKind::IngressLogin, Some(serving_tenant), host));
         let mut candidates = own.into_iter().chain(self.policies_of(PolicyKind::IngressLogin));
         candidates

@@ -59,7 +59,7 @@ impl State {
         }
     }
 
-    pub(super) fn default_source(&self, loopback_routes: &[String], route: &Domain) -> RouteSource {
+    pub(crate) fn default_source(&self, loopback_routes: &[String], route: &Domain) -> RouteSource {
         let is_old = self.settings.feature_level < ROUTE_SOURCE_LEVEL || loopback_routes.contains(&route.host_path());
         if is_old && !self.has_safe_defaults() { RouteSource::Loopback } else { RouteSource::Network }
     }

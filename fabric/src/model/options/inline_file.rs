@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use super::TmpfsMount;
-use crate::model::VolumeMount;
 use crate::model::check::Invalid;
 use crate::reason;
 use crate::reason::Reason;
@@ -31,13 +30,6 @@ pub struct InlineFile {
     pub gid: u32,
     /// Whether the content is hex-encoded.
     pub hex: bool,
-}
-
-impl VolumeMount {
-    /// Whether this volume stores the machine's writable inline files.
-    pub fn is_file_store(&self) -> bool {
-        !self.read_only && self.path == InlineFile::STORE_PATH
-    }
 }
 
 impl InlineFile {

@@ -1,11 +1,8 @@
 //! Completes requested specs with the defaults that preserve data: volumes for the directories that the image declares,
 //! and the policy for node failures.
 
-use std::collections::BTreeMap;
-
 use fabric::model::{MachineRecord, MachineSpec, Name, OnLoss, Restart, ServiceRecord};
 use fabric::{Digest, MachineId, NodeId};
-use parking_lot::Mutex;
 use raft_store::policies::units::DRILL_LABEL;
 use smartnode_api_types::backend::{Liveness, Result, SITE_SUBJECT_PREFIX, Write};
 use smartnode_api_types::failure::Failure;
@@ -14,11 +11,8 @@ use smartnode_project::{image_volume_mounts, mount_source};
 
 use crate::agent::Agent;
 
-/// Maximum number of images in [`DeclaredVolumes`].
+/// Maximum number of images in `Agent::declared_volumes`.
 const CACHED_IMAGES_MAX: usize = 256;
-
-/// Caches the `VOLUME` directories of images, which may have to be fetched from another node.
-pub(crate) type DeclaredVolumes = Mutex<BTreeMap<Digest, Vec<String>>>;
 
 /// A request for a machine or service.
 #[derive(Clone, Copy)]

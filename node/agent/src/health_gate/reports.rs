@@ -1,20 +1,17 @@
 //! Sends this node's response counts to the voters and standbys, and answers queries about error rates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Name, Role, ServiceRecord};
 use fabric::{MachineId, NodeId, Peer, Refusal, Rpc, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
-use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter, sleep_or_shutdown};
-use tokio::sync::Notify;
 
-use super::error_rate::{ErrorRate, ErrorRateV1, ResponseCountsV1};
-use super::history::{History, ResponseSourceV1};
 use crate::agent::Agent;
+use crate::responses::{ENTRIES_MAX, ErrorRate, ErrorRateV1, ResponderV1, ResponseCountsV1, ResponseSourceV1};
 
 /// Reports a node's response counts to a voter or standby.
 const RESPONSE_REPORT: RpcKind = 1460;
@@ -26,14 +23,6 @@ const ERRORS_DELAY: Duration = Duration::from_millis(250);
 /// Counts without errors are sent after this many delays.
 const DELAYS_MAX: u32 = 16;
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum entries of a report.
-const ENTRIES_MAX: usize = 10_000;
-
-#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ResponderV1 {
-    machine: MachineId,
-    source: ResponseSourceV1,
-}
 
 /// The responses since the node's previous report.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -49,29 +38,6 @@ pub struct ErrorRateQueryV1 {
 }
 
 records!(ResponseReportV1 = (1430, 1), ErrorRateQueryV1 = (1431, 1), ErrorRateV1 = (1432, 1));
-
-#[derive(Default)]
-pub(crate) struct Responses {
-    unsent: Mutex<BTreeMap<ResponderV1, ResponseCountsV1>>,
-    added: Notify,
-    /// Filled only on voters and standbys.
-    history: Mutex<History>,
-}
-
-impl Responses {
-    pub(super) fn add(&self, machine: MachineId, source: ResponseSourceV1, counts: ResponseCountsV1) {
-        let mut unsent = self.unsent.lock();
-        if unsent.len() < ENTRIES_MAX {
-            let sum = unsent.entry(ResponderV1 { machine, source }).or_default();
-            *sum = sum.plus(counts);
-        }
-        self.added.notify_one();
-    }
-
-    fn has_unsent_errors(&self) -> bool {
-        self.unsent.lock().values().any(|counts| counts.errors > 0)
-    }
-}
 
 impl Agent {
     /// Adds the responses that this node's ingress has received from machines.

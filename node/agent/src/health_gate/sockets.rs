@@ -11,11 +11,10 @@ use tokio::io::AsyncReadExt;
 use tokio::net::UnixListener;
 use tokio::time::{sleep, timeout};
 
-use super::error_rate::ResponseCountsV1;
-use super::history::ResponseSourceV1;
 use super::spec::{RESPONSES_SOCKET, reports_responses};
 use crate::agent::Agent;
 use crate::machine_socket::MachineSocket;
+use crate::responses::{ResponseCountsV1, ResponseSourceV1};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bounds the work that one machine can cause.

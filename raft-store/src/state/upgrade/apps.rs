@@ -101,7 +101,7 @@ fn app_impacts(state: &State, app: &ServiceRecord) -> Vec<UpgradeImpact> {
     impacts
 }
 
-pub(super) fn impacts(state: &State) -> Vec<UpgradeImpact> {
+pub(crate) fn impacts(state: &State) -> Vec<UpgradeImpact> {
     let mut impacts = Vec::new();
     for service in state.services.values() {
         let tenant = &service.tenant;

@@ -3,7 +3,7 @@
 use fabric::MachineId;
 use fabric::model::{Desired, MachineRecord, MachineSpec, OnLoss};
 
-use super::{State, UpgradeImpact};
+use super::State;
 
 /// The feature level that introduced the policy for node failures.
 const ON_LOSS_LEVEL: u32 = 3;
@@ -25,11 +25,6 @@ impl State {
             spec.options.restart_on_loss_stated = false;
         }
     }
-}
-
-/// Every machine keeps running.
-pub(super) fn impacts(_state: &State) -> Vec<UpgradeImpact> {
-    Vec::new()
 }
 
 pub(super) fn convert(state: &mut State) {

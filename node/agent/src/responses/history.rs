@@ -47,13 +47,13 @@ struct Sample {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(crate) struct History {
     versions: BTreeMap<Key, VecDeque<Sample>>,
     pruned: Duration,
 }
 
 impl History {
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         service: &ServiceRecord,
         template: u64,
@@ -74,7 +74,7 @@ impl History {
 
     /// Compares the current template with `previous`. A rollback to an older template is never worse, and a resumed
     /// update is not judged by the errors that paused it.
-    pub(super) fn error_rate(&self, service: &ServiceRecord, previous: u64) -> ErrorRate {
+    pub(crate) fn error_rate(&self, service: &ServiceRecord, previous: u64) -> ErrorRate {
         if previous >= service.template || service.spec.options.ignores_health {
             return ErrorRate::Normal;
         }

@@ -23,7 +23,7 @@ pub struct ResponseCountsV1 {
 }
 
 impl ResponseCountsV1 {
-    pub(super) fn plus(self, other: Self) -> Self {
+    pub(crate) fn plus(self, other: Self) -> Self {
         let total = self.total.saturating_add(other.total);
         ResponseCountsV1 { total, errors: self.errors.saturating_add(other.errors).min(total) }
     }
