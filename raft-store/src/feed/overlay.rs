@@ -21,7 +21,8 @@ pub struct OverlayCursor {
 }
 
 pub struct OverlayUpdate {
-    /// The node's record, machines, bounds and ports, and the ledger's members. Its networks list no members.
+    /// The node's record, machines, bounds and ports, and the ledger's members and feature level. Its networks list no
+    /// members.
     pub view: Arc<FeedView>,
     /// All networks of the node, by VNI.
     pub networks: Vec<NetworkUpdate>,
@@ -57,6 +58,7 @@ impl OverlayCursor {
             view.ingress_listeners = ports::ingress_listeners(&state);
         }
         (view.at, view.members, view.node) = (at, members, state.nodes.get(&node).cloned());
+        view.feature_level = state.settings.feature_level;
         let mut vnis: Vec<Vni> = networks::vpn_networks(&state, node).collect();
         for machine in state.machines_on(node).chain(state.machines_reserved_on(node)) {
             vnis.extend(machine.interfaces.iter().map(|interface| interface.vni));
@@ -90,6 +92,7 @@ impl OverlayCursor {
         }
         let view = FeedView {
             at: feed.at,
+            feature_level: feed.feature_level,
             node: feed.node.clone(),
             members: feed.members.clone(),
             machines: feed.machines.clone(),
