@@ -29,6 +29,7 @@ pub mod kernel_ports;
 pub mod kv;
 mod lan;
 pub mod ledger;
+mod machine_options;
 pub mod move_kills;
 pub mod node;
 pub mod operators;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{
-    Attachment, Desired, Labels, MachineHistory, MachineOptions, MachineRecord, MachineSpec, Name, OnLoss, Publish,
-    Quota, Resources, SERVICE_LABEL, VolumeRecord,
+    Attachment, Desired, Labels, MachineOptions, MachineRecord, MachineSpec, Name, OnLoss, Publish, Quota, Resources,
+    SERVICE_LABEL, VolumeRecord,
 };
 use fabric::{Digest, MachineId, NodeId};
 use parking_lot::Mutex;
@@ -44,6 +44,7 @@ use crate::scenario::MoveKill;
 use crate::software::budget::Budget;
 use crate::software::handles::NodeHandles;
 use crate::software::history::{is_full_replica, is_up_to_date};
+use crate::software::machine_options::{has_requested_options, options_for};
 use crate::software::{database, external_volumes, guests, lan, move_kills, service, sharing, stationary};
 use crate::trace_events::MachineCreated;
 
@@ -206,12 +207,7 @@ impl OperatorsState {
         let refused = ledger.read(find_refused);
         let altered = ledger.read(|state| {
             let mut machines = state.machines.values().filter(|record| is_operator_owned(record));
-            // Ignore `history`, which the ledger sets itself.
-            let requested = |record: &MachineRecord| MachineOptions {
-                history: MachineHistory::default(),
-                ..record.spec.options.clone()
-            };
-            machines.find(|record| requested(record) != options_for(&record.name)).map(|record| record.name.clone())
+            machines.find(|record| !has_requested_options(record)).map(|record| record.name.clone())
         });
         let altered = altered.map(|name| format!("I2: the options of machine {name} changed unexpectedly"));
         let observed: Vec<_> = self.writes.machines().into_iter().map(observe).collect();
@@ -270,20 +266,6 @@ fn next_port(ledger: &Ledger, rng: &mut StdRng) -> Option<Publish> {
     publishes.then_some(Publish { ip: None, host_port, machine_port: 80 })
 }
 
-/// Machine options that earlier versions do not support. They are derived from the name, so that a later read can check
-/// that none was lost.
-fn options_for(machine: &Name) -> MachineOptions {
-    let sum = machine.as_str().bytes().map(u64::from).sum::<u64>();
-    let variant = sum % 4;
-    let unknown = (variant == 0).then(|| ("later".to_owned(), machine.to_string().into()));
-    let volumes =
-        [(variant == 2).then(|| format!("{machine}:/data")), (sum % 8 == 6).then(|| format!("{machine}-b:/b"))];
-    let volumes = volumes.into_iter().flatten().chain(sharing::shared_mount(sum)).collect();
-    let mut options = MachineOptions { unknown: unknown.into_iter().collect(), volumes, ..Default::default() };
-    options.set_on_loss(Some(if variant == 1 { OnLoss::Wait } else { OnLoss::Restart }));
-    guests::adjust_options(options, machine, sum)
-}
-
 /// Volume sync interval, short enough for all copies to be complete by the end of the fault-free phase.
 const SYNC_INTERVAL_MS: u64 = 2_000;
 
@@ -311,6 +293,7 @@ fn next_volume_request(ledger: &Ledger) -> Option<Request> {
 /// Changes a machine's limits, and sometimes its environment, which requires a restart.
 fn random_change(record: Box<MachineRecord>, rng: &mut StdRng) -> Request {
     let mut spec = record.spec.clone();
+    spec.options.set_on_loss(options_for(&record.name).stated_on_loss());
     spec.resources.memory_bytes = rng.random_range(1..5_u64) * (64 << 20);
     let restart = rng.random_bool(0.3);
     if restart && !spec.options.is_vm() {
