@@ -52,7 +52,7 @@ async fn exit_code_reflects_permissions() {
         ("admin-token", "token create --api --member anna --tenant acme -o json", 0),
         ("admin-token", "token list", 0),
         ("admin-token", "token revoke 0707070707070707", 0),
-        ("admin-token", "member remove anna --yes --tenant acme", 0),
+        ("admin-token", "member remove anna --yes --revoke-created=false --tenant acme", 0),
         ("acme-token", "whoami", 0),
     ] {
         assert_eq!(run(&server, token, line).await, Ok(code), "{token}: {line}");

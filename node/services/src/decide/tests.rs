@@ -88,7 +88,6 @@ impl World {
         self.machines.values().filter(|facts| facts.condition == Condition::Ready).count()
     }
 
-    /// Applies a step as the ledger does.
     fn add(&mut self, member: ServiceMember) {
         let ServiceMember { node, run_number: run, .. } = member;
         let exempt = if self.overlaps_drain { self.service.surplus_draining(&BTreeSet::new()) } else { vec![] };
@@ -114,6 +113,7 @@ impl World {
         }
     }
 
+    /// Applies a step as the ledger does.
     fn apply(&mut self, step: ServiceStep) {
         let now_ms = self.now_ms;
         match step {

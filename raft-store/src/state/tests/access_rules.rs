@@ -5,9 +5,9 @@ use crate::feed::{IngressView, LoginV1};
 use crate::limits::SAFE_DEFAULTS_LEVEL;
 use crate::snapshot::CaKeys;
 
-const PUBLIC: &str = "a.example=8080";
-const PROTECTED: &str = "a.example=8080 allow=10.0.0.0/8";
-const ADMIN: &str = "a.example/admin allow=10.0.0.0/8";
+const PUBLIC: &str = "a.h.example=8080";
+const PROTECTED: &str = "a.h.example=8080 allow=10.0.0.0/8";
+const ADMIN: &str = "a.h.example/admin allow=10.0.0.0/8";
 
 fn routed(routes: &[&str]) -> MachineSpec {
     let mut machine = spec(64 << 20);
@@ -78,7 +78,7 @@ fn rollbacks_keep_access_rules_from_level_7_on() {
 
 #[test]
 fn protected_path_cannot_fall_to_a_public_route_of_another_workload() {
-    for public in ["a.example", "*.example"] {
+    for public in ["a.h.example", "*.h.example"] {
         let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
         world.ok(serve("web", routed(&[public])));
         world.ok(serve("admin", routed(&[ADMIN])));
@@ -98,12 +98,12 @@ fn protected_path_cannot_fall_to_a_public_route_of_another_workload() {
 #[test]
 fn protected_path_is_released_by_removing_its_rule_or_behind_a_login() {
     let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
-    world.ok(serve("web", routed(&["a.example"])));
+    world.ok(serve("web", routed(&["a.h.example"])));
     world.ok(serve("admin", routed(&[ADMIN])));
-    assert_eq!(refusal(&mut world, change("admin", routed(&["a.example/admin"]))), None);
+    assert_eq!(refusal(&mut world, change("admin", routed(&["a.h.example/admin"]))), None);
     assert_eq!(refusal(&mut world, delete("admin")), None);
     world.ok(serve("admin", routed(&[ADMIN])));
-    world.ok(put_policy("default", "a.example", Policy::IngressLogin));
+    world.ok(put_policy("default", "a.h.example", Policy::IngressLogin));
     assert_eq!(refusal(&mut world, delete("admin")), None);
 }
 

@@ -19,7 +19,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("PolicyCommand", "Delete Test UpdateStatus ReleaseUsage SetGateway HandOverSinks"),
     ("SecretCommand", "Delete Rotate Reseal"),
     ("ServiceCommand", "Delete"),
-    ("ServiceStep", "Retire Remove FinishUpdate Retry EndRun Place Stop Evict EndEviction"),
+    ("ServiceStep", "Retire Remove FinishUpdate Retry EndRun Place Stop Evict EndEviction Restart Withdraw"),
     ("VolumeCommand", "Restore Delete Settle ReportCopies Forget BackedUp Lost Resume SetPrimary"),
     ("VolumeCommand", "PassRetention Damaged Repair Sync"),
     ("FailoverCommand", "AcceptLoss Acknowledge Assess Cancel Retained"),

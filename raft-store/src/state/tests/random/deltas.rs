@@ -49,7 +49,7 @@ fn exposed(network: &str, host_port: u16) -> MachineSpec {
     let mut spec = spec(GIB / 8);
     spec.networks = vec![Attachment { network: name(network), addresses: vec![] }];
     spec.publish = vec![Publish { ip: None, host_port, machine_port: 80 }];
-    spec.options.domains = vec![format!("p{host_port}.example sticky")];
+    spec.options.domains = vec![format!("p{host_port}.example=81 sticky")];
     spec
 }
 
