@@ -32,6 +32,16 @@ pub fn select_route<'a>(routes: &'a [Domain], host: &str, path: &str) -> Option<
     at_host.filter(|it| has_path_prefix(path, &it.path)).max_by_key(|it| it.path.len())
 }
 
+/// The enclosing route, out of `routes`, whose access rules apply to `route` because it has none and is not open.
+pub fn inherited_from<'a>(routes: &'a [Domain], route: &Domain) -> Option<&'a Domain> {
+    let options = |route: &Domain| RouteOptions::parse(&route.options).unwrap_or_default();
+    let has_rule = |route: &Domain| options(route).access_rule().is_some();
+    let enclosing = routes.iter().filter(|it| it.host == route.host && has_path_prefix(&route.path, &it.path));
+    let deciding = enclosing.filter(|it| has_rule(it) || options(it).is_open_at(&it.path));
+    let nearest = deciding.max_by_key(|it| (it.path.len(), has_rule(it)))?;
+    (nearest.path != route.path && has_rule(nearest)).then_some(nearest)
+}
+
 /// Replaces the rules of a route at `path`, and their exemptions, with the `current` ones. If there are none, the route
 /// keeps its own.
 fn with_current_rules(restored: &RouteOptions, current: &RouteOptions, path: &str) -> RouteOptions {
@@ -109,11 +119,19 @@ pub fn protected_routes(entries: &[String]) -> Vec<Domain> {
     routes
 }
 
-/// The route without an access rule that gets the requests of `dropped`, if it belongs to another workload. `own` has
-/// the routes that the workload of `dropped` keeps, and `others` those of the tenant's other workloads.
+/// The route without an access rule that gets the requests of `dropped` or inherited its rules, if it belongs to another
+/// workload. `own` has the routes that the workload of `dropped` keeps, and `others` those of the tenant's other workloads.
 pub fn public_successor(dropped: &Domain, own: &[String], others: &[Domain]) -> Option<Domain> {
     let own = parse(own);
     let all = [&own[..], others].concat();
+    if !own.iter().any(|route| has_same_address(route, dropped)) {
+        let before = [&all[..], std::slice::from_ref(dropped)].concat();
+        let loses_rules =
+            |route: &&Domain| inherited_from(&before, route).is_some() && inherited_from(&all, route).is_none();
+        if let Some(heir) = others.iter().filter(|route| is_public(route)).find(loses_rules) {
+            return Some(heir.clone());
+        }
+    }
     let selected = select_route(&all, &dropped.host, &dropped.path)?;
     let is_own = own.iter().any(|route| has_same_address(route, selected));
     // The rules of all workloads on a route apply.
@@ -184,6 +202,15 @@ mod tests {
         let routes = RestoredRoutes::new(&entries(&["h=80"]), &current);
         assert!(routes.closes_port(80) && !routes.closes_port(22));
         assert!(!RestoredRoutes::new(&current, &current).closes_port(80));
+    }
+
+    #[test]
+    fn route_is_deleted_before_the_one_whose_rules_it_inherits() {
+        let web = entries(&["h allow=10.0.0.0/8"]);
+        let api = entries(&["h/api"]);
+        let open = entries(&["h/api open=/api"]);
+        assert_eq!(deletion_order([web.clone(), api.clone()], Vec::clone), [api, web.clone()]);
+        assert_eq!(deletion_order([web.clone(), open.clone()], Vec::clone), [web, open]);
     }
 
     #[test]

@@ -51,6 +51,11 @@ impl RouteOptions {
         rules.into_iter().find_map(|(name, is_set)| is_set.then_some(name))
     }
 
+    /// Whether `open` covers the whole route at `prefix`, which then inherits no access rules.
+    pub fn is_open_at(&self, prefix: &str) -> bool {
+        self.open_paths.iter().any(|open| has_path_prefix(prefix, open))
+    }
+
     /// Replaces the options that decide which clients are admitted with those of `source`, if it has any.
     pub fn inherit_access(&mut self, source: &RouteOptions) {
         if source.access_rule().is_some() {

@@ -53,6 +53,28 @@ impl Policies {
         }
     }
 
+    /// The allow lists, passwords and forward authentication of the route with exactly this prefix.
+    fn access_rules<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a RouteOptions> {
+        let own = self.0.iter().filter(move |(_, policy)| policy.prefix == prefix);
+        own.map(|(_, policy)| &policy.options).filter(|options| options.access_rule().is_some())
+    }
+
+    /// Gives the route `child`, whose options are `own`, the access rules of `parent`, unless it has any or is open.
+    pub(crate) fn inherit(&mut self, child: &str, own: &RouteOptions, parent: &str, parent_allows_http: bool) {
+        if own.is_open_at(child) || self.access_rules(child).next().is_some() {
+            return;
+        }
+        let inherited: Vec<RouteOptions> = self.access_rules(parent).cloned().collect();
+        for mut options in inherited {
+            options.rate = None;
+            options.burst = None;
+            options.open_paths.extend(own.open_paths.iter().cloned());
+            options.preflight |= own.preflight;
+            options.allow_http |= parent_allows_http;
+            self.0.push((LoosePath::new(child), Arc::new(Policy { prefix: child.to_owned(), options })));
+        }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

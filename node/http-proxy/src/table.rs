@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use fabric::model::{RouteOptions, wildcard_of};
+use fabric::model::{RouteOptions, has_path_prefix, wildcard_of};
 use rustls::sign::CertifiedKey;
 
 use crate::access_log::HostLog;
@@ -93,6 +93,21 @@ impl VirtualHost {
         self.policies.add(prefix, options);
     }
 
+    /// Gives each route without an access rule those of the nearest enclosing route. Call it after all rules are added.
+    pub fn inherit_access_rules(&mut self) {
+        if self.policies.is_empty() {
+            return;
+        }
+        // A route sorts after those that enclose it, so inherited rules are passed on.
+        let prefixes: Vec<String> = self.paths.keys().cloned().collect();
+        for (at, child) in prefixes.iter().enumerate() {
+            let Some(parent) = prefixes[..at].iter().rfind(|parent| has_path_prefix(child, parent)) else { continue };
+            let own = self.rule(child).cloned().unwrap_or_default();
+            let parent_allows_http = self.allows_http(parent);
+            self.policies.inherit(child, &own, parent, parent_allows_http);
+        }
+    }
+
     pub(crate) fn policies_for(&self, path: &str) -> Vec<Arc<Policy>> {
         self.policies.covering(path, self.paths.keys())
     }
@@ -118,7 +133,9 @@ impl VirtualHost {
         if self.requires_login && !self.route(path).is_some_and(|(prefix, _)| self.allows_http(prefix)) {
             return true;
         }
-        self.policies_for(path).iter().any(|it| it.options.authenticates() && !self.allows_http(&it.prefix))
+        // Only an inherited policy has `allow_http` in its own options.
+        let allows_http = |policy: &Policy| policy.options.allow_http || self.allows_http(&policy.prefix);
+        self.policies_for(path).iter().any(|it| it.options.authenticates() && !allows_http(it))
     }
 
     /// Whether this site can serve every route by itself.
@@ -220,6 +237,32 @@ mod tests {
         let api_only = VirtualHost { paths: [("/api".to_owned(), vec![])].into(), ..VirtualHost::default() };
         assert!(api_only.route("/").is_none());
         assert!(api_only.route("/api/x").is_some_and(|(prefix, targets)| prefix == "/api" && targets.is_empty()));
+    }
+
+    #[test]
+    fn route_without_access_rules_inherits_them_unless_it_is_open() {
+        let password = format!("basic-auth=ann:$2b$04${} rate=1/s allow-http", "a".repeat(53));
+        let routes = [
+            ("", password.as_str()),
+            ("/api", "sticky"),
+            ("/api/v2", "sticky"),
+            ("/office", "allow=10.0.0.0/8"),
+            ("/public", "open=/public"),
+            ("/public/files", "sticky"),
+        ];
+        let mut vhost = VirtualHost::default();
+        for (prefix, text) in routes {
+            let options = RouteOptions::parse(text).unwrap();
+            vhost.paths.insert(prefix.to_owned(), Vec::new());
+            vhost.add_policy(prefix, &options);
+            vhost.rules.push((prefix.to_owned(), options));
+        }
+        vhost.inherit_access_rules();
+        let needs_password = |path: &str| vhost.policies_for(path).iter().any(|it| it.options.authenticates());
+        assert_eq!(["/", "/api/users", "/api/v2"].map(needs_password), [true; 3]);
+        assert_eq!(["/office", "/public", "/public/files"].map(needs_password), [false; 3]);
+        assert!(vhost.policies_for("/api").iter().all(|it| it.options.rate.is_none()));
+        assert!(!vhost.credentials_need_https("/api/v2"));
     }
 
     #[test]

@@ -81,6 +81,7 @@ impl TableBuilder {
         }
         if !config.options.is_empty() {
             add_rules(&mut hosts, &config.routes, &options);
+            hosts.values_mut().filter(|vhost| !vhost.has_legacy_auth).for_each(VirtualHost::inherit_access_rules);
         }
         let mut routed: BTreeSet<MachineId> = config.routes.iter().map(|route| route.machine).collect();
         for (route, at, rank) in site_routes(config) {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use fabric::model::{
     APP_LABEL, AUTOMATIC_PORT_LABEL, Desired, Domain, FirewallAction, FirewallDirection, FirewallPeer,
     FirewallProtocol, FirewallRule, MachineRecord, MachineSpec, Name, PortKind, Publish, RouteOptions, ServiceRecord,
+    inherited_from,
 };
 use fabric::{MachineId, Refusal, reason};
 
@@ -103,13 +104,18 @@ fn domains_of(service: Option<&ServiceRecord>) -> &[String] {
 }
 
 impl State {
-    /// The first rule with which the ingress refuses some clients of a route.
-    fn access_rule(&self, tenant: &Name, route: &Domain) -> Option<&'static str> {
+    /// The first rule with which the ingress refuses some clients of a route, which may inherit it from one of `routes`.
+    fn access_rule(&self, tenant: &Name, route: &Domain, routes: &[Domain]) -> Option<&'static str> {
         let options = RouteOptions::parse(&route.options).ok()?;
         if options.redirect.is_some() {
             return None;
         }
-        if self.domain_login(tenant, &route.host).is_some() { Some("login") } else { options.access_rule() }
+        if self.domain_login(tenant, &route.host).is_some() {
+            return Some("login");
+        }
+        options
+            .access_rule()
+            .or_else(|| RouteOptions::parse(&inherited_from(routes, route)?.options).ok()?.access_rule())
     }
 
     /// Whether the firewall closes a port in each of the machine's networks.
@@ -136,10 +142,11 @@ impl State {
             if kind == PortKind::Udp {
                 continue;
             }
-            for route in spec.options.domains.iter().filter_map(|text| Domain::parse(text)) {
+            let routes: Vec<Domain> = spec.options.domains.iter().filter_map(|text| Domain::parse(text)).collect();
+            for route in &routes {
                 // Only the image knows the port of a route that names none.
                 if route.port.is_none_or(|routed| routed == port.machine_port)
-                    && let Some(name) = self.access_rule(tenant, &route)
+                    && let Some(name) = self.access_rule(tenant, route, &routes)
                 {
                     found.push(Bypass { port, rule: Rule::Route { address: route.host_path(), name } });
                 }

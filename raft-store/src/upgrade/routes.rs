@@ -1,9 +1,9 @@
-//! Safe defaults of existing routes: passwords and logins require HTTPS, and clients do not look local. Both follow
-//! from the feature level, so no record is converted.
+//! Safe defaults of existing routes: passwords and logins require HTTPS, clients do not look local, and access rules
+//! are inherited. All follow from the feature level, so no record is converted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::model::{Desired, Domain, MachineSpec, Name, RouteOptions, RouteSource, wildcard_of};
+use fabric::model::{Desired, Domain, MachineSpec, Name, RouteOptions, RouteSource, inherited_from, wildcard_of};
 use fabric::server_names_in_pem;
 
 use super::{State, UpgradeImpact};
@@ -15,15 +15,41 @@ pub(super) fn impacts(state: &State) -> Vec<UpgradeImpact> {
         return Vec::new();
     }
     let mut impacts = plain_credentials(state);
+    let mut specs: Vec<(&Name, &MachineSpec)> = Vec::new();
     for machine in state.machines_with_domains() {
         if machine.desired != Desired::Deleted && state.service_of(machine.id).is_none() {
             impacts.extend(local_clients(state, &machine.tenant, &machine.spec, state.loopback_routes(machine)));
+            specs.push((&machine.tenant, &machine.spec));
         }
     }
     for service in state.services.values() {
         impacts.extend(local_clients(state, &service.tenant, &service.spec.machine, &service.options.loopback_routes));
+        specs.push((&service.tenant, &service.spec.machine));
     }
+    impacts.extend(inherited_rules(&specs));
     impacts.into_iter().collect()
+}
+
+/// The routes that are public now, below a route with access rules.
+fn inherited_rules(specs: &[(&Name, &MachineSpec)]) -> Vec<UpgradeImpact> {
+    let mut hosts = BTreeMap::<(Name, String), Vec<Domain>>::new();
+    for &(tenant, spec) in specs {
+        for route in spec.options.domains.iter().filter_map(|text| Domain::parse(text)) {
+            hosts.entry((tenant.clone(), route.host.clone())).or_default().push(route);
+        }
+    }
+    let mut impacts = Vec::new();
+    for ((tenant, _), routes) in &hosts {
+        for route in routes {
+            let Some(source) = inherited_from(routes, route) else { continue };
+            impacts.push(UpgradeImpact {
+                resource: format!("route {tenant}/{}", route.host_path()),
+                change: format!("the access rules of {} apply to it", source.host_path()),
+                hint: format!("add open={} to the route in --domain or x-domains, if it must stay public", route.path),
+            });
+        }
+    }
+    impacts
 }
 
 /// The routes of a workload that connect from 127.0.0.1 only because they are older than 0.6. Apps keep that address.
@@ -141,6 +167,17 @@ mod tests {
         let view = super::IngressView::from_state(&world.state, (1, 9), super::CaKeys::Without);
         let options: Vec<&str> = view.options.iter().map(|group| group.text.as_str()).collect();
         assert_eq!(options, ["source=network", "source=loopback"]);
+    }
+
+    #[test]
+    fn routes_that_inherit_access_rules_are_listed() {
+        let mut world = World::at_level(6);
+        enable_ingress(&mut world);
+        let domains =
+            ["h allow=10.0.0.0/8", "h/api", "h/public open=/public", "h/public/files"].map(String::from).into();
+        world.create(1, MachineSpec { options: MachineOptions { domains, ..MachineOptions::default() }, ..spec(GIB) });
+        let listed: Vec<String> = super::impacts(&world.state).into_iter().map(|impact| impact.resource).collect();
+        assert_eq!(listed, ["route default/h/api"]);
     }
 
     #[test]
