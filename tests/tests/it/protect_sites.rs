@@ -213,7 +213,7 @@ fn apps_take_their_stores_and_schedules_along() {
     wait_status(&sites, AMS, HEALTH_PATH, "503");
 
     sites.run(FRA, "image from-host sleeper /bin/sleep").ok();
-    sites.run(FRA, &idle("machine create lone --image sleeper")).ok();
+    sites.run(FRA, &idle("machine create lone --image sleeper --on-loss restart")).ok();
     sites.run(FRA, "standby create lone --site ams --wait").ok();
 
     sites.wan.set_cut(true);

@@ -171,7 +171,7 @@ fn deployments_and_moves_leave_the_other_sites_resources_alone() {
     assert_eq!(sites.run(FRA, "service list -o name").ok().stdout, "");
     sites.run(AMS, &idle("service create own --image app --replicas 0")).ok();
     sites.run(FRA, &idle(&format!("service create own {deploy} --image {IMAGE}"))).expect(5, &["unused at both sites"]);
-    create_server(&sites, "machine create db --secret password --wait");
+    create_server(&sites, "machine create db --secret password --on-loss restart --wait");
     sites.move_machine(FRA, "db").expect_failure("secret password already exists");
     assert_eq!(revisions(), before);
 

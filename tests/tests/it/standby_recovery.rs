@@ -259,6 +259,8 @@ fn small_sites_count_overflow_and_accept_a_project_with_copies() {
 
     sites.run_ok("service delete web --yes --wait");
     sites.run_ok(&format!("machine create large {flags} --wait -- /bin/sleep 9999"));
+    sites.move_machine(FRA, "large").expect(5, &["would start on an empty disk"]);
+    sites.run_ok("machine update large --on-loss restart");
     sites.run(AMS, "node cordon n2").ok();
     sites.run(FRA, "machine move large --site ams --dry-run").expect_failure("site ams");
     sites.run(AMS, "node uncordon n2").ok();

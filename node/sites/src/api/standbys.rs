@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::model::{CHECKPOINT_INTERVAL_RANGE_MS, Name, STANDBY_CHECKPOINTS_MAX, StandbyOptions};
+use fabric::model::{CHECKPOINT_INTERVAL_RANGE_MS, Name, OnLoss, Restart, STANDBY_CHECKPOINTS_MAX, StandbyOptions};
 use fabric::{MoveId, codes, human, random_bytes};
 use raft_store::command::{GroupAlert, Phase, SiteAction};
 use raft_store::policies::sites::group_key;
@@ -39,6 +39,27 @@ fn has_unsettled_volume(state: &State, tenant: &Name, workload: &Name) -> bool {
         state.volumes_of(tenant).filter(|volume| volume.primary.is_some_and(|it| !it.settled && !it.lost));
     unsettled
         .any(|volume| state.users_of(volume).iter().any(|user| state.workload_name(tenant, &user.name) == workload))
+}
+
+/// Refuses a planned transfer of a standalone machine whose data is on its disk, since only volumes are copied.
+fn check_disks_are_disposable(state: &State, tenant: &Name, workloads: &[Name]) -> Result<()> {
+    if !state.has_safe_defaults() {
+        return Ok(());
+    }
+    for machine in workloads.iter().filter_map(|name| state.machine_by_name(tenant, name)) {
+        let options = &machine.spec.options;
+        // A one-off task on a volume waits only so that it never runs twice.
+        let is_task = machine.spec.restart == Restart::Never && !options.volumes.is_empty();
+        if options.on_loss == OnLoss::Wait && options.root_disk().is_none() && !is_task {
+            let name = &machine.name;
+            return Err(Failure::new("conflict", format!("{name} would start on an empty disk at the other site"))
+                .hint(format!(
+                    "only volumes move between sites; if its disk holds nothing of value: smartnode machine update \
+                     {name} --on-loss restart"
+                )));
+        }
+    }
+    Ok(())
 }
 
 /// The work of an operation.
@@ -415,6 +436,8 @@ impl Sites {
         let is_local = site.map(|site| self.read(|state| is_local_name(state, site)));
         match (existing, is_local, site) {
             (Err(_), Some(false), Some(site)) => {
+                self.read(|state| check_target(state, &write.caller, tenant, site))?;
+                self.read(|state| check_disks_are_disposable(state, tenant, std::slice::from_ref(name)))?;
                 let (group, is_new) = self.begin(write, (tenant, name), site, None).await?;
                 if write.dry_run {
                     self.rehearse_first_move(tenant, name, site).await?;
@@ -439,10 +462,12 @@ impl Sites {
                 );
                 self.check_not_paused(group.site())?;
                 self.require_connected(group.site()).await.map_err(|failure| failure.hint(hint))?;
+                self.read(|state| check_disks_are_disposable(state, tenant, &group.record.machines))?;
                 self.rehearse_transfer(write, &group).await?;
                 Ok((take, Some(group), false))
             }
             (Ok(group), None | Some(false), _) if group.phase() == Phase::Primary => {
+                self.read(|state| check_disks_are_disposable(state, tenant, &group.record.machines))?;
                 let (saved, _) = self.begin(write, (tenant, name), site.unwrap_or(group.site()), None).await?;
                 self.rehearse_transfer(write, &group).await?;
                 Ok((give, saved, false))

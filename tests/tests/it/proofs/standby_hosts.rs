@@ -45,7 +45,7 @@ fn a_standby_moves_off_a_departing_node() {
     check_words(&sites, AMS, "first");
 
     // Failbacks leave stopped machines on the worker, which then departs without the primary's site.
-    create_server(&sites, "machine create web --wait");
+    create_server(&sites, "machine create web --on-loss restart --wait");
     sites.run(AMS, "node cordon n2").ok();
     for from in [FRA, AMS] {
         sites.move_machine(from, "web").ok();
