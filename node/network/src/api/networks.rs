@@ -27,7 +27,7 @@ use crate::overlay::trace::{self, NodeLink, TraceProbe, TraceTarget};
 /// Timeout for querying a node's network status.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Machines start without the default network on a host that cannot provide it, so that network needs nothing.
+/// The default network is created implicitly, so a host that cannot provide it is reported when a machine starts.
 fn host_need(new: &NewNetwork) -> Option<HostNeedV1> {
     match &new.host_interface {
         Some(interface) => Some(HostNeedV1::Interface(interface.clone())),

@@ -19,6 +19,7 @@ use netvirt::plane::{Bridge, Plane};
 use netvirt::switch::{EgressPolicy, Port};
 use netvirt::tap::Tap;
 use raft_store::feed::{FeedView, OverlayCursor};
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use raft_store::state::Topic;
 use smartnode_cluster::{Cluster, Health, NetworkPathV1, NetworkResponseV1, NodeAddresses, poll_delay};
 use smartnode_runtime::traits::MachineConnections;
@@ -495,13 +496,21 @@ impl MachineNetworks for Overlay {
             return Err(NetworkError::NotSynced.into());
         };
         let record = view.machines.iter().find(|record| record.id == machine);
-        // If the host lacks network support, start a machine that uses only the default network without networking
-        // instead of failing. Its status reports the missing requirement, and it is attached once the host meets it.
         let default_only = record.is_some_and(|record| {
             record.spec.networks.iter().all(|attachment| attachment.network.as_str() == DEFAULT_NETWORK)
         });
-        if default_only && self.0.switches.missing_requirement().is_some() {
-            return Ok(());
+        if default_only && let Some(missing) = self.0.switches.missing_requirement() {
+            // A machine that has run here may have done so without its network, which an upgrade cannot detect. Its
+            // status reports the missing requirement, and it is attached once the host meets it.
+            let may_start = record.is_some_and(|it| {
+                let is_retry = it.wait_reason.as_deref().is_some_and(fabric::MissingRequirement::is_stored_in);
+                let has_run = it.placement.is_some_and(|placement| placement.confirmed) && !is_retry;
+                it.interfaces.is_empty() || has_run
+            });
+            if may_start || view.feature_level < SAFE_DEFAULTS_LEVEL {
+                return Ok(());
+            }
+            return Err(fabric::MissingRequirement(format!("{missing}, or pass --network none")).into());
         }
         let has_moved = record.is_some_and(|record| {
             record.spec.options.is_vm()
