@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use fabric::model::{FolderMount, VOLUME_BYTES_DEFAULT};
+use fabric::model::{Domain, FolderMount, VOLUME_BYTES_DEFAULT};
 use serde::Deserialize;
 use serde_json::Value;
 use smartnode_api_types::ops;
@@ -23,6 +23,9 @@ pub struct ExportArgs {
     /// Export only this project [default: all services and machines of the tenant]
     #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
+    /// Export although the file cannot hold logins and firewall rules
+    #[arg(long)]
+    allow_unprotected: bool,
 }
 
 /// The fields of a service or a machine that an export needs.
@@ -60,7 +63,9 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
         services.iter().flat_map(|service| &service.machines).map(|machine| &machine.name).collect();
     let standalone = machines.iter().filter(|machine| !in_service.contains(&machine.name));
     let mut running = vec![];
+    let mut omitted = vec![];
     for resource in services.iter().chain(standalone) {
+        omitted.extend(omitted_firewall(resource));
         let mut workload = to_workload(resource).map_err(|error| CliError::from_error(Exit::Failed, &error))?;
         let image = images.iter().find(|image| image.name == workload.machine.image);
         if let Some(reference) = image.and_then(|image| image.reference.as_ref()) {
@@ -70,15 +75,19 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
         name_folders(session, &mut workload, machine).await;
         running.push(workload);
     }
-    let name = args.project_name.as_deref().unwrap_or(session.global.tenant());
     let used = |resource: &&Network| {
         running
             .iter()
             .flat_map(|workload| &workload.machine.networks)
             .any(|attachment| attachment.network == resource.name)
     };
-    let networks: Vec<plan::Network> =
-        networks.iter().filter(used).map(|resource| to_plan_network(session, resource)).collect();
+    let networks: Vec<&Network> = networks.iter().filter(used).collect();
+    omitted.extend(networks.iter().copied().filter_map(omitted_network_firewall));
+    omitted.extend(omitted_logins(session, &running).await?);
+    check_omissions(&omitted, args.allow_unprotected)?;
+    omitted.iter().for_each(|rule| session.info(&format!("warning: the export lacks {rule}")));
+    let networks: Vec<plan::Network> = networks.into_iter().map(to_plan_network).collect();
+    let name = args.project_name.as_deref().unwrap_or(session.global.tenant());
     let (name, mut exported) = (name.to_owned(), file::export(name, &running, &networks));
     match list_all(session, ops::ListVolumes::at(session.tenant()).full_page()).await {
         Ok(volumes) => {
@@ -96,6 +105,44 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
         }
     }
     output::print_compose_file(session.global.output, &exported, &name)
+}
+
+/// Whether a firewall rule, in canonical form, blocks traffic. Other rules only make exceptions from these.
+fn is_denial(rule: &str) -> bool {
+    rule.starts_with("deny")
+}
+
+fn omitted_firewall(resource: &Resource) -> Option<String> {
+    let machine = resource.spec.get("machine").unwrap_or(&resource.spec);
+    let denies = machine["firewall"].as_array()?.iter().filter_map(Value::as_str).any(is_denial);
+    denies.then(|| format!("the firewall of {}", resource.name))
+}
+
+/// Compose files cannot express a network's firewall, except for `internal`.
+fn omitted_network_firewall(network: &Network) -> Option<String> {
+    let denies = network.firewall.iter().any(|rule| is_denial(rule));
+    let is_internal = network.firewall == internal_firewall(&network.subnets);
+    (denies && !is_internal).then(|| format!("the firewall of network {}", network.name))
+}
+
+async fn omitted_logins(session: &mut Session, running: &[RunningService]) -> Result<Vec<String>> {
+    let routes = running.iter().flat_map(|workload| &workload.machine.domains);
+    let hosts: BTreeSet<String> = routes.filter_map(|text| Some(Domain::parse(text)?.host)).collect();
+    if hosts.is_empty() {
+        return Ok(Vec::new());
+    }
+    let domains = list_all(session, ops::ListDomains::at(session.tenant()).full_page()).await?.items;
+    let protected = domains.iter().filter(|it| it.login && hosts.contains(&it.domain));
+    Ok(protected.map(|it| format!("the login of {}", it.domain)).collect())
+}
+
+/// Refuses a file that would deploy an open copy of a protected workload.
+fn check_omissions(omitted: &[String], is_allowed: bool) -> Result<()> {
+    if omitted.is_empty() || is_allowed {
+        return Ok(());
+    }
+    Err(CliError::new(Exit::Failed, format!("a compose file cannot hold {}", omitted.join(", ")))
+        .hint("pass --allow-unprotected, and add these rules again wherever you deploy the file"))
 }
 
 /// A volume's size, copies and replication mode. Omits defaults, and copies that only a protection rule asks for.
@@ -199,13 +246,8 @@ fn to_extension(project: &str, rules: ProtectionRules) -> Option<(String, Ordere
     (!entries.is_empty()).then(|| ("x-protect".to_owned(), OrderedValue::Map(entries)))
 }
 
-/// Converts a network. Compose files cannot express firewall rules other than `internal`, so any others cause a
-/// warning.
-fn to_plan_network(session: &Session, live: &Network) -> plan::Network {
+fn to_plan_network(live: &Network) -> plan::Network {
     let internal = live.firewall == internal_firewall(&live.subnets);
-    if !internal && !live.firewall.is_empty() {
-        session.info(&format!("warning: the firewall rules of network {} were not exported", live.name));
-    }
     plan::Network {
         name: live.name.clone(),
         external: false,
@@ -241,6 +283,18 @@ mod tests {
         let rules = internal_firewall(&["10.9.0.0/24".to_owned(), "fd09::/64".to_owned()]);
         let canonical = |rule: &String| rule.parse::<fabric::model::FirewallRule>().unwrap().to_string();
         assert_eq!(rules.iter().map(canonical).collect::<Vec<_>>(), rules);
+    }
+
+    #[test]
+    fn workload_with_a_denying_firewall_is_exported_only_on_request() {
+        let omitted = |rule: &str| {
+            let rule = rule.parse::<fabric::model::FirewallRule>().unwrap().to_string();
+            let service = json!({ "name": "db", "spec": { "machine": { "firewall": [rule] } } });
+            Vec::from_iter(omitted_firewall(&serde_json::from_value(service).unwrap()))
+        };
+        assert!(check_omissions(&omitted("allow in any"), false).is_ok());
+        assert!(check_omissions(&omitted("deny in any"), false).is_err());
+        assert!(check_omissions(&omitted("deny in any"), true).is_ok());
     }
 
     #[test]
