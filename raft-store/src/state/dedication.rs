@@ -2,7 +2,8 @@
 //! are called misplaced.
 //!
 //! A removed node stays in the tenant's policy until an operator changes that tenant's dedicated nodes. A policy that
-//! lists only removed nodes therefore shows that the tenant has lost its isolation.
+//! lists only removed nodes therefore shows that the tenant has lost its pool. From feature level 7 on, its machines
+//! then stay pending.
 
 use fabric::human::count;
 use fabric::model::{Desired, MachineRecord, Name, VolumeRecord};
@@ -64,6 +65,13 @@ impl State {
     /// Whether a tenant's machines stay pending while it has no dedicated node.
     pub fn requires_dedicated(&self, tenant: &Name) -> bool {
         self.settings.extension.require_dedicated.contains(tenant)
+            || (self.has_safe_defaults() && self.has_lost_pool(tenant))
+    }
+
+    /// Whether all of a tenant's dedicated nodes were removed, and no operator has accepted shared nodes since.
+    pub(crate) fn has_lost_pool(&self, tenant: &Name) -> bool {
+        self.tenant_policies.get(tenant).is_some_and(|policy| !policy.dedicated_nodes.is_empty())
+            && self.dedicated_count(tenant) == 0
     }
 
     /// The number of nodes that are dedicated to the tenant itself.
@@ -130,12 +138,16 @@ impl State {
         Err(Refusal::new(codes::NO_NODE, reason!(GrowthOnForeignNode, name)).hint(reason!(MoveFirst, name)))
     }
 
-    /// The warning to show before `node` leaves its pool, if it is the tenant's last dedicated node.
+    /// The warning to show before `node` is removed, if it is a tenant's last dedicated node.
     pub fn last_dedicated_warning(&self, node: NodeId) -> Option<String> {
+        self.empty_pool_warning(node, self.has_safe_defaults())
+    }
+
+    fn empty_pool_warning(&self, node: NodeId, keeps_isolation: bool) -> Option<String> {
         let tenant = self.dedicated_to(node).filter(|tenant| self.dedicated_count(tenant) == 1)?;
         let parent = self.tenants.get(tenant)?.parent.as_ref();
         let effect = match parent.and_then(|parent| self.pool_of(parent)) {
-            _ if self.requires_dedicated(tenant) => {
+            _ if keeps_isolation || self.requires_dedicated(tenant) => {
                 "cannot be scheduled until the tenant has another dedicated node".to_owned()
             }
             Some(ancestor) => format!("will be scheduled on the nodes of tenant {ancestor}"),
@@ -158,7 +170,7 @@ impl State {
             warnings.extend(
                 tenant.map(|_| format!("{} will no longer be dedicated to tenant {former}", self.name_of(node))),
             );
-            warnings.extend(self.last_dedicated_warning(node));
+            warnings.extend(self.empty_pool_warning(node, false));
         }
         let affected = after.nodes.keys().filter(|node| after.describe_misplaced(**node).is_some()).count();
         if affected > 0 {

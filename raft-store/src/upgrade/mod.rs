@@ -7,13 +7,25 @@ use crate::state::{State, UpgradeImpact, app_impacts};
 mod logins;
 mod routes;
 
+/// The tenants that use shared nodes only because their dedicated nodes were removed.
+fn lost_pools(state: &State) -> Vec<UpgradeImpact> {
+    let tenants = state.tenants.keys().filter(|name| state.has_lost_pool(name) && !state.requires_dedicated(name));
+    tenants
+        .map(|tenant| UpgradeImpact {
+            resource: format!("tenant {tenant}"),
+            change: "its dedicated nodes were removed, and its machines are no longer scheduled on others".to_owned(),
+            hint: format!("smartnode tenant update {tenant} --require-dedicated=false"),
+        })
+        .collect()
+}
+
 impl State {
     /// Lists what finalizing the upgrade would stop from working. Empty once the upgrade is final.
     pub fn upgrade_impacts(&self) -> Vec<UpgradeImpact> {
         if self.has_safe_defaults() {
             return Vec::new();
         }
-        let mut impacts = [app_impacts(self), logins::impacts(self), routes::impacts(self)].concat();
+        let mut impacts = [app_impacts(self), logins::impacts(self), routes::impacts(self), lost_pools(self)].concat();
         impacts.sort();
         impacts
     }

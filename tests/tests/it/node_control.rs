@@ -163,14 +163,12 @@ fn dedicated_nodes_report_every_loss_of_isolation() {
 
     cluster.kill_host(1);
     for flag in ["--dry-run", "--yes"] {
-        expect_text(&cluster, &format!("node remove n2 --force {flag}"), "will be scheduled on shared nodes");
+        expect_text(&cluster, &format!("node remove n2 --force {flag}"), "cannot be scheduled until");
     }
-    expect_text(&cluster, "status", "isolation ended");
-    cluster.run("tenant update acme --require-dedicated").ok();
     expect_text(&cluster, "status", "requires dedicated nodes and has none");
     cluster.run("--tenant acme machine create new --image base --network none --cpu 0.01 -- /bin/sleep 999").ok();
     assert!(node_of(&cluster, "acme", "new").is_null());
     cluster.run("tenant update acme --require-dedicated=false").ok();
     poll::until_true("the machine is scheduled on the shared node", || node_of(&cluster, "acme", "new") == "n1");
-    assert!(!cluster.run("status").stdout.contains("isolation ended"));
+    assert!(!cluster.run("status").stdout.contains("requires dedicated nodes"));
 }

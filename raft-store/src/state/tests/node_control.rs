@@ -96,6 +96,20 @@ fn a_tenant_that_requires_dedicated_nodes_gets_no_shared_node() {
 }
 
 #[test]
+fn removing_the_last_dedicated_node_keeps_the_isolation_from_level_7() {
+    let mut world = world(6);
+    world.ok(dedicate(3, Some("default")));
+    world.ok(remove_node(3, true));
+    assert!(world.state.is_in_pool(node_id(2), &name("default")));
+    assert_eq!(world.state.upgrade_impacts()[0].resource, "tenant default");
+    world.ok(Command::SetFeatureLevel { level: 7 });
+    world.create(1, spec(GIB));
+    assert!(matches!(world.place(1, &[2]), PlaceResult::Refused { .. }));
+    world.ok(require_dedicated("default", false));
+    assert!(matches!(world.place(1, &[2]), PlaceResult::Placed { .. }));
+}
+
+#[test]
 fn a_misplaced_machine_is_reported_and_cannot_grow_from_level_5() {
     for level in [4, 5] {
         let mut world = world(level);

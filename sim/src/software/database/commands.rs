@@ -151,5 +151,18 @@ pub(crate) fn dedicate(node: NodeId, tenant: Option<&str>) -> Command {
 }
 
 pub(crate) fn end_dedication(state: &State) -> Option<Command> {
-    state.nodes.keys().find(|node| state.dedicated_to(**node).is_some()).map(|node| dedicate(*node, None))
+    let dedicated = state.nodes.keys().find(|node| state.dedicated_to(**node).is_some());
+    dedicated.map(|node| dedicate(*node, None)).or_else(|| accept_shared_nodes(state))
+}
+
+/// Releases a tenant whose last dedicated node was removed.
+fn accept_shared_nodes(state: &State) -> Option<Command> {
+    let tenant = state.tenants.keys().find(|tenant| state.requires_dedicated(tenant))?.clone();
+    let command = TenantPolicyCommand::RequireDedicated {
+        required: false,
+        tenant,
+        change: Box::default(),
+        expected_revision: None,
+    };
+    Some(Command::TenantPolicy(Box::new(command)))
 }

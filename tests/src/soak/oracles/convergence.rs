@@ -54,6 +54,11 @@ fn lift_restrictions(world: &World) {
             }
         }
     }
+    for (key, tenant) in world.inventory.all("tenant") {
+        if tenant["walls"]["require_dedicated"] == true {
+            world.cli(key.site, &key.tenant, &format!("tenant update {} --require-dedicated=false", key.name));
+        }
+    }
 }
 
 fn nodes(world: &World) -> Vec<Problem> {
