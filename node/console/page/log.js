@@ -7,7 +7,10 @@ import { date, many, time } from './words.js';
 const row = (line) => (line.view ||= h('li', { key: line.number, class: line.stream }, h('time', { title: date(line.at_ms) }, time(line.at_ms)),
   line.machine && h('b', line.machine), line.stream === 'stderr' && h('span.sr', 'stderr'), h('span', line.text)));
 
-// `of` names the machines whose lines are mixed: the log is read anew when they change.
+// A machine keeps its name when it restarts, and a replacement can reuse the name.
+export const runsOf = (machines) => machines.filter((m) => m.state === 'running').map((m) => [m.name, m.started_ms]);
+
+// `of` identifies the runs whose lines are mixed: the log is read anew when they change.
 export function log(path, line, of = '') {
   const text = S.find.toLowerCase(), whole = S.whole && text.includes(S.whole) ? S.whole : '';
   S.wantedLog = { path, whole, key: JSON.stringify([path, whole, of]) };

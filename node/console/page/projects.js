@@ -2,7 +2,7 @@
 import { S, T, cli, get, io, items, one } from './state.js';
 import { h, action, age, listing, opens, page, section, state, table, tabs, to, worstFirst } from './parts.js';
 import { plan, warning } from './form.js';
-import { log } from './log.js';
+import { log, runsOf } from './log.js';
 import { rollout, serviceHeads, serviceList, serviceRow, serviceState } from './services.js';
 import { Mistake, env, many } from './words.js';
 import { lifecycleButtons } from './lifecycle.js';
@@ -38,7 +38,7 @@ function project(name, tab = '', version) {
     acts: [lifecycleButtons('project', name, p.services), removal, opens('Edit compose file', 'deployer', ['project-up', name], 'main')] },
   releaseNotices(p),
   tabs(['projects', name], { '': 'Overview', source: 'Source', version: 'Deployment', file: 'Compose file', log: 'Logs' }, tab),
-  h('div', { key: `tab ${tab}` }, tab === 'source' ? sourceTab(name, source, running) : tab === 'log' ? log(`${path}/logs`, cli('logs', '--project-name', name, '--follow'), own.flatMap((s) => s.machines).filter((m) => m.state === 'running').map((m) => m.name)) : tab === 'file' ? fileTab(p, version) : tab === 'version' ? versionTab(p, version) : parts()));
+  h('div', { key: `tab ${tab}` }, tab === 'source' ? sourceTab(name, source, running) : tab === 'log' ? log(`${path}/logs`, cli('logs', '--project-name', name, '--follow'), runsOf(own.flatMap((s) => s.machines))) : tab === 'file' ? fileTab(p, version) : tab === 'version' ? versionTab(p, version) : parts()));
 }
 
 /** @param {import('./versions.js').Project} project */

@@ -2,7 +2,7 @@
 import { T, cli, get, items, one, seesCluster } from './state.js';
 import { h, acts, age, answer, cells, command, facts, joined, listing, mark, missing, note, opens, page, section, state, stateOfStatus, table, tabs, to, worstFirst } from './parts.js';
 import { sentences, simple } from './form.js';
-import { log } from './log.js';
+import { log, runsOf } from './log.js';
 import { specFacts } from './machine.js';
 import { plots } from './plots.js';
 import * as spec from './spec.js';
@@ -58,14 +58,14 @@ function service(name, tab = '') {
   const path = one('services', name), s = get(path, 10e3);
   if (!s) return page(name, { up: ['services'] }, missing(path));
   get(path, pace(s));
-  const why = s.waiting || (s.rollout.state === 'rolled-back' && s.rollout.reason), running = s.machines.filter((m) => m.state === 'running').map((m) => m.name);
+  const why = s.waiting || (s.rollout.state === 'rolled-back' && s.rollout.reason);
   return page(name, { up: ['services'], mood: withAlerts(serviceState(s), serviceAlerts(s)), sub: `${s.spec.job ? 'Job' : 'Service'}, image ${imageOf(s, s.spec.machine)}`,
     acts: [!s.spec.job && lifecycleButtons('service', name, [s]), s.spec.job && opens('Run now', 'deployer', ['service-run', name]), s.history?.length > 0 && opens('Roll back', 'deployer', ['service-rollback', name]),
       s.spec.machine.api && opens('Rotate token', 'deployer', ['service-rotate-token', name]),
       opens('Delete', 'member', ['service-delete', name]), opens(s.spec.job ? 'Edit' : 'Edit or scale', 'deployer', ['service-change', name], 'main')] },
   serviceAlerts(s).map(alertNotice), why && !serviceAlerts(s).some((it) => it.reason.includes(why)) && answer('warn', why),
   rollout(s), tabs(['services', name], { '': 'Overview', log: 'Logs' }, tab),
-  h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('service', 'logs', '--follow', name), running) : [replicaTable(s), figures(s)]));
+  h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('service', 'logs', '--follow', name), runsOf(s.machines)) : [replicaTable(s), figures(s)]));
 }
 
 export function services(name, tab) {

@@ -3,7 +3,7 @@ import { S, T, change, cli, get, io, items, may, one, refusal } from './state.js
 import { h, action, acts, age, answer, button, command, facts, link, missing, note, opens, page } from './parts.js';
 import { section, state, stateOfStatus, table, to, told } from './parts.js';
 import { siteLink } from './links.js';
-import { log } from './log.js';
+import { log, runsOf } from './log.js';
 import { span, withoutColours } from './words.js';
 
 /**
@@ -168,7 +168,7 @@ export function sourceTab(name, source, running) {
     return sourceSummary(S.path[0], name) || [answer('off', `${name} follows no branch.`), acts(opens('Follow a branch', 'member', ['source-add', name]))];
   }
   const follower = get(one('services', source.service), 3e3);
-  const started = (follower?.machines ?? []).filter((it) => it.state === 'running').map((it) => it.name);
+  const started = runsOf(follower?.machines ?? []);
   if (!started.length) get(one('services', source.service), 1e3);
   const buildLog = may('viewer') && section('Build log', null,
     log(one('services', source.service, '/logs'), cli('git', 'logs', name, '--follow'), started));
