@@ -14,7 +14,7 @@ use smartnode_scheduler::Scheduler;
 use smartnode_storage::transfer::Layers;
 use smartnode_storage::volumes::traits::VolumeInventory;
 use smartnode_tenancy::Tenancy;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 
 use crate::engine::Engine;
 use crate::hooks::{AgentHooks, MigrationHooks, NetworkHooks, STOPPING, StartGate, TelemetryHooks, VolumeHooks};
@@ -63,6 +63,8 @@ pub struct Agent {
     /// Locks on machines with an action or move in progress.
     pub(crate) locks: MachineLocks,
     pub(crate) markers: MoveMarkers,
+    /// Exclusive while this node sends its quarantined disks, and shared while it imports one.
+    pub(crate) disk_handover_lock: RwLock<()>,
     /// Provides this node's own binary to the machines that run it.
     pub(crate) engine: Engine,
     /// Whether the host's disk is full, and which machines are stopped because of that or blocked by a disk limit.
@@ -107,6 +109,7 @@ impl Agent {
             lease: Lease::new(cluster.clone(), runtime.clone()),
             locks: MachineLocks::default(),
             markers: MoveMarkers::new(&cluster.seams().disk),
+            disk_handover_lock: RwLock::new(()),
             engine: Engine::default(),
             over_budget: Mutex::default(),
             restart_backoffs: watch::Sender::default(),

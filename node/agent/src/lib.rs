@@ -8,6 +8,7 @@ mod agent;
 mod api;
 mod crashes;
 mod data_age;
+mod disk_handover;
 mod disk_space;
 mod disks;
 mod engine;
@@ -73,6 +74,7 @@ pub use self::tunnel_state::protocol::UpstreamRequestV1;
 #[doc(hidden)]
 pub mod messages {
     pub use crate::data_age::DataAgesV1;
+    pub use crate::disk_handover::{DiskCommitV1, DiskTargetsRequestV1, DiskTargetsV1, DiskTransferV1};
     pub use crate::disks::{DeleteRequestV1, DisksV1, RestoreRequestV1};
     pub use crate::health_gate::{ErrorRateQueryV1, ResponseReportV1};
     pub use crate::move_markers::MarkersV1;
@@ -85,6 +87,7 @@ pub mod messages {
 /// Registers the agent's RPC and stream handlers.
 pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<Agent>) {
     disks::register(router, starting);
+    disk_handover::register(router, streams, starting);
     data_age::register(router, starting);
     health_gate::register(router, starting);
     router.on_with(STATUS_RPC, starting, rpc_handlers::serve_status);

@@ -242,6 +242,7 @@ impl Components {
         stores.register(Arc::downgrade(&self.kv) as _);
         stores.register(Arc::downgrade(&self.images) as _);
         stores.register(Arc::downgrade(&self.deployer) as _);
+        stores.register(Arc::downgrade(&self.agent) as _);
         self.scheduler.set_locality(Arc::downgrade(&self.volumes) as _);
         self.agent.bind_hooks(AgentHooks {
             volumes: Arc::downgrade(&self.volumes) as _,

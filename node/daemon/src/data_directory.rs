@@ -15,13 +15,11 @@ pub(crate) enum OnLeave {
     HandedOver(&'static str),
     /// The drain moves it with its machine.
     Drained,
-    /// It stays on the host, and `leave` lists it.
-    Reported,
     /// Nothing is lost: it can be recreated, or describes only this node.
     Cache,
 }
 
-use OnLeave::{Cache, Drained, HandedOver, Reported};
+use OnLeave::{Cache, Drained, HandedOver};
 
 /// The files at the top level, apart from those of the ledger, which the other voters have. Their temporary versions
 /// have a `.tmp` or `.new` suffix.
@@ -84,7 +82,11 @@ pub(crate) const DIRECTORIES: &[Directory] = &[
         is_own: |name| logs::parse_tenant_dir(name).is_some() || name.ends_with(".json"),
     },
     Directory { name: "machines", on_leave: Drained, is_own: |name| leading_id(name).parse::<MachineId>().is_ok() },
-    Directory { name: "quarantine", on_leave: Reported, is_own: |name| leading_id(name).parse::<MachineId>().is_ok() },
+    Directory {
+        name: "quarantine",
+        on_leave: HandedOver("quarantined disks"),
+        is_own: |name| leading_id(name).parse::<MachineId>().is_ok(),
+    },
     Directory { name: "staging", on_leave: Cache, is_own: |name| leading_id(name).parse::<MoveId>().is_ok() },
     Directory {
         name: "uploads",
@@ -131,7 +133,7 @@ mod tests {
     #[test]
     fn entries_with_user_data_need_a_store() {
         let missing = entries_without_store(&DataStores::default());
-        for entry in ["access-logs", "images", "kv.redb", "logs", "volumes"] {
+        for entry in ["access-logs", "images", "kv.redb", "logs", "quarantine", "volumes"] {
             assert!(missing.contains(&entry), "{entry} is not in {missing:?}");
         }
     }

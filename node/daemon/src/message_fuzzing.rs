@@ -63,6 +63,7 @@ fn decode_as_all_types(body: &[u8]) {
         RestoreRequestV1,
         DeleteRequestV1
     );
+    feed!(DiskTargetsRequestV1, DiskTargetsV1, DiskTransferV1, DiskCommitV1);
     feed!(IncarnationV1, SignedIncarnationV1, ProbeResponseV1);
     feed!(ProbeRequestV1, UpstreamRequestV1, SessionRequestV1, LogRequestV1, smartnode_runtime::log::LogChunkV1);
     feed!(PassedConnectionV1, ForwardedRequestV1, EvictionRequestV1, EvictionStatusV1);

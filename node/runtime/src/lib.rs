@@ -15,6 +15,7 @@ pub mod cgroup;
 mod client_ip;
 mod confine;
 pub mod container;
+pub mod disk_transfer;
 pub mod fd_passing;
 mod governor;
 pub mod kernel_tables;

@@ -12,6 +12,7 @@ use fabric::MachineId;
 use fabric::model::{MachineStatus, PastRun, PortKind};
 use tokio::sync::{mpsc, watch};
 
+use crate::disk_transfer::{DiskLocation, DiskMetadataV1, ExportedDisk};
 use crate::{
     BurstLimits, DualTimestamp, Duplex, ExecStream, Launch, Limits, LogLine, LogQuery, Meters, Monitor,
     ObservedMachine, Pool, QuarantinedDisk, RuntimeError, TenantThrottle, log, session,
@@ -127,6 +128,10 @@ pub trait MachineLeases: MachineStates {
     async fn fence(&self, id: MachineId) -> Result<bool, RuntimeError>;
 }
 
+fn cannot_store_disks() -> RuntimeError {
+    RuntimeError::Unsupported("it cannot store their disks".into())
+}
+
 /// Measures, quarantines and restores the disks of machines.
 #[async_trait]
 pub trait MachineDisks: MachineStates {
@@ -168,6 +173,22 @@ pub trait MachineDisks: MachineStates {
 
     /// Deletes a quarantined disk.
     async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError>;
+
+    /// Describes a quarantined disk for another node. `None` if the disk is gone or has no layer on this host.
+    async fn export_disk(&self, _disk: &str) -> Result<Option<ExportedDisk>, RuntimeError> {
+        Ok(None)
+    }
+
+    /// Creates the directory in which another node's quarantined disk is received, without a layer. Other content
+    /// stays until the disk is imported or expires, so that a transfer can resume.
+    async fn stage_disk(&self, _name: &str) -> Result<DiskLocation, RuntimeError> {
+        Err(cannot_store_disks())
+    }
+
+    /// Durably quarantines a staged disk whose layer is in place.
+    async fn import_disk(&self, _metadata: DiskMetadataV1) -> Result<(), RuntimeError> {
+        Err(cannot_store_disks())
+    }
 
     /// Removes leftovers: orphaned cgroups with their processes (and thus their namespaces and mounts), directories of
     /// destroyed machines, and disks quarantined for longer than `keep`. Each call removes a bounded number of each,

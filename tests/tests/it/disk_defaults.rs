@@ -44,6 +44,24 @@ fn import_database_image(cluster: &Cluster) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
+fn a_leaving_node_hands_over_the_disks_that_its_drain_quarantines() {
+    let cluster = Cluster::with_image(2, "handed");
+    cluster.run_ok("node cordon n1");
+    cluster.run_ok(&format!("service create web --image {IMAGE} --replicas 1 {QUICK_UPDATES} {SLEEPER}"));
+    cluster.run_ok("node uncordon n1");
+    write(&cluster, "web-1", "/file");
+    cluster.cli_stale(1, &["leave", "--purge", "--yes", "--timeout", "3m"]).ok();
+
+    let replica = wait_machines(&cluster, 1).remove(0);
+    let disks = items(&cluster, "/v1/disks");
+    assert_eq!(disks.iter().map(|disk| &disk["machine"]).collect::<Vec<_>>(), ["web-1"]);
+    assert_eq!(disks[0]["node"], "n1");
+    cluster.run_ok(&format!("disk restore {} --to {replica} --wait", disks[0]["id"].as_str().unwrap()));
+    poll::until_true("the file is back", || has_file(&cluster, &replica, "/file"));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
 fn replicas_restart_in_place_and_leave_written_disks_in_quarantine() {
     let cluster = Cluster::with_image(1, "retired");
     cluster.run_ok(&format!("service create web --image {IMAGE} --replicas 2 {QUICK_UPDATES} {SLEEPER}"));

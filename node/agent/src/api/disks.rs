@@ -69,7 +69,7 @@ impl Agent {
         (found, unreachable)
     }
 
-    async fn query_disks(&self, node: NodeId) -> Option<Vec<QuarantinedDisk>> {
+    pub(crate) async fn query_disks(&self, node: NodeId) -> Option<Vec<QuarantinedDisk>> {
         if node == self.cluster.me() {
             return self.runtime.quarantined_disks().await.ok();
         }

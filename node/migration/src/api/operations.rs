@@ -150,8 +150,11 @@ impl Migrator {
         }
     }
 
-    /// A quarantined disk can be restored only on its node, so no other node takes it over.
+    /// Below feature level 7, no other node takes over a quarantined disk.
     async fn note_quarantined_disks(&self, progress: &Progress, purge: bool) {
+        if self.cluster.ledger().read(|state| state.has_safe_defaults()) {
+            return;
+        }
         let disks = match self.runtime.quarantined_disks().await {
             Ok(disks) if disks.is_empty() => return,
             Ok(disks) => fabric::human::count(disks.len(), "quarantined disk"),

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use fabric::MachineId;
 
 use super::{ContainerRuntime, disk_usage, io_error};
+use crate::disk_transfer::{DiskLocation, DiskMetadataV1, ExportedDisk};
 use crate::record::UPPER;
 use crate::traits::{MachineDisks, MachineLifecycle};
 use crate::{DualTimestamp, Launch, QuarantinedDisk, RuntimeError, record};
@@ -84,6 +85,18 @@ impl MachineDisks for ContainerRuntime {
 
     async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError> {
         self.shared.discard_disk(&self.shared.quarantined_dir(disk)?)
+    }
+
+    async fn export_disk(&self, disk: &str) -> Result<Option<ExportedDisk>, RuntimeError> {
+        self.shared.export_disk(disk)
+    }
+
+    async fn stage_disk(&self, name: &str) -> Result<DiskLocation, RuntimeError> {
+        self.shared.stage_disk(name).await
+    }
+
+    async fn import_disk(&self, metadata: DiskMetadataV1) -> Result<(), RuntimeError> {
+        self.shared.import_disk(metadata).await
     }
 
     async fn sweep(&self, now: DualTimestamp, keep: Duration) -> Result<(), RuntimeError> {

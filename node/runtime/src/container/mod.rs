@@ -10,6 +10,7 @@ mod connections;
 mod datagrams;
 mod dial;
 mod dialer;
+mod disk_export;
 mod disk_usage;
 mod disks;
 mod entry;

@@ -15,6 +15,8 @@ use crate::{DualTimestamp, RuntimeError};
 
 /// Prefix of directories below `machines/` that are being removed. No machine id begins like this.
 const TRASH_PREFIX: &str = ".gone-";
+/// A disk that is being received from another node is below `quarantine/`, as `<machine>.incoming.<disk>`.
+pub(super) const INCOMING_INFIX: &str = ".incoming.";
 
 fn unix_now() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
@@ -87,7 +89,8 @@ impl Shared {
         }
         let trash = list_matching(&self.machines_dir(), |name| name.starts_with(TRASH_PREFIX));
         let expired = list_matching(&self.quarantine_dir(), |name| {
-            quarantined_since(name).is_some_and(|since| now.has_elapsed(since, retention))
+            let disk = name.split_once(INCOMING_INFIX).map_or(name, |(_, disk)| disk);
+            quarantined_since(disk).is_some_and(|since| now.has_elapsed(since, retention))
         });
         let trash = trash.into_iter().map(|dir| ("leftover files of a deleted machine", dir));
         let expired = expired.into_iter().map(|dir| ("an expired quarantined disk", dir));
