@@ -201,7 +201,7 @@ async fn serve(
     admin.stop().await;
     node.stop().await;
     let outcome = outcome?;
-    if matches!(outcome, StopReason::Removed | StopReason::Cloned(_)) || migrator.purge_on_exit().is_some() {
+    if matches!(outcome, StopReason::Removed { .. } | StopReason::Cloned(_)) || migrator.purge_on_exit().is_some() {
         smartnode_proxy::stop_all(&options.data_dir);
         dns.remove();
         // No flush of a synchronous volume can complete any more.
@@ -232,7 +232,10 @@ enum StopReason {
     /// The node was promoted or demoted, and must restart.
     RoleChanged,
     /// Peers report that this node was removed.
-    Removed,
+    Removed {
+        /// Whether the removal included a handover. Otherwise, as after `recover`, the ledger may have unique writes.
+        is_planned: bool,
+    },
     /// The same node runs on another host, at this address: one of the two data directories is a copy.
     Cloned(SocketAddr),
 }
@@ -251,6 +254,10 @@ async fn stop_all_machines(runtime: &dyn MachineLifecycle) {
 
 /// Marks and erases the data of a node that is no longer a member, and restarts a node whose role has changed.
 fn clean_up(agent: &Agent, migrator: &Migrator, data_dir: &Path, reason: StopReason) -> Result<(), CliError> {
+    let erase_error = |error: std::io::Error| {
+        CliError::new(Exit::Failed, format!("failed to erase the ledger in {}: {error}", data_dir.display()))
+            .hint("wipe this disk, because it may hold the CA key")
+    };
     match (reason, migrator.purge_on_exit()) {
         (_, Some(purge)) => {
             crate::uninstall::remove_networks(agent.cluster().me());
@@ -259,14 +266,14 @@ fn clean_up(agent: &Agent, migrator: &Migrator, data_dir: &Path, reason: StopRea
             if purge {
                 super::purge::purge(data_dir);
             }
-            erased.map_err(|error| {
-                CliError::new(Exit::Failed, format!("failed to erase the ledger in {}: {error}", data_dir.display()))
-                    .hint("wipe this disk, because it may hold the CA key")
-            })
+            erased.map_err(erase_error)
         }
-        (StopReason::Removed, None) => {
+        (StopReason::Removed { is_planned }, None) => {
             crate::uninstall::remove_networks(agent.cluster().me());
             mark_removed(&*agent.cluster().seams().disk);
+            if is_planned {
+                super::purge::erase_ledger(data_dir).map_err(erase_error)?;
+            }
             Err(removed_error("peers report that this node was removed from the cluster", data_dir))
         }
         (StopReason::Cloned(other), None) => {
@@ -318,11 +325,12 @@ async fn wait_for_stop(
             return Err(CliError { is_disk_full: agent.cluster().ledger().is_disk_full(), ..stopped });
         }
         () = agent.cluster().transport().wait_removed() => {
+            let is_planned = agent.cluster().data_stores().is_sealed();
             agent.cluster().data_stores().seal_permanently();
             // With `smartnode leave`, the node is removed shortly before the stop request arrives, so wait for that
             // request.
             let left = tokio::time::timeout(LEAVE_GRACE, agent.cluster().shutdown().cancelled()).await;
-            return Ok(if left.is_ok() { StopReason::Requested } else { StopReason::Removed });
+            return Ok(if left.is_ok() { StopReason::Requested } else { StopReason::Removed { is_planned } });
         }
         _ = terminate.recv() => power::detect_shutdown().await,
         _ = interrupt.recv() => Shutdown::Daemon,

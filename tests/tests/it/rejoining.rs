@@ -175,6 +175,7 @@ fn host_can_rejoin_after_leaving_or_removal() {
     assert_eq!(cluster.wait_exit(1), 4);
     assert_eq!(processes::supervisors_of(&data(&cluster, 1)), Vec::<i32>::new());
     assert!(cluster.log(1).contains("was removed from the cluster"), "{}", cluster.log(1));
+    assert!(!data(&cluster, 1).join("ledger.redb").exists(), "the ledger holds the CA key");
     let token = cluster.create_token(1);
     let peer = format!("{}:7420", cluster.lab.host(0).address);
     for again in [&["start"][..], &["join", &peer, "--token", &token]] {
