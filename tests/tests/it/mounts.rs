@@ -206,6 +206,17 @@ fn a_single_file_keeps_its_writes_and_follows_local_edits() {
     up(" --rollback=1").ok();
     assert_eq!(content(), "old written\none");
 
+    // The service writes again after its file was downloaded and deployed.
+    write_file(cluster, "site/state.json", "old written\n");
+    up("").ok();
+    exec_in_service(cluster, "site-web", "echo later >> /state.json");
+    up(" --rollback=1").ok();
+    assert_eq!(content(), "old written\nlater\none");
+    write_file(cluster, "site/state.json", "reset ");
+    up("").expect(5, &[conflict]);
+    up(" --overwrite").ok();
+    assert_eq!(content(), "reset two");
+
     run("down --volumes --yes").ok();
     assert_eq!(run("volume list -o name").ok().stdout, "");
 }

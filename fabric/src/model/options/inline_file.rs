@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::TmpfsMount;
+use crate::ids::Digest;
 use crate::model::check::Invalid;
 use crate::reason;
 use crate::reason::Reason;
@@ -44,6 +45,12 @@ impl InlineFile {
     /// The path in the store of the content from which the stored file started.
     pub fn deployed_path(&self) -> String {
         format!("{}/current/deployed", self.path.trim_matches('/'))
+    }
+
+    /// The path in the store of the marker that allows one content to replace the machine's writes. The marker holds
+    /// the digest of that content.
+    pub fn overwrite_marker_path(&self) -> String {
+        format!(".overwrite-{}", Digest::of(self.path.as_bytes()))
     }
 
     pub fn parse(text: &str) -> Option<Self> {

@@ -380,6 +380,22 @@ impl Up {
         })
     }
 
+    /// Fails if the deployment conflicts with files that `services` have changed, unless it overwrites them.
+    async fn handle_conflicts(
+        &self,
+        job: &DeployJob<'_>,
+        state: &ProjectState,
+        services: &[&plan::Service],
+    ) -> Result<()> {
+        let ProjectState { plan, images, machines, volumes, .. } = state;
+        let filler = VolumeFiller { job: *job, plan, images, existing: volumes, machines };
+        if self.options.overwrite {
+            filler.allow_overwrites(services).await
+        } else {
+            filler.check_conflicts(&self.folders, services, self.restored.is_some()).await
+        }
+    }
+
     /// Creates, claims and fills the volumes.
     async fn prepare_volumes(&self, job: &DeployJob<'_>, state: &ProjectState, volumes: &mut Volumes) -> Result<()> {
         let ProjectState { plan, images, machines, .. } = state;
@@ -430,10 +446,7 @@ impl Up {
             let timeout = if self.extends_waits { DEPLOY_TIMEOUT_MAX } else { job.timeout };
             snapshots::take(&DeployJob { timeout, ..*job }, name, version.unwrap_or_default(), machines, plan).await?;
         }
-        if !self.options.overwrite {
-            let filler = VolumeFiller { job: *job, plan, images, existing: &volumes, machines };
-            filler.check_conflicts(&self.folders, &services).await?;
-        }
+        self.handle_conflicts(job, &state, &services).await?;
         let retained = self.delete_conflicting_orphans(&reconciler, &state).await?;
         self.prepare_volumes(job, &state, &mut volumes).await?;
         let changed = self.roll_out(&reconciler, &state, changes).await?;

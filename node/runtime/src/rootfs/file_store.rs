@@ -1,15 +1,18 @@
 //! Stores a machine's writable spec files in a volume, so that writes survive the machine.
 //!
-//! Each file has a directory in the store, with one subdirectory per deployed content:
+//! Each file has a directory in the store, with one subdirectory per version:
 //!
 //! ```text
 //! etc/app.conf/current/file        the file that is mounted
-//! etc/app.conf/current/deployed    the spec's content, from which it started
-//! etc/app.conf/DIGEST/...          an earlier version that the machine had changed
+//! etc/app.conf/current/deployed    the spec's content at the last start
+//! etc/app.conf/DIGEST/...          a changed version that was replaced, and that a rollback to that content restores
+//! etc/app.conf/DIGEST.N/...        a version that newer writes superseded, for manual recovery
+//! .overwrite-DIGEST                a marker from `up --overwrite`
 //! ```
 //!
-//! New content therefore never overwrites a write, and a rollback finds the file as it was left. Versions appear and
-//! disappear by renames, so a crash leaves no partial one.
+//! A file that the machine has changed stays mounted when the spec's content changes, unless a marker names the new
+//! content. This is decided at the start, since an earlier check would miss the previous machine's last writes.
+//! Versions appear and disappear by renames, so a crash leaves no partial one.
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -25,7 +28,7 @@ const STAGING_DIR: &str = "staging";
 /// More than any spec file has. The machine controls the store, so reads are bounded.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// Makes the version for `content` the current one, and returns the path of the file to mount.
+/// Chooses the current version for a start with `content`, and returns the path of the file to mount.
 pub(super) fn provide(store: &Path, spec: &InlineFile, content: &[u8]) -> io::Result<PathBuf> {
     let file = store.join(spec.stored_path());
     let deployed = store.join(spec.deployed_path());
@@ -36,19 +39,37 @@ pub(super) fn provide(store: &Path, spec: &InlineFile, content: &[u8]) -> io::Re
     if staging.try_exists()? {
         fs::remove_dir_all(&staging)?;
     }
-    if current.try_exists()? {
-        let previous = read(&deployed)?;
-        if previous != content {
-            if read(&file)? == previous {
-                fs::rename(current, &staging)?;
-                fs::remove_dir_all(&staging)?;
-            } else {
-                fs::rename(current, versions.join(Digest::of(&previous).to_string()))?;
-            }
+    let digest = Digest::of(content).to_string();
+    let earlier = versions.join(&digest);
+    let marker = store.join(spec.overwrite_marker_path());
+    let has_marker = marker.try_exists()?;
+    let overwrites = has_marker && read(&marker)? == digest.as_bytes();
+    let previous = if current.try_exists()? { Some(read(&deployed)?) } else { None };
+    let replaced = previous.filter(|previous| previous != content);
+    if let Some(previous) = &replaced {
+        let found = read(&file)?;
+        let archived = versions.join(Digest::of(previous).to_string());
+        if found == *previous {
+            fs::rename(current, &staging)?;
+            fs::remove_dir_all(&staging)?;
+        } else if found == content {
+            // The writes were deployed. The file now counts as unchanged, so a rollback needs them in the archive.
+            archive_version(&earlier)?;
+            fs::rename(current, archived)?;
+        } else if overwrites {
+            fs::rename(current, archived)?;
+        } else {
+            archive_version(&earlier)?;
+            update_owner_and_mode(&file, &deployed, spec)?;
+            fs::create_dir(&staging)?;
+            let staged = staging.join("deployed");
+            create(&staged, spec, content)?;
+            fs::rename(staged, &deployed)?;
+            File::open(current)?.sync_all()?;
+            fs::remove_dir(&staging)?;
         }
     }
     if !current.try_exists()? {
-        let earlier = versions.join(Digest::of(content).to_string());
         if earlier.try_exists()? {
             fs::rename(earlier, current)?;
         } else {
@@ -61,13 +82,35 @@ pub(super) fn provide(store: &Path, spec: &InlineFile, content: &[u8]) -> io::Re
         }
         File::open(versions)?.sync_all()?;
     }
-    // An owner or mode that the machine has set stays until the spec changes its own.
-    let meta = fs::metadata(&deployed)?;
-    if meta.mode() & 0o777 != spec.mode || meta.uid() != spec.uid || meta.gid() != spec.gid {
-        set_owner_and_mode(&open(&file)?, spec)?;
-        set_owner_and_mode(&open(&deployed)?, spec)?;
+    // The previous machine may restart before its replacement, and must leave the marker in place.
+    if overwrites || (has_marker && replaced.is_some()) {
+        fs::remove_file(&marker)?;
+        File::open(store)?.sync_all()?;
     }
+    update_owner_and_mode(&file, &deployed, spec)?;
     Ok(file)
+}
+
+/// Renames a version, if it exists, so that no rollback restores it.
+fn archive_version(version: &Path) -> io::Result<()> {
+    if !version.try_exists()? {
+        return Ok(());
+    }
+    let mut number = 1_u64;
+    while version.with_extension(number.to_string()).try_exists()? {
+        number += 1;
+    }
+    fs::rename(version, version.with_extension(number.to_string()))
+}
+
+/// An owner or mode that the machine has set stays until the spec changes its own.
+fn update_owner_and_mode(file: &Path, deployed: &Path, spec: &InlineFile) -> io::Result<()> {
+    let meta = fs::metadata(deployed)?;
+    if meta.mode() & 0o777 != spec.mode || meta.uid() != spec.uid || meta.gid() != spec.gid {
+        set_owner_and_mode(&open(file)?, spec)?;
+        set_owner_and_mode(&open(deployed)?, spec)?;
+    }
+    Ok(())
 }
 
 /// Does not block if the machine has put a FIFO at the path.
@@ -108,11 +151,63 @@ mod tests {
         fs::read_to_string(provide(store, &spec(0o644), content.as_bytes()).unwrap()).unwrap()
     }
 
+    fn write(store: &Path, content: &str) {
+        fs::write(store.join(spec(0o644).stored_path()), content).unwrap();
+    }
+
+    fn allow_overwrite(store: &Path, content: &str) {
+        let digest = Digest::of(content.as_bytes()).to_string();
+        fs::write(store.join(spec(0o644).overwrite_marker_path()), digest).unwrap();
+    }
+
     #[test]
-    fn writes_survive_restarts_and_return_with_a_rollback() {
+    fn writes_after_a_download_survive_its_deployment_and_a_rollback() {
         let directory = tempfile::tempdir().unwrap();
         let store = directory.path();
-        fs::write(provide(store, &spec(0o644), b"one").unwrap(), "written").unwrap();
+        start(store, "a");
+        write(store, "abc");
+        assert_eq!(start(store, "ab"), "abc");
+        write(store, "abcd");
+        assert_eq!(start(store, "a"), "abcd");
+    }
+
+    #[test]
+    fn deployed_writes_survive_a_rollback_and_follow_a_later_edit() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = directory.path();
+        start(store, "a");
+        write(store, "ab");
+        assert_eq!(start(store, "ab"), "ab");
+        assert_eq!(start(store, "a"), "ab");
+        assert_eq!(start(store, "ab"), "ab");
+        assert_eq!(start(store, "edited"), "edited");
+    }
+
+    #[test]
+    fn a_marker_applies_once_and_only_to_its_content() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = directory.path();
+        start(store, "one");
+        write(store, "first");
+        allow_overwrite(store, "two");
+        assert_eq!(start(store, "other"), "first");
+        assert_eq!(start(store, "two"), "first");
+        allow_overwrite(store, "three");
+        assert_eq!(start(store, "three"), "three");
+        write(store, "second");
+        assert_eq!(start(store, "two"), "second");
+        assert_eq!(start(store, "three"), "second");
+        let superseded = store.join(format!("etc/app.conf/{}.1/file", Digest::of(b"two")));
+        assert_eq!(fs::read_to_string(superseded).unwrap(), "first");
+    }
+
+    #[test]
+    fn overwritten_writes_return_with_a_rollback() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = directory.path();
+        start(store, "one");
+        write(store, "written");
+        allow_overwrite(store, "two");
         assert_eq!(start(store, "one"), "written");
         assert_eq!(start(store, "two"), "two");
         assert_eq!(start(store, "one"), "written");

@@ -2,9 +2,13 @@
 //!
 //! Three versions of a file are compared: the last deployed one, the one in the cluster, and the new one. A file that
 //! cannot be read fails the deployment, since it may have changed.
+//!
+//! A machine keeps a single file that it has written to, whatever content is deployed. The check therefore protects the
+//! local edit of such a file, and `--overwrite` leaves a marker in the store.
 
 use std::collections::BTreeSet;
 
+use fabric::Digest;
 use fabric::human::count;
 use fabric::model::{InlineFile, SERVICE_LABEL};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
@@ -25,6 +29,36 @@ use crate::project::uploads::{FolderUpload, FolderUploads};
 /// Maximum number of files that the error lists.
 const LISTED_MAX: usize = 10;
 
+/// The single files that a deployment changes in one store.
+struct StoreChange {
+    store: String,
+    /// The running machine that mounts the store.
+    writer: Option<Writer>,
+    /// The files with their new content.
+    files: Vec<(InlineFile, Vec<u8>)>,
+}
+
+/// A tar archive of the markers that allow this content to replace a machine's writes.
+fn marker_archive(files: &[(InlineFile, Vec<u8>)]) -> std::io::Result<Vec<u8>> {
+    let mut archive = tar::Builder::new(Vec::new());
+    let mut add = |path: &str, kind: tar::EntryType, mode: u32, bytes: &[u8]| {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_mode(mode);
+        header.set_size(bytes.len() as u64);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(0);
+        archive.append_data(&mut header, path, bytes)
+    };
+    add(".", tar::EntryType::Directory, 0o755, &[])?;
+    for (file, content) in files {
+        let digest = Digest::of(content).to_string();
+        add(&file.overwrite_marker_path(), tar::EntryType::Regular, 0o600, digest.as_bytes())?;
+    }
+    archive.into_inner()
+}
+
 fn fingerprint_of(content: &[u8]) -> String {
     let mut fingerprinter = Fingerprinter::default();
     fingerprinter.push(content);
@@ -40,14 +74,19 @@ fn conflict_failure(files: &[String]) -> Failure {
         listed.join(", ")
     );
     Failure::new("conflict", message).hint(
-        "to keep a change, download the file with `smartnode machine cp` and deploy that; to replace the files, run \
-         `smartnode up --overwrite`",
+        "to keep a change, download the file with `smartnode machine cp` and deploy that; to replace the files, \
+         repeat the command with --overwrite",
     )
 }
 
 impl VolumeFiller<'_> {
     /// Fails if copying `folders` or deploying the single files of `services` would discard a service's changes.
-    pub(crate) async fn check_conflicts(&self, folders: &FolderUploads, services: &[&Service]) -> Result<()> {
+    pub(crate) async fn check_conflicts(
+        &self,
+        folders: &FolderUploads,
+        services: &[&Service],
+        is_rollback: bool,
+    ) -> Result<()> {
         if self.job.context.feature_level() < SAFE_DEFAULTS_LEVEL {
             return Ok(());
         }
@@ -62,10 +101,52 @@ impl VolumeFiller<'_> {
         let member = self.job.context.as_member();
         let reader = VolumeFiller { job: DeployJob { context: &*member, ..self.job }, ..*self };
         for service in services {
-            conflicts.extend(reader.store_conflicts(service).await?);
+            conflicts.extend(reader.store_conflicts(service, is_rollback).await?);
             conflicts.extend(reader.memory_conflicts(service).await?);
         }
         if conflicts.is_empty() { Ok(()) } else { Err(conflict_failure(&conflicts)) }
+    }
+
+    /// Allows the changed single files of `services` to replace their machines' writes at the next start.
+    pub(crate) async fn allow_overwrites(&self, services: &[&Service]) -> Result<()> {
+        if self.job.context.feature_level() < SAFE_DEFAULTS_LEVEL {
+            return Ok(());
+        }
+        // A deployer may change single files, but not open sessions.
+        let member = self.job.context.as_member();
+        let filler = VolumeFiller { job: DeployJob { context: &*member, ..self.job }, ..*self };
+        for service in services {
+            for change in self.store_changes(service) {
+                filler.write_markers(change).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_markers(&self, change: StoreChange) -> Result<()> {
+        let StoreChange { store, writer, mut files } = change;
+        files.retain(|(file, _)| !file.read_only);
+        if files.is_empty() {
+            return Ok(());
+        }
+        let context = self.job.context;
+        let archive = marker_archive(&files).map_err(|error| Failure::internal(error.to_string()))?;
+        let chunks = context.store_chunks(archive).await?;
+        // A crashing machine may have exited since it was listed, so a helper makes a second attempt.
+        if let Some(writer) = writer
+            && context.unpack_archive(&writer.machine, &writer.path, &chunks).await.is_ok()
+        {
+            return Ok(());
+        }
+        let mounts = [mount_spec(&store, MOUNT_POINT.to_owned(), "")];
+        let Some(helper) = self.start_helper(&store, &mounts, false).await? else {
+            return Err(Failure::internal(format!(
+                "failed to write to volume {store}: no service has an image for it"
+            )));
+        };
+        let written = context.unpack_archive(&helper.machine, &helper.path, &chunks).await;
+        self.release_writer(helper).await?;
+        written
     }
 
     async fn folder_conflicts(&self, volume: &plan::Volume, upload: &FolderUpload) -> Result<Vec<String>> {
@@ -94,15 +175,15 @@ impl VolumeFiller<'_> {
         self.machines.iter().filter(is_own).filter(|machine| machine.desired != Desired::Deleted).collect()
     }
 
-    /// The single files whose content changes, and that the service has written to in its stores.
-    async fn store_conflicts(&self, service: &Service) -> Result<Vec<String>> {
+    /// The service's existing stores, each with the files that may change in it.
+    fn store_changes(&self, service: &Service) -> Vec<StoreChange> {
         let machines = self.machines_of(service);
         let mut stores: BTreeSet<String> = machines.iter().filter_map(|it| store_of(&it.spec.volumes)).collect();
         // After `down`, the stores have no machines.
         if let Some(pattern) = store_of(&service.machine.volumes) {
             stores.extend(volume_names(&plan::Volume::named(pattern), self.plan));
         }
-        let mut conflicts = vec![];
+        let mut changes = vec![];
         for store in stores.iter().filter(|store| !self.needs_fill(store)) {
             let user = machines.iter().find(|it| store_of(&it.spec.volumes).as_ref() == Some(store));
             let mut files = parse_files(&service.machine.files);
@@ -113,14 +194,25 @@ impl VolumeFiller<'_> {
                     _ => !new.read_only,
                 });
             }
-            let paths: BTreeSet<String> =
-                files.iter().flat_map(|(file, _)| [file.stored_path(), file.deployed_path()]).collect();
             let writer = user.filter(|it| it.status.state == MachineState::Running).map(|it| Writer {
                 machine: it.name.clone(),
                 path: InlineFile::STORE_PATH.to_owned(),
                 is_helper: false,
             });
-            let found = self.read_volume(store, "", writer, &paths).await?;
+            changes.push(StoreChange { store: store.clone(), writer, files });
+        }
+        changes
+    }
+
+    /// The single files whose content changes, and that the service has written to in its stores.
+    async fn store_conflicts(&self, service: &Service, is_rollback: bool) -> Result<Vec<String>> {
+        let mut conflicts = vec![];
+        for StoreChange { store, writer, mut files } in self.store_changes(service) {
+            // A rollback has no local edit, and hides writes only if it makes the file read-only.
+            files.retain(|(file, _)| file.read_only || !is_rollback);
+            let paths: BTreeSet<String> =
+                files.iter().flat_map(|(file, _)| [file.stored_path(), file.deployed_path()]).collect();
+            let found = self.read_volume(&store, "", writer, &paths).await?;
             for (file, content) in &files {
                 let new = fingerprint_of(content);
                 let deployed = lookup(&found, &file.deployed_path());
