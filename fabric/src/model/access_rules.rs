@@ -2,7 +2,11 @@
 //!
 //! Routes are entries of a spec's `domains`. An access rule is an allow list, a password or forward authentication.
 
-use super::{Domain, MachineSpec, Publish, RouteOptions, has_path_prefix, host_matches};
+use std::collections::BTreeSet;
+
+use super::{
+    AUTOMATIC_PORT_LABEL, Domain, MachineSpec, PortKind, Publish, RouteOptions, has_path_prefix, host_matches,
+};
 
 fn parse(entries: &[String]) -> Vec<Domain> {
     entries.iter().filter_map(|text| Domain::parse(text)).collect()
@@ -60,55 +64,91 @@ fn with_current_rules(restored: &RouteOptions, current: &RouteOptions, path: &st
 }
 
 /// The routes of an earlier spec, with the access rules that are in force now.
-pub struct RestoredRoutes {
-    pub entries: Vec<String>,
-    earlier: Vec<Domain>,
+fn restored_routes(earlier_entries: &[String], current_entries: &[String]) -> Vec<String> {
+    let earlier = parse(earlier_entries);
+    let current = parse(current_entries);
+    let changed_entry = |text: &str| {
+        let route = Domain::parse(text)?;
+        let old = forwarding_options(&route)?;
+        let source = forwarding_options(select_route(&current, &route.host, &route.path)?)?;
+        let new = with_current_rules(&old, &source, &route.path);
+        (new != old).then(|| Domain { options: new.to_string(), ..route }.to_string())
+    };
+    // The port and the other options come from the wider route, since the earlier image serves that one.
+    let added_entry = |route: &Domain| {
+        let wider = select_route(&earlier, &route.host, &route.path).filter(|it| !has_same_address(it, route))?;
+        let source = forwarding_options(route)?;
+        let mut options = with_current_rules(&forwarding_options(wider)?, &source, &route.path);
+        options.strip_prefix &= source.strip_prefix;
+        options.no_slash_redirect &= options.strip_prefix;
+        Some(Domain { port: wider.port, options: options.to_string(), ..route.clone() }.to_string())
+    };
+    let mut entries: Vec<String> =
+        earlier_entries.iter().map(|text| changed_entry(text).unwrap_or_else(|| text.clone())).collect();
+    entries.extend(current.iter().filter(|route| is_protected(route)).filter_map(added_entry));
+    entries
 }
 
-impl RestoredRoutes {
-    pub fn new(earlier_entries: &[String], current_entries: &[String]) -> Self {
-        let earlier = parse(earlier_entries);
-        let current = parse(current_entries);
-        let changed_entry = |text: &str| {
-            let route = Domain::parse(text)?;
-            let old = forwarding_options(&route)?;
-            let source = forwarding_options(select_route(&current, &route.host, &route.path)?)?;
-            let new = with_current_rules(&old, &source, &route.path);
-            (new != old).then(|| Domain { options: new.to_string(), ..route }.to_string())
-        };
-        // The port and the other options come from the wider route, since the earlier image serves that one.
-        let added_entry = |route: &Domain| {
-            let wider = select_route(&earlier, &route.host, &route.path).filter(|it| !has_same_address(it, route))?;
-            let source = forwarding_options(route)?;
-            let mut options = with_current_rules(&forwarding_options(wider)?, &source, &route.path);
-            options.strip_prefix &= source.strip_prefix;
-            options.no_slash_redirect &= options.strip_prefix;
-            Some(Domain { port: wider.port, options: options.to_string(), ..route.clone() }.to_string())
-        };
-        let mut entries: Vec<String> =
-            earlier_entries.iter().map(|text| changed_entry(text).unwrap_or_else(|| text.clone())).collect();
-        entries.extend(current.iter().filter(|route| is_protected(route)).filter_map(added_entry));
-        RestoredRoutes { entries, earlier }
+/// The addresses and rules of a workload that is about to return to an earlier spec.
+#[derive(Debug, Clone, Default)]
+pub struct CurrentAccess {
+    pub routes: Vec<String>,
+    /// The published TCP ports.
+    pub ports: Vec<Publish>,
+    /// The hosts, of current and earlier routes, that require a login.
+    pub logins: BTreeSet<String>,
+}
+
+impl CurrentAccess {
+    /// The routes of an earlier spec, with the current access rules.
+    pub fn restore_routes(&self, earlier: &[String]) -> Vec<String> {
+        restored_routes(earlier, &self.routes)
     }
 
-    /// Whether publishing this TCP port of the machine would bypass a rule, and did not in the earlier spec.
-    pub fn closes_port(&self, machine_port: u16) -> bool {
-        let protects = |route: &Domain| route.port.is_none_or(|port| port == machine_port) && is_protected(route);
-        parse(&self.entries).iter().any(protects) && !self.earlier.iter().any(protects)
+    /// Whether a TCP port of an earlier spec would bypass a rule of the current or the `restored` routes. A port that
+    /// already bypasses these rules was requested before feature level 7, and stays open.
+    pub fn closes_port(&self, restored: &[String], port: &Publish) -> bool {
+        if port.ip.is_some_and(|ip| ip.to_canonical().is_loopback()) {
+            return false;
+        }
+        let current = self.bypassed_routes(&self.routes, port);
+        let restored = self.bypassed_routes(restored, port);
+        if self.ports.contains(port) {
+            return restored.iter().any(|route| current.iter().all(|known| !has_same_address(known, route)));
+        }
+        !current.is_empty() || !restored.is_empty()
+    }
+
+    fn bypassed_routes(&self, entries: &[String], port: &Publish) -> Vec<Domain> {
+        let mut routes = parse(entries);
+        routes.retain(|route| route.port.is_none_or(|routed| routed == port.machine_port));
+        routes.retain(|route| is_protected(route) || (is_public(route) && self.logins.contains(&route.host)));
+        routes
     }
 }
 
 impl MachineSpec {
-    /// Gives an earlier spec the access rules of the `current` routes, and closes the ports that would bypass them.
-    pub fn keep_access_rules(&mut self, current: &[String]) {
-        let restored = RestoredRoutes::new(&self.options.domains, current);
-        let stays_open = |port: &Publish| {
-            port.ip.is_some_and(|ip| ip.to_canonical().is_loopback()) || !restored.closes_port(port.machine_port)
-        };
+    /// The spec's routes and ports, without logins.
+    pub fn current_access(&self) -> CurrentAccess {
+        let ports = self.ports().filter(|(kind, _)| *kind != PortKind::Udp).map(|(_, port)| port).collect();
+        CurrentAccess { routes: self.options.domains.clone(), ports, logins: BTreeSet::new() }
+    }
+
+    /// Gives an earlier spec the `current` access rules, and closes the ports that would bypass them. An automatic port
+    /// that has closed stays closed. A spec that loses a port and has no route gets the current routes.
+    pub fn keep_access_rules(&mut self, current: &CurrentAccess) {
+        let port_count = self.ports().count();
+        if self.is_automatic(AUTOMATIC_PORT_LABEL) && current.ports.is_empty() {
+            self.labels.remove(AUTOMATIC_PORT_LABEL);
+            self.publish.clear();
+        }
+        let routes = current.restore_routes(&self.options.domains);
+        let stays_open = |port: &Publish| !current.closes_port(&routes, port);
         self.publish.retain(stays_open);
         self.options.publish_proxy.retain(stays_open);
         self.options.no_dnat_tcp.retain(stays_open);
-        self.options.domains = restored.entries;
+        let loses_address = routes.is_empty() && self.ports().count() < port_count;
+        self.options.domains = if loses_address { current.routes.clone() } else { routes };
     }
 }
 
@@ -169,7 +209,7 @@ mod tests {
     }
 
     fn restored(earlier: &[&str], current: &[&str]) -> Vec<String> {
-        RestoredRoutes::new(&entries(earlier), &entries(current)).entries
+        restored_routes(&entries(earlier), &entries(current))
     }
 
     #[test]
@@ -198,10 +238,14 @@ mod tests {
 
     #[test]
     fn rollback_closes_only_the_ports_that_bypass_a_kept_rule() {
-        let current = entries(&["h=80 allow=10.0.0.0/8"]);
-        let routes = RestoredRoutes::new(&entries(&["h=80"]), &current);
-        assert!(routes.closes_port(80) && !routes.closes_port(22));
-        assert!(!RestoredRoutes::new(&current, &current).closes_port(80));
+        let port = |machine_port: u16| Publish { ip: None, host_port: 81, machine_port };
+        let routes = entries(&["h=80 allow=10.0.0.0/8"]);
+        let mut current = CurrentAccess { routes: routes.clone(), ..CurrentAccess::default() };
+        assert!(current.closes_port(&routes, &port(80)) && !current.closes_port(&routes, &port(22)));
+        assert!(current.closes_port(&[], &port(80)));
+        current.ports.push(port(80));
+        assert!(!current.closes_port(&routes, &port(80)));
+        assert!(current.closes_port(&entries(&["other=80 allow=10.0.0.0/8"]), &port(80)));
     }
 
     #[test]

@@ -14,14 +14,12 @@ macro_rules! catalogue {
         pub enum ReasonCode {
             $($code),+
         }
-
         impl ReasonCode {
             pub const ALL: &[ReasonCode] = &[$(ReasonCode::$code),+];
         }
 
         /// The name and template of each code, in order.
         pub(super) const TEMPLATES: &[(&str, &str)] = &[$((stringify!($code), $template)),+];
-
         pub(super) const TENANT_TEMPLATES: &[(ReasonCode, &str)] = &[$($((ReasonCode::$code, $for_tenants),)?)+];
     };
 }
@@ -364,6 +362,8 @@ catalogue! {
     ClosePortOrAllowIt "close the port, allow port {0} in an earlier rule, or deny only the network's subnet"
     PathBecomesPublic "{0} would become public: without the route of {1}, its requests go to {2}, which has no access rule"
     MoveOrRemoveRule "first add the route with its rules to {0}, or delete {0}; to make the path public, stop {1} and remove the rules from its route"
+    HostLacksLogin "{0} would become public: {1} requires a login, but {2} does not"
+    AddOrRemoveLogin "first run `smartnode ingress update '{0}' --login members`; to remove the login, run `smartnode ingress update '{1}' --login none`"
     ForeignMachine "a machine of another tenant"
     NamedMachine "machine {0}"
     PortInUse "port {0} is already published by {1}"

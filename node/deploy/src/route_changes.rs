@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use smartnode_api_types::access_rules::keep_access_rules;
+use smartnode_api_types::access_rules::{current_access, keep_access_rules};
 use smartnode_api_types::route_warnings;
 use smartnode_api_types::types::Publish;
 
@@ -18,7 +18,8 @@ pub(crate) fn keep_current_rules(restored: &mut Value, current: &Value) {
     let mut routes = routes_of(restored);
     let mut ports = Vec::<Publish>::deserialize(&restored["publish"]).unwrap_or_default();
     let port_count = ports.len();
-    keep_access_rules(&mut routes, &mut ports, &routes_of(current));
+    let current_ports = Vec::<Publish>::deserialize(&current["publish"]).unwrap_or_default();
+    keep_access_rules(&mut routes, &mut ports, &current_access(&routes_of(current), &current_ports));
     if !routes.is_empty() {
         restored["domains"] = json!(routes);
     }

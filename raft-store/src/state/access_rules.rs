@@ -1,9 +1,13 @@
 //! Keeps rollbacks, updates and deletions from opening a protected path, from feature level 7 on.
 
-use fabric::model::{Desired, Domain, MachineSpec, Name, protected_routes, public_successor, wildcard_of};
+use fabric::model::{
+    CurrentAccess, Desired, Domain, MachineSpec, Name, RouteOptions, ServiceChange, protected_routes, public_successor,
+    wildcard_of,
+};
 use fabric::{Refusal, reason};
 
 use super::State;
+use super::domains::domain_hosts;
 use crate::codes;
 use crate::command::{Command, Envelope, ServiceCommand};
 
@@ -12,14 +16,62 @@ pub(super) struct ProtectedWorkload {
     tenant: Name,
     name: Name,
     routes: Vec<Domain>,
+    /// One of its hosts, if all of them required a login and the command must preserve that.
+    login_host: Option<String>,
+}
+
+fn is_rollback(command: &Command) -> bool {
+    let Command::Service { command, .. } = command else { return false };
+    matches!(**command, ServiceCommand::Change { change: ServiceChange::RollBack(_), .. })
+}
+
+/// The routes that reach the workload's machines.
+fn forwarding_routes(spec: &MachineSpec) -> Vec<Domain> {
+    let routes = spec.options.domains.iter().filter_map(|text| Domain::parse(text));
+    routes.filter(|route| RouteOptions::parse(&route.options).is_ok_and(|options| options.redirect.is_none())).collect()
 }
 
 impl State {
-    /// Gives a service that has just rolled back the access rules of the routes that it `replaced`. Its earlier machines
+    /// The addresses and rules that a rollback of the service must respect. `None` below feature level 7.
+    pub(super) fn service_access(&self, tenant: &Name, name: &Name) -> Option<CurrentAccess> {
+        if !self.has_safe_defaults() {
+            return None;
+        }
+        let service = self.service(tenant, name)?;
+        let specs = service.history.iter().map(|template| &template.machine).chain([&service.spec.machine]);
+        let hosts = specs.flat_map(|spec| domain_hosts(&spec.options.domains));
+        let logins = hosts.filter(|host| self.domain_login(tenant, host).is_some()).collect();
+        Some(CurrentAccess { logins, ..service.spec.machine.current_access() })
+    }
+
+    /// Gives a service that has just rolled back the access rules of the spec that it `replaced`. Its earlier machines
     /// may still run, so they change too.
-    pub(super) fn keep_access_rules(&mut self, tenant: &Name, name: &Name, replaced: &[String]) {
-        if self.has_safe_defaults() {
-            self.edit_in_place(tenant, name, &|spec: &mut MachineSpec| spec.keep_access_rules(replaced));
+    pub(super) fn keep_access_rules(&mut self, tenant: &Name, name: &Name, replaced: &CurrentAccess) {
+        self.edit_in_place(tenant, name, &|spec: &mut MachineSpec| spec.keep_access_rules(replaced));
+    }
+
+    /// The first host of a spec whose routes all require a login.
+    fn login_host(&self, tenant: &Name, spec: &MachineSpec) -> Option<String> {
+        let routes = forwarding_routes(spec);
+        if routes.iter().any(|route| self.domain_login(tenant, &route.host).is_none()) {
+            return None;
+        }
+        routes.into_iter().next().map(|route| route.host)
+    }
+
+    /// Rejects a route without any protection for a workload whose routes all required a login.
+    fn check_login_stays(&self, workload: &ProtectedWorkload) -> Result<(), Refusal> {
+        let ProtectedWorkload { tenant, name, login_host: Some(old_host), .. } = workload else { return Ok(()) };
+        let template = self.service(tenant, name).map(|service| &service.spec.machine);
+        let Some(spec) = template.or_else(|| self.machine_by_name(tenant, name).map(|machine| &machine.spec)) else {
+            return Ok(());
+        };
+        let routes = forwarding_routes(spec);
+        match routes.iter().find(|route| self.access_rule(tenant, route, &routes).is_none()) {
+            Some(route) => Err(Refusal::new(codes::IN_USE, reason!(HostLacksLogin, name, old_host, route.host))
+                .field("domains", route.host_path())
+                .hint(reason!(AddOrRemoveLogin, route.host, old_host))),
+            None => Ok(()),
         }
     }
 
@@ -43,12 +95,17 @@ impl State {
             _ => return None,
         };
         let routes = protected_routes(&spec.options.domains);
-        (!routes.is_empty()).then(|| ProtectedWorkload { tenant: tenant.clone(), name: name.clone(), routes })
+        // A failed release must be able to return to routes that were public.
+        let login_host = if is_rollback(&envelope.command) { None } else { self.login_host(tenant, spec) };
+        let is_protected = !routes.is_empty() || login_host.is_some();
+        is_protected.then(|| ProtectedWorkload { tenant: tenant.clone(), name: name.clone(), routes, login_host })
     }
 
-    /// Rejects a state in which another workload serves one of the formerly protected paths to everyone.
+    /// Rejects a state in which the workload has lost its login, or another workload serves one of its formerly protected
+    /// paths to everyone.
     pub(super) fn check_paths_stay_protected(&self, workload: &ProtectedWorkload) -> Result<(), Refusal> {
-        let ProtectedWorkload { tenant, name, routes } = workload;
+        self.check_login_stays(workload)?;
+        let ProtectedWorkload { tenant, name, routes, .. } = workload;
         for dropped in routes.iter().filter(|route| self.domain_login(tenant, &route.host).is_none()) {
             let mut users = self.tenant_routes(tenant, &dropped.host);
             users.extend(wildcard_of(&dropped.host).iter().flat_map(|wildcard| self.tenant_routes(tenant, wildcard)));

@@ -105,7 +105,7 @@ fn domains_of(service: Option<&ServiceRecord>) -> &[String] {
 
 impl State {
     /// The first rule with which the ingress refuses some clients of a route, which may inherit it from one of `routes`.
-    fn access_rule(&self, tenant: &Name, route: &Domain, routes: &[Domain]) -> Option<&'static str> {
+    pub(super) fn access_rule(&self, tenant: &Name, route: &Domain, routes: &[Domain]) -> Option<&'static str> {
         let options = RouteOptions::parse(&route.options).ok()?;
         if options.redirect.is_some() {
             return None;

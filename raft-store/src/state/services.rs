@@ -251,16 +251,22 @@ impl State {
         let service = self.require_service(tenant, name)?;
         check_revision(expected, service.revision)?;
         let now_ms = self.now_ms();
+        let mut replaced_access = None;
         let mut changed = match change {
             ServiceChange::Spec(request) => self.with_service_spec(service, request)?,
             ServiceChange::RollBack(to) => {
                 let restored = with_rollback(service, *to, now_ms)?;
+                let mut spec = restored.spec.machine.clone();
+                replaced_access = self.service_access(tenant, name);
+                if let Some(access) = &replaced_access {
+                    spec.keep_access_rules(access);
+                }
                 // An old template does not reserve its secrets, ports or domains, so check them again.
-                self.pin_secret_versions(tenant, &restored.spec.machine)?;
-                self.check_ingress_ports(Some(&service.spec.machine), &restored.spec.machine)?;
-                self.check_ports(MachineId::default(), tenant, &restored.spec.machine)?;
-                self.check_ingress_routes(RouteChange { tenant, name, spec: &restored.spec.machine })?;
-                self.check_site_template((tenant, name), &restored.spec.machine)?;
+                self.pin_secret_versions(tenant, &spec)?;
+                self.check_ingress_ports(Some(&service.spec.machine), &spec)?;
+                self.check_ports(MachineId::default(), tenant, &spec)?;
+                self.check_ingress_routes(RouteChange { tenant, name, spec: &spec })?;
+                self.check_site_template((tenant, name), &spec)?;
                 restored
             }
             ServiceChange::Resume => with_update_resumed(service, now_ms),
@@ -281,7 +287,6 @@ impl State {
             return Ok(Outcome::Done { revision: service.revision });
         }
         self.check_replacements(service, &changed)?;
-        let replaced_routes = service.spec.machine.options.domains.clone();
         let revision = self.revision();
         changed = self.with_addresses(changed);
         changed.revision = revision;
@@ -293,8 +298,8 @@ impl State {
             changed.rollout = Rollout { state: RolloutState::Done, since_ms: now_ms, reason: None };
         }
         self.put_service(changed);
-        if matches!(change, ServiceChange::RollBack(_)) {
-            self.keep_access_rules(tenant, name, &replaced_routes);
+        if let Some(access) = &replaced_access {
+            self.keep_access_rules(tenant, name, access);
         }
         Ok(Outcome::Done { revision })
     }

@@ -50,6 +50,7 @@ fn domain_closes_the_automatic_ports(cluster: &Cluster) {
     cluster.run_ok("ingress update wiki.test --login members");
     deploy(cluster, &project, "--port 8080").expect(5, &["would bypass the login of wiki.test"]);
     deploy(cluster, &project, "--preview").expect(0, &["has no port"]);
+    cluster.run("service update wiki --domain other.test=8080").expect(5, &["would become public", "--login members"]);
     cluster.run_ok("ingress update wiki.test --login none");
     deploy(cluster, &project, "--port 8080").ok();
     wait_eq("plain", || get(cluster, 8080, "/"));
@@ -94,6 +95,21 @@ fn only_requested_ports_and_files_are_public() {
     domain_closes_the_automatic_ports(cluster);
     workers_dev_decides_about_the_automatic_port(cluster);
     project_root_is_published_only_on_request_and_without_secrets(cluster);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn automatic_rollback_keeps_the_domain_that_closed_the_port() {
+    let cluster = &Cluster::with_ingress(1, "reclose");
+    deploy(cluster, &write_project(cluster, "shop", "", PLAIN), "--engine quickjs").ok();
+    wait_eq("plain", || get(cluster, 8080, "/"));
+    let broken =
+        write_project(cluster, "shop", "", "export default { fetch: () => new Response('broken', { status: 500 }) };");
+    wrangler::deploy(cluster, &broken, &words("--domain shop.test --stable-for 1h")).ok();
+    let visit = || cluster.run_on(0, "curl", &words("-s -m 5 --noproxy * -H Host:shop.test http://127.0.0.1/")).stdout;
+    wait_eq("broken", visit);
+    wait_eq("plain", visit);
+    assert_eq!(get(cluster, 8080, "/"), "");
 }
 
 #[test]

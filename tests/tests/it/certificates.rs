@@ -189,6 +189,8 @@ fn check_console(cluster: &Cluster, records: &[String]) {
     browser.navigate("do/acme-dns-off");
     browser.click("Disable DNS validation");
     poll::until_true("the DNS server stops", || !is_open(5353));
+    cluster.run("machine update exact --domain *.new.example.org").expect(5, &["would become public"]);
+    cluster.run(&format!("ingress update {WILDCARD} --login none")).ok();
     cluster.run("machine update exact --domain *.new.example.org").ok();
     browser.navigate("domains?tenant=default");
     browser.wait_text("wildcards need DNS validation");

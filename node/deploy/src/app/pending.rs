@@ -3,12 +3,15 @@
 //! The rollback writes a new template instead of restoring the old one, since it must keep the current secrets
 //! and access rules.
 
+use std::collections::BTreeSet;
+
 use fabric::codes;
+use fabric::model::{AUTOMATIC_PORT_LABEL, CurrentAccess};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use serde::{Deserialize, Serialize};
-use smartnode_api_types::access_rules::keep_access_rules;
+use smartnode_api_types::access_rules::{current_access, keep_access_rules};
 use smartnode_api_types::backend::Result;
-use smartnode_api_types::failure::Failure;
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{APP_LABEL, Machine, MachineSpec, RolloutState, Scaling};
 
 use super::rollout::{ScalingPatch, ServicePatch, is_rollout_started, machine_patch, patch_service};
@@ -113,7 +116,7 @@ impl Pending {
             && let Some(good) = &self.good
             && let Err(failure) = self.revert(job, name, good).await
         {
-            job.note(format!("failed to complete the rollback of app {name}: {failure}"));
+            job.note(format!("app {name} was not rolled back: {failure}"));
         }
         result
     }
@@ -128,7 +131,7 @@ impl Pending {
             return Ok(());
         }
         if app.version() != number {
-            patch_service(job, name, good.patch(&app, job.context.feature_level())).await?;
+            good.restore(job, &app).await?;
         }
         // Recreate the jobs, since their runs would keep the failed image in use. A deployer can only update them.
         if job.context.check_permission("delete", "service").is_ok() {
@@ -138,8 +141,14 @@ impl Pending {
         job.wait_ready(name).await?;
         previews::reset_traffic(job, name).await?;
         job.note(format!("app {name} rolled back to version {number}"));
+        if let Err(failure) = self.delete_image(job, name).await {
+            job.note(format!("failed to delete version {} of app {name}: {failure}", self.version));
+        }
+        Ok(())
+    }
 
-        // Delete the image, so that it cannot become a rollback target.
+    /// Keeps the failed version from becoming a rollback target.
+    async fn delete_image(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         let image = image_name(name, self.version);
         for machine in job.list::<Machine>(Some(&format!("{APP_LABEL}={name}"))).await? {
             if machine.spec.image == image {
@@ -150,18 +159,82 @@ impl Pending {
     }
 }
 
+/// Replaces the ports and domains of `machine` with the `current` ones.
+fn keep_addresses(machine: &mut MachineSpec, current: &MachineSpec) {
+    machine.publish.clone_from(&current.publish);
+    machine.domains.clone_from(&current.domains);
+    machine.labels.remove(AUTOMATIC_PORT_LABEL);
+    if let Some(value) = current.labels.get(AUTOMATIC_PORT_LABEL) {
+        machine.labels.insert(AUTOMATIC_PORT_LABEL.to_owned(), value.clone());
+    }
+}
+
+/// Keeps `machine` from bypassing a `current` access rule or login, and from reopening an automatic port.
+fn keep_protection(machine: &mut MachineSpec, current: &MachineSpec, logins: BTreeSet<String>) {
+    let had_automatic_port = machine.labels.get(AUTOMATIC_PORT_LABEL).is_some_and(|value| value == "true");
+    if had_automatic_port && current.publish.is_empty() {
+        keep_addresses(machine, current);
+    } else {
+        let access = CurrentAccess { logins, ..current_access(&current.domains, &current.publish) };
+        keep_access_rules(&mut machine.domains, &mut machine.publish, &access);
+    }
+}
+
 impl GoodVersion {
-    fn patch(&self, app: &Service, feature_level: u32) -> ServicePatch {
-        let mut machine = MachineSpec { secrets: app.spec.machine.secrets.clone(), ..self.machine.clone() };
-        if feature_level >= SAFE_DEFAULTS_LEVEL {
-            keep_access_rules(&mut machine.domains, &mut machine.publish, &app.spec.machine.domains);
+    /// Starts the rolling update to this version.
+    async fn restore(&self, job: &DeployJob<'_>, app: &Service) -> Result<()> {
+        let name = &app.name;
+        let current = &app.spec.machine;
+        let mut machine = MachineSpec { secrets: current.secrets.clone(), ..self.machine.clone() };
+        let keeps_addresses = machine.publish == current.publish && machine.domains == current.domains;
+        if keeps_addresses || job.context.feature_level() < SAFE_DEFAULTS_LEVEL {
+            return patch_service(job, name, self.patch(current, &machine)).await;
         }
+        let logins = job.domains().await?.into_iter().filter(|it| it.login).map(|it| it.domain).collect();
+        keep_protection(&mut machine, current, logins);
+        match patch_service(job, name, self.patch(current, &machine)).await {
+            // An earlier address may be taken by now, or lack a login. The code must return all the same.
+            Err(failure) if matches!(failure.class, Class::Conflict | Class::Denied) => {
+                keep_addresses(&mut machine, current);
+                patch_service(job, name, self.patch(current, &machine)).await?;
+                job.note(format!("app {name} keeps its current port and domains: {failure}"));
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn patch(&self, current: &MachineSpec, machine: &MachineSpec) -> ServicePatch {
         let scaling =
             self.scaling.as_ref().map(|it| ScalingPatch { min: it.min, max: it.max, cpu_percent: it.cpu_percent });
-        ServicePatch {
-            replicas: Some(self.replicas),
-            scaling: Some(scaling),
-            ..machine_patch(&app.spec.machine, &machine)
-        }
+        ServicePatch { replicas: Some(self.replicas), scaling: Some(scaling), ..machine_patch(current, machine) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn spec(mut fields: Value) -> MachineSpec {
+        fields["image"] = json!("app-shop-1");
+        serde_json::from_value(fields).unwrap()
+    }
+
+    #[test]
+    fn rollback_keeps_the_domain_instead_of_an_automatic_port_or_one_that_bypasses_a_login() {
+        let publish = json!([{ "host_port": 8080, "machine_port": 8080 }]);
+        let automatic = spec(json!({ "publish": publish, "labels": { AUTOMATIC_PORT_LABEL: "true" } }));
+        let requested = spec(json!({ "publish": publish }));
+        let current = spec(json!({ "domains": ["a.test=8080"] }));
+        let restored = |earlier: &MachineSpec, login: &str| {
+            let mut machine = earlier.clone();
+            keep_protection(&mut machine, &current, BTreeSet::from([login.to_owned()]));
+            machine
+        };
+        assert_eq!(restored(&automatic, "other.test"), current);
+        assert_eq!(restored(&requested, "a.test"), current);
+        assert_eq!(restored(&requested, "other.test"), requested);
     }
 }

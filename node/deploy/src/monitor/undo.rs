@@ -60,7 +60,7 @@ pub(super) async fn revert(job: &DeployJob<'_>, steps: &[Undo]) -> bool {
         is_complete &= result.is_ok();
         job.note(match result {
             Ok(()) => format!("service {name} rolled back"),
-            Err(failure) => format!("failed to roll back service {name}: {failure}"),
+            Err(failure) => format!("service {name} was not rolled back: {failure}"),
         });
     }
     is_complete

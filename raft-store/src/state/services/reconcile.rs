@@ -99,6 +99,8 @@ impl State {
             }
             _ => {}
         }
+        let may_roll_back = matches!(step, ServiceStep::FinishUpdate { failure: Some(_) });
+        let replaced_access = if may_roll_back { self.service_access(&key.0, &key.1) } else { None };
         let Some(service) = self.services.get_mut(key) else { return Ok(()) };
         match step {
             ServiceStep::Add { .. }
@@ -121,15 +123,14 @@ impl State {
                 // Reindex the domains, because a rollback may restore a template with different ones.
                 self.index.index_domains(service, false);
                 let had_token = service.spec.machine.options.api;
-                let replaced_routes = service.spec.machine.options.domains.clone();
                 let rolls_back = finish_update(service, failure.as_deref(), now_ms, level);
                 if rolls_back {
                     issue_token_if_enabled(service, had_token, token_generation, now_ms);
                     service.revision = revision;
                 }
                 self.index.index_domains(service, true);
-                if rolls_back {
-                    self.keep_access_rules(&key.0, &key.1, &replaced_routes);
+                if rolls_back && let Some(access) = &replaced_access {
+                    self.keep_access_rules(&key.0, &key.1, access);
                 }
             }
             ServiceStep::Scale { replicas } => (service.scaled_replicas, service.scaled_ms) = (*replicas, now_ms),

@@ -132,3 +132,17 @@ fn route_logins_include_the_names_that_a_wildcard_serves() {
     assert_eq!(logins("own.h.example/x=80 sticky"), ["own.h.example"]);
     assert!(logins("public.example").is_empty());
 }
+
+#[test]
+fn workload_behind_a_login_gets_no_public_host_from_level_7_on() {
+    for level in [6, SAFE_DEFAULTS_LEVEL] {
+        let mut world = World::at_level(level);
+        world.ok(serve("web", routed(&["a.h.example"])));
+        world.ok(put_policy("default", "a.h.example", Policy::IngressLogin));
+        let refused = refusal(&mut world, change("web", routed(&["b.h.example"])));
+        assert_eq!(refused.as_deref(), (level != 6).then_some(codes::IN_USE));
+        world.ok(put_policy("default", "b.h.example", Policy::IngressLogin));
+        assert_eq!(refusal(&mut world, change("web", routed(&["b.h.example"]))), None);
+        assert_eq!(refusal(&mut world, change("web", routed(&["c.h.example allow=10.0.0.0/8"]))), None);
+    }
+}

@@ -77,6 +77,30 @@ fn automatic_port_closes_with_its_previews_when_a_domain_is_added() {
 }
 
 #[test]
+fn rollback_keeps_the_domain_that_closed_an_automatic_port() {
+    let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
+    world.ok(serve("shop", automatic(8080, &[])));
+    world.ok(change("shop", automatic(8080, &["a.example=8080"])));
+    world.create(1, container(Some(8080), &[]));
+    world.ok(change_service("shop", ServiceChange::RollBack(None)));
+    let restored = template(&world, "shop");
+    assert!(restored.publish.is_empty() && !restored.is_automatic(AUTOMATIC_PORT_LABEL));
+    assert_eq!(restored.options.domains, ["a.example=8080"]);
+}
+
+#[test]
+fn rollback_keeps_a_bypass_from_before_the_upgrade_only_while_it_is_open() {
+    for port in [Some(9000), None] {
+        let mut world = World::at_level(SAFE_DEFAULTS_LEVEL - 1);
+        world.ok(serve("web", container(Some(9000), &[ALLOWED])));
+        world.ok(Command::SetFeatureLevel { level: SAFE_DEFAULTS_LEVEL });
+        world.ok(change("web", labelled(container(port, &[ALLOWED]), "team", "web")));
+        world.ok(change_service("web", ServiceChange::RollBack(None)));
+        assert_eq!(template(&world, "web").publish.first().map(|it| it.host_port), port);
+    }
+}
+
+#[test]
 fn requested_port_stays_when_a_domain_is_added() {
     let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
     world.ok(serve("shop", automatic(8080, &[])));
@@ -96,7 +120,9 @@ fn port_and_access_rule_are_refused_in_either_order() {
     assert_eq!(world.err(login("a.example")), codes::IN_USE);
     world.ok(change("web", container(None, &["a.example=8080"])));
     world.ok(login("a.example"));
-    assert_eq!(world.err(change_service("web", ServiceChange::RollBack(None))), codes::IN_USE);
+    assert_eq!(world.err(change("web", container(Some(81), &["a.example=8080"]))), codes::IN_USE);
+    world.ok(change_service("web", ServiceChange::RollBack(None)));
+    assert!(template(&world, "web").publish.is_empty());
 
     world.ok(change("web", container(Some(81), &["a.example=3000"])));
     let mut local = container(Some(81), &["a.example=8080"]);
