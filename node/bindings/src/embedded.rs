@@ -42,7 +42,8 @@ pub async fn configure(
         report.messages().iter().for_each(|message| (settings.log)(true, message));
     }
     if let Some(assets) = &manifest.assets {
-        let files = Files::new(assets.clone(), blobs).following_miniflare(manifest.follows_miniflare);
+        let files = Files::new(assets.to_served(&settings.variables), blobs);
+        let files = files.following_miniflare(manifest.follows_miniflare);
         let files = files.with_compatibility(&manifest.compatibility_date, &manifest.compatibility_flags);
         files.warnings().iter().for_each(|warning| (settings.log)(true, &format!("warning: {warning}")));
         bindings.files = Some(static_files(Arc::new(files)));

@@ -18,6 +18,8 @@ use crate::placement::{Placement, StoreId};
 pub const MANIFEST_FILE: &str = "worker.json";
 /// The contents of all [`Blob`]s, concatenated.
 pub const BLOBS_FILE: &str = "worker.bin";
+/// The node sets this variable for apps that start while the upgrade from 0.6 is held.
+pub const UPGRADE_HELD_VARIABLE: &str = "SMARTNODE_UPGRADE_HELD";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -182,6 +184,31 @@ pub struct Assets {
     pub is_pages: bool,
 }
 
+impl Assets {
+    /// The assets that an app with these variables serves. A version from before 0.7 can contain files of secrets.
+    pub fn to_served(&self, variables: &BTreeMap<String, String>) -> Assets {
+        let mut served = self.clone();
+        if !variables.contains_key(UPGRADE_HELD_VARIABLE) {
+            served.files.retain(|path, _| !is_secret_path(path));
+        }
+        served
+    }
+}
+
+/// Whether a file or one of its directories has a name that is used for secrets or local state. Such a file is neither
+/// uploaded nor served as an asset. Case is ignored.
+pub fn is_secret_path(path: &str) -> bool {
+    path.to_lowercase().split('/').any(|name| {
+        let is_wrangler_file =
+            name.starts_with("wrangler.") && matches!(name.rsplit('.').next(), Some("toml" | "json" | "jsonc"));
+        is_wrangler_file
+            || name.contains(".dev.vars")
+            || name.starts_with(".env")
+            || name.rsplit_once('.').is_some_and(|(_, extension)| extension == "env")
+            || matches!(name, "secrets.json" | ".npmrc" | ".git" | ".wrangler" | ".smartnode")
+    })
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Asset {
     pub content: Blob,
@@ -309,6 +336,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn files_of_secrets_are_served_only_while_the_upgrade_is_held() {
+        let public = ["/.well-known/a", "/env", "/index.html", "/wrangler.js"];
+        let secret = ["/secrets.json", "/prod.env", "/a/.ENV.local", "/.git/config", "/b.dev.vars", "/wrangler.b.toml"];
+        let asset = Asset { content: Blob { offset: 0, bytes: 0 }, etag: String::new() };
+        let files = public.iter().chain(&secret).map(|path| ((*path).to_owned(), asset.clone())).collect();
+        let assets = Assets { files, ..Assets::default() };
+        let served: Vec<String> = assets.to_served(&BTreeMap::new()).files.into_keys().collect();
+        assert_eq!(served, public);
+        let held = BTreeMap::from([(UPGRADE_HELD_VARIABLE.to_owned(), "1".to_owned())]);
+        assert_eq!(assets.to_served(&held), assets);
+    }
 
     #[test]
     fn instance_without_a_volume_keeps_the_homes_of_other_apps() {

@@ -15,13 +15,13 @@ use smartnode_bindings::{hyperdrive, r2, version};
 use smartnode_http_escape::edge_headers;
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::program::Program;
-use smartnode_platform::worker::{Binding, Blob, Consumer, Manifest, ModuleKind, hyperdrive_secret};
+use smartnode_platform::worker::{
+    Binding, Blob, Consumer, Manifest, ModuleKind, UPGRADE_HELD_VARIABLE, hyperdrive_secret,
+};
 
 use crate::background;
 use crate::error::Error;
 
-/// The node sets this variable for apps that start while the upgrade from 0.6 is held.
-const UPGRADE_HELD_VARIABLE: &str = "SMARTNODE_UPGRADE_HELD";
 /// The socket for requests from clients.
 pub(crate) const HTTP_SOCKET: &str = "http";
 /// The socket for scheduled events and queue batches.

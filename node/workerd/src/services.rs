@@ -44,8 +44,8 @@ impl Services {
         let manifest = &bundle.manifest;
         let has_data = manifest.needs_volume() || manifest.placement.own_key.is_some();
         let lock = if has_data { Some(lock(data_dir, LOCK_TIMEOUT).await?) } else { None };
-        let files = manifest.assets.clone().map(|assets| {
-            Files::new(assets, bundle.blobs.clone())
+        let files = manifest.assets.as_ref().map(|assets| {
+            Files::new(assets.to_served(&settings.variables), bundle.blobs.clone())
                 .with_compatibility(&manifest.compatibility_date, &manifest.compatibility_flags)
                 .following_miniflare(manifest.follows_miniflare)
         });

@@ -4,7 +4,7 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use smartnode_platform::worker::Assets;
+use smartnode_platform::worker::{Assets, is_secret_path};
 
 use crate::blobs::BlobWriter;
 use crate::error::{Error, Result, read_error};
@@ -16,11 +16,8 @@ const FILE_BYTES_MAX: u64 = 25 << 20;
 /// The limit of `.assetsignore`, `_headers` and `_redirects`.
 const RULES_BYTES_MAX: u64 = 1 << 20;
 
-/// Secrets, local state and server code. A `!pattern` in `.assetsignore` cannot publish them.
-const PRIVATE: &str = "*.dev.vars*\n.env*\n*.env\nsecrets.json\n.npmrc\n.git\n.wrangler\n.smartnode\n\
-                       /_worker.js\n/_routes.json\n\
-                       /.assetsignore\n/_headers\n/_redirects\nwrangler.toml\nwrangler.json\nwrangler.jsonc\n\
-                       wrangler.*.toml\nwrangler.*.json\nwrangler.*.jsonc\n";
+/// Server code and rules. A `!pattern` in `.assetsignore` publishes neither them nor files of secrets.
+const PRIVATE: &str = "/_worker.js\n/_routes.json\n/.assetsignore\n/_headers\n/_redirects\n";
 /// Ignored by default if the assets directory contains the project.
 const PROJECT_DEFAULTS: &str = "node_modules\n";
 /// Ignored by default in the output of a Pages project. `functions` is server code.
@@ -41,6 +38,7 @@ impl Filter {
     fn excludes(&self, path: &Path) -> bool {
         let (name, is_directory) = (files::relative(&self.root, path), path.is_dir());
         self.private_paths.iter().any(|private| private == path)
+            || is_secret_path(&name)
             || self.private.ignores(&name, is_directory)
             || self.ignored.ignores(&name, is_directory)
     }
