@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use fabric::model::Domain;
+use fabric::model::{Domain, RouteOptions, inherited_from};
 use futures_util::future::{join, join_all};
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{self, APP_LABEL, APP_VARIABLE_PREFIX, App, AppInstance, ServiceMachine};
@@ -18,18 +19,33 @@ use crate::engines::WORKERD;
 /// the engine, the bindings and the commits.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The domains that have a certificate. Skips the request if none of the services has a domain.
-async fn https_hosts(job: &DeployJob<'_>, services: &[Service]) -> Result<Vec<String>> {
+/// Whether a route requires HTTPS for its password, or for the login of its domain.
+fn protects_credentials(route: &Domain, routes: &[Domain], has_login: bool) -> bool {
+    let options = |route: &Domain| RouteOptions::parse(&route.options).unwrap_or_default();
+    let authenticates = options(inherited_from(routes, route).unwrap_or(route)).authenticates();
+    (has_login || authenticates) && !options(route).allow_http
+}
+
+/// The addresses of the routes that redirect to HTTPS. Skips the request if none of the services has a domain.
+async fn https_routes(job: &DeployJob<'_>, services: &[Service]) -> Result<Vec<String>> {
     if services.iter().all(|service| service.spec.machine.domains.is_empty()) {
         return Ok(Vec::new());
     }
-    let mut domains: Vec<types::Domain> = job.domains().await?;
-    domains.retain(|domain| domain.certificate.as_ref().is_some_and(|it| it.until_ms.is_some()));
-    Ok(domains.into_iter().map(|domain| domain.domain).collect())
+    let domains: Vec<types::Domain> = job.domains().await?;
+    let has_safe_defaults = job.context.feature_level() >= SAFE_DEFAULTS_LEVEL;
+    let entries = services.iter().flat_map(|service| &service.spec.machine.domains);
+    let routes: Vec<Domain> = entries.filter_map(|text| Domain::parse(text)).collect();
+    let redirects = |route: &&Domain| {
+        let domain = domains.iter().find(|domain| domain.domain == route.host);
+        let certificate = domain.and_then(|domain| domain.certificate.as_ref());
+        certificate.is_some_and(|it| it.until_ms.is_some())
+            || (has_safe_defaults && protects_credentials(route, &routes, domain.is_some_and(|it| it.login)))
+    };
+    Ok(routes.iter().filter(redirects).map(Domain::host_path).collect())
 }
 
-fn to_app(service: Service, https_hosts: &[String]) -> App {
-    let scheme = |domain: &Domain| if https_hosts.contains(&domain.host) { "https" } else { "http" };
+fn to_app(service: Service, https_routes: &[String]) -> App {
+    let scheme = |domain: &Domain| if https_routes.contains(&domain.host_path()) { "https" } else { "http" };
     let machine = &service.spec.machine;
     let variables = machine.env.keys().filter_map(|key| key.strip_prefix(APP_VARIABLE_PREFIX));
     let domain = machine.domains.iter().find_map(|text| Domain::parse(text));
@@ -61,7 +77,7 @@ async fn add_commit(job: &DeployJob<'_>, app: &str, view: &mut types::AppVersion
 pub(crate) async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
     let service = require_app(job, name).await?;
     let (mut versions, schedules) = (versions(job, name).await?, schedules::list(job, &service).await?);
-    let https_hosts = https_hosts(job, std::slice::from_ref(&service)).await?;
+    let https_routes = https_routes(job, std::slice::from_ref(&service)).await?;
     let read = tokio::time::timeout(IMAGE_TIMEOUT, version::read(job, name, service.version()));
     let commits = join_all(versions.iter_mut().map(|it| add_commit(job, name, it)));
     let (read, _) = join(read, tokio::time::timeout(IMAGE_TIMEOUT, commits)).await;
@@ -83,18 +99,18 @@ pub(crate) async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
         declared_bindings_only: info.follows_miniflare && info.project.is_some(),
         project: info.project,
         bindings: info.bindings,
-        ..to_app(service, &https_hosts)
+        ..to_app(service, &https_routes)
     })
 }
 
 /// The tenant's apps whose labels pass `filter`, sorted by name.
 pub(crate) async fn list(job: &DeployJob<'_>, filter: impl Fn(&fabric::model::Labels) -> bool) -> Result<Vec<App>> {
     let services: Vec<Service> = job.list(Some(APP_LABEL)).await?;
-    let https_hosts = https_hosts(job, &services).await?;
+    let https_routes = https_routes(job, &services).await?;
     Ok(services
         .into_iter()
         .filter(|service| service.is_app() && filter(&service.spec.machine.labels))
-        .map(|service| to_app(service, &https_hosts))
+        .map(|service| to_app(service, &https_routes))
         .collect())
 }
 
@@ -120,6 +136,15 @@ mod tests {
         assert_eq!((app.variables, app.secrets), (vec!["A".to_owned()], vec!["B".to_owned()]));
         service.spec.machine.domains = vec!["shop.example.org/a=8080".into()];
         assert_eq!(to_app(service.clone(), &[]).url, "http://shop.example.org/a");
-        assert_eq!(to_app(service, &["shop.example.org".into()]).url, "https://shop.example.org/a");
+        assert_eq!(to_app(service, &["shop.example.org/a".into()]).url, "https://shop.example.org/a");
+    }
+
+    #[test]
+    fn credentials_require_https_unless_the_route_allows_http() {
+        let routes = ["a forward-auth=http://b.example/check", "a/api", "c allow-http", "d"];
+        let routes = routes.map(|text| Domain::parse(text).unwrap());
+        let required = |has_login: bool| routes.each_ref().map(|route| protects_credentials(route, &routes, has_login));
+        assert_eq!(required(false), [true, true, false, false]);
+        assert_eq!(required(true), [true, true, false, true]);
     }
 }
