@@ -106,7 +106,7 @@ impl CurrentAccess {
     }
 
     /// Whether a TCP port of an earlier spec would bypass a rule of the current or the `restored` routes. A port that
-    /// already bypasses these rules was requested before feature level 7, and stays open.
+    /// already bypasses these rules, as one can below feature level 7, stays open.
     pub fn closes_port(&self, restored: &[String], port: &Publish) -> bool {
         if port.ip.is_some_and(|ip| ip.to_canonical().is_loopback()) {
             return false;

@@ -1,7 +1,7 @@
 //! Keeps ports and previews from bypassing access rules, from feature level 7 on.
 //!
-//! The checks and the updates of previews work on a command's effect, so no command can omit them. A combination that
-//! existed before the upgrade, with a port that its owner requested, stays until the owner changes it.
+//! The checks and the updates of previews work on a command's effect, so no command can omit them. The upgrade closes
+//! the ports that bypass a route's rule. A requested port beside a firewall rule stays until its owner changes it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -158,6 +158,15 @@ impl State {
     /// Whether a port of the spec admits clients that one of its rules refuses.
     pub(super) fn has_bypass(&self, tenant: &Name, spec: &MachineSpec) -> bool {
         !self.bypasses(tenant, spec).is_empty()
+    }
+
+    /// The ports of the spec that bypass an access rule or a login, each with the route's address.
+    pub(super) fn route_bypasses(&self, tenant: &Name, spec: &MachineSpec) -> Vec<(Publish, String)> {
+        let of_route = |bypass: Bypass| match bypass.rule {
+            Rule::Route { address, .. } => Some((bypass.port, address)),
+            Rule::Firewall => None,
+        };
+        self.bypasses(tenant, spec).into_iter().filter_map(of_route).collect()
     }
 
     /// Whether a login was added since `before`.

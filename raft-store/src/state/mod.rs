@@ -132,7 +132,7 @@ pub use sites::{ROUTE_LACKS_PRIMARY, ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
 pub use table::{Table, changed_records};
 pub use tenant_policy::{TenantPolicyRecord, TenantPolicyRecordV1};
 pub use upgrade::UpgradeImpact;
-pub(crate) use upgrade::app_impacts;
+pub(crate) use upgrade::conversion_impacts;
 pub use violation::{Invariant, Violation};
 pub use volume_origins::{VolumeOrigin, VolumeOriginV1};
 pub use volumes::removal_impact::RemovalImpact;

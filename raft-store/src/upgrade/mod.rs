@@ -2,7 +2,7 @@
 //! [`State::upgrade_impacts`] lists a resource.
 
 use crate::limits::SAFE_DEFAULTS_LEVEL;
-use crate::state::{State, UpgradeImpact, app_impacts};
+use crate::state::{State, UpgradeImpact, conversion_impacts};
 
 mod logins;
 mod routes;
@@ -25,7 +25,8 @@ impl State {
         if self.has_safe_defaults() {
             return Vec::new();
         }
-        let mut impacts = [app_impacts(self), logins::impacts(self), routes::impacts(self), lost_pools(self)].concat();
+        let mut impacts =
+            [conversion_impacts(self), logins::impacts(self), routes::impacts(self), lost_pools(self)].concat();
         impacts.sort();
         impacts
     }

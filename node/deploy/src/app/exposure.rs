@@ -1,6 +1,6 @@
 //! Records whether an app's port and network were requested. The ledger and the nodes act on these labels.
 
-use fabric::model::{AUTOMATIC_NETWORK_LABEL, AUTOMATIC_PORT_LABEL};
+use fabric::model::{AUTOMATIC_NETWORK_LABEL, AUTOMATIC_PORT_LABEL, Domain, RouteOptions};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_api_types::types::{APP_AUTOMATIC_PORT, AppSettings, MachineSpec};
 
@@ -34,7 +34,16 @@ pub(super) fn clear_automatic_port(
         None => None,
     };
     settings.clear.push("port".to_owned());
-    closing.map(|port| format!("closing port {port}, which was assigned automatically; to keep it, pass --port {port}"))
+    closing.map(|port| closing_note(port, &settings.domains))
+}
+
+/// Offers to keep the port only if no access rule of the `routes` forbids that.
+fn closing_note(port: u16, routes: &[String]) -> String {
+    let has_rule = |route: Domain| RouteOptions::parse(&route.options).is_ok_and(|it| it.access_rule().is_some());
+    if routes.iter().filter_map(|text| Domain::parse(text)).any(has_rule) {
+        return format!("closing port {port}, which would bypass the app's access rules");
+    }
+    format!("closing port {port}, which was assigned automatically; an app without a login keeps it with --port {port}")
 }
 
 /// The labels that a request for a port or network sets, or with `None` removes. Below [`SAFE_DEFAULTS_LEVEL`], they
@@ -79,6 +88,12 @@ mod tests {
         let refuses = take_port_refusal(&mut settings);
         clear_automatic_port(&mut settings, before, refuses, feature_level);
         settings.clear
+    }
+
+    #[test]
+    fn port_of_a_protected_app_is_not_offered() {
+        assert!(closing_note(8080, &["a.example".to_owned()]).contains("--port 8080"));
+        assert!(!closing_note(8080, &["a.example allow=10.0.0.0/8".to_owned()]).contains("--port"));
     }
 
     #[test]

@@ -89,14 +89,14 @@ fn rollback_keeps_the_domain_that_closed_an_automatic_port() {
 }
 
 #[test]
-fn rollback_keeps_a_bypass_from_before_the_upgrade_only_while_it_is_open() {
-    for port in [Some(9000), None] {
+fn rollback_does_not_reopen_a_port_that_the_upgrade_closed() {
+    for first in [ALLOWED, "a.example=8080"] {
         let mut world = World::at_level(SAFE_DEFAULTS_LEVEL - 1);
-        world.ok(serve("web", container(Some(9000), &[ALLOWED])));
+        world.ok(serve("web", container(Some(9000), &[first])));
+        world.ok(change("web", labelled(container(Some(9000), &[ALLOWED]), "team", "web")));
         world.ok(Command::SetFeatureLevel { level: SAFE_DEFAULTS_LEVEL });
-        world.ok(change("web", labelled(container(port, &[ALLOWED]), "team", "web")));
         world.ok(change_service("web", ServiceChange::RollBack(None)));
-        assert_eq!(template(&world, "web").publish.first().map(|it| it.host_port), port);
+        assert!(template(&world, "web").publish.is_empty(), "{first}");
     }
 }
 
@@ -177,17 +177,61 @@ fn upgrade_lists_and_closes_automatic_ports_without_a_rolling_update() {
 }
 
 #[test]
-fn upgrade_keeps_requested_ports() {
-    let held = labelled(app(Some(8080), &[]), AUTOMATIC_PORT_LABEL, "false");
-    for first in [app(Some(8080), &[ALLOWED]), app(Some(3000), &[]), held] {
+fn upgrade_lists_and_closes_requested_ports_that_bypass_a_route() {
+    let mut world = World::at_level(SAFE_DEFAULTS_LEVEL - 1);
+    world.ok(serve("shop", app(Some(3000), &[ALLOWED])));
+    world.ok(serve("web", container(Some(9000), &["b.example=8080 allow=10.0.0.0/8"])));
+    start_replica(&mut world, "shop");
+    start_replica(&mut world, "web");
+    // Only the upgrade extends a wildcard's login to this name.
+    world.create(1, container(Some(9001), &["*.c.example=3000", "www.c.example=8080"]));
+    world.ok(login("*.c.example"));
+    world.create(2, container(Some(9002), &["d.example=3000 allow=10.0.0.0/8"]));
+    world.create(3, MachineSpec { firewall: vec!["deny in any".parse().unwrap()], ..container(Some(9003), &[]) });
+    let mut listed = impacts(&world);
+    listed.retain(|impact| impact.ends_with("closes"));
+    let machine = format!("machine default/{}: port 9001 closes", world.machine(1).name);
+    assert_eq!(
+        listed,
+        ["app default/shop: port 3000 closes", machine.as_str(), "service default/web: port 9000 closes"]
+    );
+    assert_eq!(open_ports(&world), [3000, 9000, 9001, 9002, 9003]);
+
+    let restarts = world.machine(1).restarts;
+    world.ok(Command::SetFeatureLevel { level: SAFE_DEFAULTS_LEVEL });
+    assert_eq!(open_ports(&world), [9002, 9003]);
+    assert!(template(&world, "shop").publish.is_empty() && template(&world, "web").publish.is_empty());
+    assert_eq!(world.machine(1).restarts, restarts);
+}
+
+#[test]
+fn upgrade_offers_to_keep_only_the_port_of_an_unprotected_app() {
+    let hints = |route: &str| -> Vec<String> {
         let mut world = World::at_level(SAFE_DEFAULTS_LEVEL - 1);
-        let mut protected = first.clone();
-        protected.options.domains = vec![ALLOWED.to_owned()];
+        world.ok(serve("shop", app(Some(8080), &[])));
+        world.ok(change("shop", app(Some(8080), &[route])));
+        world.state.upgrade_impacts().into_iter().map(|impact| impact.hint).collect()
+    };
+    let keep = "smartnode --tenant default app deploy APP_DIRECTORY --name shop --port 8080";
+    assert_eq!(hints("a.example=8080"), [keep]);
+    let protected =
+        "use a.example, whose access rule or login the port bypasses; to make the app public, remove the rule first";
+    assert_eq!(hints(ALLOWED), [protected]);
+}
+
+#[test]
+fn upgrade_keeps_requested_ports_beside_public_routes() {
+    let public = "a.example=8080";
+    let held = labelled(app(Some(8080), &[]), AUTOMATIC_PORT_LABEL, "false");
+    for first in [app(Some(8080), &[public]), app(Some(3000), &[]), held] {
+        let mut world = World::at_level(SAFE_DEFAULTS_LEVEL - 1);
+        let mut routed = first.clone();
+        routed.options.domains = vec![public.to_owned()];
         world.ok(serve("shop", first));
-        world.ok(change("shop", protected.clone()));
+        world.ok(change("shop", routed.clone()));
         assert!(impacts(&world).is_empty());
         world.ok(Command::SetFeatureLevel { level: SAFE_DEFAULTS_LEVEL });
-        world.ok(change("shop", labelled(protected, "team", "web")));
+        world.ok(change("shop", labelled(routed, "team", "web")));
         assert_eq!(template(&world, "shop").publish.len(), 1);
     }
 }

@@ -7,6 +7,7 @@ use fabric::model::{
     AUTOMATIC_NETWORK_LABEL, AUTOMATIC_PORT_LABEL, DEFAULT_NETWORK, MachineSpec, Name, Publish, ServiceRecord,
 };
 
+use super::ports::closing_service_ports;
 use super::{State, UpgradeImpact};
 use crate::state::exposure::{close_automatic_port, is_app};
 
@@ -74,10 +75,14 @@ fn impact(kind: &str, service: &ServiceRecord, change: String, hint: String) -> 
 
 fn app_impacts(state: &State, app: &ServiceRecord) -> Vec<UpgradeImpact> {
     let ServiceRecord { tenant, name, .. } = app;
-    let deploy = format!("smartnode --tenant {tenant} app deploy --name {name}");
+    // Without a directory, the command would replace the app's code with that in the current one.
+    let deploy = format!("smartnode --tenant {tenant} app deploy APP_DIRECTORY --name {name}");
     let mut impacts = Vec::new();
     let closing = closing_port(state, app);
-    if let Some(Publish { host_port, .. }) = closing {
+    // A port that bypasses a route's rule cannot be kept, and is listed with the other such ports.
+    if let Some(Publish { host_port, .. }) = closing
+        && !closing_service_ports(state, app).contains_key(&host_port)
+    {
         impacts.push(impact("app", app, format!("port {host_port} closes"), format!("{deploy} --port {host_port}")));
     }
     if has_automatic_network(app) && !app.spec.machine.has_hyperdrive() && has_neighbours(state, app) {
@@ -87,7 +92,10 @@ fn app_impacts(state: &State, app: &ServiceRecord) -> Vec<UpgradeImpact> {
     // The connection string is an encrypted secret, so its host is unknown here.
     if app.spec.machine.has_hyperdrive() {
         let change = "Hyperdrive requires TLS, unless the database is in the cluster or its URL has sslmode".to_owned();
-        let hint = format!("{deploy} --secrets-file FILE (with ?sslmode=disable, for a database without TLS)");
+        let hint = format!(
+            "smartnode --tenant {tenant} app secrets set {name} --secrets-file FILE \
+             (with ?sslmode=disable, for a database without TLS)"
+        );
         impacts.push(impact("app", app, change, hint));
     }
     if closing.is_some() || !state.has_open_port(tenant, &app.spec.machine) {
@@ -101,13 +109,14 @@ fn app_impacts(state: &State, app: &ServiceRecord) -> Vec<UpgradeImpact> {
     impacts
 }
 
-pub(crate) fn impacts(state: &State) -> Vec<UpgradeImpact> {
+/// `upgraded` is `state` with the logins that apply after the upgrade.
+pub(super) fn impacts(state: &State, upgraded: &State) -> Vec<UpgradeImpact> {
     let mut impacts = Vec::new();
     for service in state.services.values() {
         let tenant = &service.tenant;
         let is_preview = service.spec.machine.preview_source().is_some();
         if is_app(service) {
-            impacts.extend(app_impacts(state, service));
+            impacts.extend(app_impacts(upgraded, service));
         } else if !is_preview {
             continue;
         }

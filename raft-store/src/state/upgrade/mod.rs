@@ -7,8 +7,7 @@ use crate::limits::SAFE_DEFAULTS_LEVEL;
 
 mod apps;
 mod machines;
-
-pub(crate) use apps::impacts as app_impacts;
+mod ports;
 
 /// Something that works now, and stops working when the upgrade is finalized.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,8 +16,17 @@ pub struct UpgradeImpact {
     pub resource: String,
     /// The change, such as `port 8080 closes`.
     pub change: String,
-    /// A command that keeps the resource working.
+    /// How to keep the resource working. Pasting a command from it must change nothing else, in any directory.
     pub hint: String,
+}
+
+/// Lists what the conversion of ports, apps and previews would stop from working.
+pub(crate) fn conversion_impacts(state: &State) -> Vec<UpgradeImpact> {
+    // The upgrade extends the logins of wildcards and of the sources of previews, which closes further ports.
+    let mut upgraded = state.clone();
+    upgraded.settings.feature_level = SAFE_DEFAULTS_LEVEL;
+    upgraded.inherit_logins();
+    [apps::impacts(state, &upgraded), ports::impacts(&upgraded)].concat()
 }
 
 impl State {
@@ -30,6 +38,7 @@ impl State {
     /// Converts existing resources. Called once, when the level has just reached [`SAFE_DEFAULTS_LEVEL`].
     pub(super) fn convert_to_safe_defaults(&mut self) {
         apps::convert(self);
+        ports::convert(self);
         machines::convert(self);
     }
 }

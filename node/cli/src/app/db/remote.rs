@@ -68,7 +68,7 @@ impl Instance {
         }
         if app.volume.is_none() {
             return Err(CliError::new(Exit::NotFound, format!("app {} has no database", app.name))
-                .hint(format!("add one: smartnode app deploy --name {} --db", app.name)));
+                .hint(format!("add one: smartnode app deploy APP_DIRECTORY --name {} --db", app.name)));
         }
         Instance::of(session, &app).await
     }
