@@ -4,20 +4,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::human;
-use fabric::model::round_volume_size;
+use fabric::model::{InlineFile, round_volume_size};
 use raft_store::limits::PROTECTION_LEVEL;
+use raft_store::state::ProjectVersion;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
     CreateVolume, PlannedAction, PlannedChange, SnapshotSchedule, UpdateSnapshotSchedule, UpdateVolume, Volume,
     VolumeReplication, VolumeVerification,
 };
+use smartnode_compose::plan::names::per_machine_volume;
 use smartnode_compose::plan::{self, Plan, Replication, Service, SnapshotOptions, VolumeOptions};
 use smartnode_project::{image_volume_mounts, mount_source};
 
 use super::images::Images;
 use super::spec::with_location;
 use super::steps::{desired_service, service_patch};
+use super::view::planned_services;
 use crate::client::DeployJob;
 use crate::context::DEPLOY_LEVEL;
 use crate::existing_service::ExistingService;
@@ -73,6 +76,31 @@ fn add_image_volumes(service: &mut Service, declared: &[String]) -> Vec<plan::Vo
     added
 }
 
+/// The paths at which a service's `deployed` mounts have the volumes of an image. They stay mounted even if the new
+/// image does not declare them. `earlier` has the services of earlier files, whose anonymous volumes have such names too.
+fn kept_image_paths(service: &Service, deployed: &[&str], earlier: &[Service]) -> Vec<String> {
+    let definitions = earlier.iter().filter(|it| it.name == service.name);
+    let from_file: Vec<&str> = definitions.flat_map(|it| &it.machine.volumes).map(|it| mount_source(it)).collect();
+    let prefix = format!("{}-at-", service.name);
+    let mut paths = vec![];
+    for (name, path) in deployed.iter().filter_map(|mount| mount.split_once(':')) {
+        let is_generated = name.starts_with(&prefix) || name == per_machine_volume(&service.name, path);
+        let is_image_volume = is_generated && is_per_machine(name) && !from_file.contains(&name);
+        let mut folders = service.machine.folders.iter().filter_map(|mount| mount.split(':').nth(1));
+        let is_in_folder = folders.any(|folder| std::path::Path::new(path).starts_with(folder));
+        if is_image_volume && !is_in_folder && !path.contains(':') && path != InlineFile::STORE_PATH {
+            paths.push(path.to_owned());
+        }
+    }
+    paths
+}
+
+/// The services in the files that may be deployed: those of the last working version, and of all later ones.
+fn recent_services(project: &str, versions: &[ProjectVersion]) -> Vec<Service> {
+    let first = versions.iter().rposition(|version| version.succeeded).unwrap_or(0);
+    versions[first..].iter().flat_map(|version| planned_services(project, version)).collect()
+}
+
 pub(super) fn mounts_of(deployed: &ExistingService) -> Vec<&str> {
     let mounts = deployed.spec["machine"]["volumes"].as_array();
     mounts.into_iter().flatten().filter_map(|mount| mount.as_str()).collect()
@@ -122,14 +150,20 @@ pub(crate) fn resolve(
     existing: &Volumes,
     images: &Images,
     before: &[ExistingService],
+    versions: &[ProjectVersion],
     level: u32,
 ) -> Result<StorageReport> {
     keep_legacy_volumes(plan, all_volumes, existing);
     let mut report = StorageReport::default();
     let deployed = |service: &Service| before.iter().find(|deployed| deployed.name == service.name);
+    let has_machine_volumes = before.iter().flat_map(mounts_of).any(is_per_machine);
+    let earlier = if has_machine_volumes { recent_services(&plan.project, versions) } else { vec![] };
     for service in &mut plan.services {
-        let declared = match images.get(&service.key).and_then(|image| image.config.as_ref()) {
-            Some(config) => config.volumes.clone(),
+        let declared: Vec<String> = match images.get(&service.key).and_then(|image| image.config.as_ref()) {
+            Some(config) => {
+                let mounts = deployed(service).map(mounts_of).unwrap_or_default();
+                kept_image_paths(service, &mounts, &earlier).into_iter().chain(config.volumes.clone()).collect()
+            }
             // The image is unreadable, so keep the service's current volumes.
             None => {
                 let own = deployed(service).into_iter().flat_map(mounts_of).filter(|mount| is_per_machine(mount));
@@ -493,6 +527,22 @@ pub(super) mod tests {
         assert_eq!((added.len(), added[0].wanted.size_bytes), (2, Some(1 << 30)));
         plan.services[0].replicas = 2;
         assert_eq!(volume_names(&added[1], &plan), ["shop-db-at-logs-1", "shop-db-at-logs-2"]);
+    }
+
+    #[test]
+    fn image_volumes_stay_mounted_but_volumes_removed_from_the_file_do_not() {
+        let earlier = plan_of("services: {db: {image: x, volumes: [/cache]}}").services;
+        let mut service = plan_of("services: {db: {image: y}}").services.remove(0);
+        let deployed = [
+            "shop-db-at-cache-#:/cache",
+            "shop-named:/named",
+            "logs-#:/logs",
+            "shop-db-at-data-#:/data",
+            "shop-db-at--mounted-files-#:/.mounted-files",
+        ];
+        let kept = kept_image_paths(&service, &deployed, &earlier);
+        add_image_volumes(&mut service, &kept);
+        assert_eq!(service.machine.volumes, ["shop-db-at-data-#:/data"]);
     }
 
     #[test]

@@ -256,7 +256,8 @@ impl Up {
             feature_level: level,
         }
         .apply(&mut plan);
-        let mut report = storage::resolve(&mut plan, &full_plan.volumes, &volumes, &images, &before, level)?;
+        let versions = job.context.project_versions(name)?;
+        let mut report = storage::resolve(&mut plan, &full_plan.volumes, &volumes, &images, &before, &versions, level)?;
         report.notes.extend(note.into_iter().chain(claims::check_collisions(&plan, &volumes, &claims, in_use)?));
         report.notes.extend(file_stores::add(&mut plan, &volumes, level));
         report.notes.extend(split_folder_notes(&plan, &machines, level));
@@ -267,7 +268,6 @@ impl Up {
         let published: Vec<(String, u16)> = machines.iter().flat_map(ports).collect();
         let removed = orphans.iter().filter(|_| options.remove_orphans).map(|orphan| orphan.name.as_str()).collect();
         let freed_ports = hand_over_ports(&mut plan, &published, &removed);
-        let versions = job.context.project_versions(name)?;
         let (history, legacy_fields) =
             (History::of(&versions), legacy_fields::derive(&versions, &plan, &images, &before));
         Ok(ProjectState {
