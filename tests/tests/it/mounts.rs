@@ -129,7 +129,8 @@ fn changed_files_are_copied_by_every_client() {
     let notes = deploy_inline(cluster, &source, &json!({}));
     assert!(notes.contains("1 file (index) to copy") && notes.contains("(old) deleted"), "{notes}");
     assert_eq!(content(), "written\n31");
-    deploy_inline(cluster, &source, &json!({ "sync": true, "sync_delete": true }));
+    let notes = deploy_inline(cluster, &source, &json!({ "sync": true, "sync_delete": true }));
+    assert!(notes.contains("smartnode service restart site-web"), "{notes}");
     assert_eq!(content(), "written\n3");
     assert!(!deploy_inline(cluster, &source, &json!({})).contains("--sync"));
 

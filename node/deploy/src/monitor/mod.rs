@@ -159,7 +159,7 @@ impl Monitor {
                 Verdict::Stable => break,
                 Verdict::Pending(phase) => job.context.set_phase(&phase),
                 Verdict::TimedOut { service, reason } => {
-                    report_kept(job, &self.undo);
+                    report_kept(job, &self.undo).await;
                     let message = format!("{} timed out waiting for service {reason}", self.subject);
                     return Err(Failure::new("timeout", message).hint(format!("smartnode service inspect {service}")));
                 }

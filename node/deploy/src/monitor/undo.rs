@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{LifecycleAction, RolloutState};
+use smartnode_project::PROJECT_LABEL;
 
 use crate::client::{DeployJob, ServiceWrite};
 use crate::context::GoodTemplate;
@@ -67,11 +68,23 @@ pub(super) async fn revert(job: &DeployJob<'_>, steps: &[Undo]) -> bool {
 }
 
 /// Names the changed services after an error that does not revert them, such as a timeout.
-pub(crate) fn report_kept(job: &DeployJob<'_>, steps: &[Undo]) {
+pub(crate) async fn report_kept(job: &DeployJob<'_>, steps: &[Undo]) {
     let names: Vec<&str> = steps.iter().map(|step| step.service.as_str()).collect();
-    if !names.is_empty() {
-        job.note(format!("the changes to {} stay; to undo them, run `smartnode up --rollback`", names.join(", ")));
-    }
+    let Some(first) = steps.first() else { return };
+    let advice = if has_earlier_version(job, &first.service).await == Some(false) {
+        "no earlier version has worked, so correct the files and run `smartnode up --force-recreate`"
+    } else {
+        "to undo them, run `smartnode up --rollback`"
+    };
+    job.note(format!("the changes to {} stay; {advice}", names.join(", ")));
+}
+
+/// Whether the project of a service has a version to roll back to. `None` if its versions cannot be read.
+async fn has_earlier_version(job: &DeployJob<'_>, service: &str) -> Option<bool> {
+    let service: ExistingService = job.inspect(service).await.ok()?;
+    let project = service.spec["machine"]["labels"][PROJECT_LABEL].as_str()?;
+    let versions = job.context.project_versions(project).ok()?;
+    Some(versions.iter().rev().skip(1).any(|version| version.succeeded))
 }
 
 impl Undo {

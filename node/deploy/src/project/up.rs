@@ -455,6 +455,7 @@ impl Up {
         claims::record(job, plan).await?;
         self.apply_protection(job, plan).await?;
         report_warnings(job, name, plan, &volumes).await?;
+        self.report_not_restarted(job, &state).await;
         let Some(version) = version else { return self.remove_unused(job, plan, &retained).await.map(|()| None) };
         let (subject, urls) = (format!("version {version} of project {name}"), release::urls(job, &services).await);
         let mut monitor = Monitor { subject, urls, ..self.monitor(&reconciler, &services, &changed) };

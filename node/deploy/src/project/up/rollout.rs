@@ -1,12 +1,16 @@
 //! Changes a project's services in order, and prepares the monitor and the rollback of that change.
 
+use std::collections::BTreeSet;
+
 use fabric::codes;
+use fabric::model::SERVICE_LABEL;
 use raft_store::state::DeploymentRecord;
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{MachineState, PlannedAction, PlannedChange, RolloutState};
 use smartnode_compose::plan::{Service, WaitCondition, plan_services};
+use smartnode_project::mount_source;
 
 use super::{ProjectState, Up, adapt_plan, label_selector};
 use crate::client::{DeployJob, is_transient};
@@ -192,6 +196,34 @@ impl Up {
         Ok(changed)
     }
 
+    /// Names the services that got new files while their machines kept running. `up` does not restart those, since
+    /// that would interrupt a database whose directory is mounted.
+    pub(super) async fn report_not_restarted(&self, job: &DeployJob<'_>, state: &ProjectState) {
+        for name in self.running_with_new_files(state) {
+            let Some(before) = state.before.iter().find(|it| it.name == name) else { continue };
+            if job.inspect::<ExistingService>(&name).await.is_ok_and(|it| it.template == before.template) {
+                job.note(format!(
+                    "service {name} has the new files, but still runs the program that it started with; to restart \
+                     it, run `smartnode service restart {name}`"
+                ));
+            }
+        }
+    }
+
+    /// The services that had a running machine with a volume into which this deployment copies files.
+    fn running_with_new_files(&self, state: &ProjectState) -> BTreeSet<String> {
+        let is_changed = |folder: &String| self.folders.get(folder).is_some_and(|it| it.is_update);
+        let mut names = BTreeSet::new();
+        for volume in state.plan.volumes.iter().filter(|it| it.filled_from.as_ref().is_some_and(is_changed)) {
+            for machine in state.machines.iter().filter(|it| it.status.state == MachineState::Running) {
+                if machine.spec.volumes.iter().any(|mount| mount_source(mount) == volume.name) {
+                    names.extend(machine.spec.labels.get(SERVICE_LABEL).cloned());
+                }
+            }
+        }
+        names
+    }
+
     /// After a timeout, an update that has a machine on a node continues in the background.
     async fn revert_on_failure(
         &self,
@@ -211,7 +243,7 @@ impl Up {
         } else if is_final && rolls_back(awaited) {
             self.rollback(services).revert(job).await;
         } else if !is_transient(failure) {
-            monitor::report_kept(job, &self.rollback(services).undo);
+            monitor::report_kept(job, &self.rollback(services).undo).await;
         }
         result
     }
