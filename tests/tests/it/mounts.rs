@@ -309,7 +309,9 @@ fn projects_of_release_0_4_can_merge_and_separate_their_volumes() {
     let up = run_in_project(cluster, "site", &["up"]);
     up.expect(0, &["site-b unchanged", "is split across volumes site-data and site-data-uploads"]);
     for command in up.stderr.split('`').filter_map(|part| part.strip_prefix("smartnode ")) {
-        run_in_project(cluster, "site", &command.split(' ').chain(["--yes"]).collect::<Vec<_>>()).ok();
+        // The next step needs a running machine, and a restart returns before that.
+        let flag = if command.starts_with("service restart ") { "--wait" } else { "--yes" };
+        run_in_project(cluster, "site", &command.split(' ').chain([flag]).collect::<Vec<_>>()).ok();
     }
     exec_in_service(cluster, "site-a", "cat /data/seed >> /data/uploads/f");
     assert_eq!(exec_in_service(cluster, "site-b", "cat /uploads/f"), "upload\nseed\n");
