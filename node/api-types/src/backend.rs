@@ -164,6 +164,10 @@ pub trait ClusterBackend: Send + Sync {
     fn ledger_age_ms(&self) -> u64;
     /// Fails unless a quorum responds and this node's ledger replica has all acknowledged writes.
     async fn confirm_quorum(&self) -> Result<()>;
+    /// This node's term, if it is the leader and its replica is almost certainly current.
+    fn recent_leader_term(&self) -> Option<u64>;
+    /// Fails unless a quorum confirms that this node still leads in `term`.
+    async fn confirm_term(&self, term: u64) -> Result<()>;
     /// Cordons or uncordons a node. Uncordoning also stops a drain.
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>>;
     /// Removes a node and revokes its certificate. Unless forced, fails while the node owns machines (`in-use`) or has

@@ -6,6 +6,7 @@
 pub mod access_rules;
 pub mod backend;
 pub mod client;
+pub mod confirmation;
 #[cfg(test)]
 mod error_reference;
 pub mod event_names;

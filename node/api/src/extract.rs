@@ -188,8 +188,7 @@ fn parse_if_match(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
     digits.parse().map(Some).map_err(|_| invalid())
 }
 
-/// Confirms the quorum before the handler runs. A handler may therefore skip a write that changes nothing, because it
-/// compares with a current ledger replica.
+/// Also confirms the quorum, so that no write can omit it.
 impl FromRequestParts<ApiState> for Write {
     type Rejection = ApiError;
     async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> ApiResult<Self> {
@@ -200,8 +199,8 @@ impl FromRequestParts<ApiState> for Write {
             dry_run: RawParams::from_parts(parts)?.flag("dry_run", false)?,
         };
         let route = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
-        if !write.dry_run && operations::needs_quorum(&parts.method, route) {
-            api.backends.cluster.confirm_quorum().await?;
+        if !write.dry_run {
+            crate::quorum::confirm_or_postpone(api, &parts.method, route).await?;
         }
         Ok(write)
     }

@@ -26,6 +26,7 @@ mod metrics;
 mod openapi_generator;
 mod operations;
 mod port;
+mod quorum;
 mod referral;
 pub mod registry;
 mod relay;

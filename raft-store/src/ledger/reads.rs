@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fabric::model::Role;
 use openraft::ReadPolicy;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -16,6 +17,10 @@ use super::messages::{EmptyV1, READ_INDEX, RELAY_READ_INDEX, ReadIndexV1};
 use super::{Inner, Ledger, LedgerError, LedgerRole};
 use crate::codes;
 use crate::tuning::{READ_INDEX_TIMEOUT, READ_TIMEOUT, RETRY_MAX, RETRY_MIN};
+use crate::types::log_id;
+
+/// A leader that has not reached a quorum for this long may be cut off.
+const RECENT_QUORUM: Duration = Duration::from_millis(500);
 
 /// Lets concurrent writes share one confirmation of the quorum.
 #[derive(Default)]
@@ -40,6 +45,29 @@ impl Ledger {
                 Ok(Ok(index)) => self.inner.wait_visible(index, Instant::now() + READ_TIMEOUT).await,
                 Ok(Err(_)) | Err(_) => Err(self.inner.deadline_error(false)),
             }
+        })
+    }
+
+    /// This node's term, if it leads, has applied the entries of all earlier terms, and reached a quorum a moment ago.
+    /// Unless it has been replaced since, its replica then has every acknowledged write.
+    pub fn recent_leader_term(&self) -> Option<u64> {
+        if !self.inner.is_leader() || self.inner.staleness()? > RECENT_QUORUM {
+            return None;
+        }
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let term = metrics.current_term;
+        (metrics.last_applied >= Some(log_id(term, 0))).then_some(term)
+    }
+
+    /// Confirms that this node has not been replaced since [`Ledger::recent_leader_term`] returned `term`.
+    pub fn confirm_term(&self, term: u64) -> BoxFuture<'_, Result<(), LedgerError>> {
+        Box::pin(async move {
+            self.confirm_quorum().await?;
+            if self.inner.is_leader() && self.inner.server_metrics().vote.leader_id.term == term {
+                return Ok(());
+            }
+            Err(self.inner.deadline_error(false))
         })
     }
 

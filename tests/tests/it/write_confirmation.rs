@@ -128,6 +128,23 @@ fn cut_off_node_acknowledges_no_write_even_of_the_current_value() {
     });
 }
 
+/// The leader runs the handler first, so only the confirmation afterwards can refuse the write.
+#[test]
+#[ignore = "needs root and namespaces"]
+fn leader_that_was_just_cut_off_acknowledges_no_write_of_the_current_value() {
+    let cluster = Cluster::new(3, "cutld");
+    let leader = cluster.leader(0);
+    let set_secret = |value: &str| {
+        send(&cluster, leader, "PUT", "/v1/tenants/default/secrets/same", &json!({ "value": value }).to_string())
+    };
+    for _ in 0..2 {
+        assert!(set_secret("A").status < 300);
+    }
+    cluster.isolate(leader);
+    let response = set_secret("A");
+    assert_eq!(response.status, 503, "{response:?}");
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn voter_of_two_nodes_writes_keys_once_the_other_is_down() {

@@ -38,6 +38,12 @@ impl ClusterBackend for Fake {
         let is_cut_off = self.state.lock().unwrap().is_cut_off;
         if is_cut_off { Err(Failure::new("no-quorum", "this node is cut off")) } else { Ok(()) }
     }
+    fn recent_leader_term(&self) -> Option<u64> {
+        None
+    }
+    async fn confirm_term(&self, _: u64) -> Result<()> {
+        self.confirm_quorum().await
+    }
     async fn create_token(&self, _: &Write, token: NewToken) -> Result<NewTokenResponse> {
         let (id, role) = (TokenId([7; 8]).to_string(), token.role.into());
         let view = Token { id, role, expires_ms: 1, uses_left: token.uses, created_ms: 0 };

@@ -240,6 +240,14 @@ impl ClusterBackend for Requests {
     async fn confirm_quorum(&self) -> Result<()> {
         Ok(self.cluster().ledger().confirm_quorum().await?)
     }
+
+    fn recent_leader_term(&self) -> Option<u64> {
+        self.cluster().ledger().recent_leader_term()
+    }
+
+    async fn confirm_term(&self, term: u64) -> Result<()> {
+        Ok(self.cluster().ledger().confirm_term(term).await?)
+    }
 }
 
 /// The error for a retried token creation. The original secret is not stored, so it cannot be returned again, and an

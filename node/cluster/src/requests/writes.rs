@@ -12,6 +12,7 @@ use raft_store::ledger::{Applied, LedgerError};
 use raft_store::limits::FEATURE_LEVEL;
 use raft_store::state::{EntryContext, State};
 use smartnode_api_types::backend::{Caller, Result, Rights, Write};
+use smartnode_api_types::confirmation;
 use smartnode_api_types::failure::Failure;
 
 use super::{Requests, deletion_wait, upgrade_hint};
@@ -91,6 +92,7 @@ impl Requests {
             }
             applied => applied?,
         };
+        confirmation::note_commit();
         check_unsealed()?;
         self.cluster.catch_up(applied.index).await;
         Ok(applied)

@@ -1,0 +1,41 @@
+//! Confirms the quorum for every write, also for one that changes nothing.
+//!
+//! A handler may skip a write because the ledger already has the value. That is only right if its replica is current.
+
+use axum::extract::{Request, State};
+use axum::http::Method;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use smartnode_api_types::confirmation;
+
+use crate::failure::Failure;
+use crate::operations;
+use crate::respond::ApiError;
+use crate::shared::ApiState;
+
+/// The routes whose handlers never move the leadership, which would fail a postponed confirmation.
+const TENANT_ROUTES: &str = "/v1/tenants/";
+
+/// Runs before the handler of a write. The leader postpones the confirmation to [`confirm_postponed`].
+pub(crate) async fn confirm_or_postpone(api: &ApiState, method: &Method, route: &str) -> Result<(), Failure> {
+    if !operations::needs_quorum(method, route) {
+        return Ok(());
+    }
+    let cluster = &api.backends.cluster;
+    if route.starts_with(TENANT_ROUTES) && cluster.recent_leader_term().is_some_and(confirmation::postpone) {
+        return Ok(());
+    }
+    cluster.confirm_quorum().await
+}
+
+/// A layer of the router. Holds back the success of a write that has committed nothing until the quorum is confirmed.
+pub(crate) async fn confirm_postponed(State(api): State<ApiState>, request: Request, next: Next) -> Response {
+    let (response, unconfirmed_term) = confirmation::track(next.run(request)).await;
+    if let Some(term) = unconfirmed_term
+        && response.status().is_success()
+        && let Err(failure) = api.backends.cluster.confirm_term(term).await
+    {
+        return ApiError(failure).into_response();
+    }
+    response
+}
