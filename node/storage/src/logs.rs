@@ -268,33 +268,43 @@ impl LogStore {
         self.pruned.lock().get(tenant_dir).copied().unwrap_or(0)
     }
 
-    fn dir_entries(&self, subdir: &str) -> impl Iterator<Item = (String, fs::DirEntry)> {
-        let entries = fs::read_dir(self.root.join(subdir)).into_iter().flatten().flatten();
-        entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry)))
+    /// A missing directory is empty.
+    fn dir_entries(&self, subdir: &str) -> io::Result<Vec<(String, fs::DirEntry)>> {
+        let mut named = Vec::new();
+        for entry in fabric::if_found(fs::read_dir(self.root.join(subdir)))?.into_iter().flatten() {
+            let entry = entry?;
+            if let Ok(name) = entry.file_name().into_string() {
+                named.push((name, entry));
+            }
+        }
+        Ok(named)
     }
 
-    pub fn tenant_dirs(&self) -> Vec<String> {
-        self.dir_entries("").map(|(name, _)| name).filter(|name| parse_tenant_dir(name).is_some()).collect()
+    pub fn tenant_dirs(&self) -> io::Result<Vec<String>> {
+        let names = self.dir_entries("")?.into_iter().map(|(name, _)| name);
+        Ok(names.filter(|name| parse_tenant_dir(name).is_some()).collect())
     }
 
     /// Sorted by id.
-    pub fn segments(&self, tenant_dir: &str) -> Vec<Segment> {
-        let segment = |(name, entry): (String, fs::DirEntry)| {
-            let meta = entry.metadata().ok()?;
-            Some(Segment {
-                id: SegmentId::parse(&name).or_else(|| Some(SegmentId::legacy(name.parse().ok()?, self.node)))?,
+    pub fn segments(&self, tenant_dir: &str) -> io::Result<Vec<Segment>> {
+        let mut all = Vec::new();
+        if parse_tenant_dir(tenant_dir).is_none() {
+            return Ok(all);
+        }
+        for (name, entry) in self.dir_entries(tenant_dir)? {
+            let id = SegmentId::parse(&name).or_else(|| Some(SegmentId::legacy(name.parse().ok()?, self.node)));
+            let Some(id) = id else { continue };
+            // Retention may have deleted the segment since the listing.
+            let Some(meta) = fabric::if_found(entry.metadata())? else { continue };
+            all.push(Segment {
+                id,
                 changed_ms: meta.ctime().max(0) as u64 * 1_000,
                 bytes: meta.len(),
                 modified_ms: (meta.mtime().max(0) as u64 + 1) * 1_000,
-            })
-        };
-        let mut all: Vec<Segment> = parse_tenant_dir(tenant_dir)
-            .iter()
-            .flat_map(|_| self.dir_entries(tenant_dir))
-            .filter_map(segment)
-            .collect();
+            });
+        }
         all.sort_unstable_by_key(|segment| segment.id);
-        all
+        Ok(all)
     }
 
     fn segment_path(&self, tenant_dir: &str, id: SegmentId) -> PathBuf {
@@ -325,7 +335,7 @@ impl LogStore {
             Some(active) => active,
             None => {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(tenant_dir))?;
-                let last = self.segments(tenant_dir).last().map_or(0, |last| last.id.number);
+                let last = self.segments(tenant_dir)?.last().map_or(0, |last| last.id.number);
                 let unused = last.max(self.pruned_to(tenant_dir)).saturating_add(1);
                 (SegmentId { number: next.number.max(unused), ..next }, 0)
             }
@@ -359,7 +369,12 @@ impl LogStore {
 
     /// Summarizes a tenant's readable segments, sorted by id. Reads only the bytes that `earlier` does not cover, or
     /// that a power cut at `verified_ms` could have damaged.
-    pub fn summarize(&self, tenant_dir: &str, earlier: &[SegmentSummary], verified_ms: u64) -> Vec<SegmentSummary> {
+    pub fn summarize(
+        &self,
+        tenant_dir: &str,
+        earlier: &[SegmentSummary],
+        verified_ms: u64,
+    ) -> io::Result<Vec<SegmentSummary>> {
         let summarize = |Segment { id, bytes, changed_ms, .. }: Segment| {
             let cached = earlier.binary_search_by_key(&id, |it| it.id).ok().map(|at| earlier[at]);
             let cached = cached.filter(|it| it.extent.bytes <= bytes && changed_ms + WRITEBACK_MS < verified_ms);
@@ -374,7 +389,7 @@ impl LogStore {
             }
             summary
         };
-        self.segments(tenant_dir).into_iter().map(summarize).filter(|it| it.extent.bytes > 0).collect()
+        Ok(self.segments(tenant_dir)?.into_iter().map(summarize).filter(|it| it.extent.bytes > 0).collect())
     }
 
     pub fn read_part(&self, tenant_dir: &str, id: SegmentId, range: Range<u64>) -> io::Result<SegmentPartV1> {
@@ -405,7 +420,7 @@ impl LogStore {
 
     /// Flushes a tenant's recently written segments to disk.
     pub fn sync(&self, tenant_dir: &str) -> io::Result<()> {
-        let segments = self.segments(tenant_dir);
+        let segments = self.segments(tenant_dir)?;
         let Some(newest_ms) = segments.iter().map(|it| it.changed_ms).max() else { return Ok(()) };
         let recent = segments.iter().filter(|it| it.changed_ms + WRITEBACK_MS >= newest_ms);
         let directories = [self.root.join(tenant_dir), self.root.clone()];
@@ -426,7 +441,8 @@ impl LogStore {
         let is_match = |line: &RetainedLineV1| {
             (since_ms..until_ms).contains(&line.at_ms) && line.text.to_lowercase().contains(&text)
         };
-        let mut segments = self.segments(&query.tenant_dir);
+        // Another node has a copy of each segment.
+        let mut segments = self.segments(&query.tenant_dir).unwrap_or_default();
         // Segments of different origins overlap in time.
         segments.sort_by_key(|segment| segment.modified_ms);
         for segment in segments.into_iter().rev() {
@@ -474,7 +490,7 @@ impl LogStore {
         };
         let mut remaining = BTreeMap::<_, (u64, Vec<(&String, Segment)>)>::new();
         for (tenant_dir, limits) in limits {
-            let mut segments = self.segments(tenant_dir);
+            let Ok(mut segments) = self.segments(tenant_dir) else { continue };
             // Once legacy segments are copied, a node has their lines twice. That must not shorten the retention.
             let has_both = segments.iter().any(|it| it.id.is_legacy() && !it.id.is_from(self.node));
             let charged = |it: &Segment| if has_both && it.id.is_legacy() { it.bytes.div_ceil(2) } else { it.bytes };
@@ -506,7 +522,8 @@ impl LogStore {
 
     /// Removes the cursor files for which `keep` returns false.
     pub fn retain_cursors(&self, keep: impl Fn(&str) -> bool) {
-        let stale = self.dir_entries("").filter(|(name, _)| name.strip_suffix(".json").is_some_and(|name| !keep(name)));
+        let Ok(entries) = self.dir_entries("") else { return };
+        let stale = entries.into_iter().filter(|(name, _)| name.strip_suffix(".json").is_some_and(|name| !keep(name)));
         stale.for_each(|(_, entry)| drop(fs::remove_file(entry.path())));
     }
 
@@ -566,7 +583,10 @@ mod tests {
         assert_eq!(search_times(&store, "größe", "", 9), (vec![2, 3, 7, 8], false));
         assert_eq!(search_times(&store, "", "web", 3), (vec![3, 4, 5], true));
         assert_eq!(search_times(&store, "", "web-3", 9), (vec![7, 8], false));
-        assert_eq!(store.summarize("acme.1", &[], 0).iter().map(|it| it.extent.lines).collect::<Vec<_>>(), [6, 6]);
+        assert_eq!(
+            store.summarize("acme.1", &[], 0).unwrap().iter().map(|it| it.extent.lines).collect::<Vec<_>>(),
+            [6, 6]
+        );
         assert_eq!(
             store
                 .search(&LogQueryV1 {
@@ -593,10 +613,10 @@ mod tests {
         assert_eq!(other.write_part("acme.1", &second).unwrap(), 0);
         other.write_part("acme.1", &SegmentPartV1 { bytes: vec![0; first.bytes.len()], ..first.clone() }).unwrap();
         other.write_part("acme.1", &second).unwrap();
-        let complete = origin.summarize("acme.1", &[], 0);
-        assert_eq!(other.summarize("acme.1", &complete, 0), []);
+        let complete = origin.summarize("acme.1", &[], 0).unwrap();
+        assert_eq!(other.summarize("acme.1", &complete, 0).unwrap(), []);
         other.write_part("acme.1", &first).unwrap();
-        assert_eq!(other.summarize("acme.1", &[], 0), complete);
+        assert_eq!(other.summarize("acme.1", &[], 0).unwrap(), complete);
         assert_eq!(search_times(&other, "", "", 9), (vec![2, 3, 4, 5], false));
     }
 
@@ -612,13 +632,28 @@ mod tests {
             oldest_ms: if tenant_dir == "old.1" { u64::MAX } else { 0 },
             root_tenant: parse_tenant_dir(tenant_dir).map(|(tenant, _)| tenant),
         };
-        let limits =
-            store.tenant_dirs().into_iter().map(|tenant_dir| (tenant_dir.clone(), retention(&tenant_dir))).collect();
-        let numbers =
-            |tenant_dir| store.segments(tenant_dir).iter().map(|segment| segment.id.number).collect::<Vec<_>>();
+        let limits = store
+            .tenant_dirs()
+            .unwrap()
+            .into_iter()
+            .map(|tenant_dir| (tenant_dir.clone(), retention(&tenant_dir)))
+            .collect();
+        let numbers = |tenant_dir| {
+            store.segments(tenant_dir).unwrap().iter().map(|segment| segment.id.number).collect::<Vec<_>>()
+        };
         store.prune(&limits, u64::MAX);
-        assert_eq!((numbers("loud.1"), store.tenant_dirs().len()), (vec![12, 13, 14, 15], 2));
+        assert_eq!((numbers("loud.1"), store.tenant_dirs().unwrap().len()), (vec![12, 13, 14, 15], 2));
         store.prune(&limits, 3 << 20);
         assert_eq!((numbers("loud.1"), numbers("quiet.1")), (vec![15], vec![10]));
+    }
+
+    #[test]
+    fn only_a_missing_directory_is_listed_as_empty() {
+        let data = tempfile::tempdir().unwrap();
+        let store = LogStore::new(data.path(), NODE);
+        assert!(store.tenant_dirs().unwrap().is_empty() && store.segments("acme.1").unwrap().is_empty());
+        fs::write(data.path().join(DIRECTORY), "").unwrap();
+        assert!(store.tenant_dirs().is_err() && store.summarize("acme.1", &[], 0).is_err());
+        assert!(store.sync("acme.1").is_err());
     }
 }

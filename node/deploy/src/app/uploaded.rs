@@ -24,8 +24,14 @@ pub(crate) fn flags(engine: &str) -> [String; 4] {
 
 /// The engine in the image of a version that has no manifest.
 pub(crate) async fn find(job: &DeployJob<'_>, image: &str) -> Result<Option<&'static str>> {
+    first_present(|path: String| async move { job.context.has_image_file(image, &path).await }).await
+}
+
+async fn first_present<F: Future<Output = Result<bool>>>(
+    has_file: impl Fn(String) -> F,
+) -> Result<Option<&'static str>> {
     for engine in EXTERNAL_ENGINES {
-        if job.context.has_image_file(image, &binary_path(engine)).await? {
+        if has_file(binary_path(engine)).await? {
             return Ok(Some(engine));
         }
     }
@@ -47,6 +53,11 @@ pub(crate) fn select(machine: &mut MachineSpec, engine: Option<&str>) {
 
 #[cfg(test)]
 mod tests {
+    use std::future::ready;
+    use std::time::Duration;
+
+    use smartnode_api_types::failure::Failure;
+
     use super::*;
 
     #[test]
@@ -59,5 +70,13 @@ mod tests {
         assert!(machine.burst_memory_bytes > Some(EXTERNAL_ENGINE_BYTES));
         select(&mut machine, None);
         assert_eq!(machine.command, ["app-server"]);
+    }
+
+    #[tokio::test]
+    async fn timeout_does_not_mean_that_the_engine_is_absent() {
+        let timed_out = first_present(|_| ready(Err(Failure::timeout("the image", Duration::from_secs(1))))).await;
+        assert_eq!(timed_out.unwrap_err().refusal.code, "timeout");
+        assert_eq!(first_present(|_| ready(Ok(false))).await.unwrap(), None);
+        assert_eq!(first_present(|path| ready(Ok(path == binary_path("bun")))).await.unwrap(), Some("bun"));
     }
 }

@@ -56,6 +56,12 @@ impl From<ExportedVersion> for ProjectVersion {
     }
 }
 
+/// The facts that follow a version's spec. Old versions have none.
+fn facts_of(spec: &[u8]) -> Result<Resolved> {
+    let facts = split_packed(spec).1;
+    if facts.is_empty() { Ok(Resolved::default()) } else { unpack(facts) }
+}
+
 /// The needs of a project's deployed version.
 #[derive(Debug, Default)]
 pub struct ProjectNeeds {
@@ -66,18 +72,20 @@ pub struct ProjectNeeds {
 }
 
 impl ProjectNeeds {
-    pub fn of(record: &DeploymentRecord) -> Self {
-        let Some(version) = last_deployed(record).or(record.versions.last()) else { return Self::default() };
+    /// # Errors
+    /// Fails if this node cannot decode the version.
+    pub fn of(record: &DeploymentRecord) -> Result<Self> {
+        let Some(version) = last_deployed(record).or(record.versions.last()) else { return Ok(Self::default()) };
         let planned = planned_services(&record.key.name, version);
         let name_of = |key: &String| planned.iter().find(|it| it.key == *key).map(|it| it.name.clone());
         let services = planned.iter().map(|service| {
             let awaited = service.after.iter().filter(|(_, condition)| **condition != WaitCondition::Started);
             (service.name.clone(), awaited.filter_map(|(key, _)| name_of(key)).collect())
         });
-        let resolved: Resolved = unpack(split_packed(&version.spec).1).unwrap_or_default();
+        let resolved = facts_of(&version.spec)?;
         let images = resolved.images.into_values().filter_map(|image| Some((image.name, image.digest.parse().ok()?)));
-        let secrets = unpack::<ProjectSpec>(&version.spec).unwrap_or_default().secrets.into_keys().collect();
-        ProjectNeeds { services: services.collect(), images: images.collect(), secrets }
+        let secrets = unpack::<ProjectSpec>(&version.spec)?.secrets.into_keys().collect();
+        Ok(ProjectNeeds { services: services.collect(), images: images.collect(), secrets })
     }
 }
 
@@ -92,21 +100,26 @@ pub struct RollbackNeeds {
 
 impl RollbackNeeds {
     /// Skips the versions that have failed, and the content that `state` no longer has.
-    pub fn of(state: &State, record: &DeploymentRecord) -> Self {
+    ///
+    /// # Errors
+    /// Fails if this node cannot decode a version.
+    pub fn of(state: &State, record: &DeploymentRecord) -> Result<Self> {
         let (tenant, mut needs) = (&record.key.tenant, Self::default());
         let templates = state.services_of(tenant).flat_map(|it| it.history.iter().map(|it| it.image).chain([it.image]));
         let mut stored: BTreeSet<Digest> = templates.chain(state.images_of(tenant).map(|it| it.digest)).collect();
         for image in state.images_of(tenant).filter(|it| it.source.pulled && !it.source.reference.is_empty()) {
             stored.remove(&image.digest);
         }
-        let facts = |version: &ProjectVersion| unpack::<Resolved>(split_packed(&version.spec).1).unwrap_or_default();
-        let healthy: BTreeSet<u64> = record.versions.iter().filter_map(|it| facts(it).replaces_healthy).collect();
+        let mut healthy = BTreeSet::<u64>::new();
+        for version in &record.versions {
+            healthy.extend(facts_of(&version.spec)?.replaces_healthy);
+        }
         for version in
             record.versions.iter().rev().filter(|it| was_deployed(record, it) || healthy.contains(&it.number))
         {
-            let images =
-                facts(version).images.into_values().filter_map(|it| Some((it.name, it.digest.parse::<Digest>().ok()?)));
-            let spec = unpack::<ProjectSpec>(&version.spec).unwrap_or_default();
+            let facts = facts_of(&version.spec)?;
+            let images = facts.images.into_values().filter_map(|it| Some((it.name, it.digest.parse::<Digest>().ok()?)));
+            let spec = unpack::<ProjectSpec>(&version.spec)?;
             let folders = spec.folders.into_values().filter_map(|folder| {
                 let digest = state.images.get(&(tenant.clone(), folder.image.parse::<Name>().ok()?))?.digest;
                 Some((folder.image, digest))
@@ -125,7 +138,7 @@ impl RollbackNeeds {
                 needs.secrets.insert((secret.name.clone(), if is_stored { number } else { secret.version() }));
             }
         }
-        needs
+        Ok(needs)
     }
 }
 
@@ -195,7 +208,7 @@ impl ExportedVersion {
     /// This version for another project, without domains and published ports.
     pub fn renamed(&self, rename: &ProjectRename<'_>) -> Result<Self> {
         let mut spec: ProjectSpec = unpack(&self.spec)?;
-        let resolved: Resolved = unpack(split_packed(&self.spec).1).unwrap_or_default();
+        let resolved = facts_of(&self.spec)?;
         rename.apply(&mut spec, &resolved);
         // The recorded fields belong to checksums that include the old names.
         let images = resolved.images.into_iter().map(|(name, image)| {
@@ -278,5 +291,12 @@ secrets: { key: { environment: KEY } }
             let imported = version().with_secrets(&|_, _| stored).unwrap();
             assert_eq!(unpack::<ProjectSpec>(&imported.spec).unwrap().secrets["shop-key"], expected);
         }
+    }
+
+    #[test]
+    fn facts_may_be_absent_but_not_undecodable() {
+        let spec = version().spec;
+        assert_eq!(facts_of(&spec).unwrap(), Resolved::default());
+        assert!(facts_of(&[spec, pack(&"another format")].concat()).is_err());
     }
 }

@@ -208,7 +208,7 @@ fn add_references(state: &State, definition: &mut Definition, needs: &ProjectNee
 fn define(state: &State, unit: &Unit) -> Result<Definition> {
     let members = state.unit_members(unit);
     let record = deployment_key(unit).and_then(|key| state.deployments.get(&key).cloned());
-    let needs = record.as_deref().map(ProjectNeeds::of).unwrap_or_default();
+    let needs = record.as_deref().map(ProjectNeeds::of).transpose()?.unwrap_or_default();
     let machine = |machine: &&MachineRecord| MachineDefinition {
         name: machine.name.to_string(),
         spec: machine_spec(state, machine),
@@ -235,7 +235,7 @@ fn define(state: &State, unit: &Unit) -> Result<Definition> {
     };
     add_references(state, &mut definition, &needs)?;
     if let Some(record) = record.as_deref().filter(|_| unit.kind == UnitKind::Project) {
-        add_rollback_needs(state, &mut definition, RollbackNeeds::of(state, record))?;
+        add_rollback_needs(state, &mut definition, RollbackNeeds::of(state, record)?)?;
     }
     Ok(definition)
 }

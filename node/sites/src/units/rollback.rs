@@ -28,20 +28,20 @@ const IMAGES_MAX: usize = 2_000;
 /// Below the ledger's limit for one secret, so that its current value always fits.
 pub(super) const SECRET_VERSIONS_MAX: usize = 24;
 
-fn needs(state: &State, unit: &Unit) -> RollbackNeeds {
+fn needs(state: &State, unit: &Unit) -> Result<RollbackNeeds> {
     let record = deployment(state, unit).filter(|_| unit.kind == UnitKind::Project);
-    record.map(|record| RollbackNeeds::of(state, record)).unwrap_or_default()
+    record.map_or_else(|| Ok(RollbackNeeds::default()), |record| RollbackNeeds::of(state, record))
 }
 
 /// The images that only a project's earlier versions use.
-fn earlier_images(state: &State, unit: &Unit) -> Vec<(Name, Digest)> {
+fn earlier_images(state: &State, unit: &Unit) -> Result<Vec<(Name, Digest)>> {
     let services = state.unit_members(unit).services;
     let is_current = |(name, digest): &(Name, Digest)| {
         let is_mounted = services.iter().any(|it| it.spec.machine.options.folder_images().any(|it| it == *digest));
         is_mounted || services.iter().any(|it| it.spec.machine.image == *name && it.image == *digest)
     };
-    let images = needs(state, unit).images.into_iter().filter_map(|(name, digest)| Some((name.parse().ok()?, digest)));
-    images.filter(|image| !is_current(image)).take(IMAGES_MAX).collect()
+    let images = needs(state, unit)?.images.into_iter().filter_map(|(name, digest)| Some((name.parse().ok()?, digest)));
+    Ok(images.filter(|image| !is_current(image)).take(IMAGES_MAX).collect())
 }
 
 /// The versions of each secret that has an unused one. The last of each list must become the current value.
@@ -105,8 +105,9 @@ fn expired_aliases(state: &State, shared: &SharedUnit) -> Vec<Name> {
     let mut images: Vec<&ImageRecord> = state.images_of(tenant).filter(is_alias).collect();
     for record in state.deployments_of(tenant).filter(|record| record.key.kind == DeploymentKind::Project) {
         if !images.is_empty() {
-            let needed = RollbackNeeds::of(state, record).images;
-            images.retain(|image| needed.iter().all(|(_, digest)| *digest != image.digest));
+            // A version that this node cannot decode may need any image.
+            let Ok(needed) = RollbackNeeds::of(state, record) else { return Vec::new() };
+            images.retain(|image| needed.images.iter().all(|(_, digest)| *digest != image.digest));
         }
     }
     images.into_iter().map(|image| image.name.clone()).collect()
@@ -120,7 +121,8 @@ impl Sites {
         in_use: &BTreeSet<(String, u64)>,
     ) -> Result<Vec<SecretTranslation>> {
         let mut translations = Vec::new();
-        for (name, versions) in secret_histories(self.read(|state| needs(state, &shared.unit).secrets), in_use) {
+        let needed = self.read(|state| needs(state, &shared.unit))?;
+        for (name, versions) in secret_histories(needed.secrets, in_use) {
             let stored = self.read(|state| stored_values(state, shared.tenant(), &name));
             let values: Vec<&(u64, Vec<u8>)> =
                 versions.iter().filter_map(|version| stored.iter().find(|(number, _)| number == version)).collect();
@@ -166,7 +168,7 @@ impl Sites {
     }
 
     async fn try_earlier_images(&self, shared: &SharedUnit) -> Result<()> {
-        let images = self.read(|state| earlier_images(state, &shared.unit));
+        let images = self.read(|state| earlier_images(state, &shared.unit))?;
         let request = UnitRequest::EarlierImages { generation: shared.generation(), images: images.clone() };
         let missing: Vec<(Name, Digest)> = self.call(shared.site(), &shared.request(request)).await?;
         let mut error: Option<Failure> = None;

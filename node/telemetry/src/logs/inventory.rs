@@ -150,8 +150,10 @@ pub(super) async fn take(telemetry: &Telemetry, tenant_dir: &str, catalog: &Cata
     let cached = telemetry.logs.replication().inventories.get(tenant_dir).cloned();
     let (verified_ms, previous) = cached.as_ref().map_or((published.taken_ms, &published), |it| (u64::MAX, it));
     let (task_store, task_dir, earlier) = (store.clone(), tenant_dir.to_owned(), previous.segments.clone());
-    let segments =
-        blocking(move || task_store.summarize(&task_dir, &earlier, verified_ms)).await.map_err(storage_error)?;
+    let segments = blocking(move || task_store.summarize(&task_dir, &earlier, verified_ms))
+        .await
+        .flatten()
+        .map_err(storage_error)?;
     let mut own = Inventory {
         taken_ms: cluster.ledger().now_ms().max(previous.taken_ms.max(published.taken_ms).saturating_add(1)),
         pruned_to: store.pruned_to(tenant_dir).max(previous.pruned_to).max(published.pruned_to),

@@ -46,7 +46,7 @@ fn available_peers(cluster: &Cluster) -> Vec<NodeId> {
 
 pub(super) async fn local_dirs(telemetry: &Telemetry) -> Result<Vec<String>, Refusal> {
     let Ok(store) = log_store(telemetry) else { return Ok(Vec::new()) };
-    blocking(move || store.tenant_dirs()).await.map_err(storage_error)
+    blocking(move || store.tenant_dirs()).await.flatten().map_err(storage_error)
 }
 
 /// Copies local segments until enough other nodes have each.

@@ -33,7 +33,8 @@ pub(crate) async fn hand_over(telemetry: &Telemetry, successors: &[NodeId]) -> R
 
 async fn resend(telemetry: &Telemetry, node: NodeId, tenant: &Name, tenant_dir: &str) -> Result<(), Refusal> {
     let (cluster, store, task_dir) = (&telemetry.cluster, log_store(telemetry)?, tenant_dir.to_owned());
-    for Segment { id, bytes, .. } in blocking(move || store.segments(&task_dir)).await.map_err(storage_error)? {
+    let segments = blocking(move || store.segments(&task_dir)).await.flatten().map_err(storage_error)?;
+    for Segment { id, bytes, .. } in segments {
         let (key, store, task_dir) = ((node, tenant_dir.to_owned(), id), log_store(telemetry)?, tenant_dir.to_owned());
         let sent = telemetry.logs.replication().resent.get(&key).copied().unwrap_or_default();
         if sent.bytes >= bytes {

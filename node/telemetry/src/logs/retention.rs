@@ -122,7 +122,7 @@ pub(crate) async fn run_pruner(telemetry: Arc<Telemetry>) {
     while sleep_or_shutdown(cluster, PRUNE_INTERVAL).await {
         let Ok(store) = log_store(&telemetry) else { return };
         let task_store = store.clone();
-        let tenant_dirs = blocking(move || task_store.tenant_dirs()).await.unwrap_or_default();
+        let tenant_dirs = blocking(move || task_store.tenant_dirs()).await.flatten().unwrap_or_default();
         // Never delete based on a stale replica.
         if tenant_dirs.is_empty() || cluster.ledger().linearizable().await.is_err() {
             continue;

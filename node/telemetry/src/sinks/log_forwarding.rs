@@ -60,12 +60,15 @@ impl Forwarder {
         let _ = self.progress.subscribe().wait_for(|progress| progress.dropped == 0).await;
     }
 
+    /// An unreadable directory is listed as empty. At worst, its lines are then delivered again.
     async fn list_segments(&self) -> Option<Listing> {
         let store = self.store.clone();
-        let mut tenant_dirs = blocking(move || store.tenant_dirs()).await.ok()?;
+        let mut tenant_dirs = blocking(move || store.tenant_dirs()).await.ok()?.unwrap_or_default();
         tenant_dirs.retain(|tenant_dir| self.tenant(tenant_dir).is_some());
         let store = self.store.clone();
-        let list = move || -> Listing { tenant_dirs.iter().map(|it| (it.clone(), store.segments(it))).collect() };
+        let list = move || -> Listing {
+            tenant_dirs.iter().map(|it| (it.clone(), store.segments(it).unwrap_or_default())).collect()
+        };
         blocking(list).await.ok()
     }
 
