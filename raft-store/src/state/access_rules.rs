@@ -48,6 +48,11 @@ impl State {
     /// may still run, so they change too.
     pub(super) fn keep_access_rules(&mut self, tenant: &Name, name: &Name, replaced: &CurrentAccess) {
         self.edit_in_place(tenant, name, &|spec: &mut MachineSpec| spec.keep_access_rules(replaced));
+        // A restored route may also inherit the rules of another workload.
+        if self.service(tenant, name).is_some_and(|it| !self.route_bypasses(tenant, &it.spec.machine).is_empty()) {
+            let restored = self.clone();
+            self.edit_in_place(tenant, name, &|spec: &mut MachineSpec| restored.close_route_bypasses(tenant, spec));
+        }
     }
 
     /// The first host of a spec whose routes all require a login.

@@ -104,7 +104,8 @@ fn domains_of(service: Option<&ServiceRecord>) -> &[String] {
 }
 
 impl State {
-    /// The first rule with which the ingress refuses some clients of a route, which may inherit it from one of `routes`.
+    /// The first rule with which the ingress refuses some clients of a route, which may inherit it from one of `routes`
+    /// or from another workload's route.
     pub(super) fn access_rule(&self, tenant: &Name, route: &Domain, routes: &[Domain]) -> Option<&'static str> {
         let options = RouteOptions::parse(&route.options).ok()?;
         if options.redirect.is_some() {
@@ -113,9 +114,13 @@ impl State {
         if self.domain_login(tenant, &route.host).is_some() {
             return Some("login");
         }
-        options
-            .access_rule()
-            .or_else(|| RouteOptions::parse(&inherited_from(routes, route)?.options).ok()?.access_rule())
+        let inherited =
+            |routes: &[Domain]| RouteOptions::parse(&inherited_from(routes, route)?.options).ok()?.access_rule();
+        options.access_rule().or_else(|| inherited(routes)).or_else(|| {
+            let mut all = routes.to_vec();
+            all.extend(self.tenant_routes(tenant, &route.host).into_iter().map(|(_, other)| other));
+            inherited(&all)
+        })
     }
 
     /// Whether the firewall closes a port in each of the machine's networks.
@@ -169,6 +174,35 @@ impl State {
         self.bypasses(tenant, spec).into_iter().filter_map(of_route).collect()
     }
 
+    /// Closes the ports of the spec that bypass an access rule or a login.
+    pub(super) fn close_route_bypasses(&self, tenant: &Name, spec: &mut MachineSpec) {
+        let closing = self.route_bypasses(tenant, spec);
+        let stays_open = |port: &Publish| closing.iter().all(|(closed, _)| closed != port);
+        spec.publish.retain(stays_open);
+        spec.options.publish_proxy.retain(stays_open);
+        spec.options.no_dnat_tcp.retain(stays_open);
+    }
+
+    /// The hosts at which a service or standalone machine has changed its routes since `before`.
+    fn hosts_with_changed_routes(&self, before: &State) -> BTreeSet<String> {
+        let mut hosts = BTreeSet::new();
+        let mut compare = |old: &[String], new: &[String]| {
+            if old != new {
+                hosts.extend(domain_hosts(old).chain(domain_hosts(new)));
+            }
+        };
+        for (old, new) in changed_records(&before.services, &self.services) {
+            compare(domains_of(old), domains_of(new));
+        }
+        for (old, new) in changed_records(&before.machines.0, &self.machines.0) {
+            if let Some(new) = new.filter(|new| self.service_of(new.id).is_none()) {
+                let old = old.map(|old| old.spec.options.domains.as_slice()).unwrap_or_default();
+                compare(old, &new.spec.options.domains);
+            }
+        }
+        hosts
+    }
+
     /// Whether a login was added since `before`.
     fn has_new_login(&self, before: &State) -> bool {
         changed_records(&before.policies, &self.policies)
@@ -191,6 +225,11 @@ impl State {
             let changed = changed_records(&before.machines.0, &self.machines.0).filter_map(|(_, new)| new);
             let changed = changed.map(Arc::as_ref);
             machines.extend(changed.filter(|machine| self.service_of(machine.id).is_none()));
+            // The routes of other workloads may inherit a new rule.
+            for host in self.hosts_with_changed_routes(before) {
+                services.extend(self.services_at(&host));
+                machines.extend(self.machines_at(&host).filter(|machine| self.service_of(machine.id).is_none()));
+            }
         }
         let check = |tenant: &Name, name: &Name, old: Option<&MachineSpec>, new: &MachineSpec| {
             let known = old.map(|old| before.bypasses(tenant, old)).unwrap_or_default();

@@ -251,3 +251,28 @@ fn upgrade_lists_apps_that_lose_private_destinations() {
     let converted = template(&world, "shop");
     assert!(converted.is_automatic(AUTOMATIC_NETWORK_LABEL) && converted.is_automatic(AUTOMATIC_PORT_LABEL));
 }
+
+#[test]
+fn port_cannot_bypass_the_rule_of_another_workload() {
+    let api = |port: Option<u16>| container(port, &["a.example/api=8080"]);
+    let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
+    world.ok(serve("api", api(Some(81))));
+    assert_eq!(world.err(serve("web", container(None, &[ALLOWED]))), codes::IN_USE);
+    assert_eq!(world.err(create(1, container(None, &[ALLOWED]))), codes::IN_USE);
+    world.ok(change("api", api(None)));
+    world.ok(serve("web", container(None, &[ALLOWED])));
+    assert_eq!(world.err(change("api", api(Some(81)))), codes::IN_USE);
+    world.ok(change_service("api", ServiceChange::RollBack(None)));
+    assert!(template(&world, "api").publish.is_empty());
+    world.ok(change("api", container(Some(81), &["a.example/api=8080 open=/api"])));
+}
+
+#[test]
+fn upgrade_closes_a_port_that_bypasses_the_rule_of_another_workload() {
+    let mut world = World::at_level(SAFE_DEFAULTS_LEVEL - 1);
+    world.ok(serve("web", container(None, &[ALLOWED])));
+    world.ok(serve("api", container(Some(81), &["a.example/api=8080"])));
+    assert!(impacts(&world).contains(&"service default/api: port 81 closes".to_owned()));
+    world.ok(Command::SetFeatureLevel { level: SAFE_DEFAULTS_LEVEL });
+    assert!(template(&world, "api").publish.is_empty());
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::model::{Desired, MachineRecord, MachineSpec, Name, Publish, ServiceRecord};
+use fabric::model::{Desired, MachineRecord, MachineSpec, Name, ServiceRecord};
 
 use super::{State, UpgradeImpact};
 use crate::state::exposure::is_app;
@@ -53,21 +53,13 @@ pub(super) fn impacts(state: &State) -> Vec<UpgradeImpact> {
     impacts
 }
 
-fn close_ports(state: &State, tenant: &Name, spec: &mut MachineSpec) {
-    let closing = state.route_bypasses(tenant, spec);
-    let stays_open = |port: &Publish| closing.iter().all(|(closed, _)| closed != port);
-    spec.publish.retain(stays_open);
-    spec.options.publish_proxy.retain(stays_open);
-    spec.options.no_dnat_tcp.retain(stays_open);
-}
-
 /// Every node opens the ports that the machines' records have, so no machine restarts.
 pub(super) fn convert(state: &mut State) {
     let before = state.clone();
     for service in before.services.values() {
         let ServiceRecord { tenant, name, .. } = service;
         if !closing_service_ports(&before, service).is_empty() {
-            state.edit_in_place(tenant, name, &|spec: &mut MachineSpec| close_ports(&before, tenant, spec));
+            state.edit_in_place(tenant, name, &|spec: &mut MachineSpec| before.close_route_bypasses(tenant, spec));
             if is_app(service) {
                 state.align_previews(tenant, name);
             }
@@ -75,7 +67,7 @@ pub(super) fn convert(state: &mut State) {
     }
     for machine in standalone_machines(&before) {
         let mut spec = machine.spec.clone();
-        close_ports(&before, &machine.tenant, &mut spec);
+        before.close_route_bypasses(&machine.tenant, &mut spec);
         if spec != machine.spec {
             let revision = state.revision();
             state.replace_machine(MachineRecord { spec, revision, ..machine.clone() });
