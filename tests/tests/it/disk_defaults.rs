@@ -104,6 +104,11 @@ fn image_volumes_survive_updates_of_services_and_machines() {
     cluster.run_ok(&format!("machine create scratch --image db --tmpfs /data {SLEEPER}"));
     cluster.run_ok("run --like pg -- /bin/ls /");
     assert_eq!(items(&cluster, "/v1/tenants/default/volumes").len(), 2);
+
+    for (kind, name) in [("service", "plain"), ("machine", "bare")] {
+        cluster.run_ok(&format!("{kind} create {name} --image {IMAGE} {SLEEPER}"));
+        cluster.run(&format!("{kind} update {name} --image db")).expect_failure("has no volume at /data");
+    }
 }
 
 #[test]

@@ -46,12 +46,16 @@ fn mount_path(mount: &str) -> &str {
     mount.split(':').nth(1).unwrap_or(mount)
 }
 
-/// Rejects an update that would replace the data at the path of `mount` with an empty volume.
-fn data_on_disk_error(service: &Name, mount: &str) -> Failure {
+/// Rejects an update that adds one of the image's `mounts` where machines with the `current` spec write to their disks.
+pub(super) fn check_files_stay(name: &Name, current: &MachineSpec, mounts: &[String]) -> Result<()> {
+    let is_on_disk = |mount: &&String| !missing_mounts(name, &[mount_path(mount).to_owned()], current).is_empty();
+    mounts.iter().find(is_on_disk).map_or(Ok(()), |mount| Err(data_on_disk_error(name, mount)))
+}
+
+fn data_on_disk_error(name: &Name, mount: &str) -> Failure {
     let path = mount_path(mount);
-    let message = format!(
-        "service {service} stores {path} on its machines' disks, and the update would replace it with a new volume"
-    );
+    let message =
+        format!("{name} has no volume at {path}, and the update would replace its files there with a new volume");
     Failure::new(fabric::codes::LOSS, message).hint(format!(
         "save the data with `smartnode machine cp -a MACHINE:{path}/. DIR`, repeat the update with `-v '{mount}'`, and \
          copy the data back"
@@ -157,7 +161,7 @@ impl Agent {
     /// Adds the image's volumes to the next template of `service`. `image` is `None` to resolve the image name.
     ///
     /// # Errors
-    /// Also fails if the current machines have such a directory on their disks, as those from before version 0.7 may.
+    /// Also fails if the current machines have such a directory on their disks.
     pub async fn update_service_volumes(
         &self,
         owner: SpecOwner<'_>,
@@ -170,15 +174,8 @@ impl Agent {
             Err(_) if image == Some(service.image) && !self.has_live_disks(service) => Vec::new(),
             mounts => mounts?,
         };
-        if !mounts.is_empty() && !service.members.is_empty() && service.spec.job.is_none() {
-            // If the current image is lost, assume that it declared the same directories.
-            let paths = || mounts.iter().map(|mount| mount_path(mount).to_owned()).collect();
-            let declared: Vec<String> = self.declared_volumes(service.image).await.unwrap_or_else(|_| paths());
-            let on_disk = missing_mounts(owner.name, &declared, &service.spec.machine);
-            if let Some(mount) = mounts.iter().find(|new| on_disk.iter().any(|old| mount_path(old) == mount_path(new)))
-            {
-                return Err(data_on_disk_error(owner.name, mount));
-            }
+        if !service.members.is_empty() && service.spec.job.is_none() {
+            check_files_stay(owner.name, &service.spec.machine, &mounts)?;
         }
         template.options.volumes.extend(mounts);
         Ok(())
@@ -198,5 +195,15 @@ mod tests {
         spec.options.folders = vec![format!("{}:/etc/db:ro", Digest([1; 32]))];
         let declared = ["/srv/files", "/run", "/etc/db/conf.d", "/var/lib/db/"].map(str::to_owned);
         assert_eq!(missing_mounts(&name, &declared, &spec), ["db-at-var-lib-db-#:/var/lib/db"]);
+    }
+
+    #[test]
+    fn new_volume_may_replace_a_mount_but_no_directory_on_the_disk() {
+        let name: Name = "db".parse().unwrap();
+        let mut current = MachineSpec::new(name.clone());
+        let mounts = ["db-at-data-#:/data".to_owned()];
+        assert!(check_files_stay(&name, &current, &mounts).is_err());
+        current.options.tmpfs = vec!["/data".into()];
+        assert!(check_files_stay(&name, &current, &mounts).is_ok());
     }
 }

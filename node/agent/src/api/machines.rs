@@ -210,7 +210,11 @@ impl MachineBackend for Agent {
         if !has_new_disk && self.cluster.ledger().read(|state| state.has_safe_defaults()) {
             super::defaults::check_disk_stays(&record, &spec)?;
         }
+        let requested_mounts = spec.options.volumes.len();
         self.apply_machine_defaults(SpecOwner { write, tenant, name }, record.id, &mut spec, has_new_disk).await?;
+        if record.epoch > 0 {
+            super::defaults::check_files_stay(name, &record.spec, &spec.options.volumes[requested_mounts..])?;
+        }
         let revision = write.if_revision.unwrap_or(record.revision);
         self.tenancy.check_protections(tenant, Some(&record.spec), &spec)?;
         let wanted = self.tenancy.with_default_network(write, tenant, &spec).await?;
