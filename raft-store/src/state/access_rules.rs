@@ -81,7 +81,7 @@ impl State {
     }
 
     /// The workload that a client's command updates or deletes, if it has a protected route.
-    pub(super) fn protected_workload(&self, envelope: &Envelope) -> Option<ProtectedWorkload> {
+    pub(super) fn protected_workload(&self, envelope: &Envelope, is_step: bool) -> Option<ProtectedWorkload> {
         if !self.has_safe_defaults() || envelope.actor.is_system() {
             return None;
         }
@@ -100,8 +100,8 @@ impl State {
             _ => return None,
         };
         let routes = protected_routes(&spec.options.domains);
-        // A failed release must be able to return to routes that were public.
-        let login_host = if is_rollback(&envelope.command) { None } else { self.login_host(tenant, spec) };
+        // A deployment must be able to return its failed release to routes that were public.
+        let login_host = if is_step && is_rollback(&envelope.command) { None } else { self.login_host(tenant, spec) };
         let is_protected = !routes.is_empty() || login_host.is_some();
         is_protected.then(|| ProtectedWorkload { tenant: tenant.clone(), name: name.clone(), routes, login_host })
     }

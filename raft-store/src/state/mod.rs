@@ -228,9 +228,14 @@ impl State {
     ///
     /// If [`Command::halt_reason`] returns a reason, the caller must halt instead.
     pub fn apply(&mut self, entry: EntryContext, envelope: &Envelope) -> Result<Outcome, Refusal> {
-        if let Some((deployment, step)) = self.unwrap_step(envelope) {
-            return self.apply(entry, &step).inspect(|_| self.record_step(&deployment, &step.command));
-        }
+        let Some((deployment, step)) = self.unwrap_step(envelope) else {
+            return self.apply_unwrapped(entry, envelope, false);
+        };
+        self.apply_unwrapped(entry, &step, true).inspect(|_| self.record_step(&deployment, &step.command))
+    }
+
+    /// `is_step` is whether a deployment has sent the command.
+    fn apply_unwrapped(&mut self, entry: EntryContext, envelope: &Envelope, is_step: bool) -> Result<Outcome, Refusal> {
         self.settings.index = entry.index;
         self.settings.at_ms = self.settings.at_ms.max(entry.at_ms);
         if let Some(response) = self.cached_response(envelope) {
@@ -242,7 +247,7 @@ impl State {
             .and_then(|()| self.check_level(&envelope.command))
             .and_then(|()| self.check_ca_key(&envelope.command))
             .and_then(|()| self.check_standalone(&envelope.command))
-            .and_then(|()| self.execute_with_limits(&entry, envelope));
+            .and_then(|()| self.execute_with_limits(&entry, envelope, is_step));
         let result = self.encode_response(result);
         self.cache_response(entry.index, envelope, &result);
         let is_report = match &envelope.command {

@@ -192,6 +192,7 @@ impl State {
         &mut self,
         entry: &EntryContext,
         envelope: &Envelope,
+        is_step: bool,
     ) -> Result<Outcome, Refusal> {
         let Envelope { actor, command, .. } = envelope;
         self.check_requested_folders(command)?;
@@ -221,7 +222,7 @@ impl State {
                 || !self.tenant_policies.is_empty()
                 || !self.domains.is_empty());
         let checks_access = self.has_safe_defaults() && is_limited && may_bypass_rules(command);
-        let protected = self.protected_workload(envelope);
+        let protected = self.protected_workload(envelope, is_step);
         let may_undo = may_fail || checks_access || protected.is_some();
         // These commands change one known record, so the tables need not be cloned and compared.
         if !may_undo

@@ -146,3 +146,16 @@ fn workload_behind_a_login_gets_no_public_host_from_level_7_on() {
         assert_eq!(refusal(&mut world, change("web", routed(&["c.h.example allow=10.0.0.0/8"]))), None);
     }
 }
+
+#[test]
+fn manual_rollback_does_not_leave_a_login_for_a_public_host() {
+    let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
+    world.ok(serve("web", routed(&["public.h.example"])));
+    world.ok(change("web", routed(&["a.h.example"])));
+    world.ok(put_policy("default", "a.h.example", Policy::IngressLogin));
+    let rollback = || change_service("web", ServiceChange::RollBack(None));
+    assert_eq!(refusal(&mut world, rollback()).as_deref(), Some(codes::IN_USE));
+    assert_eq!(web(&world).spec.machine.options.domains, ["a.h.example"]);
+    world.ok(put_policy("default", "public.h.example", Policy::IngressLogin));
+    assert_eq!(refusal(&mut world, rollback()), None);
+}
