@@ -6,6 +6,7 @@ use axum::response::Response;
 use smartnode_api_types::freshness::collect;
 
 use crate::backend::{Caller, Rights};
+use crate::quorum;
 use crate::shared::ApiState;
 
 /// The router's outermost layer. Probes and logins have no caller, and learn nothing about the cluster.
@@ -14,7 +15,7 @@ pub(crate) async fn add_headers(State(api): State<ApiState>, request: Request, n
     let Some(is_tenant) = is_tenant else { return next.run(request).await };
     // Measured first, since the ledger may catch up after the handler has read it.
     let initial_ms = api.backends.cluster.ledger_age_ms();
-    let (mut response, mut freshness) = collect(next.run(request)).await;
+    let (mut response, mut freshness) = collect(quorum::confirm_postponed(&api, next.run(request))).await;
     freshness.staleness_ms = freshness.staleness_ms.or(Some(initial_ms));
     if is_tenant && let Some(revocation) = &mut freshness.revocation {
         revocation.nodes.clear();

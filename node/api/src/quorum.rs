@@ -2,9 +2,7 @@
 //!
 //! A handler may skip a write because the ledger already has the value. That is only right if its replica is current.
 
-use axum::extract::{Request, State};
 use axum::http::Method;
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use smartnode_api_types::confirmation;
 
@@ -28,9 +26,9 @@ pub(crate) async fn confirm_or_postpone(api: &ApiState, method: &Method, route: 
     cluster.confirm_quorum().await
 }
 
-/// A layer of the router. Holds back the success of a write that has committed nothing until the quorum is confirmed.
-pub(crate) async fn confirm_postponed(State(api): State<ApiState>, request: Request, next: Next) -> Response {
-    let (response, unconfirmed_term) = confirmation::track(next.run(request)).await;
+/// Runs a handler. Holds back the success of a write that has committed nothing until the quorum is confirmed.
+pub(crate) async fn confirm_postponed(api: &ApiState, handler: impl Future<Output = Response>) -> Response {
+    let (response, unconfirmed_term) = confirmation::track(handler).await;
     if let Some(term) = unconfirmed_term
         && response.status().is_success()
         && let Err(failure) = api.backends.cluster.confirm_term(term).await

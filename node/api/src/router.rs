@@ -77,7 +77,6 @@ pub(crate) fn router(shared: ApiState) -> Router {
         .route(OPENAPI_PATH, get(serve_openapi))
         .method_not_allowed_fallback(no_such_method)
         .fallback(no_such_path)
-        .layer(axum::middleware::from_fn_with_state(shared.clone(), crate::quorum::confirm_postponed))
         .layer(axum::middleware::from_fn_with_state(shared.clone(), crate::freshness::add_headers))
         .with_state(shared)
 }
