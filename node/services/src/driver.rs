@@ -12,7 +12,7 @@ use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, Rollout
 use fabric::{Digest, MachineId, NodeId, Refusal};
 use raft_store::codes;
 use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
-use raft_store::limits::{BACKGROUND_DRAIN_LEVEL, JOB_STOP_LEVEL};
+use raft_store::limits::{BACKGROUND_DRAIN_LEVEL, JOB_STOP_LEVEL, SAFE_DEFAULTS_LEVEL};
 use raft_store::state::{Purpose, State, Topic};
 use smartnode_agent::{Agent, ErrorRate};
 use smartnode_cluster::Cluster;
@@ -23,7 +23,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::agenda::{Agenda, Pass, Revisit, ServiceKey};
-use crate::decide::{Condition, Facts, MachineFacts, NodeFacts, condition_of, decide, every_node_count, node_facts};
+use crate::decide::{
+    Condition, Facts, MachineFacts, NodeFacts, condition_of, decide, deleting_numbers, every_node_count, node_facts,
+};
 use crate::handle::ServiceController;
 use crate::metric::MetricTotal;
 use crate::scaling::{Autoscaler, LoadSample};
@@ -113,6 +115,7 @@ struct WorkItem {
     service: ServiceRecord,
     records: BTreeMap<MachineId, MachineRecord>,
     used_numbers: BTreeSet<u32>,
+    deleting: BTreeSet<u32>,
     due_ms: Option<u64>,
     needs_status: bool,
     needs_load: bool,
@@ -159,26 +162,26 @@ async fn reconcile(controller: &ServiceController, history: &mut History, is_swe
             let record = record.clone();
             machines.insert(*id, MachineFacts { record, condition, ready_for, up_for, in_use, last_lines });
         }
-        let WorkItem { service, used_numbers, due_ms, needs_load, nodes, .. } = work;
-        let (machines, used_numbers) = (&machines, &used_numbers);
-        let blocked = &blocked_replacements(cluster, &service).into_keys().collect();
+        let WorkItem { service, used_numbers, deleting, due_ms, needs_load, nodes, .. } = work;
         let facts = Facts {
             service: &service,
-            machines,
-            used_numbers,
+            machines: &machines,
+            used_numbers: &used_numbers,
+            deleting_numbers: &deleting,
             nodes: &nodes,
-            blocked,
+            blocked: &blocked_replacements(cluster, &service).into_keys().collect(),
             error_rate: update_error_rate(agent, &service),
             due_ms,
             now_ms,
             can_overlap_drain: level >= BACKGROUND_DRAIN_LEVEL,
             can_stop_job_machines: level >= JOB_STOP_LEVEL,
+            can_keep_numbers: level >= SAFE_DEFAULTS_LEVEL,
         };
         let mut steps = decide(&facts);
         if needs_load {
             let usage = history.scaling.entry((service.tenant.clone(), service.name.clone())).or_default();
             let rates = controller.rates.total();
-            steps.extend(autoscale(usage, &service, machines, (&statuses, &rates), (now_ms, now)));
+            steps.extend(autoscale(usage, &service, &machines, (&statuses, &rates), (now_ms, now)));
         }
         enqueue(&mut proposals, cluster, service, steps).await;
     }
@@ -291,7 +294,17 @@ fn gather_work(
     let (used_numbers, nodes) = (state.taken_replica_numbers(service), node_facts(state, service, now_ms));
     // The ledger records when a job's machine exits, so its owner is not polled.
     let needs_status = (is_rolling || is_changing) && service.spec.job.is_none();
-    Some(WorkItem { service: service.clone(), records, used_numbers, due_ms, needs_status, needs_load, nodes })
+    let deleting = deleting_numbers(state, service, &used_numbers);
+    Some(WorkItem {
+        service: service.clone(),
+        records,
+        used_numbers,
+        deleting,
+        due_ms,
+        needs_status,
+        needs_load,
+        nodes,
+    })
 }
 
 /// When a job is due next. `cache` holds the previous result.

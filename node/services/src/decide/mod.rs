@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fabric::model::{
-    Desired, MachineRecord, NodeRecord, OnFailure, RolloutState, ServiceMember, ServiceRecord, UpdateOrder,
+    Desired, MachineRecord, Name, NodeRecord, OnFailure, RolloutState, ServiceMember, ServiceRecord, UpdateOrder,
 };
 use fabric::{MachineId, NodeId, human};
 use raft_store::command::ServiceStep;
@@ -72,6 +72,8 @@ pub(crate) struct Facts<'a> {
     pub machines: &'a BTreeMap<MachineId, MachineFacts>,
     /// The numbers `N` for which the name `<service>-N` is already used by a machine or another service.
     pub used_numbers: &'a BTreeSet<u32>,
+    /// The used numbers whose machines are being deleted, including those of a deleted service with the same name.
+    pub deleting_numbers: &'a BTreeSet<u32>,
     /// All cluster members.
     pub nodes: &'a BTreeMap<NodeId, NodeFacts>,
     /// Outdated machines that must keep running because their replacements cannot be placed.
@@ -87,6 +89,8 @@ pub(crate) struct Facts<'a> {
     pub can_overlap_drain: bool,
     /// Whether the feature level lets a job's machine be stopped without deleting it.
     pub can_stop_job_machines: bool,
+    /// Whether the feature level keeps a service with per-replica volumes on the lowest numbers.
+    pub can_keep_numbers: bool,
 }
 
 /// Every node's zone and its eligibility for a service's machines at `now_ms`.
@@ -97,6 +101,16 @@ pub(crate) fn node_facts(state: &State, service: &ServiceRecord, now_ms: u64) ->
         NodeFacts { zone: node.zone.clone(), can_run_machines: keeps_machines, schedulable }
     };
     state.nodes.iter().map(|(id, node)| (*id, facts_of(node))).collect()
+}
+
+/// The numbers among `used` whose machines are being deleted.
+pub(crate) fn deleting_numbers(state: &State, service: &ServiceRecord, used: &BTreeSet<u32>) -> BTreeSet<u32> {
+    let is_deleting = |number: &u32| {
+        let name = format!("{}-{number}", service.name).parse::<Name>().ok();
+        let machine = name.and_then(|name| state.machine_by_name(&service.tenant, &name));
+        machine.is_some_and(|machine| machine.desired == Desired::Deleted)
+    };
+    used.iter().copied().filter(is_deleting).collect()
 }
 
 /// The desired machine count of an every-node service. An unschedulable node counts while it still has its machine.

@@ -1,6 +1,6 @@
 //! Replicated services: creates machines on any node, replaces them in batches and removes surplus ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::NodeId;
 use fabric::model::{RolloutState, UpdateOrder};
@@ -76,7 +76,25 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
 }
 
 fn add_steps(facts: &Facts<'_>, template: u64, count: usize) -> impl Iterator<Item = ServiceStep> {
-    facts.free_numbers().take(count).map(move |number| ServiceStep::Add { number, template, node: None, run: 0 })
+    let number_max = if keeps_numbers(facts) { highest_needed_number(facts) } else { u32::MAX };
+    let numbers = facts.free_numbers().take_while(move |number| *number <= number_max);
+    numbers.take(count).map(move |number| ServiceStep::Add { number, template, node: None, run: 0 })
+}
+
+/// Whether the service must use the lowest numbers, because a machine's number selects its volumes.
+fn keeps_numbers(facts: &Facts<'_>) -> bool {
+    facts.can_keep_numbers && facts.service.spec.machine.options.has_per_replica_volumes()
+}
+
+/// The highest number that the missing replicas need, if they wait for the numbers of departing machines.
+fn highest_needed_number(facts: &Facts<'_>) -> u32 {
+    let service = facts.service;
+    let leaving = service.members.iter().filter(|(id, _)| service.is_leaving(**id));
+    let mut departing: BTreeSet<u32> = leaving.map(|(_, member)| member.number).collect();
+    departing.extend(facts.deleting_numbers);
+    let missing = (service.replicas() as usize).saturating_sub(facts.active_machines().len());
+    let usable = (1..u32::MAX).filter(|number| !facts.used_numbers.contains(number) || departing.contains(number));
+    usable.take(missing).last().unwrap_or(0)
 }
 
 /// Removes `count` machines: first those that do not serve, then those in the fullest zones and nodes, so that the

@@ -21,6 +21,8 @@ struct World {
     /// Whether clients have open connections to draining machines, if known.
     in_use: Option<bool>,
     blocked: BTreeSet<MachineId>,
+    /// The numbers of a deleted service's machines that are still stopping.
+    deleting: BTreeSet<u32>,
     /// Applies while an update runs.
     error_rate: ErrorRate,
     overlaps_drain: bool,
@@ -53,6 +55,7 @@ impl World {
             unhealthy: BTreeSet::new(),
             in_use: None,
             blocked: BTreeSet::new(),
+            deleting: BTreeSet::new(),
             error_rate: ErrorRate::Normal,
             overlaps_drain: false,
             due_ms: None,
@@ -63,13 +66,14 @@ impl World {
     }
 
     fn decide(&self) -> Vec<ServiceStep> {
-        let taken = self.service.members.values().map(|member| member.number).collect();
+        let taken = self.service.members.values().map(|member| member.number).chain(self.deleting.clone()).collect();
         let World { service, machines, nodes, .. } = self;
         let (due_ms, now_ms, overlaps_drain) = (self.due_ms, self.now_ms, self.overlaps_drain);
         decide(&Facts {
             service,
             machines,
             used_numbers: &taken,
+            deleting_numbers: &self.deleting,
             nodes,
             blocked: &self.blocked,
             error_rate: if service.rollout.state == RolloutState::Running {
@@ -81,6 +85,7 @@ impl World {
             now_ms,
             can_overlap_drain: overlaps_drain,
             can_stop_job_machines: true,
+            can_keep_numbers: true,
         })
     }
 
@@ -214,6 +219,10 @@ impl World {
         self.extremes = (usize::MAX, 0);
     }
 
+    fn numbers(&self) -> BTreeSet<u32> {
+        self.service.members.values().map(|member| member.number).collect()
+    }
+
     fn templates(&self) -> Vec<u64> {
         self.service.members.values().map(|member| member.template).collect()
     }
@@ -295,6 +304,25 @@ fn replacement_reuses_number_of_per_replica_volume() {
     world.settle();
     let numbers: BTreeSet<u32> = world.service.members.values().map(|member| member.number).collect();
     assert_eq!((world.templates(), numbers), (vec![2; 2], [1, 2].into()));
+}
+
+fn with_replica_volumes(replicas: u32) -> World {
+    let mut spec = spec(replicas);
+    spec.machine.options.volumes = vec!["data-#:/data".into()];
+    World::new(spec)
+}
+
+#[test]
+fn recreated_service_waits_for_the_numbers_of_its_volumes() {
+    let mut world = World { deleting: [1].into(), ..with_replica_volumes(2) };
+    (0..5).for_each(|_| world.tick());
+    assert_eq!(world.numbers(), BTreeSet::from([2]));
+    world.deleting.clear();
+    world.settle();
+    assert_eq!(world.numbers(), BTreeSet::from([1, 2]));
+    let mut stateless = World { deleting: [1].into(), ..World::new(spec(1)) };
+    stateless.tick();
+    assert_eq!(stateless.numbers(), BTreeSet::from([2]));
 }
 
 #[test]
