@@ -12,7 +12,12 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let service = facts.service;
     let desired = service.replicas() as usize;
     let mut steps = facts.remove_drained();
-    let active = facts.active_machines();
+    let mut active = facts.active_machines();
+    if keeps_numbers(facts) && active.len() > desired {
+        active.sort_by_key(|machine| machine.member.number);
+        steps.extend(active[desired..].iter().rev().map(ActiveMachine::removal_step));
+        return steps;
+    }
     if service.rollout.state == RolloutState::Paused {
         // Existing machines stay as they are. Missing ones are created from the last template that worked.
         let template = service.fallback_template().unwrap_or(service.template);

@@ -326,6 +326,18 @@ fn recreated_service_waits_for_the_numbers_of_its_volumes() {
 }
 
 #[test]
+fn scale_in_keeps_the_first_volume_even_if_its_machine_is_not_ready() {
+    let mut world = with_replica_volumes(2);
+    world.settle();
+    let first = *world.service.members.iter().find(|(_, member)| member.number == 1).unwrap().0;
+    world.machines.get_mut(&first).unwrap().condition = Condition::Starting;
+    world.service.spec.replicas = 1;
+    world.decide().into_iter().for_each(|step| world.apply(step));
+    world.settle();
+    assert_eq!(world.numbers(), BTreeSet::from([1]));
+}
+
+#[test]
 fn failed_update_rolls_back_without_downtime() {
     let mut world = World::new(spec(3));
     world.settle();
