@@ -15,7 +15,9 @@ pub(crate) fn decide(facts: &Facts<'_>, job: &Job) -> Vec<ServiceStep> {
     let service = facts.service;
     let active = facts.active_machines();
     let unfinished: Vec<&JobRun> = service.runs.iter().filter(|run| run.ended_ms.is_none()).collect();
-    let mut numbers = facts.free_numbers();
+    let has_machines = !service.members.is_empty() || !facts.deleting_numbers.is_empty();
+    let awaits_number = facts.keeps_numbers() && !job.overlap && has_machines;
+    let mut numbers = facts.free_numbers().take(if awaits_number { 0 } else { usize::MAX });
     let mut steps = Vec::new();
     for run in &unfinished {
         let machine = active.iter().find(|machine| machine.member.run_number == run.number);

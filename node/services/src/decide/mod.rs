@@ -178,6 +178,11 @@ impl Facts<'_> {
         self.service.spec.update_order_with(self.can_overlap_drain)
     }
 
+    /// Whether the service must use the lowest numbers, because a machine's number selects its volumes.
+    fn keeps_numbers(&self) -> bool {
+        self.can_keep_numbers && self.service.spec.machine.options.has_per_replica_volumes()
+    }
+
     fn undeleted_machine(&self, id: &MachineId) -> Option<&MachineFacts> {
         self.machines.get(id).filter(|facts| facts.record.desired != Desired::Deleted)
     }

@@ -13,7 +13,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let desired = service.replicas() as usize;
     let mut steps = facts.remove_drained();
     let mut active = facts.active_machines();
-    if keeps_numbers(facts) && active.len() > desired {
+    if facts.keeps_numbers() && active.len() > desired {
         active.sort_by_key(|machine| machine.member.number);
         steps.extend(active[desired..].iter().rev().map(ActiveMachine::removal_step));
         return steps;
@@ -81,14 +81,9 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
 }
 
 fn add_steps(facts: &Facts<'_>, template: u64, count: usize) -> impl Iterator<Item = ServiceStep> {
-    let number_max = if keeps_numbers(facts) { highest_needed_number(facts) } else { u32::MAX };
+    let number_max = if facts.keeps_numbers() { highest_needed_number(facts) } else { u32::MAX };
     let numbers = facts.free_numbers().take_while(move |number| *number <= number_max);
     numbers.take(count).map(move |number| ServiceStep::Add { number, template, node: None, run: 0 })
-}
-
-/// Whether the service must use the lowest numbers, because a machine's number selects its volumes.
-fn keeps_numbers(facts: &Facts<'_>) -> bool {
-    facts.can_keep_numbers && facts.service.spec.machine.options.has_per_replica_volumes()
 }
 
 /// The highest number that the missing replicas need, if they wait for the numbers of departing machines.

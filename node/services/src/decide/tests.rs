@@ -609,6 +609,21 @@ fn new_run_removes_machine_of_previous_run() {
 }
 
 #[test]
+fn each_run_of_a_job_gets_the_first_volume() {
+    let mut world = with_replica_volumes(1);
+    world.service.spec.job = Some(Job::default());
+    for run in [1, 2] {
+        for due_ms in [Some(run), None, None] {
+            world.due_ms = due_ms;
+            world.decide().into_iter().for_each(|step| world.apply(step));
+        }
+        assert_eq!((u64::from(world.created), world.numbers()), (run, BTreeSet::from([1])));
+        world.machines.values_mut().next().unwrap().record.exit_code = Some(0);
+        world.decide().into_iter().for_each(|step| world.apply(step));
+    }
+}
+
+#[test]
 fn job_run_fails_at_its_deadline() {
     let mut job = spec(1);
     job.job = Some(Job { deadline_ms: Some(60 * SECOND), ..Job::default() });
