@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::human;
 use fabric::model::{InlineFile, round_volume_size};
-use raft_store::limits::PROTECTION_LEVEL;
+use raft_store::limits::{PROTECTION_LEVEL, SAFE_DEFAULTS_LEVEL};
 use raft_store::state::ProjectVersion;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -95,6 +95,28 @@ fn kept_image_paths(service: &Service, deployed: &[&str], earlier: &[Service]) -
     paths
 }
 
+/// Fails if a service that is created again would start without a volume that it had. Only the deleted service's spec
+/// had the volume's path. `planned` has the volumes of the whole project.
+fn check_former_volumes(service: &Service, planned: &[plan::Volume], existing: &Volumes) -> Result<()> {
+    let machine = &service.machine;
+    let mounts = machine.volumes.iter().chain(&machine.folders).filter_map(|mount| mount.split(':').nth(1));
+    let paths = mounts.chain(machine.tmpfs.iter().map(|mount| mount_source(mount))).chain([InlineFile::STORE_PATH]);
+    let mut used: BTreeSet<String> = paths.map(|path| per_machine_volume(&service.name, path)).collect();
+    used.extend(machine.volumes.iter().map(|mount| mount_source(mount).to_owned()));
+    used.extend(planned.iter().map(|volume| volume.name.clone()));
+    let expanded = per_machine_volumes(existing, &used, &BTreeSet::new());
+    let own = per_machine_volumes(existing, &BTreeSet::new(), &BTreeSet::from([service.name.clone()]));
+    let Some(volume) = own.difference(&expanded).find(|name| !used.contains(*name)) else { return Ok(()) };
+    let message = format!(
+        "service {} would start without its volume {volume}, whose path neither the image nor the file declares",
+        service.name
+    );
+    Err(Failure::new(fabric::codes::INVALID, message).hint(format!(
+        "to keep the data, add that path to the service's `volumes`; to discard it, run `smartnode volume delete \
+         {volume}`"
+    )))
+}
+
 /// The services in the files that may be deployed: those of the last working version, and of all later ones.
 fn recent_services(project: &str, versions: &[ProjectVersion]) -> Vec<Service> {
     let first = versions.iter().rposition(|version| version.succeeded).unwrap_or(0);
@@ -159,7 +181,8 @@ pub(crate) fn resolve(
     let has_machine_volumes = before.iter().flat_map(mounts_of).any(is_per_machine);
     let earlier = if has_machine_volumes { recent_services(&plan.project, versions) } else { vec![] };
     for service in &mut plan.services {
-        let declared: Vec<String> = match images.get(&service.key).and_then(|image| image.config.as_ref()) {
+        let config = images.get(&service.key).and_then(|image| image.config.as_ref());
+        let declared: Vec<String> = match config {
             Some(config) => {
                 let mounts = deployed(service).map(mounts_of).unwrap_or_default();
                 kept_image_paths(service, &mounts, &earlier).into_iter().chain(config.volumes.clone()).collect()
@@ -171,6 +194,9 @@ pub(crate) fn resolve(
             }
         };
         plan.volumes.extend(add_image_volumes(service, &declared));
+        if level >= SAFE_DEFAULTS_LEVEL && config.is_some() && deployed(service).is_none() {
+            check_former_volumes(service, all_volumes, existing)?;
+        }
     }
     if level < DEPLOY_LEVEL
         && plan.services.iter().any(|service| service.machine.volumes.iter().any(|mount| is_per_machine(mount)))
@@ -543,6 +569,22 @@ pub(super) mod tests {
         let kept = kept_image_paths(&service, &deployed, &earlier);
         add_image_volumes(&mut service, &kept);
         assert_eq!(service.machine.volumes, ["shop-db-at-data-#:/data"]);
+    }
+
+    #[test]
+    fn recreated_service_does_not_start_without_its_former_volume() {
+        let existing = volumes_named(&["shop-db-at-data-1", "shop-db-at--mounted-files-1", "shop-web-at-x-1"]);
+        let is_accepted = |keys: &str, declared: &str| {
+            let volumes = "volumes: {new: , old: {name: shop-db-at-data-1}}";
+            let mut service = plan_of(&format!("services: {{db: {{image: x, {keys}}}}}\n{volumes}")).services.remove(0);
+            add_image_volumes(&mut service, &[declared.to_owned()]);
+            check_former_volumes(&service, &[], &existing).is_ok()
+        };
+        assert!(!is_accepted("user: '5'", "/other"));
+        assert!(is_accepted("user: '5'", "/data"));
+        for keys in ["volumes: [/data]", "volumes: ['new:/data']", "volumes: ['old:/old']", "tmpfs: [/data]"] {
+            assert!(is_accepted(keys, "/other"), "{keys}");
+        }
     }
 
     #[test]
