@@ -32,7 +32,7 @@ mod standbys;
 use std::collections::BTreeSet;
 
 use fabric::model::{
-    Desired, EpochOrigin, MachineRecord, MachineSpec, Name, Quota, QuotaExtension, VOLUME_BYTES_DEFAULT,
+    Desired, EpochOrigin, InlineFile, MachineRecord, MachineSpec, Name, Quota, QuotaExtension, VOLUME_BYTES_DEFAULT,
     VOLUME_COPIES_MAX, VOLUME_SYNC_INTERVAL_MS, VolumeCopy, VolumeMount, VolumePrimary, VolumeRecord, check_volume,
 };
 use fabric::{MachineId, NodeId, Reason, Refusal, VolumeId, reason};
@@ -279,7 +279,14 @@ impl State {
         }
         self.check_volume_count(new.len())?;
         let (copies, _) = self.inherited_copies(tenant, spec);
-        self.check_volume_quota(tenant, 0, total_bytes(VOLUME_BYTES_DEFAULT, copies) * new.len() as u64)
+        let new_bytes = new.iter().map(|name| total_bytes(self.initial_bytes(spec, name), copies)).sum();
+        self.check_volume_quota(tenant, 0, new_bytes)
+    }
+
+    /// The size of a volume that is created because a machine mounts it.
+    fn initial_bytes(&self, spec: &MachineSpec, name: &Name) -> u64 {
+        let is_store = spec.options.mounts().any(|mount| mount.is_file_store() && mount.source == name.as_str());
+        if is_store && self.has_safe_defaults() { InlineFile::STORE_BYTES } else { VOLUME_BYTES_DEFAULT }
     }
 
     /// Copy count and sync interval for a machine's new volumes. They are taken from a synchronous volume or its root
@@ -332,9 +339,9 @@ impl State {
             hash.update(&machine.0).update(&self.revision().to_le_bytes()).update(name.as_str().as_bytes());
             let mut id = VolumeId::default();
             id.0.copy_from_slice(&hash.finalize().as_bytes()[..16]);
+            let size_bytes = self.initial_bytes(spec, &name);
             let key = (id, tenant.clone(), name);
-            let mut volume =
-                VolumeRecord::new(key, VOLUME_BYTES_DEFAULT, self.inherited_copies(tenant, spec), self.now_ms());
+            let mut volume = VolumeRecord::new(key, size_bytes, self.inherited_copies(tenant, spec), self.now_ms());
             let disk = spec.options.root_disk().and_then(|mount| self.volume_by_name(tenant, &mount.volume()?));
             if let Some(disk) = disk {
                 inherit_replication(&mut volume, disk);

@@ -36,6 +36,8 @@ pub struct InlineFile {
 impl InlineFile {
     /// The mount path of the volume that stores a machine's writable files.
     pub const STORE_PATH: &'static str = "/.mounted-files";
+    /// The initial size of that volume. The default size would take 10 GiB of the quota for each replica.
+    pub const STORE_BYTES: u64 = 128 << 20;
 
     /// The file's path in the store, relative to its root.
     pub fn stored_path(&self) -> String {

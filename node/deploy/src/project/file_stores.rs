@@ -15,9 +15,6 @@ use smartnode_compose::plan::{self, Plan, Replication, Service, TIME_ZONE_FILES,
 use super::storage::{self, Volumes};
 use crate::client::DeployJob;
 
-/// The initial size of a store. The default size would take 10 GiB of the quota for each replica.
-const STORE_BYTES: u64 = 128 << 20;
-
 /// Parses the files of a spec, and decodes their content.
 pub(super) fn parse_files(files: &BTreeMap<String, String>) -> Vec<(InlineFile, Vec<u8>)> {
     let parse = |(target, text): (&String, &String)| {
@@ -89,8 +86,8 @@ pub(super) fn add(plan: &mut Plan, existing: &Volumes, feature_level: u32) -> Ve
             name
         });
         let created = storage::per_machine_volumes(existing, &BTreeSet::from([name.clone()]), &BTreeSet::new());
-        let has_grown = created.iter().any(|name| existing[name].size_bytes > STORE_BYTES);
-        wanted.size_bytes = if has_grown { None } else { Some(STORE_BYTES) };
+        let has_grown = created.iter().any(|name| existing[name].size_bytes > InlineFile::STORE_BYTES);
+        wanted.size_bytes = if has_grown { None } else { Some(InlineFile::STORE_BYTES) };
         if created.is_empty() {
             notes.push(format!(
                 "each machine of service {} gets a volume for its writes to {paths}; a mount with :ro needs none",
@@ -160,6 +157,6 @@ mod tests {
         assert_eq!(inherited.replication, Some(Replication::Sync));
         assert_eq!(options("volumes: ['data:/data:ro']", &existing).copies, None);
         let own = options("x-copies: 1, x-size: 40GiB", &existing);
-        assert_eq!((own.copies, own.size_bytes), (Some(1), Some(STORE_BYTES)));
+        assert_eq!((own.copies, own.size_bytes), (Some(1), Some(InlineFile::STORE_BYTES)));
     }
 }

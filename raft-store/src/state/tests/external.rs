@@ -115,6 +115,18 @@ fn external_volume_has_no_copies_snapshots_or_backups() {
 }
 
 #[test]
+fn file_store_of_a_new_replica_is_small_from_level_7() {
+    for (level, expected) in [(6, fabric::model::VOLUME_BYTES_DEFAULT), (7, fabric::model::InlineFile::STORE_BYTES)] {
+        let mut spec = service_spec(1);
+        spec.machine.options.volumes = vec!["files-#:/.mounted-files".into()];
+        let mut world = World::at_level(level);
+        world.ok(service_command("web", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }))));
+        world.ok(reconcile("web", 0, vec![ServiceStep::Add { number: 1, template: 1, node: None, run: 0 }]));
+        assert_eq!(world.state.volume_by_name(&name("default"), &name("files-1")).unwrap().size_bytes, expected);
+    }
+}
+
+#[test]
 fn replacement_replica_reuses_its_predecessors_volume() {
     let create = || {
         let mut spec = service_spec(2);
