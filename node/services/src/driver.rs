@@ -171,6 +171,7 @@ async fn reconcile(controller: &ServiceController, history: &mut History, is_swe
             nodes: &nodes,
             blocked: &blocked_replacements(cluster, &service).into_keys().collect(),
             error_rate: update_error_rate(agent, &service),
+            awaits_responses: awaits_responses(agent, &service),
             due_ms,
             now_ms,
             can_overlap_drain: level >= BACKGROUND_DRAIN_LEVEL,
@@ -196,6 +197,11 @@ fn update_error_rate(agent: &Agent, service: &ServiceRecord) -> ErrorRate {
         Some(good) if service.rollout.state == RolloutState::Running => agent.local_error_rate(service, good),
         _ => ErrorRate::Normal,
     }
+}
+
+fn awaits_responses(agent: &Agent, service: &ServiceRecord) -> bool {
+    service.rollout.state == RolloutState::Running
+        && service.last_good_template.is_some_and(|good| agent.awaits_responses(service, good))
 }
 
 /// Visits the services that are due, and schedules their next visits.

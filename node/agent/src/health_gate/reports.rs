@@ -52,6 +52,11 @@ impl Agent {
         self.responses.history.lock().error_rate(service, previous_template)
     }
 
+    /// Whether only the earlier template has reported responses during the service's update.
+    pub fn awaits_responses(&self, service: &ServiceRecord, previous_template: u64) -> bool {
+        self.responses.history.lock().awaits_responses(service, previous_template)
+    }
+
     /// Like [`Agent::local_error_rate`], on any node that may run deployments.
     ///
     /// # Errors

@@ -86,6 +86,18 @@ impl History {
         };
         of_source(ResponseSourceV1::Ingress).max(of_source(ResponseSourceV1::App))
     }
+
+    /// Whether `previous` has reported responses during this update, and the current template has not.
+    pub(crate) fn awaits_responses(&self, service: &ServiceRecord, previous: u64) -> bool {
+        let has_responded = |template| {
+            [ResponseSourceV1::Ingress, ResponseSourceV1::App].into_iter().any(|source| {
+                let last = self.versions.get(&Key::new(service, template, source)).and_then(VecDeque::back);
+                last.is_some_and(|sample| sample.rollout_ms == service.rollout.since_ms)
+            })
+        };
+        let is_compared = previous < service.template && !service.spec.options.ignores_health;
+        is_compared && has_responded(previous) && !has_responded(service.template)
+    }
 }
 
 #[cfg(test)]
@@ -125,6 +137,20 @@ mod tests {
         assert_eq!(history.error_rate(&resumed, 1), ErrorRate::Normal);
         let recreated = ServiceRecord { created_ms: service.created_ms + 1, ..service };
         assert_eq!(history.error_rate(&recreated, 1), ErrorRate::Normal);
+    }
+
+    #[test]
+    fn responses_are_awaited_only_if_the_service_has_visitors_during_the_update() {
+        let mut service = updated_service();
+        let mut history = History::default();
+        let one = ResponseCountsV1 { total: 1, errors: 0 };
+        history.record(&service, 1, Ingress, one, Duration::ZERO);
+        service.rollout.since_ms += 1;
+        assert!(!history.awaits_responses(&service, 1));
+        history.record(&service, 1, Ingress, one, Duration::ZERO);
+        assert!(history.awaits_responses(&service, 1));
+        history.record(&service, 2, Ingress, one, Duration::ZERO);
+        assert!(!history.awaits_responses(&service, 1));
     }
 
     #[test]

@@ -32,6 +32,11 @@ pub(crate) use conditions::{Condition, condition_of};
 
 /// Maximum steps per pass. The rest follow in the next pass.
 const STEPS_MAX: usize = 64;
+/// How much longer a version is monitored until its first response is reported. An ingress learns of a ready machine
+/// seconds after the controller. A service with a shorter monitoring period than this prefers speed, and does not wait.
+const FIRST_RESPONSE_WAIT: Duration = Duration::from_secs(5);
+/// The time for a request to reach an unproven version after its predecessor has left, and for an error to be reported.
+const LAST_REPORT_WAIT: Duration = Duration::from_secs(3);
 
 /// The decision inputs for one machine of a service.
 #[derive(Debug, Clone)]
@@ -80,6 +85,8 @@ pub(crate) struct Facts<'a> {
     pub blocked: &'a BTreeSet<MachineId>,
     /// How the responses of the current template compare with those of the last good one.
     pub error_rate: ErrorRate,
+    /// Whether only the last good template has reported responses during the update.
+    pub awaits_responses: bool,
     /// When a job is to run next, Unix milliseconds.
     pub due_ms: Option<u64>,
     /// The cluster's time, Unix milliseconds.
@@ -297,9 +304,25 @@ impl Facts<'_> {
             || (policy.on_failure == OnFailure::Continue && was_placed && self.machine_failure(machine).is_some())
     }
 
-    /// Gives a version with a few errors time to receive enough requests for a decision.
+    /// Gives a version with a few errors, or with no responses yet, time to receive enough requests for a decision.
     fn extra_monitoring(&self, period: Duration) -> Duration {
-        if self.error_rate == ErrorRate::Undecided && !period.is_zero() { UNDECIDED_WAIT_MAX } else { Duration::ZERO }
+        if self.error_rate == ErrorRate::Undecided && !period.is_zero() {
+            UNDECIDED_WAIT_MAX
+        } else if self.awaits_responses && period >= FIRST_RESPONSE_WAIT {
+            FIRST_RESPONSE_WAIT
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    /// Whether the update must stay open for the errors of a version that has replaced its predecessor unproven.
+    fn awaits_last_report(&self, new: &[ActiveMachine<'_>]) -> bool {
+        let period = Duration::from_millis(self.service.spec.update.monitor_ms);
+        let extra = self.extra_monitoring(period);
+        let is_recent = |machine: &ActiveMachine<'_>| {
+            machine.facts.condition == Condition::Ready && machine.facts.ready_for < period + extra + LAST_REPORT_WAIT
+        };
+        !extra.is_zero() && new.iter().any(is_recent)
     }
 
     /// Whether this new machine may replace an old one: it has settled, or it fails and the service has never had a

@@ -38,7 +38,8 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     }
     let settled = current.iter().filter(|machine| facts.is_settled(machine)).count();
     if facts.is_rolling() && old.is_empty() && current.len() == desired && settled == desired {
-        steps.extend(facts.is_rerouted().then_some(ServiceStep::FinishUpdate { failure: None }));
+        let is_finished = facts.is_rerouted() && !facts.awaits_last_report(&current);
+        steps.extend(is_finished.then_some(ServiceStep::FinishUpdate { failure: None }));
         return steps;
     }
     let settled = current.iter().filter(|machine| facts.can_replace(machine)).count();

@@ -25,6 +25,7 @@ struct World {
     deleting: BTreeSet<u32>,
     /// Applies while an update runs.
     error_rate: ErrorRate,
+    awaits_responses: bool,
     overlaps_drain: bool,
     due_ms: Option<u64>,
     now_ms: u64,
@@ -57,6 +58,7 @@ impl World {
             blocked: BTreeSet::new(),
             deleting: BTreeSet::new(),
             error_rate: ErrorRate::Normal,
+            awaits_responses: false,
             overlaps_drain: false,
             due_ms: None,
             now_ms: SECOND,
@@ -81,6 +83,7 @@ impl World {
             } else {
                 ErrorRate::Normal
             },
+            awaits_responses: self.awaits_responses && service.rollout.state == RolloutState::Running,
             due_ms,
             now_ms,
             can_overlap_drain: overlaps_drain,
@@ -363,6 +366,36 @@ fn update_with_more_errors_keeps_the_old_machines_and_rolls_back() {
     world.settle();
     assert_eq!((world.templates(), world.extremes.0), (vec![1; 2], 2));
     assert!(world.service.rollout.reason.as_ref().is_some_and(|reason| reason.contains("12 of 12 requests")));
+}
+
+#[test]
+fn single_replica_rolls_back_if_its_first_error_is_reported_after_the_monitoring_period() {
+    // The new machine is ready after 2 s, and the old one leaves 10 s later.
+    for (first_error_s, is_old_serving) in [(9, true), (14, false)] {
+        let mut world = World::new(spec(1));
+        world.settle();
+        world.start_update();
+        world.awaits_responses = true;
+        (0..first_error_s).for_each(|_| world.tick());
+        (world.awaits_responses, world.error_rate) = (false, ErrorRate::Undecided);
+        (0..10).for_each(|_| world.tick());
+        assert_eq!(world.service.rollout.state, RolloutState::Running);
+        let mut serving = world.service.members.values().filter(|member| member.drain_start_ms.is_none());
+        assert_eq!(serving.any(|member| member.template == 1), is_old_serving);
+        world.error_rate = ErrorRate::Worse { errors: 10, responses: 10, previous_percent: Some(0) };
+        world.tick();
+        assert_eq!((world.service.template, world.service.rollout.state), (1, RolloutState::RollingBack));
+    }
+}
+
+#[test]
+fn version_without_responses_delays_an_update_but_does_not_block_it() {
+    let mut world = World::new(spec(1));
+    world.settle();
+    world.start_update();
+    world.awaits_responses = true;
+    (0..16).for_each(|_| world.tick());
+    assert_eq!((world.service.template, world.service.rollout.state), (2, RolloutState::Done));
 }
 
 #[test]
