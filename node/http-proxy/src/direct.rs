@@ -205,6 +205,9 @@ impl Session<'_> {
         entry.set_machine(endpoint.machine);
         let retry = |entry: Entry, was_sent, cause| {
             entry.discard();
+            if was_sent {
+                target.load.record_response(StatusCode::BAD_GATEWAY.as_u16());
+            }
             target.load.penalize();
             Err(Exit::Handover(FirstRequest::Failed(FailedAttempt { endpoint, was_sent, cause, start })))
         };

@@ -55,7 +55,7 @@ impl Load {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Counts the final status of a request that reached the machine.
+    /// Counts the status of a request that reached the machine. A lost connection counts as 502.
     pub(crate) fn record_response(&self, status: u16) {
         let counter = if status >= 500 { &self.server_errors } else { &self.other_responses };
         counter.fetch_add(1, Ordering::Relaxed);

@@ -251,6 +251,10 @@ impl Gateway {
             match failure {
                 ExchangeFailure::Unsent(_) => {}
                 ExchangeFailure::Lost(_) if message.can_retry && lost_connections + 1 < FAILED_ATTEMPTS_MAX => {
+                    // A retry on another machine must not hide the failure. Only the first and last attempts count.
+                    if lost_connections == 0 {
+                        target.load.record_response(StatusCode::BAD_GATEWAY.as_u16());
+                    }
                     lost_connections += 1;
                 }
                 _ => {
