@@ -52,6 +52,8 @@ pub(super) struct ServiceReconciler<'a> {
     pub extends_waits: bool,
     /// Whether the file also replaces manual changes.
     pub overwrites: bool,
+    /// The replica counts of `--scale`, by service key. They replace a count that was set manually.
+    pub scale: &'a BTreeMap<String, u32>,
 }
 
 /// Networks and secret versions that services need but that do not exist yet.
@@ -254,6 +256,9 @@ impl<'a> ServiceReconciler<'a> {
             return Ok(Some(ServiceWrite::Create { name: service.name.clone(), spec }));
         };
         let mut change = self.file_patch(existing, &desired);
+        if self.scale.contains_key(&service.key) && existing.spec["replicas"] != service.replicas {
+            change.insert("replicas".to_owned(), service.replicas.into());
+        }
         if let Some(image) = restored.filter(|it| it.name != existing.image().name || change.contains_key("machine")) {
             change.entry("machine").or_insert(Value::Null)["image"] = image.name.as_str().into();
         }
@@ -344,6 +349,11 @@ impl<'a> ServiceReconciler<'a> {
         }
     }
 
+    /// Whether a replica count that was set manually stays. A change of the file or `--scale` replaces it.
+    fn keeps_replicas(&self, existing: &ExistingService, service: &Service, desired: &Value) -> bool {
+        existing.spec[CHECKSUM_FIELD] == desired[CHECKSUM_FIELD] && !self.scale.contains_key(&service.key)
+    }
+
     /// Returns a note that lists the manual changes which this deployment keeps.
     pub(crate) async fn drift_note(&self, service: &Service) -> Option<String> {
         let Some(existing) = self.existing_service(service) else { return self.lost_edits_note(&service.name) };
@@ -357,7 +367,7 @@ impl<'a> ServiceReconciler<'a> {
         };
         kept.get_mut("labels").and_then(Value::as_object_mut).map(|labels| labels.remove(CHECKSUM_LABEL));
         let mut spec = Value::from_iter([("machine", kept)]);
-        if existing.spec[CHECKSUM_FIELD] == desired.spec[CHECKSUM_FIELD] {
+        if self.keeps_replicas(existing, service, &desired.spec) {
             spec["replicas"] = service.replicas.into();
         }
         let request = ServiceWrite::Update { spec, pull: false, image_digest: None };
@@ -388,10 +398,9 @@ impl<'a> ServiceReconciler<'a> {
     pub(crate) fn limit_note(&self, services: &[Service], removed: &[ExistingService]) -> Option<String> {
         let planned = |service: &Service| {
             let (name, mut spec) = (service.name.parse().ok()?, self.desired_spec(service).ok()?.spec);
-            // A replica count that was set manually stays until the file changes.
             if let Some(existing) = self
                 .existing_service(service)
-                .filter(|it| it.spec[CHECKSUM_FIELD] == spec[CHECKSUM_FIELD] && !service.every_node)
+                .filter(|it| self.keeps_replicas(it, service, &spec) && !service.every_node)
             {
                 spec["replicas"] = existing.wanted.into();
             }

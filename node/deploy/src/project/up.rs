@@ -195,6 +195,7 @@ impl Up {
             checksum_only_changes: BTreeSet::new(),
             extends_waits: self.extends_waits,
             overwrites: self.options.overwrite,
+            scale: &self.options.scale,
         }
     }
 
