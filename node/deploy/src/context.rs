@@ -64,6 +64,8 @@ pub(crate) trait DeployContext: DeployImages + DeployVersions + DeployVolumes {
     /// Checks the tenant's limits as if `services` were deployed and the `removed` services deleted. Describes the
     /// first limit that would be exceeded.
     fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String>;
+    /// Checks that deleting the services in this order makes no protected path public.
+    fn check_deletions(&self, services: &[&str]) -> Result<()>;
     /// Checks that the caller's role allows a verb on a kind of resource.
     fn check_permission(&self, verb: &str, kind: &str) -> Result<()>;
     /// This context, in which a deployer has the role member. Only for resources that are part of an app or service.

@@ -185,6 +185,12 @@ impl DeployContext for NodeDeployContext<'_> {
         state.check_demand(&self.tenant, token.as_ref(), services, removed).err().map(|refusal| refusal.message)
     }
 
+    fn check_deletions(&self, services: &[&str]) -> Result<()> {
+        let names: Vec<Name> = services.iter().filter_map(|name| name.parse().ok()).collect();
+        let state = self.deployer.cluster.ledger().read(Clone::clone);
+        Ok(state.check_service_deletions(&self.tenant, &names)?)
+    }
+
     fn check_permission(&self, verb: &str, kind: &str) -> Result<()> {
         self.api.check_permission(&self.caller, verb, kind)
     }

@@ -80,6 +80,24 @@ impl State {
         }
     }
 
+    /// Checks that the services can be deleted in this order, so that a request is refused before its first deletion.
+    ///
+    /// # Errors
+    /// When a deletion would make a protected path public.
+    pub fn check_service_deletions(mut self, tenant: &Name, names: &[Name]) -> Result<(), Refusal> {
+        if !self.has_safe_defaults() {
+            return Ok(());
+        }
+        for name in names {
+            let Some(service) = self.service(tenant, name) else { continue };
+            let routes = protected_routes(&service.spec.machine.options.domains);
+            self.delete_service(tenant, name, None)?;
+            let workload = ProtectedWorkload { tenant: tenant.clone(), name: name.clone(), routes, login_host: None };
+            self.check_paths_stay_protected(&workload)?;
+        }
+        Ok(())
+    }
+
     /// The workload that a client's command updates or deletes, if it has a protected route.
     pub(super) fn protected_workload(&self, envelope: &Envelope, is_step: bool) -> Option<ProtectedWorkload> {
         if !self.has_safe_defaults() || envelope.actor.is_system() {

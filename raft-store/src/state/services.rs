@@ -360,7 +360,12 @@ impl State {
         .hint(reason!(ListTemplates, service.name)))
     }
 
-    fn delete_service(&mut self, tenant: &Name, name: &Name, expected: Option<u64>) -> Result<Outcome, Refusal> {
+    pub(super) fn delete_service(
+        &mut self,
+        tenant: &Name,
+        name: &Name,
+        expected: Option<u64>,
+    ) -> Result<Outcome, Refusal> {
         let service = self.require_service(tenant, name)?;
         check_revision(expected, service.revision)?;
         let machines: Vec<MachineId> = service.members.keys().copied().collect();

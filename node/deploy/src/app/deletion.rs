@@ -17,6 +17,14 @@ async fn serving_key(job: &DeployJob<'_>, name: &str, app: Option<&Service>) -> 
     Ok(companion.as_ref().or(app.filter(|app| database::is_enabled(app))).and_then(home::key_of))
 }
 
+/// Fails if the ledger would refuse one of the deletions of [`run`]. The previews have the app's routes, so the app's
+/// service cannot be checked alone.
+pub(super) async fn check(job: &DeployJob<'_>, name: &str) -> Result<()> {
+    let others = auxiliary_services(job, name).await?;
+    let services: Vec<&str> = others.iter().map(|other| other.name.as_str()).chain([name]).collect();
+    job.context.check_deletions(&services)
+}
+
 /// Describes the effect of the deletion on other apps.
 pub(super) async fn notes(job: &DeployJob<'_>, app: &Service) -> Result<Vec<String>> {
     let (name, mut notes) = (&app.name, Vec::new());

@@ -51,6 +51,7 @@ impl Down {
         Deleted { volumes: with_volumes, secrets: with_secrets }: Deleted,
     ) -> Result<(Self, DeploymentPlan)> {
         let services = services_of(job, name).await?;
+        job.context.check_deletions(&deletion_order(&services))?;
         let in_use = &storage::mounted_volumes(&services);
         let (existing, level) = (storage::list_volumes(job).await?, job.context.feature_level());
         if let Some(plan) = &mut planned {
@@ -184,10 +185,15 @@ async fn services_of(job: &DeployJob<'_>, project: &str) -> Result<Vec<ExistingS
     Ok(labelled.into_iter().filter(ExistingService::is_composed).collect())
 }
 
+fn deletion_order(services: &[ExistingService]) -> Vec<&str> {
+    let ordered = fabric::model::deletion_order(services, |service| routes_of(&service.spec["machine"]));
+    ordered.into_iter().map(|service| service.name.as_str()).collect()
+}
+
 /// Deletes services, and waits until their machines are gone, which frees their networks and volumes.
 pub(crate) async fn delete_services(job: &DeployJob<'_>, services: &[ExistingService]) -> Result<()> {
-    for service in fabric::model::deletion_order(services, |service| routes_of(&service.spec["machine"])) {
-        delete(job, Kind::Service, &service.name).await?;
+    for name in deletion_order(services) {
+        delete(job, Kind::Service, name).await?;
     }
     for machine in services.iter().flat_map(|service| &service.machines) {
         job.wait_gone(&machine.name).await?;

@@ -96,6 +96,21 @@ fn protected_path_cannot_fall_to_a_public_route_of_another_workload() {
 }
 
 #[test]
+fn deletions_are_checked_together_before_the_first_one() {
+    let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
+    world.ok(serve("web", routed(&["a.h.example"])));
+    world.ok(serve("admin", routed(&[ADMIN])));
+    world.ok(serve("preview", routed(&[ADMIN])));
+    let is_allowed = |services: &[&str]| {
+        let names = Vec::from_iter(services.iter().map(|service| name(service)));
+        world.state.clone().check_service_deletions(&name("default"), &names).is_ok()
+    };
+    assert!(is_allowed(&["admin"]));
+    assert!(!is_allowed(&["preview", "admin"]));
+    assert!(is_allowed(&["web", "missing", "preview", "admin"]));
+}
+
+#[test]
 fn protected_path_is_released_by_removing_its_rule_or_behind_a_login() {
     let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
     world.ok(serve("web", routed(&["a.h.example"])));
