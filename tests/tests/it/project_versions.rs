@@ -70,14 +70,16 @@ fn versions_pin_digests_and_keep_manual_changes() {
     up(cluster, &file, "--rollback=5").ok();
     up(cluster, &file, "--overwrite --scale web=0").expect(0, &["image hotfix -> app"]);
     assert_eq!(web("/wanted"), 0);
-    cluster.run_ok("service scale shop-web=1");
-    up(cluster, &file, "--scale web=0").expect(0, &["shop-web updated"]);
-    assert_eq!(web("/wanted"), 0);
 
     // A new service has none of the earlier images in its history.
     cluster.run_ok("service delete shop-web --yes");
     up(cluster, &file, "--scale web=0").ok();
     up(cluster, &file, "--rollback=1").expect(3, &["no longer stored"]);
+
+    // An explicit count applies even if it is the one that was last deployed.
+    cluster.run_ok("service scale shop-web=1");
+    up(cluster, &file, "--scale web=0").expect(0, &["shop-web updated"]);
+    assert_eq!(web("/wanted"), 0);
 }
 
 #[test]
