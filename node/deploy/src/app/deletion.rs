@@ -18,15 +18,17 @@ async fn serving_key(job: &DeployJob<'_>, name: &str, app: Option<&Service>) -> 
 }
 
 /// Fails if the ledger would refuse one of the deletions of [`run`]. The previews have the app's routes, so the app's
-/// service cannot be checked alone.
-pub(super) async fn check(job: &DeployJob<'_>, name: &str) -> Result<()> {
+/// service cannot be checked alone. Returns the notes of the plan.
+pub(super) async fn check(job: &DeployJob<'_>, app: &Service) -> Result<Vec<String>> {
+    let name = app.name.as_str();
     let others = auxiliary_services(job, name).await?;
     let services: Vec<&str> = others.iter().map(|other| other.name.as_str()).chain([name]).collect();
-    job.context.check_deletions(&services)
+    job.context.check_deletions(&services)?;
+    notes(job, app).await
 }
 
 /// Describes the effect of the deletion on other apps.
-pub(super) async fn notes(job: &DeployJob<'_>, app: &Service) -> Result<Vec<String>> {
+async fn notes(job: &DeployJob<'_>, app: &Service) -> Result<Vec<String>> {
     let (name, mut notes) = (&app.name, Vec::new());
     let Dependants { callers, of_volume, of_kv } = links::dependants(job, name).await?;
     if !callers.is_empty() {

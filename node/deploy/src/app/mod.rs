@@ -139,8 +139,7 @@ pub(crate) async fn prepare(
         AppChange::Delete => {
             let app = require_app(job, name).await?;
             let secrets = secrets::names_by_key(&app.spec.machine).into_values().collect();
-            deletion::check(job, name).await?;
-            notes = deletion::notes(job, &app).await?;
+            notes = deletion::check(job, &app).await?;
             changes[0].action = PlannedAction::Delete;
             let images = version_numbers(job, name).await?.into_iter().map(|number| image_name(name, number));
             changes.extend(images.map(|image| PlannedChange::new(PlannedAction::Delete, "image", image)));

@@ -94,6 +94,14 @@ fn rewrite_head(parts: &mut Parts, route: Routed<'_>, identity: Option<IdentityV
     parts.extensions.remove::<OnUpgrade>();
 }
 
+/// Counts a request's first lost connection as an error of the machine, so that a retry does not hide it.
+fn count_lost_connection(target: &Target, lost_connections: &mut usize) {
+    if *lost_connections == 0 {
+        target.load.record_response(StatusCode::BAD_GATEWAY.as_u16());
+    }
+    *lost_connections += 1;
+}
+
 impl Gateway {
     pub(super) async fn forward(
         &self,
@@ -251,11 +259,7 @@ impl Gateway {
             match failure {
                 ExchangeFailure::Unsent(_) => {}
                 ExchangeFailure::Lost(_) if message.can_retry && lost_connections + 1 < FAILED_ATTEMPTS_MAX => {
-                    // A retry on another machine must not hide the failure. Only the first and last attempts count.
-                    if lost_connections == 0 {
-                        target.load.record_response(StatusCode::BAD_GATEWAY.as_u16());
-                    }
-                    lost_connections += 1;
+                    count_lost_connection(target, &mut lost_connections);
                 }
                 _ => {
                     target.load.record_response(last.status.as_u16());

@@ -315,6 +315,11 @@ impl Facts<'_> {
         }
     }
 
+    /// Whether an update whose new machines have all settled is complete.
+    fn can_finish(&self, new: &[ActiveMachine<'_>]) -> bool {
+        self.is_rerouted() && !self.awaits_last_report(new)
+    }
+
     /// Whether the update must stay open for the errors of a version that has replaced its predecessor unproven.
     fn awaits_last_report(&self, new: &[ActiveMachine<'_>]) -> bool {
         let period = Duration::from_millis(self.service.spec.update.monitor_ms);

@@ -38,8 +38,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     }
     let settled = current.iter().filter(|machine| facts.is_settled(machine)).count();
     if facts.is_rolling() && old.is_empty() && current.len() == desired && settled == desired {
-        let is_finished = facts.is_rerouted() && !facts.awaits_last_report(&current);
-        steps.extend(is_finished.then_some(ServiceStep::FinishUpdate { failure: None }));
+        steps.extend(facts.can_finish(&current).then_some(ServiceStep::FinishUpdate { failure: None }));
         return steps;
     }
     let settled = current.iter().filter(|machine| facts.can_replace(machine)).count();
