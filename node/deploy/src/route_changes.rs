@@ -1,8 +1,12 @@
 //! The routes that a deployment changes, and warnings about them. A failed lookup omits the warning.
 
+use std::collections::BTreeSet;
+
+use fabric::model::CurrentAccess;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use smartnode_api_types::access_rules::{current_access, keep_access_rules};
+use smartnode_api_types::backend::Result;
 use smartnode_api_types::route_warnings;
 use smartnode_api_types::types::Publish;
 
@@ -13,13 +17,19 @@ pub(crate) fn routes_of(machine: &Value) -> Vec<String> {
     machine["domains"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
+/// The tenant's hosts that require a login.
+pub(crate) async fn login_hosts(job: &DeployJob<'_>) -> Result<BTreeSet<String>> {
+    Ok(job.domains().await?.into_iter().filter(|it| it.login).map(|it| it.domain).collect())
+}
+
 /// Gives a machine spec that a rollback restores the access rules of the `current` one.
-pub(crate) fn keep_current_rules(restored: &mut Value, current: &Value) {
+pub(crate) fn keep_current_rules(restored: &mut Value, current: &Value, logins: &BTreeSet<String>) {
     let mut routes = routes_of(restored);
     let mut ports = Vec::<Publish>::deserialize(&restored["publish"]).unwrap_or_default();
     let port_count = ports.len();
     let current_ports = Vec::<Publish>::deserialize(&current["publish"]).unwrap_or_default();
-    keep_access_rules(&mut routes, &mut ports, &current_access(&routes_of(current), &current_ports));
+    let access = CurrentAccess { logins: logins.clone(), ..current_access(&routes_of(current), &current_ports) };
+    keep_access_rules(&mut routes, &mut ports, &access);
     if !routes.is_empty() {
         restored["domains"] = json!(routes);
     }
@@ -64,7 +74,18 @@ mod tests {
     fn restored_spec_gets_the_current_rules_and_loses_the_port_that_bypasses_them() {
         let ssh = json!({ "host_port": 2222, "machine_port": 22 });
         let mut restored = json!({ "domains": ["h=80"], "publish": [{ "host_port": 81, "machine_port": 80 }, ssh] });
-        keep_current_rules(&mut restored, &json!({ "domains": ["h=80 allow=10.0.0.0/8"] }));
+        keep_current_rules(
+            &mut restored,
+            &json!({ "domains": ["h=80 allow=10.0.0.0/8"], "publish": [ssh] }),
+            &BTreeSet::new(),
+        );
         assert_eq!(restored, json!({ "domains": ["h=80 allow=10.0.0.0/8"], "publish": [ssh] }));
+    }
+
+    #[test]
+    fn restored_spec_keeps_the_domain_with_a_login_instead_of_its_port() {
+        let mut restored = json!({ "publish": [{ "host_port": 9004, "machine_port": 80 }] });
+        keep_current_rules(&mut restored, &json!({ "domains": ["h=80"] }), &BTreeSet::from(["h".to_owned()]));
+        assert_eq!(restored, json!({ "domains": ["h=80"], "publish": [] }));
     }
 }

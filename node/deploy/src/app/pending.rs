@@ -19,6 +19,7 @@ use super::service::{Service, find_app, image_name, require_app};
 use super::{database, previews, schedules};
 use crate::client::DeployJob;
 use crate::monitor::{Monitor, Watched, interrupted_failure};
+use crate::route_changes::login_hosts;
 
 /// Precedes all templates and has no responses, so a first version fails only if nearly all its requests do.
 const NO_TEMPLATE: u64 = 0;
@@ -190,7 +191,7 @@ impl GoodVersion {
         if keeps_addresses || job.context.feature_level() < SAFE_DEFAULTS_LEVEL {
             return patch_service(job, name, self.patch(current, &machine)).await;
         }
-        let logins = job.domains().await?.into_iter().filter(|it| it.login).map(|it| it.domain).collect();
+        let logins = login_hosts(job).await?;
         keep_protection(&mut machine, current, logins);
         match patch_service(job, name, self.patch(current, &machine)).await {
             // An earlier address may be taken by now, or lack a login. The code must return all the same.

@@ -40,6 +40,8 @@ pub(super) struct ServiceReconciler<'a> {
     pub images: &'a Images,
     /// The version that a rollback restores.
     pub restored: Option<&'a Resolved>,
+    /// For a rollback, the hosts that require a login.
+    pub logins: &'a BTreeSet<String>,
     /// The services that existed before this deployment.
     pub before: &'a [ExistingService],
     pub history: &'a History,
@@ -145,7 +147,7 @@ impl<'a> ServiceReconciler<'a> {
     fn target_machine(&self, existing: &ExistingService, desired: &DesiredService) -> Option<Value> {
         let mut machine = self.merged_machine(existing, desired)?;
         if self.restored.is_some() && self.job.context.feature_level() >= raft_store::limits::SAFE_DEFAULTS_LEVEL {
-            keep_current_rules(&mut machine, &existing.spec["machine"]);
+            keep_current_rules(&mut machine, &existing.spec["machine"], self.logins);
         }
         Some(machine)
     }

@@ -40,6 +40,7 @@ use crate::client::DeployJob;
 use crate::context::{DEPLOY_LEVEL, GoodTemplate};
 use crate::existing_service::ExistingService;
 use crate::monitor::{self, Monitor};
+use crate::route_changes::login_hosts;
 use crate::route_changes::warn_missing_auth;
 
 /// Maximum number of retries when a concurrently created network takes the chosen subnet.
@@ -98,6 +99,8 @@ struct ProjectState {
     report: StorageReport,
     /// Ports that machines of the project will release.
     freed_ports: BTreeSet<u16>,
+    /// For a rollback, the hosts that require a login.
+    login_hosts: BTreeSet<String>,
 }
 
 pub(crate) fn label_selector(project: &str) -> String {
@@ -188,6 +191,7 @@ impl Up {
             job: *job,
             images: &state.images,
             restored: self.restored.as_ref(),
+            logins: &state.login_hosts,
             before: &state.before,
             history: &state.history,
             legacy_fields: &state.legacy_fields,
@@ -283,6 +287,7 @@ impl Up {
             volumes,
             report,
             freed_ports,
+            login_hosts: if self.restored.is_some() { login_hosts(job).await? } else { BTreeSet::new() },
         })
     }
 

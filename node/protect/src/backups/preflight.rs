@@ -255,7 +255,11 @@ fn keep_current_rules(state: &State, definition: &mut Definition) {
         let Ok(name) = name.parse::<Name>() else { continue };
         let template = state.service(tenant, &name).map(|service| &service.spec.machine);
         if let Some(current) = template.or_else(|| state.machine_by_name(tenant, &name).map(|machine| &machine.spec)) {
-            keep_access_rules(&mut spec.domains, &mut spec.publish, &current.current_access());
+            let mut access = current.current_access();
+            access.logins.extend(state.route_logins(tenant, &current.options.domains));
+            access.logins.extend(state.route_logins(tenant, &spec.domains));
+            access.logins.extend(definition.logins.iter().cloned());
+            keep_access_rules(&mut spec.domains, &mut spec.publish, &access);
         }
     }
 }
