@@ -89,6 +89,10 @@ fn restored_routes(earlier_entries: &[String], current_entries: &[String]) -> Ve
     entries
 }
 
+fn is_loopback(port: &Publish) -> bool {
+    port.ip.is_some_and(|ip| ip.to_canonical().is_loopback())
+}
+
 /// The addresses and rules of a workload that is about to return to an earlier spec.
 #[derive(Debug, Clone, Default)]
 pub struct CurrentAccess {
@@ -100,16 +104,50 @@ pub struct CurrentAccess {
 }
 
 impl CurrentAccess {
-    /// The routes of an earlier spec, with the current access rules.
+    /// Whether one of `routes` needs a login, or has an access rule of its own or from an enclosing route.
+    fn restricts(&self, routes: &[Domain], route: &Domain) -> bool {
+        is_protected(route)
+            || (is_public(route) && (self.logins.contains(&route.host) || inherited_from(routes, route).is_some()))
+    }
+
+    /// Whether clients reach the workload only through access rules or logins.
+    fn is_private(&self) -> bool {
+        let mut routes = parse(&self.routes);
+        routes.retain(|route| forwarding_options(route).is_some());
+        !routes.is_empty() && routes.iter().all(|it| self.restricts(&routes, it)) && self.ports.iter().all(is_loopback)
+    }
+
+    /// The routes of an earlier spec, with the current access rules. A private workload keeps its current routes in
+    /// place of public ones.
     pub fn restore_routes(&self, earlier: &[String]) -> Vec<String> {
-        restored_routes(earlier, &self.routes)
+        let entries = restored_routes(earlier, &self.routes);
+        let restored = parse(&entries);
+        let public = restored.iter().find(|route| is_public(route) && !self.restricts(&restored, route));
+        let Some(public) = public else { return entries };
+        if !self.is_private() {
+            return entries;
+        }
+        let mut routes: Vec<Domain> = restored.iter().filter(|it| self.restricts(&restored, it)).cloned().collect();
+        for mut route in parse(&self.routes) {
+            // The earlier image may listen on another port.
+            if forwarding_options(&route).is_some() && restored.iter().all(|it| it.port != route.port) {
+                route.port = public.port;
+            }
+            if !routes.iter().any(|it| has_same_address(it, &route)) {
+                routes.push(route);
+            }
+        }
+        routes.iter().map(Domain::to_string).collect()
     }
 
     /// Whether a TCP port of an earlier spec would bypass a rule of the current or the `restored` routes. A port that
-    /// already bypasses these rules, as one can below feature level 7, stays open.
+    /// already bypasses these rules, as one can below feature level 7, stays open. A private workload opens no port.
     pub fn closes_port(&self, restored: &[String], port: &Publish) -> bool {
-        if port.ip.is_some_and(|ip| ip.to_canonical().is_loopback()) {
+        if is_loopback(port) {
             return false;
+        }
+        if self.is_private() {
+            return true;
         }
         let current = self.bypassed_routes(&self.routes, port);
         let restored = self.bypassed_routes(restored, port);
@@ -240,12 +278,27 @@ mod tests {
     fn rollback_closes_only_the_ports_that_bypass_a_kept_rule() {
         let port = |machine_port: u16| Publish { ip: None, host_port: 81, machine_port };
         let routes = entries(&["h=80 allow=10.0.0.0/8"]);
-        let mut current = CurrentAccess { routes: routes.clone(), ..CurrentAccess::default() };
+        let mut current = CurrentAccess { routes: routes.clone(), ports: vec![port(25)], ..CurrentAccess::default() };
         assert!(current.closes_port(&routes, &port(80)) && !current.closes_port(&routes, &port(22)));
         assert!(current.closes_port(&[], &port(80)));
         current.ports.push(port(80));
         assert!(!current.closes_port(&routes, &port(80)));
         assert!(current.closes_port(&entries(&["other=80 allow=10.0.0.0/8"]), &port(80)));
+    }
+
+    #[test]
+    fn rollback_of_a_private_workload_opens_no_route_or_port() {
+        let port = Publish { ip: None, host_port: 81, machine_port: 22 };
+        let earlier = entries(&["old=80"]);
+        let routes = entries(&["new=90 allow=10.0.0.0/8", "new/api=90", "members=80"]);
+        let mut current = CurrentAccess { routes, ..CurrentAccess::default() };
+        assert_eq!(current.restore_routes(&earlier), earlier);
+        current.logins.insert("members".to_owned());
+        assert_eq!(current.restore_routes(&earlier), ["new=80 allow=10.0.0.0/8", "new/api=80", "members=80"]);
+        assert_eq!(current.restore_routes(&entries(&["old allow=10.0.0.0/8"])), ["old allow=10.0.0.0/8"]);
+        assert!(current.closes_port(&[], &port));
+        current.ports.push(port);
+        assert_eq!(current.restore_routes(&earlier), earlier);
     }
 
     #[test]

@@ -166,11 +166,33 @@ fn workload_behind_a_login_gets_no_public_host_from_level_7_on() {
 fn manual_rollback_does_not_leave_a_login_for_a_public_host() {
     let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
     world.ok(serve("web", routed(&["public.h.example"])));
-    world.ok(change("web", routed(&["a.h.example"])));
+    let mut second = routed(&[PUBLIC]);
+    second.publish.push(Publish { ip: None, host_port: 2222, machine_port: 22 });
+    world.ok(change("web", second));
     world.ok(put_policy("default", "a.h.example", Policy::IngressLogin));
     let rollback = || change_service("web", ServiceChange::RollBack(None));
     assert_eq!(refusal(&mut world, rollback()).as_deref(), Some(codes::IN_USE));
-    assert_eq!(web(&world).spec.machine.options.domains, ["a.h.example"]);
+    assert_eq!(web(&world).spec.machine.options.domains, [PUBLIC]);
     world.ok(put_policy("default", "public.h.example", Policy::IngressLogin));
     assert_eq!(refusal(&mut world, rollback()), None);
+}
+
+#[test]
+fn rollback_of_a_private_service_keeps_its_routes() {
+    for (route, is_automatic) in [(PROTECTED, true), (PROTECTED, false), (PUBLIC, true), (PUBLIC, false)] {
+        let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
+        world.ok(serve("web", routed(&["public.h.example=8080"])));
+        step(&mut world, ServiceStep::Add { number: 1, template: 1, node: None, run: 0 });
+        step(&mut world, ServiceStep::FinishUpdate { failure: None });
+        world.ok(change("web", routed(&[route])));
+        if route == PUBLIC {
+            world.ok(put_policy("default", "a.h.example", Policy::IngressLogin));
+        }
+        if is_automatic {
+            step(&mut world, ServiceStep::FinishUpdate { failure: Some("unhealthy".to_owned()) });
+        } else {
+            assert_eq!(refusal(&mut world, change_service("web", ServiceChange::RollBack(None))), None);
+        }
+        assert_eq!(web(&world).spec.machine.options.domains, [route]);
+    }
 }
