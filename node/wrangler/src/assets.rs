@@ -26,7 +26,7 @@ const IGNORE_FILE: &str = ".assetsignore";
 
 struct Filter {
     root: PathBuf,
-    /// The output directory, the wrangler file and the file of secrets, which can have any name.
+    /// The output directory and the wrangler file, which can have any name.
     private_paths: Vec<PathBuf>,
     /// Skips the files that only their owner can read, as exports of an app's data are.
     skips_unreadable: bool,
@@ -41,6 +41,11 @@ impl Filter {
             || is_secret_path(&name)
             || self.private.ignores(&name, is_directory)
             || self.ignored.ignores(&name, is_directory)
+    }
+
+    /// Whether a real path is in the assets directory, and neither it nor one of its parents is excluded.
+    fn includes(&self, path: &Path) -> bool {
+        path.starts_with(&self.root) && !path.ancestors().take_while(|it| *it != self.root).any(|it| self.excludes(it))
     }
 
     /// The real path of an entry, or the reason why it is not published.
@@ -146,16 +151,21 @@ pub(crate) fn collect(
         return Err(Error::MisplacedIgnoreFile(files::relative(layout.project, &root)));
     }
     let out = layout.out.canonicalize().map_err(read_error(layout.out))?;
-    let named_files = std::iter::once(layout.wrangler_file).chain(layout.secrets_file);
     // With a umask of 077, every file is private, and the mode means nothing.
     let has_open_umask = layout.wrangler_file.metadata().is_ok_and(|metadata| !is_owner_only(&metadata));
     let filter = Filter {
-        private_paths: named_files.flat_map(Path::canonicalize).chain([out]).collect(),
+        private_paths: layout.wrangler_file.canonicalize().into_iter().chain([out]).collect(),
         skips_unreadable: layout.project.starts_with(&root) && has_open_umask,
         private: IgnoreList::parse(PRIVATE),
         ignored: IgnoreList::parse(&format!("{defaults}{}", read_rules(&root, IGNORE_FILE)?)),
         root,
     };
+    // Skipping the file would not be enough: the next deployment may not name it.
+    if let Some(path) = layout.secrets_file.and_then(|path| path.canonicalize().ok())
+        && filter.includes(&path)
+    {
+        return Err(Error::PublicSecretsFile(files::relative(layout.project, &path)));
+    }
     for path in list(&filter, notes)? {
         let asset = blobs.add(&files::read(&path, FILE_BYTES_MAX)?)?;
         assets.files.insert(format!("/{}", files::relative(&filter.root, &path)), asset);

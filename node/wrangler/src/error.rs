@@ -45,6 +45,8 @@ pub enum Error {
     UndefinedEnvironment(String),
     #[error(".assetsignore has no effect beside the wrangler file; move it to the assets directory {0}")]
     MisplacedIgnoreFile(String),
+    #[error("the secrets file {0} would be published as a static asset; move it out of the assets directory")]
+    PublicSecretsFile(String),
     #[error("the project's packages are not installed; run: npm install")]
     NotInstalled,
     #[error("esbuild or wrangler is required to bundle {0}; run: npm install --save-dev esbuild")]

@@ -167,7 +167,7 @@ impl Project {
         self.omitted_bindings.extend(names.iter().cloned());
     }
 
-    /// Keeps a file of secrets out of the assets, whatever its name.
+    /// Makes the build fail if this file of secrets is among the assets.
     pub fn set_secrets_file(&mut self, path: Option<&Path>) {
         self.secrets_file = path.map(Path::to_owned);
     }

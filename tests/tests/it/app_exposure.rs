@@ -73,17 +73,17 @@ fn workers_dev_decides_about_the_automatic_port(cluster: &Cluster) {
 fn project_root_is_published_only_on_request_and_without_secrets(cluster: &Cluster) {
     let toml = "assets.directory = '.'\nkv_namespaces = [{ binding = 'KV', id = 'site' }]";
     let project = write_project(cluster, "site", toml, PLAIN);
-    for (name, text) in [("page.txt", "page"), ("values", "KEY=hunter2"), ("secrets.env", "KEY=hunter2")] {
+    for (name, text) in [("page.txt", "page"), ("secrets.env", "KEY=hunter2")] {
         fs::write(project.join(name), text).unwrap();
     }
-    let flags = "--engine quickjs --port 8090 --secrets-file values";
+    let flags = "--engine quickjs --port 8090 --secrets-file secrets.env";
     deploy(cluster, &project, flags).expect(2, &["contains the whole project", "--yes"]);
     deploy(cluster, &project, &format!("{flags} --yes")).ok();
     wait_eq("page", || get(cluster, 8090, "/page.txt"));
     cluster.run_ok("app kv put site key hunter2");
     cluster.run_ok(&format!("app kv export site --to {}", project.join("keys.json").display()));
     deploy(cluster, &project, &format!("{flags} --yes")).expect(0, &["skipped the asset keys.json"]);
-    for path in ["/values", "/secrets.env", "/keys.json"] {
+    for path in ["/secrets.env", "/keys.json"] {
         wait_eq("plain", || get(cluster, 8090, path));
     }
 }

@@ -82,6 +82,7 @@ fn rules_out_fallback(error: &Error) -> bool {
             | Error::UnselectedEnvironment(_)
             | Error::IgnoredEnvironment(_)
             | Error::MisplacedIgnoreFile(_)
+            | Error::PublicSecretsFile(_)
     )
 }
 

@@ -34,18 +34,32 @@ fn secrets_are_not_published_from_the_project_root() {
 #[test]
 fn files_of_secrets_and_exports_are_not_published() {
     let fixture = Fixture::new(&[("wrangler.toml", "pages_build_output_dir = '.'"), ("index.html", "")]);
-    ["secrets.env", "a/secrets.json", "values", "keys.json"].iter().for_each(|name| fixture.write(name, b"secret"));
-    for (name, mode) in [("wrangler.toml", 0o644), ("index.html", 0o644), ("values", 0o644), ("keys.json", 0o600)] {
+    ["secrets.env", "a/secrets.json", "keys.json"].iter().for_each(|name| fixture.write(name, b"secret"));
+    for (name, mode) in [("wrangler.toml", 0o644), ("index.html", 0o644), ("keys.json", 0o600)] {
         std::fs::set_permissions(fixture.path(name), Permissions::from_mode(mode)).unwrap();
     }
     let mut project = Project::find(&fixture.path(""), None).unwrap().unwrap();
-    project.set_secrets_file(Some(&fixture.path("a/../values")));
+    project.set_secrets_file(Some(&fixture.path("secrets.env")));
     let build = project.build(&fixture.out()).unwrap();
     assert_eq!(published(&build), ["/index.html"]);
     assert!(build.notes.contains(&"skipped the asset keys.json: only its owner can read it".to_owned()), "{build:?}");
     assert!(build.publishes_project);
     fixture.write(".assetsignore", b"");
     assert!(!fixture.build().publishes_project);
+}
+
+#[test]
+fn secrets_file_among_the_assets_is_refused_unless_it_is_ignored() {
+    let fixture = Fixture::with_toml("assets.directory = 'public'", &[("public/a/keys.txt", ""), ("keys.txt", "")]);
+    let build = |secrets_file: &str| {
+        let mut project = Project::find(&fixture.path(""), None).unwrap().unwrap();
+        project.set_secrets_file(Some(&fixture.path(secrets_file)));
+        project.build(&fixture.out())
+    };
+    assert!(matches!(build("public/a/../a/keys.txt"), Err(crate::Error::PublicSecretsFile(_))));
+    build("keys.txt").unwrap();
+    fixture.write("public/.assetsignore", b"a/");
+    assert!(published(&build("public/a/keys.txt").unwrap()).is_empty());
 }
 
 #[test]
