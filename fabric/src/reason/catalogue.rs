@@ -357,7 +357,7 @@ catalogue! {
     RedirectLoop "route {0} redirects in a loop, or more than {1} times"
     RedirectElsewhere "redirect to a domain and path that has its own route without a redirect"
     PortBypassesRoute "published port {0} of {1} would bypass the {2} of {3}"
-    ClosePortOrNameIt "close the port (for an app: --port none) or bind it to 127.0.0.1; if the route uses another port, name it: {0}=PORT"
+    ClosePortOrNameIt "for an app, pass --port none; otherwise close the port, bind it to 127.0.0.1, or name the route's port if it differs: {0}=PORT"
     PortBypassesFirewall "published port {0} of {1} would bypass the firewall rule that denies it"
     ClosePortOrAllowIt "close the port, allow port {0} in an earlier rule, or deny only the network's subnet"
     PathBecomesPublic "{0} would become public: without the route of {1}, its requests go to {2}, which has no access rule"
