@@ -246,6 +246,7 @@ impl Up {
             existing.into_iter().partition(|it| declared.contains(&it.name));
         detect_one_shots(&mut plan.services, &before);
         let machines: Vec<Machine> = job.list(Some(&label_selector(name))).await?;
+        let login_hosts = if self.restored.is_some() { login_hosts(job).await? } else { BTreeSet::new() };
         let volumes = storage::list_volumes(job).await?;
         super::images::constrain_platforms(&mut plan.services, &job.context.architectures());
         let note = adapt_plan(&mut plan, &images, &spec.secrets, level);
@@ -287,7 +288,7 @@ impl Up {
             volumes,
             report,
             freed_ports,
-            login_hosts: if self.restored.is_some() { login_hosts(job).await? } else { BTreeSet::new() },
+            login_hosts,
         })
     }
 
