@@ -42,6 +42,15 @@ pub fn removed_rules(old_entries: &[String], new_entries: &[String]) -> Vec<Stri
     old_routes.iter().filter_map(describe).collect()
 }
 
+/// Describes each protected route of a workload that gives up its routes for a published port.
+pub fn replaced_by_port(old_entries: &[String], port: u16) -> Vec<String> {
+    let describe = |old: &Route| {
+        let rule = options(old).access_rule()?;
+        Some(format!("port {port} replaces route {}, but is not protected by its {rule}", old.host_path()))
+    };
+    parse(old_entries).iter().filter_map(describe).collect()
+}
+
 /// The protected routes whose paths a workload no longer serves after an update.
 pub fn dropped_routes(old_entries: &[String], new_entries: &[String]) -> Vec<Route> {
     let (mut routes, new_routes) = (parse(old_entries), parse(new_entries));
@@ -130,6 +139,12 @@ mod tests {
         assert_eq!(warnings(["kept", "h/b"]), ["route h/b replaces h/a, but is not protected by allow"]);
         assert!(warnings(["z", "z/a allow=::1/128"]).is_empty());
         assert!(removed_rules(&old, &old[1..]).is_empty());
+    }
+
+    #[test]
+    fn port_that_replaces_a_protected_route_is_reported() {
+        let warnings = replaced_by_port(&["h allow=::1/128", "public"].map(String::from), 9007);
+        assert_eq!(warnings, ["port 9007 replaces route h, but is not protected by its allow list"]);
     }
 
     #[test]

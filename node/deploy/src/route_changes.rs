@@ -52,6 +52,10 @@ pub(crate) async fn warn_removed_rules(job: &DeployJob<'_>, old: &[String], new:
     }
 }
 
+pub(crate) fn warn_replaced_by_port(job: &DeployJob<'_>, old: &[String], port: u16) {
+    as_notes(route_warnings::replaced_by_port(old, port)).for_each(|note| job.note(note));
+}
+
 pub(crate) async fn warn_missing_auth(job: &DeployJob<'_>, routes: Vec<String>) {
     if route_warnings::has_forward_auth(&routes)
         && let Ok(domains) = job.domains().await

@@ -30,7 +30,7 @@ use super::{
 use crate::client::{DeployJob, Kind, to_json};
 use crate::commit::check_commit;
 use crate::context::{DEPLOY_LEVEL, ImageFile, WORKERS_LEVEL};
-use crate::route_changes::{warn_missing_auth, warn_removed_rules};
+use crate::route_changes::{warn_missing_auth, warn_removed_rules, warn_replaced_by_port};
 
 const DEFAULT_INSTANCES_MAX: u32 = 10;
 /// Autoscaling target as a percentage of an instance's guaranteed 0.1 cores. 500% is half a core, and an instance can
@@ -479,10 +479,17 @@ impl Deploy {
             if let (Some(Some(new)), Some(current)) = (&mut scaling, &app.spec.scaling) {
                 new.cpu_percent = current.cpu_percent;
             }
+            let port = machine.publish.first().map(|port| port.host_port);
             let machine = Some(self.requested_fields_patch(&machine, app, job.context.feature_level()));
             let update = update_patch(app);
             patch_service(job, name, ServicePatch { machine, replicas, scaling, share: None, update }).await?;
             warn_removed_rules(job, &app.spec.machine.domains, &self.settings.domains).await;
+            if let Some(port) = port
+                && self.settings.port.is_some()
+                && self.settings.clears("domains")
+            {
+                warn_replaced_by_port(job, &app.spec.machine.domains, port);
+            }
         } else {
             let scaling = scaling.flatten().map(ScalingPatch::with_defaults);
             let spec = ServiceSpec { replicas: replicas.unwrap_or(1), scaling, ..ServiceSpec::new(machine) };
