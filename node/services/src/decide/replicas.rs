@@ -19,10 +19,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
         return steps;
     }
     if service.rollout.state == RolloutState::Paused {
-        // Existing machines stay as they are. Missing ones are created from the last template that worked.
-        let template = service.fallback_template().unwrap_or(service.template);
-        steps.extend(add_steps(facts, template, desired.saturating_sub(active.len())));
-        steps.extend(scale_down(facts, &active, active.len().saturating_sub(desired)));
+        steps.extend(paused_steps(facts, &active, desired));
         return steps;
     }
     let (current, mut old): (Vec<ActiveMachine<'_>>, Vec<ActiveMachine<'_>>) =
@@ -77,6 +74,14 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
             }));
         }
     }
+    steps
+}
+
+/// Existing machines stay as they are. Missing ones are created from the last template that worked.
+fn paused_steps(facts: &Facts<'_>, active: &[ActiveMachine<'_>], desired: usize) -> Vec<ServiceStep> {
+    let template = facts.service.fallback_template().unwrap_or(facts.service.template);
+    let mut steps: Vec<ServiceStep> = add_steps(facts, template, desired.saturating_sub(active.len())).collect();
+    steps.extend(scale_down(facts, active, active.len().saturating_sub(desired)));
     steps
 }
 
