@@ -177,6 +177,8 @@ impl World {
             ("@sink", path) => Some(format!("http://{monitor}:{}/{path}", monitor::PORT)),
             // Command lines have no quoting, so plus signs separate the options.
             ("@route", route) => Some(route.replace('+', " ")),
+            // Braces would be placeholders.
+            ("@no-check", _) => Some(r#"health={"test":["NONE"]}"#.to_owned()),
             ("@monitor", _) => Some(format!("{monitor}/32")),
             ("@git", _) => Some(self.repository.url.clone()),
             ("@pushed", tag) => Some(delivery::pushed_reference(tenant, tag)),
