@@ -75,7 +75,7 @@ fn denies_strangers<'a>(mut rules: impl Iterator<Item = &'a FirewallRule>, kind:
 /// copy of the state that a rollback needs.
 pub(super) fn may_bypass_rules(command: &Command) -> bool {
     match command {
-        Command::CreateMachine { spec, .. } => spec.ports().next().is_some(),
+        Command::CreateMachine { spec, .. } => spec.ports().next().is_some() || !spec.options.domains.is_empty(),
         Command::UpdateLabels { .. } => false,
         _ => true,
     }
