@@ -8,7 +8,8 @@ fn main() -> std::process::ExitCode {
     let helper = smartnode_runtime::supervisor::dispatch(&args).or_else(|| smartnode_vm::dispatch(&args));
     let helper =
         helper.or_else(|| dns_standby::dispatch(&args)).or_else(|| smartnode_daemon::uninstall::dispatch(&args));
-    let helper = helper.or_else(|| smartnode_blocks::server::dispatch(&args, || log_to_stderr(Default::default())));
+    let helper =
+        helper.or_else(|| smartnode_sync_volumes::server::dispatch(&args, || log_to_stderr(Default::default())));
     if let Some(code) = helper.or_else(|| proxy::dispatch(&args, log_to_stderr)) {
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(1));
     }

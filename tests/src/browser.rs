@@ -44,7 +44,7 @@ pub fn checkout() -> PathBuf {
 fn serve_from_checkout(event: &Value) -> Value {
     let name = event["params"]["request"]["url"].as_str().and_then(|url| url.rsplit('/').next()).unwrap_or_default();
     let (mut method, mut params) = ("Fetch.continueRequest", json!({ "requestId": event["params"]["requestId"] }));
-    if let Ok(bytes) = std::fs::read(checkout().join("node/console/page").join(name)) {
+    if let Ok(bytes) = std::fs::read(checkout().join("node/admin/console/page").join(name)) {
         let content_type = if name.ends_with(".css") { "text/css" } else { "text/javascript" };
         method = "Fetch.fulfillRequest";
         params["responseCode"] = json!(200);

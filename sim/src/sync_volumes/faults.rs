@@ -3,7 +3,7 @@
 use fabric::model::{CopySet, Promotion};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
-use smartnode_blocks::{REGION_BLOCKS, StoreError};
+use smartnode_sync_volumes::{REGION_BLOCKS, StoreError};
 
 use super::node::{Node, USED_BLOCKS, VOLUMES, node_id, node_index};
 use super::world::{Connection, Entry, NODES, World};

@@ -2,7 +2,7 @@
 
 use rand::RngExt;
 use rand::seq::IndexedRandom;
-use smartnode_blocks::{Blocks, Change, FlushTicket, StoreError};
+use smartnode_sync_volumes::{Blocks, Change, FlushTicket, StoreError};
 
 use super::history::History;
 use super::node::{USED_BLOCKS, VOLUMES, fill, node_id, read_value};

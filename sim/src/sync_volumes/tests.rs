@@ -2,7 +2,7 @@
 
 use fabric::model::{CopySet, Promotion};
 use rand::RngExt;
-use smartnode_blocks::{BLOCK_BYTES, Blocks, Change, Primary, Progress, Store};
+use smartnode_sync_volumes::{BLOCK_BYTES, Blocks, Change, Primary, Progress, Store};
 
 use super::node::{USED_BLOCKS, VOLUMES, fill, node_id, node_index, read_value};
 use super::world::{Coverage, NODES, World};

@@ -7,7 +7,7 @@ use fabric::model::{CopyChange, CopySet, CopyState};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use smartnode_blocks::{
+use smartnode_sync_volumes::{
     BLOCK_BYTES, Change, Frame, LinkId, Primary, Proposal, Receiver, Reply, Report, Request, Store, StoreError,
     next_proposal,
 };

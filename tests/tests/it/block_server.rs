@@ -11,8 +11,8 @@ use std::thread::{self, JoinHandle};
 
 use fabric::NodeId;
 use fabric::model::{CopyChange, CopySet};
-use smartnode_blocks::server::{self, Client, Command, CopyStore, Parent, open_store};
-use smartnode_blocks::{Progress, Report, Store, next_proposal};
+use smartnode_sync_volumes::server::{self, Client, Command, CopyStore, Parent, open_store};
+use smartnode_sync_volumes::{Progress, Report, Store, next_proposal};
 use smartnode_tests::poll::until_true;
 use smartnode_tests::smartnode;
 

@@ -18,7 +18,8 @@ const BEHAVIOURS: [&str; 4] = ["gated", "ignored", "transient", "refused"];
 /// The row that lists the top level of a data directory.
 const FILES: &str = "file";
 /// Nodes store none of the types of these packages, except for [`STORED_API_TYPES`].
-const SKIPPED_PACKAGES: [&str; 5] = ["node/api", "node/api-types", "node/cli", "node/lab", "sim"];
+const SKIPPED_PACKAGES: [&str; 5] =
+    ["node/admin/api", "node/admin/api-types", "node/admin/cli", "node/admin/lab", "sim"];
 /// Deployments store these in the ledger.
 const STORED_API_TYPES: &str =
     "AppEngine AppInstances AppLimits AppSettings AppTrafficShare ProjectFile ProjectSource UpOptions";
@@ -71,7 +72,7 @@ fn current_names() -> Names {
     let mut names: Names = codes.collect();
     for (package, files) in packages() {
         let is_skipped = SKIPPED_PACKAGES.contains(&package.as_str()) || package.starts_with("tests");
-        if is_skipped && package != "node/api-types" {
+        if is_skipped && package != "node/admin/api-types" {
             continue;
         }
         let sources = files.iter().filter(|(path, _)| !path.contains("tests"));

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use smartnode_tests::project::{self, root};
 
 /// The file that maps ledger commands to event kinds.
-const EVENTS_FILE: &str = "node/telemetry/src/events/mod.rs";
+const EVENTS_FILE: &str = "node/core/telemetry/src/events/mod.rs";
 
 type Names = BTreeSet<String>;
 /// Code by the path of its file.
@@ -83,10 +83,10 @@ fn reference_lists_every_event_kind() {
     let patterns = [
         ("fabric/src/membership/mod.rs", "(\"", "\", \""),
         ("node", "NewEvent { kind: \"", "\""),
-        ("node/api-types/src/event_names.rs", "&str = \"", "\""),
-        ("node/agent", "record_event(\"", "\""),
-        ("node/volumes", " report(\"", "\""),
-        ("node/volumes", "volume_event(\"", "\""),
+        ("node/admin/api-types/src/event_names.rs", "&str = \"", "\""),
+        ("node/machines/agent", "record_event(\"", "\""),
+        ("node/data/volumes", " report(\"", "\""),
+        ("node/data/volumes", "volume_event(\"", "\""),
         (EVENTS_FILE, "(\"", "\", format!("),
         ("raft-store/src/state/services/reconcile.rs", "(\"", "\", reason!"),
     ];
@@ -97,25 +97,25 @@ fn reference_lists_every_event_kind() {
     let verbs = names_in(&sources, ("raft-store/src/command", "=> \"", "\""));
     let renamed = ["\" =>", "\" |"].map(|after| names_in(&sources, (EVENTS_FILE, " \"", after)));
     kinds.extend(verbs.into_iter().filter(|verb| verb.contains('-') && renamed.iter().all(|all| !all.contains(verb))));
-    kinds.extend(names_in(&sources, ("node/api-types/src/event_names.rs", ", \"", "\")")));
+    kinds.extend(names_in(&sources, ("node/admin/api-types/src/event_names.rs", ", \"", "\")")));
     assert_same_names(&kinds, &documented_names("Events"));
 }
 
 #[test]
 fn reference_lists_every_metric() {
     let sources = flattened_sources();
-    let telemetry = "node/telemetry/src";
+    let telemetry = "node/core/telemetry/src";
     let patterns = [
         (telemetry, "gauge(\"", "\""),
         (telemetry, "gauge(&format!(\"", "{"),
         (telemetry, "registry.register(\"", "\""),
-        ("node/agent", "registry.register(\"", "\""),
-        ("node/ingress", "registry.register(\"", "\""),
-        ("node/http-proxy", "registry.register(\"", "\""),
-        ("node/tcp-tunnel", "registry.register(\"", "\""),
+        ("node/machines/agent", "registry.register(\"", "\""),
+        ("node/net/ingress", "registry.register(\"", "\""),
+        ("node/net/http-proxy", "registry.register(\"", "\""),
+        ("node/net/tcp-tunnel", "registry.register(\"", "\""),
     ];
     let node_metrics = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix));
-    let api_metrics = names_in(&sources, ("node/api", "registry.register(\"", "\""));
+    let api_metrics = names_in(&sources, ("node/admin/api", "registry.register(\"", "\""));
     let budgets = names_in(&sources, ("netvirt/src/budget.rs", "Self::new(\"", "\""));
     let budget_metrics = budgets.iter().flat_map(|kind| ["cpu", "throttled"].map(|it| format!("{kind}_{it}_seconds")));
     let metrics: Names = node_metrics
@@ -146,17 +146,17 @@ fn match_arms(code: &str, function: &str) -> BTreeMap<String, String> {
 #[test]
 fn reference_lists_every_error_code() {
     let sources = flattened_sources();
-    let failure = &sources["node/api-types/src/failure.rs"];
+    let failure = &sources["node/admin/api-types/src/failure.rs"];
     let classes = match_arms(failure, "fn from_code(");
     let patterns = [
         ("fabric/src/codes.rs", "&str = \"", "\""),
-        ("node/api-types/src/types", "const SNAPSHOT_IN_TRANSIT: &str = \"", "\""),
-        ("node/agent", "const VOLUME_POPULATING: &str = \"", "\""),
-        ("node/agent", "const STOPPING: &str = \"", "\""),
-        ("node/sites", "const LINK_REVOKED: &str = \"", "\""),
-        ("node/sites", "const LINK_VERSION: &str = \"", "\""),
-        ("node/sites", "const TWO_PRIMARIES: &str = \"", "\""),
-        ("node/sites", "const LINK_IN_USE: &str = \"", "\""),
+        ("node/admin/api-types/src/types", "const SNAPSHOT_IN_TRANSIT: &str = \"", "\""),
+        ("node/machines/agent", "const VOLUME_POPULATING: &str = \"", "\""),
+        ("node/machines/agent", "const STOPPING: &str = \"", "\""),
+        ("node/protection/sites", "const LINK_REVOKED: &str = \"", "\""),
+        ("node/protection/sites", "const LINK_VERSION: &str = \"", "\""),
+        ("node/protection/sites", "const TWO_PRIMARIES: &str = \"", "\""),
+        ("node/protection/sites", "const LINK_IN_USE: &str = \"", "\""),
         ("", "Refusal::new(\"", "\""),
         ("", "Failure::new(\"", "\""),
     ];
@@ -169,7 +169,7 @@ fn reference_lists_every_error_code() {
             codes.extend(names_between(code, &format!("const {constant}: &str = \""), "\""));
         }
     }
-    let catalogue = fs::read_to_string(root().join("node/api-types/src/error_codes.tsv")).unwrap();
+    let catalogue = fs::read_to_string(root().join("node/admin/api-types/src/error_codes.tsv")).unwrap();
     assert_same_names(&codes, &names_between(&catalogue, "\n", "\t"));
 }
 

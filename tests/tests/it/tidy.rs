@@ -246,7 +246,9 @@ fn declarations_use_standard_terms() {
 fn api_clients_contain_no_urls() {
     let mut errors = Vec::new();
     for (path, text) in sources() {
-        let is_client = ["node/cli/src", "node/deploy/src", "node/sites/src"].iter().any(|it| path.starts_with(it));
+        let is_client = ["node/admin/cli/src", "node/projects/deploy/src", "node/protection/sites/src"]
+            .iter()
+            .any(|it| path.starts_with(it));
         if !is_client || path.iter().any(|part| part == "tests" || part == "tests.rs") {
             continue;
         }
@@ -271,21 +273,21 @@ fn libraries_stay_inside_their_packages() {
         (
             "hyper",
             &[
-                "node/api",
-                "node/api-types",
-                "node/http-proxy",
-                "node/kv",
-                "node/agent",
-                "node/platform",
-                "node/bindings",
-                "node/workerd",
+                "node/admin/api",
+                "node/admin/api-types",
+                "node/net/http-proxy",
+                "node/apps/kv",
+                "node/machines/agent",
+                "node/apps/js-engine",
+                "node/apps/bindings",
+                "node/apps/workerd",
             ],
         ),
-        ("rquickjs", &["node/platform", "node/console"]),
-        ("goblin", &["node/storage"]),
-        ("rusty_s3", &["node/http-client"]),
-        ("granit_parser", &["node/compose"]),
-        ("seccompiler", &["node/runtime"]),
+        ("rquickjs", &["node/apps/js-engine", "node/admin/console"]),
+        ("goblin", &["node/data/storage"]),
+        ("rusty_s3", &["node/net/http-client"]),
+        ("granit_parser", &["node/projects/compose"]),
+        ("seccompiler", &["node/machines/runtime"]),
     ];
     let mut errors = Vec::new();
     for (path, text) in sources() {

@@ -159,14 +159,15 @@ fn voter_of_two_nodes_writes_keys_once_the_other_is_down() {
 #[test]
 #[ignore = "needs Node.js"]
 fn kv_of_deno_and_bun_sends_metadata_and_binary_values() {
-    let library = include_str!("../../../node/platform/web/kv.js").lines().filter(|line| !line.starts_with("import "));
+    let library =
+        include_str!("../../../node/apps/js-engine/web/kv.js").lines().filter(|line| !line.starts_with("import "));
     let driver = r#"
         globalThis.fetch = async (url, { headers, body }) => {
           console.log(headers.get("smartnode-namespace"), headers.get("cf-kv-metadata"), body.length);
           return new Response();
         };
         await new KVNamespace("KV").put("a", new Uint8Array(3), { metadata: { m: 1 } });"#;
-    let prelude = include_str!("../../../node/platform/template/kv.js");
+    let prelude = include_str!("../../../node/apps/js-engine/template/kv.js");
     let script = [prelude].into_iter().chain(library).chain([driver]).collect::<Vec<_>>().join("\n");
     let output = Command::new("node").args(["--input-type=module", "--eval", &script]).output().unwrap();
     assert_eq!(CommandOutput::from_output(&output).ok().stdout, "KV {\"m\":1} 3\n");

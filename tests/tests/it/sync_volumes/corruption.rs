@@ -21,7 +21,7 @@ fn find_marker(db: &Database, host: usize) -> Option<usize> {
 fn corrupt_marker(db: &Database, primary: usize) {
     shell(&db.cluster, 0, "db", &format!("echo {MARKER} | dd of=/data/marker bs={BLOCK_BYTES} conv=sync,fsync"));
     let dir = db.cluster.volume_dir(0, "data", primary);
-    smartnode_blocks::server::checkpoint(&dir).unwrap();
+    smartnode_sync_volumes::server::checkpoint(&dir).unwrap();
     let (block, file) =
         (find_marker(db, primary).unwrap(), File::options().write(true).open(dir.join("image")).unwrap());
     file.write_all_at(b"corrupt", (block * BLOCK_BYTES) as u64).unwrap();
