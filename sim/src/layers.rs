@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::{Digest, MachineId, MoveId, Stream};
-use smartnode_storage::stream::{IDLE_TIMEOUT, finish, flush, read_record, write_record};
-use smartnode_storage::transfer::limits::FLUSH_TIMEOUT;
-use smartnode_storage::transfer::messages::{LayerEndV1, PassDoneV1, TransferOpenV1, TransferReadyV1};
-use smartnode_storage::transfer::{
-    LayerSender, Layers, PreparedLayer, ProgressCallback, ReceiveError, SendError, SpaceCheck, StagingError,
+use smartnode_data_io::space::SpaceCheck;
+use smartnode_data_io::stream::{IDLE_TIMEOUT, finish, flush, read_record, write_record};
+use smartnode_volume_store::transfer::limits::FLUSH_TIMEOUT;
+use smartnode_volume_store::transfer::messages::{LayerEndV1, PassDoneV1, TransferOpenV1, TransferReadyV1};
+use smartnode_volume_store::transfer::{
+    LayerSender, Layers, PreparedLayer, ProgressCallback, ReceiveError, SendError, StagingError,
 };
 use tokio::time::sleep;
 

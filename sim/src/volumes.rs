@@ -15,9 +15,9 @@ use fabric::model::VolumeRecord;
 use fabric::{NodeId, VolumeId};
 use parking_lot::{Mutex, MutexGuard};
 use raft_store::state::State;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::volumes::traits::VolumeInventory;
-use smartnode_storage::volumes::{LocalVolume, RetainedContent, RetentionInfo, Stamp, VolumeActivity, VolumeError};
+use smartnode_data_io::stream::Pipe;
+use smartnode_volume_store::traits::VolumeInventory;
+use smartnode_volume_store::{LocalVolume, RetainedContent, RetentionInfo, Stamp, VolumeActivity, VolumeError};
 
 use crate::invariants::volumes::VolumeContents;
 use crate::kernel::FakeRuntime;

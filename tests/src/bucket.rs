@@ -2,7 +2,7 @@
 //! deleted ones, so pages may be short or empty, as the specification allows. It checks signatures, and can imitate
 //! strict, outdated or faulty servers.
 //!
-//! The tests of `node/data/storage` also include this file.
+//! The tests of `node/protection/repository` also include this file.
 #![expect(clippy::disallowed_methods, reason = "serves from its own threads, with or without a runtime")]
 
 use std::collections::{BTreeMap, BTreeSet};

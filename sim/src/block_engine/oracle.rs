@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use rand::rngs::StdRng;
-use smartnode_storage::volumes::{CopyDir, Files, OpenMode, Stamp};
+use smartnode_volume_store::{CopyDir, Files, OpenMode, Stamp};
 
 use super::primary::{Primary, number_of};
 use crate::disk::FileSystem;

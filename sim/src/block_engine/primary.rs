@@ -7,7 +7,7 @@ use std::ops::Range;
 use fabric::Digest;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use smartnode_storage::volumes::{CommitV1, CopyStore, Stamp};
+use smartnode_volume_store::{CommitV1, CopyStore, Stamp};
 
 pub(super) const BLOCK_BYTES: usize = 4096;
 /// Also the longest run.

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use fabric::VolumeId;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use smartnode_storage::volumes::{CopyDir, CopyStore, DecideV1, PreparedV1};
+use smartnode_volume_store::{CopyDir, CopyStore, DecideV1, PreparedV1};
 
 use super::oracle::{Coverage, Oracle, copy_dir};
 use super::primary::{Primary, Writes, number_of};

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use smartnode_storage::volumes::{BlockFile, Files, OpenMode};
+use smartnode_volume_store::{BlockFile, Files, OpenMode};
 
 use super::content::{Content, WriteLoss};
 use super::directory::{Directory, Inode};

@@ -8,10 +8,10 @@ use fabric::{Digest, Refusal};
 use raft_store::command::{Actor, Command, ImageAction, ImageCommand, ImageContent, ServiceCommand};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
+use smartnode_image_store::images::config::ImageConfig;
+use smartnode_image_store::images::image::OriginV1;
+use smartnode_image_store::images::service::{ImageDetails, PLATFORM_FIELD};
 use smartnode_runtime::traits::MachineStates;
-use smartnode_storage::images::config::ImageConfig;
-use smartnode_storage::images::image::OriginV1;
-use smartnode_storage::images::service::{ImageDetails, PLATFORM_FIELD};
 
 use crate::actor::Boot;
 use crate::invariants::architectures::{VARIANTS, check, digest};

@@ -11,10 +11,11 @@ use fabric::model::{Capacity, DISK_FORMAT_LABEL, Hypervisor};
 use fabric::{Digest, NodeId, Refusal, Stream};
 use parking_lot::Mutex;
 use smartnode_cluster::{Host, Usage};
-use smartnode_storage::images::config::ImageConfig;
-use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, SizeCheck};
-use smartnode_storage::images::{PackedImage, Pipe, UploadedFile};
-use smartnode_storage::space::DiskSpace;
+use smartnode_data_io::space::DiskSpace;
+use smartnode_data_io::stream::Pipe;
+use smartnode_image_store::images::config::ImageConfig;
+use smartnode_image_store::images::service::{ImageDetails, Images, ReadyImage, SizeCheck};
+use smartnode_image_store::images::{PackedImage, UploadedFile};
 
 use crate::actor::Boot;
 use crate::disk::HostDisk;
@@ -84,8 +85,8 @@ impl Images for FakeImages {
     async fn pull(
         &self,
         _: &fabric::model::Name,
-        request: smartnode_storage::images::service::PullRequest,
-        _: smartnode_storage::images::service::ProgressFn,
+        request: smartnode_image_store::images::service::PullRequest,
+        _: smartnode_image_store::images::service::ProgressFn,
     ) -> Result<ImageDetails, Refusal> {
         match request.platform.filter(|_| architectures::has_image(request.reference.repository())) {
             Some(platform) => architectures::pull(request.reference.repository(), &platform.architecture),

@@ -13,8 +13,8 @@ use smartnode_api_types::types::{
     DownProject, ProjectChange, ProjectSource, PruneImages, PullImage, PutProject, UpOptions,
 };
 use smartnode_daemon::Node;
-use smartnode_storage::images::image::{OriginV1, SourceLayerV1};
-use smartnode_storage::images::service::ImageDetails;
+use smartnode_image_store::images::image::{OriginV1, SourceLayerV1};
+use smartnode_image_store::images::service::ImageDetails;
 use tokio::time::sleep;
 
 use crate::actor::Boot;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use fabric::NodeId;
-use smartnode_storage::volumes::{Files, OpenMode};
 use smartnode_sync_volumes::{
     BLOCK_BYTES, BlockBuffer, BlockFile, Primary, REGION_BLOCKS, Store, StoreError, StoreOptions,
 };
+use smartnode_volume_store::{Files, OpenMode};
 
 use super::history::Content;
 use super::machine::Machine;

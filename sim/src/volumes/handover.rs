@@ -1,9 +1,8 @@
 //! Transfers of retained volumes and standbys. The stream carries only an index into the shared store.
 
-use smartnode_storage::images::Pipe;
-use smartnode_storage::stream::{IDLE_TIMEOUT, flush, read_record, write_record};
-use smartnode_storage::transfer::SpaceCheck;
-use smartnode_storage::volumes::{ContentId, CopyHelloV1, Stamp, VolumeError};
+use smartnode_data_io::space::SpaceCheck;
+use smartnode_data_io::stream::{IDLE_TIMEOUT, Pipe, flush, read_record, write_record};
+use smartnode_volume_store::{ContentId, CopyHelloV1, Stamp, VolumeError};
 
 use super::{FakeVolumes, RetainedEntry, SYNC_BYTES};
 

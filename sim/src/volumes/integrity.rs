@@ -4,19 +4,19 @@ use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use fabric::VolumeId;
-use smartnode_storage::volumes::traits::VolumeIntegrity;
-use smartnode_storage::volumes::{self, ScrubResult, VerifyFirst, VolumeError};
+use smartnode_volume_store::traits::VolumeIntegrity;
+use smartnode_volume_store::{ScrubResult, VerifyFirst, VolumeError};
 
 use super::{Damage, FakeVolumes};
 
 impl FakeVolumes {
-    pub(super) fn known_damage(&self, volume: VolumeId) -> Option<volumes::Damage> {
+    pub(super) fn known_damage(&self, volume: VolumeId) -> Option<smartnode_volume_store::Damage> {
         let (reason, is_mountable) = match self.store.lock().disks.get(&self.me)?.get(&volume)?.damage? {
             Damage::Truncated => ("the image is truncated", false),
             Damage::Detected => ("checksum mismatch", true),
             Damage::Corrupted => return None,
         };
-        Some(volumes::Damage { reason: reason.to_owned(), is_mountable })
+        Some(smartnode_volume_store::Damage { reason: reason.to_owned(), is_mountable })
     }
 
     pub(super) fn check_intact(&self, volume: VolumeId) -> Result<(), VolumeError> {
@@ -66,7 +66,7 @@ impl VolumeIntegrity for FakeVolumes {
         self.verify_batch(volume).await
     }
 
-    async fn damage(&self, volume: VolumeId) -> Option<volumes::Damage> {
+    async fn damage(&self, volume: VolumeId) -> Option<smartnode_volume_store::Damage> {
         self.known_damage(volume)
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::VolumeId;
 use fabric::model::EpochOrigin;
-use smartnode_storage::volumes::traits::VolumeLifecycle;
-use smartnode_storage::volumes::{AttachedVolume, VolumeError, VolumeIdentity};
+use smartnode_volume_store::traits::VolumeLifecycle;
+use smartnode_volume_store::{AttachedVolume, VolumeError, VolumeIdentity};
 
 use super::{COUNTER_BITS, FakeVolumes, SYNC_DURATION, StoredVolume};
 

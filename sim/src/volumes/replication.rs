@@ -2,11 +2,10 @@
 
 use async_trait::async_trait;
 use fabric::{NodeId, VolumeId};
-use smartnode_storage::images::Pipe;
-use smartnode_storage::stream::{IDLE_TIMEOUT, finish, read_record};
-use smartnode_storage::transfer::SpaceCheck;
-use smartnode_storage::volumes::traits::VolumeReplication;
-use smartnode_storage::volumes::{CopyHelloV1, SetSync, SyncResult, VolumeError};
+use smartnode_data_io::space::SpaceCheck;
+use smartnode_data_io::stream::{IDLE_TIMEOUT, Pipe, finish, read_record};
+use smartnode_volume_store::traits::VolumeReplication;
+use smartnode_volume_store::{CopyHelloV1, SetSync, SyncResult, VolumeError};
 
 use super::FakeVolumes;
 

@@ -2,10 +2,10 @@
 
 use async_trait::async_trait;
 use fabric::VolumeId;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::transfer::SpaceCheck;
-use smartnode_storage::volumes::traits::VolumeRetention;
-use smartnode_storage::volumes::{ContentId, RetentionInfo, VolumeError};
+use smartnode_data_io::space::SpaceCheck;
+use smartnode_data_io::stream::Pipe;
+use smartnode_volume_store::traits::VolumeRetention;
+use smartnode_volume_store::{ContentId, RetentionInfo, VolumeError};
 
 use super::{FakeVolumes, RetainedEntry, StoredVolume};
 

@@ -3,10 +3,9 @@
 //! `size_bytes` field.
 
 use fabric::{Refusal, VolumeId};
-use smartnode_storage::images::Pipe;
-use smartnode_storage::stream::{decode, finish, flush, read_frame, read_record, write_record};
-use smartnode_storage::transfer::SpaceCheck;
-use smartnode_storage::volumes::{
+use smartnode_data_io::space::SpaceCheck;
+use smartnode_data_io::stream::{Pipe, decode, finish, flush, read_frame, read_record, write_record};
+use smartnode_volume_store::{
     CommitAckV1, CommitV1, CopyHelloV1, DecideV1, PendingCommit, PrepareV1, SetSync, Stamp, SyncResult, VolumeError,
     commit_set, member_failed_error,
 };

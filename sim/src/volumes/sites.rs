@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use fabric::{NodeId, VolumeId};
-use smartnode_storage::volumes::{AttachedVolume, RetentionInfo, VolumeError};
+use smartnode_volume_store::{AttachedVolume, RetentionInfo, VolumeError};
 
 use super::{COUNTER_BITS, FakeVolumes, RetainedEntry, StoredVolume, VolumeStore};
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fabric::{Digest, VolumeId};
-use smartnode_storage::volumes::{RetentionInfo, Stamp, VolumeError, WorkDone};
+use smartnode_volume_store::{RetentionInfo, Stamp, VolumeError, WorkDone};
 
 use super::{Damage, FakeVolumes, RetainedEntry, StoredVolume, VolumeStore};
 

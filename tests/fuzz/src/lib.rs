@@ -11,8 +11,8 @@ use netvirt::forward::{self, FrameOrigin};
 use netvirt::superframe::{self, Assembler, ChunkHeader};
 use smartnode_compose::Variables;
 use smartnode_compose::bundle::{BundledFile, FileBundle};
-use smartnode_storage::images::config::ImageConfig;
-use smartnode_storage::{Document, TarReader, disk_format};
+use smartnode_image_store::images::config::ImageConfig;
+use smartnode_image_store::{Document, TarReader, disk_format};
 
 /// A fuzz target. Returns whether the parser accepted the input.
 pub type Target = fn(&[u8]) -> bool;

@@ -284,7 +284,7 @@ fn libraries_stay_inside_their_packages() {
             ],
         ),
         ("rquickjs", &["node/apps/js-engine", "node/admin/console"]),
-        ("goblin", &["node/data/storage"]),
+        ("goblin", &["node/data/image-store"]),
         ("rusty_s3", &["node/net/http-client"]),
         ("granit_parser", &["node/projects/compose"]),
         ("seccompiler", &["node/machines/runtime"]),

@@ -21,9 +21,9 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     AddImageVariant, BUILDER_IMAGE, CheckImage, CreateImage, GIT_IMAGE, Image, PrefetchImage, RegistryLogin,
 };
+use smartnode_image_store::registry::Reference;
 use smartnode_settings::error::{Exit, Result};
 use smartnode_settings::units;
-use smartnode_storage::registry::Reference;
 
 pub(crate) use self::archive::import;
 pub(crate) use self::login::login_for_image;

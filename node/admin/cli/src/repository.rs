@@ -33,12 +33,10 @@ use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{
     BackUpVolume, BackupLineage, BackupTarget, Standby, TimeArg, UpdateBackupSchedule, Volume,
 };
+use smartnode_repository::{Backup, BackupEnv, BackupKey, RepoError, Repository, StoreConfig, aws_credentials};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
-use smartnode_storage::repository::{
-    Backup, BackupEnv, BackupKey, RepoError, Repository, StoreConfig, aws_credentials,
-};
 use tokio_util::io::ReaderStream;
 
 pub(crate) use self::first_backup::{EXTRA_BACKUP_NOTE, FirstBackupWait};
@@ -638,7 +636,7 @@ async fn restore_volume(
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use smartnode_storage::repository::ObjectStore;
+    use smartnode_repository::ObjectStore;
 
     use super::*;
 

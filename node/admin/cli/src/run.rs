@@ -6,8 +6,8 @@ use clap::Args;
 use fabric::{Digest, KernelEntropy, random_bytes};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{AccessRole, one_off_name};
+use smartnode_image_store::registry::Reference;
 use smartnode_settings::error::{CliError, Exit};
-use smartnode_storage::registry::Reference;
 
 use self::one_off::OneOffArgs;
 use super::compose;

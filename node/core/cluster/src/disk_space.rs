@@ -22,7 +22,7 @@ use std::sync::Arc;
 use fabric::model::{Capacity, NodeState};
 use fabric::{MachineId, NodeCapacity, Refusal};
 use parking_lot::Mutex;
-use smartnode_storage::space::{DiskSpace, watermarks};
+use smartnode_data_io::space::{DiskSpace, watermarks};
 
 /// The disk space state, published to the rest of the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use fabric::limits::HOST_ADDRESSES_MAX;
 use fabric::model::{Capacity, Hypervisor, KvmMode, Pressure, Subnet};
+use smartnode_data_io::space::{DiskSpace, space};
 use smartnode_runtime::block_servers;
-use smartnode_storage::space::{DiskSpace, space};
 
 /// The host reserves 1/N of its memory and disk for itself.
 const RESERVE_DIVISOR: u64 = 10;

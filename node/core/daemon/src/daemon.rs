@@ -26,6 +26,7 @@ use smartnode_cluster::{
     BootstrapError, Host, IMAGE_STREAM, NodeConfig, StartError, ThisHost, cloned_error, init_cluster, initial_address,
     join_cluster, lock_data_dir, member_options, refresh_peers,
 };
+use smartnode_image_store::images::service::ImageStore;
 use smartnode_migration::{Migrator, SHUTDOWN_GRACE, UndrainTask};
 use smartnode_network::{HostSwitches, Overlay};
 use smartnode_port_proxy::dns::DnsStandby;
@@ -38,10 +39,9 @@ use smartnode_settings::VERSION;
 use smartnode_settings::cluster_file::{ClusterFile, DataDirError};
 use smartnode_settings::config::{CA_FILE, NodeOptions, StartMode};
 use smartnode_settings::error::{CliError, Exit};
-use smartnode_storage::images::service::ImageStore;
-use smartnode_storage::transfer::HostLayers;
-use smartnode_storage::volumes::HostVolumes;
 use smartnode_tenancy::{ADMIN_TOKEN_FILE, ensure_admin_token};
+use smartnode_volume_store::HostVolumes;
+use smartnode_volume_store::transfer::HostLayers;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::power::Shutdown;
@@ -496,7 +496,7 @@ fn build_host_services(
             Ok(store) => Arc::new(store),
             Err(error) => {
                 tracing::error!(%error, "failed to open the image store");
-                Arc::new(smartnode_storage::images::service::NoImages::new(error.to_string()))
+                Arc::new(smartnode_image_store::images::service::NoImages::new(error.to_string()))
             }
         }),
     })
@@ -583,7 +583,7 @@ const VOLUMES_NAMED_MAX: usize = 8;
 
 /// The error for a node that is no longer a member.
 fn removed_error(cause: &str, data_dir: &Path) -> CliError {
-    let (data, volumes) = (data_dir.display(), smartnode_storage::volumes::names_in_data_dir(data_dir));
+    let (data, volumes) = (data_dir.display(), smartnode_volume_store::names_in_data_dir(data_dir));
     let error = CliError::new(Exit::Denied, cause);
     if volumes.is_empty() {
         return error.hint(format!(

@@ -5,8 +5,8 @@
 use fabric::{BOOT_FILE, CERTIFICATE_FILE, KEY_FILE, MachineId, MoveId, TRUST_FILE, VolumeId};
 use raft_store::ledger;
 use smartnode_cluster::{DataStores, RESERVE_FILE};
+use smartnode_image_store::images;
 use smartnode_settings::config::{CA_FILE, LOG_FILE, LOG_FILE_OLD, SOCKET_FILE};
-use smartnode_storage::{images, logs};
 
 /// What `leave` does with an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,9 +77,9 @@ pub(crate) const DIRECTORIES: &[Directory] = &[
         is_own: |name| images::store::DIRECTORIES.contains(&name),
     },
     Directory {
-        name: logs::DIRECTORY,
+        name: smartnode_log_store::DIRECTORY,
         on_leave: HandedOver("logs"),
-        is_own: |name| logs::parse_tenant_dir(name).is_some() || name.ends_with(".json"),
+        is_own: |name| smartnode_log_store::parse_tenant_dir(name).is_some() || name.ends_with(".json"),
     },
     Directory { name: "machines", on_leave: Drained, is_own: |name| leading_id(name).parse::<MachineId>().is_ok() },
     Directory {

@@ -6,7 +6,10 @@ use proptest::prelude::*;
 use smartnode_agent::messages::*;
 use smartnode_cluster::decode_message;
 use smartnode_cluster::messages::*;
+use smartnode_data_io::stream::ChunkRequestV1;
 use smartnode_deploy::messages::*;
+use smartnode_image_store::images::image::ImageV2;
+use smartnode_image_store::images::manifest::{ImageManifestV1, ImageRequestV1};
 use smartnode_ingress::messages::*;
 use smartnode_kv::request::KvResponseV1;
 use smartnode_kv::{FetchV1, ValuePartV1};
@@ -15,10 +18,8 @@ use smartnode_migration::messages::*;
 use smartnode_network::messages::*;
 use smartnode_secrets::messages::*;
 use smartnode_settings::cluster_file::ClusterFileV1;
-use smartnode_storage::images::image::ImageV2;
-use smartnode_storage::images::manifest::{ChunkRequestV1, ImageManifestV1, ImageRequestV1};
-use smartnode_storage::volumes::{CommitV1, CopyHelloV1, DescribeRequestV1, DescribeResponseV1, SyncOptionsV1};
 use smartnode_telemetry::messages::*;
+use smartnode_volume_store::{CommitV1, CopyHelloV1, DescribeRequestV1, DescribeResponseV1, SyncOptionsV1};
 use smartnode_volumes::messages::*;
 
 /// A frame of type `T` with a valid checksum around any body, as a hostile peer could send it.
@@ -86,7 +87,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(FolderRequestV1, FolderResponseV1, ConfirmSyncV1, TimesRequestV1, TimesResponseV1, BlockStreamRequestV1);
     feed!(StoreMessageV1, UsageMessageV1, UnsentUsageV1, UsageCheckpointV1, RetainLogsRequestV1);
     feed!(smartnode_ingress::access_log::AccessLogPartV1);
-    feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::LogMatchesV1);
+    feed!(smartnode_log_store::LogQueryV1, smartnode_log_store::LogMatchesV1);
     feed!(AuthCheckRequestV1, AuthCheckResponseV1, PeerEventsRequestV1, PeerEventsResponseV1);
     feed!(PortConflictRequestV1, PortConflictResponseV1, DhcpLeaseRequestV1, DhcpLeaseResponseV1);
     feed!(VolumesRequestV2, VolumesResponseV2, HoldersRequestV2, DegradedRequestV1, TrimRequestV1, TrimProgressV1);

@@ -9,7 +9,6 @@ use std::path::Path;
 use fabric::remove_tree;
 use raft_store::ledger;
 use smartnode_settings::config::LOCK_FILE;
-use smartnode_storage::logs;
 
 use crate::data_directory::{DIRECTORIES, Directory, is_ledger_file, is_node_file};
 
@@ -40,7 +39,7 @@ fn overwrite_with_zeros(path: &Path) -> io::Result<()> {
 
 /// Removes the audit files, retained logs and uploads, which a worker must not have.
 pub(crate) fn erase_voter_directories(data_dir: &Path) -> io::Result<()> {
-    let voter_only = [smartnode_telemetry::AUDIT_DIRECTORY, logs::DIRECTORY, "uploads"];
+    let voter_only = [smartnode_telemetry::AUDIT_DIRECTORY, smartnode_log_store::DIRECTORY, "uploads"];
     for Directory { name, is_own, .. } in DIRECTORIES.iter().filter(|directory| voter_only.contains(&directory.name)) {
         let path = data_dir.join(name);
         // The JSON files record how far this node has shipped its own machines' logs.

@@ -10,8 +10,8 @@ use fabric::Supplement;
 use fabric::model::{Capacity, HostFacts, MachineState, NodeState};
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, GOSSIPED_IMAGES_MAX, sleep_or_shutdown, unready_machines};
+use smartnode_data_io::space::usable_bytes;
 use smartnode_runtime::ObservedMachine;
-use smartnode_storage::space::usable_bytes;
 use smartnode_telemetry::{ALERTS_LEVEL, DowntimeTracker, Telemetry};
 
 use self::usage::{POLLS_PER_SAMPLE, Sample};

@@ -13,8 +13,8 @@ use raft_store::state::State;
 use raft_store::state::encryption::{SECRETS_CONTEXT, secret_label};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, Requests, Starting, decode_message, require_started, require_voter};
+use smartnode_repository::seal;
 use smartnode_runtime::SecretFiles;
-use smartnode_storage::repository::seal;
 
 use crate::keys::{derive_keys, missing_key_error};
 use crate::service_tokens;

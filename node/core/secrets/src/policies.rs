@@ -3,7 +3,7 @@
 use fabric::{Entropy, Refusal};
 use raft_store::state::State;
 use raft_store::state::encryption::POLICIES_CONTEXT;
-use smartnode_storage::repository::seal;
+use smartnode_repository::seal;
 
 use crate::keys::{derive_keys, missing_key_error};
 

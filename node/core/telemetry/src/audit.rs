@@ -16,7 +16,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_backup_format::audit::to_line;
 use smartnode_cluster::{Cluster, poll_delay, wait_for_ledger};
-use smartnode_storage::stream::blocking;
+use smartnode_data_io::stream::blocking;
 
 use crate::audit_archive::AuditArchive;
 use crate::handle::Telemetry;

@@ -16,7 +16,7 @@ use smartnode_backup_format::audit::{VerifiedChain, index_of};
 use smartnode_cluster::{
     Cluster, LastCopy, Starting, StoreEntry, decode_message, require_started, require_voter, sleep_or_shutdown,
 };
-use smartnode_storage::stream::blocking;
+use smartnode_data_io::stream::blocking;
 use tokio::time::{Instant, timeout};
 
 use self::AuditMessageV1 as Message;

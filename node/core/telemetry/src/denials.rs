@@ -18,7 +18,7 @@ use smartnode_api_types::types::{DeniedRequest, List};
 use smartnode_cluster::{
     Starting, StoreEntry, decode_message, find_node, liveness, require_started, require_voter, sleep_or_shutdown,
 };
-use smartnode_storage::stream::blocking;
+use smartnode_data_io::stream::blocking;
 
 use crate::handle::Telemetry;
 use crate::state::denials::DenialLog;

@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use smartnode_api::handler::Route;
 use smartnode_cluster::Starting;
 use smartnode_ingress::access_log::AccessLogFiles;
-use smartnode_storage::logs::LogStore;
+use smartnode_log_store::LogStore;
 use tokio::sync::{mpsc, watch};
 
 pub use self::alerts::cluster::resource_pressure;

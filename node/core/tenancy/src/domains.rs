@@ -11,7 +11,7 @@ use smartnode_api_types::backend::{Result, Rights, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{DomainProof, OwnedDomain};
 use smartnode_cluster::sleep_or_shutdown;
-use smartnode_storage::registry::fetch_page;
+use smartnode_image_store::registry::fetch_page;
 use tokio::time::timeout;
 
 use crate::handle::Tenancy;

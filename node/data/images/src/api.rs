@@ -26,7 +26,7 @@ use smartnode_api_types::types::{
     SourceLayer, StoredRegistryLogin,
 };
 use smartnode_cluster::{IdempotentRequest, Progress, find_node};
-use smartnode_storage::images::service::{
+use smartnode_image_store::images::service::{
     Credentials, ImageDetails, ImportOptions, Platform, Progress as PullProgress, ProgressFn, PullRequest, Reference,
     RegistryPolicy,
 };
@@ -60,7 +60,7 @@ pub fn parse_reference(text: &str) -> Result<Reference> {
     if text.len() > smartnode_api_types::limits::REFERENCE_BYTES_MAX {
         return Err(Failure::invalid("reference", text, "at most 512 bytes"));
     }
-    text.parse().map_err(|error: smartnode_storage::registry::ReferenceError| {
+    text.parse().map_err(|error: smartnode_image_store::registry::ReferenceError| {
         Refusal::new("invalid", error.to_string())
             .field("reference", text)
             .hint("use an image reference such as nginx:1.27")

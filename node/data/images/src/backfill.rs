@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use raft_store::command::{Actor, Command};
 use raft_store::state::{ImageUser, State, Topic};
 use smartnode_cluster::sleep_or_shutdown;
-use smartnode_storage::images::service::{Credentials, PullRequest, Reference, RegistryPolicy};
+use smartnode_image_store::images::service::{Credentials, PullRequest, Reference, RegistryPolicy};
 use tokio::time::Instant;
 
 use crate::mirrors::PullReport;

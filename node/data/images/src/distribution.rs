@@ -20,8 +20,8 @@ use smartnode_cluster::{
     GOSSIPED_IMAGES_MAX, IMAGE_REFS_MAX, ImageRefsRequestV1, ImageRefsResponseV1, Starting, decode_message,
     require_started, require_voter,
 };
-use smartnode_storage::images::service::Images;
-use smartnode_storage::stream::{read_frame, write_record};
+use smartnode_data_io::stream::{read_frame, write_record};
+use smartnode_image_store::images::service::Images;
 use tokio_util::io::ReaderStream;
 
 use crate::references::used_images;

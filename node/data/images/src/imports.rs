@@ -5,7 +5,7 @@ use std::sync::Arc;
 use fabric::Digest;
 use fabric::model::{ImageRecord, Name};
 use smartnode_api_types::backend::{Archive, Result, Write};
-use smartnode_storage::images::service::{ImageDetails, ImportOptions, LayerCache, Platform, Reference};
+use smartnode_image_store::images::service::{ImageDetails, ImportOptions, LayerCache, Platform, Reference};
 
 use crate::api::parse_platform;
 use crate::reserved::check_may_write;
@@ -88,8 +88,8 @@ impl ImageService {
 
 #[cfg(test)]
 mod tests {
-    use smartnode_storage::images::config::ImageConfig;
-    use smartnode_storage::images::image::OriginV1;
+    use smartnode_image_store::images::config::ImageConfig;
+    use smartnode_image_store::images::image::OriginV1;
 
     use super::*;
 

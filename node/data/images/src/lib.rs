@@ -1,6 +1,6 @@
 //! Manages images across the cluster: pulls and imports them, replicates them, and serves them to peers.
 //!
-//! The ledger maps image names to digests. The content is in each node's image store, which `smartnode-storage`
+//! The ledger maps image names to digests. The content is in each node's image store, which `smartnode-image-store`
 //! implements. Start reading at [`ImageService::ensure_image`]; `replication` decides which nodes keep a copy.
 //! `registry` serves images to OCI clients, and receives their pushes.
 

@@ -11,8 +11,8 @@ use smartnode_api_types::backend::Write;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{SetRegistryLogin, StoredRegistryLogin};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
+use smartnode_image_store::images::service::{Credentials, Reference};
 use smartnode_secrets::{decrypt_policy, encrypt_policy, require_ca_key};
-use smartnode_storage::images::service::{Credentials, Reference};
 
 use crate::service::ImageService;
 

@@ -13,7 +13,7 @@ use smartnode_api_types::backend::{Query, Read, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{self, List, SetRegistryMirror};
-use smartnode_storage::images::service::{
+use smartnode_image_store::images::service::{
     Credentials, ImageDetails, PLATFORM_FIELD, ProgressFn, PullRequest, Reference, RegistryPolicy,
 };
 

@@ -12,7 +12,7 @@ use smartnode_api::LocalServer;
 use smartnode_api::handler::StatusCode;
 use smartnode_api::registry::RegistryError;
 use smartnode_api_types::backend::Duplex;
-use smartnode_storage::images::service::{Blob, BlobWriter};
+use smartnode_image_store::images::service::{Blob, BlobWriter};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

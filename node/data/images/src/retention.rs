@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fabric::model::{ImageRecord, folder_of_image};
 use raft_store::state::registry::{MANIFEST_SCHEME, manifest_repository};
-use smartnode_storage::images::service::Reference;
+use smartnode_image_store::images::service::Reference;
 
 /// Unused images that are retained per repository.
 const RETAINED_PER_REPOSITORY: usize = 5;

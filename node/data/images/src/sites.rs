@@ -5,7 +5,7 @@ use fabric::model::{ImageRecord, ImageVariant, Name};
 
 use raft_store::command::{Command, ImageAction, ImageCommand, ImageContent, VariantAction};
 use smartnode_api_types::backend::{Result, Write};
-use smartnode_storage::images::Pipe;
+use smartnode_data_io::stream::Pipe;
 
 use crate::reserved::check_may_write;
 use crate::service::ImageService;

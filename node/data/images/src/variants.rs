@@ -5,8 +5,8 @@ use fabric::{Digest, Refusal, codes};
 use raft_store::command::{Actor, Command, IMAGE_VARIANTS_LEVEL, VariantAction};
 use raft_store::state::State;
 use smartnode_api_types::types::ImageArchitectures;
-use smartnode_storage::images::manifest::ImageKindV1;
-use smartnode_storage::images::service::{ImageDetails, PLATFORM_FIELD, Platform, PullRequest};
+use smartnode_image_store::images::manifest::ImageKindV1;
+use smartnode_image_store::images::service::{ImageDetails, PLATFORM_FIELD, Platform, PullRequest};
 
 use crate::mirrors::PullReport;
 use crate::pruning::is_limit;

@@ -16,7 +16,7 @@ use smartnode_api_types::types::ByteProgress;
 use smartnode_cluster::{
     ByteProgressV1, PROGRESS_LEVEL, Starting, decode_message, liveness, require_started, require_voter,
 };
-use smartnode_storage::volumes::{Throttle, WorkDone, pseudo_node_id, remote_node_id};
+use smartnode_volume_store::{Throttle, WorkDone, pseudo_node_id, remote_node_id};
 
 use crate::manager::VolumeManager;
 use crate::status::{QUERY_TIMEOUT, VOLUMES_MAX};
@@ -203,7 +203,7 @@ pub(crate) async fn query_all(manager: &VolumeManager, volumes: &[VolumeRecord])
 
 #[cfg(test)]
 mod tests {
-    use smartnode_storage::volumes::backup_node_id;
+    use smartnode_volume_store::backup_node_id;
 
     use super::*;
 

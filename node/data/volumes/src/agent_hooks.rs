@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use fabric::model::{MachineRecord, MachineSpec};
 use fabric::{MachineId, NewEvent, Refusal};
 use smartnode_agent::VolumeHooks;
-use smartnode_storage::volumes::AttachedVolume;
+use smartnode_volume_store::AttachedVolume;
 
 use crate::activity::verification;
 use crate::manager::VolumeManager;

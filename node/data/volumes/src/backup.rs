@@ -28,7 +28,7 @@ use raft_store::state::{State, Topic};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup_format::targets::{StoredBackup, merge_warnings};
 use smartnode_cluster::{Cluster, Progress, Starting};
-use smartnode_storage::repository::{
+use smartnode_repository::{
     Backup, BackupEnv, BackupGroup, BackupKey, BackupWriter, LockEpoch, LockHolder, ObjectStore, RepoError, Repository,
     S3Credentials, StoreConfig, VolumeCheckpoint, WriteKey,
 };

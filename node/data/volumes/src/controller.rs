@@ -9,9 +9,9 @@ use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord};
 use fabric::{NewEvent, NodeId, Refusal, VolumeId};
 use raft_store::state::{State, Topic};
 use smartnode_agent::QUARANTINE;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::volumes::{LocalVolume, VolumeError, percent_used, pseudo_node_id, supports_reflinks};
+use smartnode_data_io::space::usable_bytes;
+use smartnode_data_io::stream::Pipe;
+use smartnode_volume_store::{LocalVolume, VolumeError, percent_used, pseudo_node_id, supports_reflinks};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -430,7 +430,7 @@ mod tests {
     use fabric::MoveId;
     use fabric::model::{MoveV1, Placement};
     use smartnode_cluster::fixtures;
-    use smartnode_storage::volumes::Stamp;
+    use smartnode_volume_store::Stamp;
 
     use super::*;
     use crate::retained::has_unsynced_writes;

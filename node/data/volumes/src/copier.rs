@@ -14,7 +14,7 @@ use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{LEDGER_RETRY_DELAY, wait_for_topics};
-use smartnode_storage::volumes::{SetSync, SyncResult, VolumeError};
+use smartnode_volume_store::{SetSync, SyncResult, VolumeError};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

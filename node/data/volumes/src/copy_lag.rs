@@ -6,7 +6,7 @@ use fabric::model::VolumeRecord;
 use fabric::{NodeId, Refusal, human};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_storage::volumes::SyncResult;
+use smartnode_volume_store::SyncResult;
 
 /// Number of updates in a row that a copy may miss.
 const MISSED_SYNCS_MAX: u64 = 5;
@@ -411,9 +411,9 @@ mod tests {
 
     #[test]
     fn interrupted_sync_is_described_without_transport_details() {
-        let broken = smartnode_storage::stream::StreamError::Io(std::io::Error::other("sending stopped by peer"));
+        let broken = smartnode_data_io::stream::StreamError::Io(std::io::Error::other("sending stopped by peer"));
         let mut copies = CopyTracker::default();
-        copies.record_error(NEAR, &smartnode_storage::volumes::VolumeError::Stream(broken).into(), 0);
+        copies.record_error(NEAR, &smartnode_volume_store::VolumeError::Stream(broken).into(), 0);
         assert_eq!(describe_problem(&copies.all[0], name_of).unwrap(), "n2 is catching up after an interrupted sync");
     }
 

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use smartnode_agent::VOLUME_LOST;
-use smartnode_storage::volumes::{Damage, VolumeError};
+use smartnode_volume_store::{Damage, VolumeError};
 
 use crate::lookup::{group_volumes, local_primary};
 use crate::manager::VolumeManager;

@@ -3,7 +3,7 @@
 use fabric::model::{VolumePrimary, VolumeRecord};
 use fabric::{NodeId, Refusal};
 use raft_store::command::{Command, UNDELETE_LEVEL, VolumeCommand};
-use smartnode_storage::space::usable_bytes;
+use smartnode_data_io::space::usable_bytes;
 
 use crate::manager::VolumeManager;
 use crate::retained;

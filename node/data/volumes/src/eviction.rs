@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::{NewEvent, VolumeId};
 use futures_util::future::join_all;
 use smartnode_api_types::types::DataLoss;
-use smartnode_storage::volumes::RetainedContent;
+use smartnode_volume_store::RetainedContent;
 
 use crate::handover::retained::last_copy;
 use crate::manager::VolumeManager;
@@ -124,7 +124,7 @@ pub(crate) async fn evict_next(manager: &VolumeManager) -> Option<NewEvent> {
 
 #[cfg(test)]
 mod tests {
-    use smartnode_storage::volumes::RetentionInfo;
+    use smartnode_volume_store::RetentionInfo;
 
     use super::*;
 

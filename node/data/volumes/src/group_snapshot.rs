@@ -7,9 +7,9 @@
 use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::{Refusal, VolumeId};
 use futures_util::future::join_all;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::volumes::pseudo_node_id;
+use smartnode_data_io::space::usable_bytes;
+use smartnode_data_io::stream::Pipe;
+use smartnode_volume_store::pseudo_node_id;
 
 use crate::controller::{PIPE_BYTES, report_fill_space};
 use crate::copy_lag::DISK_FULL;

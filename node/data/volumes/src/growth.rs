@@ -7,7 +7,7 @@ use fabric::model::VolumeRecord;
 use fabric::{Backoff, VolumeId};
 use raft_store::command::MaintenanceCommand;
 use raft_store::state::Topic;
-use smartnode_storage::volumes::{VolumeUsage, mounted_usage};
+use smartnode_volume_store::{VolumeUsage, mounted_usage};
 use tokio::time::Instant;
 
 use crate::lookup::written_primaries;

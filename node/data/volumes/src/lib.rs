@@ -25,7 +25,7 @@
 //! | it is transferred, verified or throttled | report the progress; keep older data until it is verified | `activity` |
 //! | always | create snapshots and clones, grow volumes, remove unused content | `controller` |
 //!
-//! `smartnode_storage::volumes` manages the files on disk. Only the ledger decides which node is a volume's primary.
+//! `smartnode_volume_store` manages the files on disk. Only the ledger decides which node is a volume's primary.
 //!
 //! The primary changes in the ledger entry that gives its machine a new owner, and the record names the origin of the
 //! new epoch, so no node mistakes old or missing content for the volume's. Copies replicate blocks rather than files,

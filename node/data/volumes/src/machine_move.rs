@@ -9,8 +9,8 @@ use fabric::model::{MachineRecord, VolumeRecord};
 use fabric::{Digest, NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use smartnode_agent::mounted_volumes;
-use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
-use smartnode_storage::volumes::{CopyCheck, SetSync, SyncResult, VolumeError};
+use smartnode_volume_store::transfer::{LayerSender, PreparedLayer, SendError};
+use smartnode_volume_store::{CopyCheck, SetSync, SyncResult, VolumeError};
 use tokio::time::Instant;
 
 use crate::lookup::local_primary;

@@ -9,7 +9,7 @@ use fabric::{NodeId, Refusal, VolumeId};
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Progress, Requests};
 use smartnode_runtime::traits::{MachineLifecycle, MachineSessions};
-use smartnode_storage::volumes::{Throttle, Volumes};
+use smartnode_volume_store::{Throttle, Volumes};
 
 use crate::copy_lag::CopyTracker;
 use crate::replication::ReplicationState;

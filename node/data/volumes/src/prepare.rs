@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use raft_store::state::unsettled_move;
 use smartnode_agent::{VOLUME_POPULATING, mounted_volumes};
 use smartnode_cluster::Cluster;
-use smartnode_storage::volumes::{AttachedVolume, Damage, VolumeError};
+use smartnode_volume_store::{AttachedVolume, Damage, VolumeError};
 
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;

@@ -16,7 +16,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::{QUARANTINE, quarantine_time};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
 use smartnode_runtime::DualTimestamp;
-use smartnode_storage::volumes::{
+use smartnode_volume_store::{
     LocalVolume, RetainedContent, RetainedContentV1, RetentionInfo, VolumeError, VolumeIdentity,
 };
 

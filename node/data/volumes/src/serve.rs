@@ -7,7 +7,7 @@ use fabric::model::{Role, VolumePrimary};
 use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, wire};
 use raft_store::state::State;
 use smartnode_cluster::{Starting, accept_or_refuse, decode_message, require_started, require_voter, wait_for_ledger};
-use smartnode_storage::space::usable_bytes;
+use smartnode_data_io::space::usable_bytes;
 
 use crate::copier::{COPY, CopyRequestV1};
 use crate::copy_placement::{self, HOLDERS, HoldersRequestV1, HoldersRequestV2, HoldersResponseV1};

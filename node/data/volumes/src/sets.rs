@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::model::VolumeRecord;
 use fabric::{MachineId, NodeId, Refusal, VolumeId, random_bytes};
 use raft_store::state::State;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::volumes::{CloneOf, SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};
+use smartnode_data_io::stream::Pipe;
+use smartnode_volume_store::{CloneOf, SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};
 use tokio::time::Instant;
 
 use crate::manager::VolumeManager;

@@ -14,10 +14,9 @@ use fabric::{Digest, NewEvent, NodeId, Refusal, VolumeId, codes, random_bytes};
 use futures_util::future::{join_all, try_join_all};
 use raft_store::state::{State, Topic};
 use smartnode_cluster::wait_for_topics;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::stream::{IDLE_TIMEOUT, read_frame, write_frame};
-use smartnode_storage::volumes::{CopyCheck, RetentionInfo, SetMember, SetSync, Stamp, remote_node_id};
+use smartnode_data_io::space::usable_bytes;
+use smartnode_data_io::stream::{IDLE_TIMEOUT, Pipe, read_frame, write_frame};
+use smartnode_volume_store::{CopyCheck, RetentionInfo, SetMember, SetSync, Stamp, remote_node_id};
 use tokio::io::AsyncReadExt;
 
 use crate::handover::standbys;
@@ -126,7 +125,7 @@ impl SiteSender {
             let frame = read_frame(&mut pipe.reader, IDLE_TIMEOUT).await?;
             write_frame(&mut hello, &frame.unwrap_or_default()).await
         };
-        read.await.map_err(smartnode_storage::volumes::VolumeError::from)?;
+        read.await.map_err(smartnode_volume_store::VolumeError::from)?;
         let pipe = Pipe { reader: Box::new(std::io::Cursor::new(hello).chain(pipe.reader)), writer: pipe.writer };
         self.volumes.push(volume);
         self.remote_ids.push(remote_id);

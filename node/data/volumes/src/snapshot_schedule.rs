@@ -11,8 +11,8 @@ use fabric::{NodeId, Refusal, VolumeId};
 use raft_store::codes;
 use raft_store::command::MaintenanceCommand;
 use raft_store::state::{State, Topic};
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::volumes::shares_blocks;
+use smartnode_data_io::space::usable_bytes;
+use smartnode_volume_store::shares_blocks;
 
 use crate::lookup::{is_moving, settled_primaries};
 use crate::manager::VolumeManager;

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use raft_store::limits::feature_level_of;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, decode_message};
-use smartnode_storage::volumes::LocalVolume;
+use smartnode_volume_store::LocalVolume;
 
 use crate::copy_lag::{CopyStatus, CopyTracker};
 use crate::manager::VolumeManager;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use fabric::{NodeId, VolumeId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use smartnode_storage::repository::ObjectStore;
+use smartnode_repository::ObjectStore;
 use tokio::sync::Semaphore;
 
 /// Packs, the largest objects of a usual backup, have about 17 MiB.

@@ -29,7 +29,7 @@ use fabric::{MachineId, NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::LEDGER_RETRY_DELAY;
-use smartnode_storage::volumes::SyncVolumes;
+use smartnode_volume_store::SyncVolumes;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -17,7 +17,7 @@ use smartnode_cluster::{
     Cluster, PROGRESS_LEVEL, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
     wait_for_ledger,
 };
-use smartnode_storage::transfer::SendError;
+use smartnode_volume_store::transfer::SendError;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
 
@@ -242,7 +242,7 @@ async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -
     // No machine may attach the volume during the transfer, or its writes would be left behind.
     let _guard = manager.replication.mark_outgoing(params.volume, params.to);
     let to_refusal = |error: SendError| match error {
-        SendError::Stream(smartnode_storage::stream::StreamError::Refused(refusal)) => refusal,
+        SendError::Stream(smartnode_data_io::stream::StreamError::Refused(refusal)) => refusal,
         error => Refusal::new("volume", fabric::human::with_causes(&error)),
     };
     let mut transfer = machine_move::volume_transfer(manager, params.volume, params.epoch, params.to);

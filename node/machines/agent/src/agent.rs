@@ -11,9 +11,9 @@ use smartnode_images::ImageService;
 use smartnode_runtime::Runtime;
 use smartnode_runtime::traits::MachineStates;
 use smartnode_scheduler::Scheduler;
-use smartnode_storage::transfer::Layers;
-use smartnode_storage::volumes::traits::VolumeInventory;
 use smartnode_tenancy::Tenancy;
+use smartnode_volume_store::traits::VolumeInventory;
+use smartnode_volume_store::transfer::Layers;
 use tokio::sync::{RwLock, watch};
 
 use crate::engine::Engine;

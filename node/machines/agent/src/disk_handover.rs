@@ -23,10 +23,10 @@ use smartnode_cluster::{
     Cluster, DEFAULT_TENANT, DataStore, Departure, Handover, LastCopy, Starting, accept_or_refuse, decode_message,
     require_started,
 };
+use smartnode_data_io::space::usable_bytes;
 use smartnode_runtime::disk_transfer::{DiskLocation, DiskMetadataV1, ExportedDisk};
 use smartnode_runtime::{QuarantinedDisk, RuntimeError};
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::transfer::{self, HostLayers, Layers, ReceiveError};
+use smartnode_volume_store::transfer::{self, HostLayers, Layers, ReceiveError};
 
 use crate::agent::Agent;
 

@@ -11,9 +11,9 @@ use smartnode_cluster::{
     DiskAction, DiskSample, Host, TenantDiskUsage, decide_disk_action, is_disk_full, machine_to_stop_for_space,
     worst_disk_offender,
 };
+use smartnode_data_io::space::{DiskSpace, watermarks};
 use smartnode_runtime::ObservedMachine;
 use smartnode_settings::limits::{DISK_MEASURE_DELAY, DISK_POLL_INTERVAL};
-use smartnode_storage::space::{DiskSpace, watermarks};
 use tokio::time::Instant;
 
 use crate::agent::Agent;

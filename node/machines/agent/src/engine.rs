@@ -8,7 +8,7 @@ use std::sync::Arc;
 use fabric::model::{EngineImage, MachineOptions};
 use fabric::{Digest, Refusal};
 use smartnode_cluster::Host;
-use smartnode_storage::images::service::Images;
+use smartnode_image_store::images::service::Images;
 use tokio::sync::OnceCell;
 
 /// An engine image and the path of the binary in it.

@@ -10,7 +10,7 @@ use fabric::{MachineId, NewEvent, NodeId, Refusal};
 use smartnode_api_types::backend::ClosedPorts;
 use smartnode_cluster::Progress;
 use smartnode_runtime::Launch;
-use smartnode_storage::volumes::AttachedVolume;
+use smartnode_volume_store::AttachedVolume;
 
 /// Failure code of an action that needs a component which has already shut down. Does not count as a machine failure.
 pub(crate) const STOPPING: &str = "agent-stopping";

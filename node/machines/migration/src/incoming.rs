@@ -10,9 +10,9 @@ use fabric::{MachineId, MoveId, NodeId, Refusal, StreamRequest};
 use raft_store::state::Topic;
 use smartnode_agent::{MarkerV1, quarantine_time};
 use smartnode_cluster::{Starting, require_started};
+use smartnode_data_io::space::usable_bytes;
 use smartnode_runtime::Launch;
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::transfer;
+use smartnode_volume_store::transfer;
 
 use crate::decisions::{DiskLocation, locate_disk};
 use crate::migrator::Migrator;

@@ -20,11 +20,11 @@ use futures_util::future::{join_all, try_join_all};
 use raft_store::state::State;
 use smartnode_agent::MarkerV1;
 use smartnode_cluster::{Cluster, LAYER_STREAM, Progress, wait_for_ledger};
+use smartnode_data_io::stream::StreamError;
 use smartnode_runtime::RuntimeError;
 use smartnode_runtime::traits::MachineLifecycle;
-use smartnode_storage::stream::StreamError;
-use smartnode_storage::transfer::limits::READY_TIMEOUT;
-use smartnode_storage::transfer::{self, LayerSender, ProgressCallback};
+use smartnode_volume_store::transfer::limits::READY_TIMEOUT;
+use smartnode_volume_store::transfer::{self, LayerSender, ProgressCallback};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

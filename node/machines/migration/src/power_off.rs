@@ -15,7 +15,7 @@ use raft_store::command::{Command, NodePatch};
 use smartnode_agent::{Agent, MachineGuard};
 use smartnode_cluster::{Cluster, Progress};
 use smartnode_runtime::RuntimeError;
-use smartnode_storage::transfer::limits::FLUSH_TIMEOUT;
+use smartnode_volume_store::transfer::limits::FLUSH_TIMEOUT;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 

@@ -3,14 +3,17 @@
 //! [`build_client`] creates every client. Address restrictions stay with the callers, whose rules differ.
 
 pub mod s3;
+mod timeouts;
 
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use reqwest::header::{HeaderMap, RETRY_AFTER};
-use reqwest::{Client, ClientBuilder, Response, redirect};
+use reqwest::{Client, ClientBuilder, Response, Url, redirect};
 use rustls::{ClientConfig, RootCertStore};
+
+pub use timeouts::{RetryClass, Timeouts};
 
 /// Default connection timeout for each resolved address.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,6 +80,21 @@ pub fn build_client_for(
         let builder =
             builder.user_agent(concat!("smartnode/", env!("CARGO_PKG_VERSION"))).connect_timeout(CONNECT_TIMEOUT);
         configure(if is_localhost(host) { builder.no_proxy() } else { builder })
+    })
+}
+
+/// Like [`build_client_for`], for transfers with the server at `address`.
+///
+/// # Errors
+/// When this host has no certificate authorities, and the server's address requires TLS.
+pub fn http_client_for(
+    address: &Url,
+    timeouts: &Timeouts,
+    configure: impl Fn(ClientBuilder) -> ClientBuilder,
+) -> reqwest::Result<Client> {
+    let trust = if address.scheme() == "http" { Trust::HostIfAny } else { Trust::Host };
+    build_client_for(address.host_str().unwrap_or_default(), trust, |builder| {
+        configure(builder.connect_timeout(timeouts.connect).read_timeout(timeouts.idle))
     })
 }
 

@@ -16,8 +16,8 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::types::parse_name;
 use smartnode_cluster::Progress;
-use smartnode_storage::images::manifest::ImageEntryV1;
-use smartnode_storage::images::{PackedImage, UploadedFile};
+use smartnode_image_store::images::manifest::ImageEntryV1;
+use smartnode_image_store::images::{PackedImage, UploadedFile};
 use tokio::io::AsyncRead;
 use tokio::time::{sleep, timeout};
 
@@ -102,7 +102,7 @@ impl<'a> NodeDeployContext<'a> {
     async fn uploaded_files(&self, files: &[ImageFile]) -> Result<Vec<UploadedFile>> {
         let mut inputs = Vec::new();
         for ImageFile { path, mode, chunks } in files {
-            if path.len() > smartnode_storage::tree::limits::PATH_BYTES_MAX {
+            if path.len() > smartnode_data_io::tree::limits::PATH_BYTES_MAX {
                 return Err(Failure::invalid("command", format!("{} bytes", path.len()), "a path of up to 4096 bytes"));
             }
             if !path.starts_with('/') || path[1..].split('/').any(|part| matches!(part, "" | "." | "..")) {

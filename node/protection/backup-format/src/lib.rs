@@ -28,12 +28,12 @@ use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
 use raft_store::snapshot::{Reader, SnapshotEnd, SnapshotError};
 use raft_store::state::{Settings, State};
 use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_image_store::images::manifest::ImageManifestV1;
+use smartnode_image_store::images::{Image, ImageError};
 use smartnode_kv::limits::VALUE_BYTES_MAX;
 use smartnode_kv::{PushV1, ValuePartV1, parse_store_id};
 use smartnode_settings::VERSION;
 use smartnode_settings::error::{CliError, Exit};
-use smartnode_storage::images::manifest::ImageManifestV1;
-use smartnode_storage::images::{Image, ImageError};
 use thiserror::Error;
 
 pub use self::omissions::{OmissionScanner, list_names};
@@ -406,8 +406,8 @@ impl BackupScanner {
 mod tests {
     use fabric::model::Tombstone;
     use raft_store::snapshot::{CaKeys, to_records};
-    use smartnode_storage::images::ImageManifest;
-    use smartnode_storage::images::manifest::{ImageEntryV1, ImageKindV1};
+    use smartnode_image_store::images::ImageManifest;
+    use smartnode_image_store::images::manifest::{ImageEntryV1, ImageKindV1};
 
     use super::*;
 

@@ -8,7 +8,7 @@ use fabric::model::VolumeRecord;
 use fabric::wire::{self, Record};
 use raft_store::snapshot::{Reader, SnapshotEnd};
 use raft_store::state::State;
-use smartnode_storage::images::manifest::ImageManifestV1;
+use smartnode_image_store::images::manifest::ImageManifestV1;
 
 use crate::{BackupError, BackupHeaderV1, BackupScanner};
 

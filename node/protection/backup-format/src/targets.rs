@@ -6,7 +6,7 @@ use fabric::Refusal;
 use fabric::human::{count, with_causes};
 use fabric::model::Retention;
 use futures_util::{Stream, StreamExt, pin_mut};
-use smartnode_storage::repository::{
+use smartnode_repository::{
     ArchiveBuilder, Backup, BackupEnv, BackupWriter, CLUSTER_PREFIX, LockHolder, ObjectStore, RepoError, Repository,
     WriteKey,
 };

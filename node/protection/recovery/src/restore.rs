@@ -20,11 +20,11 @@ use smartnode_cluster::{
     Host, MemberOptions, StoreEntry, StoreRestore, ThisHost, initial_address, lock_data_dir, member_options,
     offered_capacity,
 };
+use smartnode_image_store::images::Store;
 use smartnode_kv::KvRestore;
 use smartnode_settings::cluster_file::ClusterFile;
 use smartnode_settings::config::NodeOptions;
 use smartnode_settings::error::{CliError, Exit};
-use smartnode_storage::images::Store;
 
 /// Maximum number of former nodes that are contacted at the same time.
 const PROBES_MAX: usize = 64;

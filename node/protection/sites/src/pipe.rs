@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Duplex, Result};
 use smartnode_api_types::failure::Failure;
-pub(crate) use smartnode_storage::images::Pipe;
+pub(crate) use smartnode_data_io::stream::Pipe;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 

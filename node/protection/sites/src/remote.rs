@@ -16,7 +16,7 @@ use smartnode_api_types::ops::{self, Accepts, Any, Call};
 use smartnode_api_types::types::{
     ImageArchitectures, IngressLogin, MachineSpec, SetIngressLogin, SetSecret, is_app_command, parse_name,
 };
-use smartnode_storage::stream::{IDLE_TIMEOUT, StreamError, check_not_refused, read_frame};
+use smartnode_data_io::stream::{IDLE_TIMEOUT, StreamError, check_not_refused, read_frame};
 
 use self::aliases::candidates;
 use crate::handle::Sites;

@@ -222,7 +222,7 @@ impl Sites {
     async fn finish_image(received: Result<()>, mut pipe: Pipe) {
         if let Err(failure) = &received {
             // The sender may still expect the image protocol.
-            let _ = smartnode_storage::stream::write_record(&mut pipe.writer, &*failure.refusal).await;
+            let _ = smartnode_data_io::stream::write_record(&mut pipe.writer, &*failure.refusal).await;
         }
         let _ = pipe.writer.shutdown().await;
     }

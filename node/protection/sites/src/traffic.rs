@@ -16,8 +16,8 @@ use smartnode_api_types::backend::{Duplex, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1, Health, is_unready};
+use smartnode_image_store::images::pack::UploadedFile;
 use smartnode_ingress::SiteRoute;
-use smartnode_storage::images::pack::UploadedFile;
 use tokio::time::{Instant, sleep};
 
 use crate::grant::{Granted, require_member};

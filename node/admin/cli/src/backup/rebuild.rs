@@ -20,9 +20,9 @@ use fabric::model::Capacity;
 use smartnode_api_types::client::Address;
 use smartnode_backup_format::rebuild::{Plan, Standbys, UnitContent};
 use smartnode_backup_format::{Backup, list_names};
+use smartnode_data_io::space::{DiskSpace, usable_bytes};
 use smartnode_settings::config::{NodeArgs, NodeOptions, is_member};
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::space::{DiskSpace, usable_bytes};
 
 pub(super) use self::catalog::Catalog;
 use self::checkpoint::Checkpoint;

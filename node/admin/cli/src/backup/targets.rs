@@ -16,8 +16,8 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{BackUpCluster, TimeArg, UpdateBackupSchedule, VolumeBackups};
 use smartnode_backup_format::OmissionScanner;
 use smartnode_backup_format::targets::{BackupOptions, store_backup};
+use smartnode_repository::{Backup, BackupKey, LockHolder, Repository, StoreConfig};
 use smartnode_settings::error::{CliError, Exit};
-use smartnode_storage::repository::{Backup, BackupKey, LockHolder, Repository, StoreConfig};
 
 use super::images::{Images, warn_about_omissions};
 use crate::output;

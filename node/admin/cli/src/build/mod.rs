@@ -12,9 +12,9 @@ use fabric::{Refusal, codes, reason};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{BuildImage, BuildLimits};
+use smartnode_image_store::registry::Reference;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
-use smartnode_storage::registry::Reference;
 
 use self::context::{Context, read_text};
 use crate::output;

@@ -197,7 +197,7 @@ fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
     findings.push(host::check_devices(facts::missing_devices(), nix::unistd::geteuid().is_root()));
     findings.extend(host::check_loop_devices(Path::new("/dev/loop-control").exists()));
     findings.push(host::check_binaries(&facts::missing_binaries(), facts::package_manager()));
-    findings.push(apps::check_ca_bundle(&smartnode_storage::images::host_ca_bundles()));
+    findings.push(apps::check_ca_bundle(&smartnode_image_store::images::host_ca_bundles()));
     findings.extend(apps::check_address_space(&facts::memory_map()));
     let options = NodeOptions::resolve(&global.place, NodeArgs::default()).ok();
     let kvm = options.as_ref().map(|options| options.kvm).unwrap_or_default();
@@ -214,7 +214,7 @@ fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
         }
     });
     findings.extend(facts::disk_space(data_dir).map(|space| host::check_disk_space(space, data_dir)));
-    findings.extend(smartnode_storage::volumes::count_buffered_volumes(data_dir).map(host::check_btrfs));
+    findings.extend(smartnode_volume_store::count_buffered_volumes(data_dir).map(host::check_btrfs));
     findings.extend(reflinks);
     findings.push(super::encryption::inspect(data_dir));
     findings.extend(super::sync_volumes::inspect(data_dir, options.is_some_and(|it| it.unprotected_sync_volumes)));

@@ -186,13 +186,13 @@ pub(crate) fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
 }
 
 /// The space on the file system of the data directory, even if the directory does not exist yet.
-pub(crate) fn disk_space(data_dir: &Path) -> Option<smartnode_storage::space::DiskSpace> {
-    smartnode_storage::space::space(&existing_ancestor(data_dir))
+pub(crate) fn disk_space(data_dir: &Path) -> Option<smartnode_data_io::space::DiskSpace> {
+    smartnode_data_io::space::space(&existing_ancestor(data_dir))
 }
 
 /// Whether the file system of the data directory can share blocks, even if the directory does not exist yet.
 pub(crate) fn has_reflinks(data_dir: &Path) -> bool {
-    smartnode_storage::volumes::supports_reflinks(&existing_ancestor(data_dir))
+    smartnode_volume_store::supports_reflinks(&existing_ancestor(data_dir))
 }
 
 /// The expiry of the node's certificate; none if there is no certificate, or this process may not read it.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fabric::human;
 use fabric::limits::CLOCK_SKEW_MAX;
+use smartnode_data_io::space::{DiskSpace, watermarks};
 use smartnode_runtime::preflight::{AppArmorState, Check, PRIVILEGE_CHECK};
-use smartnode_storage::space::{DiskSpace, watermarks};
 
 use super::Finding;
 use super::facts::{CertificateExpiry, LoadableModules, REQUIRED_BINARIES};

@@ -18,8 +18,8 @@ use smartnode_api_types::client::Body;
 use smartnode_api_types::ops::content::Binary;
 use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::Image;
+use smartnode_image_store::{TOO_LARGE, TOO_LARGE_HINT, is_too_large};
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::{TOO_LARGE, TOO_LARGE_HINT, is_too_large};
 use tokio_util::io::ReaderStream;
 
 use crate::files::{AtomicFile, file_error};

@@ -7,8 +7,8 @@ use fabric::human::with_causes;
 use serde_json::json;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{RegistryLogin, StoredRegistryLogin};
+use smartnode_image_store::registry::{self, Credentials, ImportError, Reference, RegistryError, credentials};
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::registry::{self, Credentials, ImportError, Reference, RegistryError, credentials};
 
 use crate::output::Row;
 use crate::session::Session;

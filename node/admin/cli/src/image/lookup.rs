@@ -3,8 +3,8 @@
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::Image;
+use smartnode_image_store::registry::Reference;
 use smartnode_settings::error::Result;
-use smartnode_storage::registry::Reference;
 
 use crate::session::Session;
 use crate::terminal::explain_old_node;

@@ -4,8 +4,8 @@ use clap::ValueEnum;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Image, Operation, PullImage};
+use smartnode_image_store::registry::Reference;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::registry::Reference;
 
 use super::login;
 use super::lookup::{find, short_reference};

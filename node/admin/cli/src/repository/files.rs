@@ -9,9 +9,9 @@ use fabric::human;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{CopyVolumeFiles, TimeArg};
+use smartnode_repository::BackupDevice;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::ext4;
-use smartnode_storage::repository::BackupDevice;
+use smartnode_volume_store::ext4;
 
 use super::{
     BackupSourceArgs, RepositoryAccessArgs, StoredBackup, filter_by_tenant, lineage, list_backups, parse_time, prune,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use fabric::human;
 use jiff::Timestamp;
 use smartnode_api_types::client::Body;
+use smartnode_repository::BackupKey;
 use smartnode_settings::error::{CliError, Exit};
-use smartnode_storage::repository::BackupKey;
 
 use super::{StoredBackup, import_call, repository_error, restore_volume};
 use crate::output;

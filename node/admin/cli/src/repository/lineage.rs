@@ -6,8 +6,8 @@ use fabric::human;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::BackupLineage;
+use smartnode_repository::Backup;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::repository::Backup;
 
 use crate::output::now_ms;
 use crate::session::Session;

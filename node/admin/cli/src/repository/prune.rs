@@ -7,8 +7,8 @@ use std::time::Duration;
 use fabric::model::Retention;
 use fabric::{Digest, KernelEntropy, human, random_bytes};
 use smartnode_api_types::types::BackupLineage;
+use smartnode_repository::{Backup, BackupWriter, LockHolder};
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::repository::{Backup, BackupWriter, LockHolder};
 
 use super::{BackupSourceArgs, StoredBackup, lineage, list_backups, repository_error};
 use crate::session::Session;

@@ -2,7 +2,7 @@
 
 use fabric::model::{Capacity, Pressure, Subnet};
 use smartnode_cluster::{Host, ThisHost, Usage};
-use smartnode_storage::space::DiskSpace;
+use smartnode_data_io::space::DiskSpace;
 
 /// Wraps a host that cannot run machines and reports zero capacity, so that nothing is scheduled on it.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{LogGap, LogMatch, LogMatches, LogRetention, TimeArg, UpdateLogRetention};
 use smartnode_cluster::{decode_message, liveness};
-use smartnode_storage::logs::{LineKey, LogMatchesV1, LogPage, LogQueryV1, NewestLines, tenant_dir_name};
+use smartnode_log_store::{LineKey, LogMatchesV1, LogPage, LogQueryV1, NewestLines, tenant_dir_name};
 
 use super::copies::missing_segments;
 use super::inventory::{self, effective_retention};

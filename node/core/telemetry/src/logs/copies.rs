@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 use raft_store::state::{Ineligible, Purpose};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, Starting, decode_message, require_started, require_voter};
-use smartnode_storage::logs::{LogStore, SegmentId, SegmentPartV1, parse_tenant_dir};
-use smartnode_storage::stream::blocking;
+use smartnode_data_io::stream::blocking;
+use smartnode_log_store::{LogStore, SegmentId, SegmentPartV1, parse_tenant_dir};
 use tokio::time::timeout;
 
 use self::LogCopyMessageV1 as Message;

@@ -12,8 +12,8 @@ use raft_store::policies::sinks::SinkRecord;
 use raft_store::state::State;
 use raft_store::state::encryption::sink_label;
 use smartnode_cluster::{Cluster, STORE_VALUE_BYTES_MAX, StoreEntry};
-use smartnode_storage::logs::{LogStore, SegmentSummary, parse_tenant_dir};
-use smartnode_storage::stream::blocking;
+use smartnode_data_io::stream::blocking;
+use smartnode_log_store::{LogStore, SegmentSummary, parse_tenant_dir};
 
 use crate::handle::Telemetry;
 use crate::state::log_catalog::{Catalog, Inventory, SinkExtentsV1, lines_after};

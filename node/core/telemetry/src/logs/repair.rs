@@ -11,8 +11,8 @@ use fabric::{NodeId, Refusal};
 use futures_util::future::join_all;
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{Cluster, Departure, Handover, LastCopy, liveness, sleep_or_shutdown};
-use smartnode_storage::logs::{SegmentSummary, parse_tenant_dir};
-use smartnode_storage::stream::blocking;
+use smartnode_data_io::stream::blocking;
+use smartnode_log_store::{SegmentSummary, parse_tenant_dir};
 use tokio::time::Instant;
 
 use super::copies::{check_eligible, copy_targets, fetch_inventory, missing_segments, send_segment};

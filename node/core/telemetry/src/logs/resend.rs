@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fabric::model::Name;
 use fabric::{NodeId, Refusal, wire};
-use smartnode_storage::logs::Segment;
-use smartnode_storage::stream::blocking;
+use smartnode_data_io::stream::blocking;
+use smartnode_log_store::Segment;
 
 use super::inventory::{log_store, sinks_of, storage_error, tenant_of, with_cursors};
 use super::repair::local_dirs;

@@ -9,10 +9,10 @@ use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter, sleep_or_shutdown};
-use smartnode_storage::logs::{
+use smartnode_data_io::stream::blocking;
+use smartnode_log_store::{
     LogChunkV1, LogMatchesV1, LogQueryV1, Retention, SegmentId, parse_tenant_dir, tenant_dir_name,
 };
-use smartnode_storage::stream::blocking;
 
 use super::copies::{check_eligible, mirror, writable_store};
 use super::inventory::{effective_retention, log_store, self_and_ancestors};

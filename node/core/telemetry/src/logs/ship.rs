@@ -8,9 +8,9 @@ use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, Role, SERVICE_LABEL};
 use fabric::{MachineId, NewEvent, Refusal, codes, wire};
 use smartnode_cluster::sleep_or_shutdown;
+use smartnode_data_io::stream::blocking;
+use smartnode_log_store::{LogChunkV1, RetainedLineV1};
 use smartnode_runtime::log::{Line, Selection};
-use smartnode_storage::logs::{LogChunkV1, RetainedLineV1};
-use smartnode_storage::stream::blocking;
 use tokio::time::timeout;
 
 use super::copies::{check_eligible, storage_nodes};

@@ -10,8 +10,8 @@ use std::time::Duration;
 use fabric::model::{Name, RaftRole};
 use fabric::{Digest, NodeId, Refusal, human};
 use raft_store::policies::sinks::SinkRecord;
-use smartnode_storage::logs::{LogStore, Segment, SegmentId};
-use smartnode_storage::stream::blocking;
+use smartnode_data_io::stream::blocking;
+use smartnode_log_store::{LogStore, Segment, SegmentId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use smartnode_api_types::event_names::standard_name;
 use smartnode_api_types::redact::Redaction;
 use smartnode_api_types::types::{self, Event};
-use smartnode_storage::logs::LogChunkV1;
+use smartnode_log_store::LogChunkV1;
 
 use crate::alerts::Alert;
 use crate::alerts::identity::{event_view, identity};

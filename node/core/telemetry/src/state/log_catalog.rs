@@ -7,7 +7,7 @@ use std::ops::Range;
 use fabric::{NodeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::LogGap;
-use smartnode_storage::logs::{Extent, ExtentV1, SegmentId, SegmentSummary, SegmentSummaryV1};
+use smartnode_log_store::{Extent, ExtentV1, SegmentId, SegmentSummary, SegmentSummaryV1};
 
 /// Number of nodes that retain each line.
 pub(crate) const COPIES: usize = 2;

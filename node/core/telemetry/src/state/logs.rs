@@ -7,8 +7,8 @@ use std::time::Duration;
 use fabric::model::Name;
 use fabric::{MachineId, NodeId, Shares};
 use parking_lot::{Mutex, MutexGuard};
+use smartnode_log_store::{Extent, LogChunkV1, LogPosition, LogStore, SegmentId};
 use smartnode_runtime::log::Position;
-use smartnode_storage::logs::{Extent, LogChunkV1, LogPosition, LogStore, SegmentId};
 
 use super::log_catalog::Inventory;
 

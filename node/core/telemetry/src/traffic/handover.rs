@@ -17,8 +17,8 @@ use raft_store::state::State;
 use smartnode_cluster::{
     Cluster, DataStore, Departure, Handover, LastCopy, Starting, decode_message, require_started, sleep_or_shutdown,
 };
+use smartnode_data_io::stream::blocking;
 use smartnode_ingress::access_log::{AccessLogFiles, AccessLogPartV1};
-use smartnode_storage::stream::blocking;
 
 use crate::handle::Telemetry;
 use crate::last_copy::upgrade;

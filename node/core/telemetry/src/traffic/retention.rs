@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smartnode_cluster::sleep_or_shutdown;
+use smartnode_data_io::stream::blocking;
 use smartnode_ingress::access_log::AccessLogFiles;
-use smartnode_storage::stream::blocking;
 
 use super::handover::reconcile_location;
 use super::rpc::{TrafficRequestV1, TrafficResponseV1, call_any};

@@ -14,8 +14,8 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops::{self, SearchLogsQuery};
 use smartnode_api_types::types::{LogMatch, LogMatches, TimeArg};
 use smartnode_cluster::{Starting, decode_message, liveness, require_started, require_voter};
+use smartnode_data_io::stream::blocking;
 use smartnode_ingress::access_log::{AccessLinesV1, AccessLogFiles, AccessQueryV1, NewestAccessLines};
-use smartnode_storage::stream::blocking;
 
 use super::rpc::{ROUTE_BYTES_MAX, retention};
 use crate::handle::Telemetry;

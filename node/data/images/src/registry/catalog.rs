@@ -7,8 +7,8 @@ use raft_store::command::{Command, ImageAction, ImageContent};
 use raft_store::state::State;
 use raft_store::state::registry::{MANIFEST_SCHEME, manifest_repository};
 use smartnode_api::registry::{Repository, Version};
-use smartnode_storage::PartKind;
-use smartnode_storage::images::service::{Bundle, Reference};
+use smartnode_image_store::PartKind;
+use smartnode_image_store::images::service::{Bundle, Reference};
 
 use crate::pruning::image_command;
 

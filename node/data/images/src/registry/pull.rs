@@ -6,8 +6,8 @@ use fabric::{Digest, Refusal};
 use futures_util::{StreamExt, stream};
 use smartnode_api::handler::StatusCode;
 use smartnode_api::registry::{RegistryError, Reply, Repository, Version};
-use smartnode_storage::images::service::{Blob, Bundle};
-use smartnode_storage::{PartKind, PushedManifest};
+use smartnode_image_store::images::service::{Blob, Bundle};
+use smartnode_image_store::{PartKind, PushedManifest};
 
 use super::catalog;
 use crate::service::ImageService;

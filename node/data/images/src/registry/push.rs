@@ -10,8 +10,8 @@ use raft_store::state::State;
 use smartnode_api::handler::{Body, StatusCode};
 use smartnode_api::registry::{RegistryError, Reply, Repository, Version};
 use smartnode_api_types::backend::{Caller, Write};
-use smartnode_storage::images::service::{Blob, Bundle, ImageDetails, Platform, PullRequest, Reference};
-use smartnode_storage::{Part, PartKind};
+use smartnode_image_store::images::service::{Blob, Bundle, ImageDetails, Platform, PullRequest, Reference};
+use smartnode_image_store::{Part, PartKind};
 
 use super::catalog;
 use super::pull::{Lookup, parse_manifest, unknown_manifest};

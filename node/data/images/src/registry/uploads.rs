@@ -10,7 +10,7 @@ use raft_store::command::{Actor, ImageAction, ImageContent};
 use smartnode_api::handler::{Body, StatusCode};
 use smartnode_api::registry::{RegistryError, Reply, Repository};
 use smartnode_api_types::backend::Caller;
-use smartnode_storage::PartKind;
+use smartnode_image_store::PartKind;
 use tokio::time::timeout;
 
 use super::pull::Lookup;

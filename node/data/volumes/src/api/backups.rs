@@ -19,9 +19,9 @@ use smartnode_api_types::types::{
     VolumeBackups,
 };
 use smartnode_cluster::IdempotentRequest;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::volumes::RetentionInfo;
+use smartnode_data_io::space::usable_bytes;
+use smartnode_data_io::stream::Pipe;
+use smartnode_volume_store::RetentionInfo;
 
 use super::group_snapshots::group_command;
 use super::scheduled_backups::no_schedule;

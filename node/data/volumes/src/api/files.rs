@@ -10,7 +10,7 @@ use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::CopyVolumeFiles;
-use smartnode_storage::repository::BackupDevice;
+use smartnode_repository::BackupDevice;
 
 use super::scheduled_backups::parse_backup_key;
 use crate::backup::files::{CopySlot, FileCopy, copy_from_snapshot};

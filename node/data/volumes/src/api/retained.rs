@@ -20,7 +20,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{MoveVolume, RetainedVolume};
 use smartnode_cluster::{BeginOutcome, IdempotentRequest, Progress, find_node, liveness};
-use smartnode_storage::volumes::RetainedContent;
+use smartnode_volume_store::RetainedContent;
 
 use crate::activity::operations::with_move_progress;
 use crate::handover::retained::{RetainedMoveV1, request_move};

@@ -11,7 +11,7 @@ use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget, RestoreBackup, VolumeBackup, parse_name};
 use smartnode_cluster::{IdempotentRequest, Progress};
-use smartnode_storage::repository::{Backup, BackupEnv, BackupKey, Repository};
+use smartnode_repository::{Backup, BackupEnv, BackupKey, Repository};
 
 use crate::backup::{self, staging};
 use crate::manager::VolumeManager;

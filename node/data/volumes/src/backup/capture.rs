@@ -8,13 +8,10 @@ use fabric::{NodeId, Refusal, VolumeId, random_bytes};
 use futures_util::future::join_all;
 use raft_store::state::State;
 use smartnode_cluster::Progress;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::repository::{
-    BackupBase, BackupWriter, Capture, RepoError, SpoolLimits, VolumeCheckpoint, pre_copy,
-};
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::stream::StreamError;
-use smartnode_storage::volumes::{SetMember, SetSync, Stamp, SyncResult, backup_node_id};
+use smartnode_data_io::space::usable_bytes;
+use smartnode_data_io::stream::{Pipe, StreamError};
+use smartnode_repository::{BackupBase, BackupWriter, Capture, RepoError, SpoolLimits, VolumeCheckpoint, pre_copy};
+use smartnode_volume_store::{SetMember, SetSync, Stamp, SyncResult, backup_node_id};
 
 use crate::activity::operations::report_transfers;
 use crate::controller::PIPE_BYTES;

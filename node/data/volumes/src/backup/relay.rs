@@ -16,7 +16,7 @@ use fabric::{ConnectionClass, Refusal, RpcKind, Stream, StreamRequest, VolumeId,
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::types::BackupTarget;
 use smartnode_cluster::{Cluster, Starting, accept_or_refuse, decode_message, require_started};
-use smartnode_storage::repository::{Object, ObjectStore, StoreError, tenant_folder_prefix};
+use smartnode_repository::{Object, ObjectStore, StoreError, tenant_folder_prefix};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::Semaphore;
 

@@ -5,7 +5,7 @@ use fabric::model::{BackupPlan, Retention, VolumeRecord};
 use raft_store::state::State;
 use smartnode_api_types::types::{BackupTarget, UpdateBackupSchedule, VolumeBackups};
 use smartnode_cluster::Cluster;
-use smartnode_storage::repository::ORIGINAL_LINEAGE;
+use smartnode_repository::ORIGINAL_LINEAGE;
 
 use super::build_backup_plan;
 use super::secrets::ScheduleSecrets;

@@ -9,8 +9,8 @@ use raft_store::state::encryption::BACKUPS_CONTEXT;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::BackupTarget;
 use smartnode_cluster::{Cluster, Starting, decode_message, require_started};
+use smartnode_repository::seal;
 use smartnode_secrets::derive_keys;
-use smartnode_storage::repository::seal;
 
 use super::hooks::Hooks;
 use crate::manager::VolumeManager;

@@ -4,7 +4,7 @@ use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::{Refusal, VolumeId};
 use raft_store::state::State;
 use serde::{Deserialize, Serialize};
-use smartnode_storage::repository::UnitLink;
+use smartnode_repository::UnitLink;
 
 use crate::store_grants::Relay;
 

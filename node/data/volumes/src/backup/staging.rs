@@ -9,8 +9,8 @@ use smartnode_api_types::backend::Archive;
 use smartnode_cluster::{
     Progress, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
 };
-use smartnode_storage::repository::{Backup, BackupKey, RepoError, Repository};
-use smartnode_storage::volumes::RetentionInfo;
+use smartnode_repository::{Backup, BackupKey, RepoError, Repository};
+use smartnode_volume_store::RetentionInfo;
 use tokio::io::AsyncWriteExt;
 
 use super::remote::BackupProgressV1;

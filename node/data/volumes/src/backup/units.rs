@@ -8,7 +8,7 @@ use fabric::{NodeId, Refusal, VolumeId, random_bytes};
 use raft_store::state::State;
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_cluster::Progress;
-use smartnode_storage::repository::{Backup, BackupKey, Repository, UnitLink};
+use smartnode_repository::{Backup, BackupKey, Repository, UnitLink};
 
 use super::sources::UnitRequest;
 use super::{group_of, relay, remote, staging};

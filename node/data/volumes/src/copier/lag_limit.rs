@@ -6,7 +6,7 @@ use std::time::Duration;
 use fabric::NodeId;
 use fabric::limits::LEASE_TTL;
 use fabric::model::{MaxLoss, VolumeRecord};
-use smartnode_storage::volumes::LagLimit;
+use smartnode_volume_store::LagLimit;
 
 use crate::copy_lag::{BUSY, CopyStatus, DISK_FULL, SLOW};
 

@@ -9,8 +9,8 @@ use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::{MachineId, NewEvent, Refusal, VolumeId};
 use futures_util::future::join_all;
 use raft_store::state::State;
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::volumes::{SMALL_VOLUME_BYTES, VerifyFirst, VolumeError};
+use smartnode_data_io::space::usable_bytes;
+use smartnode_volume_store::{SMALL_VOLUME_BYTES, VerifyFirst, VolumeError};
 use tokio::time::Instant;
 
 use crate::lookup::{is_moving, local_primary};

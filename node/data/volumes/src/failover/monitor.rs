@@ -9,7 +9,7 @@ use fabric::{Backoff, NodeId, VolumeId};
 use raft_store::command::FailoverCommand;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::{poll_delay, wait_for_topics};
-use smartnode_storage::volumes::RetainedContent;
+use smartnode_volume_store::RetainedContent;
 use tokio::time::Instant;
 
 use crate::handover::retained::list_on;

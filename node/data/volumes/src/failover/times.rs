@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use raft_store::lease::LeaseVerdict;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
-use smartnode_storage::volumes::{LocalVolume, SET_VOLUMES_MAX};
+use smartnode_volume_store::{LocalVolume, SET_VOLUMES_MAX};
 
 use crate::manager::VolumeManager;
 use crate::status::QUERY_TIMEOUT;

@@ -6,10 +6,9 @@ use fabric::{Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
 use raft_store::command::SITE_SAFETY_LEVEL;
 use raft_store::state::State;
 use smartnode_cluster::Starting;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::stream::{finish, write_record};
-use smartnode_storage::volumes::ContentId;
+use smartnode_data_io::space::usable_bytes;
+use smartnode_data_io::stream::{Pipe, finish, write_record};
+use smartnode_volume_store::ContentId;
 
 use crate::manager::VolumeManager;
 

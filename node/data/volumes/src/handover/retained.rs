@@ -16,9 +16,8 @@ use smartnode_cluster::{
     Cluster, DEFAULT_TENANT, Departure, LastCopy, Starting, accept_or_refuse, decode_message, require_started,
     require_voter,
 };
-use smartnode_storage::images::Pipe;
-use smartnode_storage::stream::{IDLE_TIMEOUT, read_frame};
-use smartnode_storage::volumes::{ContentId, RetainedContent, VolumeError};
+use smartnode_data_io::stream::{IDLE_TIMEOUT, Pipe, read_frame};
+use smartnode_volume_store::{ContentId, RetainedContent, VolumeError};
 
 use super::{OPEN_TIMEOUT, close, is_enabled, receive};
 use crate::copy_placement::HoldersResponseV1;

@@ -15,8 +15,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{
     Cluster, Starting, accept_or_refuse, decode_message, read_frame, require_started, wait_for_ledger,
 };
-use smartnode_storage::images::Pipe;
-use smartnode_storage::volumes::ContentId;
+use smartnode_data_io::stream::Pipe;
+use smartnode_volume_store::ContentId;
 use tokio::time::{Instant, sleep};
 
 use super::{OPEN_TIMEOUT, close, receive};

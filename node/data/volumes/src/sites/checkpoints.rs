@@ -10,8 +10,8 @@ use fabric::model::{VolumeRecord, VolumeSiteRole};
 use fabric::{NewEvent, NodeId, Refusal, VolumeId, wire};
 use raft_store::command::{Command, RestoreRetained, VolumeCommand};
 use smartnode_api_types::backend::{Result, Write};
-use smartnode_storage::space::usable_bytes;
-use smartnode_storage::volumes::{CheckpointPolicy, RetentionInfo, Stamp, VolumeError};
+use smartnode_data_io::space::usable_bytes;
+use smartnode_volume_store::{CheckpointPolicy, RetentionInfo, Stamp, VolumeError};
 
 use crate::manager::VolumeManager;
 use crate::retained::{self, PROMOTED, REMOVE_RETAINED, RESTORED, RemoveRetainedRequestV1};

@@ -6,7 +6,7 @@
 //! measures only the time in which its daemon was down.
 
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_storage::volumes::Stamp;
+use smartnode_volume_store::Stamp;
 use tokio::time::Instant;
 
 /// Set in the nonce of a checkpoint whose time relied on a wall clock. The nonce is stored atomically with the content,

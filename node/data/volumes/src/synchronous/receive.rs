@@ -7,7 +7,7 @@ use fabric::{NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, accept_or_refuse, decode_message, require_started, wait_for_ledger};
-use smartnode_storage::space::usable_bytes;
+use smartnode_data_io::space::usable_bytes;
 use tokio::time::{sleep, timeout};
 
 use super::{checked_store, store};

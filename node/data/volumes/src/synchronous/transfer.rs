@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use fabric::model::VolumeRecord;
 use fabric::{Digest, NodeId, Refusal, VolumeId};
 use futures_util::future::{join_all, try_join_all};
-use smartnode_storage::stream::StreamError;
-use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
+use smartnode_data_io::stream::StreamError;
 use smartnode_sync_volumes::Progress;
+use smartnode_volume_store::transfer::{LayerSender, PreparedLayer, SendError};
 use tokio::time::{Instant, sleep};
 
 use super::store;

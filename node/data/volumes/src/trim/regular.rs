@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::VolumeId;
-use smartnode_storage::volumes::{VolumeUsage, mounted_usage};
+use smartnode_volume_store::{VolumeUsage, mounted_usage};
 use tokio::time::Instant;
 
 use super::{check, run_local};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{HealthCheck, ImageConfig};
-use smartnode_storage::images::config;
+use smartnode_image_store::images::config;
 
 pub(crate) fn to_runtime_config(image: config::ImageConfig) -> ImageConfig {
     ImageConfig {

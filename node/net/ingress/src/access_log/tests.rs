@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use fabric::model::Name;
+use smartnode_data_io::space::DiskSpace;
 use smartnode_http_proxy::access_log::Batch;
-use smartnode_storage::space::DiskSpace;
 use tempfile::TempDir;
 
 use super::*;

@@ -14,7 +14,7 @@ use fabric::model::Name;
 use fabric::{Digest, NodeId, if_found, records};
 use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_storage::space::space;
+use smartnode_data_io::space::space;
 
 use super::files::{AccessLogFiles, DIRECTORY, timestamp_us};
 use super::writer::{TENANT_BYTES_MAX, is_nearly_full, total_bytes_max};

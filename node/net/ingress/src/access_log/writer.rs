@@ -8,8 +8,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use smartnode_data_io::space::{DiskSpace, space, watermarks};
 use smartnode_http_proxy::access_log::Batch;
-use smartnode_storage::space::{DiskSpace, space, watermarks};
 
 use super::files::{AccessLogFiles, BLOCK_BYTES, DIRECTORY, timestamp_us};
 

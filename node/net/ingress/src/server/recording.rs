@@ -8,10 +8,10 @@ use fabric::{Clock, KernelClock, wire};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
+use smartnode_data_io::stream::blocking;
 use smartnode_http_proxy::access_log::{HostLog, Recorder};
 use smartnode_http_proxy::table::VirtualHost;
 use smartnode_port_proxy::Context;
-use smartnode_storage::stream::blocking;
 use tokio::time::sleep;
 
 use crate::access_log::{AccessLogFiles, Writer};

@@ -14,7 +14,7 @@ use smartnode_api_types::types::{
     Exec, HealthCheck, Init, MachineSpec, Restart, parse_chunks, parse_name,
 };
 use smartnode_compose::plan::names::sanitize;
-use smartnode_storage::registry::Reference;
+use smartnode_image_store::registry::Reference;
 
 use crate::builder_name::builder_name;
 

@@ -7,8 +7,8 @@ use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::limits::{API_BULK_BYTES_MAX, UPLOAD_CHUNK_BYTES_MAX};
 use smartnode_api_types::types::parse_name;
-use smartnode_storage::images::manifest::ImageKindV1;
-use smartnode_storage::images::{PackOptions, PackedImage};
+use smartnode_image_store::images::manifest::ImageKindV1;
+use smartnode_image_store::images::{PackOptions, PackedImage};
 
 use super::NodeDeployContext;
 use crate::context::{ActiveEngine, AppImage, BorrowedFile, DeployImages, ImageFile};

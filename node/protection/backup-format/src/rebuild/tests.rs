@@ -1,6 +1,6 @@
 use fabric::model::{EpochOrigin, ImageSource, MachineRecord, MachineSpec, VolumePrimary, VolumeRecord};
 use fabric::{ClusterId, MachineId, NodeId, VolumeId};
-use smartnode_storage::repository::{self, BackupGroup, UnitPart, UnitRecord};
+use smartnode_repository::{BackupGroup, UnitPart, UnitRecord};
 
 use super::*;
 use crate::BackupHeader;
@@ -63,14 +63,14 @@ fn cluster_backup(state: State) -> Backup {
 }
 
 fn stored(volume: VolumeId, made_ms: u64, group: Option<&str>) -> StoredVolume {
-    let backup = repository::Backup {
+    let backup = smartnode_repository::Backup {
         id: format!("{made_ms:04}"),
         cluster: CLUSTER.to_string(),
         tenant: "acme".into(),
         volume: "former-name".into(),
         made_ms,
         group: group.map(|id| BackupGroup { id: id.into(), folders: vec![] }),
-        ..repository::Backup::default()
+        ..smartnode_repository::Backup::default()
     };
     StoredVolume { folder: volume.to_string(), backup, condition: Condition::Complete { data_bytes: 1_000 } }
 }
@@ -145,7 +145,7 @@ fn unit_record(part: &StoredVolume) -> StoredVolume {
     let (folder, id) = (part.folder.clone(), part.backup.id.clone());
     let parts = vec![UnitPart { volume: "data".into(), folder, id, ..UnitPart::default() }];
     let unit = Some(Box::new(UnitRecord { name: "project/shop".into(), parts, ..UnitRecord::default() }));
-    let backup = repository::Backup { unit, ..part.backup.clone() };
+    let backup = smartnode_repository::Backup { unit, ..part.backup.clone() };
     StoredVolume { folder: "unit-shop".into(), backup, condition: Condition::Unchecked }
 }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::model::Name;
 use raft_store::policies::units::Unit;
 use raft_store::state::State;
-use smartnode_storage::repository::UnitRecord;
+use smartnode_repository::UnitRecord;
 
 use super::volumes::{Candidate, Candidates};
 use super::{Condition, Gap, Plan, Resource, Standbys, StoredVolume, VolumeRestore};

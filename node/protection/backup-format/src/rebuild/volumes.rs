@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::human::count;
 use fabric::model::VolumeRecord;
 use raft_store::state::State;
-use smartnode_storage::repository::{self, ORIGINAL_LINEAGE, UNIT_PREFIX};
+use smartnode_repository::{ORIGINAL_LINEAGE, UNIT_PREFIX};
 
 use super::{Gap, Plan, Resource, Standbys};
 use crate::Backup;
@@ -24,7 +24,7 @@ pub enum Condition {
 pub struct StoredVolume {
     /// The volume's id, or the unit's folder.
     pub folder: String,
-    pub backup: repository::Backup,
+    pub backup: smartnode_repository::Backup,
     pub condition: Condition,
 }
 

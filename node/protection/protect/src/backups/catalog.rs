@@ -11,10 +11,10 @@ use smartnode_api::handler::require_operator;
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{BackupTarget, RestoreUnit, UnitBackup, parse_name};
-use smartnode_secrets::require_ca_key;
-use smartnode_storage::repository::{
+use smartnode_repository::{
     Backup, BackupKey, RecordReader, RepoError, Repository, tenant_folder_prefix, unit_folder_prefix,
 };
+use smartnode_secrets::require_ca_key;
 use smartnode_volumes::{backup_lineages, parse_write_key};
 
 use super::create::{OpenTarget, ROOT_FORMAT, Root, repository_failure};

@@ -13,7 +13,7 @@ use smartnode_api_types::backend::{OperationState, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::BackupTarget;
 use smartnode_cluster::Progress;
-use smartnode_storage::repository::{
+use smartnode_repository::{
     Backup, BackupEnv, BackupWriter, LockEpoch, LockHolder, ObjectStore, RecordWriter, RepoError, Repository, UnitLink,
     UnitPart, UnitRecord, WriteKey, unit_folder_prefix,
 };

@@ -13,8 +13,8 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{OperationState, PullImage, parse_name};
 use smartnode_cluster::Progress;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::repository::{RecordWriter, RepoError};
+use smartnode_data_io::stream::Pipe;
+use smartnode_repository::{RecordWriter, RepoError};
 
 use super::catalog::OpenBackup;
 use super::create::repository_failure;

@@ -1,4 +1,4 @@
-//! Backups and restores of whole units. `smartnode_storage::repository` describes their layout in a target.
+//! Backups and restores of whole units. `smartnode_repository` describes their layout in a target.
 //!
 //! | subject | module |
 //! |---|---|

@@ -16,7 +16,7 @@ use smartnode_kv::limits::{LIST_MAX, VALUE_BYTES_MAX};
 use smartnode_kv::namespace::{DEFAULT_BINDING, is_namespace_of, store_name};
 use smartnode_kv::request::{ExpiryV1, KeyV1, KvRequestV1, KvResponseV1, PageV1};
 use smartnode_kv::{Purpose, Reservation, SnapshotEntry};
-use smartnode_storage::repository::RecordWriter;
+use smartnode_repository::RecordWriter;
 
 use super::catalog::OpenBackup;
 use super::create::repository_failure;

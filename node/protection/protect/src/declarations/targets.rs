@@ -18,8 +18,8 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     BackupTarget, List, NamedBackupTarget, RULE_OFF, SetBackupTarget, UpdateBackupSchedule, parse_name,
 };
+use smartnode_repository::{BackupKey, RepoError};
 use smartnode_secrets::encrypt_policy;
-use smartnode_storage::repository::{BackupKey, RepoError};
 use smartnode_volumes::{ScheduleSecrets, open_backup_target};
 
 use super::shared::target_not_found;

@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use raft_store::command::{Command, SettingCommand};
 use raft_store::state::Topic;
 use smartnode_backup_format::targets::{BackupOptions, StoredBackup, store_backup};
-use smartnode_storage::repository::{BackupEnv, LockEpoch, LockHolder};
+use smartnode_repository::{BackupEnv, LockEpoch, LockHolder};
 use smartnode_volumes::{
     BACKUP_POLL_INTERVAL, load_cluster_backup_secrets, next_backup_due_ms, open_backup_target, parse_write_key,
 };

@@ -7,7 +7,7 @@ use fabric::model::StandbyOptions;
 use futures_util::future::try_join_all;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_storage::volumes::{CheckpointPolicy, Stamp};
+use smartnode_volume_store::{CheckpointPolicy, Stamp};
 use smartnode_volumes::{Ancestry, SiteSender, SiteSync};
 
 use crate::handle::Sites;

@@ -72,7 +72,7 @@ impl Sites {
         let observed = self.parts.agent.machine_states().list().await.map_err(fabric::Refusal::from)?;
         let pid = observed.iter().find(|it| it.id == machine && it.is_up()).and_then(|it| it.status.pid);
         let Some(pid) = pid else { return Ok(BTreeSet::new()) };
-        let read = smartnode_storage::stream::blocking(move || {
+        let read = smartnode_data_io::stream::blocking(move || {
             // The process may have exited, or the kernel may lack IPv6.
             let tables = ["tcp", "tcp6"].into_iter().filter_map(|it| File::open(format!("/proc/{pid}/net/{it}")).ok());
             tables.flat_map(|table| parse_listeners(BufReader::new(table))).collect::<BTreeSet<u16>>()

@@ -7,8 +7,8 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{APP_LABEL, App, AppBinding, Exec, Service, app_stores_service};
+use smartnode_image_store::images::service::OWN_BINARY_LINK;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::images::service::OWN_BINARY_LINK;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 

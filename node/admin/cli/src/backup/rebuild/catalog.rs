@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use smartnode_backup_format::Backup;
 use smartnode_backup_format::rebuild::{Condition, Plan, Standbys, StoredVolume, UnitContent};
+use smartnode_repository::{BackupKey, RecordReader, RepoError, Repository, UNIT_PREFIX};
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::repository::{BackupKey, RecordReader, RepoError, Repository, UNIT_PREFIX};
 
 use crate::backup::targets::RestoreTargetArgs;
 use crate::output;

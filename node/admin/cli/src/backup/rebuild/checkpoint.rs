@@ -10,10 +10,10 @@ use std::path::Path;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::types::TimeArg;
+use smartnode_repository::Backup;
 use smartnode_settings::cluster_file::{CLUSTER_FILE, ClusterFile};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::repository::Backup;
 
 use crate::files::{AtomicFile, file_error};
 

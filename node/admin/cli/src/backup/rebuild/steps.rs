@@ -9,8 +9,8 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Image, Machine, SiteState, Volume};
 use smartnode_backup_format::rebuild::{Gap, ImagePull, Plan, Resource, VolumeRestore};
+use smartnode_repository::RepoError;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::repository::RepoError;
 use tokio_util::io::ReaderStream;
 
 use super::Catalog;

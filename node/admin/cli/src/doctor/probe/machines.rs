@@ -9,8 +9,8 @@ use smartnode_api_types::client::Body;
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{MachineState, MachineStatus, Node};
+use smartnode_image_store::images::service::OWN_BINARY_LINK;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::images::service::OWN_BINARY_LINK;
 
 use super::plan::Endpoint;
 use super::task::{Action, LIFETIME, Outcome, SERVER_PORT, Task};
