@@ -13,11 +13,12 @@ fn main() -> std::process::ExitCode {
     if let Some(code) = helper.or_else(|| proxy::dispatch(&args, log_to_stderr)) {
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
-    smartnode_cli::main(Daemon {
+    let entry_points = Daemon {
         run: daemon::run,
         enroll: daemon::enroll,
         warnings: daemon::warnings,
         restore: smartnode_recovery::restore,
         capacity: smartnode_recovery::host_capacity,
-    })
+    };
+    smartnode_cli::main(entry_points, |client, tenant| Box::pin(smartnode_git_follower::run(client, tenant)))
 }

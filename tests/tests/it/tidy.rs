@@ -246,9 +246,14 @@ fn declarations_use_standard_terms() {
 fn api_clients_contain_no_urls() {
     let mut errors = Vec::new();
     for (path, text) in sources() {
-        let is_client = ["node/admin/cli/src", "node/projects/deploy/src", "node/protection/sites/src"]
-            .iter()
-            .any(|it| path.starts_with(it));
+        let is_client = [
+            "node/admin/cli/src",
+            "node/projects/deploy/src",
+            "node/projects/git-follower/src",
+            "node/protection/sites/src",
+        ]
+        .iter()
+        .any(|it| path.starts_with(it));
         if !is_client || path.iter().any(|part| part == "tests" || part == "tests.rs") {
             continue;
         }

@@ -50,8 +50,6 @@ mod environment;
 mod files;
 mod flags;
 mod folder_names;
-#[cfg(target_os = "linux")]
-mod follower;
 mod git;
 mod help;
 mod hints;
@@ -124,6 +122,8 @@ use smartnode_settings::error::{CliError, Exit, Result};
 pub use self::commands::{Cli, Command};
 pub use self::daemon::{Daemon, OpenBackup, RestoreFn, log_to_stderr};
 use self::dispatch::{NodeCommandRunner, block_on, dispatch};
+#[cfg(target_os = "linux")]
+pub use self::node_commands::GitFollowerFn;
 
 /// Parses the arguments, including `argv[0]`.
 fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> {
@@ -150,8 +150,8 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> 
 /// Parses this process's arguments and runs the command. `daemon` provides the entry points for commands that run a
 /// node.
 #[cfg(target_os = "linux")]
-pub fn main(daemon: Daemon) -> ExitCode {
-    parse_and_run(&|cli| node_commands::run(cli, daemon))
+pub fn main(daemon: Daemon, git_follower: GitFollowerFn) -> ExitCode {
+    parse_and_run(&|cli| node_commands::run(cli, daemon, git_follower))
 }
 
 /// The entry point of the client, which refuses node commands.

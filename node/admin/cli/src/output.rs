@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use fabric::{Clock, KernelClock};
 use serde::Serialize;
 use serde_json::json;
 use smartnode_api_types::types::List;
+pub(crate) use smartnode_settings::clock::now_ms;
 use smartnode_settings::error::{CliError, Exit};
-use smartnode_settings::escape;
+use smartnode_settings::{escape, stdio};
 
 use super::flags::Output;
 use super::{details, hints};
@@ -39,11 +39,6 @@ pub(crate) const HIDDEN_NODE: &str = "-";
 
 /// Explains why a response from a worker or witness is incomplete.
 pub(crate) const WORKER_NOTE: &str = "workers and witnesses have only a partial view of the cluster";
-
-/// The wall clock, for computing ages.
-pub(crate) fn now_ms() -> u64 {
-    KernelClock.wall().as_millis() as u64
-}
 
 /// Writes text to stdout. Control characters are always escaped, since piped output may also reach a terminal. A closed
 /// pipe is not an error.
@@ -120,14 +115,15 @@ pub(crate) fn print_prompt(text: &str) {
 
 /// Like [`try_print`], for a machine's output: files and pipes receive it unchanged.
 pub(crate) fn write_log(out: impl Write + IsTerminal, text: &str) -> Result<bool, CliError> {
-    if out.is_terminal() { try_write(out, escape::coloured(text)) } else { try_write(out, text) }
+    mark_stdout_used();
+    stdio::write_log(out, text)
 }
 
 /// Writes a line to stderr. Escapes control characters, and adds this invocation's global options to suggested
 /// commands.
 pub(crate) fn print_diagnostic(text: &str) {
     HAS_DIAGNOSTIC.store(true, Ordering::Relaxed);
-    let _ = writeln!(anstream::stderr(), "{}", escape::plain(&hints::with_global_options(text)));
+    stdio::print_diagnostic(&hints::with_global_options(text));
 }
 
 /// Whether a diagnostic was printed since the last call.
@@ -136,13 +132,9 @@ pub(crate) fn take_has_diagnostic() -> bool {
 }
 
 /// Like [`try_print`], for any output stream, and without escaping.
-pub(crate) fn try_write(mut out: impl Write, text: impl AsRef<[u8]>) -> Result<bool, CliError> {
+pub(crate) fn try_write(out: impl Write, text: impl AsRef<[u8]>) -> Result<bool, CliError> {
     mark_stdout_used();
-    match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(error.into()),
-    }
+    stdio::try_write(out, text)
 }
 
 /// Puts each text on its own line.

@@ -1,9 +1,10 @@
 //! Parses and validates user input: node options, configuration files, sizes, durations and schedules. Also defines the
-//! CLI's error type and the files in which a node saves its options.
+//! error type and output functions of commands, and the files in which a node saves its options.
 //!
 //! This package neither runs a node nor sends requests to one.
 
 pub mod admin_tls;
+pub mod clock;
 pub mod cluster_file;
 pub mod config;
 pub mod cron;
@@ -11,6 +12,7 @@ pub mod error;
 pub mod escape;
 pub mod ingress;
 pub mod limits;
+pub mod stdio;
 pub mod traffic;
 pub mod units;
 

@@ -1,6 +1,7 @@
 //! Git sources, and the commits of versions.
 
 mod check;
+mod pattern;
 
 use std::collections::BTreeMap;
 
@@ -23,6 +24,8 @@ pub const GIT_HOOK_SECRET_FILE: &str = "/run/secrets/git-hook";
 pub const GIT_PREVIEW_SECRETS_FILE: &str = "/run/secrets/git-previews";
 /// The port on which a follower receives hooks.
 pub const GIT_HOOK_PORT: u16 = 8080;
+/// The message of a released commit while the version of another runs.
+pub const GIT_REPLACED_MESSAGE: &str = "replaced by a rollback or a manual deployment";
 
 /// The commit that a version was deployed from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -152,6 +155,13 @@ pub struct GitSettings {
     /// Previews of other branches.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previews: Option<GitPreviews>,
+}
+
+impl GitSettings {
+    /// Whether a branch gets a preview.
+    pub fn is_preview(&self, branch: &str) -> bool {
+        branch != self.branch && self.previews.as_ref().is_some_and(|it| pattern::matches_pattern(&it.pattern, branch))
+    }
 }
 
 impl Default for GitSettings {

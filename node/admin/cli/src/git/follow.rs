@@ -11,7 +11,6 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{GitHook, GitSettings, GitSource, SetSecret};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::pattern::is_preview;
 use super::preview::{found, parse_secrets, random_value, read_file};
 use super::settings::{SharedFlags, SourceArgs};
 use super::{removal, view, wait};
@@ -155,7 +154,7 @@ fn side_effects(before: &GitSource, settings: &GitSettings, now_ms: u64) -> Vec<
     let resumed = before.problem.as_ref().map(|_| format!("this resumes the source, and resets its service {service}"));
     let ttl_ms = settings.previews.as_ref().map_or(0, |it| it.ttl_ms);
     let (kept, ended): (Vec<_>, Vec<_>) = removal::previews(before)
-        .partition(|it| is_preview(settings, &it.branch) && now_ms.saturating_sub(it.updated_ms) < ttl_ms);
+        .partition(|it| settings.is_preview(&it.branch) && now_ms.saturating_sub(it.updated_ms) < ttl_ms);
     let surplus = kept.len().saturating_sub(settings.previews.as_ref().map_or(0, |it| it.max as usize));
     let mut effects = Vec::from_iter(resumed);
     effects.extend(ended.iter().map(|it| format!("this deletes preview {} with its data", it.name)));

@@ -1,11 +1,9 @@
 //! Git sources: `up --git`, the `git` commands, and the client's part of a release or preview.
 //!
-//! `settings`, `follow` and `wait` serve users. A source's follower runs the command that `child` describes, which uses
-//! `preview` to isolate a branch, and `removal` to delete it.
+//! `settings`, `follow` and `wait` serve users. A source's follower (`smartnode-git-follower`) runs `up` or
+//! `app deploy`, which use `preview` to isolate a branch, and `git remove-preview`, which is in `removal`.
 
-pub(crate) mod child;
 mod follow;
-pub(crate) mod pattern;
 mod preview;
 mod preview_access;
 mod removal;
@@ -23,9 +21,7 @@ pub(crate) use self::preview::{CommitArgs, Isolation, PreviewArgs, source_variab
 pub(crate) use self::preview_access::DeployedRoutes;
 pub(crate) use self::removal::{announce_end, finish_end, remove_preview};
 pub(crate) use self::settings::{SharedFlags, SourceArgs, parse_domain};
-pub(crate) use self::view::{
-    REPLACED_MESSAGE, describe_commit, describe_source, lookup, source_of_service, warn_if_followed,
-};
+pub(crate) use self::view::{describe_commit, describe_source, lookup, source_of_service, warn_if_followed};
 use crate::flags::{Tail, parse_tail};
 use crate::lists::list_all;
 use crate::merged_logs::{LogSelection, print_logs};

@@ -3,15 +3,14 @@
 use fabric::human;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Commit, GitBranchStatus, GitSource, GitState, git_follower_service};
+use smartnode_api_types::types::{
+    Commit, GIT_REPLACED_MESSAGE, GitBranchStatus, GitSource, GitState, git_follower_service,
+};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::flags::Output;
 use crate::output::{self, Row};
 use crate::session::Session;
-
-/// The message of a released commit while the version of another runs.
-pub(crate) const REPLACED_MESSAGE: &str = "replaced by a rollback or a manual deployment";
 
 /// Replaces the error of a node that has no git sources.
 pub(super) fn explain_old_node(failure: Failure) -> CliError {
@@ -62,7 +61,7 @@ fn state_name(status: &GitBranchStatus) -> &'static str {
         GitState::Fetching => "fetching",
         GitState::Building => "building",
         GitState::Releasing => "releasing",
-        GitState::Released if status.message.as_deref() == Some(REPLACED_MESSAGE) => "replaced",
+        GitState::Released if status.message.as_deref() == Some(GIT_REPLACED_MESSAGE) => "replaced",
         GitState::Released => "released",
         GitState::Failed if status.name.is_empty() => "waiting",
         GitState::Failed if status.retry_ms.is_some() => "retrying",

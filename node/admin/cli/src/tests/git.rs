@@ -2,9 +2,9 @@
 
 use serde_json::json;
 use smartnode_api_types::types::{Commit, GitSettings};
+use smartnode_git_follower::child::Release;
 
 use super::parse;
-use crate::git::child::Release;
 
 #[test]
 fn git_commands_parse() {

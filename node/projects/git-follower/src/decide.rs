@@ -7,7 +7,7 @@
 use smartnode_api_types::types::{GIT_BRANCHES_MAX, GitBranchStatus, GitPreviews, GitSettings, GitSource, GitState};
 use smartnode_compose::preview::Preview;
 
-use super::heads::{Heads, is_preview};
+use super::heads::Heads;
 
 /// After this many cancellations in a row, newer commits wait, so that frequent pushes cannot prevent every release.
 const CANCELLATIONS_MAX: u32 = 3;
@@ -118,7 +118,7 @@ impl Facts<'_> {
 
     /// A failed poll does not show that a branch is gone.
     fn wants_preview(&self, branch: &str) -> bool {
-        is_preview(self.settings(), branch) && self.heads.is_none_or(|heads| heads.contains_key(branch))
+        self.settings().is_preview(branch) && self.heads.is_none_or(|heads| heads.contains_key(branch))
     }
 
     fn is_obsolete(&self, status: &GitBranchStatus) -> bool {
@@ -197,7 +197,7 @@ impl Facts<'_> {
         let mut retained = 0;
         for status in live {
             let reason = match self.settings().previews.as_ref() {
-                _ if !is_preview(self.settings(), &status.branch) => "the branch no longer gets a preview",
+                _ if !self.settings().is_preview(&status.branch) => "the branch no longer gets a preview",
                 _ if !self.wants_preview(&status.branch) => "the branch was deleted",
                 Some(previews) if self.has_timed_out(status, previews) => "the preview reached its time to live",
                 Some(previews) if retained >= previews.max => "the maximum number of previews was lowered",
@@ -220,7 +220,7 @@ impl Facts<'_> {
     }
 
     fn preview_heads(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.heads.into_iter().flatten().filter(|(branch, _)| is_preview(self.settings(), branch))
+        self.heads.into_iter().flatten().filter(|(branch, _)| self.settings().is_preview(branch))
     }
 
     /// Whether a branch needs a preview and has none. An expired preview returns only with a new commit.

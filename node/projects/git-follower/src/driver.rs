@@ -8,6 +8,8 @@ use smartnode_api_types::types::{
     GIT_CREDENTIAL_FILE, GIT_HOST_KEYS_BYTES_MAX, GIT_MESSAGE_BYTES_MAX, GitBranchStatus, GitSource, GitState,
     GitStatus, git_text,
 };
+use smartnode_settings::clock::now_ms;
+use smartnode_settings::stdio::print_diagnostic;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -17,11 +19,10 @@ use super::api::{Api, retry};
 use super::client::Sandbox;
 use super::decide::{self, Decision, Facts, Lane, PREVIEW_BRANCHES_MAX, Step};
 use super::git::{GitError, Remote};
-use super::heads::{Heads, Listing, is_preview};
+use super::heads::{Heads, Listing};
 use super::job::{self, Context, Progress};
 use super::observed::Observed;
 use super::process::log;
-use crate::output::{now_ms, print_diagnostic};
 
 /// How often the source's settings and counters are read.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
@@ -246,7 +247,7 @@ impl Driver {
     }
 
     fn warn_about(&mut self, Listing { heads, ignored }: &Listing) {
-        let matching = heads.keys().filter(|branch| is_preview(&self.source.settings, branch)).count();
+        let matching = heads.keys().filter(|branch| self.source.settings.is_preview(branch)).count();
         let too_many = (matching > PREVIEW_BRANCHES_MAX).then(|| {
             format!(
                 "{matching} branches match the pattern, but only {PREVIEW_BRANCHES_MAX} are tracked; delete old ones"

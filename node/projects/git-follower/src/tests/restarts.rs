@@ -4,8 +4,8 @@ use proptest::prelude::*;
 use smartnode_api_types::types::{Commit, GitState, Project, ProjectVersion, VersionState};
 
 use super::decisions::Follower;
-use crate::follower::decide::Lane;
-use crate::follower::outcome::Release;
+use crate::decide::Lane;
+use crate::outcome::Release;
 
 #[derive(Debug, Clone, Copy)]
 enum Event {

@@ -13,9 +13,9 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
-use crate::follower::checkout::{Checkout, CheckoutError, Fetched, LIMITS, Limits};
-use crate::follower::git::Remote;
-use crate::follower::outcome::{Cause, Failed};
+use crate::checkout::{Checkout, CheckoutError, Fetched, LIMITS, Limits};
+use crate::git::Remote;
+use crate::outcome::{Cause, Failed};
 
 struct Fixture {
     directory: TempDir,

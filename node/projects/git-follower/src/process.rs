@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use smartnode_settings::stdio::print_diagnostic;
 use tokio::process::{Child, Command};
 
 /// How long an interrupted client has to cancel its build.
@@ -13,7 +14,7 @@ const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Writes a line about a branch to the machine's log.
 pub(super) fn log(branch: &str, message: &str) {
-    crate::output::print_diagnostic(&format!("[{branch}] {message}"));
+    print_diagnostic(&format!("[{branch}] {message}"));
 }
 
 /// A process with those that it has started. Dropping it kills them, unless the process has exited.

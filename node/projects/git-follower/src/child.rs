@@ -3,7 +3,7 @@
 use smartnode_api_types::types::{Commit, GitDomain, GitPreviews, GitSettings};
 
 /// The release of one commit. That of any branch but the followed one is a preview.
-pub(crate) struct Release<'a> {
+pub struct Release<'a> {
     pub source: &'a str,
     pub settings: &'a GitSettings,
     pub commit: &'a Commit,
@@ -18,7 +18,7 @@ impl Release<'_> {
     /// The arguments after the program's name. The command runs in the source's directory of the checkout. For a
     /// preview with secrets, it reads those from standard input. It reads variables from the API, since a branch's file
     /// could name another process's command line in `/proc`.
-    pub(crate) fn arguments(&self) -> Vec<String> {
+    pub fn arguments(&self) -> Vec<String> {
         let Release { source, settings, commit, is_app } = *self;
         // A writable directory may hold the service's data, so a commit deletes nothing in it.
         let fixed = match is_app {

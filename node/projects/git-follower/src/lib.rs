@@ -2,9 +2,12 @@
 //!
 //! It polls the repository, fetches new commits, and runs the ordinary client on them. Its only durable state is the
 //! source's status, which it records before it acts. `decide` and `outcome` are pure, and `driver` runs their effects.
+//!
+//! The client runs as a child process, so this package does not link the command line.
 
 mod api;
 mod checkout;
+pub mod child;
 mod client;
 mod decide;
 mod driver;
@@ -24,8 +27,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nix::sys::stat::{Mode, umask};
+use smartnode_api_types::client::Client;
 use smartnode_api_types::types::{GIT_HOOK_PORT, GIT_HOOK_SECRET_FILE, GIT_SOURCE_VARIABLE};
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_settings::stdio::print_diagnostic;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -33,23 +38,19 @@ use self::api::{Api, retry};
 use self::client::Sandbox;
 use self::driver::Driver;
 use self::hook::Hooks;
-use crate::flags::Global;
-use crate::output::print_diagnostic;
-use crate::session::Session;
 
 const WORK_DIRECTORY: &str = "/var/tmp/smartnode-git";
 const PRODUCTION_USER: u32 = 65_534;
 const PREVIEW_USER: u32 = 65_533;
 
 /// Follows the source until the machine is stopped.
-pub(crate) async fn run(global: Global) -> Result<()> {
+pub async fn run(client: Client, tenant: String) -> Result<()> {
     let source = std::env::var(GIT_SOURCE_VARIABLE).map_err(|_| {
         CliError::new(Exit::Usage, "git-follower runs only as the service of a git source")
             .hint("smartnode up --git URL --branch main")
     })?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let session = Session::new(global)?;
-    let api = Arc::new(Api { tenant: session.tenant().to_owned(), client: session.client, source });
+    let api = Arc::new(Api { client, tenant, source });
 
     umask(Mode::from_bits_truncate(0o022));
     let directory = Path::new(WORK_DIRECTORY);

@@ -3,7 +3,7 @@
 use serde_json::json;
 use smartnode_api_types::types::{App, AppVersion, Commit, GitBranchStatus, Operation};
 
-use crate::follower::outcome::{Cause, Failed, Release, Success};
+use crate::outcome::{Cause, Failed, Release, Success};
 
 fn attempt() -> GitBranchStatus {
     GitBranchStatus { name: "shop".into(), commit: "c".into(), base_version: 1, started_ms: 100, ..Default::default() }

@@ -10,10 +10,10 @@ use smartnode_api_types::ops::{self, Call, Paginated};
 use smartnode_api_types::types::{
     App, Domain, GitBranchStatus, GitKind, GitSource, GitStatus, List, Operation, Project,
 };
+use smartnode_settings::stdio::print_diagnostic;
 
 use super::observed::Observed;
 use super::outcome::Release;
-use crate::output::print_diagnostic;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use smartnode_api_types::types::{GitSettings, is_git_branch};
 
-pub(super) use crate::git::pattern::is_preview;
-
 /// Limit for the branches that match the settings.
 pub(super) const HEADS_MAX: usize = 10_000;
 pub(super) const BRANCH_PREFIX: &str = "refs/heads/";
@@ -30,7 +28,7 @@ impl Listing {
         let mut listing = Listing::default();
         for line in String::from_utf8_lossy(output).lines() {
             let Some((id, reference)) = line.split_once('\t').filter(|(id, _)| is_object_id(id)) else { continue };
-            let is_wanted = |branch: &&str| *branch == settings.branch || is_preview(settings, branch);
+            let is_wanted = |branch: &&str| *branch == settings.branch || settings.is_preview(branch);
             let Some(branch) = reference.strip_prefix(BRANCH_PREFIX).filter(is_wanted) else { continue };
             if listing.heads.len() + listing.ignored.len() == HEADS_MAX {
                 return None;
@@ -51,21 +49,10 @@ mod tests {
     use smartnode_api_types::types::GitPreviews;
 
     use super::*;
-    use crate::git::pattern::matches_pattern;
 
     fn settings() -> GitSettings {
         let previews = Some(GitPreviews { pattern: "pr/*".to_owned(), ..GitPreviews::default() });
         GitSettings { previews, ..GitSettings::default() }
-    }
-
-    #[test]
-    fn only_the_asterisk_is_special_in_a_pattern() {
-        for (pattern, text) in [("*", "a/b"), ("a", "a"), ("a*b*c", "abc"), ("a*-*/*z", "ax-y/z/z"), ("a**", "a")] {
-            assert!(matches_pattern(pattern, text), "{pattern} {text}");
-        }
-        for (pattern, text) in [("a", "ab"), ("ab*ba", "aba"), ("a*b*b", "ab"), ("a.*", "ab"), ("*b*a*", "ab")] {
-            assert!(!matches_pattern(pattern, text), "{pattern} {text}");
-        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ use smartnode_api_types::types::{
     GitState, git_text,
 };
 use smartnode_compose::preview::Preview;
+use smartnode_settings::clock::now_ms;
 use smartnode_settings::error::Exit;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
@@ -19,13 +20,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::api::{Api, retry};
 use super::checkout::{Checkout, LIMITS};
+use super::child;
 use super::client::{self, Exited, Sandbox, run_error};
 use super::decide::Job;
 use super::git::Remote;
 use super::outcome::{self, ATTEMPTS_MAX, Cause, Failed, Outcome, Release, Success};
 use super::process::{ProcessGroup, log};
-use crate::git::child;
-use crate::output::now_ms;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Far more than another node needs to resume a deployment.

@@ -11,12 +11,12 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
+use smartnode_settings::stdio::print_diagnostic;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::signature::Verifier;
-use crate::output::print_diagnostic;
 
 /// The body is not stored, so this bounds only the work.
 const BODY_BYTES_MAX: usize = 5 << 20;

@@ -2,9 +2,9 @@
 
 use smartnode_api_types::types::{GIT_BRANCHES_MAX, GitBranchStatus, GitPreviews, GitSettings, GitSource, GitState};
 
-use crate::follower::decide::{self, Facts, Job, Lane, Step};
-use crate::follower::heads::Heads;
-use crate::follower::outcome::{self, Cause, Failed, Outcome, Success};
+use crate::decide::{self, Facts, Job, Lane, Step};
+use crate::heads::Heads;
+use crate::outcome::{self, Cause, Failed, Outcome, Success};
 
 const TTL_MS: u64 = 1_000_000;
 const RELEASED: Outcome = Ok(Success::Released);

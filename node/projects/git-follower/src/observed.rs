@@ -1,9 +1,8 @@
 //! What users have done to a branch's project or app since its release. These are pure functions.
 
-use smartnode_api_types::types::{App, Commit, GitBranchStatus, Project, VersionState};
+use smartnode_api_types::types::{App, Commit, GIT_REPLACED_MESSAGE, GitBranchStatus, Project, VersionState};
 
 use super::decide::expire;
-use crate::git::REPLACED_MESSAGE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Observed {
@@ -38,8 +37,8 @@ impl Observed {
     pub(super) fn apply(self, status: &mut GitBranchStatus, is_preview: bool, now_ms: u64) {
         if self == Observed::Gone && is_preview {
             expire(status, "the preview was taken down", now_ms);
-        } else if status.message.as_deref().is_none_or(|message| message == REPLACED_MESSAGE) {
-            status.message = (self == Observed::Replaced).then(|| REPLACED_MESSAGE.to_owned());
+        } else if status.message.as_deref().is_none_or(|message| message == GIT_REPLACED_MESSAGE) {
+            status.message = (self == Observed::Replaced).then(|| GIT_REPLACED_MESSAGE.to_owned());
         }
     }
 }
