@@ -18,8 +18,8 @@ const BEHAVIOURS: [&str; 4] = ["gated", "ignored", "transient", "refused"];
 /// The row that lists the top level of a data directory.
 const FILES: &str = "file";
 /// Nodes store none of the types of these packages, except for [`STORED_API_TYPES`].
-const SKIPPED_PACKAGES: [&str; 5] =
-    ["node/admin/api", "node/admin/api-types", "node/admin/cli", "node/admin/lab", "sim"];
+const SKIPPED_PACKAGES: [&str; 6] =
+    ["node/admin/api", "node/admin/api-types", "node/admin/cli", "node/admin/lab", "node/apps/app-server", "sim"];
 /// Deployments store these in the ledger.
 const STORED_API_TYPES: &str =
     "AppEngine AppInstances AppLimits AppSettings AppTrafficShare ProjectFile ProjectSource UpOptions";

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
-use super::app::{AppCommand, AppServerArgs};
+use super::app::AppCommand;
 use super::audit::AuditCommand;
 use super::backup::{BackupArgs, RestoreArgs};
 use super::certificate::CertificateCommand;
@@ -183,7 +183,7 @@ pub enum Command {
     App(AppCommand),
     /// Serve an app (internal)
     #[command(hide = true)]
-    AppServer(Box<AppServerArgs>),
+    AppServer(Box<smartnode_app_server::AppServerArgs>),
     /// Manage HTTP routes
     #[command(subcommand, alias = "door")]
     Ingress(IngressCommand),

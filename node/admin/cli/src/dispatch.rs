@@ -123,7 +123,7 @@ fn run_command(cli: Cli, run_node_command: NodeCommandRunner<'_>) -> Result<u8, 
             super::password_hash::run(&cli.global, &args).map(|()| 0)
         }
         Command::SiteProxy { ports } => block_on(site::proxy::serve(ports)).map(|()| 0),
-        Command::AppServer(args) => block_on(app::serve(*args)).map(|()| 0),
+        Command::AppServer(args) => block_on(smartnode_app_server::serve(*args)).map(|()| 0),
         Command::App(command) if app::local_command_name(&command).is_some() => {
             block_on(app::run_local(&cli.global, command)).map(|()| 0)
         }

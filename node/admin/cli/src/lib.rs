@@ -3,6 +3,7 @@
 //! Data goes to stdout, everything else to stderr. An error prints its cause, an empty line and a command to try next.
 //! Exit codes are in `smartnode_settings::error`. Commands access the ledger and machines only through the API, but
 //! `backup` and `repository` open backups directly. The binary supplies the daemon's entry points as a [`Daemon`].
+//! The hidden commands `app-server`, `app db serve` and `git-follower` are parsed here, and run by their own packages.
 //!
 //! `commands` defines all commands, and `dispatch` runs them. Command modules import neither of these. The shared
 //! modules (`flags`, `session`, `output`, `progress`, `lists`, `files`, `stdin`) import no command module.
@@ -161,8 +162,8 @@ pub fn client_main() -> ExitCode {
 }
 
 fn parse_and_run(run_node_command: NodeCommandRunner<'_>) -> ExitCode {
-    if let Some(args) = app::parse_server_args(std::env::args_os()) {
-        return exit_code(block_on(app::serve(args)).map(|()| 0), false);
+    if let Some(args) = smartnode_app_server::parse_server_args(std::env::args_os()) {
+        return exit_code(block_on(smartnode_app_server::serve(args)).map(|()| 0), false);
     }
     let cli = match parse(std::env::args_os()) {
         Ok(cli) => cli,

@@ -1,16 +1,12 @@
 //! `app db`: runs SQL, migrations, imports and exports on an app's databases.
 //!
 //! Only the machine with the volume can open the files. The command therefore starts the node's binary inside it,
-//! and exchanges one JSON request and response with it (`remote`, `request`), or streams data (`transfer`).
+//! and exchanges one JSON request and response with it, or streams data (`remote`). The requests and their
+//! execution are in `smartnode_app_server::data`.
 
-mod chunks;
-mod objects;
 mod remote;
-mod request;
 mod target;
-mod transfer;
 
-use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
@@ -18,17 +14,14 @@ use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
 use smartnode_api_types::types::App;
+use smartnode_app_server::data::{Location, Outcome, Request, Transfer, serve_request, serve_transfer};
 use smartnode_js_engine::database::{DEFAULT_BINDING, MigrationReport, Migrations, SqlValue, StatementResult};
 use smartnode_js_engine::worker::{Blobs, Manifest};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-pub(super) use self::chunks::take_chunk;
-pub(super) use self::objects::{DOWNLOAD_KEYS_MAX, ObjectRequest};
 pub(super) use self::remote::Instance;
-use self::request::{Location, Outcome, Request};
 pub(super) use self::target::Target;
-pub(super) use self::transfer::Transfer;
 use super::data_files;
 use super::errors::app_error;
 use super::local_data::LocalData;
@@ -282,11 +275,7 @@ pub(crate) async fn run(session: &mut Session, command: DbCommand) -> Result<()>
 }
 
 /// Runs the commands for which [`DbCommand::local_name`] is set.
-pub(crate) async fn run_local(
-    global: &Global,
-    command: DbCommand,
-    load_variables: impl FnOnce(Option<&Path>) -> Result<BTreeMap<String, String>>,
-) -> Result<()> {
+pub(crate) async fn run_local(global: &Global, command: DbCommand) -> Result<()> {
     let (target, request) = match &command {
         DbCommand::Exec(args) => (&args.target, args.request(false)?),
         DbCommand::Migrate(args) => (&args.target, args.request()),
@@ -294,14 +283,15 @@ pub(crate) async fn run_local(
         DbCommand::Export(args) => return args.run(global, Target::Local(&args.target.open_local()?)).await,
         DbCommand::Serve { data_dir, bundle_dir, stream, secrets, store } => {
             let location = Location { data_dir, bundle_dir, store: store.as_deref() };
+            output::mark_stdout_used();
             return if *stream {
-                transfer::serve(location, || load_variables(secrets.as_deref())).await
+                serve_transfer(location, secrets.as_deref()).await
             } else {
-                request::serve(location).await
+                serve_request(location).await
             };
         }
     };
-    print_outcome(global, request.execute(Location::of(&target.open_local()?)).await)
+    print_outcome(global, request.execute(target.open_local()?.location()).await)
 }
 
 /// The running version's binding for the database that a new version has as `binding`. Only the cluster can locate any

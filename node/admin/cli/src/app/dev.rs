@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use smartnode_api_types::types::AppLimits;
+use smartnode_app_server::console_logger;
 use smartnode_js_engine::egress::policy::EgressPolicy;
 use smartnode_js_engine::program::Program;
 use smartnode_js_engine::worker::{Binding, Manifest, hyperdrive_secret};
@@ -18,7 +19,7 @@ use smartnode_wrangler::Build;
 
 use super::args::{DevArgs, Engine};
 use super::errors::{app_error, build_error, program_error, workerd_error};
-use super::process::{app_folder, console_logger, dev_variables, find_project};
+use super::process::{app_folder, dev_variables, find_project};
 use super::store::LocalStore;
 use super::watch::Watcher;
 use super::workerd::{configured_binary, local_binary};
@@ -179,7 +180,7 @@ impl Builder<'_> {
     /// `--engine workerd` prefers a workerd that the user has installed. Otherwise that is the last resort, since only
     /// the pinned version is tested.
     async fn find_binary(&mut self) -> Result<PathBuf> {
-        let installed = || Engine::Workerd.find_binary(&self.args.source.folder).ok();
+        let installed = || super::engine::find_binary(Engine::Workerd, &self.args.source.folder).ok();
         let preferred =
             self.binary.clone().or(configured_binary()?).or_else(|| self.args.engine.and_then(|_| installed()));
         let binary = match preferred {

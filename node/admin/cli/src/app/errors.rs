@@ -1,17 +1,9 @@
 //! Converts the errors of an app's sources and engines to command errors.
 
+pub(crate) use smartnode_app_server::{app_error, workerd_error};
 use smartnode_js_engine::program::{Program, ProgramError};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_wrangler::{FUNCTIONS_HINT, Unsupported, pages_hint};
-
-/// Wraps an error from the app's sources or its server.
-pub(crate) fn app_error(error: impl std::error::Error) -> CliError {
-    CliError::from_error(Exit::Failed, &error)
-}
-
-pub(crate) fn workerd_error(error: smartnode_workerd::Error) -> CliError {
-    CliError { hint: error.hint().map(str::to_owned), ..app_error(error) }
-}
 
 /// Like [`app_error`], with a hint for a Pages project, which has no main module.
 pub(crate) fn program_error(error: ProgramError) -> CliError {

@@ -10,7 +10,7 @@ use fabric::human;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
-use smartnode_bindings::embedded;
+use smartnode_app_server::{configure_bindings, console_logger, stop_signal};
 use smartnode_js_engine::database::Database;
 use smartnode_js_engine::engine::{Log, Settings};
 use smartnode_js_engine::limits::Limits;
@@ -23,8 +23,7 @@ use smartnode_wrangler::{Build, has_migrations};
 
 use super::args::{DevArgs, Engine, SourceArgs};
 use super::errors::{app_error, program_error};
-use super::process::{app_folder, console_logger, dev_settings, dev_variables};
-use super::process::{entry_path, find_project, spawn_app_server, stop_signal};
+use super::process::{app_folder, dev_settings, dev_variables, entry_path, find_project, spawn_app_server};
 use super::store::LocalStore;
 use super::watch::Watcher;
 use super::{dev, engine};
@@ -113,7 +112,7 @@ pub(crate) async fn test(format: Output, source: SourceArgs) -> Result<()> {
         let directory = store.temp_dir();
         match write_manifest(&source, false, directory)? {
             Some(manifest) => {
-                embedded::configure(&mut settings, &manifest, directory, Some(directory)).await.map_err(app_error)?;
+                configure_bindings(&mut settings, &manifest, directory, Some(directory)).await?;
             }
             None => settings.database = Some(Database::open(store.database().to_owned())?),
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use smartnode_app_server::data::Location;
 use smartnode_js_engine::compatibility;
 use smartnode_js_engine::program::Program;
 use smartnode_js_engine::worker::Manifest;
@@ -42,5 +43,9 @@ impl LocalData {
         manifest.follows_miniflare = project.is_some();
         compatibility::select(&mut manifest, &Default::default(), Some(&data_dir)).map_err(app_error)?;
         Ok(LocalData { store, manifest, data_dir, variables: BTreeMap::new() })
+    }
+
+    pub(super) fn location(&self) -> Location<'_> {
+        Location { data_dir: &self.data_dir, bundle_dir: self.store.temp_dir(), store: None }
     }
 }

@@ -1,11 +1,11 @@
 //! `app`: JavaScript apps, on this host and in the cluster.
 //!
-//! The cluster stores and updates apps (`smartnode-deploy`). Their machines run the node's binary as `app-server`.
+//! The cluster stores and updates apps (`smartnode-deploy`). Their machines run the node's binary as `app-server`
+//! (`smartnode-app-server`).
 
 mod args;
 mod change;
 mod choice;
-mod cron;
 mod data_files;
 mod db;
 mod declared;
@@ -21,7 +21,6 @@ mod process;
 mod r2;
 mod rights;
 mod secrets;
-mod server;
 mod source;
 mod store;
 mod version;
@@ -33,9 +32,8 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{AppTraffic, AppTrafficShare, GitKind, RollBackApp, app_stores_service};
 use smartnode_settings::error::Result;
 
-pub(crate) use self::args::{AppCommand, AppServerArgs, parse_server_args};
+pub(crate) use self::args::AppCommand;
 use self::change::{check_change, submit_change};
-pub(crate) use self::server::serve;
 use super::flags::Global;
 use super::output;
 use super::session::Session;
@@ -51,7 +49,7 @@ pub(crate) async fn run_local(global: &Global, command: AppCommand) -> Result<()
         AppCommand::Export { source, to } => {
             output::print_text(global.output, "message", &local::export(&source, &to)?)
         }
-        AppCommand::Db(command) => db::run_local(global, command, process::load_variables).await,
+        AppCommand::Db(command) => db::run_local(global, command).await,
         AppCommand::Kv(command) => match *command {
             kv::KvCommand::Bulk(command) => command.run_local(global).await,
             _ => Ok(()),

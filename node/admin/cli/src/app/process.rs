@@ -1,22 +1,19 @@
 //! Starts a local app process, and provides its settings and variables.
-#![expect(clippy::disallowed_methods, reason = "reads the secrets of an app, which no seam covers")]
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use smartnode_api_types::types::APP_VARIABLE_PREFIX;
+use smartnode_app_server::console_logger;
 use smartnode_compose::dotenv;
 use smartnode_js_engine::egress::policy::EgressPolicy;
-use smartnode_js_engine::engine::{Log, Settings};
+use smartnode_js_engine::engine::Settings;
 use smartnode_js_engine::limits::Limits;
 use smartnode_js_engine::program::locate_main;
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_wrangler::{Project, parse_variables};
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{DevArgs, SourceArgs};
 use super::errors::app_error;
@@ -64,18 +61,6 @@ pub(crate) fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>
     Ok(variables.into_iter().collect())
 }
 
-/// Prints the app's output to stdout, and errors and diagnostics to stderr.
-pub(crate) fn console_logger() -> Log {
-    Arc::new(|is_error, message| {
-        let line = format!("{message}\n");
-        // Ignore write errors, since there is nowhere else to report them.
-        let _ = match is_error {
-            true => crate::output::write_log(std::io::stderr().lock(), &line),
-            false => crate::output::write_log(std::io::stdout().lock(), &line),
-        };
-    })
-}
-
 /// Settings for an app on the developer's host.
 pub(crate) fn dev_settings(limits: Limits, variables: &[(String, String)]) -> Settings {
     let variables: BTreeMap<String, String> = variables.iter().cloned().collect();
@@ -112,50 +97,10 @@ pub(crate) fn entry_path(source: &SourceArgs, project: Option<&Project>) -> Path
     if locate_main(folder).is_ok_and(|(_, found)| found == main) { folder.to_owned() } else { folder.join(main) }
 }
 
-/// Extracts the app's variables from a process environment, stripping their prefix.
-fn extract_variables(environment: impl Iterator<Item = (String, String)>) -> BTreeMap<String, String> {
-    let strip_prefix =
-        |(key, value): (String, String)| Some((key.strip_prefix(APP_VARIABLE_PREFIX)?.to_owned(), value));
-    environment.filter_map(strip_prefix).collect()
-}
-
-/// Reads the app's variables from this process's environment, plus the secrets in `folder`.
-pub(crate) fn load_variables(folder: Option<&Path>) -> Result<BTreeMap<String, String>> {
-    let environment =
-        std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
-    let mut variables = extract_variables(environment);
-    variables.extend(folder.map(read_secrets).transpose()?.unwrap_or_default());
-    Ok(variables)
-}
-
-/// Reads an app's secrets, each from the file with its name. The folder does not exist if the app has no secrets.
-fn read_secrets(folder: &Path) -> Result<BTreeMap<String, String>> {
-    let Some(files) = fabric::if_found(std::fs::read_dir(folder))? else { return Ok(BTreeMap::new()) };
-    let mut secrets = BTreeMap::new();
-    for file in files {
-        let file = file?;
-        let value = std::fs::read_to_string(file.path())?;
-        // Skip empty files: removing a secret may leave its empty mount point behind.
-        if !value.is_empty() {
-            secrets.insert(file.file_name().to_string_lossy().into_owned(), value);
-        }
-    }
-    Ok(secrets)
-}
-
-/// Installs handlers for SIGTERM and SIGINT. The future completes when either arrives.
-pub(crate) fn stop_signal() -> Result<BoxFuture<'static, ()>> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    Ok(Box::pin(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    }))
-}
-
 #[cfg(test)]
 mod tests {
+    #![expect(clippy::disallowed_methods, reason = "writes variable files")]
+
     use super::*;
 
     #[test]
@@ -176,17 +121,5 @@ mod tests {
         std::fs::write(folder.path().join(".dev.vars"), "no name").unwrap();
         let error = found().unwrap_err().to_string();
         assert!(error.contains(".dev.vars") && error.contains("NAME=value"), "{error}");
-    }
-
-    #[test]
-    fn app_sees_only_its_own_variables() {
-        let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
-        let found = extract_variables([("PATH", "/bin"), ("APP_VAR_A", "1")].into_iter().map(owned));
-        assert_eq!(found, [owned(("A", "1"))].into());
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("B"), "2").unwrap();
-        std::fs::write(folder.path().join("GONE"), "").unwrap();
-        assert_eq!(read_secrets(folder.path()).unwrap(), [owned(("B", "2"))].into());
-        assert!(read_secrets(&folder.path().join("none")).unwrap().is_empty());
     }
 }

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use fabric::human;
-use smartnode_bindings::r2::transfer::{ListedObject, NewObject};
+use smartnode_app_server::data::{DOWNLOAD_KEYS_MAX, ListedObject, NewObject, ObjectRequest, Transfer};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use self::folder::{DownloadStream, FileUpload, UploadStream};
 use super::data_files::{self, Metered};
-use super::db::{DOWNLOAD_KEYS_MAX, Instance, ObjectRequest, Target, Transfer};
+use super::db::{Instance, Target};
 use super::errors::app_error;
 use super::local_data::LocalData;
 use crate::flags::Global;

@@ -18,6 +18,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_wrangler::{Build, Error, Project, Unsupported};
 
 use super::args::{DeployArgs, Engine};
+use super::engine::find_binary;
 use super::errors::{app_error, build_error, program_error, start_error, unsupported_error, workerd_error};
 use super::installed::{self, Package};
 use super::process::{app_folder, dev_settings};
@@ -187,7 +188,8 @@ impl Builder<'_> {
         let program = self.load()?;
         // There is no test start, since the app may use features that the built-in engine lacks.
         export::files(&program, &BTreeMap::new(), None).map_err(app_error)?;
-        let (name, binary) = (engine.name(), std::fs::File::open(engine.find_binary(&self.args.source.folder)?)?);
+        let name = engine.name();
+        let binary = std::fs::File::open(find_binary(engine, &self.args.source.folder)?)?;
         if self.project.is_some() {
             self.warn(&format!("the wrangler file is ignored: {reason}"));
         }
@@ -377,7 +379,7 @@ impl Builder<'_> {
             }
         }
         if self.args.engine.is_some() || self.app.is_some() {
-            let has_binary = !self.has_database() && Engine::Workerd.find_binary(&self.args.source.folder).is_ok();
+            let has_binary = !self.has_database() && find_binary(Engine::Workerd, &self.args.source.folder).is_ok();
             if !has_binary {
                 return Err(error);
             }

@@ -7,14 +7,12 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{APP_LABEL, App, AppBinding, Exec, Service, app_stores_service};
+use smartnode_app_server::data::{MESSAGE_BYTES_MAX, Outcome, Request, Transfer, encode_chunk, select};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::images::service::OWN_BINARY_LINK;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use super::chunks::encode_chunk;
-use super::request::{MESSAGE_BYTES_MAX, Outcome, Request, select};
-use super::transfer::Transfer;
 use crate::app::errors::app_error;
 use crate::app::view::get_app;
 use crate::session::Session;

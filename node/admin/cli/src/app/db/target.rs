@@ -2,12 +2,11 @@
 
 use std::io::{Read, Write};
 
+use smartnode_app_server::data::{Outcome, Transfer, Variables};
 use smartnode_js_engine::egress::policy::EgressPolicy;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::remote::Instance;
-use super::request::{Location, Outcome};
-use super::transfer::{Transfer, Variables};
 use crate::app::local_data::LocalData;
 use crate::session::Session;
 
@@ -29,7 +28,7 @@ impl Target<'_> {
             Target::Local(data) => {
                 let variables =
                     Variables { values: data.variables.clone(), policy: EgressPolicy { allow_loopback: true } };
-                transfer.execute(Location::of(data), &variables, input, output).await
+                transfer.execute(data.location(), &variables, input, output).await
             }
         };
         match outcome.into_result()? {

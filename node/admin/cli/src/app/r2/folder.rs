@@ -6,10 +6,9 @@ use std::fs::{self, File};
 use std::io::{self, Cursor, Read, Write};
 use std::path::{Path, PathBuf};
 
-use smartnode_bindings::r2::transfer::{ListedObject, NewObject, etag};
+use smartnode_app_server::data::{ListedObject, NewObject, etag, take_chunk};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use crate::app::db::take_chunk;
 use crate::files::{AtomicFile, file_error};
 use crate::output;
 

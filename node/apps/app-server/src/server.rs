@@ -13,17 +13,17 @@ use smartnode_js_engine::worker::{MANIFEST_FILE, Manifest};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_workerd::{Bundle, Endpoint, Peers};
 
-use super::args::{AppServerArgs, Engine};
-use super::cron::{latest_event, spawn_schedules};
-use super::engine;
-use super::errors::{app_error, workerd_error};
-use super::process::{console_logger, load_variables, stop_signal};
+use crate::args::{AppServerArgs, Engine};
+use crate::cron::{latest_event, spawn_schedules};
+use crate::engine;
+use crate::errors::{app_error, workerd_error};
+use crate::process::{console_logger, load_variables, stop_signal};
 
 /// The image of a version that runs on workerd has this file.
 const WORKERD_IN_IMAGE: &str = "/opt/engine/workerd";
 
 /// The image decides which engine runs, since a rollback does not change the command line.
-pub(crate) async fn serve(args: AppServerArgs) -> Result<()> {
+pub async fn serve(args: AppServerArgs) -> Result<()> {
     if args.serve_stores {
         let (settings, key) = (workerd_settings(&args, None)?, stores_key()?);
         let served = smartnode_workerd::serve_stores(&settings, key, args.follows_miniflare, stop_signal()?).await;
@@ -100,6 +100,16 @@ async fn supervise(args: AppServerArgs, mut bundle: Bundle, binary: Option<PathB
     smartnode_workerd::serve(bundle, &settings, endpoint, due, stop).await.map_err(workerd_error)
 }
 
+/// Gives the embedded engine the bindings of the manifest in `bundle_dir`.
+pub async fn configure_bindings(
+    settings: &mut Settings,
+    manifest: &Manifest,
+    bundle_dir: &Path,
+    data_dir: Option<&Path>,
+) -> Result<()> {
+    embedded::configure(settings, manifest, bundle_dir, data_dir).await.map_err(app_error)
+}
+
 async fn serve_embedded(args: AppServerArgs) -> Result<()> {
     let mut settings = Settings {
         limits: args.limits.limits(),
@@ -118,7 +128,7 @@ async fn serve_embedded(args: AppServerArgs) -> Result<()> {
         if !missing.is_empty() {
             (settings.log)(true, &format!("warning: unavailable on QuickJS: {}", missing.join(", ")));
         }
-        embedded::configure(&mut settings, &manifest, directory, data_dir(&args)).await.map_err(app_error)?;
+        configure_bindings(&mut settings, &manifest, directory, data_dir(&args)).await?;
         triggers = manifest.cron_triggers;
     } else {
         settings.database = args.db.map(Database::open).transpose()?;

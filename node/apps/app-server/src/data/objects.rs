@@ -15,13 +15,13 @@ use super::chunks::ChunkWriter;
 use super::request::Outcome;
 
 const HEADER_BYTES_MAX: u64 = 64 << 10;
-pub(in crate::app) const DOWNLOAD_KEYS_MAX: usize = 2_000;
+pub const DOWNLOAD_KEYS_MAX: usize = 2_000;
 /// Allows for keys of 1 KiB with every byte escaped.
 const KEY_LIST_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(in crate::app) enum ObjectRequest {
+pub enum ObjectRequest {
     List {
         prefix: String,
     },

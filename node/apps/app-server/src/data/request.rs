@@ -12,17 +12,15 @@ use smartnode_js_engine::database::{
 };
 use smartnode_js_engine::worker::{Blobs, Manifest};
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_settings::stdio;
 use thiserror::Error;
 
-use crate::app::local_data::LocalData;
-use crate::output;
-
 /// Maximum size of a request or response, as JSON.
-pub(super) const MESSAGE_BYTES_MAX: usize = 128 << 20;
+pub const MESSAGE_BYTES_MAX: usize = 128 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Request {
+pub enum Request {
     Exec {
         database: Option<String>,
         sql: String,
@@ -43,7 +41,7 @@ pub(super) enum Request {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Outcome {
+pub enum Outcome {
     Results(Vec<StatementResult>),
     Migrated(MigrationReport),
     Migrations(Migrations),
@@ -59,7 +57,7 @@ pub(super) enum Outcome {
 }
 
 impl Outcome {
-    pub(super) fn into_result(self) -> Result<Self> {
+    pub fn into_result(self) -> Result<Self> {
         match self {
             Outcome::Failed(message) => Err(CliError::new(Exit::Failed, message)),
             Outcome::Rejected { message, hint } => Err(CliError::new(Exit::Failed, message).hint(hint)),
@@ -83,7 +81,7 @@ impl From<RequestError> for Outcome {
 }
 
 #[derive(Debug, Error)]
-pub(super) enum RequestError {
+pub enum RequestError {
     #[error("database {name} not found; the app has {known}")]
     UnknownDatabase { name: String, known: String },
     #[error("the app has several databases: {0}")]
@@ -99,7 +97,7 @@ pub(super) enum RequestError {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Location<'a> {
+pub struct Location<'a> {
     pub data_dir: &'a Path,
     /// Holds the manifest, if the app has one.
     pub bundle_dir: &'a Path,
@@ -107,11 +105,7 @@ pub(super) struct Location<'a> {
     pub store: Option<&'a str>,
 }
 
-impl<'a> Location<'a> {
-    pub(super) fn of(data: &'a LocalData) -> Self {
-        Location { data_dir: &data.data_dir, bundle_dir: data.store.temp_dir(), store: None }
-    }
-
+impl Location<'_> {
     /// The binding for a request's `database`. Empty if the app does not bind the named store.
     pub(super) fn binding(
         &self,
@@ -145,7 +139,7 @@ impl<'a> Location<'a> {
 }
 
 /// Picks a database. Every app with a data directory has `DB`, but it is the default only if no other is declared.
-pub(super) fn select(declared: &[&str], requested: Option<String>) -> std::result::Result<String, RequestError> {
+pub fn select(declared: &[&str], requested: Option<String>) -> std::result::Result<String, RequestError> {
     let known = if declared.is_empty() { &[DEFAULT_BINDING] } else { declared };
     match (requested, known) {
         (Some(name), _) if name == DEFAULT_BINDING || known.contains(&name.as_str()) => Ok(name),
@@ -157,7 +151,7 @@ pub(super) fn select(declared: &[&str], requested: Option<String>) -> std::resul
 }
 
 impl Request {
-    pub(super) async fn execute(self, location: Location<'_>) -> Outcome {
+    pub async fn execute(self, location: Location<'_>) -> Outcome {
         self.try_execute(location).await.unwrap_or_else(Outcome::from)
     }
 
@@ -186,14 +180,14 @@ impl Request {
 }
 
 /// Reads a request from standard input, and writes the outcome to standard output.
-pub(super) async fn serve(location: Location<'_>) -> Result<()> {
+pub async fn serve_request(location: Location<'_>) -> Result<()> {
     let mut json = Vec::new();
     io::stdin().lock().take(MESSAGE_BYTES_MAX as u64).read_to_end(&mut json)?;
     let invalid = |error| CliError::new(Exit::Usage, format!("invalid database request: {error}"));
     let request: Request = serde_json::from_slice(&json).map_err(invalid)?;
     drop(json);
     let outcome = serde_json::to_vec(&request.execute(location).await).map_err(invalid)?;
-    output::try_write(io::stdout().lock(), outcome).map(drop)
+    stdio::try_write(io::stdout().lock(), outcome).map(drop)
 }
 
 #[cfg(test)]

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use fabric::model::Job;
 use smartnode_js_engine::server::ScheduledEvent;
+use smartnode_settings::clock::now_ms;
 use smartnode_settings::cron::{last_run_ms, next_run_ms};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-
-use crate::output::now_ms;
 
 /// Events that may queue up while the app handles an earlier one.
 const QUEUED_MAX: usize = 16;

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 
 /// Adds the length to a chunk. An empty chunk ends the data.
-pub(super) fn encode_chunk(bytes: &[u8]) -> Vec<u8> {
+pub fn encode_chunk(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes()[..], bytes].concat()
 }
 
@@ -61,7 +61,7 @@ impl<W: Write> Write for ChunkWriter<W> {
 }
 
 /// Removes the first chunk from `received`, if all of it is there.
-pub(in crate::app) fn take_chunk(received: &mut Vec<u8>) -> Option<Vec<u8>> {
+pub fn take_chunk(received: &mut Vec<u8>) -> Option<Vec<u8>> {
     let (length, rest) = received.split_first_chunk()?;
     let chunk = rest.get(..u32::from_be_bytes(*length) as usize)?.to_vec();
     received.drain(..size_of::<u32>() + chunk.len());

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use smartnode_js_engine::database::{self, ImportError, ImportOptions};
@@ -15,15 +16,15 @@ use smartnode_settings::error::Result;
 use super::chunks::Chunks;
 use super::objects::{ObjectRequest, open_buckets};
 use super::request::{Location, Outcome, RequestError};
-use crate::app::errors::app_error;
-use crate::output;
+use crate::errors::app_error;
+use crate::process::load_variables;
 
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(in crate::app) enum Transfer {
+pub enum Transfer {
     Import { database: Option<String>, should_replace: bool, is_dry_run: bool },
     Export { database: Option<String> },
     Objects { bucket: Option<String>, request: ObjectRequest },
@@ -31,13 +32,13 @@ pub(in crate::app) enum Transfer {
 
 /// The settings with which the app reaches buckets on S3.
 #[derive(Default)]
-pub(super) struct Variables {
+pub struct Variables {
     pub values: BTreeMap<String, String>,
     pub policy: EgressPolicy,
 }
 
 impl Transfer {
-    pub(super) async fn execute(
+    pub async fn execute(
         self,
         location: Location<'_>,
         variables: &Variables,
@@ -102,19 +103,16 @@ fn import_failure(error: &ImportError, should_replace: bool) -> Outcome {
     Outcome::Rejected { message, hint: hint.to_owned() }
 }
 
-pub(super) async fn serve(
-    location: Location<'_>,
-    load_variables: impl FnOnce() -> Result<BTreeMap<String, String>>,
-) -> Result<()> {
+/// Serves one transfer on the standard streams. `secrets` is the directory of the app's secrets.
+pub async fn serve_transfer(location: Location<'_>, secrets: Option<&Path>) -> Result<()> {
     let (mut input, mut line) = (BufReader::with_capacity(BUFFER_BYTES, io::stdin()), Vec::new());
     input.by_ref().take(REQUEST_BYTES_MAX).read_until(b'\n', &mut line)?;
     let transfer: Transfer = serde_json::from_slice(&line).map_err(app_error)?;
     let mut variables = Variables::default();
     if matches!(transfer, Transfer::Objects { .. }) {
-        variables.values = load_variables()?;
+        variables.values = load_variables(secrets)?;
     }
     let mut chunks = Chunks::new(input);
-    output::mark_stdout_used();
     let outcome = transfer.execute(location, &variables, &mut chunks, &mut io::stdout()).await;
     io::stdout().flush()?;
     io::stderr().write_all(format!("\n{}\n", serde_json::to_string(&outcome).map_err(app_error)?).as_bytes())?;
