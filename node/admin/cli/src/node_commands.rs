@@ -2,6 +2,7 @@
 
 use futures_util::future::LocalBoxFuture;
 use smartnode_api_types::client::Client;
+use smartnode_lab::counter_server;
 use smartnode_settings::error::Result;
 
 use crate::commands::{Cli, Command};
@@ -32,7 +33,7 @@ pub(crate) fn run(cli: Cli, daemon: Daemon, git_follower: GitFollowerFn) -> Resu
         Command::Restore(restore) => block_on(backup::restore(&cli.global, *restore, daemon)).map(|()| 0),
         Command::Demo { app, sites } => block_on(demo::command::run(&cli.global, app, sites)).map(|()| 0),
         Command::GitFollower => block_on(follow(cli.global, git_follower)).map(|()| 0),
-        Command::CounterServer { port, file } => Ok(demo::counter::serve(port, &file).map(|()| 0)?),
+        Command::CounterServer { port, file } => Ok(counter_server::serve(port, &file).map(|()| 0)?),
         _ => unreachable!("`dispatch` runs all other commands"),
     }
 }

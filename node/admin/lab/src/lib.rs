@@ -16,6 +16,7 @@ use std::process::{Child, Command, Output, Stdio};
 use thiserror::Error;
 
 pub mod counter;
+pub mod counter_server;
 pub mod customers;
 pub mod external_client;
 pub mod processes;

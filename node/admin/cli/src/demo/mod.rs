@@ -6,7 +6,6 @@
 
 mod cluster;
 pub mod command;
-pub mod counter;
 mod failover;
 mod report;
 mod shop;

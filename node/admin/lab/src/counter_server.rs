@@ -1,6 +1,6 @@
 //! `smartnode counter-server`: an HTTP server that counts its requests in a file.
 //!
-//! Benchmarks run this hidden command, and so does the demo on a host without Perl (`smartnode_lab::counter`). The
+//! Benchmarks run this hidden command, and so does the demo on a host without Perl ([`crate::counter`]). The
 //! count is synced to disk before the response is sent, so no value is ever returned twice. `/metrics` returns it as
 //! the metric `requests`.
 #![expect(clippy::disallowed_methods, reason = "runs as a workload inside a machine")]
