@@ -305,6 +305,22 @@ fn libraries_stay_inside_their_packages() {
     assert_no_errors(errors);
 }
 
+/// The OpenAPI derives would slow `cargo install`, and nodes serve the checked-in document.
+#[test]
+fn only_tests_enable_the_openapi_feature() {
+    let mut errors = Vec::new();
+    for directory in documented_packages() {
+        let manifest = fs::read_to_string(root().join(&directory).join("Cargo.toml")).unwrap();
+        for line in manifest.lines().take_while(|line| *line != "[dev-dependencies]") {
+            let requires_utoipa = line.starts_with("utoipa") && !line.contains("optional = true");
+            if requires_utoipa || line.contains("openapi\"") {
+                errors.push(format!("{directory} compiles utoipa outside of tests: {line}"));
+            }
+        }
+    }
+    assert_no_errors(errors);
+}
+
 #[test]
 fn architecture_stays_short() {
     let words = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap().split_whitespace().count();

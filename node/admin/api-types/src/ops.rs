@@ -40,6 +40,8 @@ mod kv;
 mod machines;
 mod networks;
 mod nodes;
+#[cfg(feature = "openapi")]
+mod openapi;
 mod operation;
 mod options;
 mod parameter;
@@ -79,7 +81,9 @@ pub use kv::*;
 pub use machines::*;
 pub use networks::*;
 pub use nodes::*;
-pub use operation::{Description, JsonOperation, Operation, Spec};
+#[cfg(feature = "openapi")]
+pub use openapi::{Description, Schemas};
+pub use operation::{JsonOperation, Operation, Spec};
 pub use options::*;
 pub use parameter::{Accepts, Key, Location, Parameter, Parameters};
 pub use permission::Permission;
@@ -108,7 +112,8 @@ macro_rules! subjects {
         }
 
         /// The OpenAPI descriptions of all operations. Adds the schemas that they refer to.
-        pub fn describe_all(schemas: &mut content::Schemas) -> Vec<Description> {
+        #[cfg(feature = "openapi")]
+        pub fn describe_all(schemas: &mut Schemas) -> Vec<Description> {
             [$($subject::describe(schemas)),+].into_iter().flatten().collect()
         }
     };

@@ -37,7 +37,7 @@ pub(crate) fn openapi() -> &'static Value {
 
 /// The document generated from the declarations alone.
 fn base_document() -> Value {
-    let (mut schemas, mut paths) = (ops::content::Schemas::new(), json!({}));
+    let (mut schemas, mut paths) = (ops::Schemas::new(), json!({}));
     for description in ops::describe_all(&mut schemas) {
         let spec = description.spec;
         paths[spec.path][spec.method.to_lowercase()] = description.into_json();

@@ -8,14 +8,16 @@ use super::permission::{DEPLOY, READ, USE, VIEW, allow, allow_scoped};
 use crate::types;
 
 /// The secrets that an app's first deployment will use.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StagedAppSecrets {
     /// Secret names, sorted.
     pub names: Vec<String>,
 }
 
 /// A period whose writes to an app's volume a failover may have discarded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppWriteLoss {
     /// Time of the copy's last confirmed sync. No earlier write was lost.
     pub synced_ms: u64,

@@ -19,7 +19,7 @@ macro_rules! operations {
             }
         )+
     ) => {
-        use super::operation::{Description, Operation, Spec};
+        use super::operation::{Operation, Spec};
 
         $(
             $(#[doc = $doc])+
@@ -55,7 +55,10 @@ macro_rules! operations {
 
         pub(super) static SPECS: &[&Spec] = &[$($name::SPEC),+];
 
-        pub(super) fn describe(schemas: &mut super::content::Schemas) -> Vec<Description> {
+        #[cfg(feature = "openapi")]
+        pub(super) fn describe(schemas: &mut super::openapi::Schemas) -> Vec<super::openapi::Description> {
+            use super::openapi::Description;
+
             vec![$(
                 Description::new($name::SPEC, $id, [$($tag,)? $subject_tag][0], concat!($($doc, "\n"),+))
                     $(.path_field::<$field_type>(stringify!($field), concat!($($field_doc)?)))*
@@ -91,12 +94,22 @@ macro_rules! parameters {
 
         impl super::parameter::Parameters for $set {
             const ALL: &'static [super::parameter::Parameter] = &[
-                $(super::parameter::Parameter::new::<$value>(
-                    $name, super::parameter::Location::$location, concat!($($doc, "\n"),+),
-                ),)*
-                $($(super::parameter::Parameter::new::<&str>(
-                    $header, super::parameter::Location::Header, concat!($($header_doc, "\n"),+),
-                ),)+)?
+                $(super::parameter::Parameter {
+                    name: $name,
+                    location: super::parameter::Location::$location,
+                    #[cfg(feature = "openapi")]
+                    doc: concat!($($doc, "\n"),+),
+                    #[cfg(feature = "openapi")]
+                    schema: super::openapi::schema_of::<$value>,
+                },)*
+                $($(super::parameter::Parameter {
+                    name: $header,
+                    location: super::parameter::Location::Header,
+                    #[cfg(feature = "openapi")]
+                    doc: concat!($($header_doc, "\n"),+),
+                    #[cfg(feature = "openapi")]
+                    schema: super::openapi::schema_of::<&str>,
+                },)+)?
             ];
         }
     )+};

@@ -2,9 +2,6 @@
 
 use std::marker::PhantomData;
 
-use serde_json::{Value, json};
-use utoipa::PartialSchema;
-
 /// A set of parameters, declared with `parameters!`.
 pub trait Parameters {
     const ALL: &'static [Parameter];
@@ -43,38 +40,8 @@ pub enum Location {
 pub struct Parameter {
     pub name: &'static str,
     pub location: Location,
-    doc: &'static str,
-    schema: fn() -> Value,
-}
-
-impl Parameter {
-    pub(super) const fn new<T: PartialSchema>(name: &'static str, location: Location, doc: &'static str) -> Self {
-        Parameter { name, location, doc, schema: || json!(T::schema()) }
-    }
-
-    /// The OpenAPI parameter object.
-    pub(super) fn describe(&self) -> Value {
-        let (place, required, schema) = match (self.location, (self.schema)()) {
-            (Location::Optional, schema) => ("query", false, schema),
-            (Location::Required, schema) => ("query", true, schema),
-            (Location::Repeated, schema) => ("query", false, json!({ "type": "array", "items": schema })),
-            (Location::Header, schema) => ("header", false, schema),
-            (Location::Path, schema) => ("path", true, schema),
-        };
-        let parameter = json!({ "name": self.name, "in": place, "required": required, "schema": schema });
-        with_description(parameter, self.doc)
-    }
-}
-
-/// Removes the space that follows each `///`.
-pub(super) fn doc_text(doc: &str) -> String {
-    doc.lines().map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n")
-}
-
-/// Adds a description to an OpenAPI object, unless it is empty.
-pub(super) fn with_description(mut object: Value, doc: &str) -> Value {
-    if !doc.is_empty() {
-        object["description"] = doc_text(doc).into();
-    }
-    object
+    #[cfg(feature = "openapi")]
+    pub(super) doc: &'static str,
+    #[cfg(feature = "openapi")]
+    pub(super) schema: fn() -> serde_json::Value,
 }

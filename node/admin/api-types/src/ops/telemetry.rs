@@ -8,7 +8,8 @@ use super::permission::{MANAGE, READ, USE, VIEW, allow, allow_scoped};
 use crate::types;
 
 /// A request to mute or unmute alarms.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MuteAlarms {
     /// `all`, a kind such as `volume`, a resource such as `node/n2`, or a code such as `node-down`.
@@ -21,7 +22,8 @@ pub struct MuteAlarms {
 }
 
 /// The requests to a route, summed over all ingress nodes. Each list has one value per point, or null if it is unknown.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RouteHistory {
     /// The start of the first point.
     pub from_ms: u64,

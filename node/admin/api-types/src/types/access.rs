@@ -12,7 +12,8 @@ use crate::backend::NewApiToken;
 use crate::failure::Failure;
 
 /// The role of a member or token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum AccessRole {
     /// Can view the tenant's resources.
@@ -33,7 +34,8 @@ pub enum AccessRole {
 convert_variants!(model::AccessRole => AccessRole, and back: Viewer, Deployer, Member, Admin, Operator, Auditor);
 
 /// A member of a tenant.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TenantMember {
     /// Unique among the tenant's members.
     pub name: String,
@@ -46,7 +48,8 @@ pub struct TenantMember {
 }
 
 /// A request to add a member or change a member's role.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutMember {
     /// The role of the member's tokens. Cannot be `operator` or `auditor`.
@@ -54,7 +57,8 @@ pub struct PutMember {
 }
 
 /// A request to create an API token. Set either `role` or `member`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateApiToken {
     /// The tenant that the token can access, including subtenants. Absent for `operator` and `auditor`.
@@ -123,7 +127,8 @@ impl CreateApiToken {
 }
 
 /// An API token, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApiToken {
     /// Token id.
     pub id: String,
@@ -153,8 +158,9 @@ pub struct ApiToken {
 }
 
 /// A new token. This is the only response that contains its secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = NewApiTokenAnswer)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = NewApiTokenAnswer))]
 pub struct NewApiTokenResponse {
     /// The token.
     pub token: String,
@@ -177,7 +183,8 @@ impl fmt::Debug for NewApiTokenResponse {
 }
 
 /// The caller of a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WhoAmI {
     /// The caller's name in the audit log.
     pub subject: String,
@@ -200,7 +207,8 @@ pub struct WhoAmI {
 }
 
 /// A role that an SSO login holds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LoginGrant {
     /// The role.
     pub role: AccessRole,
@@ -210,8 +218,9 @@ pub struct LoginGrant {
 }
 
 /// The result of a permission check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = Verdict)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Verdict))]
 pub struct AccessDecision {
     /// Whether the action is allowed.
     pub allowed: bool,

@@ -35,7 +35,8 @@ pub fn app_stores_service(app: &str) -> String {
 }
 
 /// The code of an app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppCode {
     /// Name of the module whose default export handles requests.
@@ -48,7 +49,8 @@ pub struct AppCode {
 }
 
 /// Limits of an app and its requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AppLimits {
     /// CPU time per request until the response starts.
@@ -79,7 +81,8 @@ impl AppLimits {
 }
 
 /// The range of an app's instance count.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppInstances {
     /// Minimum count. May be 0 only if the app has a domain.
@@ -89,7 +92,8 @@ pub struct AppInstances {
 }
 
 /// The JavaScript engine of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppEngine {
     /// `quickjs` (built in), `workerd`, `deno` or `bun`.
@@ -100,7 +104,8 @@ pub struct AppEngine {
 }
 
 /// The settings, bindings and files of a Workers project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppWorker {
     /// The name in the wrangler file, which can differ from the app's name.
@@ -118,7 +123,8 @@ pub struct AppWorker {
 }
 
 /// A request to install workerd.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct InstallAppEngine {
     /// The version, as numbers and dots.
@@ -134,7 +140,8 @@ pub struct InstallAppEngine {
 }
 
 /// An installed engine.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct InstalledAppEngine {
     /// `workerd`.
     pub name: String,
@@ -157,7 +164,8 @@ pub struct InstalledAppEngine {
 }
 
 /// The engines that are available to a tenant.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppEngines {
     /// The node's CPU architecture: `x86_64` or `aarch64`.
     pub architecture: String,
@@ -169,7 +177,8 @@ pub struct AppEngines {
 }
 
 /// A resource in an app's `env`, or a queue that the app consumes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppBinding {
     /// The name in `env`, or the name of a consumed queue.
     pub name: String,
@@ -191,7 +200,8 @@ pub struct AppBinding {
 }
 
 /// Runtime settings of an app. Omitted fields keep their current values, except an uploaded `engine`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AppSettings {
     /// Variables available in `env`.
@@ -248,7 +258,8 @@ impl AppSettings {
 }
 
 /// A new version of an app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutApp {
     /// Source code.
@@ -280,7 +291,8 @@ pub struct PutApp {
 }
 
 /// A request to roll an app back.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackApp {
     /// The target version. Defaults to the previous one.
@@ -289,9 +301,10 @@ pub struct RollBackApp {
 }
 
 /// One version's share of an app's traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = AppPart)]
+#[cfg_attr(feature = "openapi", schema(as = AppPart))]
 pub struct AppTrafficShare {
     /// The version.
     pub version: u32,
@@ -300,7 +313,8 @@ pub struct AppTrafficShare {
 }
 
 /// The traffic split of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppTraffic {
     /// The versions to run. Percentages must total 100. All other versions are stopped.
@@ -308,7 +322,8 @@ pub struct AppTraffic {
 }
 
 /// All schedules of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppSchedules {
     /// Cron expressions, in UTC.
@@ -316,7 +331,8 @@ pub struct AppSchedules {
 }
 
 /// A change to several secrets of an app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdateAppSecrets {
     /// Secrets to set, by name.
@@ -338,13 +354,14 @@ pub enum AppChange {
 }
 
 /// A machine of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppInstance {
     /// Machine name.
     pub name: String,
     /// Node name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub node: Option<NodeName>,
     /// Whether the machine is ready.
     pub ready: bool,
@@ -354,7 +371,8 @@ pub struct AppInstance {
 }
 
 /// A version of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppVersion {
     /// Version number, starting at 1.
     pub number: u32,
@@ -366,7 +384,8 @@ pub struct AppVersion {
 }
 
 /// A version that runs alongside the current one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppPreview {
     /// Version number.
     pub version: u32,
@@ -380,7 +399,8 @@ pub struct AppPreview {
 }
 
 /// An app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct App {
     /// App name.
     pub name: String,

@@ -16,7 +16,8 @@ pub const DOCKERFILE_BYTES_MAX: usize = 128 << 10;
 pub const BUILD_BASES_MAX: usize = 64;
 
 /// A request to build an image.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BuildImage {
     /// The digests of the uploaded chunks of the build context, an uncompressed tar archive. At most 16,384.
@@ -64,7 +65,8 @@ pub struct BuildImage {
 }
 
 /// The caps of a build.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BuildLimits {
     /// CPU cap in thousandths of a core. Default: 2,000.

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 /// The cluster CA and the progress of its rotation.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CaStatus {
     /// Fingerprint of the newest CA.
     pub fingerprint: String,
@@ -24,7 +25,8 @@ pub struct CaStatus {
 }
 
 /// A group of objects that depend on the old CA.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CaImpact {
     /// `node`, `join-token`, `service-token`, `vpn-client`, `domain-login` or `client`.
     pub kind: String,
@@ -37,7 +39,8 @@ pub struct CaImpact {
 }
 
 /// A request to retire the old CA.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RetireCa {
     /// Fail unless the old CA has this fingerprint.

@@ -11,7 +11,8 @@ const URL_BYTES_MAX: usize = 512;
 const BRANCH_BYTES_MAX: usize = 200;
 
 /// A built-in entry of the catalog.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CatalogEntry {
     /// Entry name.
     pub name: String,
@@ -28,7 +29,8 @@ pub struct CatalogEntry {
 }
 
 /// A variable of a catalog entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CatalogVariable {
     /// Variable name.
     pub name: String,
@@ -39,7 +41,8 @@ pub struct CatalogVariable {
 }
 
 /// A request to create a project from a built-in entry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct DeployCatalogEntry {
     /// Entry name.
@@ -53,7 +56,8 @@ pub struct DeployCatalogEntry {
 }
 
 /// The result of creating a project from a built-in entry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CatalogDeployment {
     /// The planned changes. Only in a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -69,7 +73,8 @@ pub struct CatalogDeployment {
 }
 
 /// A git repository with catalog entries.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CatalogRepository {
     /// An `https`, `http`, `ssh` or `file` URL, or `USER@HOST:PATH`, of up to 512 bytes. All tenants can read it, so it
@@ -81,7 +86,8 @@ pub struct CatalogRepository {
 }
 
 /// A repository that an operator has added to the catalog.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CatalogSource {
     /// The prefix of its entries, as in `NAME/ENTRY`.
     pub name: String,

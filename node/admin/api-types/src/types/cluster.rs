@@ -10,7 +10,8 @@ use crate::backend::views::{self, OperationView, StatusView};
 use crate::failure::Failure;
 
 /// Version information of a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Version {
     /// The smartnode version.
     pub version: String,
@@ -27,7 +28,8 @@ impl Version {
 }
 
 /// A voter.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Voter {
     /// Node name.
     pub name: String,
@@ -36,7 +38,8 @@ pub struct Voter {
 }
 
 /// Node counts by liveness.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeCounts {
     /// Nodes that respond.
     pub alive: u32,
@@ -47,7 +50,8 @@ pub struct NodeCounts {
 }
 
 /// Machine counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MachineCounts {
     /// Machines in the ledger.
     pub total: u32,
@@ -60,9 +64,10 @@ pub struct MachineCounts {
 }
 
 /// The kind of resource that an alert concerns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
-#[schema(as = TroubleKind)]
+#[cfg_attr(feature = "openapi", schema(as = TroubleKind))]
 pub enum AlertKind {
     /// A machine.
     Machine,
@@ -126,7 +131,8 @@ pub const INITIAL_PHASE: &str = "begun";
 pub const VOTERS_ALERT: &str = "voters";
 
 /// The urgency of an alert. It depends only on the alert's code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Severity {
     /// Something is down, or data is lost.
@@ -146,7 +152,8 @@ impl Severity {
 }
 
 /// Identifies the alert of an event. The values are the same when it fires and when it resolves.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AlertIdentity {
     /// Unique among active alerts, such as `node/n1:node-down`.
     pub key: String,
@@ -161,8 +168,9 @@ pub struct AlertIdentity {
 }
 
 /// An active alert.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = Trouble)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Trouble))]
 pub struct Alert {
     /// Unique among active alerts, such as `node/n1:node-down`. Events have the same key. Absent before version 0.5.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -207,7 +215,8 @@ pub struct AlertSummary {
 }
 
 /// A request to configure automatic balancing.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BalanceNodes {
     /// Balance after the load has been uneven for this many milliseconds. Absent disables it.
@@ -216,7 +225,8 @@ pub struct BalanceNodes {
 }
 
 /// The state of automatic balancing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Balancing {
     /// Balancing starts after the load has been uneven for this many milliseconds.
     pub after_ms: u64,
@@ -226,7 +236,8 @@ pub struct Balancing {
 }
 
 /// The responding node and its view of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Status {
     /// A summary of the cluster's fault tolerance, with a recommended action.
     pub summary: String,
@@ -312,7 +323,8 @@ pub struct Status {
 }
 
 /// Something that works now, and stops working when the upgrade is finalized.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpgradeImpact {
     /// The resource's kind and full name.
     pub resource: String,
@@ -323,7 +335,8 @@ pub struct UpgradeImpact {
 }
 
 /// One reason why a drain cannot finish.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BlockedDrain {
     /// Name of the draining node.
     pub node: String,
@@ -415,7 +428,8 @@ fn legacy_alerts(all: &[Alert]) -> Vec<Alert> {
 }
 
 /// The state of an operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OperationState {
     /// In progress.
@@ -429,7 +443,8 @@ pub enum OperationState {
 }
 
 /// A long-running operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Operation {
     /// Operation id.
     pub id: String,
@@ -538,7 +553,8 @@ impl Operation {
 }
 
 /// A request to stop the daemon.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct StopNode {
     /// Planned downtime. Leases are extended and failovers are delayed for this long.
@@ -557,7 +573,8 @@ impl Default for StopNode {
 }
 
 /// A request for this node to leave the cluster permanently.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LeaveCluster {
     /// Also delete the node's data.

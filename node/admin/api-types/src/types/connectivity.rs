@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::NodeName;
 
 /// A request to create a VPN client. The private key stays with the caller.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateVpnClient {
     /// Client name, unique within the tenant.
@@ -28,10 +29,11 @@ pub struct CreateVpnClient {
 }
 
 /// A node that a VPN client connects to.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VpnGateway {
     /// Node name.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub node: NodeName,
     /// `ip:port` of its WireGuard socket.
     pub endpoint: String,
@@ -41,7 +43,8 @@ pub struct VpnGateway {
 }
 
 /// A VPN client, with everything that its configuration needs except the private key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VpnClient {
     /// Client name.
     pub name: String,
@@ -68,7 +71,8 @@ pub struct VpnClient {
 }
 
 /// A request to create or update a floating address.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutFloating {
     /// Name of its network.
@@ -81,8 +85,9 @@ pub struct PutFloating {
 }
 
 /// An address that points to the first running machine in a list.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = Floating)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Floating))]
 pub struct FloatingAddress {
     /// The name by which machines resolve the address.
     pub name: String,
@@ -93,7 +98,8 @@ pub struct FloatingAddress {
 }
 
 /// A request to set the networks that a network routes to.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetRoutes {
     /// Destination networks, as `NETWORK` or `TENANT/NETWORK`. A route to another tenant's network works only if that
@@ -102,7 +108,8 @@ pub struct SetRoutes {
 }
 
 /// A route of a network.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkRoute {
     /// The other network, as `TENANT/NETWORK`.
     pub to: String,
@@ -111,7 +118,8 @@ pub struct NetworkRoute {
 }
 
 /// A network's external connectivity.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct NetworkReach {
     /// The host interface, if the network is attached to a LAN.

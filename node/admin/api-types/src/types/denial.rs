@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// A group of identical requests that one node denied. Query strings, headers, bodies and error messages are not
 /// recorded, since they may contain secrets.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct DeniedRequest {
     /// The node that denied the requests.

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::NodeName;
 
 /// A machine's behaviour when its node fails.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OnLoss {
     /// Restart on another node with a new disk.
@@ -18,10 +19,11 @@ pub enum OnLoss {
 convert_variants!(OnLoss => model::OnLoss, and back: Restart, Wait);
 
 /// A disk that a machine left on a dead node when it restarted with a new one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeftDisk {
     /// Name of that node, or its short id if it had already left the cluster.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub node: NodeName,
     /// When the machine got its new disk.
     pub since_ms: u64,
@@ -34,7 +36,8 @@ impl From<model::AbandonedDisk> for LeftDisk {
 }
 
 /// A quarantined disk, whose machine was deleted or restarted without it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Disk {
     /// Disk id.
     pub id: String,
@@ -51,7 +54,7 @@ pub struct Disk {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
     /// Name of the node that stores the disk.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub node: NodeName,
     /// Disk usage. Absent until measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -71,7 +74,8 @@ impl Disk {
 }
 
 /// A request to restore a quarantined disk.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RestoreDisk {
     /// The target machine in the same tenant. Defaults to the disk's original machine.

@@ -25,7 +25,8 @@ pub const GIT_PREVIEW_SECRETS_FILE: &str = "/run/secrets/git-previews";
 pub const GIT_HOOK_PORT: u16 = 8080;
 
 /// The commit that a version was deployed from.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Commit {
     /// The object name: 7 to 64 lowercase hexadecimal digits.
@@ -39,7 +40,8 @@ pub struct Commit {
 }
 
 /// What a repository contains.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum GitKind {
     /// Detected from its files.
@@ -52,7 +54,8 @@ pub enum GitKind {
 }
 
 /// The endpoint for hooks from GitHub, GitLab or Gitea.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct GitHook {
     /// A domain with an optional path, such as `shop.example.org/.hook`.
@@ -62,7 +65,8 @@ pub struct GitHook {
 }
 
 /// A domain that is routed to the project or app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct GitDomain {
     /// The host name.
@@ -76,7 +80,8 @@ pub struct GitDomain {
 }
 
 /// The branches that get previews.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct GitPreviews {
     /// A branch name in which `*` matches any text, such as `feature/*`. Up to 200 bytes.
@@ -105,7 +110,8 @@ impl Default for GitPreviews {
 }
 
 /// The settings of a git source. At most 32 KiB as JSON.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct GitSettings {
     /// An `https`, `http` or `ssh` URL, or `USER@HOST:PATH`, of up to 512 bytes and without credentials. Required.
@@ -178,7 +184,8 @@ impl Default for GitSettings {
 }
 
 /// The progress of a commit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum GitState {
     /// The commit is being fetched.
@@ -197,7 +204,8 @@ pub enum GitState {
 }
 
 /// The last commit of a branch that the follower has attempted.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct GitBranchStatus {
     /// The branch, up to 200 bytes.
@@ -237,7 +245,8 @@ pub struct GitBranchStatus {
 }
 
 /// The follower's report. At most 96 KiB as JSON.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct GitStatus {
     /// The source's `polls` when the last finished poll began.
@@ -253,7 +262,8 @@ pub struct GitStatus {
 }
 
 /// A project's or app's link to a branch.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GitSource {
     /// The name of the project or app.
     pub name: String,
@@ -280,7 +290,8 @@ impl GitSource {
 }
 
 /// A request to poll a repository.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PollGitSource {
     /// Deploy the newest commit even if it has been attempted. This ends a rollback.

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::NodeList;
 
 /// Resource usage of machines: one average per step, oldest first, or null where no data exists.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct History {
     /// When the first step began, Unix milliseconds.
     pub from_ms: u64,
@@ -25,6 +26,6 @@ pub struct History {
     #[serde(serialize_with = "crate::freshness::serialize_partial")]
     pub partial: bool,
     /// Names of the nodes that did not respond, if the caller may see them.
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub unreachable: NodeList,
 }

@@ -12,7 +12,8 @@ use crate::backend::ImageView;
 use crate::failure::Failure;
 
 /// A request to pack an image from files on the node's host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateImage {
     /// Image name, unique within the tenant.
@@ -37,7 +38,8 @@ impl CreateImage {
 }
 
 /// Registry credentials for one request: user and password, an identity token, or none. They are never stored.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RegistryLogin {
     /// User name.
@@ -65,7 +67,8 @@ impl fmt::Debug for RegistryLogin {
 }
 
 /// A request to store a tenant's login for a registry.
-#[derive(Deserialize, utoipa::ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetRegistryLogin {
     /// User name, up to 256 bytes.
@@ -78,7 +81,8 @@ pub struct SetRegistryLogin {
 }
 
 /// A registry login that is stored in the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StoredRegistryLogin {
     /// The registry's host and port, such as `ghcr.io`.
     pub registry: String,
@@ -89,7 +93,8 @@ pub struct StoredRegistryLogin {
 }
 
 /// A request to enable the cluster's own registry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct EnableRegistry {
     /// `HOST[:PORT]` at which clients reach the ingress. Image references start with it.
@@ -97,7 +102,8 @@ pub struct EnableRegistry {
 }
 
 /// The cluster's own registry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterRegistry {
     /// `HOST[:PORT]`. Absent while the registry is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -105,7 +111,8 @@ pub struct ClusterRegistry {
 }
 
 /// A request to set the mirror of a registry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetRegistryMirror {
     /// `[http://]HOST[:PORT][/PREFIX]`, up to 200 bytes. The prefix is prepended to repository names.
@@ -116,7 +123,8 @@ pub struct SetRegistryMirror {
 }
 
 /// A server that is tried before a registry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegistryMirror {
     /// The registry's host and port, such as `docker.io`.
     pub registry: String,
@@ -127,7 +135,8 @@ pub struct RegistryMirror {
 }
 
 /// A request to add a variant to an image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AddImageVariant {
     /// Name of the tenant's image for another architecture. It can be deleted afterwards.
@@ -135,7 +144,8 @@ pub struct AddImageVariant {
 }
 
 /// The CPU architectures on which an image runs.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageArchitectures {
     /// The architectures that have a variant, such as `amd64`. Empty if the image runs anywhere.
     pub available: Vec<String>,
@@ -146,7 +156,8 @@ pub struct ImageArchitectures {
 }
 
 /// A request to delete unused images.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PruneImages {
     /// Also delete imported and built images, which may have no other copy.
@@ -156,7 +167,8 @@ pub struct PruneImages {
 }
 
 /// The result of deleting unused images.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PrunedImages {
     /// Names of the deleted images.
     pub images: Vec<String>,
@@ -169,7 +181,8 @@ pub struct PrunedImages {
 }
 
 /// A request to pull an image.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PullImage {
     /// Image reference, such as `nginx:1.27` or `ghcr.io/owner/app:2`. Defaults to the previously pulled reference.
@@ -184,7 +197,8 @@ pub struct PullImage {
 }
 
 /// A request to check a registry for a newer image.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CheckImage {
     /// Registry credentials.
@@ -193,7 +207,8 @@ pub struct CheckImage {
 }
 
 /// A request to copy an image to nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PrefetchImage {
     /// Node names or ids. Empty means all nodes that run machines.
@@ -202,7 +217,8 @@ pub struct PrefetchImage {
 }
 
 /// An image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Image {
     /// Tenant name.
     pub tenant: String,
@@ -224,7 +240,7 @@ pub struct Image {
     pub update_available: Option<bool>,
     /// Names of the nodes that have a copy.
     #[serde(default)]
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub nodes: NodeList,
     /// Absent until the cluster has recorded the image's architecture, and in the response that creates the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -255,7 +271,8 @@ impl From<model::ImageRecord> for Image {
 }
 
 /// The runtime configuration of an image.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageConfig {
     /// Platform, such as `linux/amd64`.
     pub platform: String,
@@ -282,7 +299,8 @@ pub struct ImageConfig {
 }
 
 /// A layer of the source image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SourceLayer {
     /// Layer digest in the source.
     pub digest: String,
@@ -291,7 +309,8 @@ pub struct SourceLayer {
 }
 
 /// The source image, identified by its original digests.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageOrigin {
     /// The digest that the reference resolved to: an index for a multi-platform image.
     pub named: String,
@@ -306,7 +325,8 @@ pub struct ImageOrigin {
 }
 
 /// An image with its details.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct InspectedImage {
     /// The image.
     #[serde(flatten)]

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::{NodeList, NodeName};
 
 /// A domain that routes to machines.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Domain {
     /// Domain name, without a path.
     pub domain: String,
@@ -25,7 +26,7 @@ pub struct Domain {
     pub certificate: Option<Certificate>,
     /// The ingress nodes that cannot serve the certificate, because workers receive no private keys.
     #[serde(default)]
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub nodes_without_key: NodeList,
     /// Whether access is restricted to users with a role in the tenant.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -36,7 +37,8 @@ pub struct Domain {
 }
 
 /// A route in the spec of a service or a standalone machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DomainRoute {
     /// Path prefix. Empty for the default route.
     pub path: String,
@@ -52,7 +54,8 @@ pub struct DomainRoute {
 }
 
 /// A machine that a domain routes to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DomainMachine {
     /// Path prefix. Empty for the default route.
     pub path: String,
@@ -60,7 +63,7 @@ pub struct DomainMachine {
     pub machine: String,
     /// The machine's node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub node: Option<NodeName>,
     /// Target port. Absent for the port that the image exposes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,7 +73,8 @@ pub struct DomainMachine {
 }
 
 /// The certificate of a domain, without its key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Certificate {
     /// The domain, or a wildcard such as `*.example.org`.
     pub domain: String,
@@ -106,7 +110,8 @@ pub struct Certificate {
 }
 
 /// A record to create at a DNS provider.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DnsRecord {
     /// Fully qualified name, with a final dot.
     pub name: String,
@@ -118,7 +123,8 @@ pub struct DnsRecord {
 }
 
 /// The zone in which ingress nodes answer ACME DNS-01 challenges.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AcmeDnsZone {
     /// An otherwise unused subdomain, such as `acme.example.org`.
@@ -135,9 +141,10 @@ pub struct AcmeDnsZone {
 }
 
 /// A request to upload a certificate.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = GiveCertificate)]
+#[cfg_attr(feature = "openapi", schema(as = GiveCertificate))]
 pub struct PutCertificate {
     /// The PEM certificate chain, leaf first.
     pub chain: String,

@@ -5,7 +5,8 @@ use serde_json::Value;
 use smartnode_kv::request::KeyV1;
 
 /// A key of a key-value store.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StoredKey {
     /// The key.
     pub key: String,
@@ -20,14 +21,16 @@ pub struct StoredKey {
 }
 
 /// The result of an import.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImportedKeys {
     /// Number of keys written, without those that had expired.
     pub keys: u64,
 }
 
 /// When a write to a key-value store is acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum KvDurability {
     /// Once a second replica has it, or a quorum confirms that all other replicas are down. The default.
@@ -37,7 +40,8 @@ pub enum KvDurability {
 }
 
 /// The settings of a key-value store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct KvSettings {
     /// When a write is acknowledged.

@@ -11,7 +11,8 @@ pub const LOOPBACK_ADDRESS: &str = "127.0.0.1:7423";
 pub const LOOPBACK_REDIRECT: &str = "http://127.0.0.1:7423/callback";
 
 /// Maps an identity provider group to a role.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
     /// A group name from the identity provider, or `email:` followed by a verified email address.
@@ -24,7 +25,8 @@ pub struct Grant {
 }
 
 /// The identity provider.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Sso {
     /// Issuer URL, starting with `https://`.
@@ -45,15 +47,17 @@ pub struct Sso {
 }
 
 /// The available login methods.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = LoginWays)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = LoginWays))]
 pub struct LoginMethods {
     /// Whether an identity provider is configured. Tokens always work.
     pub sso: bool,
 }
 
 /// A request to start a login.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BeginLogin {
     /// A URL on this admin port, or `http://127.0.0.1:7423/callback` for a native client. Omit it for the device flow.
@@ -62,8 +66,9 @@ pub struct BeginLogin {
 }
 
 /// A login in progress. Nodes store no state for it.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = BegunLogin)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = BegunLogin))]
 pub struct PendingLogin {
     /// The URL at which the user logs in.
     pub url: String,
@@ -84,7 +89,8 @@ pub struct PendingLogin {
 }
 
 /// A request to finish a login.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FinishLogin {
     /// The verifier returned when the login started.
@@ -101,8 +107,9 @@ pub struct FinishLogin {
 }
 
 /// The result of a login.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = LoggedIn)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = LoggedIn))]
 pub struct LoginResult {
     /// An API token valid for 12 hours. Absent until the user completes the login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -113,9 +120,10 @@ pub struct LoginResult {
 }
 
 /// Who may access a domain through the ingress.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
-#[schema(as = DoorLogin)]
+#[cfg_attr(feature = "openapi", schema(as = DoorLogin))]
 pub enum IngressLogin {
     /// No login is required.
     None,
@@ -124,9 +132,10 @@ pub enum IngressLogin {
 }
 
 /// A request to set a domain's login requirement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = SetDoorLogin)]
+#[cfg_attr(feature = "openapi", schema(as = SetDoorLogin))]
 pub struct SetIngressLogin {
     /// Who may access the domain.
     pub login: IngressLogin,

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::NodeList;
 
 /// A tenant's log retention.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LogRetention {
     /// Size limit on each of the two nodes that store the tenant's logs. 0 disables retention.
@@ -15,7 +16,8 @@ pub struct LogRetention {
 }
 
 /// A change of a tenant's log retention. An omitted field keeps the tenant's own value, or else the inherited one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateLogRetention {
     /// Size limit on each of the two nodes that store the tenant's logs. 0 disables retention.
@@ -27,8 +29,9 @@ pub struct UpdateLogRetention {
 }
 
 /// A matching log line.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = FoundLine)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = FoundLine))]
 pub struct LogMatch {
     /// When it was printed.
     pub at_ms: u64,
@@ -41,8 +44,9 @@ pub struct LogMatch {
 }
 
 /// The newest lines that match a search.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = FoundLines)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = FoundLines))]
 pub struct LogMatches {
     /// Oldest first.
     pub lines: Vec<LogMatch>,
@@ -58,7 +62,7 @@ pub struct LogMatches {
     pub partial: bool,
     /// The ingress nodes that did not respond to an access log search. Empty for tenants.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub unreachable: NodeList,
     /// The searched periods in which the tenant has lost lines, oldest first. At most 100.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -66,7 +70,8 @@ pub struct LogMatches {
 }
 
 /// Stored lines that were lost with all nodes that had them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LogGap {
     /// The start of the period.
     pub first_ms: u64,

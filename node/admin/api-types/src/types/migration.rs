@@ -15,7 +15,8 @@ pub const MAX_OUTAGE_MS: u64 = 3_600_000;
 pub const JOB_TIMEOUT_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
 /// Options of a drain.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct DrainNode {
     /// Also move replicas whose disruption budget cannot be met, including a service's last ready replica.
@@ -46,7 +47,8 @@ impl DrainNode {
 }
 
 /// A request to move a machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MoveMachine {
     /// Name or id of the destination node. If absent, the scheduler chooses one.
@@ -85,7 +87,8 @@ pub fn parse_max_outage(max_outage_ms: Option<u64>) -> Result<Option<Duration>, 
 }
 
 /// A preflight check of a move.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MoveCheck {
     /// One of `pinned`, `node`, `version`, `disk`, `room`, `image`, `path`, `volumes`.
     pub name: String,
@@ -96,18 +99,19 @@ pub struct MoveCheck {
 }
 
 /// A planned, running or completed machine move.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MachineMove {
     /// Tenant of the machine.
     pub tenant: String,
     /// Machine name.
     pub machine: String,
     /// Source node.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub from: NodeName,
     /// Destination node. Absent if no node fits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub to: Option<NodeName>,
     /// The new replica on the destination, if the machine was replaced instead of moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,18 +134,19 @@ pub struct MachineMove {
 }
 
 /// A planned or completed move of an unused volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeMove {
     /// Tenant of the volume.
     pub tenant: String,
     /// Volume name.
     pub volume: String,
     /// Source node.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub from: NodeName,
     /// Destination node. Absent if the volume does not move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub to: Option<NodeName>,
     /// Why the volume does not move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -149,13 +154,14 @@ pub struct VolumeMove {
 }
 
 /// A completed machine move.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PastMove {
     /// Source node.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub from: NodeName,
     /// Destination node.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub to: NodeName,
     /// Time of the move.
     pub at_ms: u64,

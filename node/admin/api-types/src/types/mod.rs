@@ -120,7 +120,8 @@ use serde::{Deserialize, Serialize};
 use super::backend::views::{One, Page};
 
 /// One page of a list.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct List<T> {
     /// The items, sorted by name.
     pub items: Vec<T>,
@@ -131,7 +132,7 @@ pub struct List<T> {
     pub staleness_ms: u64,
     /// Names of nodes that did not report their status.
     #[serde(serialize_with = "crate::freshness::serialize_unreachable")]
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub unreachable: NodeList,
     /// The responding node is a worker, which has only its own data, so items may be missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -154,8 +155,9 @@ impl<T> List<T> {
 }
 
 /// A single resource, with the age of its data.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = Answer)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Answer))]
 pub struct ItemResponse<T> {
     /// The resource.
     #[serde(flatten)]
@@ -164,7 +166,7 @@ pub struct ItemResponse<T> {
     pub staleness_ms: u64,
     /// Names of nodes that did not report their status.
     #[serde(serialize_with = "crate::freshness::serialize_unreachable")]
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub unreachable: NodeList,
 }
 

@@ -11,7 +11,8 @@ use crate::backend::{NetworkView, NewNetwork};
 use crate::failure::Failure;
 
 /// A machine's requested network attachment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Attachment {
     /// Name of a network of the machine's tenant.
@@ -39,7 +40,8 @@ impl From<model::Attachment> for Attachment {
 }
 
 /// A machine's interface in a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Interface {
     /// Name of the network.
     pub network: String,
@@ -53,7 +55,8 @@ pub struct Interface {
 }
 
 /// A service's virtual addresses in a network, which forward to its machines.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceAddresses {
     /// Name of the network.
     pub network: String,
@@ -69,7 +72,8 @@ impl From<(Name, Vec<IpAddr>)> for ServiceAddresses {
 }
 
 /// Firewall rules. The first match decides; unmatched traffic is allowed.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Firewall {
     /// Rules such as `allow in tcp 80,443 from 10.0.0.0/24` or `deny out any to tag role=db`.
@@ -91,7 +95,8 @@ pub fn format_rules(rules: &[fabric::model::FirewallRule]) -> Vec<String> {
 }
 
 /// A request to create a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateNetwork {
     /// Network name, unique within the tenant.
@@ -145,7 +150,8 @@ impl CreateNetwork {
 }
 
 /// A machine in a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Member {
     /// Name of the machine.
     pub machine: String,
@@ -155,15 +161,16 @@ pub struct Member {
     pub addresses: Vec<String>,
     /// The machine's node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub node: Option<NodeName>,
 }
 
 /// A network's status on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkNode {
     /// Node name.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub node: NodeName,
     /// Dropped frames from machines on this node, by reason.
     pub drops: BTreeMap<String, u64>,
@@ -181,17 +188,18 @@ pub const NO_IPV4_EGRESS: &str = "no egress: its network has only IPv4, and its 
     with `--network NAME`";
 
 /// The path from one node to another.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkPath {
     /// Name of the peer node.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub to: NodeName,
     /// `direct`, `relayed`, or `unused` if there was no recent traffic.
     #[serde(rename = "way")]
     pub kind: String,
     /// Name of the node that relays.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub via: Option<NodeName>,
     /// Round-trip time, microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -205,7 +213,8 @@ pub struct NetworkPath {
 }
 
 /// One hop of a packet trace.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Hop {
     /// Where the hop is: a machine, a firewall, a network or a pair of nodes.
     #[serde(rename = "at")]
@@ -218,7 +227,8 @@ pub struct Hop {
 }
 
 /// The path that a packet would take.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Trace {
     /// Whether the packet reaches its destination.
     pub reaches: bool,
@@ -227,7 +237,8 @@ pub struct Trace {
 }
 
 /// A network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Network {
     /// Tenant name.
     pub tenant: String,
@@ -246,7 +257,7 @@ pub struct Network {
     pub members: Vec<Member>,
     /// Status on each node that has attached machines. Omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<NetworkNode>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<NetworkNode>))]
     pub nodes: NodeList<NetworkNode>,
     /// Routes, floating addresses, VPN clients or LAN attachment, if any.
     #[serde(default, skip_serializing_if = "NetworkReach::is_empty")]

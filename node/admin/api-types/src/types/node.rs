@@ -11,7 +11,8 @@ use crate::backend::views::{self, NodeView};
 const SUMMARY_ITEMS_MAX: usize = 20;
 
 /// The data that is lost with removed nodes. Each item is a description, such as `image shop/web`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DataLoss {
     /// Data that no remaining live node has.
     pub lost: Vec<String>,
@@ -44,7 +45,8 @@ impl DataLoss {
 }
 
 /// The role with which a node joined.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// May vote, act as a standby and hold the CA key.
@@ -57,7 +59,8 @@ pub enum Role {
 }
 
 /// A node's liveness according to gossip membership.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Liveness {
     /// Responding.
@@ -71,7 +74,8 @@ pub enum Liveness {
 }
 
 /// A node's Raft role.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RaftRole {
     /// The leader.
@@ -85,7 +89,8 @@ pub enum RaftRole {
 }
 
 /// Cores, memory and disk.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Capacity {
     /// Thousandths of a core.
     pub cpu_millis: u32,
@@ -97,7 +102,8 @@ pub struct Capacity {
 
 /// A host's pressure stall information (PSI). Each field is the percentage of the last ten seconds in which some task
 /// was stalled.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Pressure {
     /// Stalled on CPU, including tasks throttled by their machine's cap.
     pub cpu_percent: u8,
@@ -108,7 +114,8 @@ pub struct Pressure {
 }
 
 /// A node's latest gossiped state.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeGossip {
     /// The node's smartnode version.
     pub version: String,
@@ -141,7 +148,8 @@ pub struct NodeGossip {
 }
 
 /// A node behind NAT, and how it is reached.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BehindNat {
     /// Node name.
     pub node: String,
@@ -154,7 +162,8 @@ pub struct BehindNat {
 }
 
 /// A node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Node {
     /// Node id.
     pub id: String,
@@ -224,7 +233,8 @@ pub struct Node {
 }
 
 /// Promotes or demotes a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetNodeRole {
     /// `voter` or `worker`.
@@ -232,7 +242,8 @@ pub struct SetNodeRole {
 }
 
 /// An operator's changes to a node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdateNode {
     /// The new failure domain. An empty string removes it.

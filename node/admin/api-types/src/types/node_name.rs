@@ -1,6 +1,6 @@
 //! Fields that identify nodes. They serialize as plain strings and arrays, except in a response to a tenant.
 //!
-//! These types have no schema of their own: declare such a field with `#[schema(value_type = ...)]`.
+//! These types have no schema of their own: declare such a field with `schema(value_type = ...)`.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::failure::{Class, Failure};
 
 /// An error (RFC 9457, `application/problem+json`).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Problem {
     /// Always `about:blank`. Use `code` to distinguish problems.
     #[serde(rename = "type", default = "blank")]

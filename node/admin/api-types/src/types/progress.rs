@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::NodeName;
 
 /// The progress of work that is measured in bytes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ByteProgress {
     /// Bytes that are done.
     pub done_bytes: u64,
@@ -77,7 +78,8 @@ impl fmt::Display for ByteProgress {
 }
 
 /// The kind of a volume's task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeTaskKind {
     /// A clone, snapshot or restored volume receives its data.
@@ -95,13 +97,14 @@ pub enum VolumeTaskKind {
 }
 
 /// Long work on a volume's primary.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeTask {
     /// The kind of work.
     pub kind: VolumeTaskKind,
     /// The destination of a copy or move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub node: Option<NodeName>,
     /// Bytes, rate and time left.
     pub progress: ByteProgress,
@@ -129,10 +132,11 @@ impl fmt::Display for VolumeTask {
 }
 
 /// A limit on a volume's writers that keeps a copy within the maximum loss.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WriteLimit {
     /// The node whose copy would fall too far behind.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub node: NodeName,
     /// The allowed write rate.
     pub bytes_per_sec: u64,

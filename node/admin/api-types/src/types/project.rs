@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::{Commit, Operation, RegistryLogin};
 
 /// A file of a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFile {
     /// File content.
@@ -22,7 +23,8 @@ pub struct ProjectFile {
 }
 
 /// A folder that services mount. It provides the initial content of a volume, or the files of a read-only mount.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFolder {
     /// Digests of the uploaded chunks of the folder's tar archive, in order.
@@ -43,7 +45,8 @@ pub struct ProjectFolder {
 }
 
 /// A compose file and the files that it references.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ProjectSource {
     /// The project as printed by `smartnode config -o json`, or the text of a compose file. All services are included,
@@ -64,9 +67,10 @@ pub struct ProjectSource {
 }
 
 /// When an image is pulled from its registry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
-#[schema(as = PullWhen)]
+#[cfg_attr(feature = "openapi", schema(as = PullWhen))]
 pub enum ImagePullPolicy {
     /// Every time.
     Always,
@@ -77,7 +81,8 @@ pub enum ImagePullPolicy {
 }
 
 /// Options for deploying a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpOptions {
     /// Deploy only these services and their dependencies. Default: all.
@@ -130,7 +135,8 @@ pub struct UpOptions {
 }
 
 /// The desired state of a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutProject {
     /// Source files.
@@ -151,7 +157,8 @@ pub struct PutProject {
 }
 
 /// A request to roll a project back.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackProject {
     /// The target version. Defaults to the last successful version that was not rolled back.
@@ -165,9 +172,10 @@ pub struct RollBackProject {
 }
 
 /// A request to take a project down.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
-#[schema(as = EndProject)]
+#[cfg_attr(feature = "openapi", schema(as = EndProject))]
 pub struct DownProject {
     /// Delete its volumes, secrets and versions, too.
     pub volumes: bool,
@@ -220,7 +228,8 @@ impl LifecycleAction {
 }
 
 /// The planned action for one resource.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum PlannedAction {
     /// Leave unchanged.
@@ -236,7 +245,8 @@ pub enum PlannedAction {
 }
 
 /// One resource in a plan.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlannedChange {
     /// `image`, `network`, `secret`, `service` or `volume`.
     pub kind: String,
@@ -257,7 +267,8 @@ impl PlannedChange {
 }
 
 /// A mounted folder in a plan, and the volume that stores it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlannedFolder {
     /// Path of the folder.
     pub path: String,
@@ -290,7 +301,8 @@ pub struct PlannedFolder {
 }
 
 /// The result of a dry run on a project or an app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct DeploymentPlan {
     /// The revision that the plan is based on. Send it as `If-Match` to fail on a concurrent change.
@@ -311,7 +323,8 @@ pub struct DeploymentPlan {
 }
 
 /// A service of a project.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProjectService {
     /// Service name in the cluster.
     pub name: String,
@@ -325,7 +338,8 @@ pub struct ProjectService {
 }
 
 /// A version of a project.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProjectVersion {
     /// Version number, starting at 1.
     pub number: u64,
@@ -350,7 +364,8 @@ pub struct ProjectVersion {
 }
 
 /// The result of deploying a project version.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum VersionState {
     /// Its deployment is running.
@@ -371,7 +386,8 @@ pub enum VersionState {
 }
 
 /// A setting that differs between two project versions.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VersionDifference {
     /// The path of the setting, such as `services`, `web`, `image`.
     pub path: Vec<String>,
@@ -384,7 +400,8 @@ pub struct VersionDifference {
 }
 
 /// A request to lock a project against being taken down, or to unlock it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ProjectLock {
     /// The requested state.
@@ -392,7 +409,8 @@ pub struct ProjectLock {
 }
 
 /// The content and the deployment log of a project version.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProjectVersionFile {
     /// The resolved compose file.
     pub compose: Value,
@@ -416,7 +434,8 @@ pub struct ProjectVersionFile {
 }
 
 /// A project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Project {
     /// Project name.
     pub name: String,
@@ -441,7 +460,8 @@ pub struct Project {
 }
 
 /// A list of hex-encoded blake3 chunk digests.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Chunks {
     /// The digests.

@@ -8,7 +8,8 @@ use super::{BackupTarget, VolumeReplication};
 pub const RULE_OFF: &str = "none";
 
 /// The rules that protect a unit.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct ProtectionRules {
     /// Copies of each volume on other nodes, from 0 to 4.
@@ -41,7 +42,8 @@ pub struct ProtectionRules {
 }
 
 /// A group of [`ProtectionRules`] that is inherited as a whole.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum ProtectionRuleKind {
     Copies,
@@ -53,7 +55,8 @@ pub enum ProtectionRuleKind {
 
 /// A change of a declaration or default. The rules have the meaning that they have in `ProtectionRules`, and omitted
 /// ones are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdateProtection {
     /// Copies of each volume.
@@ -92,7 +95,8 @@ pub struct UpdateProtection {
 }
 
 /// The declaration of a unit, or the default of a tenant or the cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeclaredProtection {
     /// Absent for the cluster's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -112,7 +116,8 @@ pub struct DeclaredProtection {
 }
 
 /// A backup target that declarations refer to by name. Tenants see only its name, schedule and retention.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NamedBackupTarget {
     /// Unique in the cluster.
     pub name: String,
@@ -140,7 +145,8 @@ pub struct NamedBackupTarget {
 }
 
 /// A request to create or change a named backup target. Omitted fields are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct SetBackupTarget {
     /// The location and its credentials. Required for a new target. Setting it also resumes a paused one.

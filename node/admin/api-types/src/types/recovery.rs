@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::BackupTarget;
 
 /// A request to recover from this node's copy of the ledger after a majority of voters is permanently lost.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RecoverLedger {
     /// Names or ids of the permanently lost nodes. They are removed from the cluster.
@@ -13,7 +14,8 @@ pub struct RecoverLedger {
 }
 
 /// The result of a recovery.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Recovery {
     /// The cluster epoch: the old one in a dry run, otherwise the new one.
     pub epoch: u64,
@@ -49,7 +51,8 @@ pub struct Recovery {
 
 /// A request to schedule cluster backups, which contain the ledger and apps' key-value stores. Supports the same
 /// targets as volume backups.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackUpCluster {
     /// The backup target, which is stored encrypted in the ledger. Omit it to remove the schedule. If the target is a
@@ -80,9 +83,10 @@ pub struct BackUpCluster {
 }
 
 /// A request to create a backup.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = MakeBackup)]
+#[cfg_attr(feature = "openapi", schema(as = MakeBackup))]
 pub struct CreateBackup {
     /// Include the content of all images.
     #[serde(default)]

@@ -5,8 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::NodeName;
 
 /// Volume data that a node retains for a limited time.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = KeptVolume)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = KeptVolume))]
 pub struct RetainedVolume {
     /// Id of the retained data.
     pub id: String,
@@ -20,7 +21,7 @@ pub struct RetainedVolume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
     /// Name of the node that stores the data.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub node: NodeName,
     /// Why the data is retained: `deleted` (the volume was deleted), `left-behind` (it failed over to a copy on another
     /// node), `replaced` (its content was replaced), `adopted` (from a former node's data directory), `restored` (from
@@ -48,9 +49,10 @@ impl RetainedVolume {
 }
 
 /// A request to restore a retained volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = RestoreKeptVolume)]
+#[cfg_attr(feature = "openapi", schema(as = RestoreKeptVolume))]
 pub struct RestoreRetainedVolume {
     /// Name of a new volume to restore into. If absent, the data replaces the original volume's content, and the
     /// replaced content is retained.
@@ -59,7 +61,8 @@ pub struct RestoreRetainedVolume {
 }
 
 /// A request to adopt a former node's volumes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AdoptVolumes {
     /// The former node's data directory, on the responding node's host.
@@ -67,14 +70,16 @@ pub struct AdoptVolumes {
 }
 
 /// The result of adopting volumes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AdoptedVolumes {
     /// Number of newly retained volumes.
     pub volumes: u32,
 }
 
 /// A request to move an unused volume to another node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MoveVolume {
     /// Name or id of the destination node. If absent, the scheduler chooses one.

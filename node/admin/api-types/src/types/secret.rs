@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::failure::Failure;
 
 /// A secret, without its value.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Secret {
     /// Secret name, unique within the tenant.
     pub name: String,
@@ -30,7 +31,8 @@ pub struct Secret {
 }
 
 /// A value for a secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetSecret {
     /// The value, at most 64 KiB.
@@ -73,7 +75,8 @@ impl SetSecret {
 }
 
 /// The result of a key rotation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RotatedSecrets {
     /// Number of the key that now encrypts all secrets.
     pub key: u64,

@@ -21,13 +21,14 @@ use crate::json::deserialize_value;
 pub use policy::*;
 
 /// A metric that machines expose in Prometheus text format, such as a queue length.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Metric {
     /// Metric name. Samples with different labels are summed.
     pub name: String,
     /// Target value per machine. The service scales up when the average exceeds it.
-    #[schema(value_type = f64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = f64))]
     pub target: Number,
     /// HTTP path of the metrics endpoint.
     #[serde(default = "metrics_path")]
@@ -52,7 +53,8 @@ pub fn from_thousandths(thousandths: u64) -> Number {
 }
 
 /// Autoscaling settings.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Scaling {
     /// Minimum machine count. With 0, the service scales to zero while it receives no ingress requests. In that case
@@ -84,7 +86,8 @@ fn shrink_after_ms() -> u64 {
 }
 
 /// A slice of a domain's ingress requests, as a range within 0 to 100 percent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Share {
     /// Start of the range.
@@ -94,7 +97,8 @@ pub struct Share {
 }
 
 /// A service whose machine runs to completion.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Job {
     /// Cron schedule: `MINUTE HOUR DAY MONTH WEEKDAY`, `@daily` or similar. If absent, the job runs once, immediately.
@@ -113,7 +117,8 @@ pub struct Job {
 }
 
 /// The specification of a service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
     /// The machine template.
@@ -213,7 +218,8 @@ impl ServiceSpec {
 }
 
 /// A request to create a service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateService {
     /// Service name, unique within the tenant. Machines are named NAME-1, NAME-2 and so on.
@@ -232,7 +238,8 @@ impl CreateService {
 }
 
 /// A service update. Omitted fields are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateService {
     /// A JSON merge patch (RFC 7386) for the spec: null resets a field to its default, an object such as `machine` or
@@ -261,7 +268,8 @@ impl UpdateService {
 }
 
 /// The spec fields that a service update changes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceChanges {
     /// Fields that apply immediately, without replacing machines.
     pub at_once: Vec<String>,
@@ -293,7 +301,8 @@ impl ServiceChanges {
 }
 
 /// A request to roll a service back.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RollBackService {
     /// Template number from the service's `history`. Defaults to the latest.
@@ -302,7 +311,8 @@ pub struct RollBackService {
 }
 
 /// The state of a rollout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RolloutState {
     /// New machines are replacing old ones.
@@ -318,7 +328,8 @@ pub enum RolloutState {
 }
 
 /// A rolling update.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Rollout {
     /// Current state.
     pub state: RolloutState,
@@ -353,13 +364,14 @@ pub fn describe_progress(
 }
 
 /// A machine of a service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceMachine {
     /// Machine name.
     pub name: String,
     /// The machine's node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub node: Option<NodeName>,
     /// Observed state.
     pub state: MachineState,
@@ -406,14 +418,15 @@ impl ServiceMachine {
 }
 
 /// The current value of a service's scaling metric.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceMetric {
     /// Average per machine. Absent if no machine reports a value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<f64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     pub average: Option<Number>,
     /// The configured target value per machine.
-    #[schema(value_type = f64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = f64))]
     pub target: Number,
     /// Machines without a value, with the reason. The service does not scale down while there are any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -421,7 +434,8 @@ pub struct ServiceMetric {
 }
 
 /// An earlier machine template of a service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceTemplate {
     /// Template number.
     pub number: u64,
@@ -434,7 +448,8 @@ pub struct ServiceTemplate {
 }
 
 /// One run of a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JobRun {
     /// Run number, starting at 1.
     pub number: u64,
@@ -457,7 +472,8 @@ pub struct JobRun {
 }
 
 /// A service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Service {
     /// Tenant name.
     pub tenant: String,
@@ -505,7 +521,8 @@ pub struct Service {
 }
 
 /// The result of a service update.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpdatedService {
     /// The updated service.
     #[serde(flatten)]

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 /// A one-time code that starts a session with its creator's permissions.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SessionCode {
     /// The code. Send it as a bearer token to `POST /v1/session` on this node.
     pub code: String,
@@ -16,7 +17,8 @@ pub struct SessionCode {
 }
 
 /// A new session. Requests also need the session cookie.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NewSession {
     /// The session key. Send it in the `Smartnode-Session` header of each request, or as the second WebSocket
     /// subprotocol.

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::cluster::Alert;
 
 /// A category of messages that a sink can receive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Topic {
     /// Alarms that fire or resolve.
@@ -33,7 +34,8 @@ impl Topic {
 }
 
 /// A request to create or replace a sink.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutSink {
     /// `https://`, `http://`, `smtp://`, `smtps://`, `syslog://`, `syslog+tls://`, `syslog+udp://`, `amqp://` or `amqps://`.
@@ -53,7 +55,8 @@ pub struct PutSink {
 }
 
 /// An external destination for alarms, events and other messages.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Sink {
     /// Sink name.
     pub name: String,
@@ -92,7 +95,8 @@ pub struct Sink {
 }
 
 /// Statistics on dropped messages, which will not be retried. Includes mail that reached only some of its recipients.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SinkDrops {
     /// The number of messages.
     pub count: u64,
@@ -103,7 +107,8 @@ pub struct SinkDrops {
 }
 
 /// An alert and its mute state.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Alarm {
     /// The alert.
     #[serde(flatten)]
@@ -114,7 +119,8 @@ pub struct Alarm {
 }
 
 /// A temporary suppression of alarms.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Mute {
     /// Selects the muted alarms.
     pub what: String,
@@ -129,7 +135,8 @@ pub struct Mute {
 }
 
 /// Active alarms and mutes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Alarms {
     /// The 100 most urgent alarms.
     pub items: Vec<Alarm>,
@@ -144,7 +151,8 @@ pub struct Alarms {
 }
 
 /// A request to close an alert about a past failure.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AcknowledgeAlert {
     /// The alert's key, such as `service/shop/web:update`.

@@ -12,7 +12,8 @@ pub const LOCAL_SITE: &str = "local";
 pub const ALL_SITES: &str = "all";
 
 /// What one site may do at another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct SiteGrant {
     /// The tenants in which the site may act, each with its descendants. Empty allows nothing.
@@ -32,7 +33,8 @@ impl Default for SiteGrant {
 }
 
 /// The state of a link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum SiteState {
     /// The token has not been used yet.
@@ -52,7 +54,8 @@ pub enum SiteState {
 }
 
 /// A linked cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Site {
     /// The site's name.
     pub name: String,
@@ -93,7 +96,8 @@ pub struct Site {
 }
 
 /// A request for a token with which another site can link itself to this one.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct InviteSite {
     /// The site's grant here. If the site is linked already, it may be omitted, and the token replaces the key.
@@ -107,7 +111,8 @@ pub struct InviteSite {
 }
 
 /// A token that links one site.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SiteInvitation {
     /// The secret token. Empty in a dry run.
     pub token: String,
@@ -116,7 +121,8 @@ pub struct SiteInvitation {
 }
 
 /// A request to use another site's token.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LinkSite {
     /// The token from the other site.
@@ -133,7 +139,8 @@ pub struct LinkSite {
 }
 
 /// A change to a link. Omitted fields keep their values.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdateSite {
     /// The site's grant here. A change closes the site's open connections.
@@ -151,7 +158,8 @@ pub struct UpdateSite {
 }
 
 /// The kind of resource that a deployment sends to other sites.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum SiteDeploymentKind {
     /// One service.
@@ -186,7 +194,8 @@ impl SiteDeploymentKind {
 }
 
 /// The other sites of a service, project, app or export. Omitted fields keep their values.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PutSiteDeployment {
     /// The sites in rollout order, including this one (`local`) unless it is an export. Services are deleted from
@@ -212,7 +221,8 @@ pub struct PutSiteDeployment {
 }
 
 /// The names that a service needs at each of its sites.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ServiceNames {
     /// The service's name.
@@ -232,7 +242,8 @@ pub struct ServiceNames {
 }
 
 /// The progress of a deployment at one site.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum SiteTargetState {
     /// The site has the current version.
@@ -248,7 +259,8 @@ pub enum SiteTargetState {
 }
 
 /// One of a deployment's other sites.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SiteTarget {
     /// The site's name.
     pub site: String,
@@ -268,7 +280,8 @@ pub struct SiteTarget {
 }
 
 /// A service, project, app or export that this site keeps up to date at others.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SiteDeployment {
     /// The kind of resource.
     pub kind: SiteDeploymentKind,
@@ -288,7 +301,8 @@ pub struct SiteDeployment {
 }
 
 /// The sites that serve a domain's requests.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct DomainSites {
     /// In order of preference, starting with `local`.
@@ -296,7 +310,8 @@ pub struct DomainSites {
 }
 
 /// A request to keep a copy of a machine and its placement group at another site.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutStandby {
     /// The standby's site.
@@ -317,7 +332,8 @@ pub struct PutStandby {
 }
 
 /// A state of a standby's volumes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StandbyCheckpoint {
     /// Selects the checkpoint for a clone.
     pub id: String,
@@ -330,14 +346,16 @@ pub struct StandbyCheckpoint {
 }
 
 /// The checkpoints of a standby.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StandbyCheckpoints {
     /// Newest first.
     pub checkpoints: Vec<StandbyCheckpoint>,
 }
 
 /// A request for ordinary volumes with the content of a standby's checkpoint.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct CloneStandby {
     /// The checkpoint's id. Default: the latest.
@@ -360,7 +378,8 @@ pub struct StandbyClone {
 }
 
 /// A request to make a standby the primary.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PromoteStandby {
     /// The site that becomes the primary. Default: the one that is the standby now.
@@ -378,7 +397,8 @@ pub struct PromoteStandby {
 }
 
 /// Machines and their volumes that exist at this site and one other, and run at one of them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Standby {
     /// The name of one of the machines.
     pub name: String,
@@ -416,7 +436,8 @@ pub struct Standby {
 }
 
 /// A list from all sites.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AllSitesList {
     /// The items of all sites that responded, each with the additional field `at_site`.
     pub items: Vec<serde_json::Value>,

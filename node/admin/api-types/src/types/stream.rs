@@ -11,7 +11,8 @@ use crate::failure::Failure;
 use crate::limits::EXEC_ENV_BYTES_MAX;
 
 /// A cluster event.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Event {
     /// Send as `Last-Event-ID` to any node to resume after this event.
     pub cursor: String,
@@ -59,7 +60,8 @@ impl From<EventView> for Event {
 }
 
 /// A log line of a machine. The response has one JSON object per line.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LogLine {
     /// The machine that printed the line. Present only in project and app logs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -173,7 +175,8 @@ fn parse_date(text: &str) -> Option<u64> {
 }
 
 /// Size of a terminal, in characters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Window {
     /// Number of rows.
@@ -183,7 +186,8 @@ pub struct Window {
 }
 
 /// A command to run in a machine. Unset fields are inherited from the machine's main process.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Exec {
     /// Command and arguments.
@@ -246,7 +250,8 @@ pub(super) fn check_machine_path(field: &str, path: &str) -> Result<(), Failure>
 }
 
 /// Files to copy out of a machine or into it, as a tar archive.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CopyFiles {
     /// Absolute path in the machine.

@@ -35,7 +35,8 @@ pub fn check_host_name(name: &model::Name) -> Result<(), Failure> {
 }
 
 /// Limits on a tenant's total machine guarantees and volumes. Absent fields are unlimited.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Quota {
     /// Total guaranteed CPU, in thousandths of a core.
@@ -77,8 +78,9 @@ impl From<model::Quota> for Quota {
 }
 
 /// A tenant's quota usage, including subtenants.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = Used)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Used))]
 pub struct QuotaUsage {
     /// Guaranteed CPU, in thousandths of a core.
     pub cpu_millis: u64,
@@ -91,7 +93,8 @@ pub struct QuotaUsage {
 }
 
 /// A request to create a tenant.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateTenant {
     /// Tenant name, unique in the cluster.
@@ -119,7 +122,8 @@ pub struct CreateTenant {
 }
 
 /// A tenant update. Omitted fields are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateTenant {
     /// Quota fields to change. Null removes a limit. A limit below current usage blocks new resources but does not
@@ -162,7 +166,8 @@ impl UpdateTenant {
 }
 
 /// A tenant.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Tenant {
     /// Tenant name.
     pub name: String,

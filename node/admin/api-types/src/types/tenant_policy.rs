@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::NodeList;
 
 /// One of a tenant's additional limits.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TenantLimit {
     /// The limit for the tenant's tokens. Absent if unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -18,9 +19,10 @@ pub struct TenantLimit {
 }
 
 /// A tenant's grants and limits.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
-#[schema(as = Walls)]
+#[cfg_attr(feature = "openapi", schema(as = Walls))]
 pub struct TenantPolicy {
     /// Whether the tenant is restricted: its limits also apply to operators, and its machines can reach only the
     /// private addresses in `reach`.
@@ -32,7 +34,7 @@ pub struct TenantPolicy {
     /// Private subnets that the tenant may reach.
     pub reach: Vec<String>,
     /// The nodes dedicated to the tenant.
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub nodes: NodeList,
     /// Whether the tenant's machines stay pending while it has no dedicated node.
     pub require_dedicated: bool,
@@ -42,7 +44,8 @@ pub struct TenantPolicy {
 }
 
 /// How domain ownership was established.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum DomainProof {
     /// Granted by an operator, including all subdomains.
@@ -54,7 +57,8 @@ pub enum DomainProof {
 }
 
 /// A domain that a tenant owns.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OwnedDomain {
     /// Domain name.
     pub name: String,
@@ -71,7 +75,8 @@ pub struct OwnedDomain {
 }
 
 /// A request to dedicate a node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct DedicateNode {
     /// The only tenant whose machines the node runs. If absent, the node is shared by all tenants without dedicated
@@ -81,7 +86,8 @@ pub struct DedicateNode {
 }
 
 /// The result of changing a node's dedication.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct Dedication {
     /// The node's tenant. Absent for a shared node.

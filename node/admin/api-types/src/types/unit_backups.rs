@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 /// A backup of a unit.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnitBackup {
     /// Backup id. Ids sort chronologically.
     pub id: String,
@@ -26,7 +27,8 @@ pub struct UnitBackup {
 }
 
 /// A request to restore a unit.
-#[derive(Clone, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RestoreUnit {
     /// Content of the backup key file. The responding node keeps it in memory until the restore ends.

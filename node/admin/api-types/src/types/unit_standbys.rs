@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::Standby;
 
 /// A unit that exists at this site and one other, and runs at one of them.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnitStandby {
     /// The unit's tenant.
     pub tenant: String,
@@ -33,7 +34,8 @@ pub struct UnitStandby {
 }
 
 /// A request to move a unit to its other site.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PromoteUnit {
     /// Move it back to the site where it was protected, instead of away from it.
@@ -49,7 +51,8 @@ pub struct PromoteUnit {
 }
 
 /// A request to move all units and standbys that the caller can access.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PromoteUnits {
     /// Move everything that runs at this site: a linked one, or `local`. Required without `failback`.

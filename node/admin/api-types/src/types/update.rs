@@ -28,7 +28,8 @@ const LIVE_FIELDS: [&str; 14] = [
 ];
 
 /// A machine update. Omitted fields are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateMachine {
     /// Replaces all labels.
@@ -96,7 +97,8 @@ pub(super) fn changed_fields(old: &Map<String, Value>, new: &Map<String, Value>)
 }
 
 /// The spec fields that an update changes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Changes {
     /// Fields that apply immediately.
     pub at_once: Vec<String>,
@@ -128,7 +130,8 @@ impl Changes {
 }
 
 /// The result of a machine update.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpdatedMachine {
     /// The updated machine.
     #[serde(flatten)]

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// A price list.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Prices {
     /// Three capital letters, such as `EUR`.
@@ -17,7 +18,8 @@ pub struct Prices {
 }
 
 /// The usage of one resource on one meter.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UsageLine {
     /// The billed tenant, shown as `acme (deleted)` if it no longer exists.
     pub tenant: String,
@@ -44,7 +46,8 @@ pub struct UsageLine {
 pub const BUDGET_EXHAUSTED: &str = "monthly budget is exhausted";
 
 /// The monthly budget of a tenant and its subtenants.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetBudget {
     /// The amount. Alarms fire at 80 % and 100 %.
@@ -55,7 +58,8 @@ pub struct SetBudget {
 }
 
 /// A budget, and how much of it is used.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Budget {
     /// Tenant name.
     pub tenant: String,
@@ -68,7 +72,8 @@ pub struct Budget {
 }
 
 /// A period in which some of a tenant's usage is not billed.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UsageGap {
     /// The tenant, named as in the usage lines.
     pub tenant: String,
@@ -82,7 +87,8 @@ pub struct UsageGap {
 }
 
 /// A request for a credit.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AddCredit {
     /// The amount, in the currency of the month's price list.
@@ -92,7 +98,8 @@ pub struct AddCredit {
 }
 
 /// An amount that an operator has deducted from a tenant's bill.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Credit {
     /// Credit id.
     pub id: String,
@@ -107,7 +114,8 @@ pub struct Credit {
 }
 
 /// The usage of a month.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UsageReport {
     /// The month in UTC, such as `2026-12`.
     pub month: String,

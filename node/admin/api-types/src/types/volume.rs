@@ -26,7 +26,8 @@ pub(super) fn week() -> u32 {
 }
 
 /// A request to create a volume, snapshot or clone.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
     /// Volume name: 1 to 63 characters from a-z, 0-9 and -, unique within the tenant.
@@ -86,7 +87,8 @@ pub struct CreateVolume {
 }
 
 /// A volume update. Omitted fields are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolume {
     /// Required of the nodes that store copies, such as `zone==home` or `labels.disk!=hdd`. At most 16.
@@ -127,7 +129,8 @@ pub struct UpdateVolume {
 }
 
 /// A request to restore a volume from a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RestoreVolume {
     /// Name of the snapshot.
@@ -144,13 +147,14 @@ pub fn parse_max_loss(text: Option<&str>) -> Result<Option<model::MaxLoss>, Fail
 }
 
 /// A failover that is blocked or in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeFailover {
     /// The node with the latest writes.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub from: NodeName,
     /// The node with the best usable copy.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub to: NodeName,
     /// Time of that copy's last confirmed sync.
     pub synced_ms: u64,
@@ -164,13 +168,14 @@ pub struct VolumeFailover {
 }
 
 /// Writes that a failover may have discarded.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeLoss {
     /// The old primary.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub from: NodeName,
     /// The new primary.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub to: NodeName,
     /// Time of the copy's last confirmed sync. No earlier write was lost.
     pub synced_ms: u64,
@@ -188,7 +193,8 @@ pub struct VolumeLoss {
 }
 
 /// A request to repair a damaged volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RepairVolume {
     /// Keep the damaged content and overwrite the copies with it, instead of resuming from a copy.
@@ -197,7 +203,8 @@ pub struct RepairVolume {
 }
 
 /// Damage to a volume's primary, and the effect of resuming from a copy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeDamage {
     /// A description of the damage.
     pub reason: String,
@@ -210,9 +217,10 @@ pub struct VolumeDamage {
 }
 
 /// A backup target and the credentials to write to it. The decryption key is not needed.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = BackupPlace)]
+#[cfg_attr(feature = "openapi", schema(as = BackupPlace))]
 pub struct BackupTarget {
     /// A directory on the volume's node, or `s3://BUCKET/PREFIX`.
     pub to: String,
@@ -247,7 +255,8 @@ impl fmt::Debug for BackupTarget {
 }
 
 /// A request to back up a volume now.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackUpVolume {
     /// Back up all volumes of the placement group at one instant.
@@ -277,7 +286,8 @@ pub struct BackUpVolume {
 }
 
 /// A request to schedule backups, which the volume's node runs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleBackups {
     /// Back up all volumes of the placement group at one instant.
@@ -311,7 +321,8 @@ pub struct ScheduleBackups {
 }
 
 /// The backup schedule of a volume or the cluster, and its latest result.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeBackups {
     /// The backup target.
     pub to: String,
@@ -481,7 +492,8 @@ impl CreateVolume {
 pub const SNAPSHOT_IN_TRANSIT: &str = "snapshot-in-transit";
 
 /// The expected result of deleting a volume now.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeletionForecast {
     /// Whether the volume could be restored, because a reachable node would retain its content.
     pub restorable: bool,
@@ -490,10 +502,11 @@ pub struct DeletionForecast {
 }
 
 /// A copy of a volume on another node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeCopy {
     /// Name of the node.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub node: NodeName,
     /// Time of the last complete sync. Absent before the first sync, or if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -521,7 +534,8 @@ pub struct VolumeCopy {
 }
 
 /// A volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Volume {
     /// Tenant name.
     pub tenant: String,
@@ -554,7 +568,7 @@ pub struct Volume {
     pub used_bytes: Option<u64>,
     /// The primary node. Absent until a machine has used the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub node: Option<NodeName>,
     /// Whether the content is available, rather than still being transferred.
     pub ready: bool,

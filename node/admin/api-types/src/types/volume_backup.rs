@@ -12,7 +12,8 @@ pub(super) fn is_unset(count: &u32) -> bool {
 }
 
 /// A backup of a volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeBackup {
     /// Backup id. Ids sort chronologically.
     pub id: String,
@@ -28,7 +29,8 @@ pub struct VolumeBackup {
 }
 
 /// Changes to the backup schedule of a volume or the cluster. Omitted fields are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateBackupSchedule {
     /// The backup target; setting it also resumes the schedule. Within the same bucket, an omitted endpoint, region or
@@ -71,7 +73,8 @@ pub struct UpdateBackupSchedule {
 }
 
 /// Identifies the backups of a cluster. A restored cluster keeps its id and starts a new lineage.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BackupLineage {
     /// Cluster id.
     pub cluster: String,
@@ -80,7 +83,8 @@ pub struct BackupLineage {
 }
 
 /// A request to restore a backup. A group backup restores all of its volumes.
-#[derive(Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RestoreBackup {
     /// Backup id.
@@ -94,7 +98,8 @@ pub struct RestoreBackup {
 }
 
 /// Files to copy out of a snapshot or backup, as a tar archive.
-#[derive(Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CopyVolumeFiles {
     /// Absolute path from the root of the volume.

@@ -7,7 +7,8 @@ use super::volume::{CreateVolume, UpdateVolume, Volume, parse_max_loss};
 use crate::failure::Failure;
 
 /// When a new primary verifies a volume's data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeVerification {
     /// While the volume's machines run.
@@ -23,7 +24,8 @@ impl VolumeVerification {
 }
 
 /// When a volume's copies receive its writes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeReplication {
     /// At an interval. A failover loses the writes since the last sync.
@@ -102,7 +104,8 @@ impl Volume {
 }
 
 /// A change to a volume's snapshot schedule. Omitted fields are unchanged.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateSnapshotSchedule {
     /// Remove the schedule. Its snapshots stay. No other field may be set.
@@ -150,7 +153,8 @@ impl UpdateSnapshotSchedule {
 }
 
 /// A volume's snapshot schedule. The volume's `problem` reports failed and late snapshots.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SnapshotSchedule {
     /// Time between two snapshots, in milliseconds.
     pub every_ms: u64,

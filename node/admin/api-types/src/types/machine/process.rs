@@ -4,7 +4,8 @@ use fabric::model;
 use serde::{Deserialize, Serialize};
 
 /// The kind of machine.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineKind {
     /// A container that shares the host's kernel.
@@ -33,7 +34,8 @@ impl From<model::MachineKind> for MachineKind {
 }
 
 /// Which process is pid 1 of a machine.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Init {
     /// Uses the built-in init unless the command needs to be pid 1, as systemd does.
@@ -56,7 +58,8 @@ impl Init {
 convert_variants!(Init => model::Init, and back: Auto, Reaper, Program, Systemd);
 
 /// A machine's health check. Unset fields use the image's values.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HealthCheck {
     /// The check to run: `["CMD", PROGRAM, ARG...]`, `["CMD-SHELL", LINE]`, `["TCP", PORT]`, `["HTTP", PORT, PATH]` or
@@ -106,7 +109,8 @@ impl From<model::HealthCheck> for HealthCheck {
 }
 
 /// The result of a machine's health checks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Health {
     /// No check has passed yet.
@@ -120,7 +124,8 @@ pub enum Health {
 convert_variants!(model::Health => Health: Starting, Healthy, Unhealthy);
 
 /// A finished run of a machine's main process.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PastRun {
     /// Start time, or 0 if the process did not start.
     pub started_ms: u64,

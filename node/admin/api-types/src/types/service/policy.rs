@@ -4,7 +4,8 @@ use fabric::model;
 use serde::{Deserialize, Serialize};
 
 /// The order of steps when a machine is replaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum UpdateOrder {
     /// The new machine is ready before the old one stops.
@@ -14,7 +15,8 @@ pub enum UpdateOrder {
 }
 
 /// The action to take when new machines do not become ready.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
     /// Revert to the last healthy template.
@@ -27,7 +29,8 @@ pub enum OnFailure {
 }
 
 /// The rolling update policy of a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct UpdatePolicy {
     /// Number of machines replaced concurrently.
