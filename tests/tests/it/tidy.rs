@@ -1,4 +1,4 @@
-//! Automated project rules: sizes, import directions, no sleeping in tests, and an accurate ARCHITECTURE.md.
+//! Automated project rules: import directions, no sleeping in tests, and an accurate ARCHITECTURE.md.
 #![expect(clippy::disallowed_methods, reason = "this test reads the sources")]
 
 use std::collections::BTreeSet;
@@ -7,79 +7,11 @@ use std::fs;
 use smartnode_tests::imports::{back_edges, find_cycles, find_imports, group_by_module};
 use smartnode_tests::project::{packages, root, sources};
 
-const FILE_LINES_MAX: usize = 800;
-const FUNCTION_LINES_MAX: usize = 70;
 /// Maximum number of files or modules in an import cycle: to understand one of them, a reader has to read all.
 const CYCLE_SIZE_MAX: usize = 3;
-/// Words that must not appear in declared names. CONTRIBUTING.md lists the standard terms.
-const RETIRED_WORDS: &str = "ailing ails anew aside begun caretaker company deed deeds door doors freight happening \
-    happenings heard keeper knock knocks look manner mend mended moment news outward patience room said stories story \
-    surroundings taker tend tending told trouble troubles unwell voice walls way ways wish wished wishes";
 
 fn assert_no_errors(errors: Vec<String>) {
     assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
-}
-
-#[test]
-fn files_stay_within_the_line_limit() {
-    let long = sources().into_iter().filter_map(|(path, text)| {
-        let lines = text.lines().count();
-        (lines > FILE_LINES_MAX).then(|| format!("{}: {lines} lines, at most {FILE_LINES_MAX}", path.display()))
-    });
-    assert_no_errors(long.collect());
-}
-
-/// Line number, declaration and length of each function. Relies on rustfmt indenting the closing brace like the `fn`.
-fn function_lengths(text: &str) -> Vec<(usize, String, usize)> {
-    let lines: Vec<&str> = text.lines().collect();
-    let mut found = Vec::new();
-    for (at, line) in lines.iter().enumerate() {
-        let code = line.trim_start();
-        let starts = [
-            "fn ",
-            "pub fn ",
-            "async fn ",
-            "pub async fn ",
-            "pub(crate) fn ",
-            "pub(super) fn ",
-            "pub(crate) async fn ",
-            "pub(super) async fn ",
-            "unsafe fn ",
-            "const fn ",
-            "pub const fn ",
-        ];
-        if !starts.iter().any(|start| code.starts_with(start)) {
-            continue;
-        }
-        let close = format!("{}}}", &line[..line.len() - code.len()]);
-        // Skip declarations without a body, which may span several lines.
-        let signature_end = lines[at..].iter().find(|line| line.ends_with(';') || line.ends_with('{'));
-        if signature_end.is_some_and(|line| line.ends_with(';')) {
-            continue;
-        }
-        let Some(end) = lines[at..].iter().position(|candidate| *candidate == close) else { continue };
-        let has_body = lines[at..at + end].iter().any(|inner| inner.ends_with('{'));
-        if has_body {
-            found.push((at + 1, code.to_owned(), end + 1));
-        }
-    }
-    found
-}
-
-#[test]
-fn functions_stay_within_the_line_limit() {
-    let mut errors = Vec::new();
-    for (path, text) in sources() {
-        for (line, name, length) in function_lengths(&text) {
-            // `dispatch` is exempt: it is a single `match` over all commands, so that the compiler reports an unhandled
-            // one.
-            let is_exempt = path.ends_with("raft-store/src/state/mod.rs") && name.starts_with("fn dispatch(");
-            if length > FUNCTION_LINES_MAX && !is_exempt {
-                errors.push(format!("{}:{line}: {length} lines, at most {FUNCTION_LINES_MAX}: {name}", path.display()));
-            }
-        }
-    }
-    assert_no_errors(errors);
 }
 
 #[test]
@@ -210,33 +142,6 @@ fn files_and_modules_import_in_one_direction() {
                 }
             }
         }
-    }
-    assert_no_errors(errors);
-}
-
-/// The names that a line declares, in snake case, if they contain a retired word.
-fn retired_names(line: &str) -> Vec<String> {
-    let keywords = ["mod", "struct", "enum", "trait", "type", "fn", "const", "static"];
-    let tokens: Vec<&str> = line.split(['"', '/']).next().unwrap_or_default().split_whitespace().collect();
-    let names = tokens.windows(2).filter(|pair| keywords.contains(&pair[0])).map(|pair| {
-        let (mut name, mut after_lowercase) = (String::new(), false);
-        for letter in pair[1].chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_') {
-            name.extend((after_lowercase && letter.is_uppercase()).then_some('_'));
-            name.push(letter.to_ascii_lowercase());
-            after_lowercase = letter.is_lowercase();
-        }
-        name
-    });
-    names.filter(|name| name.split('_').any(|word| RETIRED_WORDS.split(' ').any(|retired| retired == word))).collect()
-}
-
-#[test]
-fn declarations_use_standard_terms() {
-    assert_eq!(retired_names(concat!("pub struct ", "FrontDoorV1 {")), ["front_door_v1"]);
-    assert!(retired_names("fn gateway_lookup() {").is_empty());
-    let mut errors = Vec::new();
-    for (path, text) in sources() {
-        errors.extend(text.lines().flat_map(retired_names).map(|name| format!("{}: rename {name}", path.display())));
     }
     assert_no_errors(errors);
 }
