@@ -1,19 +1,18 @@
 //! The sockets through which this node's apps report their response counts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::MachineId;
-use raft_store::state::Topic;
+use fabric::model::MachineRecord;
+use raft_store::state::State;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixListener;
 use tokio::time::{sleep, timeout};
 
 use super::spec::{RESPONSES_SOCKET, reports_responses};
 use crate::agent::Agent;
-use crate::machine_socket::MachineSocket;
 use crate::responses::{ResponseCountsV1, ResponseSourceV1};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,36 +39,12 @@ async fn serve(agent: Arc<Agent>, machine: MachineId, listener: UnixListener) {
     }
 }
 
+fn needs_socket(state: &State, machine: &MachineRecord) -> bool {
+    state.has_safe_defaults() && reports_responses(&machine.spec)
+}
+
 /// Serves a socket in each local machine that reports, until the node stops.
 pub(crate) async fn serve_sockets(agent: Arc<Agent>) {
-    let cluster = &agent.cluster;
-    let mut ledger = cluster.ledger().watch(&[Topic::Node(cluster.me())]);
-    let mut machines = agent.runtime.watch();
-    let mut sockets: BTreeMap<MachineId, MachineSocket> = BTreeMap::new();
-    loop {
-        let wanted: BTreeSet<MachineId> = cluster.ledger().read(|state| {
-            let local = state.machines_on(cluster.me());
-            local.filter(|it| state.has_safe_defaults() && reports_responses(&it.spec)).map(|it| it.id).collect()
-        });
-        sockets.retain(|id, socket| wanted.contains(id) && socket.is_current());
-        for id in wanted {
-            if sockets.contains_key(&id) {
-                continue;
-            }
-            let Some(dir) = agent.runtime.socket_dir(id) else { continue };
-            match MachineSocket::bind(&dir, RESPONSES_SOCKET, |listener| serve(agent.clone(), id, listener)) {
-                Ok(socket) => drop(sockets.insert(id, socket)),
-                Err(error) => tracing::warn!(machine = %id.short(), %error, "failed to create the responses socket"),
-            }
-        }
-        let changed = tokio::select! {
-            biased;
-            () = cluster.shutdown().cancelled() => return,
-            changed = ledger.changed() => changed,
-            changed = machines.changed() => changed,
-        };
-        if changed.is_err() {
-            return;
-        }
-    }
+    let serve_machine = |machine: MachineId, listener: UnixListener| serve(agent.clone(), machine, listener);
+    agent.serve_machine_sockets(RESPONSES_SOCKET, needs_socket, serve_machine).await;
 }

@@ -1,13 +1,11 @@
 //! The sockets through which the followers on this node reach the admin API.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::MachineId;
-use fabric::model::ADMIN_SOCKET;
-use raft_store::state::Topic;
-use smartnode_agent::MachineSocket;
+use fabric::model::{ADMIN_SOCKET, MachineRecord};
+use raft_store::state::State;
 use smartnode_cluster::Requests;
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
@@ -35,31 +33,12 @@ async fn accept(requests: Requests, machine: MachineId, listener: UnixListener) 
     }
 }
 
+fn needs_socket(_: &State, machine: &MachineRecord) -> bool {
+    machine.spec.is_git_follower()
+}
+
 /// Serves a socket in each local follower, until the node stops.
 pub(crate) async fn serve_sockets(deployer: Arc<Deployer>) {
-    let (cluster, runtime) = (&deployer.cluster, deployer.agent.runtime());
-    let (mut ledger, mut machines) = (cluster.ledger().watch(&[Topic::Node(cluster.me())]), runtime.watch());
-    let mut sockets: BTreeMap<MachineId, MachineSocket> = BTreeMap::new();
-    loop {
-        let wanted: BTreeSet<MachineId> = cluster.ledger().read(|state| {
-            state.machines_on(cluster.me()).filter(|it| it.spec.is_git_follower()).map(|it| it.id).collect()
-        });
-        sockets.retain(|id, socket| wanted.contains(id) && socket.is_current());
-        for id in wanted {
-            let Some(dir) = runtime.socket_dir(id).filter(|_| !sockets.contains_key(&id)) else { continue };
-            match MachineSocket::bind(&dir, ADMIN_SOCKET, |listener| accept(deployer.requests.clone(), id, listener)) {
-                Ok(socket) => drop(sockets.insert(id, socket)),
-                Err(error) => tracing::warn!(machine = %id.short(), %error, "failed to create a follower's socket"),
-            }
-        }
-        let changed = tokio::select! {
-            biased;
-            () = cluster.shutdown().cancelled() => return,
-            changed = ledger.changed() => changed,
-            changed = machines.changed() => changed,
-        };
-        if changed.is_err() {
-            return;
-        }
-    }
+    let serve = |machine: MachineId, listener: UnixListener| accept(deployer.requests.clone(), machine, listener);
+    deployer.agent.serve_machine_sockets(ADMIN_SOCKET, needs_socket, serve).await;
 }
