@@ -9,7 +9,8 @@
 //! | the checks before any change | `preflight`, `placement`, `disk` |
 //! | a restore under a new name | `rename` |
 //! | stores that apps share | `links` |
-//! | each kind of content | `volumes`, `images`, `stores`, `install`, `declaration` |
+//! | images | `image_backup`, `image_names`, `image_restore`, `image_pull` |
+//! | each other kind of content | `volumes`, `stores`, `install`, `declaration` |
 
 mod api;
 mod capture;
@@ -18,7 +19,10 @@ mod create;
 mod declaration;
 mod definition;
 mod disk;
-mod images;
+mod image_backup;
+mod image_names;
+mod image_pull;
+mod image_restore;
 mod install;
 mod journal;
 mod links;

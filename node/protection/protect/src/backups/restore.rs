@@ -18,7 +18,7 @@ use super::catalog::OpenBackup;
 use super::declaration::omitted_rules;
 use super::definition::{Definition, stem};
 use super::disk::DiskNeeds;
-use super::images::{choose_image_names, tenant_images};
+use super::image_names::{choose_image_names, tenant_images};
 use super::install::Installer;
 use super::journal::{Journal, Stage};
 use super::placement::{GroupNodes, required_node};
@@ -255,7 +255,7 @@ impl Protect {
         let installer = Installer { protect: self, caller, definition, progress, timeout: *timeout };
         if journal.stage != Stage::Installed {
             let step = progress.within(0, VOLUMES_START_PERMILLE);
-            self.restore_images(caller, backup, (definition, &plan.missing_images), &step).await?;
+            self.restore_images(caller, backup, definition, &plan.missing_images, &step).await?;
             let kept = self.download_volumes(caller, plan, (&mut journal, staged), progress).await?;
             // Before any route exists.
             for host in &definition.logins {
@@ -280,7 +280,7 @@ impl Protect {
             replaced.and(released)?;
             self.restore_records(caller, definition, progress).await?;
             // Only now do the project's versions keep these images from being pruned.
-            self.restore_earlier_images(caller, (backup, definition), &progress.within(900, 950)).await?;
+            self.restore_earlier_images(caller, backup, definition, &progress.within(900, 950)).await?;
             journal.stage = Stage::Installed;
             self.save_journal(unit, Some(&journal))?;
         }
