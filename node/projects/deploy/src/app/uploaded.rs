@@ -11,6 +11,8 @@ use crate::client::DeployJob;
 pub(crate) const EXTERNAL_ENGINES: [&str; 3] = ["workerd", "deno", "bun"];
 /// Additional memory for an external engine.
 pub(crate) const EXTERNAL_ENGINE_BYTES: u64 = 512 << 20;
+/// The length of [`flags`].
+const FLAG_WORDS: usize = 4;
 
 /// The path of an engine's binary in an image.
 pub(crate) fn binary_path(engine: &str) -> String {
@@ -18,7 +20,7 @@ pub(crate) fn binary_path(engine: &str) -> String {
 }
 
 /// The `app-server` flags that select an engine.
-pub(crate) fn flags(engine: &str) -> [String; 4] {
+pub(crate) fn flags(engine: &str) -> [String; FLAG_WORDS] {
     ["--engine".to_owned(), engine.to_owned(), "--engine-program".to_owned(), binary_path(engine)]
 }
 
@@ -41,14 +43,14 @@ async fn first_present<F: Future<Output = Result<bool>>>(
 /// Makes a machine run an uploaded engine, or none.
 pub(crate) fn select(machine: &mut MachineSpec, engine: Option<&str>) {
     let command = &mut machine.command;
-    if let Some(at) = command.iter().position(|word| word == "--engine") {
-        command.drain(at..command.len().min(at + flags("").len()));
+    if let Some(start) = command.iter().position(|word| word == "--engine") {
+        let end = command.len().min(start + FLAG_WORDS);
+        command.drain(start..end);
     }
-    if let Some(engine) = engine {
-        command.extend(flags(engine));
-        let needed = machine_memory(&limits_of(command), false).saturating_add(EXTERNAL_ENGINE_BYTES);
-        machine.burst_memory_bytes = machine.burst_memory_bytes.map(|bytes| bytes.max(needed));
-    }
+    let Some(engine) = engine else { return };
+    command.extend(flags(engine));
+    let needed = machine_memory(&limits_of(command), false).saturating_add(EXTERNAL_ENGINE_BYTES);
+    machine.burst_memory_bytes = machine.burst_memory_bytes.map(|bytes| bytes.max(needed));
 }
 
 #[cfg(test)]
@@ -63,7 +65,8 @@ mod tests {
     #[test]
     fn command_and_memory_follow_the_engine() {
         let mut machine = MachineSpec::with_image("app-shop-1");
-        (machine.command, machine.burst_memory_bytes) = (vec!["app-server".to_owned()], Some(1));
+        machine.command = vec!["app-server".to_owned()];
+        machine.burst_memory_bytes = Some(1);
         select(&mut machine, Some("deno"));
         select(&mut machine, Some("workerd"));
         assert_eq!(machine.command.join(" "), "app-server --engine workerd --engine-program /opt/engine/workerd");

@@ -2,6 +2,7 @@
 
 use fabric::model::Name;
 use raft_store::policies::units::{Unit, UnitKind};
+use raft_store::state::State;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{APP_LABEL, AppBinding};
 
@@ -18,9 +19,15 @@ fn store_noun(binding: &AppBinding) -> Option<&'static str> {
     }
 }
 
+/// Such as `database DB`.
+fn describe_store(binding: &AppBinding) -> Option<String> {
+    Some(format!("{} {}", store_noun(binding)?, binding.name))
+}
+
 /// Describes the effect of one of the original's links on a copy. A copy has its own KV namespaces.
 fn describe_link(copy: &str, link: &AppBinding) -> Option<String> {
-    let (name, app) = (&link.name, link.app.as_ref()?);
+    let name = &link.name;
+    let app = link.app.as_ref()?;
     Some(match link.kind.as_str() {
         "queue-consumer" => format!("{copy} does not consume queue {name}, which stays with the original"),
         "service" => format!("warning: env.{name} of {copy} still calls app {app}"),
@@ -54,9 +61,42 @@ fn describe_dependant(unit: &Unit, other: &str, links: Option<&[AppBinding]>) ->
         ));
     };
     let shared = links.iter().filter(|link| link.app.as_ref() == Some(&unit.name));
-    let stores = Vec::from_iter(shared.filter_map(|it| Some(format!("{} {}", store_noun(it)?, it.name))));
-    (!stores.is_empty())
-        .then(|| format!("warning: restoring {unit} also changes data of app {other}: {}", stores.join(", ")))
+    let stores: Vec<String> = shared.filter_map(describe_store).collect();
+    if stores.is_empty() {
+        return None;
+    }
+    Some(format!("warning: restoring {unit} also changes data of app {other}: {}", stores.join(", ")))
+}
+
+/// Describes the stores that a backup lacks, because other apps have them.
+fn omitted_store_notes(definition: &Definition) -> Vec<String> {
+    let unit = &definition.unit;
+    let Some(links) = &definition.links else {
+        return vec![format!(
+            "warning: the backup does not say whether {unit} uses stores of other apps, which it omits"
+        )];
+    };
+    let mut notes = Vec::new();
+    for link in links {
+        if let Some(store) = describe_store(link)
+            && let Some(app) = &link.app
+        {
+            notes.push(format!("{store} is not restored, because app {app} has it"));
+        }
+    }
+    notes
+}
+
+/// The names of the other apps in a unit's tenant.
+fn other_apps(state: &State, unit: &Unit) -> Vec<String> {
+    let mut apps = Vec::new();
+    for service in state.services_of(&unit.tenant) {
+        let name = service.name.to_string();
+        if name != unit.name && service.spec.machine.labels.get(APP_LABEL) == Some(&name) {
+            apps.push(name);
+        }
+    }
+    apps
 }
 
 impl Protect {
@@ -70,33 +110,24 @@ impl Protect {
             }
         };
         // The response lacks the engine if the image is unavailable.
-        app.engine.map(|_| app.bindings.into_iter().filter(|binding| binding.app.is_some()).collect())
+        app.engine.as_ref()?;
+        Some(app.bindings.into_iter().filter(|binding| binding.app.is_some()).collect())
     }
 
     /// Describes the shared stores that a restore in place changes for other apps, and those that it omits.
     pub(super) async fn shared_store_notes(&self, definition: &Definition) -> Vec<String> {
-        let unit @ Unit { tenant, kind: UnitKind::App, name } = &definition.unit else { return Vec::new() };
-        let omitted = |link: &AppBinding| {
-            Some(format!(
-                "{} {} is not restored, because app {} has it",
-                store_noun(link)?,
-                link.name,
-                link.app.as_ref()?
-            ))
-        };
-        let mut notes: Vec<String> = definition.links.iter().flatten().filter_map(omitted).collect();
-        if definition.links.is_none() {
-            notes.push(format!(
-                "warning: the backup does not say whether {unit} uses stores of other apps, which it omits"
-            ));
+        let unit = &definition.unit;
+        if unit.kind != UnitKind::App {
+            return Vec::new();
         }
-        let others: Vec<String> = self.read(|state| {
-            let labels = state.services_of(tenant).map(|it| (it.name.to_string(), &it.spec.machine.labels));
-            let apps = labels.filter(|(service, labels)| labels.get(APP_LABEL) == Some(service) && service != name);
-            apps.map(|(service, _)| service).collect()
-        });
-        for other in others.iter().filter(|_| !definition.volumes.is_empty()) {
-            notes.extend(describe_dependant(unit, other, self.links_of(tenant, other).await.as_deref()));
+        let mut notes = omitted_store_notes(definition);
+        if definition.volumes.is_empty() {
+            return notes;
+        }
+        let others = self.read(|state| other_apps(state, unit));
+        for other in others {
+            let links = self.links_of(&unit.tenant, &other).await;
+            notes.extend(describe_dependant(unit, &other, links.as_deref()));
         }
         notes
     }
