@@ -17,7 +17,7 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{DeclaredProtection, UpdateProtection};
 
 use super::shared::target_not_found;
-use super::{copies, rules};
+use super::{copy_notes, rules};
 use crate::handle::Protect;
 
 const UNIT_NAME_BYTES_MAX: usize = 255;
@@ -222,8 +222,8 @@ impl Protect {
         let needs_restart = self.read(|state| scope.may_use_other_mode(state, after.own.is_synchronous()));
         notes.extend(rules::mode_note(&before.own, &after.own, scope.unit().is_some(), needs_restart));
         if let (Scope::Unit(unit), Some(count)) = (&scope, after.own.copies) {
-            notes.extend(self.read(|state| copies::shortage_note(state, unit, count)));
-            notes.extend(copies::quota_note(self, unit, count));
+            notes.extend(self.read(|state| copy_notes::shortage_note(state, unit, count)));
+            notes.extend(copy_notes::quota_note(self, unit, count));
         }
         notes.extend(self.omission_warning(&scope, &after));
         Ok(Json(scope.view(&after, notes)))

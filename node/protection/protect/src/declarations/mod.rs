@@ -2,6 +2,8 @@
 
 mod api;
 mod copies;
+mod copy_notes;
+mod driver;
 mod replication;
 mod rules;
 mod shared;
@@ -9,7 +11,7 @@ mod targets;
 
 use std::sync::Weak;
 
-pub(crate) use copies::run;
+pub(crate) use driver::run;
 use smartnode_api::handler::Route;
 
 use crate::handle::Protect;
