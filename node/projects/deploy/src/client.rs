@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fabric::model::ServiceChange;
+use raft_store::command::ServiceCommand;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -12,7 +14,7 @@ use smartnode_api_types::ops::{self, Any, Call, JsonOperation, ListOptions, Long
 use smartnode_api_types::types::{
     App, CreateMachine, CreateNetwork, CreateService, CreateVolume, DeclaredProtection, Domain, DownProject, Image,
     InspectedImage, ItemResponse, LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage,
-    RollBackService, Secret, ServiceChanges, SetSecret, StoredKey, Tenant, UpdateMachine, UpdateProtection,
+    RollBackService, Secret, Service, ServiceChanges, SetSecret, StoredKey, Tenant, UpdateMachine, UpdateProtection,
     UpdateVolume, Volume,
 };
 use tokio::time::Instant;
@@ -109,7 +111,7 @@ macro_rules! resources {
 
 resources!(
     Image => Image, InspectedImage => Image, Machine => Machine, Network => Network,
-    Project => Project, Secret => Secret, Volume => Volume
+    Project => Project, Secret => Secret, Service => Service, Volume => Volume
 );
 
 /// A service write request with a partial, untyped spec. The API validates the fields and reports invalid ones by name.
@@ -162,6 +164,12 @@ pub(crate) fn not_found_as_none<T>(result: Result<T>) -> Result<Option<T>> {
 impl DeployJob<'_> {
     pub(crate) fn note(&self, message: impl Into<String>) {
         self.context.note(message.into());
+    }
+
+    /// Whether an interrupted attempt at this deployment already made this kind of change, with any arguments.
+    pub(crate) fn has_changed_service(&self, name: &str, change: ServiceChange) -> bool {
+        let command = ServiceCommand::Change { change, expected_revision: None };
+        self.context.has_written(command.verb(), name)
     }
 
     pub(crate) async fn inspect<T: Resource>(&self, name: &str) -> Result<T> {

@@ -15,7 +15,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::RolloutState;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::undo::{Undo, has_started, report_kept};
+pub(crate) use self::undo::{Scale, Undo, has_started, report_kept};
 use self::watch::{ErrorRates, Verdict, Watch};
 use crate::client::DeployJob;
 use crate::existing_service::ExistingService;

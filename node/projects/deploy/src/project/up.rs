@@ -39,7 +39,7 @@ use super::{claims, file_stores, legacy_fields, release, snapshots};
 use crate::client::DeployJob;
 use crate::context::{DEPLOY_LEVEL, GoodTemplate};
 use crate::existing_service::ExistingService;
-use crate::monitor::{self, Monitor};
+use crate::monitor::{self, Monitor, Scale};
 use crate::route_changes::login_hosts;
 use crate::route_changes::warn_missing_auth;
 
@@ -64,7 +64,7 @@ pub(crate) struct Up {
     last_good: BTreeMap<String, GoodTemplate>,
     /// The patches that restore the replica counts of all existing services. Empty for a rollback.
     #[serde(default)]
-    scales: BTreeMap<String, serde_json::Value>,
+    scales: BTreeMap<String, Scale>,
     /// The version that ran before this deployment.
     #[serde(default)]
     previous: Option<u64>,

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use fabric::codes;
 use fabric::model::SERVICE_LABEL;
 use raft_store::state::DeploymentRecord;
-use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{MachineState, PlannedAction, PlannedChange, RolloutState};
@@ -16,7 +15,7 @@ use super::{ProjectState, Up, adapt_plan, label_selector};
 use crate::client::{DeployJob, is_transient};
 use crate::context::GoodTemplate;
 use crate::existing_service::ExistingService;
-use crate::monitor::{self, Monitor, Undo, Watched};
+use crate::monitor::{self, Monitor, Scale, Undo, Watched};
 use crate::project::services::ServiceReconciler;
 use crate::project::spec::{ProjectSpec, compose_error, load};
 use crate::project::steps::CHECKSUM_FIELD;
@@ -31,6 +30,11 @@ fn is_unschedulable(service: &ExistingService) -> bool {
     let machines = || service.current_machines();
     machines().all(|machine| machine.state == MachineState::Pending)
         && (service.waiting.is_some() || machines().any(|machine| machine.reason.is_some()))
+}
+
+fn scale_of(service: &ExistingService) -> Scale {
+    let number = |field: &str| service.spec[field].as_u64().and_then(|number| u32::try_from(number).ok());
+    Scale { replicas: number("replicas").unwrap_or(service.wanted), compose_sum: number(CHECKSUM_FIELD) }
 }
 
 impl Up {
@@ -52,7 +56,7 @@ impl Up {
             self.notes.push(note.to_owned());
         }
         let has_succeeded = record.and_then(|it| it.versions.last()).is_some_and(|last| last.succeeded);
-        for service @ ExistingService { name, spec, template, image_digest, .. } in services {
+        for service @ ExistingService { name, template, image_digest, .. } in services {
             // A version can succeed before the rollouts of its services have ended.
             let mut good = job.context.last_good_template(name);
             let ready = service.current_machines().filter(|machine| machine.ready).count();
@@ -60,8 +64,7 @@ impl Up {
                 good = Some(GoodTemplate { number: *template, image_digest: image_digest.clone() });
             }
             self.last_good.extend(good.map(|good| (name.clone(), good)));
-            self.scales
-                .insert(name.clone(), Value::from_iter(["replicas", CHECKSUM_FIELD].map(|it| (it, spec[it].clone()))));
+            self.scales.insert(name.clone(), scale_of(service));
         }
     }
 
@@ -85,7 +88,8 @@ impl Up {
 
     pub(super) fn undo(&self, changed: &[&Service]) -> Vec<Undo> {
         let step = |service: &&Service| {
-            let (good, scale) = (self.last_good.get(&service.name).cloned(), self.scales.get(&service.name).cloned());
+            let good = self.last_good.get(&service.name).cloned();
+            let scale = self.scales.get(&service.name).copied();
             let is_added = scale.is_none() && !self.scales.is_empty();
             let downgrade_command = refuses_downgrade(service).then(|| "smartnode up --rollback".to_owned());
             (good.is_some() || is_added).then(|| Undo {
