@@ -435,14 +435,13 @@ impl LogStore {
     }
 
     /// Returns the newest matching lines.
-    pub fn search(&self, query: &LogQueryV1) -> LogMatchesV1 {
+    pub fn search(&self, query: &LogQueryV1) -> io::Result<LogMatchesV1> {
         let (started, text, mut newest) = (Instant::now(), query.text.to_lowercase(), NewestLines::default());
         let (since_ms, until_ms) = query.span_ms;
         let is_match = |line: &RetainedLineV1| {
             (since_ms..until_ms).contains(&line.at_ms) && line.text.to_lowercase().contains(&text)
         };
-        // Another node has a copy of each segment.
-        let mut segments = self.segments(&query.tenant_dir).unwrap_or_default();
+        let mut segments = self.segments(&query.tenant_dir)?;
         // Segments of different origins overlap in time.
         segments.sort_by_key(|segment| segment.modified_ms);
         for segment in segments.into_iter().rev() {
@@ -475,7 +474,7 @@ impl LogStore {
                 }
             }
         }
-        newest.into_matches()
+        Ok(newest.into_matches())
     }
 
     /// Deletes the oldest segments. First enforces each tenant's size and age limits, then deletes from the top-level
@@ -566,7 +565,7 @@ mod tests {
             page: LogPage::default(),
             limit,
         };
-        let found = store.search(&query);
+        let found = store.search(&query).unwrap();
         (found.lines.iter().map(|(_, _, line)| line.at_ms).collect(), found.more_before_ms.is_some())
     }
 
@@ -595,6 +594,7 @@ mod tests {
                     limit: 9,
                     ..Default::default()
                 })
+                .unwrap()
                 .lines,
             []
         );
@@ -655,5 +655,6 @@ mod tests {
         fs::write(data.path().join(DIRECTORY), "").unwrap();
         assert!(store.tenant_dirs().is_err() && store.summarize("acme.1", &[], 0).is_err());
         assert!(store.sync("acme.1").is_err());
+        assert!(store.search(&LogQueryV1 { tenant_dir: "acme.1".into(), ..LogQueryV1::default() }).is_err());
     }
 }

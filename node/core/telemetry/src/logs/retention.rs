@@ -15,7 +15,7 @@ use smartnode_storage::logs::{
 use smartnode_storage::stream::blocking;
 
 use super::copies::{check_eligible, mirror, writable_store};
-use super::inventory::{effective_retention, log_store, self_and_ancestors};
+use super::inventory::{effective_retention, log_store, self_and_ancestors, storage_error};
 use crate::handle::Telemetry;
 
 /// Ships log lines to a voter, which copies them to a second one.
@@ -106,14 +106,17 @@ pub(super) async fn store_lines(
     if is_copied { Ok(()) } else { cluster.data_stores().check_unsealed() }
 }
 
-/// Searches this node's retained logs. Fails on a node without a log store.
+/// Searches this node's retained logs. Fails on a node without a log store, or with an unreadable one.
 pub(crate) async fn search(telemetry: &Telemetry, query: LogQueryV1) -> Result<LogMatchesV1, Refusal> {
     let (store, root) =
         (log_store(telemetry)?, telemetry.cluster.ledger().read(|state| root_tenant(state, &query.tenant_dir)));
     let permit = telemetry.logs.searches.acquire(&root).await;
     // Hold the permit until the thread finishes, even if the client disconnects.
     let found = blocking(move || (store.search(&query), permit).0).await;
-    found.map_err(|error| Refusal::internal(error.to_string()))
+    found.flatten().map_err(|error| {
+        tracing::warn!(%error, "failed to search the stored logs");
+        storage_error(error)
+    })
 }
 
 /// Removes old lines until the node stops.

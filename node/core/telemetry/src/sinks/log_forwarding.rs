@@ -4,6 +4,7 @@
 //! the local disk, and other nodes learn them from its inventories.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,8 +30,37 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A large cursor file is saved less often.
 const SAVE_DELAY_PER_CURSOR: Duration = Duration::from_millis(1);
 
-/// The local segments, by tenant directory.
-type Listing = BTreeMap<String, Vec<Segment>>;
+/// The local segments.
+#[derive(Default)]
+struct Listing {
+    /// By tenant directory.
+    segments: BTreeMap<String, Vec<Segment>>,
+    /// Set if a directory could not be read. Any segment may then exist.
+    error: Option<io::Error>,
+}
+
+impl Listing {
+    /// An unreadable directory does not hold up the other tenants' lines.
+    fn read(store: &LogStore, tenant_dirs: Vec<String>) -> Self {
+        let mut listing = Listing::default();
+        for tenant_dir in tenant_dirs {
+            match store.segments(&tenant_dir) {
+                Ok(segments) => drop(listing.segments.insert(tenant_dir, segments)),
+                Err(error) => listing.error = Some(error),
+            }
+        }
+        listing
+    }
+
+    fn may_have_tenant(&self, tenant_dir: &str) -> bool {
+        self.error.is_some() || self.segments.contains_key(tenant_dir)
+    }
+
+    fn may_have_segment(&self, tenant_dir: &str, id: SegmentId) -> bool {
+        let segments = self.segments.get(tenant_dir);
+        self.error.is_some() || segments.is_some_and(|all| all.binary_search_by_key(&id, |it| it.id).is_ok())
+    }
+}
 
 struct Forwarder {
     telemetry: Arc<Telemetry>,
@@ -60,16 +90,20 @@ impl Forwarder {
         let _ = self.progress.subscribe().wait_for(|progress| progress.dropped == 0).await;
     }
 
-    /// An unreadable directory is listed as empty. At worst, its lines are then delivered again.
-    async fn list_segments(&self) -> Option<Listing> {
+    async fn list_segments(&self) -> io::Result<Listing> {
         let store = self.store.clone();
-        let mut tenant_dirs = blocking(move || store.tenant_dirs()).await.ok()?.unwrap_or_default();
+        let mut tenant_dirs = blocking(move || store.tenant_dirs()).await??;
         tenant_dirs.retain(|tenant_dir| self.tenant(tenant_dir).is_some());
         let store = self.store.clone();
-        let list = move || -> Listing {
-            tenant_dirs.iter().map(|it| (it.clone(), store.segments(it).unwrap_or_default())).collect()
-        };
-        blocking(list).await.ok()
+        blocking(move || Listing::read(&store, tenant_dirs)).await
+    }
+
+    /// Shows a read error as the sink's error, or with `None` clears it.
+    fn report_read_error(&self, error: Option<&io::Error>) {
+        let error = error.map(|error| format!("failed to read the stored logs: {error}"));
+        let delivery = Delivery { error, ..Delivery::default() };
+        let now_ms = self.telemetry.cluster.ledger().now_ms();
+        self.progress.send_modify(|progress| progress.record(&delivery, now_ms));
     }
 
     /// Sends the rest of a tenant's oldest unfinished segment. Returns false if there is none.
@@ -121,12 +155,12 @@ impl Forwarder {
             let Some(cursors) = replication.sinks.get_mut(&name).filter(|it| it.is_unsaved) else { return 0 };
             // The next inventory needs a deleted segment's cursor to count its unsent lines.
             let exists = |tenant_dir: &str, id: SegmentId| {
-                listing.get(tenant_dir).is_some_and(|all| all.binary_search_by_key(&id, |it| it.id).is_ok())
+                listing.may_have_segment(tenant_dir, id)
                     || inventories.get(tenant_dir).is_some_and(|it| it.find(id).is_some())
             };
             cursors.positions.retain(|key, _| match key.split_once('/') {
                 Some((tenant_dir, id)) => SegmentId::parse(id).is_some_and(|id| exists(tenant_dir, id)),
-                None => listing.contains_key(key) || inventories.contains_key(key),
+                None => listing.may_have_tenant(key) || inventories.contains_key(key),
             });
             cursors.is_unsaved = false;
             cursors.positions.clone()
@@ -209,12 +243,27 @@ impl Forwarder {
 pub(super) async fn send_logs(telemetry: Arc<Telemetry>, record: SinkRecord, progress: watch::Sender<Progress>) {
     let Some(store) = telemetry.logs.store.get().cloned() else { return std::future::pending().await };
     let forwarder = Forwarder { telemetry, store, record, progress };
-    let (mut save_at, mut checked) = (Instant::now(), Vec::new());
-    while let Some(listing) = forwarder.list_segments().await {
+    let mut save_at = Instant::now();
+    let mut checked = Vec::new();
+    let mut had_read_error = false;
+    loop {
+        let listing = match forwarder.list_segments().await {
+            Ok(listing) => listing,
+            Err(error) => Listing { segments: BTreeMap::new(), error: Some(error) },
+        };
         let mut has_sent = false;
-        for (tenant_dir, segments) in &listing {
+        for (tenant_dir, segments) in &listing.segments {
             has_sent |= forwarder.forward_next(tenant_dir, segments).await;
         }
+        if let Some(error) = &listing.error
+            && !had_read_error
+        {
+            tracing::warn!(sink = forwarder.record.key.name, %error, "failed to read the stored logs; retrying");
+        }
+        if had_read_error || listing.error.is_some() {
+            forwarder.report_read_error(listing.error.as_ref());
+        }
+        had_read_error = listing.error.is_some();
         if save_at <= Instant::now() {
             save_at = Instant::now() + SAVE_DELAY_PER_CURSOR * forwarder.save_cursors(&listing).await as u32;
         }
@@ -225,5 +274,30 @@ pub(super) async fn send_logs(telemetry: Arc<Telemetry>, record: SinkRecord, pro
         if !has_sent {
             sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smartnode_storage::logs::DIRECTORY;
+
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "puts a file in place of a directory")]
+    fn unreadable_directory_is_an_error_and_keeps_its_cursors() {
+        let data = tempfile::tempdir().unwrap();
+        let node = NodeId([1; 32]);
+        let store = LogStore::new(data.path(), node);
+        let (id, _) = store.append("acme.1", &[], SegmentId::new(7, node)).unwrap();
+        let list = || Listing::read(&store, vec!["broken.1".to_owned(), "acme.1".to_owned()]);
+        assert!(list().error.is_none());
+        assert!(!list().may_have_segment("broken.1", id));
+
+        std::fs::write(data.path().join(DIRECTORY).join("broken.1"), "").unwrap();
+        let listing = list();
+        assert!(listing.error.is_some());
+        assert!(listing.may_have_tenant("broken.1") && listing.may_have_segment("broken.1", id));
+        assert_eq!(listing.segments["acme.1"].len(), 1);
     }
 }
