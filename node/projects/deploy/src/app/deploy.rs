@@ -205,6 +205,10 @@ impl Deploy {
         let worker = Worker::prepare(job, &target, &mut request, &mut notes).await?;
         let info = worker.as_ref().map(|worker| &worker.info);
         validate_app(name, &request, before.as_ref(), info)?;
+        if !request.preview {
+            let warning = exposure::check_while_held(job, name, &request.settings, before.as_ref()).await?;
+            notes.extend(warning);
+        }
         let hosting = match before.as_ref().filter(|_| request.preview) {
             Some(app) => previews::check_supported(job, app, info).await.map(|()| None)?,
             None => {

@@ -1,10 +1,19 @@
 //! Records whether an app's port and network were requested. The ledger and the nodes act on these labels.
+//!
+//! While an upgrade is held, the ledger accepts a port beside an access rule, so deployments check that themselves.
 
+use std::net::IpAddr;
+
+use fabric::codes;
 use fabric::model::{AUTOMATIC_NETWORK_LABEL, AUTOMATIC_PORT_LABEL, Domain, RouteOptions};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
-use smartnode_api_types::types::{APP_AUTOMATIC_PORT, AppSettings, MachineSpec};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{APP_AUTOMATIC_PORT, APP_PORT, AppSettings, MachineSpec, Publish};
 
+use super::previews;
 use super::service::Service;
+use crate::client::DeployJob;
 
 /// Removes the request for no automatic port, which older nodes do not know, and returns whether there was one.
 pub(super) fn take_port_refusal(settings: &mut AppSettings) -> bool {
@@ -37,10 +46,77 @@ pub(super) fn clear_automatic_port(
     closing.map(|port| closing_note(port, &settings.domains))
 }
 
+/// Whether a route to the app's own port has an access rule.
+fn has_access_rule(routes: &[String]) -> bool {
+    routes.iter().filter_map(|text| Domain::parse(text)).any(|route| {
+        route.port.is_none_or(|port| port == APP_PORT)
+            && RouteOptions::parse(&route.options).is_ok_and(|options| options.access_rule().is_some())
+    })
+}
+
+/// The first port at which other hosts reach the app without the ingress.
+fn open_port(machine: &MachineSpec) -> Option<u16> {
+    let is_loopback = |port: &Publish| {
+        let address = port.ip.as_deref().and_then(|ip| ip.parse::<IpAddr>().ok());
+        address.is_some_and(|address| address.to_canonical().is_loopback())
+    };
+    machine.publish.iter().find(|port| port.machine_port == APP_PORT && !is_loopback(port)).map(|port| port.host_port)
+}
+
+/// Refuses settings after which the app, or one of its previews at `preview_port`, would bypass a new access rule.
+/// Returns a warning instead if the app bypasses its rules already, so that it can still be deployed.
+fn check_bypass(
+    name: &str,
+    settings: &AppSettings,
+    before: Option<&Service>,
+    preview_port: Option<u16>,
+) -> Result<Option<String>> {
+    let port_before = before.and_then(|app| open_port(&app.spec.machine));
+    let had_rule = before.is_some_and(|app| has_access_rule(&app.spec.machine.domains));
+    let keeps_routes = settings.domains.is_empty() && !settings.clears("domains");
+    let has_rule = if keeps_routes { had_rule } else { has_access_rule(&settings.domains) };
+    if !has_rule {
+        return Ok(None);
+    }
+    let kept_port = if settings.clears("port") { None } else { port_before };
+    let own_port = settings.port.or(kept_port);
+    let Some(port) = own_port.or(preview_port) else { return Ok(None) };
+    let remedy = match own_port {
+        Some(_) => "deploy with --port none".to_owned(),
+        None => format!("stop the previews with `smartnode app traffic {name} VERSION=100`"),
+    };
+    let opens_port = own_port.is_some() && own_port != port_before;
+    if had_rule && !opens_port {
+        return Ok(Some(format!(
+            "warning: port {port} bypasses the access rules of app {name}; to close it, {remedy}"
+        )));
+    }
+    Err(Failure::new(codes::IN_USE, format!("port {port} would bypass the access rules of app {name}")).hint(remedy))
+}
+
+/// Applies [`check_bypass`] below [`SAFE_DEFAULTS_LEVEL`].
+pub(super) async fn check_while_held(
+    job: &DeployJob<'_>,
+    name: &str,
+    settings: &AppSettings,
+    before: Option<&Service>,
+) -> Result<Option<String>> {
+    if job.context.feature_level() >= SAFE_DEFAULTS_LEVEL {
+        return Ok(None);
+    }
+    let mut preview_port = None;
+    if let Some(app) = before
+        && (has_access_rule(&settings.domains) || has_access_rule(&app.spec.machine.domains))
+    {
+        let running = previews::list_services(job, name).await?;
+        preview_port = running.iter().find_map(|(_, preview)| open_port(&preview.spec.machine));
+    }
+    check_bypass(name, settings, before, preview_port)
+}
+
 /// Offers to keep the port only if no access rule of the `routes` forbids that.
 fn closing_note(port: u16, routes: &[String]) -> String {
-    let has_rule = |route: Domain| RouteOptions::parse(&route.options).is_ok_and(|it| it.access_rule().is_some());
-    if routes.iter().filter_map(|text| Domain::parse(text)).any(has_rule) {
+    if has_access_rule(routes) {
         return format!("closing port {port}, which would bypass the app's access rules");
     }
     format!("closing port {port}, which was assigned automatically; an app without a login keeps it with --port {port}")
@@ -94,6 +170,36 @@ mod tests {
     fn port_of_a_protected_app_is_not_offered() {
         assert!(closing_note(8080, &["a.example".to_owned()]).contains("--port 8080"));
         assert!(!closing_note(8080, &["a.example allow=10.0.0.0/8".to_owned()]).contains("--port"));
+    }
+
+    const PROTECTED: &str = "a.example forward-auth=http://b.example/check";
+
+    fn check(settings: Value, before: Option<&Service>, preview_port: Option<u16>) -> Result<Option<String>> {
+        check_bypass("shop", &serde_json::from_value(settings).unwrap(), before, preview_port)
+    }
+
+    #[test]
+    fn new_access_rule_is_refused_beside_an_open_port() {
+        let public = app(json!({}));
+        let refused = check(json!({ "domains": [PROTECTED] }), Some(&public), None).unwrap_err();
+        assert_eq!(refused.refusal.message, "port 8080 would bypass the access rules of app shop");
+        assert!(check(json!({ "domains": [PROTECTED], "port": 9000 }), None, None).is_err());
+
+        let closing = json!({ "domains": [PROTECTED], "clear": ["port"] });
+        assert!(check(closing.clone(), Some(&public), Some(8081)).is_err(), "a preview has a port");
+        assert_eq!(check(closing, Some(&public), None).unwrap(), None);
+        assert_eq!(check(json!({ "domains": [PROTECTED] }), None, None).unwrap(), None);
+        assert_eq!(check(json!({ "domains": ["a.example"] }), Some(&public), None).unwrap(), None);
+    }
+
+    #[test]
+    fn existing_bypass_is_deployed_with_a_warning() {
+        let mut bypassed = app(json!({}));
+        bypassed.spec.machine.domains = vec![PROTECTED.to_owned()];
+        let warning = check(json!({}), Some(&bypassed), None).unwrap().unwrap();
+        assert!(warning.starts_with("warning: port 8080 bypasses"), "{warning}");
+        assert!(check(json!({ "port": 9000 }), Some(&bypassed), None).is_err());
+        assert_eq!(check(json!({ "clear": ["domains"] }), Some(&bypassed), None).unwrap(), None);
     }
 
     #[test]

@@ -122,14 +122,15 @@ async fn is_restricted(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
     let routes = Vec::from_iter(machine.domains.iter().filter_map(|text| model::Domain::parse(text)));
     let domains: Vec<Domain> = if routes.is_empty() { Vec::new() } else { job.domains().await? };
     let has_login = routes.iter().any(|route| domains.iter().any(|domain| domain.login && domain.domain == route.host));
-    if job.context.feature_level() < SAFE_DEFAULTS_LEVEL {
-        return Ok(machine.publish.is_empty() && (routes.is_empty() || has_login));
-    }
-    // An app from before that level can have both a requested port and access rules.
     let has_rule =
         |route: &model::Domain| RouteOptions::parse(&route.options).is_ok_and(|it| it.access_rule().is_some());
+    let is_protected = has_login || routes.iter().any(has_rule);
+    if job.context.feature_level() < SAFE_DEFAULTS_LEVEL {
+        return Ok(machine.publish.is_empty() && (routes.is_empty() || is_protected));
+    }
+    // An app from before that level can have both a requested port and access rules.
     let is_published = machine.publish.iter().any(|port| port.ip.is_none());
-    Ok(!is_published || has_login || routes.iter().any(has_rule))
+    Ok(!is_published || is_protected)
 }
 
 /// Rejects a version that cannot run beside the app's current one.
