@@ -24,7 +24,7 @@ use imbl::{OrdMap, OrdSet};
 use super::networks::NetworkMembers;
 use super::placement::volume_use::running_node;
 use super::services::ServiceKey;
-use super::tags::Tags;
+use super::tags::{Tag, Tags};
 use super::{PlacementRevision, State};
 use crate::codes;
 use crate::command::DeploymentKey;
@@ -452,6 +452,30 @@ impl State {
         Err(Refusal::new(codes::EXISTS, reason!(PortInUse, port, by))
             .field("publish", port)
             .hint(reason!(ChoosePort, SERVICE_LABEL)))
+    }
+
+    /// Rejects a new app whose port is in the template of a service, which may have no machine yet to reserve it.
+    pub(super) fn check_template_ports(&self, tenant: &Name, app: &MachineSpec) -> Result<(), Refusal> {
+        for (kind, port) in app.ports() {
+            let has_port = |service: &&ServiceRecord| {
+                service.spec.machine.ports().any(|(other_kind, other)| {
+                    other_kind.host_protocol() == kind.host_protocol()
+                        && other.host_port == port.host_port
+                        && addresses_overlap(other.ip, port.ip)
+                })
+            };
+            let Some(holder) = self.tagged_services(Tag::Exposed).find(has_port) else { continue };
+            let port = kind.format_port(port.host_port);
+            let message = if holder.tenant == *tenant {
+                reason!(PortInUse, port, holder.name)
+            } else {
+                reason!(PortInUse, port, reason!(ForeignMachine))
+            };
+            return Err(Refusal::new(codes::EXISTS, message)
+                .field("publish", port)
+                .hint(reason!(ChoosePort, SERVICE_LABEL)));
+        }
+        Ok(())
     }
 
     /// The machines that publish a host port, with any protocol and address.

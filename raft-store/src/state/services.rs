@@ -150,6 +150,9 @@ impl State {
         }
         self.check_ingress_ports(self.service(tenant, name).map(|old| &old.spec.machine), &spec.machine)?;
         self.check_ports(MachineId::default(), tenant, &spec.machine)?;
+        if self.has_safe_defaults() && spec.machine.app().is_some() && self.service(tenant, name).is_none() {
+            self.check_template_ports(tenant, &spec.machine)?;
+        }
         self.check_ingress_routes(RouteChange { tenant, name, spec: &spec.machine })?;
         spec.machine = self.pin_secret_versions(tenant, &spec.machine)?.into_owned();
         Ok(spec)

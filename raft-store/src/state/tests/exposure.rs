@@ -77,6 +77,20 @@ fn automatic_port_closes_with_its_previews_when_a_domain_is_added() {
 }
 
 #[test]
+fn new_app_cannot_take_the_port_of_a_service_without_machines() {
+    let blog = |port: u16| serve("blog", labelled(automatic(port, &[]), APP_LABEL, "blog"));
+    let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
+    world.ok(serve("shop", automatic(8080, &[])));
+    // A refusal of this field makes a deployment try the next port.
+    assert_eq!(world.apply(blog(8080)).unwrap_err().field.as_deref(), Some("publish"));
+    world.ok(blog(8081));
+
+    let mut held = World::at_level(SAFE_DEFAULTS_LEVEL - 1);
+    held.ok(serve("shop", automatic(8080, &[])));
+    held.ok(blog(8080));
+}
+
+#[test]
 fn rollback_keeps_the_domain_that_closed_an_automatic_port() {
     let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
     world.ok(serve("shop", automatic(8080, &[])));

@@ -74,7 +74,8 @@ impl ScalingPatch {
 }
 
 /// Creates a service. If its published port is taken, retries with the next port, unless `is_port_fixed`. Other
-/// tenants' ports are not visible, so a conflict shows only when the write is rejected.
+/// tenants' ports are not visible, and deployments may be concurrent, so a conflict shows only when the
+/// write is rejected.
 pub(crate) async fn create_service(
     job: &DeployJob<'_>,
     name: &str,
