@@ -36,6 +36,14 @@ pub fn select_route<'a>(routes: &'a [Domain], host: &str, path: &str) -> Option<
     at_host.filter(|it| has_path_prefix(path, &it.path)).max_by_key(|it| it.path.len())
 }
 
+/// Whether a route, out of `routes`, requires HTTPS for its password or for the login of its domain. Applies from
+/// feature level 7 on.
+pub fn credentials_need_https(routes: &[Domain], route: &Domain, has_login: bool) -> bool {
+    let options = |route: &Domain| RouteOptions::parse(&route.options).unwrap_or_default();
+    let authenticates = options(inherited_from(routes, route).unwrap_or(route)).authenticates();
+    (has_login || authenticates) && !options(route).allow_http
+}
+
 /// The enclosing route, out of `routes`, whose access rules apply to `route` because it has none and is not open.
 pub fn inherited_from<'a>(routes: &'a [Domain], route: &Domain) -> Option<&'a Domain> {
     let options = |route: &Domain| RouteOptions::parse(&route.options).unwrap_or_default();
@@ -316,5 +324,15 @@ mod tests {
         let web = entries(&["h", "h/metrics allow=10.0.0.0/8"]);
         let ordered = deletion_order([admin.clone(), Vec::new(), web.clone()], Vec::clone);
         assert_eq!(ordered, [Vec::new(), web, admin]);
+    }
+
+    #[test]
+    fn credentials_require_https_unless_the_route_allows_http() {
+        let routes = ["a forward-auth=http://b.example/check", "a/api", "c allow-http", "d"];
+        let routes = routes.map(|text| Domain::parse(text).unwrap());
+        let required =
+            |has_login: bool| routes.each_ref().map(|route| credentials_need_https(&routes, route, has_login));
+        assert_eq!(required(false), [true, true, false, false]);
+        assert_eq!(required(true), [true, true, false, true]);
     }
 }

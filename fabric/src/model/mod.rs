@@ -28,7 +28,8 @@ mod volume;
 
 pub use access::{AccessRole, AccessRoleError, AccessRoleV1, SERVICE_SUBJECT_PREFIX};
 pub use access_rules::{
-    CurrentAccess, deletion_order, inherited_from, protected_routes, public_successor, select_route,
+    CurrentAccess, credentials_need_https, deletion_order, inherited_from, protected_routes, public_successor,
+    select_route,
 };
 pub use architecture::{
     IDLE_FLAG, ImageVariant, ImageVariants, MissingVariant, VM_ARCHITECTURE, VariantPulls, node_architecture,

@@ -38,9 +38,15 @@ fn routed_hosts(state: &State, tenant: &Name) -> Vec<String> {
     hosts.chain(state.hosts_after(tenant, "", usize::MAX)).collect()
 }
 
+/// Whether the route with the shortest path redirects to HTTPS even without a certificate.
+fn main_route_needs_https(routes: &[model::Domain], has_login: bool) -> bool {
+    let main = routes.iter().min_by_key(|route| route.path.len());
+    main.is_some_and(|route| model::credentials_need_https(routes, route, has_login))
+}
+
 /// If ingress nodes use different ports, the default port is preferred.
-fn domain_url(state: &State, host: &str, has_certificate: bool) -> String {
-    let (scheme, index, default) = if has_certificate { ("https", 1, 443) } else { ("http", 0, 80) };
+fn domain_url(state: &State, host: &str, is_https: bool) -> String {
+    let (scheme, index, default) = if is_https { ("https", 1, 443) } else { ("http", 0, 80) };
     let ports = state.settings.extension.ingress_ports.iter();
     let ports = ports.filter(|(node, _)| state.nodes.contains_key(*node)).filter_map(|(_, ports)| ports.get(index));
     match ports.copied().min_by_key(|port| *port != default) {
@@ -104,10 +110,12 @@ fn domain_view(
         spec.options.domains.iter().filter_map(|text| model::Domain::parse(text)).filter(|it| it.host == host).collect()
     };
     let (mut machines, mut routes) = (Vec::<DomainMachine>::new(), Vec::<DomainRoute>::new());
+    let mut declared = Vec::<model::Domain>::new();
     let mut add_routes = |kind: &str, name: &Name, spec: &model::MachineSpec, loopback_routes: &[String]| {
         for route in routes_of(spec) {
             let (kind, name) = (kind.to_owned(), name.to_string());
             let legacy_loopback = state.is_legacy_loopback(loopback_routes, &route);
+            declared.push(route.clone());
             routes.push(DomainRoute { path: route.path, kind, name, options: route.options, legacy_loopback });
         }
     };
@@ -130,15 +138,17 @@ fn domain_view(
     machines.sort_by(|a, b| (&a.path, &a.machine).cmp(&(&b.path, &b.machine)));
     let record = shown_certificate(state, coverage, tenant, host, now_ms);
     let has_certificate = record.is_some_and(|it| it.certificate.is_some());
+    let login = state.domain_login(tenant, host).is_some();
+    let is_https = has_certificate || (state.has_safe_defaults() && main_route_needs_https(&declared, login));
     Domain {
         certificate: record.map(|it| certificate_view(state, tenant, &it.domain, now_ms)),
         unicode: model::unicode_host(host),
         domain: host.to_owned(),
-        url: domain_url(state, host, has_certificate),
+        url: domain_url(state, host, is_https),
         nodes_without_key: if has_certificate { nodes_without_keys(state).into() } else { Default::default() },
         machines,
         routes,
-        login: state.domain_login(tenant, host).is_some(),
+        login,
         requests_per_second: None,
     }
 }
@@ -343,5 +353,23 @@ impl Ingress {
         require_operator(&write.caller)?;
         self.write_zone(&write, None).await?;
         Ok(StatusCode::NO_CONTENT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn needs_https(entries: &[&str], has_login: bool) -> bool {
+        let routes: Vec<model::Domain> = entries.iter().map(|text| model::Domain::parse(text).unwrap()).collect();
+        main_route_needs_https(&routes, has_login)
+    }
+
+    #[test]
+    fn url_is_https_if_the_main_route_asks_for_credentials() {
+        assert!(needs_https(&["a.example/api", "a.example forward-auth=http://b.example/check"], false));
+        assert!(needs_https(&["a.example"], true));
+        assert!(!needs_https(&["a.example allow-http"], true));
+        assert!(!needs_https(&["a.example/admin forward-auth=http://b.example/check", "a.example"], false));
     }
 }

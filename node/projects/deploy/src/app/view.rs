@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::model::{Domain, RouteOptions, inherited_from};
+use fabric::model::{Domain, credentials_need_https};
 use futures_util::future::{join, join_all};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_api_types::backend::Result;
@@ -19,13 +19,6 @@ use crate::engines::WORKERD;
 /// the engine, the bindings and the commits.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Whether a route requires HTTPS for its password, or for the login of its domain.
-fn protects_credentials(route: &Domain, routes: &[Domain], has_login: bool) -> bool {
-    let options = |route: &Domain| RouteOptions::parse(&route.options).unwrap_or_default();
-    let authenticates = options(inherited_from(routes, route).unwrap_or(route)).authenticates();
-    (has_login || authenticates) && !options(route).allow_http
-}
-
 /// The addresses of the routes that redirect to HTTPS. Skips the request if none of the services has a domain.
 async fn https_routes(job: &DeployJob<'_>, services: &[Service]) -> Result<Vec<String>> {
     if services.iter().all(|service| service.spec.machine.domains.is_empty()) {
@@ -39,7 +32,7 @@ async fn https_routes(job: &DeployJob<'_>, services: &[Service]) -> Result<Vec<S
         let domain = domains.iter().find(|domain| domain.domain == route.host);
         let certificate = domain.and_then(|domain| domain.certificate.as_ref());
         certificate.is_some_and(|it| it.until_ms.is_some())
-            || (has_safe_defaults && protects_credentials(route, &routes, domain.is_some_and(|it| it.login)))
+            || (has_safe_defaults && credentials_need_https(&routes, route, domain.is_some_and(|it| it.login)))
     };
     Ok(routes.iter().filter(redirects).map(Domain::host_path).collect())
 }
@@ -137,14 +130,5 @@ mod tests {
         service.spec.machine.domains = vec!["shop.example.org/a=8080".into()];
         assert_eq!(to_app(service.clone(), &[]).url, "http://shop.example.org/a");
         assert_eq!(to_app(service, &["shop.example.org/a".into()]).url, "https://shop.example.org/a");
-    }
-
-    #[test]
-    fn credentials_require_https_unless_the_route_allows_http() {
-        let routes = ["a forward-auth=http://b.example/check", "a/api", "c allow-http", "d"];
-        let routes = routes.map(|text| Domain::parse(text).unwrap());
-        let required = |has_login: bool| routes.each_ref().map(|route| protects_credentials(route, &routes, has_login));
-        assert_eq!(required(false), [true, true, false, false]);
-        assert_eq!(required(true), [true, true, false, true]);
     }
 }
