@@ -282,7 +282,7 @@ mod tests {
         for text in [
             "cpu-used=0.012EUR\ndisk=2",
             ",cpu-used,1.2E-02,EUR,checked\n,disk,2E+00,,estimate",
-            "\u{feff}Price list 2027,,\r\n,,\r\nCurrency,Unit Price,METER\r\nEUR,0.012,CPU used\r\nEUR,2,Disk\r\n",
+            "Price list 2027,,\r\n,,\r\nCurrency,Unit Price,METER\r\nEUR,0.012,CPU used\r\nEUR,2,Disk\r\n",
             "Our prices\nUnit\tMeter\tPrice (EUR)\ncore-hour\tcpu-used\t0,012\nGiB-hour\tdisk\t2,000",
             "Prices 2027;;\n0,012;EUR;cpu-used\n2;EUR;disk",
             "meter,price,currency\ncpu-used,0,012,EUR\ndisk,2,EUR",

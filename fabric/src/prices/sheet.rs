@@ -266,7 +266,7 @@ fn check_title_rows(titles: &[(usize, &str)], below: &[(usize, &str)]) -> Result
 
 /// The rows with prices, and their line numbers.
 pub(super) fn rows<'a>(entries: impl Iterator<Item = &'a str>) -> Result<Vec<(usize, Row)>, PriceError> {
-    let entries: Vec<&str> = entries.map(|entry| entry.trim_start_matches('\u{feff}')).collect();
+    let entries: Vec<&str> = entries.collect();
     let whole = split_rows(&entries.join("\n"));
     let lines: Vec<(usize, &str)> = whole.iter().map(|(number, line)| (*number, uncomment(line))).collect();
     // A title may start with a meter's name, as in "Machine prices 2027".

@@ -65,7 +65,7 @@ impl FromStr for SiteToken {
     type Err = SiteTokenError;
 
     fn from_str(text: &str) -> Result<Self, SiteTokenError> {
-        let text = text.trim_start_matches('\u{feff}').trim().to_ascii_lowercase();
+        let text = text.trim().to_ascii_lowercase();
         decode(text.strip_prefix(PREFIX).ok_or(SiteTokenError::Prefix)?).ok_or(SiteTokenError::Damaged)
     }
 }
@@ -80,7 +80,7 @@ mod tests {
         let token = SiteToken { link: TokenId([1; 8]), secret: [2; 32], invitee: "fra".parse().unwrap(), addresses };
         let text = token.to_string();
         assert!(crate::token::contains_token(&text));
-        assert_eq!(format!("\u{feff}{}\r\n", text.to_uppercase()).parse(), Ok(token));
+        assert_eq!(format!(" {}\r\n", text.to_uppercase()).parse(), Ok(token));
         for length in PREFIX.len()..text.len() {
             assert_eq!(text[..length].parse::<SiteToken>(), Err(SiteTokenError::Damaged));
         }

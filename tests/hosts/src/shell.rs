@@ -25,7 +25,7 @@ impl Output {
 }
 
 pub(crate) fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
+    shlex::try_quote(text).expect("no NUL character").into_owned()
 }
 
 pub(crate) fn quote_path(path: &Path) -> String {

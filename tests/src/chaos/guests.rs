@@ -61,8 +61,8 @@ impl Hosts for Guests {
     }
 
     fn cli(&self, at: usize, arguments: &[&str]) -> CommandOutput {
-        let quoted: Vec<String> = arguments.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect();
-        self.shell(at, &format!("smartnode {}", quoted.join(" ")))
+        let line = shlex::try_join(arguments.iter().copied()).expect("no NUL character");
+        self.shell(at, &format!("smartnode {line}"))
     }
 
     fn get(&self, at: usize, path: &str) -> Option<(u16, serde_json::Value)> {

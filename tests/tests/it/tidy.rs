@@ -287,6 +287,7 @@ fn libraries_stay_inside_their_packages() {
         ("goblin", &["node/data/storage"]),
         ("rusty_s3", &["node/net/http-client"]),
         ("granit_parser", &["node/projects/compose"]),
+        ("encoding_rs", &["node/core/text"]),
         ("seccompiler", &["node/machines/runtime"]),
     ];
     let mut errors = Vec::new();

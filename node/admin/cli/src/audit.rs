@@ -52,22 +52,25 @@ fn verify(file: &Path, required_hash: Option<Digest>) -> Result<VerifiedChain> {
     let read_error = |error: io::Error| file_error("read", file, &error);
     let source: Box<dyn Read> =
         if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file).map_err(read_error)?) };
-    let (mut source, mut chain, mut missing) = (BufReader::new(source), VerifiedChain::default(), required_hash);
+    let mut source = smartnode_text::Reader::new(BufReader::new(source));
+    let mut chain = VerifiedChain::default();
+    let mut missing = required_hash;
     let broken = |message: String| {
         CliError::new(Exit::Failed, message).hint("compare the file with an export from another voter")
     };
     for number in 1.. {
-        let mut line = Vec::new();
-        if source.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).map_err(read_error)? == 0 {
-            break;
-        }
-        let Some(line) = str::from_utf8(&line).ok().filter(|line| !line.contains('\0')) else {
-            let message = format!("{}:{number}: invalid UTF-8", file.display());
-            return Err(
-                CliError::new(Exit::Usage, message).hint("save the file as UTF-8; PowerShell's > writes UTF-16")
-            );
+        let not_text = |cause: String| {
+            CliError::new(Exit::Usage, format!("{}:{number}: {cause}", file.display())).hint("save the file as UTF-8")
         };
-        let line = line.trim_start_matches('\u{feff}').trim();
+        let mut line = String::new();
+        match source.by_ref().take(LINE_BYTES_MAX).read_line(&mut line) {
+            Ok(0) => break,
+            Ok(_) if line.contains('\0') => return Err(not_text(smartnode_text::Cause::Nul.to_string())),
+            Ok(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(not_text(error.to_string())),
+            Err(error) => return Err(read_error(error)),
+        }
+        let line = smartnode_text::trim(&line);
         if !line.is_empty() {
             chain.verify_line(line).map_err(|why| broken(format!("{}:{number}: {why}", file.display())))?;
             missing = missing.filter(|hash| *hash != chain.head);

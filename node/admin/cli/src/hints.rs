@@ -10,6 +10,7 @@ use smartnode_api_types::client::Client;
 use smartnode_api_types::hints::{self, Options};
 use smartnode_api_types::ops;
 use smartnode_settings::error::{CliError, Exit};
+use smartnode_text::shell_quote;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const PERMISSION_CHECKS_MAX: usize = 4;
@@ -28,7 +29,8 @@ pub(crate) fn init(matches: &ArgMatches) {
     let option = |id: &str| {
         let value = matches.get_raw(id)?.next()?.to_str()?;
         let is_typed = matches.value_source(id) == Some(ValueSource::CommandLine);
-        (is_typed && !fabric::contains_token(value)).then(|| format!("--{} {}", id.replace('_', "-"), quote(value)))
+        (is_typed && !fabric::contains_token(value))
+            .then(|| format!("--{} {}", id.replace('_', "-"), shell_quote(value)))
     };
     let options = |ids: &[&str]| -> Vec<String> { ids.iter().copied().filter_map(option).collect() };
     // In these commands `--site` names a destination, and not where the command runs.
@@ -42,11 +44,6 @@ pub(crate) fn init(matches: &ArgMatches) {
     });
 }
 
-fn quote(word: &str) -> String {
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-}
-
 /// Adds this invocation's options to the commands in `text`.
 pub(crate) fn with_global_options(text: &str) -> String {
     OPTIONS.get().into_iter().chain(BOUND_CONTEXT.get()).fold(text.to_owned(), |text, options| options.apply(&text))
@@ -54,7 +51,7 @@ pub(crate) fn with_global_options(text: &str) -> String {
 
 /// Adds `--tenant` to the commands in an error's hint. Used when the user named the tenant as a positional argument.
 pub(crate) fn for_tenant(error: CliError, tenant: &str) -> CliError {
-    let options = Options { tenant: Some(format!("--tenant {}", quote(tenant))), ..Options::default() };
+    let options = Options { tenant: Some(format!("--tenant {}", shell_quote(tenant))), ..Options::default() };
     CliError { hint: error.hint.map(|hint| options.apply(&hint)), ..error }
 }
 

@@ -434,11 +434,11 @@ mod tests {
             let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
             file.unwrap().write_all(content).unwrap();
         };
-        for content in [&b"abcd"[..], b"\xef\xbb\xbf\"ab\r\ncd\"\r\n", b"\n abcd \n\n"] {
+        for content in [&b"abcd"[..], b"\xef\xbb\xbf\"ab\r\ncd\"\r\n", b"\n abcd \n\n", b"\xff\xfea\0b\0c\0d\0"] {
             save(content);
             assert_eq!(read_token_file(&path).as_deref(), Ok("abcd"), "{content:?}");
         }
-        for (content, cause) in [(&b"\xff\xfea\0"[..], "UTF-16"), (&b"\n"[..], "is empty")] {
+        for (content, cause) in [(&b"a\0b\0"[..], "UTF-16"), (&b"\n"[..], "is empty")] {
             save(content);
             let error = read_token_file(&path).unwrap_err();
             assert!(error.exit == Exit::Usage && error.cause.contains(cause), "{error}");

@@ -78,9 +78,15 @@ fn without_sole_line_end(text: &str) -> &str {
     Some(text.trim_end_matches(['\r', '\n'])).filter(|line| !line.contains('\n')).unwrap_or(text)
 }
 
+fn read_piped_secret() -> io::Result<String> {
+    let bytes = text::read_bytes(io::stdin().lock(), SECRET_BYTES_MAX as u64)?;
+    Ok(smartnode_text::decode_utf8(&bytes)?)
+}
+
 /// Prompts for a secret on a terminal, or reads all piped input.
 pub(crate) fn read_secret(question: &str) -> Result<String, CliError> {
-    let value = if io::stdin().is_terminal() { prompt_hidden(question)? } else { read_all(SECRET_BYTES_MAX as u64)? };
+    let value =
+        if io::stdin().is_terminal() { prompt_hidden(question)? } else { read_piped_secret().map_err(input_error)? };
     match without_sole_line_end(&value) {
         "" => Err(CliError::new(Exit::Usage, "the value on standard input is empty")),
         value => Ok(value.to_owned()),

@@ -28,8 +28,8 @@ pub enum Error {
     ScriptsTooLarge,
     #[error("the app exceeds the limit of {max} {what}")]
     TooMany { what: &'static str, max: usize },
-    #[error("{} is not UTF-8 text", .0.display())]
-    NotText(PathBuf),
+    #[error("failed to read {}: {error}", .path.display())]
+    NotText { path: PathBuf, error: smartnode_text::DecodeError },
     #[error("{0} has no module type; add its extension to \"rules\" in the wrangler file")]
     NoModuleRule(String),
     #[error("the build output is for environment {built:?}, not {selected:?}; build with CLOUDFLARE_ENV={selected}")]

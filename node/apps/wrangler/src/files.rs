@@ -21,17 +21,9 @@ pub(crate) fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     if content.len() as u64 > bytes_max { Err(too_large()) } else { Ok(content) }
 }
 
-/// Reads text without its byte order mark. Windows PowerShell writes UTF-16, so that is accepted too.
 pub(crate) fn read_text(path: &Path, bytes_max: u64) -> Result<String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&bytes.as_chunks::<2>().0.iter().copied().map(unit).collect::<Vec<_>>()).ok()
-    };
-    let text = match read(path, bytes_max)?.as_slice() {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => str::from_utf8(rest).ok().map(str::to_owned),
-    };
-    text.ok_or_else(|| Error::NotText(path.to_owned()))
+    let bytes = read(path, bytes_max)?;
+    smartnode_text::decode_allowing_nul(&bytes).map_err(|error| Error::NotText { path: path.to_owned(), error })
 }
 
 /// Reads a file with line comments. If its lines end with a carriage return alone, the first comment would hide the rest.

@@ -67,7 +67,7 @@ impl Tenancy {
         let (address, egress) = (format!("http://{host}{PAGE_PATH}"), self.images.tenant_egress(tenant));
         let page = timeout(PAGE_TIMEOUT, fetch_page(&address, &egress, PAGE_BYTES_MAX)).await.ok().flatten();
         // Require an exact match: a page that merely echoes the request proves nothing.
-        match page.is_some_and(|page| page.trim_start_matches('\u{feff}').trim() == expected) {
+        match page.is_some_and(|page| smartnode_text::trim(&page) == expected) {
             true => ProofLookup::Proof(OwnershipProof::Http),
             false if records.is_some() => ProofLookup::Missing,
             false => ProofLookup::Unknown,

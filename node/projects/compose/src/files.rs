@@ -8,8 +8,6 @@ use crate::error::{ComposeError, Location, Result};
 /// Maximum size of a compose file or env file.
 pub const FILE_BYTES_MAX: usize = 4 << 20;
 
-const ENCODING_HINT: &str = "save the file as UTF-8";
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
     File,
@@ -44,7 +42,7 @@ impl Files for BTreeMap<String, String> {
     }
 }
 
-/// The text of a file, decoded from UTF-8 or UTF-16.
+/// The decoded text of a file.
 ///
 /// # Errors
 /// When the file cannot be read, is too large, or is not text.
@@ -58,38 +56,14 @@ pub fn read_text(files: &dyn Files, path: &str) -> Result<String> {
         return Err(unreadable(format!("file exceeds the limit of {} MiB", FILE_BYTES_MAX >> 20)));
     }
     // Some tools end lines with a bare carriage return.
-    decode(path, bytes).map(|text| if text.contains('\n') { text } else { text.replace('\r', "\n") })
+    decode(path, &bytes).map(|text| if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
-/// Decodes UTF-8 or UTF-16, which PowerShell writes. UTF-16 without a byte order mark is recognized by a zero byte in
-/// the first character, whose position gives the byte order.
-fn decode(path: &str, bytes: Vec<u8>) -> Result<String> {
-    let utf16 = |begin: usize, unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes[begin..].as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16(&units)
-            .map_err(|_| ComposeError::new(format!("invalid UTF-16 in {path}")).hint(ENCODING_HINT))
-    };
-    match bytes[..] {
-        [0xff, 0xfe, ..] => return utf16(2, u16::from_le_bytes),
-        [0xfe, 0xff, ..] => return utf16(2, u16::from_be_bytes),
-        [1..=255, 0, ..] => return utf16(0, u16::from_le_bytes),
-        [0, 1..=255, ..] => return utf16(0, u16::from_be_bytes),
-        _ => {}
-    }
-    match String::from_utf8(bytes) {
-        Ok(mut text) => {
-            if text.starts_with('\u{feff}') {
-                text.remove(0);
-            }
-            Ok(text)
-        }
-        Err(error) => {
-            let before = String::from_utf8_lossy(&error.as_bytes()[..error.utf8_error().valid_up_to()]).into_owned();
-            let line_start = before.rsplit('\n').next().unwrap_or_default();
-            let (line, column) = (before.matches('\n').count() + 1, line_start.chars().count() + 1);
-            Err(ComposeError::at(&Location { file: path.into(), line, column }, "invalid UTF-8").hint(ENCODING_HINT))
-        }
-    }
+fn decode(path: &str, bytes: &[u8]) -> Result<String> {
+    smartnode_text::decode(bytes).map_err(|error| {
+        let location = Location { file: path.into(), line: error.line, column: error.column };
+        ComposeError::at(&location, error.cause.to_string()).hint("save the file as UTF-8")
+    })
 }
 
 /// Resolves a path against a folder, and removes `.` and `..`.
@@ -146,10 +120,11 @@ mod tests {
     #[test]
     fn text_is_decoded_from_utf8_and_utf16() {
         let utf16: Vec<u8> = "\u{feff}a: ü".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(decode("f", utf16[2..].to_vec()).as_deref(), Ok("a: ü"));
-        assert_eq!(decode("f", utf16).as_deref(), Ok("a: ü"));
-        assert_eq!(decode("f", b"\xef\xbb\xbfa: 1".to_vec()).as_deref(), Ok("a: 1"));
-        let error = decode("f", b"a: 1\nb: \xfc".to_vec()).unwrap_err().to_string();
+        assert_eq!(decode("f", &utf16).as_deref(), Ok("a: ü"));
+        assert_eq!(decode("f", b"\xef\xbb\xbfa: 1").as_deref(), Ok("a: 1"));
+        let unmarked = decode("f", b"a\0:\0").unwrap_err().to_string();
+        assert_eq!(unmarked, "f:1:2: NUL character (binary data, or UTF-16 without a byte order mark)");
+        let error = decode("f", b"a: 1\nb: \xfc").unwrap_err().to_string();
         assert_eq!(error, "f:2:4: invalid UTF-8");
         let files: BTreeMap<String, String> = [("/.env".to_owned(), "A=1\rB=2\r".to_owned())].into();
         assert_eq!(read_text(&files, "/.env").as_deref(), Ok("A=1\nB=2\n"));

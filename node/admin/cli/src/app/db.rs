@@ -11,7 +11,7 @@ mod target;
 mod transfer;
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -214,16 +214,7 @@ impl ExecArgs {
             (None, None) if io::stdin().is_terminal() => {
                 Err(usage("no SQL given").hint("pass the statements as an argument, with --file, or through a pipe"))
             }
-            (None, None) => {
-                let mut bytes = Vec::new();
-                io::stdin().lock().take(SQL_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-                if bytes.len() as u64 > SQL_BYTES_MAX {
-                    return Err(usage(&format!("the SQL exceeds the limit of {}", human::bytes(SQL_BYTES_MAX))));
-                }
-                let sql = String::from_utf8(bytes).ok().filter(|sql| !sql.contains('\0'));
-                let sql = sql.ok_or_else(|| usage("invalid SQL on standard input: expected UTF-8 text"))?;
-                Ok(sql.trim_start_matches('\u{feff}').to_owned())
-            }
+            (None, None) => crate::stdin::read_all(SQL_BYTES_MAX),
         }
     }
 

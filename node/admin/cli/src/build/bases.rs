@@ -20,7 +20,7 @@ fn expand(text: &str, values: &BTreeMap<String, String>) -> String {
 
 /// The first [`BUILD_BASES_MAX`] images of `FROM` and `COPY --from`. The builder itself pulls any that this misses.
 pub(super) fn base_images(dockerfile: &str, args: &BTreeMap<String, String>) -> Vec<String> {
-    let text = dockerfile.trim_start_matches('\u{feff}').replace("\\\r\n", " ").replace("\\\n", " ");
+    let text = dockerfile.replace("\\\r\n", " ").replace("\\\n", " ");
     let (mut values, mut stages, mut images) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
     for line in text.lines() {
         let mut words = line.split_whitespace();
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn stages_are_not_images() {
-        let dockerfile = "\u{feff}ARG TAG=\"1\" HOST\r\nfrom --platform=$BUILDPLATFORM \\\r\n\t${HOST:-r.test}/go:$TAG as Build\n\
+        let dockerfile = "ARG TAG=\"1\" HOST\r\nfrom --platform=$BUILDPLATFORM \\\r\n\t${HOST:-r.test}/go:$TAG as Build\n\
                           ARG TAG=2\n# FROM comment\nFROM build\nFROM node:${TAG}-slim AS node\nFROM scratch\n\
                           COPY --from=0 a b\nCOPY --chown=1 --from=tools a b\nCOPY --from=node a b\nFROM tools\n";
         assert_eq!(base_images(dockerfile, &BTreeMap::new()), ["r.test/go:1", "node:1-slim", "tools"]);

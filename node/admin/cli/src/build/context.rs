@@ -35,14 +35,14 @@ fn read_error(path: &Path, error: &io::Error) -> CliError {
 
 /// Reads a Dockerfile or an ignore file.
 pub(super) fn read_text(path: &Path) -> Result<String> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     File::open(path)
-        .and_then(|file| file.take(DOCKERFILE_BYTES_MAX as u64 + 1).read_to_string(&mut text))
+        .and_then(|file| file.take(DOCKERFILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| read_error(path, &error))?;
-    match text.len() > DOCKERFILE_BYTES_MAX {
-        true => Err(CliError::new(Exit::Usage, format!("{} exceeds the limit of 128 KiB", path.display()))),
-        false => Ok(text),
+    if bytes.len() > DOCKERFILE_BYTES_MAX {
+        return Err(CliError::new(Exit::Usage, format!("{} exceeds the limit of 128 KiB", path.display())));
     }
+    smartnode_text::decode(&bytes).map_err(|error| read_error(path, &io::Error::from(error)))
 }
 
 impl Context {

@@ -59,7 +59,7 @@ fn matches(pattern: &[char], path: &[char]) -> bool {
 
 impl IgnoreRules {
     pub(super) fn parse(text: &str) -> Self {
-        let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#')).map(str::trim);
+        let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::trim);
         let rules = lines.map(|line| {
             let pattern = clean(line.strip_prefix('!').unwrap_or(line).trim());
             Rule { pattern: pattern.chars().collect(), is_exception: line.starts_with('!') }

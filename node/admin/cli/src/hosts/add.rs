@@ -5,9 +5,10 @@ use serde_json::json;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{CreateToken, Role};
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_text::shell_quote;
 
 use super::install::{APT_FUNCTION, InstallArgs};
-use super::ssh::{Input, parse_destination, shell_quote};
+use super::ssh::{Input, parse_destination};
 use crate::session::Session;
 use crate::token::parse_node_role;
 

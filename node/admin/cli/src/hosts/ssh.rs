@@ -9,6 +9,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_text::shell_quote;
 
 use crate::arg_error::ArgError;
 
@@ -37,11 +38,6 @@ pub(crate) enum Input<'a> {
     /// Unlike an argument, this text is not visible to other users of either host.
     Text(&'a str),
     File(&'a Path),
-}
-
-/// Quotes a word for a POSIX shell.
-pub(crate) fn shell_quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Validates a destination. It may come from a node label, so it must contain nothing that `ssh` or a shell would

@@ -1,6 +1,7 @@
 //! Flags and disk images for virtual machines.
 #![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
@@ -57,27 +58,15 @@ pub struct GuestFlags {
     no_virtio: bool,
 }
 
-/// Reads a text file and normalizes it for the guest: UTF-8 without a BOM, with LF line endings.
+/// Reads a text file and gives it the LF line endings that the guest expects.
 fn read_text(path: &Path) -> Result<String> {
-    use std::io::Read;
-    let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes));
-    read.map_err(|error| file_error("read", path, &error))?;
-    if bytes.len() as u64 > TEXT_BYTES_MAX {
-        let limit = fabric::human::bytes(TEXT_BYTES_MAX);
-        return Err(CliError::new(Exit::Usage, format!("{} exceeds the limit of {limit}", path.display())));
-    }
-    let from_utf16 = |rest: &[u8], word: fn([u8; 2]) -> u16| {
-        String::from_utf16(&rest.as_chunks().0.iter().copied().map(word).collect::<Vec<_>>()).ok()
-    };
-    let text = match &bytes[..] {
-        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
-    };
-    let text = text.filter(|text| !text.contains('\0'));
-    let text =
-        text.ok_or_else(|| CliError::new(Exit::Usage, format!("{} is not a UTF-8 text file", path.display())))?;
+    let text = text::read(path, TEXT_BYTES_MAX).map_err(|error| {
+        let failure = file_error("read", path, &error);
+        match error.kind() {
+            ErrorKind::InvalidData | ErrorKind::FileTooLarge => CliError { exit: Exit::Usage, ..failure },
+            _ => failure,
+        }
+    })?;
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 

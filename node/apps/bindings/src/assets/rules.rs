@@ -48,7 +48,7 @@ enum RuleError {
 /// Calls `parse` with each line that is not blank or a comment, and returns warnings for the lines that it rejects.
 fn parse_lines(file: &str, text: &str, parse: &mut dyn FnMut(&str) -> Result<(), RuleError>) -> Vec<String> {
     let (mut warnings, mut rejected) = (Vec::new(), 0);
-    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
+    for (number, line) in (1..).zip(text.lines().map(smartnode_text::trim)) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }

@@ -149,7 +149,7 @@ impl Migrations {
         database.transaction(true, || {
             let is_new = self.record(database, file)?;
             if is_new {
-                database.script(file.sql.trim_start_matches('\u{feff}'))?;
+                database.script(&file.sql)?;
             }
             Ok(is_new)
         })

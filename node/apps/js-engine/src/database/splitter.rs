@@ -8,7 +8,8 @@ use thiserror::Error;
 use super::dump::hex;
 use crate::limits::STATEMENT_BYTES_MAX;
 
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// SQLite's tokenizer treats this character as white space at any position.
+const NO_BREAK_SPACE: &[u8] = "\u{feff}".as_bytes();
 
 #[derive(Debug, Error)]
 pub enum SplitError {
@@ -57,7 +58,7 @@ fn skip_blank(mut text: &[u8]) -> &[u8] {
                 Some(at) => at + 4,
                 None => return text,
             },
-            _ if text.starts_with(BYTE_ORDER_MARK) => BYTE_ORDER_MARK.len(),
+            _ if text.starts_with(NO_BREAK_SPACE) => NO_BREAK_SPACE.len(),
             _ => return text,
         };
         text = &text[end..];

@@ -104,7 +104,7 @@ fn file_may_have_bom_crlf_and_dashed_keys() {
         assert_eq!(file.admin_listen.unwrap().port(), 7431);
         assert_eq!(file.admin_socket, Some("/run/n1.sock".into()));
     }
-    std::fs::write(&path, b"\xff\xfen\0").unwrap();
+    std::fs::write(&path, b"n\0").unwrap();
     let error = crate::error::CliError::from(ConfigFile::load(Some(&path)).unwrap_err());
     assert!(error.cause.contains("smartnode.toml") && error.cause.contains("save the file as UTF-8"), "{error}");
 }

@@ -1,5 +1,5 @@
-//! Reads text that users save in files or paste into a terminal. Harmless artifacts such as a byte order mark are
-//! removed; other problems are reported with their cause.
+//! Reads text that users save in files or paste into a terminal. Harmless artifacts are removed; other
+//! problems are reported with their cause.
 #![expect(clippy::disallowed_methods, reason = "user files are not simulated")]
 
 use std::fs::File;
@@ -19,36 +19,25 @@ const FORMER_KEYS: [&str; 2] = ["front_door", "keep_memory"];
 /// Reads a text file.
 ///
 /// # Errors
-/// Fails on I/O errors, or if the file exceeds `bytes_max` or is not UTF-8.
+/// Fails on I/O errors, or if the file exceeds `bytes_max` or is not text.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
     read_from(File::open(path)?, bytes_max)
 }
 
 /// Like [`read`], for an open file or a pipe.
 pub fn read_from(source: impl Read, bytes_max: u64) -> io::Result<String> {
+    Ok(smartnode_text::decode(&read_bytes(source, bytes_max)?)?)
+}
+
+/// Like [`read_from`], without decoding.
+pub fn read_bytes(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     source.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
         let message = format!("file exceeds the limit of {}", human::bytes(bytes_max));
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
-    decode(bytes)
-}
-
-fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let invalid = |message: String| Err(io::Error::new(io::ErrorKind::InvalidData, message));
-    // UTF-16, as PowerShell writes it, with or without a byte order mark.
-    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) || bytes.contains(&0) {
-        return invalid("file is UTF-16 or binary; save the file as UTF-8".into());
-    }
-    match String::from_utf8(bytes) {
-        Ok(text) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
-        Err(error) => {
-            let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-            let line = before.split(|byte| *byte == b'\n').count();
-            invalid(format!("invalid UTF-8 on line {line}; save the file as UTF-8"))
-        }
-    }
+    Ok(bytes)
 }
 
 /// Invalid TOML, shown with its line, column and cause.
@@ -138,8 +127,7 @@ pub fn path_parser() -> MapValueParser<PathBufValueParser, fn(PathBuf) -> PathBu
 /// Strips the quotes, line breaks and invisible characters that a token picks up in mail, chats or scripts.
 pub fn clean_pasted(text: &str) -> String {
     let is_plain = |c: &char| !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'' | '`');
-    let is_special =
-        |c: &char| matches!(c, '\u{200b}'..='\u{200d}' | '\u{2018}'..='\u{201f}' | '\u{2060}' | '\u{feff}');
+    let is_special = |c: &char| smartnode_text::is_invisible(*c) || matches!(c, '\u{2018}'..='\u{201f}');
     let dash = |c: char| if matches!(c, '\u{2010}'..='\u{2015}') { '-' } else { c };
     text.chars().filter(|c| is_plain(c) && !is_special(c)).map(dash).collect()
 }
@@ -149,14 +137,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bom_is_stripped_and_other_encodings_are_rejected() {
-        for saved in [&b"a\tb\r\n"[..], b"\xef\xbb\xbfa\tb\r\n"] {
-            assert_eq!(decode(saved.to_vec()).unwrap(), "a\tb\r\n");
+    fn marked_text_is_decoded_and_other_encodings_are_rejected() {
+        for saved in [&b"a\tb\r\n"[..], b"\xef\xbb\xbfa\tb\r\n", b"\xff\xfea\0\t\0b\0\r\0\n\0"] {
+            assert_eq!(read_from(saved, 100).unwrap(), "a\tb\r\n");
         }
         for (saved, cause) in
-            [(&b"\xff\xfea\0"[..], "UTF-16"), (&b"a\0b\0"[..], "UTF-16"), (&b"a = 1\nb = \"caf\xe9\"\n"[..], "line 2")]
+            [(&b"\xff\xfea"[..], "UTF-16"), (&b"a\0b\0"[..], "UTF-16"), (&b"a = 1\nb = \"caf\xe9\"\n"[..], "line 2")]
         {
-            let error = decode(saved.to_vec()).unwrap_err().to_string();
+            let error = read_from(saved, 100).unwrap_err().to_string();
             assert!(error.contains(cause) && error.contains("save the file as UTF-8"), "{error}");
         }
     }

@@ -1,9 +1,9 @@
 //! Rewrites uploaded PEM text into the strict form that every version of the ingress reads.
 
-/// Removes byte order marks, indentation and comments, and restores lost line breaks. Damaged sections stay damaged,
-/// so that the parser reports them.
+/// Removes invisible characters, indentation and comments, and restores lost line breaks. Damaged sections stay
+/// damaged, so that the parser reports them.
 fn sections(text: &str, is_wanted: impl Fn(&str, &str) -> bool) -> String {
-    let text = text.replace(['\u{feff}', '\u{200b}'], "");
+    let text = text.replace(smartnode_text::is_invisible, "");
     let lines = text.split(['\r', '\n']).filter(|line| !line.trim_start().starts_with('#'));
     let text = lines.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
     let mut output = String::new();

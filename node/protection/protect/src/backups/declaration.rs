@@ -8,6 +8,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::UpdateProtection;
 use smartnode_cluster::Progress;
+use smartnode_text::shell_quote;
 
 use crate::handle::Protect;
 
@@ -16,10 +17,6 @@ fn duration_argument(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let (unit_ms, unit) = units.into_iter().find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms)).unwrap_or((1, "ms"));
     format!("{}{unit}", ms / unit_ms)
-}
-
-fn shell_quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// A warning about the standby and drill rules. A restore omits them, because an existing standby may be newer than the
@@ -108,6 +105,6 @@ mod tests {
         let warning = omitted_rules(&unit, &Protection { standby, drill, ..Protection::default() }).unwrap();
         assert!(warning.contains("without its standby and drill schedule"), "{warning}");
         assert!(warning.contains("set project/shop --standby-site ams --standby-every 90s --wait-for-peer"));
-        assert!(warning.ends_with(r"--drill-every 7d --drill-service db --drill-command 'psql -c '\''x'\'' -q'"));
+        assert!(warning.ends_with(r#"--drill-every 7d --drill-service db --drill-command "psql -c 'x' -q""#));
     }
 }

@@ -9,6 +9,7 @@ use fabric::model::{MachineRecord, Name, VOLUME_COPIES_MAX, VolumeMount, VolumeR
 use raft_store::policies::units::UnitKind;
 use smartnode_api_types::types::FailureImpact;
 use smartnode_scheduler::{FailoverForecast, Obstacle, Outage};
+use smartnode_text::shell_quote;
 
 use super::facts::UnitFacts;
 use super::findings::Finding;
@@ -20,11 +21,6 @@ const BUCKET_FLAGS: &str = "--to s3://BUCKET/PREFIX --key KEY_FILE";
 /// Whether a command starts outside the unit's tenant.
 pub(super) fn is_for_operators(command: &str) -> bool {
     !command.starts_with("smartnode --tenant ")
-}
-
-fn quote(word: &str) -> String {
-    let is_plain = word.chars().all(|it| it.is_ascii_alphanumeric() || "-_./:=".contains(it));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// Names the machine in the reason, unless it is the subject.
@@ -202,7 +198,7 @@ impl<'a> Remedies<'a> {
         for ((kind, name), user) in &users {
             let mounts = user.spec.options.mounts().filter(|mount| mount.source == old.as_str());
             let flag = |mount: VolumeMount| {
-                format!(" -v {}", quote(&VolumeMount { source: new.clone(), ..mount }.to_string()))
+                format!(" -v {}", shell_quote(&VolumeMount { source: new.clone(), ..mount }.to_string()))
             };
             steps.push(format!("{kind} update {name}{}", mounts.map(flag).collect::<String>()));
         }

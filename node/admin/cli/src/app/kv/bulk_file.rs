@@ -91,9 +91,6 @@ impl<R: BufRead> BulkFile<R> {
     pub(super) fn next_write(&mut self) -> Result<Option<KeyWrite>, BulkFileError> {
         let is_first = !std::mem::replace(&mut self.has_started, true);
         if is_first {
-            if self.input.fill_buf()?.starts_with("\u{feff}".as_bytes()) {
-                self.input.consume('\u{feff}'.len_utf8());
-            }
             self.require(Some(b'['), "a JSON array in UTF-8")?;
             self.input.consume(1);
         }
@@ -144,7 +141,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<Vec<KeyWrite>, String> {
-        let mut file = BulkFile::new(text.as_bytes());
+        let mut file = BulkFile::new(smartnode_text::Reader::new(text.as_bytes()));
         std::iter::from_fn(|| file.next_write().map_err(|error| error.to_string()).transpose()).collect()
     }
 

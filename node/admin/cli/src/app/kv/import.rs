@@ -37,7 +37,8 @@ async fn convert(mut file: BulkFile<impl BufRead>, upload: DuplexStream) -> Resu
 }
 
 pub(super) async fn run(global: &Global, path: &Path, connection: &mut Connection<'_>) -> Result<()> {
-    let file = BulkFile::new(BufReader::new(data_files::open_input(global, Some(path))?));
+    let input = BufReader::new(data_files::open_input(global, Some(path))?);
+    let file = BulkFile::new(smartnode_text::Reader::new(input));
     let (writer, reader) = tokio::io::duplex(PIPE_BYTES);
     let (expired, keys) = tokio::join!(convert(file, writer), connection.import(reader, global.dry_run));
     let skipped = match expired? {
