@@ -5,6 +5,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
@@ -23,21 +24,8 @@ fn parse_hex<const N: usize>(what: &'static str, text: &str) -> Result<[u8; N], 
         return Err(invalid());
     }
     let mut out = [0; N];
-    for (slot, pair) in out.iter_mut().zip(bytes.as_chunks::<2>().0) {
-        let digit = |b: u8| (b as char).to_digit(16).ok_or_else(invalid);
-        *slot = (digit(pair[0])? * 16 + digit(pair[1])?) as u8;
-    }
+    HEXLOWER_PERMISSIVE.decode_mut(bytes, &mut out).map_err(|_| invalid())?;
     Ok(out)
-}
-
-/// Hex-encodes `bytes` into `out`, which must be twice as long. Avoids a formatter call per byte, since ids are printed
-/// for every ledger entry.
-fn hex<'a>(bytes: &[u8], out: &'a mut [u8]) -> &'a str {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    for (pair, byte) in out.as_chunks_mut::<2>().0.iter_mut().zip(bytes) {
-        pair.copy_from_slice(&[DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]);
-    }
-    std::str::from_utf8(out).unwrap_or_default()
 }
 
 macro_rules! id {
@@ -50,13 +38,13 @@ macro_rules! id {
         impl $name {
             /// The first ten hexadecimal digits, which are unambiguous in any realistic cluster.
             pub fn short(&self) -> String {
-                self.0.iter().take(5).map(|b| format!("{b:02x}")).collect()
+                HEXLOWER.encode(&self.0[..5])
             }
         }
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(hex(&self.0, &mut [0; 2 * $bytes]))
+                f.write_str(HEXLOWER.encode_mut_str(&self.0, &mut [0; 2 * $bytes]))
             }
         }
 

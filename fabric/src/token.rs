@@ -11,6 +11,7 @@ pub(crate) mod site;
 use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::{BASE32_NOPAD, BASE32_NOPAD_NOCASE};
 use thiserror::Error;
 
 use crate::ids::{Digest, TokenId};
@@ -69,28 +70,19 @@ impl JoinToken {
 /// Writes bytes in base32. Five bytes are eight characters, and all tokens have a multiple of five bytes, so there is
 /// never padding.
 fn write_base32(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
-    for group in bytes.as_chunks::<5>().0 {
-        let bits = group.iter().fold(0u64, |bits, byte| bits << 8 | u64::from(*byte));
-        for at in (0..8).rev() {
-            write!(f, "{}", ALPHABET[(bits >> (at * 5)) as usize & 31] as char)?;
-        }
-    }
-    Ok(())
+    f.write_str(&BASE32_NOPAD.encode(bytes).to_ascii_lowercase())
 }
 
-/// Decodes base32 digit values into bytes.
-fn decode_base32(digits: &[usize]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(digits.len() * 5 / 8);
-    for group in digits.as_chunks::<8>().0 {
-        let bits = group.iter().fold(0u64, |bits, digit| bits << 5 | *digit as u64);
-        bytes.extend(&bits.to_be_bytes()[3..]);
+/// Decodes whole groups of eight lower-case base32 digits.
+fn decode_base32(text: &str) -> Option<Vec<u8>> {
+    if !text.len().is_multiple_of(8) || !text.chars().all(is_base32_digit) {
+        return None;
     }
-    bytes
+    BASE32_NOPAD_NOCASE.decode(text.as_bytes()).ok()
 }
 
-/// The value of a base32 digit.
-fn digit_value(c: char) -> Option<usize> {
-    ALPHABET.iter().position(|digit| *digit as char == c)
+fn is_base32_digit(c: char) -> bool {
+    u8::try_from(c).is_ok_and(|byte| ALPHABET.contains(&byte))
 }
 
 /// Whether `text` contains a complete join, API or site token. Such text must not be logged or echoed to a client.
@@ -101,7 +93,7 @@ pub fn contains_token(text: &str) -> bool {
                 return false;
             }
             let mut suffixes = text.match_indices(prefix).map(|(at, _)| &text[at + prefix.len()..]);
-            suffixes.any(|rest| rest.chars().take_while(|c| digit_value(*c).is_some()).count() >= digits)
+            suffixes.any(|rest| rest.chars().take_while(|c| is_base32_digit(*c)).count() >= digits)
         },
     )
 }
@@ -123,12 +115,13 @@ impl FromStr for JoinToken {
         let prefix_error =
             || if text.starts_with(api::API_TOKEN_PREFIX) { TokenError::Api } else { TokenError::Prefix };
         let body = text.strip_prefix(PREFIX).ok_or_else(prefix_error)?;
-        let value = |c: char| digit_value(c).ok_or(TokenError::Character(c));
-        let digits = body.chars().take(CHARS + 1).map(value).collect::<Result<Vec<_>, _>>()?;
-        if digits.len() != CHARS {
+        if let Some(invalid) = body.chars().take(CHARS + 1).find(|c| !is_base32_digit(*c)) {
+            return Err(TokenError::Character(invalid));
+        }
+        if body.len() != CHARS {
             return Err(TokenError::Length(body.chars().count()));
         }
-        let bytes = decode_base32(&digits);
+        let bytes = decode_base32(body).ok_or(TokenError::Checksum)?;
         let (body, check) = bytes.split_at(TOKEN_BYTES - CHECKSUM_BYTES);
         if checksum(body) != check {
             return Err(TokenError::Checksum);

@@ -9,6 +9,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use smartnode_tests::report::{Bound, Goal, Row, Statistic};
 use smartnode_tests::{Cluster, external_files, poll, smartnode};
@@ -69,13 +71,7 @@ fn put_request(client: usize, number: usize) -> Request {
 
 /// Encodes keys and values for etcd's gateway.
 fn base64(text: &str) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let triple = |three: &[u8]| {
-        let bits = three.iter().chain([&0; 2]).take(3).fold(0_usize, |bits, byte| (bits << 8) | usize::from(*byte));
-        let digit = |at: usize| if at <= three.len() { DIGITS[(bits >> (18 - 6 * at)) & 63] as char } else { '=' };
-        (0..4).map(digit).collect::<String>()
-    };
-    text.as_bytes().chunks(3).map(triple).collect()
+    STANDARD.encode(text)
 }
 
 /// Three nodes with `machines` stopped machines.

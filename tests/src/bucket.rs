@@ -11,6 +11,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
 
+use data_encoding::HEXLOWER;
 use parking_lot::{Mutex, MutexGuard};
 use ring::{digest, hmac};
 
@@ -92,19 +93,9 @@ fn error_response(status: u16, code: &str, message: &str) -> Response {
     (status, format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>").into_bytes())
 }
 
-fn hex(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Decodes `%2F` and the like.
 fn percent_decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        bytes.push(u8::from_str_radix(&part[..2], 16).expect("two digits"));
-        bytes.extend_from_slice(&part.as_bytes()[2..]);
-    }
-    String::from_utf8(bytes).expect("a text")
+    percent_encoding::percent_decode_str(text).decode_utf8().expect("a text").into_owned()
 }
 
 impl Request {
@@ -150,7 +141,7 @@ impl Request {
         let signed = (part("Credential"), part("SignedHeaders"), part("Signature"));
         let (Some(credential), Some(names), Some(signature)) = signed else { return false };
         let Some(scope) = credential.strip_prefix(&format!("{}/", ACCESS.0)) else { return false };
-        let sha256 = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes));
+        let sha256 = |bytes: &[u8]| HEXLOWER.encode(digest::digest(&digest::SHA256, bytes).as_ref());
         let lines: String = names.split(';').map(|name| format!("{name}:{}\n", self.header(name))).collect();
         let Request { method, path, query, body, .. } = self;
         let mut pairs: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("X-Amz-Signature=")).collect();
@@ -168,7 +159,7 @@ impl Request {
             |name: &&str| !self.headers.contains_key(*name) || names.split(';').any(|header| header == *name);
         scope.contains(&format!("/{REGION}/s3/"))
             && required.iter().all(is_covered)
-            && hex(sign(&key, &text)) == signature
+            && HEXLOWER.encode(&sign(&key, &text)) == signature
     }
 }
 

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
@@ -103,18 +104,11 @@ pub(super) fn decode_and_verify(node: NodeId, text: &str) -> Result<NodeState, S
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        text.push(b"0123456789abcdef"[usize::from(byte >> 4)].into());
-        text.push(b"0123456789abcdef"[usize::from(byte & 15)].into());
-    }
-    text
+    HEXLOWER.encode(bytes)
 }
 
 pub(super) fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |b: u8| (b as char).to_digit(16).map(|digit| digit as u8);
-    let pairs = text.as_bytes().chunks(2);
-    pairs.map(|pair| if let [high, low] = pair { Some(digit(*high)? * 16 + digit(*low)?) } else { None }).collect()
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
 }
 
 /// The latest accepted state of every node.

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-use super::{decode_base32, digit_value, write_base32};
+use super::{decode_base32, write_base32};
 use crate::ids::{ClusterId, Digest, TokenId};
 
 /// Lets secret scanners recognize leaked tokens.
@@ -79,9 +79,10 @@ impl FromStr for ApiToken {
 
     fn from_str(text: &str) -> Result<Self, ApiTokenError> {
         let body = text.trim().strip_prefix(API_TOKEN_PREFIX).ok_or(ApiTokenError)?;
-        let digits: Option<Vec<usize>> = body.chars().take(CHARS + 1).map(digit_value).collect();
-        let digits = digits.filter(|digits| digits.len() == CHARS).ok_or(ApiTokenError)?;
-        let bytes = decode_base32(&digits);
+        if body.len() != CHARS {
+            return Err(ApiTokenError);
+        }
+        let bytes = decode_base32(body).ok_or(ApiTokenError)?;
         let (body, check) = bytes.split_at(TOKEN_BYTES - CHECKSUM_BYTES);
         if checksum(body) != check {
             return Err(ApiTokenError);

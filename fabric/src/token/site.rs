@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-use super::{CHECKSUM_BYTES, checksum, decode_base32, digit_value, write_base32};
+use super::{CHECKSUM_BYTES, checksum, decode_base32, write_base32};
 use crate::ids::TokenId;
 use crate::model::Name;
 
@@ -50,9 +50,11 @@ impl fmt::Display for SiteToken {
 }
 
 fn decode(text: &str) -> Option<SiteToken> {
-    let digits: Vec<usize> = text.chars().take(CHARS_MAX).map(digit_value).collect::<Option<_>>()?;
-    let bytes = decode_base32(&digits);
-    let (body, sum) = bytes.split_last_chunk().filter(|_| text.len() == bytes.len() / 5 * 8)?;
+    if text.len() > CHARS_MAX {
+        return None;
+    }
+    let bytes = decode_base32(text)?;
+    let (body, sum) = bytes.split_last_chunk()?;
     let (link, rest) = body.split_first_chunk().filter(|_| *sum == checksum(body))?;
     let (secret, rest) = rest.split_first_chunk()?;
     let mut words = str::from_utf8(rest).ok()?.split_whitespace();

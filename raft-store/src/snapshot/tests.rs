@@ -1,3 +1,4 @@
+use data_encoding::HEXLOWER;
 use fabric::model::{AccessRole, MachineOptions, MachineSpec, ServiceChange, ServiceSpecUpdate};
 use fabric::{ClusterId, IdempotencyKey};
 use proptest::prelude::*;
@@ -23,10 +24,6 @@ fn small_state() -> State {
     state.tenants.insert(tenant.name.clone(), tenant);
     state.rebuild_index();
     state
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 #[test]
@@ -184,7 +181,7 @@ fn snapshot_without_keys_omits_all_secrets() {
 #[test]
 fn golden_bytes() {
     let bodies: Vec<String> =
-        to_records(&small_state(), CaKeys::With).map(|frame| hex(&frame[wire::HEADER_BYTES..])).collect();
+        to_records(&small_state(), CaKeys::With).map(|frame| HEXLOWER.encode(&frame[wire::HEADER_BYTES..])).collect();
     assert_eq!(bodies, GOLDEN);
 }
 

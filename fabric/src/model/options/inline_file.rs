@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
+
 use super::TmpfsMount;
 use crate::ids::Digest;
 use crate::model::check::Invalid;
@@ -81,12 +83,7 @@ impl InlineFile {
         if !self.hex {
             return Some(text.as_bytes().to_vec());
         }
-        let digit = |digit: &u8| char::from(*digit).to_digit(16);
-        let byte = |pair: &[u8]| match pair {
-            [high, low] => u8::try_from(digit(high)? * 16 + digit(low)?).ok(),
-            _ => None,
-        };
-        text.as_bytes().chunks(2).map(byte).collect()
+        HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
     }
 }
 

@@ -18,6 +18,7 @@ mod trust;
 use std::time::Duration;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use fabric::{Entropy, KernelEntropy, Trust, random_bytes};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -249,7 +250,7 @@ impl Client {
     fn write_headers(&self, content: &'static str) -> Vec<(HeaderName, HeaderValue)> {
         let key = self.idempotency_key.clone().unwrap_or_else(|| {
             let random: [u8; 16] = random_bytes(&KernelEntropy as &dyn Entropy);
-            random.iter().map(|byte| format!("{byte:02x}")).collect()
+            HEXLOWER.encode(&random)
         });
         let key = HeaderValue::from_str(&key).ok().map(|key| (IDEMPOTENCY_KEY, key));
         [(CONTENT_TYPE, HeaderValue::from_static(content))].into_iter().chain(key).collect()

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use axum::http::header::{COOKIE, SEC_WEBSOCKET_PROTOCOL};
+use data_encoding::HEXLOWER;
 use fabric::{KernelEntropy, random_bytes};
 use tokio::time::Instant;
 
@@ -72,7 +73,7 @@ fn hash_secret(secret: &str) -> SessionId {
 }
 
 fn random_hex<const BYTES: usize>() -> String {
-    random_bytes::<BYTES>(&KernelEntropy).iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(&random_bytes::<BYTES>(&KernelEntropy))
 }
 
 fn lock(table: &Mutex<SessionTable>) -> MutexGuard<'_, SessionTable> {

@@ -1,5 +1,6 @@
 //! The value of a version metadata binding. Pure.
 
+use data_encoding::HEXLOWER;
 use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 /// The id has the form of a random UUID, and is the same on all instances of the version.
 pub fn metadata(created_ms: u64) -> Value {
     let hash = digest(&SHA256, &created_ms.to_be_bytes());
-    let hex: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = HEXLOWER.encode(hash.as_ref());
     let id = format!("{}-{}-4{}-8{}-{}", &hex[..8], &hex[8..12], &hex[12..15], &hex[15..18], &hex[18..30]);
     let time = i64::try_from(created_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     let time = time.unwrap_or(Timestamp::UNIX_EPOCH);

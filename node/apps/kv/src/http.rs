@@ -22,6 +22,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
@@ -106,18 +107,10 @@ async fn respond(request: Request<Incoming>, handler: &KvHandler, reservation: R
 
 /// Decodes percent escapes such as `%2F`. Returns `None` for a malformed escape or invalid UTF-8.
 fn percent_decode(text: &str) -> Option<String> {
-    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
-    while let Some((first, tail)) = rest.split_first() {
-        rest = tail;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let digits = std::str::from_utf8(tail.get(..2)?).ok()?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        rest = &tail[2..];
-    }
-    String::from_utf8(bytes).ok()
+    let decoded = percent_decode_str(text).decode_utf8().ok()?;
+    // The decoder keeps a malformed escape, and shortens each valid one by two bytes.
+    let is_well_formed = decoded.len() + 2 * text.matches('%').count() == text.len();
+    is_well_formed.then(|| decoded.into_owned())
 }
 
 fn parse_binding(headers: &HeaderMap) -> Result<String, Refusal> {

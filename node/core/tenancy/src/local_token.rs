@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use fabric::{Disk, Entropy, random_bytes};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -50,6 +51,6 @@ pub fn ensure_admin_token(disk: &dyn Disk, entropy: &dyn Entropy) -> std::io::Re
         return Ok(());
     }
     let secret: [u8; SECRET_BYTES] = random_bytes(entropy);
-    let text: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+    let text = HEXLOWER.encode(&secret);
     disk.write(ADMIN_TOKEN_FILE, format!("{text}\n").as_bytes())
 }

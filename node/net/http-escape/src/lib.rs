@@ -8,6 +8,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use percent_encoding::percent_encode_byte;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Enough of a header line to read the framing headers.
@@ -83,7 +84,7 @@ fn encode(input: &[u8], offsets: &[usize]) -> Vec<u8> {
     let (mut output, mut start) = (Vec::new(), 0);
     for &at in offsets {
         output.extend_from_slice(&input[start..at]);
-        output.extend_from_slice(format!("%{:02X}", input[at]).as_bytes());
+        output.extend_from_slice(percent_encode_byte(input[at]).as_bytes());
         start = at + 1;
     }
     output.extend_from_slice(&input[start..]);

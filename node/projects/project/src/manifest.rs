@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
+use data_encoding::HEXLOWER;
 use fabric::Digest;
 use fabric::human::count;
 
@@ -59,7 +60,7 @@ impl Fingerprinter {
         if self.block.len() > DIGEST_BYTES {
             self.end_block();
         }
-        self.block[..6].iter().map(|byte| format!("{byte:02x}")).collect()
+        HEXLOWER.encode(&self.block[..6])
     }
 }
 

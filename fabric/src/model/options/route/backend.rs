@@ -4,6 +4,7 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
 use super::units::{format_seconds, parse_seconds};
 
@@ -121,14 +122,10 @@ pub(super) fn format_authority(der: &[u8]) -> String {
 
 /// Parses 64 hexadecimal digits. Colons, which `openssl x509 -fingerprint` prints, are ignored.
 pub(super) fn parse_pin(text: &str) -> Option<[u8; 32]> {
-    let mut digits = text.trim_start_matches("sha256:").chars().filter(|it| *it != ':').map(|it| it.to_digit(16));
-    let mut pin = [0; 32];
-    for byte in &mut pin {
-        *byte = u8::try_from(digits.next()?? * 16 + digits.next()??).ok()?;
-    }
-    digits.next().is_none().then_some(pin)
+    let digits = text.trim_start_matches("sha256:").replace(':', "");
+    HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?.try_into().ok()
 }
 
 pub(super) fn format_pin(pin: &[u8; 32]) -> String {
-    pin.map(|byte| format!("{byte:02x}")).concat()
+    HEXLOWER.encode(pin)
 }

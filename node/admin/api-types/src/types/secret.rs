@@ -1,5 +1,6 @@
 //! Secrets: values that machines read as files and that the API never returns.
 
+use data_encoding::HEXLOWER;
 use fabric::model::{InlineFile, SECRET_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +53,7 @@ impl SetSecret {
         match String::from_utf8(bytes) {
             Ok(value) => SetSecret { value, hex: false },
             Err(error) => {
-                let value = error.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+                let value = HEXLOWER.encode(error.as_bytes());
                 SetSecret { value, hex: true }
             }
         }

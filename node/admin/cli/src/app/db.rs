@@ -15,6 +15,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use data_encoding::HEXLOWER;
 use fabric::human;
 use serde_json::json;
 use smartnode_api_types::types::App;
@@ -396,7 +397,7 @@ fn format_value(value: &SqlValue) -> String {
         SqlValue::Blob(bytes) if bytes.len() > BLOB_BYTES_SHOWN => {
             format!("blob ({})", human::bytes(bytes.len() as u64))
         }
-        SqlValue::Blob(bytes) => format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()),
+        SqlValue::Blob(bytes) => format!("x'{}'", HEXLOWER.encode(bytes)),
     }
 }
 

@@ -3,6 +3,7 @@
 use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
 use ring::hmac::{self, HMAC_SHA256, Key};
 
 /// Headers with the hexadecimal HMAC of the body, and their prefixes.
@@ -54,7 +55,7 @@ impl Verifier {
     pub(super) fn finish(self) -> bool {
         match self {
             Verifier::Hex { mac, signature } => {
-                let expected = String::from_iter(mac.sign().as_ref().iter().map(|byte| format!("{byte:02x}")));
+                let expected = HEXLOWER.encode(mac.sign().as_ref());
                 is_equal(expected.as_bytes(), signature.as_bytes())
             }
             Verifier::Standard { mac, signatures } => {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use data_encoding::HEXLOWER;
 use fabric::model::SECRET_BYTES_MAX;
 use fabric::{KernelEntropy, random_bytes};
 use smartnode_api_types::failure::{Class, Failure};
@@ -125,7 +126,7 @@ pub(super) fn parse_secrets(content: &str) -> Result<BTreeMap<String, String>> {
 
 /// 192 random bits, as hexadecimal digits.
 pub(super) fn random_value() -> String {
-    random_bytes::<24>(&KernelEntropy).iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(&random_bytes::<24>(&KernelEntropy))
 }
 
 /// The response, or `None` if the resource does not exist.

@@ -1,5 +1,4 @@
 //! Flags and disk images for virtual machines.
-#![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -200,6 +199,8 @@ pub(crate) async fn check_unused_boot_volume(session: &mut Session, owner: &str,
 
 #[cfg(test)]
 mod tests {
+    #![expect(clippy::disallowed_methods, reason = "writes files of the user, which no seam covers")]
+
     use super::*;
 
     #[test]

@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use futures_util::stream;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
@@ -19,7 +20,7 @@ use super::limits::UPLOAD_BYTES_MAX;
 use super::s3::S3Bucket;
 use super::upload::{Reader, Upload};
 use crate::assets::content_types::content_type;
-use crate::local_db::{hex, now_ms};
+use crate::local_db::now_ms;
 
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -82,7 +83,7 @@ pub fn etag(mut content: impl Read) -> io::Result<String> {
     let (mut md5, mut buffer) = (Md5::new(), vec![0; CHUNK_BYTES]);
     loop {
         match content.read(&mut buffer)? {
-            0 => return Ok(hex(&md5.finalize())),
+            0 => return Ok(HEXLOWER.encode(&md5.finalize())),
             length => md5.update(&buffer[..length]),
         }
     }

@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use http_body_util::BodyExt;
 use md5::{Digest, Md5};
 use ring::digest;
@@ -12,7 +13,6 @@ use super::error::R2Error;
 use super::limits::UPLOAD_BYTES_MAX;
 use super::object::Checksums;
 use crate::http::Body;
-use crate::local_db::hex;
 
 /// The key of MD5 in [`Checksums`].
 pub(super) const MD5_KEY: &str = "0";
@@ -72,7 +72,7 @@ impl Expected {
     fn of(call: &Call) -> Result<Option<Self>, R2Error> {
         if let Some(md5) = &call.md5 {
             let md5 = STANDARD.decode(md5).map_err(|_| R2Error::Argument("malformed MD5 checksum"))?;
-            return Ok(Some(Expected { algorithm: "MD5", key: MD5_KEY, digest: hex(&md5), context: None }));
+            return Ok(Some(Expected { algorithm: "MD5", key: MD5_KEY, digest: HEXLOWER.encode(&md5), context: None }));
         }
         let choices = [
             ("SHA-1", "1", &call.sha1, &digest::SHA1_FOR_LEGACY_USE_ONLY),
@@ -125,13 +125,13 @@ impl<'a> Upload<'a> {
 
     fn verify(&self) -> Result<(), R2Error> {
         let Some(Expected { algorithm, digest, context, .. }) = &self.expected else { return Ok(()) };
-        let actual = context.clone().map_or_else(|| self.md5(), |context| hex(context.finish().as_ref()));
+        let actual = context.clone().map_or_else(|| self.md5(), |context| HEXLOWER.encode(context.finish().as_ref()));
         if actual == *digest { Ok(()) } else { Err(R2Error::Checksum { algorithm, expected: digest.clone(), actual }) }
     }
 
     /// The digest of the bytes read so far.
     pub(super) fn md5(&self) -> String {
-        hex(&self.md5.clone().finalize())
+        HEXLOWER.encode(&self.md5.clone().finalize())
     }
 
     pub(super) fn supplied_checksums(&self) -> Checksums {

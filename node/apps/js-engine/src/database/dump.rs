@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::path::Path;
 
+use data_encoding::HEXLOWER;
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use thiserror::Error;
@@ -155,17 +156,16 @@ fn write_large_row(start: &str, values: &[ValueRef<'_>], output: &mut impl Write
         };
         writeln!(output, "INSERT INTO {PARTS_TABLE} VALUES({at},X'');")?;
         for part in bytes.chunks(PART_BYTES) {
-            writeln!(output, "UPDATE {PARTS_TABLE} SET value=CAST(value||X'{}' AS BLOB) WHERE id={at};", hex(part))?;
+            writeln!(
+                output,
+                "UPDATE {PARTS_TABLE} SET value=CAST(value||X'{}' AS BLOB) WHERE id={at};",
+                HEXLOWER.encode(part)
+            )?;
         }
         write!(line, "(SELECT CAST(value AS {kind}) FROM {PARTS_TABLE} WHERE id={at})")?;
     }
     output.write_all(&line)?;
     writeln!(output, ");\nDROP TABLE {PARTS_TABLE};")
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
 fn write_literal(value: ValueRef<'_>, line: &mut Vec<u8>) -> io::Result<()> {
@@ -174,13 +174,13 @@ fn write_literal(value: ValueRef<'_>, line: &mut Vec<u8>) -> io::Result<()> {
         ValueRef::Integer(number) => write!(line, "{number}"),
         ValueRef::Real(number) if number.is_infinite() => write!(line, "{}9e999", if number < 0.0 { "-" } else { "" }),
         ValueRef::Real(number) => write!(line, "{number:?}"),
-        ValueRef::Blob(bytes) => write!(line, "X'{}'", hex(bytes)),
+        ValueRef::Blob(bytes) => write!(line, "X'{}'", HEXLOWER.encode(bytes)),
         ValueRef::Text(bytes) => match str::from_utf8(bytes) {
             // Wrangler removes the words BEGIN TRANSACTION even from strings, and the sqlite3 shell removes a CR.
             Ok(text) if !text.contains(['\0', '\r']) && !text.contains("BEGIN TRANSACTION") => {
                 write!(line, "'{}'", text.replace('\'', "''"))
             }
-            _ => write!(line, "CAST(X'{}' AS TEXT)", hex(bytes)),
+            _ => write!(line, "CAST(X'{}' AS TEXT)", HEXLOWER.encode(bytes)),
         },
     }
 }

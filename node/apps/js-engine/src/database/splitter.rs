@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::io::{self, BufRead};
 
+use data_encoding::HEXLOWER;
 use thiserror::Error;
 
-use super::dump::hex;
 use crate::limits::STATEMENT_BYTES_MAX;
 
 /// SQLite's tokenizer treats this character as white space at any position.
-const NO_BREAK_SPACE: &[u8] = "\u{feff}".as_bytes();
+const ZERO_WIDTH_NO_BREAK_SPACE: &[u8] = "\u{feff}".as_bytes();
 
 #[derive(Debug, Error)]
 pub enum SplitError {
@@ -58,7 +58,7 @@ fn skip_blank(mut text: &[u8]) -> &[u8] {
                 Some(at) => at + 4,
                 None => return text,
             },
-            _ if text.starts_with(NO_BREAK_SPACE) => NO_BREAK_SPACE.len(),
+            _ if text.starts_with(ZERO_WIDTH_NO_BREAK_SPACE) => ZERO_WIDTH_NO_BREAK_SPACE.len(),
             _ => return text,
         };
         text = &text[end..];
@@ -149,7 +149,7 @@ fn escape_nuls(sql: &str) -> String {
             && sql[start..at].contains('\0')
         {
             let text = sql[start + 1..at].replace("''", "'");
-            output += &format!("{} CAST(X'{}' AS TEXT)", &sql[copied..start], hex(text.as_bytes()));
+            output += &format!("{} CAST(X'{}' AS TEXT)", &sql[copied..start], HEXLOWER.encode(text.as_bytes()));
             copied = at + 1;
         }
     }

@@ -1,8 +1,8 @@
 //! Digests as registries write them: `sha256:<hex>`.
 
-use std::fmt::Write;
 use std::io::{self, Read};
 
+use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256, SHA384, SHA512};
 
 /// A digest that is being computed.
@@ -35,11 +35,7 @@ impl Digester {
 
     /// The digest as text.
     pub(crate) fn finish(self) -> String {
-        let mut text = format!("{}:", self.name);
-        for byte in self.context.finish().as_ref() {
-            let _ = write!(text, "{byte:02x}");
-        }
-        text
+        format!("{}:{}", self.name, HEXLOWER.encode(self.context.finish().as_ref()))
     }
 }
 

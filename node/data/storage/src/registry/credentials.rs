@@ -9,6 +9,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use docker_credential::{CredentialRetrievalError, DockerCredential, get_credential_from_reader};
 use serde_json::{Map, Value, json};
 use thiserror::Error;
@@ -117,7 +119,7 @@ pub fn remove(registry: &str) -> Result<bool, CredentialsError> {
 }
 
 fn write(path: &Path, registry: &str, user: &str, password: &str) -> Result<(), CredentialsError> {
-    let auth = base64(format!("{user}:{password}").as_bytes());
+    let auth = STANDARD.encode(format!("{user}:{password}"));
     update_auths(path, |auths| drop(auths.insert(auth_key(registry).to_owned(), json!({ "auth": auth }))))
 }
 
@@ -149,20 +151,6 @@ fn update_auths<T>(path: &Path, change: impl FnOnce(&mut Map<String, Value>) -> 
     });
     written.map_err(failed)?;
     Ok(changed)
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for group in bytes.chunks(3) {
-        let word = (0..3).fold(0, |word, at| (word << 8) | usize::from(group.get(at).copied().unwrap_or(0)));
-        let digit = |place: usize| match place <= group.len() {
-            true => char::from(DIGITS[(word >> (18 - 6 * place)) & 63]),
-            false => '=',
-        };
-        text.extend((0..4).map(digit));
-    }
-    text
 }
 
 /// Released text: a credential helper's output for an unknown registry. The protocol has no code for it.

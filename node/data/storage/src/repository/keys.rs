@@ -11,6 +11,7 @@ use std::str::FromStr;
 
 use age::secrecy::ExposeSecret;
 use age::x25519;
+use data_encoding::HEXLOWER;
 use fabric::{Digest, Entropy};
 use thiserror::Error;
 
@@ -41,7 +42,7 @@ impl BlockName {
 
 impl fmt::Debug for BlockName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        HEXLOWER.encode_write(&self.0, f)
     }
 }
 

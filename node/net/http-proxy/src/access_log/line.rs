@@ -6,6 +6,7 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::{Request, Version};
 
@@ -96,9 +97,9 @@ fn push_escaped(line: &mut Vec<u8>, text: &[u8], limit: usize, is_quoted: bool) 
 }
 
 pub(super) fn push_hex(line: &mut Vec<u8>, bytes: &[u8]) {
-    for byte in bytes {
-        line.extend_from_slice(&[byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]));
-    }
+    let start = line.len();
+    line.resize(start + 2 * bytes.len(), 0);
+    HEXLOWER.encode_mut(bytes, &mut line[start..]);
 }
 
 /// Several times faster than `write!`.

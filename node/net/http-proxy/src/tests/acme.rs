@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rcgen::{CertificateParams, CertificateSigningRequestParams, Issuer, KeyPair};
 use rustls::pki_types::CertificateSigningRequestDer;
 use serde_json::{Value, json};
@@ -28,13 +30,7 @@ struct FakeAcmeServer {
 
 /// Decodes base64url without padding.
 fn decode(text: &str) -> Vec<u8> {
-    const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let digit = |byte: &u8| DIGITS.iter().position(|digit| digit == byte).unwrap() as u32;
-    let bytes = text.as_bytes().chunks(4).flat_map(|group| {
-        let bits = group.iter().fold(0, |bits, byte| (bits << 6) | digit(byte)) << (6 * (4 - group.len()));
-        bits.to_be_bytes()[1..group.len()].to_vec()
-    });
-    bytes.collect()
+    URL_SAFE_NO_PAD.decode(text).unwrap()
 }
 
 fn payload(body: &[u8]) -> Value {

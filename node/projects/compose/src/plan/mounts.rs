@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use data_encoding::HEXLOWER;
+
 use super::binds::{BindSource, FILES_BYTES_MAX};
 use super::machine::{Machine, ServiceContext};
 use super::mount_error::MountError;
@@ -411,7 +413,7 @@ fn tmpfs_entry(mount: &Node, target: &str) -> String {
 fn file_entry(path: &str, options: &str, bytes: &[u8]) -> (String, String) {
     let (encoding, text) = match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => ("", text.to_owned()),
-        _ => ("hex", bytes.iter().map(|byte| format!("{byte:02x}")).collect()),
+        _ => ("hex", HEXLOWER.encode(bytes)),
     };
     let options: Vec<&str> = [options, encoding].into_iter().filter(|option| !option.is_empty()).collect();
     let colon = if options.is_empty() { "" } else { ":" };

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::thread;
 
+use data_encoding::HEXLOWER;
 use ring::hmac;
 use smartnode_tests::git::{Repository, Source, add_domains, pack_images, pages_during, wait_page, web_project};
 use smartnode_tests::{Cluster, http};
@@ -29,7 +30,7 @@ fn flood(cluster: &Cluster, header: &str) -> Vec<u16> {
 
 fn signature(secret: &str) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), HOOK_BODY.as_bytes());
-    tag.as_ref().iter().fold("X-Hub-Signature-256: sha256=".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+    format!("X-Hub-Signature-256: sha256={}", HEXLOWER.encode(tag.as_ref()))
 }
 
 pub(super) fn start(tag: &str, flags: &str) -> (Cluster, Repository) {

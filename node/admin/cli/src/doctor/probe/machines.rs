@@ -4,6 +4,7 @@
 use std::io;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
 use smartnode_api_types::client::Body;
 use smartnode_api_types::frames::ExecFrame;
@@ -38,8 +39,7 @@ fn archive(files: &[(&str, &[u8])]) -> io::Result<Vec<u8>> {
 /// Imports the image, in the format of `docker save`.
 pub(super) async fn import_image(session: &mut Session) -> Result<()> {
     let layer = archive(&[("etc/nsswitch.conf", b"hosts: dns\n".as_slice())])?;
-    let mut digest = "sha256:".to_owned();
-    digest.extend(ring::digest::digest(&ring::digest::SHA256, &layer).as_ref().iter().map(|it| format!("{it:02x}")));
+    let digest = format!("sha256:{}", HEXLOWER.encode(ring::digest::digest(&ring::digest::SHA256, &layer).as_ref()));
     let config = json!({ "os": "linux", "rootfs": { "type": "layers", "diff_ids": [digest] } }).to_string();
     let manifest = json!([{ "Config": "config.json", "RepoTags": [], "Layers": ["layer.tar"] }]).to_string();
     let files = [("manifest.json", manifest.as_bytes()), ("config.json", config.as_bytes()), ("layer.tar", &layer[..])];

@@ -2,13 +2,13 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use data_encoding::HEXLOWER;
 use md5::{Digest, Md5};
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use serde_json::json;
 
 use super::files::Segment;
-use crate::local_db::hex;
 use crate::r2::call::Call;
 use crate::r2::error::R2Error;
 use crate::r2::limits::*;
@@ -164,7 +164,7 @@ pub(super) fn complete_upload(index: &Connection, bucket: &str, call: &Call, now
         sizes.push(found.optional()?.ok_or(R2Error::InvalidPart)? as u64);
         digests.update(u128::from_str_radix(&part.etag, 16).map_err(|_| R2Error::InvalidPart)?.to_be_bytes());
     }
-    let etag = format!("{}-{}", hex(&digests.finalize()), sizes.len());
+    let etag = format!("{}-{}", HEXLOWER.encode(&digests.finalize()), sizes.len());
     let object = Object { size: total_size(&sizes)?, etag, uploaded_ms: now_ms as u64, ..object };
     abort_upload(index, &object.version)?;
     for name in names {
