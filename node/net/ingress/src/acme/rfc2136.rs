@@ -1,32 +1,27 @@
 //! Adds and removes TXT records by dynamic updates (RFC 2136) over TCP, signed with TSIG (RFC 8945).
 
 use std::io;
-use std::ops::Range;
 use std::time::Duration;
 
-use domain::base::iana::{Class, Rcode, TsigRcode};
-use domain::base::{Message, Name, Rtype};
-use domain::rdata::Tsig;
-use ring::hmac;
+use domain::base::iana::{Class, Opcode, Rcode, TsigRcode};
+use domain::base::message_builder::AdditionalBuilder;
+use domain::base::{Message, MessageBuilder, Rtype};
+use domain::rdata::tsig::Time48;
+use domain::rdata::{Tsig, Txt};
+use domain::tsig::{self, ClientTransaction, Key, KeyName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(15);
 const RECORD_TTL_SECS: u32 = 10;
-/// The permitted difference between the clocks.
-const FUDGE_SECS: u16 = 300;
-/// The header after the ID: opcode UPDATE, one zone, no prerequisite, one update and no additional record.
-const HEADER: [u8; 10] = [5 << 3, 0, 0, 1, 0, 0, 0, 1, 0, 0];
-/// The position of the number of additional records.
-const ADDITIONAL_COUNT: Range<usize> = 10..12;
-/// The last TSIG fields: no error, and no other data.
-const NO_ERROR: [u8; 4] = [0; 4];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum UpdateError {
     #[error("the challenge record's name is invalid or too long")]
     Name,
+    #[error("the update does not fit in a DNS message")]
+    TooLarge,
     #[error("failed to reach the DNS server")]
     Io(#[from] io::Error),
     #[error("the DNS server sent an invalid response")]
@@ -63,138 +58,86 @@ pub(super) struct Update<'a> {
     pub id: [u8; 2],
     pub zone: &'a str,
     pub name: &'a str,
-    /// A digest in base64, which fits one character string.
+    /// A digest in base64.
     pub value: &'a str,
     pub is_removal: bool,
 }
 
-/// A name in canonical wire format.
-pub(super) fn encode_name(name: &str) -> Result<Vec<u8>, UpdateError> {
-    Name::vec_from_str(&name.to_ascii_lowercase()).map(Name::into_octets).map_err(|_| UpdateError::Name)
-}
-
-fn with_length(data: &[u8]) -> Vec<u8> {
-    [&(data.len() as u16).to_be_bytes()[..], data].concat()
-}
-
-fn question(name: &[u8], kind: Rtype, class: Class) -> Vec<u8> {
-    [name, &kind.to_int().to_be_bytes(), &class.to_int().to_be_bytes()].concat()
-}
-
-fn record(name: &[u8], kind: Rtype, class: Class, ttl_secs: u32, data: &[u8]) -> Vec<u8> {
-    [&question(name, kind, class)[..], &ttl_secs.to_be_bytes(), &with_length(data)].concat()
+pub(super) fn domain_name(text: &str) -> Result<KeyName, UpdateError> {
+    text.to_ascii_lowercase().parse::<KeyName>().map_err(|_| UpdateError::Name)
 }
 
 impl Update<'_> {
-    fn encode(&self) -> Result<Vec<u8>, UpdateError> {
-        let zone = question(&encode_name(self.zone)?, Rtype::SOA, Class::IN);
-        let (class, ttl_secs) = if self.is_removal { (Class::NONE, 0) } else { (Class::IN, RECORD_TTL_SECS) };
-        let text = [&[self.value.len() as u8][..], self.value.as_bytes()].concat();
-        let change = record(&encode_name(self.name)?, Rtype::TXT, class, ttl_secs, &text);
-        Ok([&self.id[..], &HEADER, &zone, &change].concat())
+    /// An update has its zone in the question section, and its changes in the authority section.
+    fn message(&self) -> Result<AdditionalBuilder<Vec<u8>>, UpdateError> {
+        let mut message = MessageBuilder::new_vec();
+        message.header_mut().set_id(u16::from_be_bytes(self.id));
+        message.header_mut().set_opcode(Opcode::UPDATE);
+        let mut zones = message.question();
+        zones.push((domain_name(self.zone)?, Rtype::SOA, Class::IN)).map_err(|_| UpdateError::TooLarge)?;
+        let class = if self.is_removal { Class::NONE } else { Class::IN };
+        let ttl_secs = if self.is_removal { 0 } else { RECORD_TTL_SECS };
+        let text = Txt::<Vec<u8>>::build_from_slice(self.value.as_bytes()).map_err(|_| UpdateError::TooLarge)?;
+        let mut changes = zones.authority();
+        changes.push((domain_name(self.name)?, class, ttl_secs, text)).map_err(|_| UpdateError::TooLarge)?;
+        Ok(changes.additional())
+    }
+
+    fn sign(&self, key: Key, now_secs: u64) -> Result<Request, UpdateError> {
+        let mut message = self.message()?;
+        let transaction = ClientTransaction::request(key, &mut message, Time48::from_u64(now_secs))
+            .map_err(|_| UpdateError::TooLarge)?;
+        Ok(Request { id: u16::from_be_bytes(self.id), bytes: message.finish(), transaction })
     }
 }
 
-/// The TSIG record of a message.
-struct Signature {
-    /// The message as it was before the record was added.
-    unsigned: Vec<u8>,
-    mac: Vec<u8>,
-    signed_secs: u64,
-    fudge_secs: u16,
-    error: TsigRcode,
-}
-
-impl Signature {
-    /// `None` unless the last record is a well-formed TSIG record.
-    fn of(message: &Message<Vec<u8>>) -> Option<Self> {
-        let others = message.header_counts().arcount().checked_sub(1)?;
-        let mut section = message.additional().ok()?;
-        for _ in 0..others {
-            section.next()?.ok()?;
-        }
-        let mut unsigned = message.as_slice().get(..section.pos())?.to_vec();
-        unsigned[ADDITIONAL_COUNT].copy_from_slice(&others.to_be_bytes());
-        let last = section.next()?.ok()?.into_record::<Tsig<_, _>>().ok()??;
-        let tsig = last.data();
-        unsigned[..2].copy_from_slice(&tsig.original_id().to_be_bytes());
-        let (mac, signed_secs) = (tsig.mac_slice().to_vec(), u64::from(tsig.time_signed()));
-        Some(Signature { unsigned, mac, signed_secs, fudge_secs: tsig.fudge(), error: tsig.error() })
-    }
-}
-
-/// A TSIG key, with its names in wire format.
-struct Key {
-    name: Vec<u8>,
-    algorithm: Vec<u8>,
-    secret: hmac::Key,
-}
-
-/// A signed message.
-struct Signed {
+/// A signed update.
+struct Request {
+    id: u16,
     bytes: Vec<u8>,
-    /// With its length, as the signature of a response covers it.
-    mac: Vec<u8>,
+    transaction: ClientTransaction<Key>,
 }
 
-impl Key {
-    /// The TSIG fields before the MAC.
-    fn first_fields(&self, signed_secs: u64, fudge_secs: u16) -> Vec<u8> {
-        [&self.algorithm[..], &signed_secs.to_be_bytes()[2..], &fudge_secs.to_be_bytes()].concat()
-    }
+/// The error in a message's TSIG record, which is not verified.
+fn signature_error(message: &Message<Vec<u8>>) -> Option<TsigRcode> {
+    let record = message.additional().ok()?.limit_to::<Tsig<_, _>>().next()?.ok()?;
+    let error = record.data().error();
+    (error != TsigRcode::NOERROR).then_some(error)
+}
 
-    /// The input of the MAC (RFC 8945, section 4.3). `request_mac` is empty for a request.
-    fn mac_input(&self, request_mac: &[u8], message: &[u8], first_fields: &[u8]) -> Vec<u8> {
-        let (class, ttl) = (Class::ANY.to_int().to_be_bytes(), 0_u32.to_be_bytes());
-        [request_mac, message, &self.name, &class, &ttl, first_fields, &NO_ERROR].concat()
-    }
-
-    /// Signs a message that has no additional records.
-    fn sign(&self, request_mac: &[u8], mut bytes: Vec<u8>, now_secs: u64) -> Signed {
-        let first = self.first_fields(now_secs, FUDGE_SECS);
-        let mac = with_length(hmac::sign(&self.secret, &self.mac_input(request_mac, &bytes, &first)).as_ref());
-        let data = [&first[..], &mac, &bytes[..2], &NO_ERROR].concat();
-        bytes.extend(record(&self.name, Rtype::TSIG, Class::ANY, 0, &data));
-        bytes[ADDITIONAL_COUNT].copy_from_slice(&1_u16.to_be_bytes());
-        Signed { bytes, mac }
-    }
-
-    fn has_signed(&self, request_mac: &[u8], signature: &Signature, now_secs: u64) -> bool {
-        let first = self.first_fields(signature.signed_secs, signature.fudge_secs);
-        hmac::verify(&self.secret, &self.mac_input(request_mac, &signature.unsigned, &first), &signature.mac).is_ok()
-            && signature.signed_secs.abs_diff(now_secs) <= u64::from(signature.fudge_secs)
-    }
-
+impl Request {
     /// Only a success needs a valid signature, because a server that rejects the key cannot sign its error.
-    fn check_response(&self, request: &Signed, bytes: Vec<u8>, now_secs: u64) -> Result<(), UpdateError> {
-        let message = Message::from_octets(bytes).map_err(|_| UpdateError::Malformed)?;
+    fn check_response(&self, bytes: Vec<u8>, now_secs: u64) -> Result<(), UpdateError> {
+        let mut message = Message::from_octets(bytes).map_err(|_| UpdateError::Malformed)?;
         let header = message.header();
-        if !header.qr() || !request.bytes.starts_with(&header.id().to_be_bytes()) {
+        if !header.qr() || header.id() != self.id {
             return Err(UpdateError::Malformed);
         }
-        match Signature::of(&message) {
-            Some(signature) if signature.error != TsigRcode::NOERROR => Err(UpdateError::Signature(signature.error)),
-            _ if header.rcode() != Rcode::NOERROR => Err(UpdateError::Rejected(header.rcode())),
-            Some(signature) if self.has_signed(&request.mac, &signature, now_secs) => Ok(()),
-            _ => Err(UpdateError::Unverified),
+        if let Some(error) = signature_error(&message) {
+            return Err(UpdateError::Signature(error));
         }
+        if header.rcode() != Rcode::NOERROR {
+            return Err(UpdateError::Rejected(header.rcode()));
+        }
+        self.transaction.answer(&mut message, Time48::from_u64(now_secs)).map_err(|_| UpdateError::Unverified)
     }
 }
 
 impl Server {
     fn key(&self) -> Result<Key, UpdateError> {
-        let (algorithm_name, algorithm) = match self.algorithm {
-            Algorithm::Sha256 => ("hmac-sha256", hmac::HMAC_SHA256),
-            Algorithm::Sha384 => ("hmac-sha384", hmac::HMAC_SHA384),
-            Algorithm::Sha512 => ("hmac-sha512", hmac::HMAC_SHA512),
+        let algorithm = match self.algorithm {
+            Algorithm::Sha256 => tsig::Algorithm::Sha256,
+            Algorithm::Sha384 => tsig::Algorithm::Sha384,
+            Algorithm::Sha512 => tsig::Algorithm::Sha512,
         };
-        let secret = hmac::Key::new(algorithm, &self.secret);
-        Ok(Key { name: encode_name(&self.key_name)?, algorithm: encode_name(algorithm_name)?, secret })
+        let key = Key::new(algorithm, &self.secret, domain_name(&self.key_name)?, None, None);
+        Ok(key.expect("only truncated signatures can have an invalid length"))
     }
 
     async fn exchange(&self, request: &[u8]) -> io::Result<Vec<u8>> {
         let mut stream = TcpStream::connect(&self.address).await?;
-        stream.write_all(&with_length(request)).await?;
+        let framed = [&(request.len() as u16).to_be_bytes()[..], request].concat();
+        stream.write_all(&framed).await?;
         let length = stream.read_u16().await?;
         let mut response = vec![0; usize::from(length)];
         stream.read_exact(&mut response).await?;
@@ -202,35 +145,67 @@ impl Server {
     }
 
     pub(super) async fn send(&self, update: &Update<'_>, now_secs: u64) -> Result<(), UpdateError> {
-        let key = self.key()?;
-        let request = key.sign(&[], update.encode()?, now_secs);
+        let request = update.sign(self.key()?, now_secs)?;
         let response = timeout(UPDATE_TIMEOUT, self.exchange(&request.bytes)).await.map_err(io::Error::from)??;
-        key.check_response(&request, response, now_secs)
+        request.check_response(response, now_secs)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use domain::tsig::ServerTransaction;
+
     use super::*;
 
     const NOW_SECS: u64 = 1_800_000_000;
 
-    fn key(name: &str, secret: u8) -> Key {
-        let (key_name, secret) = (name.to_owned(), vec![secret; 32]);
-        Server { address: String::new(), key_name, algorithm: Algorithm::Sha256, secret }.key().unwrap()
+    fn server(name: &str, secret: u8) -> Server {
+        let key_name = name.to_owned();
+        Server { address: String::new(), key_name, algorithm: Algorithm::Sha256, secret: vec![secret; 32] }
     }
 
-    fn request(value: &str) -> Signed {
-        let update = Update { id: [1, 2], zone: "a.test", name: "b.a.test", value, is_removal: false };
-        key("acme", 1).sign(&[], update.encode().unwrap(), NOW_SECS)
+    fn update(value: &str) -> Update<'_> {
+        Update { id: [1, 2], zone: "a.test", name: "b.a.test", value, is_removal: false }
+    }
+
+    fn request(server: &Server, value: &str) -> Request {
+        update(value).sign(server.key().unwrap(), NOW_SECS).unwrap()
     }
 
     fn response(id: u8, flags: u8, code: u8) -> Vec<u8> {
         vec![1, id, flags, code, 0, 0, 0, 0, 0, 0, 0, 0]
     }
 
+    fn unsigned_response(code: Rcode) -> AdditionalBuilder<Vec<u8>> {
+        let mut message = MessageBuilder::new_vec();
+        message.header_mut().set_id(0x0102);
+        message.header_mut().set_qr(true);
+        message.header_mut().set_opcode(Opcode::UPDATE);
+        message.header_mut().set_rcode(code);
+        message.additional()
+    }
+
+    /// The response of `server` to an update with its own key.
+    fn signed_response(server: &Server, value: &str, code: Rcode, at_secs: u64) -> Vec<u8> {
+        let key = server.key().unwrap();
+        let mut received = Message::from_octets(request(server, value).bytes).unwrap();
+        let accepted = ServerTransaction::<Key>::request(&key, &mut received, Time48::from_u64(NOW_SECS));
+        let mut message = unsigned_response(code);
+        accepted.unwrap().unwrap().answer(&mut message, Time48::from_u64(at_secs)).unwrap();
+        message.finish()
+    }
+
     fn check(bytes: Vec<u8>) -> Result<(), UpdateError> {
-        key("acme", 1).check_response(&request("value"), bytes, NOW_SECS)
+        request(&server("acme", 1), "value").check_response(bytes, NOW_SECS)
+    }
+
+    #[test]
+    fn update_adds_or_removes_one_record() {
+        let start = &b"\x01\x02\x28\0\0\x01\0\0\0\x01\0\0\x01a\x04test\0\0\x06\0\x01\x01b\x01a\x04test\0\0\x10"[..];
+        for (is_removal, rest) in [(false, b"\0\x01\0\0\0\x0a\0\x02\x01v"), (true, b"\0\xfe\0\0\0\0\0\x02\x01v")] {
+            let message = Update { is_removal, ..update("v") }.message().unwrap();
+            assert_eq!(message.finish(), [start, &rest[..]].concat());
+        }
     }
 
     #[test]
@@ -242,22 +217,42 @@ mod tests {
     }
 
     #[test]
+    fn unsigned_signature_errors_are_named() {
+        for error in [TsigRcode::BADSIG, TsigRcode::BADKEY, TsigRcode::BADTIME] {
+            let algorithm = domain_name("hmac-sha256").unwrap();
+            let empty: &[u8] = &[];
+            let data = Tsig::new(algorithm, Time48::from_u64(NOW_SECS), 300, empty, 0x0102, error, empty).unwrap();
+            let mut message = unsigned_response(Rcode::NOTAUTH);
+            message.push((domain_name("acme").unwrap(), Class::ANY, 0_u32, data)).unwrap();
+            assert!(matches!(check(message.finish()), Err(UpdateError::Signature(found)) if found == error));
+        }
+    }
+
+    #[test]
+    fn each_algorithm_signs_and_verifies() {
+        for (algorithm, mac_bytes) in [(Algorithm::Sha256, 32), (Algorithm::Sha384, 48), (Algorithm::Sha512, 64)] {
+            let server = Server { algorithm, ..server("ACME", 1) };
+            assert_eq!(server.key().unwrap().signing_len(), mac_bytes);
+            let bytes = signed_response(&server, "value", Rcode::NOERROR, NOW_SECS);
+            request(&server, "value").check_response(bytes, NOW_SECS).unwrap();
+        }
+    }
+
+    #[test]
     fn success_needs_a_signature_for_this_request() {
-        let signed = |key: Key, value: &str, code: u8, at_secs: u64| {
-            key.sign(&request(value).mac, response(2, 0xa8, code), at_secs).bytes
-        };
-        let valid = signed(key("acme", 1), "value", 0, NOW_SECS + 300);
+        let own = server("acme", 1);
+        let valid = signed_response(&own, "value", Rcode::NOERROR, NOW_SECS + 300);
         check(valid.clone()).unwrap();
         assert!((0..valid.len()).all(|length| check(valid[..length].to_vec()).is_err()));
-        let mut altered = signed(key("acme", 1), "value", 5, NOW_SECS);
+        let mut altered = signed_response(&own, "value", Rcode::REFUSED, NOW_SECS);
         altered[3] = 0;
         for bytes in [
             response(2, 0xa8, 0),
             altered,
-            signed(key("acme", 2), "value", 0, NOW_SECS),
-            signed(key("other", 1), "value", 0, NOW_SECS),
-            signed(key("acme", 1), "other", 0, NOW_SECS),
-            signed(key("acme", 1), "value", 0, NOW_SECS - 301),
+            signed_response(&server("acme", 2), "value", Rcode::NOERROR, NOW_SECS),
+            signed_response(&server("other", 1), "value", Rcode::NOERROR, NOW_SECS),
+            signed_response(&own, "other", Rcode::NOERROR, NOW_SECS),
+            signed_response(&own, "value", Rcode::NOERROR, NOW_SECS - 301),
         ] {
             assert!(matches!(check(bytes), Err(UpdateError::Unverified)));
         }

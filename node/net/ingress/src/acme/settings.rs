@@ -15,7 +15,7 @@ use smartnode_settings::units::parse_duration;
 use toml::Spanned;
 
 use super::provider::{Method, Provider};
-use super::rfc2136::{Algorithm, Server, encode_name};
+use super::rfc2136::{Algorithm, Server, domain_name};
 
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 const DEFAULT_PROPAGATION_DELAY: Duration = Duration::from_secs(30);
@@ -152,7 +152,7 @@ impl AccountTable {
 impl ServerTable {
     fn resolve(&self, source: &Source<'_>) -> Result<Server, SettingsError> {
         let address = source.parse(&self.server, "server", "HOST:PORT, such as ns1.example.org:53", parse_address)?;
-        let parse_name = |name: &str| encode_name(name).is_ok().then(|| name.to_owned());
+        let parse_name = |name: &str| domain_name(name).is_ok().then(|| name.to_owned());
         let key_name = source.parse(&self.key_name, "key_name", "a DNS name", parse_name)?;
         Ok(Server { address, key_name, algorithm: self.algorithm, secret: source.secret(&self.secret_file)? })
     }
