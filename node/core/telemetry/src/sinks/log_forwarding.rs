@@ -279,7 +279,7 @@ pub(super) async fn send_logs(telemetry: Arc<Telemetry>, record: SinkRecord, pro
 
 #[cfg(test)]
 mod tests {
-    use smartnode_storage::logs::DIRECTORY;
+    use smartnode_log_store::DIRECTORY;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use fabric::Digest;
 use smartnode_api_types::backend::Result;
 use smartnode_cluster::Progress;
-use smartnode_storage::repository::RecordWriter;
+use smartnode_repository::RecordWriter;
 
 use super::create::repository_failure;
 use super::definition::{Blocks, Definition, ImageDefinition};

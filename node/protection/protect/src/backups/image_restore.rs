@@ -6,8 +6,8 @@ use smartnode_api_types::backend::{Caller, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::parse_name;
 use smartnode_cluster::Progress;
-use smartnode_storage::images::Pipe;
-use smartnode_storage::repository::RepoError;
+use smartnode_data_io::stream::Pipe;
+use smartnode_repository::RepoError;
 
 use super::catalog::OpenBackup;
 use super::create::repository_failure;
