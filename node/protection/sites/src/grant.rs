@@ -93,8 +93,8 @@ impl Unchecked {
         }
         // An operator needs no tenant at its own site.
         let is_operator = matches!(&request, Request::Api(it) if AccessRole::from(it.role) == AccessRole::Operator);
-        if !is_operator || tenant_path.as_ref().is_some_and(|path| !path.is_empty()) {
-            check_path(link, tenant, &state.tenant_path(tenant), tenant_path.as_deref())?;
+        if !is_operator || !tenant_path.is_empty() {
+            check_path(link, tenant, &state.tenant_path(tenant), &tenant_path)?;
         }
         let mut caller = Caller::new(format!("{SITE_SUBJECT_PREFIX}{site}"), Rights::Tenant(tenant.clone()));
         caller.role = role;
@@ -164,15 +164,8 @@ fn granted_part<'a>(link: &SiteLink, path: &'a [Name]) -> &'a [Name] {
 
 /// Checks that both sites mean the same tenant. Any tenant admin can choose the name of a subtenant, so the name alone
 /// proves nothing. Only the operators can pair tenants with different parents, by naming them in both grants.
-fn check_path(link: &SiteLink, tenant: &Name, own: &[Name], peer: Option<&[Name]>) -> Result<()> {
+fn check_path(link: &SiteLink, tenant: &Name, own: &[Name], peer: &[Name]) -> Result<()> {
     let is_paired = |name: &Name| link.grant.tenants.contains(name) && link.peer_grant.tenants.contains(name);
-    let Some(peer) = peer else {
-        let is_only_tenant = link.grant.tenants.iter().chain(&link.peer_grant.tenants).all(|name| name == tenant);
-        return (is_paired(tenant) || is_only_tenant).then_some(()).ok_or_else(|| {
-            Failure::denied(format!("the requesting site does not report the parents of tenant {tenant}"))
-                .hint("upgrade that site to 0.6, or name the tenant in the grants of both sites")
-        });
-    };
     let part = granted_part(link, own);
     if !own.is_empty() && (own == peer || (part == granted_part(link, peer) && is_paired(&part[0]))) {
         return Ok(());
@@ -207,7 +200,7 @@ mod tests {
         text.split_terminator([',', '/']).map(|name| name.parse().unwrap()).collect()
     }
 
-    fn is_same_tenant((grant, peer_grant): (&str, &str), own: &str, peer: Option<&str>) -> bool {
+    fn is_same_tenant((grant, peer_grant): (&str, &str), own: &str, peer: &str) -> bool {
         let link = SiteLink {
             id: Default::default(),
             own_name: "fra".parse().unwrap(),
@@ -221,32 +214,30 @@ mod tests {
             created_ms: 0,
         };
         let own = names(own);
-        check_path(&link, own.last().unwrap(), &own, peer.map(names).as_deref()).is_ok()
+        check_path(&link, own.last().unwrap(), &own, &names(peer)).is_ok()
     }
 
     #[test]
     fn equal_names_under_different_parents_are_different_tenants() {
         for grants in [("acme,beta", ""), ("acme,beta", "acme,beta")] {
-            assert!(is_same_tenant(grants, "beta/prod", Some("beta/prod")));
+            assert!(is_same_tenant(grants, "beta/prod", "beta/prod"));
             for peer in ["acme/prod", "beta/test/prod", "acme/beta/prod", "prod", ""] {
-                assert!(!is_same_tenant(grants, "beta/prod", Some(peer)), "{peer}");
+                assert!(!is_same_tenant(grants, "beta/prod", peer), "{peer}");
             }
-            assert!(!is_same_tenant(grants, "beta", Some("acme/beta")));
+            assert!(!is_same_tenant(grants, "beta", "acme/beta"));
         }
     }
 
     #[test]
     fn only_both_operators_can_pair_tenants_with_different_parents() {
-        assert!(is_same_tenant(("acme", "acme"), "customers/acme/prod", Some("acme/prod")));
-        assert!(!is_same_tenant(("acme", ""), "customers/acme/prod", Some("acme/prod")));
+        assert!(is_same_tenant(("acme", "acme"), "customers/acme/prod", "acme/prod"));
+        assert!(!is_same_tenant(("acme", ""), "customers/acme/prod", "acme/prod"));
     }
 
     #[test]
-    fn a_site_that_sends_no_path_reaches_only_unambiguous_tenants() {
-        assert!(is_same_tenant(("acme", ""), "acme", None));
-        assert!(is_same_tenant(("acme,beta", "acme,beta"), "beta", None));
-        assert!(!is_same_tenant(("acme,beta", ""), "beta", None));
-        assert!(!is_same_tenant(("acme", "acme"), "acme/prod", None));
+    fn request_without_a_path_reaches_no_tenant() {
+        assert!(!is_same_tenant(("acme", ""), "acme", ""));
+        assert!(!is_same_tenant(("acme", "acme"), "acme", ""));
     }
 
     #[test]
@@ -256,9 +247,9 @@ mod tests {
         for request in
             [Request::Group(group, GroupRequest::Handover), Request::Kv { tenant: name.clone(), store: name, kind: 1 }]
         {
-            assert_eq!(Envelope::decode(&crate::pipe::encode(&request)).unwrap().tenant_path, None);
+            assert_eq!(Envelope::decode(&crate::pipe::encode(&request)).unwrap().tenant_path, names(""));
             let bytes = Envelope::encode(&request, &names("acme/prod"));
-            assert_eq!(Envelope::decode(&bytes).unwrap().tenant_path, Some(names("acme/prod")));
+            assert_eq!(Envelope::decode(&bytes).unwrap().tenant_path, names("acme/prod"));
         }
     }
 }

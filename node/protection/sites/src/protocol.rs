@@ -46,17 +46,16 @@ pub(crate) struct Hello {
     /// The same for the lanes that were dialled together.
     pub session: u64,
     pub proof: Digest,
-    /// See [`raft_store::state::LinkClaims`].
-    #[serde(default)]
-    pub claim_ms: u64,
+    /// See [`raft_store::state::LinkClaims`]. `None` identifies a site of version 0.5, which is refused.
+    pub claim_ms: Option<u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Welcome {
     pub version: u32,
     pub proof: Digest,
-    #[serde(default)]
-    pub claim_ms: u64,
+    /// As in [`Hello`].
+    pub claim_ms: Option<u64>,
     /// Not an error response, because the dialer acts on it and so needs the proof.
     #[serde(default)]
     pub is_claim_refused: bool,
@@ -70,8 +69,7 @@ pub(crate) struct Description {
     pub addresses: Vec<SocketAddr>,
     /// The peer's grant at that site.
     pub grant: SiteGrant,
-    /// The path of each tenant in the grant. Sites of version 0.5 send none.
-    #[serde(default)]
+    /// The path of each tenant in the grant.
     pub tenant_paths: Vec<Vec<Name>>,
 }
 
@@ -129,7 +127,7 @@ pub(crate) struct Offer {
     pub options: StandbyOptions,
 }
 
-/// A site's state of a group. Sites of version 0.5 send and read only the ownership.
+/// A site's state of a group.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Report {
     #[serde(flatten)]
@@ -175,11 +173,11 @@ pub(crate) enum GroupRequest {
     RetainCheckpoints,
     /// The first phase of a transfer. `checkpoints` has the nonce of each volume's final checkpoint.
     Prepare { ownership: Ownership, running: Vec<Name>, checkpoints: Vec<(Name, u64)> },
-    /// The volume sync protocol follows. Sites of version 0.5 send no ancestry.
+    /// The volume sync protocol follows.
     Volume { generation: u64, name: Name, ancestry: Option<Ancestry> },
     /// Asks the primary for a transfer. [`Event`]s follow.
     Handover,
-    /// Like `Handover`, with a downtime limit. Sites of version 0.5 refuse it, and would ignore a new field.
+    /// Like `Handover`, with a downtime limit.
     LimitedHandover { max_outage_ms: u64 },
     /// Deletes the standby, or tells the primary that it is being deleted.
     Remove { is_from_primary: bool },
@@ -331,12 +329,12 @@ impl Request {
 
 /// A request as it crosses a link.
 ///
-/// The path is one more field next to the request's `tenant`, where sites of version 0.5 ignore it.
+/// The path is one more field next to the request's `tenant`.
 #[derive(Clone)]
 pub(crate) struct Envelope {
     pub request: Request,
-    /// The tenant's path at the sending site: empty if that has no such tenant, and `None` if it runs version 0.5.
-    pub tenant_path: Option<Vec<Name>>,
+    /// The tenant's path at the sending site: empty if that has no such tenant.
+    pub tenant_path: Vec<Name>,
 }
 
 impl Envelope {
@@ -360,7 +358,8 @@ impl Envelope {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let mut json: Value = pipe::decode(bytes)?;
         let path = Self::fields(&mut json).and_then(|fields| fields.remove(Self::PATH_FIELD));
-        let tenant_path = path.map(|path| pipe::decode(&pipe::encode(&path))).transpose()?;
+        let tenant_path: Vec<Name> =
+            path.map(|path| pipe::decode(&pipe::encode(&path))).transpose()?.unwrap_or_default();
         Ok(Envelope { request: pipe::decode(bytes)?, tenant_path })
     }
 }

@@ -40,18 +40,12 @@ pub(crate) fn is_collision(failure: &Failure) -> bool {
     failure.refusal.code == codes::EXISTS || failure.refusal.code == codes::IN_USE
 }
 
-pub(crate) fn folders_unsupported(site: &str) -> Failure {
-    Failure::new(codes::FEATURE_LEVEL, format!("site {site} needs version 0.6 to mount read-only folders"))
-        .hint("upgrade that site, or copy the files into the image")
-}
-
 /// Rewrites an older site's parser error, which names a field that this node sent and the user never wrote.
 fn explain_unknown_field(site: &str, failure: Failure) -> Failure {
     if failure.refusal.code != "unknown-field" {
         return failure;
     }
     let message = match failure.refusal.field.as_deref() {
-        Some("folders") => format!("site {site} needs version 0.6 to mount read-only folders"),
         Some(field) => format!("site {site} needs a newer version to support the setting {field:?}"),
         None => format!("site {site} needs a newer version: {}", failure.refusal.message),
     };
@@ -162,10 +156,7 @@ impl Remote<'_> {
             return Ok(());
         }
         let (sites, site) = (self.sites, self.site);
-        let level: u32 = match sites.call(site, &Request::FeatureLevel { tenant: self.tenant.clone() }).await {
-            Err(failure) if failure.refusal.code == "unknown-request" => 0,
-            level => level?,
-        };
+        let level: u32 = sites.call(site, &Request::FeatureLevel { tenant: self.tenant.clone() }).await?;
         if level >= RELEASE_LEVEL {
             return Ok(());
         }
@@ -302,14 +293,14 @@ impl Remote<'_> {
         Ok((secret.name, value))
     }
 
-    /// Whether a secret at the site has this value. `None` if the site runs version 0.5, which lacks the request.
-    pub(crate) async fn has_secret(&self, reference: &str, value: &[u8]) -> Result<Option<bool>> {
-        let (tenant, digest) = (self.tenant.clone(), Digest::of(value));
-        match self.sites.call(self.site, &Request::HasSecret { tenant, reference: reference.to_owned(), digest }).await
-        {
-            Err(failure) if failure.refusal.code == "unknown-request" => Ok(None),
-            result => result.map(Some),
-        }
+    /// Whether a secret at the site has this value.
+    pub(crate) async fn has_secret(&self, reference: &str, value: &[u8]) -> Result<bool> {
+        let request = Request::HasSecret {
+            tenant: self.tenant.clone(),
+            reference: reference.to_owned(),
+            digest: Digest::of(value),
+        };
+        self.sites.call(self.site, &request).await
     }
 
     /// Returns the reference to the same value at the site.
@@ -318,7 +309,7 @@ impl Remote<'_> {
         let current = in_use.and_then(SecretRef::parse).map(|it| it.name);
         let names = self.names_for(&name, current.as_ref())?;
         if let Some(in_use) = in_use.filter(|_| names.first() == current.as_ref())
-            && self.has_secret(in_use, &value).await? == Some(true)
+            && self.has_secret(in_use, &value).await?
         {
             return Ok(in_use.to_owned());
         }
@@ -373,6 +364,7 @@ mod tests {
     fn an_unknown_field_is_reported_as_an_old_site() {
         let mut failure = Failure::new("unknown-field", "invalid request body: unknown field `folders`");
         failure.refusal.field = Some("folders".to_owned());
-        assert_eq!(explain_unknown_field("old", failure).refusal.message, folders_unsupported("old").refusal.message);
+        let message = explain_unknown_field("old", failure).refusal.message;
+        assert_eq!(message, "site old needs a newer version to support the setting \"folders\"");
     }
 }

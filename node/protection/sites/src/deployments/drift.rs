@@ -105,7 +105,7 @@ impl Remote<'_> {
         let mut original: Deployed = self.read_local(get.clone()).await?;
         let is_spare = version.has_spare_jobs && original.spec.job.is_some();
         original.stopped |= is_spare;
-        // A site of version 0.5 gets no spare jobs.
+        // A spare job that the site could not stop was deleted there.
         let Some(copy) = self.find(get).await? else { return Ok((!is_spare).then_some("deleted")) };
         let copy: Deployed = from_json(copy)?;
         if let Some(difference) = difference(&original, &copy, version.replicas) {
@@ -113,7 +113,7 @@ impl Remote<'_> {
         }
         // Both have the same paths.
         for (own, theirs) in original.spec.machine.secrets.values().zip(copy.spec.machine.secrets.values()) {
-            if self.has_secret(theirs, &self.local_secret(own)?.1).await? == Some(false) {
+            if !self.has_secret(theirs, &self.local_secret(own)?.1).await? {
                 return Ok(Some("changed"));
             }
         }

@@ -18,7 +18,7 @@ use crate::handle::Sites;
 use crate::pipe::within;
 use crate::protocol::{Request, ServiceNeeds};
 use crate::remote::aliases::aliases;
-use crate::remote::{folders_unsupported, is_collision};
+use crate::remote::is_collision;
 
 /// A slower site is not checked.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -92,8 +92,7 @@ pub(crate) fn check_needs(state: &State, granted: &Granted, needs: &ServiceNeeds
 }
 
 impl Sites {
-    /// Fails on a collision, and on folders for a site of version 0.5, which lacks the request. A site may be
-    /// unreachable.
+    /// Fails on a collision. A site may be unreachable.
     pub(crate) async fn check_names(&self, deployment: &Deployment, services: &[ServiceNames]) -> Result<()> {
         check_count(services.len())?;
         let (tenant, mut requests) = (&deployment.tenant, Vec::new());
@@ -101,20 +100,13 @@ impl Sites {
             let needs = self.read(|state| needs_of(state, tenant, service))?;
             requests.push(Request::CheckNames { tenant: tenant.clone(), needs });
         }
-        let (mut checks, mut sites) = (Vec::new(), Vec::new());
+        let mut checks = Vec::new();
         for target in &deployment.record.targets {
             if matches!(target.mode, TargetMode::Copy | TargetMode::Overflow) {
-                sites.push(target.site.as_str());
                 checks.push(within(TIMEOUT, "a response", self.call_each(target.site.as_str(), &requests)));
             }
         }
         let results = join_all(checks).await;
-        let has_folders = services.iter().any(|service| service.has_folders);
-        for (site, result) in sites.into_iter().zip(&results) {
-            if has_folders && result.as_ref().is_err_and(|failure| failure.refusal.code == "unknown-request") {
-                return Err(folders_unsupported(site));
-            }
-        }
         results.into_iter().filter_map(|result| result.err()).find(is_collision).map_or(Ok(()), Err)
     }
 

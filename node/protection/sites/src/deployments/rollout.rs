@@ -44,7 +44,7 @@ impl Remote<'_> {
             match self.call(ops::CreateVolume::at(self.tenant.as_str()).partial_body(&create(copies, mode))).await {
                 // The site may have fewer nodes.
                 Err(failure) if failure.refusal.code == codes::CAPACITY && copies > 0 => copies -= 1,
-                // The site may have no copy left, unsuitable hosts or version 0.5. Any other failure recurs.
+                // The site may have no copy left, or unsuitable hosts. Any other failure recurs.
                 Err(failure) if !mode.is_async() && !is_transient(&failure) => {
                     let (site, reason) = (self.site, &failure.refusal);
                     tracing::warn!(site, volume = %name, %reason, "failed to make a new volume synchronous");
@@ -99,7 +99,7 @@ impl Remote<'_> {
 
     async fn stop_spare_job(&self, name: &Name) -> Result<()> {
         match self.call(self.at(ops::StopService::at, name)).await {
-            // A site of version 0.5 cannot stop a job, and must not run it.
+            // A site that cannot stop the job must not run it.
             Err(failure) if !is_transient(&failure) => self.call(self.at(ops::DeleteService::at, name)).await.map(drop),
             stopped => stopped.map(drop),
         }

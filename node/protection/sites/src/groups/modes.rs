@@ -76,7 +76,6 @@ impl Sites {
         if before.is_empty() {
             return Vec::new();
         }
-        // A site of version 0.5 refuses the request, and has no synchronous volumes.
         let holdings = self.call::<Holdings>(group.site(), &group.request(GroupRequest::Holdings)).await;
         warnings(&before, &holdings.map(|it| it.synchronous).unwrap_or_default(), Some(group.site()))
     }

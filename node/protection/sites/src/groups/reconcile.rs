@@ -221,8 +221,7 @@ impl Sites {
         }
         match self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await {
             Err(failure) if is_transient(&failure) => return Err(failure),
-            // A site of version 0.5 reports a deleted standby only in this way.
-            checked => memory.obstacle = checked.err().filter(|it| is_unschedulable(it) || report.specs.is_none()),
+            checked => memory.obstacle = checked.err().filter(is_unschedulable),
         }
         Ok(())
     }

@@ -86,7 +86,7 @@ impl Sites {
         let mut stream = match self.open::<()>(group.site(), &group.request(GroupRequest::RetainCheckpoints)).await {
             Ok(((), stream)) => stream,
             Err(failure) if is_transient(&failure) => return Err(failure),
-            // A site of version 0.5 keeps none.
+            // The site has no checkpoints to retain.
             Err(_) => return Ok(()),
         };
         job.phase("retaining earlier checkpoints", 50);

@@ -52,6 +52,15 @@ fn common_version((min, max): (u32, u32)) -> Result<u32> {
     Err(Failure::new(LINK_VERSION, message).hint("upgrade the site with the older version"))
 }
 
+/// The claim in a peer's greeting. Versions 0.5 and 0.6 announce the same link protocol, but 0.5 sends no claim. It
+/// also sends no tenant paths, so it could reach another tenant of the same name.
+fn require_claim(claim_ms: Option<u64>) -> Result<u64> {
+    claim_ms.ok_or_else(|| {
+        Failure::new(LINK_VERSION, "one of the sites runs smartnode 0.5: a link requires 0.6 or later at both sites")
+            .hint("upgrade the site with the older version")
+    })
+}
+
 /// The peer's addresses, unless they do not include one at which it was reached. They are then behind NAT.
 pub(crate) fn usable_addresses(link: &SiteLink, reported: &[SocketAddr], observed: SocketAddr) -> Vec<SocketAddr> {
     let observed = SocketAddr::new(observed.ip().to_canonical(), observed.port());
@@ -90,7 +99,7 @@ pub async fn accept_connection(starting: Starting<Sites>, connection: SiteConnec
 }
 
 /// Withdraws the redemption that `connection` has just made, by opening a second stream. The other site restores its
-/// invitation and then closes the connection. Version 0.5 only closes it.
+/// invitation and then closes the connection.
 pub(crate) async fn withdraw(connection: &SiteConnection) -> Result<()> {
     let mut pipe = Pipe::from(connection.open_stream().await.map_err(pipe::lost)?);
     pipe::send(&mut pipe, &()).await?;
@@ -122,7 +131,7 @@ impl Sites {
         let binding = connection.binding().map_err(unreachable)?;
         let own_proof = Digest(*proof(secret, End::Dialer, &binding).as_bytes());
         let (site, lane) = target.unzip();
-        let claim_ms = site.map_or(0, |site| self.claims(site).own_ms);
+        let claim_ms = Some(site.map_or(0, |site| self.claims(site).own_ms));
         let hello =
             Hello { versions: (*VERSIONS.start(), *VERSIONS.end()), link, lane, session, proof: own_proof, claim_ms };
         let mut pipe = Pipe::from(connection.open_stream().await.map_err(unreachable)?);
@@ -132,8 +141,9 @@ impl Sites {
             return Err(Failure::denied(format!("the node at {address} does not have the link's key")));
         }
         common_version((welcome.version, welcome.version))?;
+        let peer_claim_ms = require_claim(welcome.claim_ms)?;
         if let Some(site) = site {
-            if !self.admit_claim(site, welcome.claim_ms).await? {
+            if !self.admit_claim(site, peer_claim_ms).await? {
                 return Err(Failure::denied(format!("the node at {address} belongs to another copy of site {site}")));
             }
             if welcome.is_claim_refused {
@@ -169,13 +179,15 @@ impl Sites {
         }
         let (site, secret, terms) =
             found.ok_or_else(|| Failure::new(LINK_REVOKED, "the other site has removed the link"))?;
+        let peer_claim_ms = require_claim(hello.claim_ms)?;
         let claims = self.claims(&site);
         if hello.lane.is_some() && claims.is_paused {
             return Err(Failure::new("not-ready", "the other site has paused the link"));
         }
-        let is_claim_refused = hello.lane.is_some() && !self.admit_claim(&site, hello.claim_ms).await?;
+        let is_claim_refused = hello.lane.is_some() && !self.admit_claim(&site, peer_claim_ms).await?;
         let own_proof = Digest(*proof(&secret, End::Acceptor, &binding).as_bytes());
-        pipe::reply(pipe, Ok(Welcome { version, proof: own_proof, claim_ms: claims.own_ms, is_claim_refused })).await?;
+        pipe::reply(pipe, Ok(Welcome { version, proof: own_proof, claim_ms: Some(claims.own_ms), is_claim_refused }))
+            .await?;
         if is_claim_refused {
             return Err(Failure::denied("another copy of the cluster uses the link"));
         }
@@ -286,5 +298,17 @@ mod tests {
         for versions in [(8, 9), (0, 0), (1, 0)] {
             assert_eq!(common_version(versions).unwrap_err().refusal.code, LINK_VERSION);
         }
+    }
+
+    #[test]
+    fn greeting_without_a_claim_is_refused_as_incompatible() {
+        let welcome = Welcome { version: 1, proof: Digest::default(), claim_ms: Some(0), is_claim_refused: false };
+        let mut json = serde_json::json!(welcome);
+        assert_eq!(json["claim_ms"], 0, "version 0.6 reads a number");
+        assert_eq!(require_claim(welcome.claim_ms).unwrap(), 0);
+
+        json.as_object_mut().unwrap().retain(|field, _| field == "version" || field == "proof");
+        let old: Welcome = serde_json::from_value(json).unwrap();
+        assert_eq!(require_claim(old.claim_ms).unwrap_err().refusal.code, LINK_VERSION);
     }
 }

@@ -127,8 +127,8 @@ impl Sites {
                 return Err(Failure::denied("a worker may not send this request to another site"));
             }
             // Workers do not have the tenant tree.
-            let path = tenant_path.filter(|path| peer.role == Role::Voter && !path.is_empty());
-            let path = path.unwrap_or_else(|| self.tenant_path(&request));
+            let has_path = peer.role == Role::Voter && !tenant_path.is_empty();
+            let path = if has_path { tenant_path } else { self.tenant_path(&request) };
             pipe::send_bytes(&mut remote, &Envelope::encode(&request, &path)).await
         };
         match within(RESPONSE_TIMEOUT, "a request", forward).await {

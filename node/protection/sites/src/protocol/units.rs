@@ -1,4 +1,4 @@
-//! The messages about a unit. Sites of version 0.5 refuse them all.
+//! The messages about a unit.
 
 use std::collections::BTreeSet;
 
