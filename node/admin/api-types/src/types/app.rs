@@ -229,8 +229,8 @@ pub struct AppSettings {
     /// `automatic_port` clears only a port that was not requested, from feature level 7 on. Requires feature level 6.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub clear: Vec<String>,
-    /// Bindings and Durable Object classes whose data this version may leave unbound. With this field, even if it is
-    /// empty, leaving other data unbound is refused; without it, that is a warning. Names require feature level 6.
+    /// Bindings and Durable Object classes whose data this version may leave unbound. Leaving other data unbound is
+    /// refused. Names require feature level 6.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unbind: Option<Vec<String>>,
     /// Whether the app's new stores stay separate from those of other apps with the same ids. Requires feature level 6.

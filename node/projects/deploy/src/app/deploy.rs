@@ -202,7 +202,7 @@ impl Deploy {
         let target = Target { name, before: before.as_ref(), modules: &modules_path(name, before.as_ref()), dry_run };
         let closed_port = exposure::clear_automatic_port(&mut request.settings, before.as_ref(), refuses_port, level);
         let mut notes = Vec::from_iter(closed_port);
-        let worker = Worker::prepare(job, &target, &mut request, &mut notes).await?;
+        let worker = Worker::prepare(job, &target, &mut request).await?;
         let info = worker.as_ref().map(|worker| &worker.info);
         validate_app(name, &request, before.as_ref(), info)?;
         let hosting = match before.as_ref().filter(|_| request.preview) {
@@ -218,7 +218,7 @@ impl Deploy {
             return Err(invalid_field("instances", 0, message, "use a range that starts at 1, such as 1..10"));
         }
         let PutApp { code, mut settings, preview, secrets: set, commit, .. } = request;
-        // Only the plan needs this field, and a node of version 0.5 could not resume a request that has it.
+        // Only the plan needs this field.
         settings.unbind = None;
         settings.limits.get_or_insert_with(|| match &before {
             Some(app) => version::limits_of(&app.spec.machine.command),

@@ -52,25 +52,16 @@ fn needs_companion(instances: Option<AppInstances>, is_preferred: bool, obstacle
     }
 }
 
-/// Refuses a version on the embedded engine while other apps use the app's volume. Returns a warning instead if the
-/// request `is_lenient`.
-async fn check_dependants(
-    job: &DeployJob<'_>,
-    name: &str,
-    info: Option<&WorkerInfo>,
-    is_lenient: bool,
-) -> Result<Option<String>> {
+/// Refuses a version on the embedded engine while other apps use the app's volume.
+async fn check_dependants(job: &DeployJob<'_>, name: &str, info: Option<&WorkerInfo>) -> Result<()> {
     if info.is_some_and(|info| info.workerd.is_some() || info.is_static) {
-        return Ok(None);
+        return Ok(());
     }
     let users = links::dependants(job, name).await?.of_volume;
     if users.is_empty() {
-        return Ok(None);
+        return Ok(());
     }
     let message = format!("only workerd can serve the stores of app {name} to these apps: {}", users.join(", "));
-    if is_lenient {
-        return Ok(Some(format!("warning: {message}")));
-    }
     Err(Failure::new("conflict", message).hint("pass --engine workerd"))
 }
 
@@ -97,14 +88,13 @@ pub(super) async fn choose(
         None if companion::is_name_taken(job, name).await? => Some(taken.as_str()),
         reason => reason,
     };
-    // A client of version 0.5 expects no second machine, which the tenant's quota may not allow.
-    let (is_lenient, incoming) = (settings.unbind.is_none(), incoming_queue(job, name, info).await?);
+    let incoming = incoming_queue(job, name, info).await?;
     let is_preferred = match before {
         Some(app) if settings.instances.is_none() => {
             let is_free = worker.is_some_and(|worker| can_add_companion(app, worker, settings));
-            home::has_companion(app) || (incoming.is_some() && is_free && !is_lenient)
+            home::has_companion(app) || (incoming.is_some() && is_free)
         }
-        _ => before.map_or(!is_lenient, home::has_companion) && info.is_some_and(has_only_incoming_queues),
+        _ => before.is_none_or(home::has_companion) && info.is_some_and(has_only_incoming_queues),
     };
     let has_companion = needs_companion(settings.instances, is_preferred, obstacle)?;
     match incoming.filter(|_| has_level) {
@@ -117,7 +107,7 @@ pub(super) async fn choose(
     }
     let key = existing.as_ref().or(before).and_then(home::key_of);
     if key.is_some() {
-        notes.extend(check_dependants(job, name, info, is_lenient).await?);
+        check_dependants(job, name, info).await?;
     }
     Ok(has_level.then(|| Hosting {
         key: key.unwrap_or_else(|| job.context.random_key()),

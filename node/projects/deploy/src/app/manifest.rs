@@ -21,7 +21,6 @@ pub(crate) const QUEUE: &str = "queue";
 pub(crate) const QUEUE_CONSUMER: &str = "queue-consumer";
 pub(crate) const SERVICE: &str = "service";
 const VERSION_METADATA: &str = "version-metadata";
-/// Follows `smartnode_js_engine::worker::Binding::is_new_in_0_6`.
 pub(super) const KINDS_NEW_IN_0_6: [&str; 3] = [VERSION_METADATA, "rate-limit", "hyperdrive"];
 /// Maximum size of a field that is parsed.
 const FIELD_BYTES_MAX: usize = 1 << 20;

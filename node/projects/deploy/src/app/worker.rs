@@ -73,7 +73,7 @@ fn select(engine: Option<&AppEngine>, has_manifest: bool, dry_run: bool) -> Sele
     match engine {
         None => Selection::Unchanged,
         Some(engine) if engine.name == QUICKJS => Selection::QuickJs,
-        // In a dry run, smartnode 0.4 omits the chunks of the binary that it would upload.
+        // In a dry run, the client omits the chunks of the binary that it would upload.
         Some(engine) if engine.name == WORKERD && engine.chunks.is_empty() && (has_manifest || !dry_run) => {
             Selection::InstalledWorkerd
         }
@@ -176,12 +176,11 @@ impl Source {
 
 impl Worker {
     /// Returns `None` for a version without a manifest. Moves the project's crons and its need for a volume into the
-    /// request's settings, and leaves only an uploaded engine there. Adds the `warnings` of a version without a manifest.
+    /// request's settings, and leaves only an uploaded engine there.
     pub(crate) async fn prepare(
         job: &DeployJob<'_>,
         target: &Target<'_>,
         request: &mut PutApp,
-        warnings: &mut Vec<String>,
     ) -> Result<Option<Self>> {
         let current = match target.before {
             Some(app) => match version::read(job, target.name, app.version()).await {
@@ -211,7 +210,7 @@ impl Worker {
             }
             (None, ..) => {
                 let info = current.as_ref().map(|(_, info)| info);
-                warnings.extend(target.stores(info, request).check_plain(job).await?);
+                target.stores(info, request).check_plain(job).await?;
                 return Ok(None);
             }
         };

@@ -139,11 +139,6 @@ impl Current<'_> {
         self.settings.unbind.as_deref().unwrap_or_default()
     }
 
-    /// Whether the request may be from a client of version 0.5, which cannot respond to a refusal.
-    fn is_lenient(&self) -> bool {
-        self.settings.unbind.is_none()
-    }
-
     /// Whether the app is a restored copy, also after the request.
     pub(crate) fn is_copy(&self) -> bool {
         self.service.is_some_and(copies::is_copy) && self.settings.private_stores != Some(false)
@@ -191,33 +186,22 @@ impl Current<'_> {
         Ok(record)
     }
 
-    /// Refuses a version after which no app would bind some data, unless the request names that data. Returns a warning
-    /// instead if the request is lenient.
-    async fn check_unbound(
-        &self,
-        job: &DeployJob<'_>,
-        stores: Vec<&Store>,
-        classes: Vec<String>,
-    ) -> Result<Option<String>> {
-        let if_unknown = |failure: Failure| if self.is_lenient() { Ok(true) } else { Err(failure) };
+    /// Refuses a version after which no app would bind some data, unless the request names that data.
+    async fn check_unbound(&self, job: &DeployJob<'_>, stores: Vec<&Store>, classes: Vec<String>) -> Result<()> {
         let mut left: Vec<(String, String)> = Vec::new();
         for store in stores {
-            if store.kind != Kind::Kv || has_keys(job, self.name, store).await.or_else(if_unknown)? {
+            if store.kind != Kind::Kv || has_keys(job, self.name, store).await? {
                 left.push((store.describe(), store.bindings.first().unwrap_or(&store.name).clone()));
             }
         }
         let advice = match (left.is_empty(), classes.is_empty()) {
-            (true, true) => return Ok(None),
+            (true, true) => return Ok(()),
             (true, false) => "add a migration with renamed_classes or deleted_classes",
             (false, _) => "restore the binding with its id; after that deployment, it can be renamed",
         };
         left.extend(classes.into_iter().map(|class| (format!("Durable Object class {class}"), class)));
         let (subjects, names): (Vec<String>, Vec<String>) = left.into_iter().unzip();
         let subjects = subjects.join(", ");
-        if self.is_lenient() {
-            let remedy = "it is not deleted, and a rollback binds it again";
-            return Ok(Some(format!("warning: the new version leaves the data of {subjects} unbound; {remedy}")));
-        }
         let message = format!("the new version would leave the data of {subjects} unbound");
         let hint = format!("{advice}. To deploy without that data, pass --unbind {}", names.join(" --unbind "));
         Err(Failure::new("conflict", message).hint(hint))
@@ -233,16 +217,13 @@ impl Current<'_> {
         classes.into_keys().collect()
     }
 
-    /// Checks a new version without a manifest, which has only `env.KV` and `env.DB`. Returns a warning.
-    pub(crate) async fn check_plain(&self, job: &DeployJob<'_>) -> Result<Option<String>> {
+    /// Checks a new version without a manifest, which has only `env.KV` and `env.DB`.
+    pub(crate) async fn check_plain(&self, job: &DeployJob<'_>) -> Result<()> {
         if self.info.is_none() || job.context.feature_level() < RELEASE_LEVEL {
-            return Ok(None);
+            return Ok(());
         }
         let (running, mut record) = (self.running(), Record::default());
-        let others = match read_others(job, self.name).await {
-            Err(_) if self.is_lenient() => Vec::new(),
-            others => others?,
-        };
+        let others = read_others(job, self.name).await?;
         record.add_defaults(true, false);
         let unbind = self.unbind();
         let input = Input { app: self.name, declared: &[], dead_letters: &[], others: &others, unbind };
@@ -280,20 +261,10 @@ impl Current<'_> {
         if can_share {
             let classes = self.unbound_classes(&manifest.class_keys(), &manifest.deleted_classes);
             let stores = plan::unbound(&input, &running, &plan, has_default_kv);
-            notes.extend(self.check_unbound(job, stores, classes).await?);
+            self.check_unbound(job, stores, classes).await?;
         }
         let Plan { record, mut created, notes: planned } = plan;
         notes.extend(planned);
-        let has_ids = |kind| running.bound().any(|store| store.kind == kind && store.identity.text().is_some());
-        for store in created.iter().filter(|it| matches!(it.kind, Kind::Kv | Kind::D1) && self.is_lenient()) {
-            if store.identity.text().is_none() && has_ids(store.kind) {
-                let remedy = "if it was renamed, roll back, and deploy with smartnode 0.6";
-                notes.push(format!(
-                    "warning: {} starts empty, since this client sends no ids; {remedy}",
-                    store.describe()
-                ));
-            }
-        }
         if record.kv_links(self.name).len() > KV_LINKS_MAX {
             let message = format!("shared and renamed KV bindings exceed the limit of {KV_LINKS_MAX}");
             return Err(Failure::new(codes::INVALID, message));
@@ -301,8 +272,6 @@ impl Current<'_> {
         let is_home = |app: &String| record.bound().any(|it| it.kind != Kind::Kv && it.home.as_ref() == Some(app));
         let keys = others.iter().filter(|it| is_home(&it.app)).filter_map(|it| Some((it.app.clone(), it.key.clone()?)));
         created.retain(|store| can_share && !record.is_private && store.identity.text().is_some());
-        // Version 0.5 let a queue's apps deploy at the same time. Each then has its own, and a note says so later.
-        created.retain(|store| store.kind != Kind::Queue || !self.is_lenient());
         let claim = Claim { stores: created, revision: others.iter().map(|other| other.revision).max().unwrap_or(0) };
         Ok(Placed { keys: keys.collect(), record, claim, notes })
     }
