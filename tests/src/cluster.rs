@@ -142,7 +142,7 @@ impl Cluster {
     /// Forms a cluster of `count` nodes with ingress on the first.
     pub fn with_ingress(count: usize, tag: &str) -> Self {
         let mut cluster = Cluster::with_hosts(count, tag);
-        cluster.lab.start_daemon(0, &["init", "--front-door"]).expect("a daemon");
+        cluster.lab.start_daemon(0, &["init", "--ingress"]).expect("a daemon");
         cluster.wait_ready(0);
         cluster.join_all();
         cluster

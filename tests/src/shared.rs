@@ -62,7 +62,7 @@ impl SharedCluster {
             host.log = host.data_dir.with_extension("log");
         }
         let shared = SharedCluster { cluster, _connection: connection };
-        shared.cli(0, &["tenant", "create", &lease.tenant, "--guarded=false"]).ok();
+        shared.cli(0, &["tenant", "create", &lease.tenant, "--restricted=false"]).ok();
         shared
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn create(hosts: &dyn Hosts, monitor: SocketAddr) {
         );
         hosts.cli(0, &[&words(&line)[..], &[SCRIPT, name, &ip, &port]].concat()).ok();
     };
-    run(&format!("tenant create other --reach {ip}/32"));
+    run(&format!("tenant create other --allow-egress {ip}/32"));
     for tenant in ["default", "other"] {
         run(&format!("--tenant {tenant} image from-host perl /usr/bin/perl"));
         run(&format!("--tenant {tenant} network create lan --subnet 10.9.0.0/24"));

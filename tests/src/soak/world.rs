@@ -65,7 +65,7 @@ impl World {
         fixtures::write(&directory, hosts.client_address()).expect("the fixture files");
         for at in [FRA, AMS] {
             hosts.add_host(binary);
-            hosts.cluster().lab.start_daemon(at, &["init", "--front-door"]).expect("a daemon");
+            hosts.cluster().lab.start_daemon(at, &["init", "--ingress"]).expect("a daemon");
         }
         [FRA, AMS].into_iter().for_each(|at| hosts.cluster().wait_ready(at));
         let repository = Repository::serve(&hosts.cluster(), "site");
@@ -196,7 +196,7 @@ impl World {
             }
             ("@backup", volume) => last(&format!("/v1/tenants/{tenant}/volumes/{volume}/backups"), "items", "id"),
             ("@id", collection) => last(&format!("/v1/{collection}"), "items", "id"),
-            ("@alert", _) => last("/v1/status", "troubles", "key"),
+            ("@alert", _) => last("/v1/status", "unwell", "key"),
             ("@removed", _) => {
                 let removed = self.sites.iter().rfind(|(at, it)| **it == site && !self.members.contains(at));
                 removed.map(|(at, _)| self.hosts.nic_and_disk(*at).1)

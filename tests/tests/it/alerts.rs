@@ -26,7 +26,7 @@ fn crash_loops_and_lost_quorum_are_reported() {
     for observer in 0..3 {
         poll::until("the status lists the machine", || {
             let status = cluster.get(observer, "/v1/status")?;
-            let named = status["troubles"].as_array()?.iter().any(|alert| {
+            let named = status["unwell"].as_array()?.iter().any(|alert| {
                 alert["name"] == "default/bad" && alert["reason"].to_string().contains("exited with code 3")
             });
             let is_printed =

@@ -1,15 +1,14 @@
-//! Shared stores with clients and sites of version 0.5, in copies of an app, and while a queue's consumer is down.
+//! Shared stores with clients of version 0.6, in copies of an app, and while a queue's consumer is down.
 #![expect(clippy::disallowed_methods, reason = "writes the projects")]
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use smartnode_tests::sites::{AMS, FRA, TwoSites};
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, poll, wrangler};
 
-use crate::releases::{RELEASE_0_5, release_binary};
+use crate::releases::{RELEASE_0_6, release_binary};
 
 /// Serves `/OPERATION/BINDING/ARGUMENT`, and writes each message to `env.DB` with the variable `WHO` appended.
 const MAIN: &str = "const operations = {
@@ -86,31 +85,29 @@ fn with_engine(tag: &str) -> Cluster {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn client_of_0_5_gets_warnings_and_separate_stores() {
+fn client_of_0_6_deploys_and_cannot_leave_data_unbound() {
     let cluster = &with_engine("oldclient");
-    let old = release_binary(cluster, RELEASE_0_5);
+    let old = release_binary(cluster, RELEASE_0_6);
     let deploy_old = |name: &str, bindings: &[&str], flags: &str| {
         let mut command = cluster.lab.command_on(0, &old);
         command.env("SMARTNODE_ADMIN", format!("unix:{}", cluster.lab.host(0).admin_socket().display()));
-        command.args(words(&format!("app deploy --timeout 5m {flags}")));
+        command.args(words(&format!("app deploy --timeout 5m --stable-for 0s {flags}")));
         command.current_dir(write(cluster, name, bindings)).env(wrangler::BINARY_VAR, wrangler::workerd());
         CommandOutput::from_output(&command.stdin(Stdio::null()).output().unwrap())
     };
     deploy_old("shop", &[DATABASE, CACHE], "--port 8091").ok();
     assert_eq!([request(cluster, 8091, "insert/DB/kept"), request(cluster, 8091, "put/CACHE/kept")], ["ok", "ok"]);
-    deploy_old("blog", &[DATABASE, CACHE], "--port 8092").ok();
-    assert_eq!([request(cluster, 8092, "count/DB/kept"), request(cluster, 8092, "get/CACHE")], ["0", "null"]);
 
     deploy(cluster, "shop", &[DATABASE], "").expect(5, &["--unbind CACHE"]);
-    deploy_old("shop", &[DATABASE], "").expect(0, &["warning: the new version leaves the data of", "env.CACHE"]);
+    deploy_old("shop", &[DATABASE], "").expect(5, &["--unbind CACHE"]);
+    deploy_old("shop", &[DATABASE], "--unbind CACHE").ok();
     cluster.run_ok("app rollback shop");
     wait(cluster, 8091, "get/CACHE", "kept");
 
     deploy_old("mailer", &[CONSUMER], "--port 8093").ok();
-    assert!(!has_service(cluster, "mailer-stores"));
     deploy_old("web", &[PRODUCER], "--port 8094").ok();
     deploy(cluster, "mailer", &[], "--engine quickjs").expect(5, &["only workerd can serve"]);
-    deploy_old("mailer", &[], "--engine quickjs").expect(0, &["warning: only workerd can serve"]);
+    deploy_old("mailer", &[], "--engine quickjs").expect(5, &["only workerd can serve"]);
 }
 
 #[test]
@@ -200,35 +197,6 @@ fn consumer_keeps_its_queue_available_or_names_the_command() {
     assert_eq!(request(cluster, 8091, "send/JOBS/waiting"), "ok");
     cluster.run_ok("service scale mailer=1");
     wait(cluster, 8091, "count/DB/waiting", "1");
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn site_of_0_5_is_refused_for_shared_stores_and_reported_for_large_values() {
-    let mut cluster = Cluster::with_hosts(2, "oldsite");
-    cluster.lab.host_mut(AMS).binary = release_binary(&cluster, RELEASE_0_5);
-    let sites = &TwoSites::start(cluster);
-    sites.link();
-    sites.run_ok(&format!("app init {}", sites.path("notes").display()));
-    let flags = "--instances 1 --sites local,ams --shared-kv --stable-for 0s";
-    sites.run_ok(&format!("app deploy {} {flags}", sites.path("notes").display()));
-    fs::write(sites.path("value"), "x".repeat(2 << 20)).unwrap();
-    let mut put = sites.client(FRA, &words("app kv put notes large"));
-    CommandOutput::from_output(&put.stdin(fs::File::open(sites.path("value")).unwrap()).output().unwrap()).ok();
-    sites.run_ok("app kv put notes small value");
-    poll::until_true("small values are merged", || sites.run(AMS, "app kv get notes small").stdout == "value");
-    let status = || sites.run_ok("site deployments").stdout;
-    poll::until_or(|| status().contains("entries above 1 MiB").then_some(()), status);
-
-    wrangler::install_engine(sites);
-    deploy(sites, "api", &[DATABASE], "--port 8091").ok();
-    deploy(sites, "web", &[DATABASE], "--port 8092 --sites local,ams")
-        .expect(1, &["site ams needs version 0.6", "the shared database DB"]);
-    assert_eq!(sites.run(AMS, "service inspect web").code, 3);
-    deploy(sites, "cron", &[DATABASE], "--port 8093 --db").ok();
-    let standby = sites.run(FRA, "standby create cron --site ams --wait");
-    assert!(standby.code != 0 && standby.stderr.contains("0.6"), "{standby:?}");
-    assert_eq!(sites.run(AMS, "service inspect cron").code, 3);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::{fs, thread};
 
 use serde_json::Value;
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, CommandOutput, external_files, poll, wrangler};
+use smartnode_tests::{Cluster, CommandOutput, poll, wrangler};
 
 /// Serves `/OPERATION/BINDING/ARGUMENT`, and writes each message that it consumes to `env.DB`.
 const MAIN: &str = "import { DurableObject, WorkerEntrypoint } from 'cloudflare:workers';
@@ -273,23 +273,4 @@ fn data_stays_bound_unless_a_deployment_names_it() {
     renamed_bindings_keep_their_data(&account);
     preview_uses_the_stores_of_its_app(&account);
     edited_class_migration_is_refused(&account);
-}
-
-#[test]
-#[ignore = "needs root, namespaces and release 0.5"]
-fn client_of_release_0_5_is_warned_when_its_rename_empties_a_database() {
-    let mut account = Account::new(1, "oldcli");
-    account.deploy("notes", &[DATABASE], "").ok();
-    account.expect("notes", "insert/DB/kept", "ok");
-
-    let released = account.0.path("released");
-    external_files::unpack_release("987965bc", &released);
-    let current = std::mem::replace(&mut account.0.lab.host_mut(0).binary, released);
-    let redeploy = |bindings: &str| wrangler::deploy(&account.0, &account.write("notes", &[bindings]), &[]).ok();
-    assert!(!redeploy(DATABASE).stderr.contains("starts empty"));
-    redeploy(&DATABASE.replace("'DB'", "'MAIN'")).expect(0, &["starts empty", "deploy with smartnode 0.6"]);
-
-    account.0.lab.host_mut(0).binary = current;
-    account.0.run_ok("app rollback notes");
-    account.wait("notes", "count/DB/kept", "1");
 }

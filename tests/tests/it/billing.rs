@@ -21,7 +21,7 @@ fn moved_machine_is_billed_once_and_stopped_by_budget() {
     let cluster = Cluster::with_ingress(2, "bills");
     let (acme, web) =
         (Tenant::create(&cluster, "acme", ""), WebServer::start(&cluster, None, |_| (200, String::new())));
-    cluster.cli(0, &["sink", "create", "books", &web.url("/"), "--topic", "usage,alarms"]).ok();
+    cluster.cli(0, &["sink", "create", "books", &web.url("/"), "--topic", "usage,alerts"]).ok();
     cluster.cli(0, &words("price set machine=3600EUR cpu-reserved=1USD")).expect(2, &["the same currency"]);
     cluster.cli(0, &words("price set machine=3600EUR")).ok();
     cluster.cli(0, &words("--tenant acme domain add shop.example.org")).ok();

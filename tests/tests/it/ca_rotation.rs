@@ -157,7 +157,7 @@ fn contexts_vpn_clients_and_backups_follow_a_rotation() {
     fs::write(&key, KEY).unwrap();
     let host = cluster.lab.host(1);
     let flags = format!("--data-dir {} --name n2 --listen {}:7420", host.data_dir.display(), host.address);
-    cluster.cli(1, &words(&format!("restore {backup} --identity {key} --even-if-alive {flags}"))).ok();
+    cluster.cli(1, &words(&format!("restore {backup} --identity {key} --force {flags}"))).ok();
     cluster.start_and_wait(1);
     wait_pending_nodes(&cluster, 1, &[]);
     cluster.cli(1, &words("ca retire --yes --wait")).ok();

@@ -35,7 +35,7 @@ fn retained_id(cluster: &Cluster, name: &str, node: &str) -> Option<String> {
 
 fn undelete(cluster: &Cluster, name: &str, node: &str) -> CommandOutput {
     let (id, _) = poll::until(&format!("{node} retains {name}"), || retained_id(cluster, name, node));
-    cluster.run_ok(&format!("volume kept restore {id} --yes"))
+    cluster.run_ok(&format!("volume retained restore {id} --yes"))
 }
 
 fn check_undelete_settings(cluster: &Cluster) {
@@ -163,7 +163,7 @@ fn a_cluster_restore_warns_about_credentials_and_missing_usage() {
     let host = cluster.lab.host(1);
     let (data, listen) = (host.data_dir.display().to_string(), format!("{}:7420", host.address));
     let source = ["restore", "--from", &target, "--key", &key];
-    for flags in [&["--check"][..], &["--data-dir", &data, "--name", "n2", "--listen", &listen, "--even-if-alive"]] {
+    for flags in [&["--check"][..], &["--data-dir", &data, "--name", "n2", "--listen", &listen, "--force"]] {
         let reply = cluster.cli(1, &[&source[..], flags].concat());
         reply.expect(0, &["1 API token, even if revoked", "join token", "1 member"]);
     }

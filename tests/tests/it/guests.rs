@@ -278,7 +278,7 @@ fn a_virtual_machine_migrates_live_and_survives_host_loss() {
     }
 
     assert_eq!(
-        cluster.run_ok("volume kept list -o json").json()["items"],
+        cluster.run_ok("volume retained list -o json").json()["items"],
         Value::Array(vec![]),
         "no content was left behind"
     );

@@ -58,7 +58,7 @@ fn run_all(checks: &[&dyn Fn()]) {
 #[ignore = "needs root and namespaces"]
 fn protections_take_effect_or_are_refused() {
     let cluster = &Cluster::with_ingress(1, "protect");
-    let acme = &Tenant::create(cluster, "acme", "--reach all --ports 8080-8089");
+    let acme = &Tenant::create(cluster, "acme", "--allow-egress all --ports 8080-8089");
     let wiki = &Tenant::create(cluster, "wiki", "--parent acme");
     as_root(cluster, "--tenant acme domain add example.test").ok();
     wiki.create_machine("site", "--domain wiki.example.test=80 --wait", ECHO_SCRIPT).ok();
@@ -84,9 +84,9 @@ fn protections_take_effect_or_are_refused() {
 
 fn check_domain_login(cluster: &Cluster, acme: &Tenant<'_>, wiki: &Tenant<'_>) {
     let host = "wiki.example.test";
-    let [require, remove] = ["members", "none"].map(|login| format!("door update {host} --login {login}"));
+    let [require, remove] = ["members", "none"].map(|login| format!("ingress update {host} --login {login}"));
     as_root(cluster, &require).expect(5, &["is served by tenant wiki", "--tenant wiki"]);
-    as_root(cluster, "door update new.example.test --login members").expect(5, &["belongs to tenant acme"]);
+    as_root(cluster, "ingress update new.example.test --login members").expect(5, &["belongs to tenant acme"]);
     let rival = create_token(cluster, "--tenant default --role member");
     let path = format!("/v1/tenants/default/domains/{host}/login");
     let refused = request(cluster, &rival, "PUT", &path, r#"{"login":"members"}"#);
@@ -97,7 +97,7 @@ fn check_domain_login(cluster: &Cluster, acme: &Tenant<'_>, wiki: &Tenant<'_>) {
     let route = format!("{host}=80 allow-http");
     cluster.cli(0, &["--tenant", "wiki", "machine", "update", "site", "--domain", &route]).ok();
     wait_for_status(cluster, host, 401);
-    assert!(wiki.cli("door list").ok().stdout.contains("(members)"));
+    assert!(wiki.cli("ingress list").ok().stdout.contains("(members)"));
     wiki.cli("member add anna --role viewer").ok();
     let (anna, jar) = (create_token(cluster, "--tenant wiki --member anna"), cluster.path("cookies"));
     let page = curl_ingress(cluster, host, "/.smartnode/login", &format!("-L -c {} -d token={anna}", jar.display()));
@@ -160,7 +160,7 @@ fn check_app_login_and_preview(cluster: &Cluster, acme: &Tenant<'_>) {
     let service = cluster.get(0, "/v1/tenants/acme/services/shop").unwrap();
     assert_eq!(service["spec"]["machine"]["domains"][0], "shop.example.test=8080");
     wait_for_status(cluster, "shop.example.test", 200);
-    acme.cli("door update shop.example.test --login members").ok();
+    acme.cli("ingress update shop.example.test --login members").ok();
     let operation = deploy(cluster, acme, "apps/shop", &json!({ "code": code, "preview": true }));
     let preview = &cluster.get(0, "/v1/tenants/acme/apps/shop").unwrap()["previews"][0];
     assert!(

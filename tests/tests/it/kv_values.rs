@@ -7,10 +7,7 @@ use std::process::Stdio;
 
 use smartnode_tests::sites::{AMS, FRA, TwoSites};
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, CommandOutput, poll, smartnode, wrangler};
-
-use crate::backups::kv_request;
-use crate::releases::{RELEASE_0_5, release_binary, restart_with};
+use smartnode_tests::{Cluster, CommandOutput, poll, wrangler};
 
 const VALUE_BYTES_MAX: usize = 25 << 20;
 const WORKER: &str = "export default { async fetch(request, { DATA }) {
@@ -183,27 +180,4 @@ fn a_shared_store_is_in_each_backup_and_a_restored_copy_has_its_own() {
     assert_eq!(request(cluster, 8286, "ann", Some("copy")), "stored");
     assert_eq!(run(cluster, 0, "app kv get old ann --namespace ACCOUNTS").ok().stdout, "copy");
     poll::until_true("the original is unchanged", || request(cluster, 8285, "ann", None) == "current");
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn large_values_wait_until_the_last_node_of_0_5_is_upgraded() {
-    let mut cluster = Cluster::with_hosts(2, "kvmixed");
-    let old = release_binary(&cluster, RELEASE_0_5);
-    (0..2).for_each(|at| cluster.lab.host_mut(at).binary = old.clone());
-    cluster.form();
-    restart_with(&mut cluster, 0, &smartnode());
-    let put = |cluster: &Cluster, value: &str| {
-        fs::write(cluster.path("value"), value).unwrap();
-        kv_request(cluster, 0, &["-H", "Expect:", "--upload-file", cluster.path("value").to_str().unwrap()])
-    };
-    let (small, large) = (value(1, 1 << 20), value(2, 5 << 20));
-    poll::until_true("the new node accepts a small value", || put(&cluster, &small).is_empty());
-    let refused = put(&cluster, &large);
-    assert!(refused.contains("too-large") && refused.contains("feature level 6"), "{refused}");
-    poll::until_true("the old node has the small value", || kv_request(&cluster, 1, &[]) == small);
-
-    restart_with(&mut cluster, 1, &smartnode());
-    poll::until_true("the feature level rises", || put(&cluster, &large).is_empty());
-    poll::until_true("the upgraded node has the large value", || kv_request(&cluster, 1, &[]) == large);
 }

@@ -82,10 +82,10 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
     let token = cluster.cli(0, &words("token create --role worker -o json")).ok().json();
     cluster
         .lab
-        .start_daemon(1, &["join", "10.77.0.1:7420", "--token", token["token"].as_str().unwrap(), "--front-door"])
+        .start_daemon(1, &["join", "10.77.0.1:7420", "--token", token["token"].as_str().unwrap(), "--ingress"])
         .expect("a daemon");
     cluster.wait_alive(0, 2);
-    cluster.cli(0, &["door", "update", HOST, "--login", "members"]).ok();
+    cluster.cli(0, &["ingress", "update", HOST, "--login", "members"]).ok();
     cluster.cli(0, &words("image from-host perl /usr/bin/perl")).ok();
     let create = format!("machine create wiki --image perl --domain {HOST}=80 --wait -- /usr/bin/perl -e");
     cluster.cli(0, &[&words(&create)[..], &[ECHO_SERVER]].concat()).ok();
@@ -137,7 +137,7 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
     );
     curl("/.smartnode/logout", &[]);
     assert!(curl("/", &[]).starts_with("HTTP/1.1 401"));
-    cluster.cli(0, &["door", "update", HOST, "--login", "none"]).ok();
+    cluster.cli(0, &["ingress", "update", HOST, "--login", "none"]).ok();
     poll::until_true("no login is required", || curl("/", &[]).contains(" 200 "));
 }
 

@@ -77,11 +77,11 @@ fn hosts_behind_single_and_double_nat_work_through_relay() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn release_0_4_works_as_relay_and_behind_nat() {
-    let mut cluster = Cluster::with_hosts(4, "nat04");
+fn release_0_6_works_as_relay_and_behind_nat() {
+    let mut cluster = Cluster::with_hosts(4, "nat06");
     let _routers = [1, 2, 3].map(|at| cluster.put_behind_nat(at, &[Nat::Symmetric], Duration::ZERO));
-    let released = cluster.path("smartnode-0.4");
-    external_files::unpack_release("0673b402", &released);
+    let released = cluster.path("smartnode-0.6");
+    external_files::unpack_release("4e83c0a6", &released);
     let current = std::mem::replace(&mut cluster.lab.host_mut(0).binary, released.clone());
     cluster.lab.host_mut(3).binary = released;
     cluster.form_with_workers();
@@ -100,7 +100,6 @@ fn release_0_4_works_as_relay_and_behind_nat() {
         }
     };
     exchange_streams(&cluster);
-    assert!(!cluster.log(1).contains(CHANNEL_OPENED));
 
     cluster.stop(0);
     cluster.lab.host_mut(0).binary = current;

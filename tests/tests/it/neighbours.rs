@@ -84,7 +84,7 @@ fn small_node(name: &str) -> Cluster {
     let all_kib: u64 = memory.split_whitespace().nth(1).and_then(|all| all.parse().ok()).expect("its memory");
     cluster
         .lab
-        .start_daemon(0, &["init", "--keep-memory", &format!("{}KiB", all_kib - (1_152 << 10))])
+        .start_daemon(0, &["init", "--reserved-memory", &format!("{}KiB", all_kib - (1_152 << 10))])
         .expect("a daemon");
     cluster.wait_ready(0);
     cluster

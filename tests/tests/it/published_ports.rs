@@ -222,7 +222,7 @@ fn tenants_reach_only_open_cluster_ports_and_floods_stop_at_their_limit() {
         wait_eq("own", || fetch(host, 8000));
         assert_eq!([8080, 8081, 8082, 9999].map(|port| fetch(host, port)), ["exit 7"; 4], "{host}");
     }
-    cluster.run_ok("tenant update a --reach 10.77.0.0/24");
+    cluster.run_ok("tenant update a --allow-egress 10.77.0.0/24");
     wait_eq("web", || fetch(remote, 8081));
     for host in [local, remote] {
         wait_eq("web", || fetch(host, 8080));

@@ -9,7 +9,6 @@ use std::thread;
 use std::time::SystemTime;
 
 use serde_json::Value;
-use smartnode_lab::processes::proxies_of;
 use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::guards::StopOnDrop;
 use smartnode_tests::machines::{COUNTER, HEARTBEAT, IDLE, owner, pid};
@@ -323,9 +322,8 @@ fn expect_tenants(cluster: &Cluster, at: usize, names: &[String]) {
     }
 }
 
-/// Upgrades a cluster from feature level `old_level` while a client writes. The old release does not support
-/// `new_option`.
-fn check_rolling_upgrade(mut cluster: Cluster, old_level: u64, new_option: Option<&str>) {
+/// Upgrades a cluster from feature level `old_level` while a client writes.
+fn check_rolling_upgrade(mut cluster: Cluster, old_level: u64) {
     let (old, new) = (cluster.lab.host(0).binary.clone(), smartnode_tests::smartnode());
     cluster.pack_image(0);
     let beat = cluster.create_machine(0, "beat", &["--node", "n1"], HEARTBEAT);
@@ -347,16 +345,11 @@ fn check_rolling_upgrade(mut cluster: Cluster, old_level: u64, new_option: Optio
         drop(writing);
         writer.join().unwrap()
     });
-    let create_args: Vec<&str> =
-        ["machine", "create", "later", "--image", "base"].into_iter().chain(new_option).collect();
-    if new_option.is_some() {
-        cluster.cli(0, &create_args).expect(5, &["some nodes run an", "smartnode node list"]);
-    }
     cluster.lab.host_mut(2).binary = new;
     cluster.start_and_wait(2);
     cluster.wait_members(3);
     wait_feature_level(&cluster, 2);
-    cluster.cli(2, &create_args).ok();
+    cluster.cli(2, &["machine", "create", "later", "--image", "base"]).ok();
 
     let tenants = cluster.cli(2, &["tenant", "list", "-o", "name"]).ok().stdout;
     let lost: Vec<_> = created.iter().filter(|name| !tenants.lines().any(|line| line == *name)).collect();
@@ -366,35 +359,6 @@ fn check_rolling_upgrade(mut cluster: Cluster, old_level: u64, new_option: Optio
     assert_eq!((pid(&now), owner(&now)), (pid(&beat), Some(0)), "{now}");
     cluster.expect_count_past(1, "count", 10);
     assert_eq!(cluster.expect_single_instance(0, "count"), 1);
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn a_fabric_of_the_first_release_is_upgraded_node_by_node() {
-    check_rolling_upgrade(released_cluster(RELEASE_0_1, "from1"), 1, Some("--workdir=/srv"));
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn a_fabric_of_the_second_release_is_upgraded_node_by_node() {
-    check_rolling_upgrade(released_cluster(RELEASE_0_3, "from3"), 3, None);
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn a_cluster_of_release_0_4_is_upgraded_node_by_node() {
-    check_mixed_quorum_and_upgrade(released_cluster(RELEASE_0_4, "from4"), 4);
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn a_cluster_of_release_0_5_is_upgraded_node_by_node() {
-    let mut cluster = released_cluster(RELEASE_0_5, "from5");
-    // Only the CLI changes until the daemon restarts.
-    cluster.lab.host_mut(0).binary = smartnode_tests::smartnode();
-    cluster.cli(0, &["log-retention", "--size", "64MiB"]).ok();
-    assert!(cluster.cli(0, &["log-retention", "--for", "2d"]).ok().stdout.starts_with("64 MiB for 2d"));
-    check_mixed_quorum_and_upgrade(cluster, 5);
 }
 
 #[test]
@@ -413,7 +377,7 @@ fn check_mixed_quorum_and_upgrade(mut cluster: Cluster, old_level: u64) {
     restart_with(&mut cluster, new_node, &old);
     cluster.wait_members(3);
     cluster.wait_tolerance(0);
-    check_rolling_upgrade(cluster, old_level, None);
+    check_rolling_upgrade(cluster, old_level);
 }
 
 /// Checks published ports, the ingress and the overlay in both directions between the first two nodes.
@@ -432,15 +396,15 @@ fn expect_traffic(cluster: &Cluster) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn nodes_of_release_0_4_exchange_traffic_with_new_ones() {
+fn nodes_of_release_0_6_exchange_traffic_with_new_ones() {
     // The third host is the client.
-    let mut cluster = Cluster::with_hosts(3, "mixed4");
-    let old = release_binary(&cluster, RELEASE_0_4);
+    let mut cluster = Cluster::with_hosts(3, "mixed6");
+    let old = release_binary(&cluster, RELEASE_0_6);
     (0..2).for_each(|at| cluster.lab.host_mut(at).binary = old.clone());
-    cluster.lab.start_daemon(0, &["init", "--front-door"]).unwrap();
+    cluster.lab.start_daemon(0, &["init", "--ingress"]).unwrap();
     cluster.wait_ready(0);
     let (peer, token) = (cluster.lab.host(0).address.to_string(), cluster.create_token(1));
-    cluster.lab.start_daemon(1, &["join", &peer, "--token", &token, "--front-door"]).unwrap();
+    cluster.lab.start_daemon(1, &["join", &peer, "--token", &token, "--ingress"]).unwrap();
     cluster.wait_members(2);
     cluster.pack_tools("default");
     for at in 0..2 {
@@ -450,11 +414,7 @@ fn nodes_of_release_0_4_exchange_traffic_with_new_ones() {
     restart_with(&mut cluster, 1, &smartnode_tests::smartnode());
     expect_traffic(&cluster);
 
-    // Release 0.4 binds the ports itself, so the proxy process must release them.
-    let data_dir = cluster.lab.host(1).data_dir.clone();
-    assert_eq!(proxies_of(&data_dir).len(), 1);
     restart_with(&mut cluster, 1, &old);
-    poll::until_true("the proxy exits", || proxies_of(&data_dir).is_empty());
     expect_traffic(&cluster);
 }
 
@@ -478,17 +438,8 @@ fn expect_failover(cluster: &mut Cluster, primary: usize, lines: &[&str]) -> usi
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn volume_copies_of_release_0_4_fail_over_during_and_after_an_upgrade() {
-    check_failovers_across_upgrade(released_cluster(RELEASE_0_4, "copies4"));
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn volume_copies_of_release_0_5_fail_over_during_and_after_an_upgrade() {
-    check_failovers_across_upgrade(released_cluster(RELEASE_0_5, "copies5"));
-}
-
-fn check_failovers_across_upgrade(mut cluster: Cluster) {
+fn volume_copies_of_release_0_6_fail_over_during_and_after_an_upgrade() {
+    let mut cluster = released_cluster(RELEASE_0_6, "copies6");
     let new = smartnode_tests::smartnode();
     cluster.pack_image(0);
     for name in ["data", "wal"] {
@@ -501,8 +452,6 @@ fn check_failovers_across_upgrade(mut cluster: Cluster) {
         restart_with(&mut cluster, at, &new);
         cluster.wait_members(3);
     }
-    // A primary on release 0.4 moves the copies off a restarting node, one volume at a time. Until it has finished, the
-    // two copies can be on different nodes.
     append_and_copy(&cluster, first, "mixed");
     let second = expect_failover(&mut cluster, first, &["old", "mixed"]);
 

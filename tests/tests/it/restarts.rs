@@ -83,7 +83,7 @@ fn tls_endpoint(cluster: &Cluster) -> Endpoint {
 
 fn logged_in_endpoint(cluster: &Cluster) -> Endpoint {
     cluster.cli(0, &["machine", "update", "members", "--domain", &format!("{LOGIN_HOST} allow-http")]).ok();
-    cluster.run_ok(&format!("door update {LOGIN_HOST} --login members"));
+    cluster.run_ok(&format!("ingress update {LOGIN_HOST} --login members"));
     cluster.run_ok("member add ben --role viewer");
     let created = cluster.run_ok("token create --api --member ben -o json").json();
     let token = created["token"].as_str().unwrap();

@@ -98,9 +98,9 @@ fn removing_a_node_never_drops_a_last_copy_silently() {
     let token = cluster.create_token(1);
     cluster.join(1, &token);
     cluster.wait_ready(1);
-    cluster.cli(1, &["volume", "kept", "adopt", &old.display().to_string()]).ok();
+    cluster.cli(1, &["volume", "retained", "adopt", &old.display().to_string()]).ok();
     let id = wait_retained(&cluster, "dead", "adopted");
-    cluster.cli(0, &["volume", "kept", "restore", &id, "--yes"]).ok();
+    cluster.cli(0, &["volume", "retained", "restore", &id, "--yes"]).ok();
     assert_eq!(read_word(&cluster, "dead"), "lost");
 }
 
@@ -127,8 +127,8 @@ fn deleted_and_unsynced_volume_data_can_be_restored() {
     for field in ["id", "tenant", "volume", "reason", "until_ms"] {
         assert_eq!(after[0][field], before[0][field], "{field}");
     }
-    cluster.cli(0, &["volume", "kept", "restore", &id, "--yes"]).expect(5, &["already exists", "--to NAME"]);
-    cluster.cli(2, &["volume", "kept", "restore", &id, "--to", "look", "--yes"]).ok();
+    cluster.cli(0, &["volume", "retained", "restore", &id, "--yes"]).expect(5, &["already exists", "--to NAME"]);
+    cluster.cli(2, &["volume", "retained", "restore", &id, "--to", "look", "--yes"]).ok();
     assert_eq!([read_word(&cluster, "look"), read_word(&cluster, "data")], ["old", "new"]);
 
     // The machine fails over to a copy. Its unsynced writes can be restored once the old node returns.
@@ -153,9 +153,9 @@ fn deleted_and_unsynced_volume_data_can_be_restored() {
     cluster.start_and_wait(2);
     cluster.cli(2, &["leave", "--purge", "--yes"]).ok();
     poll::until("the alert still names the data", || has_alert(&cluster));
-    cluster.cli(0, &["volume", "kept", "restore", &id, "--yes"]).expect(5, &["volume data is used by machine db"]);
+    cluster.cli(0, &["volume", "retained", "restore", &id, "--yes"]).expect(5, &["volume data is used by machine db"]);
     cluster.cli(0, &["machine", "stop", "db", "--wait"]).ok();
-    cluster.cli(0, &["volume", "kept", "restore", &id, "--yes"]).ok();
+    cluster.cli(0, &["volume", "retained", "restore", &id, "--yes"]).ok();
     cluster.cli(0, &["machine", "start", "db", "--wait"]).ok();
     assert_eq!(cluster.exec(0, "db", &["/bin/cat", "/data/word"]).ok().stdout, "last\n");
     wait_retained(&cluster, "data", "replaced");

@@ -37,7 +37,7 @@ fn leader_death_and_quorum_loss_are_each_alerted() {
     let secret = cluster.cli(1, &["sink", "create", "pager", &web.url("/hook?key=hidden")]).ok().stdout;
     cluster.cli(2, &["sink", "test", "pager"]).expect(0, &["test message delivered"]);
     let list = cluster.cli(0, &["sink", "list", "-o", "json"]).ok().stdout;
-    assert!(list.contains("alarms") && !list.contains("hidden") && !list.contains("whsec"), "{list}");
+    assert!(list.contains("alerts") && !list.contains("hidden") && !list.contains("whsec"), "{list}");
 
     let leader = cluster.leader(0);
     let (other, dead) = (cluster.other_than(&[leader]), format!("node n{}: down", leader + 1));
@@ -50,8 +50,8 @@ fn leader_death_and_quorum_loss_are_each_alerted() {
         alarm.headers["webhook-signature"],
         format!("v1,{}", STANDARD.encode(hmac::sign(&key, signed.as_bytes())))
     );
-    cluster.cli(other, &["alarm", "list"]).expect(0, &[]);
-    cluster.wait_output(other, "alarm list -o name", &format!("node/n{}", leader + 1));
+    cluster.cli(other, &["alert", "list"]).expect(0, &[]);
+    cluster.wait_output(other, "alert list -o name", &format!("node/n{}", leader + 1));
     // The sender may be the next node to die, so the survivor needs the alert's event first.
     cluster.wait_output(other, "events -o json", &format!("node/n{}:node-down", leader + 1));
 
@@ -124,26 +124,26 @@ fn tenant_sink_cannot_reach_hosts_or_see_other_tenants() {
     ] {
         assert_ne!(acme.cli(&format!("sink create out {closed}")).code, 0, "{closed}");
     }
-    cluster.cli(0, &words("tenant update acme --reach 10.77.0.0/24")).ok();
+    cluster.cli(0, &words("tenant update acme --allow-egress 10.77.0.0/24")).ok();
     acme.cli("sink create out http://10.77.0.1:7421").expect(4, &["not allowed to connect"]);
     // The system resolver parses `2130706433` as 127.0.0.1, so it must be blocked at connection time.
     acme.cli(&format!("sink create out syslog://2130706433:{}", local.address.port())).ok();
     acme.cli("sink test out").expect(1, &["blocked for this tenant"]);
-    acme.cli(&format!("sink create out {} --topic alarms,events", web.url("/"))).ok();
+    acme.cli(&format!("sink create out {} --topic alerts,events", web.url("/"))).ok();
     assert_eq!(other.cli("sink list -o name").ok().stdout, "");
 
-    acme.cli("alarm mute machine/quiet --why planned").ok();
+    acme.cli("alert mute machine/quiet --reason planned").ok();
     other.create_machine("foreign", "--wait", IDLE).ok();
     for name in ["quiet", "loud"] {
         acme.create_machine(name, "--restart always", "exit 3").ok();
     }
     wait_alert(&web, "unwell", "machine acme/loud");
-    let alarm_list = acme.cli("alarm list").ok().stdout;
+    let alarm_list = acme.cli("alert list").ok().stdout;
     assert!(
         alarm_list.contains("planned") && received_alerts(&web, "unwell", "machine acme/quiet").is_empty(),
         "{alarm_list}"
     );
-    acme.cli("alarm unmute machine/quiet").ok();
+    acme.cli("alert unmute machine/quiet").ok();
     wait_alert(&web, "unwell", "machine acme/quiet");
     let all: String = web.accepted().iter().map(|it| it.json()["data"].to_string()).collect();
     assert!(!all.contains("foreign") && !all.contains("n1") && local.count() == 0, "{all}");

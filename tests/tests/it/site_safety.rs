@@ -9,7 +9,7 @@ use smartnode_tests::machines::{IMAGE, is_running};
 use smartnode_tests::sites::{AMS, FRA, TwoSites};
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
-use crate::releases::{RELEASE_0_5, release_binary, restart_with, wait_feature_level};
+use crate::releases::{RELEASE_0_5, RELEASE_0_6, release_binary, restart_with, wait_feature_level};
 use crate::sites::{create_server, pack_image, write_word};
 
 const STANDBY_PATH: &str = "/v1/tenants/default/standbys/shop-db";
@@ -324,9 +324,9 @@ fn a_standby_retains_the_writes_that_a_local_failover_loses() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn sites_of_release_0_5_keep_deploying_and_syncing_through_an_upgrade() {
+fn sites_of_release_0_6_keep_deploying_and_syncing_through_an_upgrade() {
     let mut cluster = Cluster::with_hosts(2, "siteup");
-    let old = release_binary(&cluster, RELEASE_0_5);
+    let old = release_binary(&cluster, RELEASE_0_6);
     [FRA, AMS].into_iter().for_each(|at| cluster.lab.host_mut(at).binary = old.clone());
     let mut sites = TwoSites::start(cluster);
     sites.link();
@@ -352,4 +352,29 @@ fn sites_of_release_0_5_keep_deploying_and_syncing_through_an_upgrade() {
         sync(&sites, AMS, "db", "fra");
     }
     assert_eq!(retained_checkpoints(&sites, FRA), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn link_to_release_0_5_is_refused_and_its_standby_can_be_promoted() {
+    let mut cluster = Cluster::with_hosts(2, "oldlink");
+    let old = release_binary(&cluster, RELEASE_0_5);
+    [FRA, AMS].into_iter().for_each(|at| cluster.lab.host_mut(at).binary = old.clone());
+    let mut sites = TwoSites::start(cluster);
+    sites.link();
+    pack_image(&sites);
+    sites.run_ok("volume create data --size 16MiB");
+    sites.run_ok(&idle(&format!("machine create db --image {IMAGE} -v data:/data")));
+    write_word(&sites, FRA, "db", "/data/word", "kept");
+    sync(&sites, FRA, "db", "ams");
+
+    restart_with(&mut sites, AMS, &smartnode_tests::smartnode());
+    wait_feature_level(&sites, AMS);
+    sites.wait_output(AMS, "site inspect fra -o json", "a link requires 0.6 or later");
+    // The alert fires after a minute.
+    let has_alert = || sites.run(AMS, "alert list").stdout.contains("incompatible version").then_some(());
+    poll::within("the alert fires", std::time::Duration::from_secs(60) + fabric::testing::deadline(), has_alert);
+
+    sites.run(AMS, "standby promote db --force --yes --wait").ok();
+    wait_eq("kept", || read(&sites, AMS, "db", "/data/word"));
 }

@@ -73,13 +73,13 @@ fn ssh_adds_hosts_and_upgrade_stops_at_first_failure() {
     let servers = [1, 2, 3].map(|at| SshHost::start(&cluster, at));
     cluster.init();
     cli_ssh(&cluster, "node add root@10.77.0.1", "").expect_failure("failed to connect to root@10.77.0.1 over SSH");
-    cli_ssh(&cluster, "node add root@10.77.0.2", &format!("--program {key}.pub"))
+    cli_ssh(&cluster, "node add root@10.77.0.2", &format!("--binary {key}.pub"))
         .expect_failure("does not run on this host");
     for (n, role) in [(2, "voter"), (3, "voter"), (4, "worker")] {
         let added = cli_ssh(
             &cluster,
             &format!("node add root@10.77.0.{n} --role {role}"),
-            &format!("--program {old} -- --zone z{n}"),
+            &format!("--binary {old} -- --zone z{n}"),
         );
         assert_eq!(added.ok().stdout, format!("n{n}\n"));
     }
@@ -97,7 +97,7 @@ fn ssh_adds_hosts_and_upgrade_stops_at_first_failure() {
     cluster.exec(0, "web", &["/bin/sh", "-c", "echo kept > /note"]).ok();
 
     let upgrade = |nodes: &str| {
-        cli_ssh(&cluster, &format!("node upgrade {nodes} --packages --patience 90s"), &format!("--program {new}"))
+        cli_ssh(&cluster, &format!("node upgrade {nodes} --packages --node-timeout 90s"), &format!("--binary {new}"))
     };
     upgrade("n2=root@10.77.0.3").expect_failure("does not run node n2");
     let before = servers[0].binary_size();

@@ -99,7 +99,7 @@ pub(crate) fn serve_domain(cluster: &Cluster) {
     cluster.cli(0, &words("image from-host perl /usr/bin/perl")).ok();
     let create = format!("machine create wiki --image perl --domain {DOMAIN}=80 --wait -- /usr/bin/perl -e");
     cluster.cli(0, &[&words(&create)[..], &[ECHO_SERVER]].concat()).ok();
-    cluster.cli(0, &["door", "update", DOMAIN, "--login", "members"]).ok();
+    cluster.cli(0, &["ingress", "update", DOMAIN, "--login", "members"]).ok();
     cluster.cli(0, &["certificate", "add", DOMAIN, "--cert", &chain, "--key", &key]).ok();
     let url = format!("https://{DOMAIN}/");
     poll::until_true("the domain requires a login", || curl(cluster, &[&url]).contains("/.smartnode/login"));

@@ -1,5 +1,5 @@
-//! Checks that the environment variables, API routes and fields of earlier releases still exist, since clients rely on
-//! them. The CLI's unit tests check the released commands and flags.
+//! Checks that the environment variables, API routes and fields of the previous release still exist, unless the
+//! changelog lists them as removed. The CLI's unit tests check the released commands and flags.
 #![expect(clippy::disallowed_methods, reason = "reads the recorded interfaces of releases")]
 
 use std::collections::BTreeMap;
@@ -13,14 +13,21 @@ fn read_json(path: &str) -> Value {
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 
-fn assert_none_lost(lost: Vec<String>) {
-    assert!(lost.is_empty(), "offered by a release, and gone:\n{}", lost.join("\n"));
+/// The response fields that the changelog's newest section lists as removed, each as `ROUTE: response .FIELD`.
+fn removed_fields() -> Vec<String> {
+    let changelog = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../CHANGELOG.md")).unwrap();
+    let newest = changelog.split("\n## ").nth(1).unwrap();
+    let mut fields = Vec::new();
+    for row in newest.lines().filter(|line| line.starts_with("| API field |")) {
+        let names: Vec<&str> = row.split('`').skip(1).step_by(2).collect();
+        fields.push(format!("{}: response .{}", names[1].to_lowercase(), names[0]));
+    }
+    fields
 }
 
-/// The recorded CLI and API surface of each release.
-fn released_surfaces() -> [Value; 5] {
-    ["850829c", "f84ac8b", "0673b402", "987965bc", "4e83c0a6"]
-        .map(|release| read_json(&format!("data/{release}/surface.json")))
+/// Whether `lost` is the field `removed`, or a part of it.
+fn is_within(lost: &str, removed: &str) -> bool {
+    lost.strip_prefix(removed).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
 }
 
 #[test]
@@ -87,8 +94,8 @@ fn schemas(content: &Value) -> impl Iterator<Item = &Value> {
 fn released_routes_and_fields_stay_compatible() {
     let document = read_json("../node/openapi.v1.json");
     let mut lost = Vec::new();
-    let releases = released_surfaces();
-    for (route, old) in releases.iter().flat_map(|release| release["api"].as_object().unwrap()) {
+    let release = read_json("data/4e83c0a6/surface.json");
+    for (route, old) in release["api"].as_object().unwrap() {
         let (verb, path) = route.split_once(' ').unwrap();
         let new = &document["paths"][path][verb];
         if new.is_null() {
@@ -119,5 +126,9 @@ fn released_routes_and_fields_stay_compatible() {
             old["answer"].as_array().unwrap().iter().filter(|name| !response.contains_key(name.as_str().unwrap()));
         lost.extend(missing.map(|name| format!("{route}: response {name}")));
     }
-    assert_none_lost(lost);
+    for removed in removed_fields() {
+        assert!(lost.contains(&removed), "listed in the changelog, but not removed: {removed}");
+        lost.retain(|name| !is_within(name, &removed));
+    }
+    assert!(lost.is_empty(), "offered by the previous release, and gone:\n{}", lost.join("\n"));
 }

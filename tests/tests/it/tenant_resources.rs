@@ -73,7 +73,7 @@ fn cluster_with_mock_dns() -> Cluster {
         .and_then(|()| fs::set_permissions(&wrapper, Permissions::from_mode(0o755)))
         .expect("a file");
     cluster.lab.host_mut(0).binary = wrapper;
-    cluster.lab.start_daemon(0, &["init", "--front-door"]).expect("a daemon");
+    cluster.lab.start_daemon(0, &["init", "--ingress"]).expect("a daemon");
     cluster.lab.host_mut(0).binary = smartnode();
     cluster.wait_ready(0);
     cluster
@@ -149,7 +149,7 @@ fn check_domain_verification(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>, 
     let page = start_web_server(cluster);
     *page.lock() = expect_challenge(&a.cli("domain add a.example")) + "\r\n";
     expect_challenge(&a.cli("domain add a.example"));
-    cluster.cli(0, &words(&format!("tenant update a --reach {LAN_HOST}/32"))).ok();
+    cluster.cli(0, &words(&format!("tenant update a --allow-egress {LAN_HOST}/32"))).ok();
     assert_eq!(a.cli("domain add a.example -o json").ok().json()["proof"], "http");
 }
 
@@ -226,11 +226,11 @@ fn restricted_tenant_on_dedicated_worker_reaches_only_allowed_hosts() {
         poll::until_true(what, || fetch() == code);
     };
     wait_exit_code(7, "the LAN host is blocked");
-    cluster.cli(0, &words("tenant update a --reach 10.77.0.0/24")).ok();
+    cluster.cli(0, &words("tenant update a --allow-egress 10.77.0.0/24")).ok();
     wait_exit_code(0, "the LAN host is allowed");
     cluster.cli(0, &words("tenant update a --limit traffic=16KiB")).ok();
     wait_exit_code(28, "traffic is rate-limited");
-    cluster.cli(0, &words("tenant update a --guarded=false --limit traffic=none --reach none")).ok();
+    cluster.cli(0, &words("tenant update a --restricted=false --limit traffic=none --allow-egress none")).ok();
     wait_exit_code(0, "an unrestricted tenant reaches the LAN host");
     assert!(cluster.cli(0, &["doctor"]).stdout.contains("smartnode tenant update a --restricted"));
 }

@@ -135,7 +135,7 @@ fn damaged_primaries_raise_alerts_and_resume_from_their_copies() {
     shell(&cluster, 0, "sibling", "[ ! -e /wal/late ]");
     poll::until("accepted damage is copied", || find_block(&copies[3].1, BAD_MARKER));
     poll::until("the alerts are resolved", || (alerts_at_rest()? == 0).then_some(()));
-    let is_retained = || cluster.cli(0, &["volume", "kept", "list"]).stdout.contains("stopped-wal").then_some(());
+    let is_retained = || cluster.cli(0, &["volume", "retained", "list"]).stdout.contains("stopped-wal").then_some(());
     poll::until("the rolled-back writes are retained", is_retained);
 }
 
@@ -162,7 +162,7 @@ fn volumes_with_a_damaged_copy_return_to_their_former_primary() {
         let list = cluster.get(0, "/v1/kept-volumes")?;
         list["items"].as_array()?.iter().find(|entry| entry["volume"] == "deleted" && entry["node"] == "n3").cloned()
     });
-    cluster.cli(0, &["volume", "kept", "restore", retained["id"].as_str().unwrap(), "--yes", "--wait"]).ok();
+    cluster.cli(0, &["volume", "retained", "restore", retained["id"].as_str().unwrap(), "--yes", "--wait"]).ok();
     assert!(find_block(&image_path(&cluster, 2, "deleted"), GOOD_MARKER).is_some());
 }
 

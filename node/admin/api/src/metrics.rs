@@ -34,7 +34,6 @@ impl Default for HttpMetrics {
         let connections = Gauge::default();
         let refused = Counter::default();
         registry.register("responses", "Admin API responses", responses.clone());
-        registry.register("answers", "Admin API responses", responses.clone());
         registry.register("connections", "Open admin API connections", connections.clone());
         registry.register(
             "connections_refused",

@@ -43,7 +43,7 @@ pub enum AuditCommand {
         /// Exported audit log; - reads standard input
         file: PathBuf,
         /// Head hash printed by an earlier verification; proves that the entries up to it are unchanged
-        #[arg(long = "contains", alias = "has", value_name = "HASH")]
+        #[arg(long = "contains", value_name = "HASH")]
         has: Option<Digest>,
     },
 }

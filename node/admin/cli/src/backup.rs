@@ -82,7 +82,7 @@ pub struct RestoreArgs {
     #[arg(long)]
     check: bool,
     /// Restore even if a node of the old cluster still responds; two clusters may then run the same machines
-    #[arg(long = "force", alias = "even-if-alive")]
+    #[arg(long = "force")]
     even_if_alive: bool,
     #[command(flatten)]
     rebuild: RebuildFlags,

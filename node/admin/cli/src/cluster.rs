@@ -20,8 +20,6 @@ use super::session::Session;
 
 /// Number of alerts that `status` shows without `--check`.
 const ALERTS_SHOWN_MAX: usize = 10;
-/// The first version in which a leaving node hands over all its stores.
-const HANDOVER_VERSION: &str = "0.6.0";
 
 #[derive(Debug, Args)]
 pub struct StopArgs {
@@ -76,7 +74,6 @@ pub(crate) async fn status(session: &mut Session, args: StatusArgs) -> Result<()
             response.ok_or_else(|| CliError::new(Exit::Failed, "the node returned an empty response"))?
         }
     };
-    let status = crate::hosts::with_hold(session, status).await;
     let limit = if args.check { usize::MAX } else { ALERTS_SHOWN_MAX };
     let tenant = session.global.tenant.clone().unwrap_or_else(|| "default".to_owned());
     let mut text = status_text(&status, limit, &tenant);
@@ -109,7 +106,7 @@ fn with_risks(text: &str, risks: Option<&SurvivalReport>, tenant: &str) -> Strin
 
 /// Why `status --check` fails; `None` if the cluster is healthy. An unreachable node counts as a failure.
 fn unhealthy_reason(status: &Status) -> Option<String> {
-    let alerts = status.all_alerts().len().max(status.alert_count as usize);
+    let alerts = status.alerts.len().max(status.alert_count as usize);
     match (alerts, status.unreachable.as_slice()) {
         (0, []) => None,
         (0, unreachable) => Some(format!("health unknown: no response from {}", unreachable.join(", "))),
@@ -122,16 +119,22 @@ fn unhealthy_reason(status: &Status) -> Option<String> {
 /// any tenant or the upgrade itself can cause.
 pub(crate) fn upgrade_blocker(mut status: Status) -> Option<String> {
     let listed = status.alerts.len();
-    for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
-        let ignored = ["overload", "spread-lost", "logs-lost", "job-stuck", "release-failed", "variant-missing"];
-        alerts.retain(|alert| !ignored.contains(&alert.code.as_str()));
-        alerts
-            .retain(|alert| !matches!(alert.code.as_str(), "protection-broken" | "drill-failed" | "git-not-following"));
-        // The upgrade from 0.5 only reveals this condition.
-        alerts.retain(|alert| !alert.reason.contains(NO_IPV4_EGRESS));
-    }
+    let ignored = [
+        "overload",
+        "spread-lost",
+        "logs-lost",
+        "job-stuck",
+        "release-failed",
+        "variant-missing",
+        "protection-broken",
+        "drill-failed",
+        "git-not-following",
+    ];
+    status.alerts.retain(|alert| !ignored.contains(&alert.code.as_str()));
+    // A restart does not change this condition.
+    status.alerts.retain(|alert| !alert.reason.contains(NO_IPV4_EGRESS));
     status.alert_count = status.alert_count.saturating_sub((listed - status.alerts.len()) as u32);
-    let first = status.all_alerts().first().map(|it| format!("{} {}: {}", it.kind.as_str(), it.name, it.reason));
+    let first = status.alerts.first().map(|it| format!("{} {}: {}", it.kind.as_str(), it.name, it.reason));
     first.or_else(|| unhealthy_reason(&status))
 }
 
@@ -178,7 +181,8 @@ fn status_text(status: &Status, limit: usize, tenant: &str) -> String {
 
 /// Formats up to `limit` alerts, each on one line with its suggested remedy, followed by the number of omitted alerts.
 fn alerts_text(status: &Status, limit: usize, tenant: &str, now_ms: u64) -> String {
-    let (listed, mut text) = (status.all_alerts(), String::new());
+    let listed = &status.alerts;
+    let mut text = String::new();
     let all: Vec<&Alert> = listed.iter().filter(|alert| !status.summary_covers(alert)).collect();
     for Alert { kind, name, reason, since_ms, next, severity, .. } in all.iter().take(limit) {
         text.extend(severity.map(|severity| severity.as_str().to_ascii_uppercase() + " "));
@@ -291,8 +295,6 @@ fn leave_prompt(is_last: bool, machine_count: u32, last: &[String], args: &Leave
 fn losses_text(operation: &Operation) -> String {
     let stuck = operation.moves.iter().filter(|machine| machine.reason.is_some());
     let machines: Vec<String> = stuck.map(|it| format!("{}/{}", it.tenant, it.machine)).collect();
-    let stuck = operation.volumes.iter().filter(|volume| volume.reason.is_some());
-    let lost: Vec<String> = stuck.map(|it| format!("{}/{}", it.tenant, it.volume)).collect();
     let mut message = String::new();
     if !machines.is_empty() {
         message.push_str(&format!(
@@ -302,49 +304,12 @@ fn losses_text(operation: &Operation) -> String {
         ));
     }
     operation.notes.iter().for_each(|note| message.push_str(&format!("; {note}")));
-    // Nodes up to version 0.5 do not name their losses in notes.
-    if !lost.is_empty() && !operation.notes.iter().any(|note| note.contains(&lost[0])) {
-        message.push_str(&format!("; the only copy of {} was lost", format_volumes(&lost)));
-    }
     message
-}
-
-/// Rejects a node that is too old to hand over its data. With `force`, returns a warning instead.
-fn check_leave_version(status: &Status, force: bool) -> Result<Option<String>> {
-    let Status { node, version, .. } = status;
-    let data = match status.role {
-        _ if is_last_node(status) || !crate::hosts::is_older(version, HANDOVER_VERSION) => return Ok(None),
-        Role::Voter => "key-value stores, images, logs and usage records",
-        Role::Worker => "images and usage records",
-        _ => return Ok(None),
-    };
-    let message = format!("{node} runs version {version}, which does not hand over its {data}");
-    if force {
-        return Ok(Some(message));
-    }
-    Err(CliError::new(Exit::Conflict, message)
-        .hint(format!("upgrade {node} first, or add --force to discard the data that only it has")))
-}
-
-/// The most that a leave would lose. `volumes` have their only copy on the node.
-async fn forecast_leave(
-    session: &Session,
-    status: &Status,
-    volumes: &[String],
-    body: &LeaveCluster,
-) -> Result<Vec<String>> {
-    if crate::hosts::is_older(&status.version, HANDOVER_VERSION) {
-        let note = || format!("{} has the only copy of {}", status.node, format_volumes(volumes));
-        return Ok(Vec::from_iter((!volumes.is_empty()).then(note)));
-    }
-    let plan = session.client.duplicate().call(ops::LeaveCluster::at().dry_run(true).body(body)).await?;
-    Ok(plan.notes)
 }
 
 pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
     let status = session.client.call(ops::GetStatus::at()).await?;
     let is_last = is_last_node(&status);
-    let version_warning = check_leave_version(&status, args.force)?;
     let node = session.client.call(ops::GetNode::at(&status.node)).await?;
     crate::node::warn_of_removal(session, &node.item);
     let last_copies = node.item.last_copies;
@@ -352,9 +317,9 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
         crate::retained_volumes::warn_before_removal(session, &node.item.name).await;
     }
     let body = LeaveCluster { purge: args.purge, force: args.force };
-    let mut warnings = Vec::from_iter(version_warning.clone());
+    let mut warnings = Vec::new();
     if (args.force || args.purge || is_last) && (session.global.dry_run || !session.global.yes) {
-        warnings.extend(forecast_leave(session, &status, &last_copies, &body).await?);
+        warnings = session.client.duplicate().call(ops::LeaveCluster::at().dry_run(true).body(&body)).await?.notes;
     }
     warnings.iter().for_each(|warning| session.info(&format!("warning: {warning}")));
     session.confirm(&leave_prompt(is_last, status.machines.total, &last_copies, &args))?;
@@ -390,7 +355,6 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
     if is_last && lost.is_empty() && !last_copies.is_empty() {
         message.push_str(&format!(", including {}", format_volumes(&last_copies)));
     }
-    message.extend(version_warning.map(|warning| format!("; data may be lost: {warning}")));
     let left = if args.purge { session.leftover_files() } else { vec![] };
     if let Some((directory, names)) = left.split_first() {
         message.push_str(&format!("; kept unrelated files in {directory}: {}", names.join(", ")));
@@ -461,25 +425,15 @@ mod tests {
         assert_eq!(unhealthy_reason(&unhealthy).unwrap(), "5 active alerts");
         let voters = json!({ "kind": "cluster", "name": "voters", "reason": "2 of 3 vote; in one sentence" });
         assert_eq!(alerts_text(&status(json!({ "unwell": [voters], "unwell_count": 1 })), 9, "default", 0), "");
-        // Nodes of earlier versions use another field, and later versions may send unknown kinds.
-        let earlier = status(json!({ "troubles": [{ "kind": "moon", "name": "it", "reason": "it is full" }] }));
-        assert_eq!(alerts_text(&earlier, 9, "default", 0), "other it: it is full\n");
+        // Later versions may send unknown kinds.
+        let later = status(json!({ "unwell": [{ "kind": "moon", "name": "it", "reason": "it is full" }] }));
+        assert_eq!(alerts_text(&later, 9, "default", 0), "other it: it is full\n");
     }
 
     #[test]
     fn status_shows_why_a_drain_is_blocked() {
         let blocked = status(json!({ "blocked_drains": [{ "node": "n2", "reason": "db needs --force" }] }));
         assert!(status_text(&blocked, 9, "default").contains("drain     n2 is waiting: db needs --force\n"));
-    }
-
-    #[test]
-    fn an_old_node_with_data_leaves_only_by_force() {
-        let check = |changes, force| check_leave_version(&status(changes), force).ok().map(|it| it.is_some());
-        assert_eq!([false, true].map(|force| check(json!({ "version": "0.5.0" }), force)), [None, Some(true)]);
-        let alone = json!({ "nodes": { "alive": 1, "suspect": 0, "down": 0 } });
-        for changes in [json!({ "version": "0.6.0" }), json!({ "role": "witness" }), alone] {
-            assert_eq!(check(changes, false), Some(false));
-        }
     }
 
     #[test]
@@ -494,7 +448,7 @@ mod tests {
         let alert = |code| json!({ "kind": "node", "name": "n1", "code": code, "reason": code });
         let blocker = |listed: &[&str], count: u32| {
             let all: Vec<_> = listed.iter().map(|code| alert(code.to_string())).collect();
-            upgrade_blocker(status(json!({ "unwell": all, "troubles": all, "unwell_count": count })))
+            upgrade_blocker(status(json!({ "unwell": all, "unwell_count": count })))
         };
         assert_eq!(blocker(&["overload"], 1), None);
         assert_eq!(blocker(&[NO_IPV4_EGRESS], 1), None);

@@ -185,7 +185,7 @@ pub enum Command {
     #[command(hide = true)]
     AppServer(Box<AppServerArgs>),
     /// Manage HTTP routes
-    #[command(subcommand, alias = "door")]
+    #[command(subcommand)]
     Ingress(IngressCommand),
     /// Manage a tenant's domains
     #[command(subcommand)]
@@ -196,7 +196,7 @@ pub enum Command {
     /// Manage tenants and their quotas
     ///
     /// A tenant owns machines, services, images, networks and volumes, and is isolated from other tenants.
-    #[command(subcommand, visible_alias = "namespace", alias = "project")]
+    #[command(subcommand, visible_alias = "namespace")]
     Tenant(TenantCommand),
     /// Manage a tenant's members and their roles
     #[command(subcommand)]
@@ -214,7 +214,7 @@ pub enum Command {
     /// Show cluster events
     Events(EventsArgs),
     /// List, mute and acknowledge alerts
-    #[command(subcommand, name = "alert", alias = "alarm")]
+    #[command(subcommand, name = "alert")]
     Alarm(AlertCommand),
     /// Send alerts, events and logs to external systems
     ///

@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::session::Session;
-use super::terminal::{HEARTBEAT_TIMEOUT, connection_lost, explain_old_node, heartbeat_lost};
+use super::terminal::{HEARTBEAT_TIMEOUT, connection_lost, heartbeat_lost};
 
 /// Archive bytes per frame.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -99,11 +99,7 @@ pub(crate) async fn run(session: &mut Session, args: CopyArgs) -> Result<()> {
 }
 
 async fn open_copy_stream(session: &mut Session, name: &str, files: &CopyFiles) -> Result<Duplex> {
-    let stream = session
-        .client
-        .call_upgrade(ops::CopyFiles::at(session.tenant(), name).body(files))
-        .await
-        .map_err(explain_old_node)?;
+    let stream = session.client.call_upgrade(ops::CopyFiles::at(session.tenant(), name).body(files)).await?;
     Ok(Box::new(stream))
 }
 

@@ -38,21 +38,9 @@ impl From<OperationError> for CliError {
     }
 }
 
-/// Replaces a `no-such-path` error with an upgrade hint. Nodes up to version 0.3 have no API for projects and apps.
-pub(crate) fn explain_old_node(failure: Failure) -> Failure {
-    match failure.refusal.code.as_str() {
-        "no-such-path" => Failure::new(
-            fabric::codes::FEATURE_LEVEL,
-            "this command is not supported by the node, which runs smartnode 0.3 or earlier",
-        )
-        .hint("upgrade the node, select an upgraded node with --admin, or use the node's own smartnode binary"),
-        _ => failure,
-    }
-}
-
 /// Sends a request as a dry run and returns its plan.
 pub(crate) async fn fetch_plan(session: &Session, call: Call<impl DeployOperation>) -> Result<DeploymentPlan, Failure> {
-    session.client.duplicate().call_as(call.dry_run(true)).await.map_err(explain_old_node)
+    session.client.duplicate().call_as(call.dry_run(true)).await
 }
 
 /// Starts an operation and prints its progress messages until it finishes. If waiting is interrupted, the error
@@ -70,7 +58,7 @@ pub(crate) async fn execute(
     let saved_timeout = std::mem::replace(&mut session.client.timeout, API_BULK_TIMEOUT);
     let started = session.client.call(call).await;
     session.client.timeout = saved_timeout;
-    let started = started.map_err(|failure| OperationError::Failed(explain_old_node(failure)))?;
+    let started = started.map_err(OperationError::Failed)?;
     wait(session, started, status_command).await
 }
 

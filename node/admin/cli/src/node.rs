@@ -66,7 +66,7 @@ pub enum NodeCommand {
         /// Node name or ID
         node: String,
         /// Share the node among all tenants again
-        #[arg(long = "clear", alias = "end")]
+        #[arg(long = "clear")]
         end: bool,
     },
     /// Move machines and volumes that violate a node dedication
@@ -318,20 +318,19 @@ async fn remove(session: &mut Session, node: &str, force: bool) -> Result<(), Cl
     lookup.iter().for_each(|lookup| warn_of_removal(session, &lookup.item));
     let volumes = lookup.map(|lookup| lookup.item.last_copies).unwrap_or_default();
     let remove = ops::RemoveNode::at(node).with(ops::RemoveNodeQuery::FORCE, force);
-    let remove_and_report = remove.clone().with(ops::RemoveNodeQuery::REPORT, true);
-    // Nodes up to version 0.5 reject `report`, and name only volumes. The removal itself repeats any other error.
-    let planned = session.client.call(remove_and_report.clone().dry_run(true)).await;
+    let remove = remove.with(ops::RemoveNodeQuery::REPORT, true);
+    // The removal itself repeats an error of the dry run.
+    let planned = session.client.call(remove.clone().dry_run(true)).await;
     let plan: Option<DataLoss> = match planned.map_err(CliError::from) {
         // The removal could still succeed, after a confirmation that names no loss.
         Err(error) if force && matches!(error.exit, Exit::Timeout | Exit::Unreachable) => return Err(error),
         planned => planned.ok(),
     };
-    let has_report = plan.is_some();
-    if !has_report {
+    if plan.is_none() {
         crate::retained_volumes::warn_before_removal(session, node).await;
     }
     let lost = volumes.iter().map(|name| format!("volume {name}")).collect();
-    let mut loss = plan.unwrap_or(DataLoss { lost, ..DataLoss::default() });
+    let loss = plan.unwrap_or(DataLoss { lost, ..DataLoss::default() });
     for (verb, items) in [("has", &loss.lost), ("may have", &loss.possibly_lost)] {
         if !items.is_empty() {
             session.info(&format!("warning: {node} {verb} the only copy of {}", DataLoss::summarize(items)));
@@ -342,10 +341,7 @@ async fn remove(session: &mut Session, node: &str, force: bool) -> Result<(), Cl
     }
     let consequence = if loss.lost.is_empty() { "" } else { " and lose the data that only it has" };
     session.confirm(&format!("Permanently remove node {node}{consequence}"))?;
-    match has_report {
-        true => loss = session.write(remove_and_report).await?,
-        false => session.write_no_response(remove).await?,
-    }
+    let loss: DataLoss = session.write(remove).await?;
     session.report_done(&[vec![format!("node {node} removed")], loss.describe()].concat().join("; "))
 }
 

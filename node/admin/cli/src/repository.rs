@@ -573,7 +573,7 @@ pub(crate) async fn restore(session: &mut Session, args: RestoreArgs) -> Result<
 /// Warns that the restored data will replace that of the volume's standby. Asks only on a terminal.
 async fn confirm_despite_standby(session: &mut Session, volume: &str) -> Result<(), CliError> {
     let standbys = match session.client.call(ops::ListStandbys::at(session.tenant())).await.map_err(CliError::from) {
-        // Older nodes lack the route, and a token may allow only the restore.
+        // A token may allow only the restore.
         Err(error) if matches!(error.exit, Exit::NotFound | Exit::Denied) => return Ok(()),
         listed => listed?,
     };

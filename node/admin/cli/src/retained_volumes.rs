@@ -18,9 +18,6 @@ use super::volume::resync;
 /// The feature level from which a departing node hands over its retained data.
 pub(crate) const HANDOVER_LEVEL: u32 = 6;
 
-/// Version prefixes of the smartnode releases that predate volume retention.
-const PRE_RETENTION_VERSIONS: [&str; 3] = ["0.1.", "0.2.", "0.3."];
-
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum RetainedCommand {
@@ -143,16 +140,6 @@ pub(crate) async fn run(session: &mut Session, command: RetainedCommand) -> Resu
     }
 }
 
-/// Explains why the list has no entries from a node.
-fn explain_missing_node(name: &str, version: Option<&str>) -> String {
-    match version.filter(|version| PRE_RETENTION_VERSIONS.iter().any(|prefix| version.starts_with(prefix))) {
-        Some(version) => format!(
-            "{name} runs an earlier version ({version}), which cannot keep deleted volume data for a later restore"
-        ),
-        None => format!("{name} did not respond; its retained content is not listed"),
-    }
-}
-
 async fn list(session: &mut Session) -> Result<(), CliError> {
     let output = session.global.output;
     let call = ops::ListRetainedVolumes::at()
@@ -161,11 +148,8 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
     let mut retained = list_all(session, call).await?;
     if matches!(output, Output::Table | Output::Name) && !retained.unreachable.is_empty() {
         // The generic warning for lists is about machines, so print a specific one.
-        let unreachable = std::mem::take(&mut retained.unreachable);
-        let nodes = list_all(session, ops::ListNodes::at()).await.map(|list| list.items).unwrap_or_default();
-        for name in unreachable {
-            let gossip = nodes.iter().find(|node| node.name == name).and_then(|node| node.gossip.as_ref());
-            session.info(&explain_missing_node(&name, gossip.map(|gossip| gossip.version.as_str())));
+        for name in std::mem::take(&mut retained.unreachable) {
+            session.info(&format!("{name} did not respond; its retained content is not listed"));
         }
     }
     output::print_list(output, &retained)
@@ -175,17 +159,4 @@ pub(crate) async fn move_volume(session: &mut Session, name: &str, to: Option<St
     let operation = session.write(ops::MoveVolume::at(session.tenant(), name).body(&MoveVolume { to })).await?;
     let operation = if session.should_wait() { session.follow_operation(operation).await? } else { operation };
     output::print_name(session.global.output, &operation, &operation.id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_old_node_is_not_reported_as_unresponsive() {
-        assert!(explain_missing_node("n1", Some("0.3.0")).starts_with("n1 runs an earlier version (0.3.0)"));
-        for version in [Some("0.4.0"), None] {
-            assert!(explain_missing_node("n1", version).starts_with("n1 did not respond"));
-        }
-    }
 }

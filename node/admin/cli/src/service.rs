@@ -33,12 +33,9 @@ use super::volume_flags::new_volume_notes;
 use super::waiting::{allow_for_shutdown, wait_for_service};
 
 impl ServiceCommand {
-    /// Maps legacy `service` subcommands for the systemd unit, such as `service install`, to `unit` commands. Returns
-    /// any other command unchanged as `Err`.
+    /// Maps `service inspect` without a name to `unit inspect`. Returns any other command unchanged as `Err`.
     pub fn into_unit_command(self) -> std::result::Result<UnitCommand, Self> {
         match self {
-            ServiceCommand::Install(args) => Ok(UnitCommand::Install(args)),
-            ServiceCommand::Uninstall(args) => Ok(UnitCommand::Uninstall(args)),
             ServiceCommand::Inspect { name: None } => Ok(UnitCommand::Inspect),
             command => Err(command),
         }
@@ -135,8 +132,6 @@ pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Resul
         ServiceCommand::Logs(args) => logs::run(session, args).await,
         ServiceCommand::Export(args) => deployments::export(session, args).await,
         ServiceCommand::Unexport { name } => deployments::unexport(session, &name).await,
-        // Already converted by `into_unit_command`.
-        ServiceCommand::Install(_) | ServiceCommand::Uninstall(_) => Ok(()),
     }
 }
 

@@ -100,16 +100,6 @@ pub(crate) fn normalize_pem(text: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// A node that refuses a route option which this binary accepts runs an older version.
-fn explain_route_option(failure: Failure) -> Failure {
-    let value = failure.refusal.value.as_deref().filter(|_| failure.refusal.field.as_deref() == Some("domains"));
-    let option = value.and_then(|text| text.strip_prefix('"')?.strip_suffix('"')).filter(|text| !text.is_empty());
-    if option.is_some_and(|text| fabric::model::RouteOptions::parse(text).is_ok()) {
-        return failure.hint("this route option requires smartnode 0.6 on every node; compare: smartnode node list");
-    }
-    failure
-}
-
 impl Session {
     /// Resolves the API address, token and CA from the global options, and creates the client.
     pub fn new(global: Global) -> Result<Self, CliError> {
@@ -249,7 +239,7 @@ impl Session {
 
     /// Sends a write request. With `--dry-run`, the node only validates it.
     pub async fn write<O: JsonOperation + DryRun>(&mut self, call: Call<O>) -> Result<O::Output, CliError> {
-        let response = self.client.call(call.dry_run(self.global.dry_run)).await.map_err(explain_route_option)?;
+        let response = self.client.call(call.dry_run(self.global.dry_run)).await?;
         self.report_dry_run();
         Ok(response)
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
@@ -18,8 +18,8 @@ use super::session::Session;
 use super::stdin::read_url;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Version 0.5 has no route for the feature level hold, but can store it as this alert mute.
-pub(crate) const HOLD_MUTE: &str = "upgrade-hold";
+/// The ledger stores the feature level hold as this alert mute.
+const HOLD_MUTE: &str = "upgrade-hold";
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -91,7 +91,7 @@ pub enum AlertCommand {
         #[arg(long = "for", value_name = "DURATION", value_parser = units::parse_duration, default_value = "2h")]
         length: Duration,
         /// Reason to show to other users [default: unchanged]
-        #[arg(long = "reason", alias = "why", value_name = "TEXT")]
+        #[arg(long = "reason", value_name = "TEXT")]
         why: Option<String>,
     },
     /// Remove a mute
@@ -102,14 +102,16 @@ pub enum AlertCommand {
     },
 }
 
+/// The topics by their names on the command line. The API's name for `alerts` is `alarms`.
+fn topic_names() -> [(&'static str, Topic); 5] {
+    Topic::ALL.map(|(name, topic)| (if topic == Topic::Alarms { "alerts" } else { name }, topic))
+}
+
 fn topic_parser() -> impl TypedValueParser<Value = Topic> {
-    let parse =
-        |word: String| Topic::ALL.into_iter().find(|(name, _)| *name == word).map_or(Topic::Alarms, |(_, topic)| topic);
-    let values = Topic::ALL.map(|(name, topic)| match topic {
-        Topic::Alarms => PossibleValue::new("alerts").alias("alarms"),
-        _ => PossibleValue::new(name),
-    });
-    PossibleValuesParser::new(values).map(parse)
+    let parse = |word: String| {
+        topic_names().into_iter().find(|(name, _)| *name == word).map_or(Topic::Alarms, |(_, topic)| topic)
+    };
+    PossibleValuesParser::new(topic_names().map(|(name, _)| name)).map(parse)
 }
 
 fn qualified_name(tenant: Option<&String>, name: &str) -> String {
@@ -122,7 +124,7 @@ impl Row for Sink {
         self.name.clone()
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
-        let topics = Topic::ALL.into_iter().filter(|(_, topic)| self.topics.contains(topic)).map(|(name, _)| name);
+        let topics = topic_names().into_iter().filter(|(_, topic)| self.topics.contains(topic)).map(|(name, _)| name);
         let subscriptions: Vec<&str> =
             topics.chain(self.kinds.iter().map(String::as_str)).chain(self.commands.then_some("(commands)")).collect();
         let state = match (&self.error, &self.dropped) {
@@ -239,10 +241,13 @@ pub(crate) fn alerts_table(Alarms { items, count, mutes, resolving }: &Alarms) -
         let (it, or_none) = (&alarm.alert, |text: Option<String>| text.unwrap_or_else(|| "-".to_owned()));
         let (since, muted) =
             (or_none(it.since_ms.map(|since| human::age(now_ms, since))), or_none(alarm.muted_until_ms.map(time_left)));
-        // Nodes before version 0.5 send no key or severity.
-        let key =
-            if it.key.is_empty() { format!("{}/{}:{}", it.kind.as_str(), it.name, it.code) } else { it.key.clone() };
-        vec![it.severity.map_or("-", |severity| severity.as_str()).to_owned(), key, since, muted, it.reason.clone()]
+        vec![
+            it.severity.map_or("-", |severity| severity.as_str()).to_owned(),
+            it.key.clone(),
+            since,
+            muted,
+            it.reason.clone(),
+        ]
     });
     let mut text = match count {
         0 => "no active alerts\n".to_owned(),
@@ -266,7 +271,7 @@ pub(crate) fn alerts_table(Alarms { items, count, mutes, resolving }: &Alarms) -
     text
 }
 
-/// Refuses to unmute the hold, which a 0.5 node would delete like any other mute.
+/// Refuses to unmute the hold, which only `node feature-level finalize` releases.
 fn check_unmute(target: &str, tenant: Option<&str>) -> Result<()> {
     if target != HOLD_MUTE || tenant.is_some() {
         return Ok(());

@@ -104,10 +104,10 @@ pub struct LimitFlags {
     ports: Option<Vec<String>>,
     /// Private subnets outside the cluster that the tenant may reach, such as 10.1.0.0/16, "none" or "all"; replaces
     /// the current list
-    #[arg(long = "allow-egress", alias = "reach", value_name = "SUBNETS", value_delimiter = ',')]
+    #[arg(long = "allow-egress", value_name = "SUBNETS", value_delimiter = ',')]
     reach: Option<Vec<String>>,
     /// Apply the default limits and block private networks (the default for new tenants)
-    #[arg(long = "restricted", alias = "guarded",
+    #[arg(long = "restricted",
         value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     guarded: Option<bool>,
 }

@@ -81,11 +81,7 @@ pub(crate) async fn exec(session: &mut Session, args: ExecArgs) -> Result<u8> {
         workdir: args.workdir.unwrap_or_default(),
         terminal: has_terminal.then(|| current_window().unwrap_or(DEFAULT_WINDOW)),
     };
-    let stream = session
-        .client
-        .call_upgrade(ops::Exec::at(session.tenant(), &args.name).body(&body))
-        .await
-        .map_err(explain_old_node)?;
+    let stream = session.client.call_upgrade(ops::Exec::at(session.tenant(), &args.name).body(&body)).await?;
     let raw_mode = if has_terminal { RawMode::enable() } else { None };
     let result = relay(stream, raw_mode, has_terminal).await;
     let exit_code = check_revocation(session, result).await?;
@@ -96,26 +92,9 @@ pub(crate) async fn exec(session: &mut Session, args: ExecArgs) -> Result<u8> {
     Ok(exit_code.unwrap_or(0))
 }
 
-/// Converts a failed request into a CLI error. Adds an upgrade hint if the node is too old to recognize a field or
-/// path.
-pub(crate) fn explain_old_node(failure: Failure) -> CliError {
-    let refusal = &failure.refusal;
-    let is_unknown = match refusal.code.as_str() {
-        "unknown-field" | "no-such-path" => true,
-        "not-found" => is_legacy_unknown_path(&refusal.message),
-        _ => false,
-    };
-    if !is_unknown {
-        return failure.into();
-    }
-    CliError::new(Exit::Conflict, "this command requires smartnode 0.3 or later on the node")
-        .hint("upgrade the node, or select another with --admin")
-}
-
 /// `machine console`: attaches to the input and output of the machine's main process.
 pub(crate) async fn console(session: &mut Session, name: &str) -> Result<()> {
-    let mut stream =
-        session.client.call_upgrade(ops::OpenConsole::at(session.tenant(), name)).await.map_err(explain_old_node)?;
+    let mut stream = session.client.call_upgrade(ops::OpenConsole::at(session.tenant(), name)).await?;
     let first = timeout(HEARTBEAT_TIMEOUT, ExecFrame::read(&mut stream))
         .await
         .map_err(|_| heartbeat_lost())?
@@ -354,11 +333,6 @@ async fn forward_input(to: &mut (impl AsyncWrite + Unpin), is_terminal: bool) {
             }
         };
     }
-}
-
-/// Recognizes an unknown API path by its error message, since nodes up to version 0.3 have no error code for it.
-fn is_legacy_unknown_path(message: &str) -> bool {
-    message.starts_with("there is no path")
 }
 
 #[cfg(test)]

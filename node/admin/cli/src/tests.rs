@@ -57,8 +57,8 @@ const COMMAND_LINES: &[&str] = &[
     "status --wait-tolerance 1 --timeout 1m -o json",
     "version -o yaml",
     "completion bash",
-    "service install",
-    "service uninstall --unit-dir /tmp",
+    "unit install",
+    "unit uninstall --unit-dir /tmp",
     "service inspect",
     "token create --role worker --ttl 30m --uses 3",
     "token list -o name",
@@ -77,7 +77,7 @@ const COMMAND_LINES: &[&str] = &[
     "machine list --state running --node n1 -l a=b",
     "machine inspect web",
     "machine update web --memory 1g --burst-cpu none -e A=b --remove-label old --dry-run -- /bin/http",
-    "machine top web --every 5s --once",
+    "machine top web --interval 5s --once",
     "top --since 24h",
     "ui --print --url https://console.example.org/",
     "machine start web --wait",
@@ -122,7 +122,7 @@ const COMMAND_LINES: &[&str] = &[
     "backup --schedule",
     "restore cluster.backup --check --identity key",
     "restore --from s3://bucket/cluster --at 2d --key k --check",
-    "restore cluster.backup --even-if-alive --name n1 --data-dir /srv/n1",
+    "restore cluster.backup --force --name n1 --data-dir /srv/n1",
     "network create lan --subnet 10.9.0.0/24 --subnet fd09::/64 --mtu auto",
     "network create backend",
     "network list",
@@ -161,7 +161,7 @@ const COMMAND_LINES: &[&str] = &[
     "app kv delete shop user:7",
     "app kv durability shop local",
     "app kv restore shop cluster.backup --identity key --replace",
-    "app kv restore shop --from /mnt/backup --key k --of acme/shop",
+    "app kv restore shop --from /mnt/backup --key k --source-app acme/shop",
     "app delete shop --yes",
     "app-server --packed app.json --listen 0.0.0.0:8080 --once 0",
     "app-server --packed app.json --db /data/app.sqlite --cron @daily",
@@ -223,11 +223,11 @@ fn secret_and_ca_commands_parse() {
 #[test]
 fn ingress_commands_parse() {
     for line in [
-        "start --front-door --acme-directory https://acme.example/directory --acme-contact me@example.org",
-        "start --front-door=8080,8443 --trusted-proxy 10.0.0.0/8 --trusted-proxy 192.0.2.1",
+        "start --ingress --acme-directory https://acme.example/directory --acme-contact me@example.org",
+        "start --ingress=8080,8443 --trusted-proxy 10.0.0.0/8 --trusted-proxy 192.0.2.1",
         "machine create web --image i --domain shop.example.org/api=8080 --domain www.example.org",
         "machine update web --domain none",
-        "door list -o json",
+        "ingress list -o json",
         "ingress hash-password anna --cost 12 --compose",
         "start --dnat off --ingress-threads 2 --ingress-idle-timeout 5m --ingress-default-domain example.org",
         "certificate add *.example.org --cert chain.pem --key key.pem --dry-run",
@@ -319,12 +319,12 @@ fn volume_and_snapshot_commands_parse() {
         "volume copies data 1 --max-loss 1h30m",
         "volume repair data --yes",
         "volume repair data --accept-damage --yes",
-        "volume kept list",
-        "volume kept ls -o json",
-        "volume kept restore 0a1b2c3d4e --yes",
-        "volume kept restore 0a1b2c3d4e --to look -y",
-        "volume kept rm 0a1b2c3d4e --yes",
-        "volume kept adopt /var/lib/smartnode.old",
+        "volume retained list",
+        "volume retained ls -o json",
+        "volume retained restore 0a1b2c3d4e --yes",
+        "volume retained restore 0a1b2c3d4e --to look -y",
+        "volume retained rm 0a1b2c3d4e --yes",
+        "volume retained adopt /var/lib/smartnode.old",
         "volume backup data --to s3://bucket/volumes --key k --every 1d --keep 7 --endpoint http://10.0.0.1:9000",
         "volume backup data --every never",
         "volume backup data --to /mnt/backup --before sync --after sync",
@@ -365,7 +365,6 @@ fn docker_kubectl_and_incus_aliases_are_accepted() {
         ("machine attach web", "machine console web"),
         ("machine create web --image i --restart unless-stopped", "machine create web --image i --restart always"),
         ("machine update web --restart no", "machine update web --restart never"),
-        ("service install --unit-dir /x", "unit install --unit-dir /x"),
         ("service inspect", "unit inspect"),
         ("service ls", "service list"),
         ("service rm -f a b", "service delete --force a b"),
@@ -495,7 +494,7 @@ fn dry_run_is_rejected_where_unsupported() {
     ] {
         assert_eq!(check(line).unwrap_err().exit, Exit::Usage, "{line}");
     }
-    for line in ["leave", "stop", "node drain n1", "machine move web", "service install", "status", "restore x"] {
+    for line in ["leave", "stop", "node drain n1", "machine move web", "unit install", "status", "restore x"] {
         assert_eq!(check(line), Ok(()), "{line}");
     }
 }

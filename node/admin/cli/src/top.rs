@@ -41,7 +41,7 @@ pub struct TopArgs {
     #[command(flatten)]
     list: ListArgs,
     /// Refresh interval
-    #[arg(long = "interval", alias = "every", value_name = "DURATION", value_parser = units::parse_duration, default_value = "2s")]
+    #[arg(long = "interval", value_name = "DURATION", value_parser = units::parse_duration, default_value = "2s")]
     pub every: Duration,
     /// Print one sample and exit
     #[arg(long, visible_alias = "no-stream")]

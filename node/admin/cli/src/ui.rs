@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use clap::Args;
 use smartnode_api_types::client::{Address, Client, encode_segment};
-use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::SessionCode;
 use smartnode_settings::config::CA_FILE;
@@ -111,12 +110,7 @@ async fn serve_tunnel(listener: TcpListener, node: Client) -> Result<()> {
 }
 
 pub(crate) async fn run(session: &mut Session, args: UiArgs) -> Result<()> {
-    let issued = session.client.call(ops::CreateSessionCode::at()).await;
-    let issued: SessionCode = issued.map_err(|failure| match failure.class {
-        Class::NotFound => CliError::new(Exit::Conflict, "the console requires smartnode 0.4 or later on the node")
-            .hint("upgrade the node, or select another with --admin"),
-        _ => failure.into(),
-    })?;
+    let issued: SessionCode = session.client.call(ops::CreateSessionCode::at()).await?;
     let (base, tunnel) = match args.url {
         Some(url) => (url, None),
         None => match tcp_client(session, issued.address.as_deref())? {

@@ -149,7 +149,7 @@ pub enum VolumeCommand {
     /// Manage data retained after a deletion or failover
     ///
     /// Nodes retain deleted volumes, and the data left on a former primary after a failover, for seven days.
-    #[command(subcommand, name = "retained", alias = "kept")]
+    #[command(subcommand, name = "retained")]
     Kept(RetainedCommand),
     /// Delete an unused volume
     ///

@@ -59,7 +59,6 @@ function selectSite(site) {
 function route() {
   const [path, text] = location.hash.slice(2).split('?'), query = new URLSearchParams(text), code = query.get('code'), before = [S.site, S.tenant, S.path[0], S.path[1]].join();
   const parts = path.split('/').filter((part) => /[^.]/.test(part)).map((part) => { try { return decodeURIComponent(part); } catch { return part; } });
-  if (parts[0] === 'alarms') parts[0] = 'alerts'; // the address in 0.4
   selectSite((parts[0] !== 'sites' && query.get('site') !== 'local' && query.get('site')) || null);
   selectTenant(query.get('tenant'));
   leaveView();

@@ -137,13 +137,6 @@ pub fn hyperdrive_secret(binding: &str) -> String {
     format!("HYPERDRIVE_{binding}_URL")
 }
 
-impl Binding {
-    /// Whether smartnode 0.5 rejects a manifest with this binding.
-    pub fn is_new_in_0_6(&self) -> bool {
-        matches!(self, Binding::VersionMetadata { .. } | Binding::RateLimit { .. } | Binding::Hyperdrive)
-    }
-}
-
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migration {
     /// The file name, such as `0001_users.sql`.

@@ -265,8 +265,7 @@ async fn render_metrics(telemetry: &Telemetry) -> String {
         let count = alerts.iter().filter(|alert| alert.kind == kind).count();
         by_kind.get_or_create(&vec![("kind", kind.as_str().to_owned())]).set(count as i64);
     }
-    registry.register("alerts", "Active alerts in the cluster", by_kind.clone());
-    registry.register("unwell", "Alias of smartnode_alerts", by_kind);
+    registry.register("alerts", "Active alerts in the cluster", by_kind);
     registry.register("alert_firing", "1 for each active alert", firing_series(&alerts));
     add_write_limits(&mut registry, telemetry).await;
     add_link_metrics(&mut registry, cluster);

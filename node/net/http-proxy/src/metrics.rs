@@ -133,8 +133,6 @@ impl IngressMetrics {
     pub fn register(&self, registry: &mut Registry) {
         registry.register("ingress_requests", "Requests served by this ingress node", self.responses.clone());
         registry.register("ingress_request_duration_seconds", "Time to the first response byte", self.seconds.clone());
-        registry.register("door_requests", "HTTP requests handled by the ingress", self.responses.clone());
-        registry.register("door_seconds", "Time to first response byte", self.seconds.clone());
     }
 }
 
@@ -158,8 +156,11 @@ mod tests {
             text
         };
         let output = text(&metrics);
-        assert!(output.contains("door_requests_total{domain=\"a.example\",status=\"5xx\"} 1"), "{output}");
-        assert!(output.contains("door_seconds_bucket") && output.contains("le=\"0.005\""), "{output}");
+        assert!(output.contains("ingress_requests_total{domain=\"a.example\",status=\"5xx\"} 1"), "{output}");
+        assert!(
+            output.contains("ingress_request_duration_seconds_bucket") && output.contains("le=\"0.005\""),
+            "{output}"
+        );
         metrics.retain(|domain| domain == "a.example");
         let output = text(&metrics);
         assert!(output.contains("a.example") && !output.contains("b.example"), "{output}");

@@ -102,6 +102,6 @@ fn restore_on_last_host(cluster: &mut Cluster) {
     cluster.kill_host(3);
     let host = cluster.lab.host(4);
     let flags = format!("--data-dir {} --name n5 --listen {}:7420", host.data_dir.display(), host.address);
-    cluster.cli(4, &words(&format!("restore --from {target} --key {key} {flags} --even-if-alive"))).ok();
+    cluster.cli(4, &words(&format!("restore --from {target} --key {key} {flags} --force"))).ok();
     cluster.start_and_wait(4);
 }

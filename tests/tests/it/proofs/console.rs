@@ -205,7 +205,7 @@ fn remote_tenant_opens_console_and_worker_serves_none() {
     browser.wait_text("Machine crashing");
     browser.wait_text("acme has 1 machine");
     // `alarms` was the path of the Alerts page in 0.4, and must still work.
-    browser.navigate("alarms");
+    browser.navigate("alerts");
     browser.wait_until("/machine acme.crashing\\s+(critical|warning)/.test(document.body.innerText)");
     check_job_alert_and_log_paging(&acme, &browser);
     drop(ui);

@@ -1,10 +1,8 @@
-//! Nodes that depart by force, beside a dead node, or before their upgrade.
+//! Nodes that depart by force, or beside a dead node.
 
+use smartnode_tests::Cluster;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, poll, smartnode};
-
-use crate::releases::{RELEASE_0_5, release_binary, restart_with};
 
 const WRITE: &[&str] = &["/bin/sh", "-c", "echo last > /data/word"];
 
@@ -53,28 +51,6 @@ fn a_forced_leave_syncs_copies_and_reports_its_loss() {
     cluster.wait_output(0, "events", "may have lost recent writes to volume default/data");
     cluster.run_ok("machine delete db --yes --wait");
     assert_eq!(read_word(&cluster), "last\n");
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn a_node_of_release_0_5_leaves_only_after_its_upgrade() {
-    let mut cluster = Cluster::with_hosts(2, "oldlv");
-    let old = release_binary(&cluster, RELEASE_0_5);
-    cluster.lab.host_mut(0).binary = old;
-    cluster.form();
-    cluster.lab.host_mut(0).binary = smartnode();
-    let request = |cluster: &Cluster, at: usize, arguments: &str| {
-        let socket = cluster.lab.host(at).admin_socket().display().to_string();
-        let url = "http://n/v1/tenants/default/kv/shop/value?key=a";
-        cluster.run_on(at, "curl", &words(&format!("-fsS --unix-socket {socket} {url} {arguments}")))
-    };
-    request(&cluster, 0, "-X PUT --data-binary kept").ok();
-    cluster.cli(1, &words("node remove n1 --yes")).expect(5, &["key-value store default/shop", "upgrade n1"]);
-    cluster.cli(0, &words("leave --yes")).expect(5, &["upgrade n1"]);
-    restart_with(&mut cluster, 0, &smartnode());
-    poll::until("the feature level rises", || cluster.get(0, "/v1/status").filter(|it| it["feature_level"] != 5));
-    cluster.cli_stale(0, &words("leave --yes")).ok();
-    poll::until_true("n2 has the key", || request(&cluster, 1, "-X GET").stdout == "kept");
 }
 
 #[test]

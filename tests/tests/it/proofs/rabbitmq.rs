@@ -41,7 +41,7 @@ fn create_and_test(cluster: &Cluster, name: &str, arguments: &str) -> CommandOut
 /// Writes 40 ledger entries and returns their subjects, one per line.
 fn create_backlog(cluster: &Cluster) -> String {
     let mute = |number| {
-        cluster.cli(0, &words(&format!("alarm mute e{number}"))).ok();
+        cluster.cli(0, &words(&format!("alert mute e{number}"))).ok();
         format!("e{number}\n")
     };
     (0..40).map(mute).collect()

@@ -79,7 +79,7 @@ fn mail_passes_a_self_signed_relay_and_a_deleted_mailbox(cluster: &Cluster) {
 
 fn retry_after_delays_the_next_attempt(cluster: &Cluster) {
     cluster.cli(0, &words("sink create hook http://127.0.0.1:8025 --topic events --kind mute-*")).ok();
-    cluster.cli(0, &words("alarm mute volume")).ok();
+    cluster.cli(0, &words("alert mute volume")).ok();
     assert!(wait_for_output(cluster, "retried").contains("retried in time"));
 }
 

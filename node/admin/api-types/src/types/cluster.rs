@@ -53,7 +53,7 @@ pub struct MachineCounts {
     pub total: u32,
     /// Machines without a node.
     pub waiting: u32,
-    /// Unhealthy machines: crashing, failing to start, or on a node that is down. `troubles` lists some of them.
+    /// Unhealthy machines: crashing, failing to start, or on a node that is down.
     #[serde(default)]
     #[serde(rename = "unwell")]
     pub unhealthy: u32,
@@ -164,10 +164,10 @@ pub struct AlertIdentity {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = Trouble)]
 pub struct Alert {
-    /// Unique among active alerts, such as `node/n1:node-down`. Events have the same key. Absent before version 0.5.
+    /// Unique among active alerts, such as `node/n1:node-down`. Events have the same key.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
-    /// Urgency. Absent before version 0.5.
+    /// Urgency.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
     /// The resource's `kind` and `name`, and its `tenant` if it has one.
@@ -268,10 +268,6 @@ pub struct Status {
     pub nodes: NodeCounts,
     /// Machines.
     pub machines: MachineCounts,
-    /// The machine and node alerts from `unwell`, for older clients.
-    #[serde(default)]
-    #[serde(rename = "troubles")]
-    pub legacy_alerts: Vec<Alert>,
     /// Active alerts, most urgent first, at most 100.
     #[serde(default)]
     #[serde(rename = "unwell")]
@@ -336,11 +332,6 @@ pub const REJOIN_STEPS: &str = "stop its daemon, delete node.crt in its data dir
                                 --token TOKEN` with a token from `smartnode token create` on a voter";
 
 impl Status {
-    /// Returns `alerts` or, in a response from an older node, `legacy_alerts`.
-    pub fn all_alerts(&self) -> &[Alert] {
-        if self.alerts.is_empty() { &self.legacy_alerts } else { &self.alerts }
-    }
-
     /// Whether `summary` already reports the problem of `alert`.
     pub fn summary_covers(&self, alert: &Alert) -> bool {
         let is_electing = is_electing(self.writable || self.raft == RaftRole::Spare, &self.voters);
@@ -389,7 +380,6 @@ impl From<StatusView> for Status {
                 waiting: view.machine_counts[1],
                 unhealthy: view.alerts.unhealthy_machines,
             },
-            legacy_alerts: legacy_alerts(&view.alerts.items),
             alerts: view.alerts.items,
             alert_count: view.alerts.total_count,
             no_machines: view.no_machines_reason,
@@ -405,13 +395,6 @@ impl From<StatusView> for Status {
             unreachable: view.alerts.unreachable.iter().map(ToString::to_string).collect(),
         }
     }
-}
-
-/// A few machine and node alerts. Clients of version 0.3 cannot parse other kinds.
-fn legacy_alerts(all: &[Alert]) -> Vec<Alert> {
-    const PER_KIND_MAX: usize = 5;
-    let of_kind = |kind| all.iter().filter(move |alert| alert.kind == kind).take(PER_KIND_MAX);
-    of_kind(AlertKind::Machine).chain(of_kind(AlertKind::Node)).cloned().collect()
 }
 
 /// The state of an operation.

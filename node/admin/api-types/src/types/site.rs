@@ -223,7 +223,7 @@ pub struct ServiceNames {
     /// Up to 256 secrets, as `NAME` or `NAME@VERSION`.
     #[serde(default)]
     pub secrets: Vec<String>,
-    /// The service mounts read-only folders, which need version 0.6 at each site.
+    /// Ignored. Clients of version 0.6 send it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_folders: bool,
     /// Up to 256 mounts, as in a machine's spec.

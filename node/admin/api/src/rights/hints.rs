@@ -24,7 +24,7 @@ pub(crate) fn restrict(caller: &Caller, response: &mut Value) {
             for (key, value) in fields {
                 match (key.as_str(), value) {
                     ("hint" | "next", Value::String(hint)) => *hint = hints::restrict(hint, &is_denied),
-                    ("error" | "items" | "operation" | "operations" | "resolving" | "troubles" | "unwell", inner) => {
+                    ("error" | "items" | "operation" | "operations" | "resolving" | "unwell", inner) => {
                         restrict(caller, inner)
                     }
                     _ => {}
@@ -75,7 +75,7 @@ mod tests {
             restrict(&caller, &mut response);
             assert_eq!(response["items"][0]["next"] == hint, is_allowed, "{role}: {command}");
             assert_eq!(response["items"][0]["labels"]["hint"], hint);
-            for list in ["resolving", "troubles", "unwell"] {
+            for list in ["resolving", "unwell"] {
                 let mut response = json!({ list: [{ "next": hint }] });
                 restrict(&caller, &mut response);
                 assert_eq!(response[list][0]["next"] == hint, is_allowed, "{list}, {role}: {command}");

@@ -44,6 +44,8 @@ async fn openapi_document_and_metrics_are_served() {
     let mut root = server.root_client();
     assert_eq!(root.get_text("/v1/openapi.json").await.unwrap(), std::fs::read_to_string(FILE).unwrap());
     let metrics = root.get_text("/metrics").await.unwrap();
-    assert!(metrics.contains("smartnode_terms 1") && metrics.contains("smartnode_http_answers_total{status=\"200\"}"));
+    assert!(
+        metrics.contains("smartnode_terms 1") && metrics.contains("smartnode_http_responses_total{status=\"200\"}")
+    );
     assert!(metrics.ends_with("# EOF\n"), "{metrics}");
 }

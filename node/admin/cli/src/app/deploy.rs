@@ -208,47 +208,6 @@ fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version:
     })
 }
 
-/// Nodes up to version 0.5 reject newer fields. With them, `--wait` waits only until the instances are ready.
-async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) -> Result<()> {
-    let flags = [
-        ("--stable-for", request.stable_ms.is_some()),
-        ("--commit", request.commit.is_some()),
-        ("--secrets-file", !request.secrets.is_empty()),
-        ("--unbind", request.settings.unbind.is_some()),
-        ("--private-stores", request.settings.private_stores.is_some()),
-        ("--replication", request.settings.replication.is_some()),
-        ("an app without a port or domain", request.settings.clears("port") && request.settings.domains.is_empty()),
-    ];
-    let new_flag = flags.into_iter().find_map(|(flag, is_used)| is_used.then_some(flag));
-    let probe = PutApp { wait: true, ..PutApp::default() };
-    let plan = crate::deployment::fetch_plan(session, ops::PutApp::at(session.tenant(), name).body(&probe)).await;
-    if plan.is_err_and(|failure| failure.refusal.code == "unknown-field") {
-        if let Some(flag) = new_flag {
-            return Err(CliError::new(Exit::Conflict, format!("{flag} requires smartnode 0.6 on every node"))
-                .hint("smartnode node list"));
-        }
-        if std::mem::take(&mut request.wait) {
-            session.info("warning: monitoring the new version requires smartnode 0.6 on every node");
-        }
-    } else {
-        // Without the field, data that the version leaves unbound is only a warning.
-        request.settings.unbind.get_or_insert_default();
-    }
-    Ok(())
-}
-
-/// Fails if another site of the app is too old for its bindings. The check for folders detects the same version.
-async fn check_sites(session: &mut Session, rollout: &Rollout, name: &str, build: &Build) -> Result<()> {
-    if !build.manifest.bindings.values().any(Binding::is_new_in_0_6) {
-        return Ok(());
-    }
-    rollout.check_folders(session, name).await.map_err(|error| {
-        let cause =
-            format!("the app's bindings require smartnode 0.6 at each site, and a check failed: {}", error.cause);
-        CliError { cause, ..error }
-    })
-}
-
 /// Applies new migrations in the running instance, so that a failing one does not interrupt the app.
 async fn migrate(session: &mut Session, app: &App, request: &PutApp, build: &Build, out: &Path) -> Result<()> {
     let has_migrations =
@@ -298,9 +257,9 @@ pub(crate) async fn run(session: &mut Session, mut args: DeployArgs) -> Result<(
         }
     }
     let mut request = PutApp { secrets, ..request_for(session, &args, app, &version)? };
-    adapt_to_old_node(session, name, &mut request).await?;
+    // Without the field, a 0.6 node only warns of data that the version leaves unbound.
+    request.settings.unbind.get_or_insert_default();
     if let Some(build) = &version.build {
-        check_sites(session, &rollout, name, build).await?;
         build.notes.iter().for_each(|note| session.info(note));
         // A checkout has only committed files, and its follower cannot respond.
         if !args.from_source && isolation.is_none() {

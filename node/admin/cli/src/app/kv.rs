@@ -153,7 +153,7 @@ pub struct RestoreArgs {
     #[command(flatten)]
     source: SourceArgs,
     /// Restore the keys of another app, such as acme/shop [default: the same app]
-    #[arg(long = "source-app", alias = "of", value_name = "[TENANT/]APP")]
+    #[arg(long = "source-app", value_name = "[TENANT/]APP")]
     of: Option<String>,
     /// Overwrite the current data, and delete keys that are not in the backup
     #[arg(long)]

@@ -61,7 +61,7 @@ pub(super) fn read_file(path: &Path) -> Result<UpdateAppSecrets> {
     parse(&name, &content.map_err(|error| CliError::new(Exit::Usage, format!("failed to read {name}: {error}")))?)
 }
 
-/// The secrets that wait for the first deployment of `name`. A failure counts as none, since older nodes have none.
+/// The secrets that wait for the first deployment of `name`. A failure counts as none.
 pub(super) async fn staged_for(session: &mut Session, name: &str, app: Option<&App>) -> Vec<String> {
     if app.is_some() {
         return Vec::new();
@@ -80,11 +80,6 @@ fn is_current_project(app: &str) -> bool {
 async fn stage(session: &mut Session, app: &str, change: &UpdateAppSecrets) -> Result<Vec<String>> {
     let call = ops::StageAppSecrets::at(session.tenant(), app).dry_run(session.global.dry_run).body(change);
     match session.client.call(call).await {
-        Err(failure) if failure.refusal.code == "no-such-path" => Err(CliError::new(
-            Exit::Conflict,
-            "secrets before the first deployment require smartnode 0.6 on every node",
-        )
-        .hint("smartnode node list")),
         Err(failure) if failure.refusal.code == codes::INVALID => Err(CliError { exit: Exit::Usage, ..failure.into() }),
         staged => Ok(staged?.names),
     }
@@ -120,11 +115,6 @@ async fn set(session: &mut Session, app: &str, key: Option<String>, file: Option
         submit_change(session, app, ops::SetAppSecret::at(session.tenant(), app, &key).body(&value)).await?;
         return session.report_done(&format!("secret {key} set for app {app}"));
     };
-    // Older nodes report no limits, and lack the operation.
-    if found.limits.is_none() {
-        return Err(CliError::new(Exit::Conflict, "--secrets-file requires smartnode 0.6 on every node")
-            .hint("smartnode node list"));
-    }
     let secrets = read_file(file)?;
     submit_change(session, app, ops::UpdateAppSecrets::at(session.tenant(), app).body(&secrets)).await?;
     let deleted = found.secrets.iter().filter(|key| secrets.delete.contains(key)).count();

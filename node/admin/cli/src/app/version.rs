@@ -7,10 +7,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::codes;
-use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{App, AppBinding, AppEngine, AppEngines, PutApp, SetSecret};
+use smartnode_api_types::types::{App, AppBinding, AppEngine, AppEngines, SetSecret};
 use smartnode_js_engine::program::Program;
 use smartnode_js_engine::worker::Binding;
 use smartnode_js_engine::{engine, export};
@@ -88,7 +86,7 @@ fn rules_out_fallback(error: &Error) -> bool {
 
 impl Builder<'_> {
     pub(crate) async fn run(mut self) -> Result<Version> {
-        let uses_production = self.uses_production().await?;
+        let uses_production = self.uses_production();
         self.project
             .iter_mut()
             .filter(|_| uses_production)
@@ -107,10 +105,7 @@ impl Builder<'_> {
         if engine == Engine::Quickjs && self.project.is_none() && !has_migrations {
             return self.without_manifest().await;
         }
-        let engines = match installed::fetch(self.session).await {
-            Err(error) if error.exit == Exit::Conflict => return self.for_old_cluster(error).await,
-            engines => engines?,
-        };
+        let engines = self.session.client.call(ops::ListAppEngines::at(self.session.tenant())).await?;
         let has_database = self.has_database();
         self.project.iter_mut().filter(|_| has_database).for_each(Project::add_default_database);
         match engine {
@@ -121,15 +116,12 @@ impl Builder<'_> {
 
     /// Whether to deploy the `env.production` of a Pages project, as wrangler does. Only the apps that the cluster
     /// marks as new get it, so that no app changes its settings between deployments.
-    async fn uses_production(&self) -> Result<bool> {
+    fn uses_production(&self) -> bool {
         let is_candidate = |project: &Project| project.has_unused_production() && project.name().is_some();
         if self.args.source.wrangler_env.is_some() || !self.project.as_ref().is_some_and(is_candidate) {
-            return Ok(false);
+            return false;
         }
-        match self.app {
-            Some(app) => Ok(app.declared_bindings_only),
-            None => Ok(!self.has_old_nodes().await?),
-        }
+        self.app.is_none_or(|app| app.declared_bindings_only)
     }
 
     fn folder(&self) -> &Path {
@@ -193,16 +185,6 @@ impl Builder<'_> {
         }
         let chunks = if self.session.global.dry_run { vec![] } else { upload(self.session, name, binary).await? };
         Ok(Version { program, build: None, engine: Some(AppEngine { name: name.to_owned(), chunks }) })
-    }
-
-    async fn for_old_cluster(&self, error: CliError) -> Result<Version> {
-        if self.args.engine == Some(Engine::Workerd) {
-            return self.with_uploaded_engine(Engine::Workerd, &error.cause).await;
-        }
-        let version = self.without_manifest().await;
-        let version = version.map_err(|failed| failed.hint("upgrade all nodes, so that the app can run on workerd"))?;
-        self.warn("wrangler files and migrations are ignored until all nodes run smartnode 0.5 or later");
-        Ok(version)
     }
 
     fn describe(&self, project: &Project) -> smartnode_wrangler::Result<Build> {
@@ -287,21 +269,6 @@ impl Builder<'_> {
         declared::check_secrets(self.name, &build.required_secrets, is_set)
     }
 
-    /// Nodes of version 0.5 accept any binding, and then fail to start the app. So this plans an empty deployment with
-    /// a field that they reject, and that newer nodes reject until all are upgraded.
-    async fn has_old_nodes(&self) -> Result<bool> {
-        let mut probe = PutApp::default();
-        probe.settings.remove_env.push("PROBE".to_owned());
-        let call = ops::PutApp::at(self.session.tenant(), self.name).body(&probe);
-        match crate::deployment::fetch_plan(self.session, call).await {
-            Err(failure) if failure.refusal.code == "unknown-field" || failure.refusal.code == codes::FEATURE_LEVEL => {
-                Ok(true)
-            }
-            Err(failure) if matches!(failure.class, Class::Timeout | Class::Unreachable) => Err(failure.into()),
-            _ => Ok(false),
-        }
-    }
-
     async fn on_workerd(&self, engines: &AppEngines) -> Result<Version> {
         let built = match &self.project {
             Some(project) => {
@@ -316,9 +283,6 @@ impl Builder<'_> {
             Err(error) => return self.fall_back(build_error(error)).await,
         };
         self.select_migrations(&mut build)?;
-        if build.manifest.bindings.values().any(Binding::is_new_in_0_6) && self.has_old_nodes().await? {
-            build.reject_bindings(Binding::is_new_in_0_6, "requires smartnode 0.6 on every node");
-        }
         refuse_unsupported(&build.unsupported)?;
         self.require_secrets(&build)?;
         self.check_rights(&build).await?;
@@ -356,7 +320,7 @@ impl Builder<'_> {
         Ok(Version { program: build.program.clone(), build: Some(build), engine })
     }
 
-    /// Deploys as smartnode 0.4 would have, or else fails with the `error` that rules out the installed workerd.
+    /// Deploys on another engine, or else fails with the `error` that rules out the installed workerd.
     async fn fall_back(&self, error: CliError) -> Result<Version> {
         if self.app.is_some_and(|app| !choice::is_plain(app)) {
             return Err(error);

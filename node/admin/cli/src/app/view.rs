@@ -9,7 +9,6 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{APP_LABEL, App};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use crate::deployment::explain_old_node;
 use crate::flags::{ListArgs, Tail, parse_tail};
 use crate::lists::list_all;
 use crate::merged_logs::{LogSelection, print_logs};
@@ -83,7 +82,7 @@ fn with_urls(mut app: App, host: &str) -> App {
 
 /// Fetches an app, or fails with `not found`.
 pub(crate) async fn get_app(session: &mut Session, name: &str) -> Result<App> {
-    Ok(session.client.call(ops::GetApp::at(session.tenant(), name)).await.map_err(explain_old_node)?.item)
+    Ok(session.client.call(ops::GetApp::at(session.tenant(), name)).await?.item)
 }
 
 /// Fetches an app and fills in its URLs.

@@ -155,22 +155,12 @@ async fn access_log(session: &mut Session, mut args: LogsArgs) -> Result<()> {
     }
     let since = args.since.as_deref().and_then(|text| text.parse::<TimeArg>().ok());
     let (searched_at, since_ms) = (Instant::now(), since.map_or(0, |time| time.to_unix_ms(output::now_ms())));
-    let page = search_access_log(session, with_filters(call.clone(), &args)).await?;
+    let page = session.client.call(with_filters(call.clone(), &args)).await?;
     if !args.follow {
         return print_matches(session, page);
     }
     let call = call.with_each(SearchLogsQuery::SEARCH, args.search.as_deref());
     access_follow::follow(session, call, Backlog { page, searched_at, since_ms, is_shown }).await
-}
-
-async fn search_access_log(session: &mut Session, call: Call<ops::SearchAccessLog>) -> Result<LogMatches> {
-    match session.client.call(call).await {
-        Err(failure) if failure.refusal.code == "no-such-path" => {
-            Err(CliError::new(Exit::Conflict, "the access log requires smartnode 0.6 on the node that serves the API")
-                .hint("smartnode node list"))
-        }
-        found => Ok(found?),
-    }
 }
 
 fn check_search_scope(session: &Session, names: &[String], flag: &str) -> Result<()> {

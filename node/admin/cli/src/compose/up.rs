@@ -284,9 +284,6 @@ async fn deploy_files(session: &mut Session, mut args: UpArgs) -> Result<()> {
             .await
             .map_err(|failure| locate_failure(&project, failure))?;
         check_nested(&plan, &planned.folders)?;
-        if let Some(service) = plan.services.first().filter(|_| planned.folders.iter().any(|it| it.content)) {
-            rollout.check_folders(session, &service.name).await?;
-        }
         uploads = FolderUploads::upload(session, &planned.folders, &project.folder, args.sync_policy(&plan)).await?;
         request.source.folders.append(&mut uploads.folders);
         restore_deleted_images(session, (&project, &plan), args.image_options(), &mut request.images).await?;
@@ -352,17 +349,8 @@ async fn dry_run(
     let check = async {
         request.images = ensure_built_images(session, project, plan, args.image_options()).await?;
         request.options.assume_built = request.images.len() < plan.builds.len();
-        match deployment::fetch_plan(session, ops::PutProject::at(session.tenant(), &project.name).body(&request)).await
-        {
-            Err(failure) if request.options.assume_built && failure.refusal.code == "unknown-field" => {
-                session.info(
-                    "warning: skipped the remaining checks: on nodes older than version 0.5, these checks require \
-                     the images to be built first",
-                );
-                Ok(DeploymentPlan::default())
-            }
-            planned => planned.map_err(|failure| locate_failure(project, failure)),
-        }
+        let put = ops::PutProject::at(session.tenant(), &project.name).body(&request);
+        deployment::fetch_plan(session, put).await.map_err(|failure| locate_failure(project, failure))
     };
     let checked = check.await;
     print_plan(session, plan, checked.as_ref().ok().filter(|planned| !planned.changes.is_empty()))?;
@@ -431,7 +419,7 @@ async fn roll_back(session: &mut Session, args: &UpArgs, mut to: Option<u64>) ->
         git::warn_if_followed(session, &name).await;
         let accept = |request: &mut RollBackProject| request.options.accept_loss = true;
         let operation = execute_with_confirmation(session, call, (request, accept), &name, None).await?;
-        // The operation's last note has the result, except on nodes of version 0.5.
+        // The operation's last note has the result.
         if operation.version.is_some() && !output::is_structured(session.global.output) {
             return Ok(());
         }

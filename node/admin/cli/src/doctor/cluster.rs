@@ -64,11 +64,11 @@ pub(crate) fn check_daemon(daemon: &DaemonState, version: &str, now_ms: u64) -> 
         findings.push(Finding::problem("ca", message, format!("on {node}: {REJOIN_STEPS}")));
     }
     // Missing voters are reported by `check_quorum`.
-    let alerts = status.all_alerts().iter().filter(|alert| !status.summary_covers(alert));
+    let alerts = status.alerts.iter().filter(|alert| !status.summary_covers(alert));
     // A node with another CA counts as down, but starting it does not help.
     let is_untrusted = |alert: &Alert| alert.kind == AlertKind::Node && status.untrusted_nodes.contains(&alert.name);
     findings.extend(alerts.filter(|alert| !is_untrusted(alert)).map(alert_finding));
-    if let more @ 1.. = (status.alert_count as usize).saturating_sub(status.all_alerts().len()) {
+    if let more @ 1.. = (status.alert_count as usize).saturating_sub(status.alerts.len()) {
         let message = format!("{} not shown", human::count(more, "more alert"));
         findings.push(Finding::warning("cluster", message, "smartnode alert list --tenant TENANT"));
     }
@@ -90,7 +90,7 @@ fn alert_finding(alert: &Alert) -> Finding {
         AlertKind::Certificate | AlertKind::Route => "domains",
         AlertKind::Cluster | AlertKind::Other => "cluster",
     };
-    // Older nodes do not include a suggested command in their alerts.
+    // An alert may lack a suggested command.
     let next = match (kind, name.split_once('/')) {
         _ if !next.is_empty() => next.clone(),
         (AlertKind::Machine, Some((tenant, name))) => format!("smartnode --tenant {tenant} machine inspect {name}"),
@@ -297,8 +297,8 @@ mod tests {
         let found = findings(&running(json!({ "unwell": [late], "unreachable": ["n4"] })));
         assert_finding(&found[1], Level::Warning, "acme/db: its backup is late do so");
         assert_finding(&found[2], Level::Warning, "no response from n4");
-        let legacy = json!({ "troubles": [{ "kind": "machine", "name": "acme/db", "reason": "it crashes" }] });
-        assert_finding(&findings(&running(legacy))[1], Level::Warning, "smartnode --tenant acme machine inspect db");
+        let plain = json!({ "unwell": [{ "kind": "machine", "name": "acme/db", "reason": "it crashes" }] });
+        assert_finding(&findings(&running(plain))[1], Level::Warning, "smartnode --tenant acme machine inspect db");
         assert_finding(&findings(&DaemonState::Stopped)[0], Level::Problem, "smartnode start --detach");
         assert_finding(
             &findings(&DaemonState::Unresponsive("no answer within 5s".into()))[0],

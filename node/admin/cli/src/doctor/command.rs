@@ -141,7 +141,7 @@ async fn inspect(global: &Global, session: Result<Session, CliError>) -> Vec<Fin
         findings.push(cluster::check_quorum(status));
     }
     let (alerts, untrusted): (&[_], &[String]) = match &daemon {
-        DaemonState::Running(status) => (status.all_alerts(), status.untrusted_nodes.as_slice()),
+        DaemonState::Running(status) => (status.alerts.as_slice(), status.untrusted_nodes.as_slice()),
         _ => (&[], &[]),
     };
     findings.extend(cluster::check_nodes(&info.nodes, alerts, untrusted, now_ms));

@@ -124,7 +124,7 @@ async fn find_source(
     flags: &SourceArgs,
 ) -> Result<GitSource> {
     let call = ops::ListGitSources::at(session.tenant()).full_page().linearizable();
-    let page = session.client.call(call.clone()).await.map_err(view::explain_old_node)?;
+    let page = session.client.call(call.clone()).await?;
     let sources = if page.next_cursor.is_some() { list_all(session, call).await?.items } else { page.items };
     let chosen = name.map_or_else(|| flags.choose_name(url, &sources), |name| Ok(name.to_owned()))?;
     if let Some(existing) = sources.into_iter().find(|source| source.name == chosen) {

@@ -1,10 +1,9 @@
 //! Reads and prints git sources and commits.
 
 use fabric::human;
-use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Commit, GitBranchStatus, GitSource, GitState, git_follower_service};
-use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_settings::error::Result;
 
 use crate::flags::Output;
 use crate::output::{self, Row};
@@ -13,18 +12,8 @@ use crate::session::Session;
 /// The message of a released commit while the version of another runs.
 pub(crate) const REPLACED_MESSAGE: &str = "replaced by a rollback or a manual deployment";
 
-/// Replaces the error of a node that has no git sources.
-pub(super) fn explain_old_node(failure: Failure) -> CliError {
-    match failure.refusal.code.as_str() {
-        "no-such-path" => {
-            CliError::new(Exit::Conflict, "git sources require smartnode 0.6 on every node").hint("smartnode node list")
-        }
-        _ => failure.into(),
-    }
-}
-
 pub(super) async fn get(session: &mut Session, name: &str) -> Result<GitSource> {
-    session.client.call(ops::GetGitSource::at(session.tenant(), name).linearizable()).await.map_err(explain_old_node)
+    Ok(session.client.call(ops::GetGitSource::at(session.tenant(), name).linearizable()).await?)
 }
 
 /// The source of a project or app, for a note. A failure counts as none.

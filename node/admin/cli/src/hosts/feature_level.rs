@@ -4,18 +4,15 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Node, Role, Status, UpgradeImpact};
+use smartnode_api_types::types::{Node, Status, UpgradeImpact};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
 
 use crate::lists::list_all;
 use crate::session::Session;
-use crate::sink::HOLD_MUTE;
 
 /// The lowest level to which nodes can return.
 pub(super) const HOLD_LEVEL_MIN: u32 = 5;
-/// The longest mute. The first upgraded leader removes the expiry.
-const MUTE_MS: u64 = 30 * 24 * 3_600_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
@@ -84,40 +81,15 @@ pub(super) fn print_impacts(session: &Session, status: &Status) {
 
 async fn set_held(session: &mut Session, is_held: bool) -> Result<()> {
     let dry_run = session.global.dry_run;
-    let written = match is_held {
-        true => session.client.call_only(ops::HoldFeatureLevel::at().dry_run(dry_run)).await,
-        false => session.client.call_only(ops::ReleaseFeatureLevel::at().dry_run(dry_run)).await,
-    };
-    match written {
-        Err(failure) if failure.refusal.code == "no-such-path" => {
-            let for_ms = if is_held { MUTE_MS } else { 0 };
-            let body = ops::MuteAlarms { what: HOLD_MUTE.into(), for_ms, why: "holds the feature level".into() };
-            session.client.call_only(ops::MuteAlerts::at().body(&body).dry_run(dry_run)).await?;
-            Ok(())
-        }
-        written => Ok(written?),
+    match is_held {
+        true => session.client.call_only(ops::HoldFeatureLevel::at().dry_run(dry_run)).await?,
+        false => session.client.call_only(ops::ReleaseFeatureLevel::at().dry_run(dry_run)).await?,
     }
+    Ok(())
 }
 
 async fn current_status(session: &mut Session) -> Result<Status> {
     Ok(session.client.call(ops::GetStatus::at().linearizable()).await?)
-}
-
-/// Whether the level is held. False on a worker.
-pub(super) async fn is_held(session: &mut Session, status: &Status) -> Result<bool> {
-    if level_of(&status.version) != Some(HOLD_LEVEL_MIN) {
-        return Ok(status.feature_level_held == Some(true));
-    }
-    let mutes = session.client.call(ops::ListAlerts::at()).await?.mutes;
-    Ok(mutes.iter().any(|mute| mute.what == HOLD_MUTE && mute.tenant.is_none()))
-}
-
-/// Adds the hold to the status of a 0.5 voter, which does not report it. Errors leave the hold unknown.
-pub(crate) async fn with_hold(session: &mut Session, mut status: Status) -> Status {
-    if status.role == Role::Voter && status.writable && is_held(session, &status).await.unwrap_or(false) {
-        status.feature_level_held = Some(true);
-    }
-    status
 }
 
 /// Holds the feature level that the cluster has in `status`.

@@ -78,7 +78,7 @@ cat > "$package"
 #[derive(Debug, Args)]
 pub(crate) struct InstallArgs {
     /// Binary, Debian package or RPM to install [default: the running binary]
-    #[arg(long = "binary", alias = "program", value_name = "FILE", required = crate::edition::is_client())]
+    #[arg(long = "binary", value_name = "FILE", required = crate::edition::is_client())]
     program: Option<PathBuf>,
     /// SSH option, such as Port=2222 or IdentityFile=KEY (repeatable)
     #[arg(long = "ssh-option", value_name = "OPTION")]

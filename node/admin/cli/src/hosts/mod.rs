@@ -10,6 +10,6 @@ mod ssh;
 mod upgrade;
 
 pub(crate) use self::add::{AddArgs, add};
-pub(crate) use self::feature_level::{LevelCommand, change_level, upgrade_state, with_hold};
+pub(crate) use self::feature_level::{LevelCommand, change_level, upgrade_state};
 pub(crate) use self::rollback::is_older;
 pub(crate) use self::upgrade::{UpgradeArgs, upgrade};

@@ -124,7 +124,7 @@ impl RollbackArgs {
                 node.gossip.as_ref().map_or(Ok(()), |it| check_not_newer(&version, &node.name, &it.version))?;
             }
         }
-        let is_held = status.role == Role::Voter && feature_level::is_held(session, status).await?;
+        let is_held = status.role == Role::Voter && status.feature_level_held == Some(true);
         let can_rise = (HOLD_LEVEL_MIN..level).contains(&status.feature_level);
         let should_hold = self.hold || (can_rise && !is_held && offer_hold(session, status)?);
         if should_hold {
@@ -136,7 +136,7 @@ impl RollbackArgs {
     /// The alerts that do not block the command, because they may be the reason for going back.
     pub(super) fn tolerated_alerts(&self, status: &Status) -> Vec<Alert> {
         let is_tolerated = |alert: &&Alert| self.rollback && status.nodes.down == 0 && !is_about_quorum(alert);
-        status.all_alerts().iter().filter(is_tolerated).cloned().collect()
+        status.alerts.iter().filter(is_tolerated).cloned().collect()
     }
 }
 
@@ -148,9 +148,7 @@ fn is_about_quorum(alert: &Alert) -> bool {
 /// Removes the alerts about the same resources as `tolerated`. Codes differ between versions.
 pub(super) fn without_alerts(mut status: Status, tolerated: &[Alert]) -> Status {
     let listed = status.alerts.len();
-    for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
-        alerts.retain(|alert| !tolerated.iter().any(|it| it.kind == alert.kind && it.name == alert.name));
-    }
+    status.alerts.retain(|alert| !tolerated.iter().any(|it| it.kind == alert.kind && it.name == alert.name));
     status.alert_count = status.alert_count.saturating_sub((listed - status.alerts.len()) as u32);
     status
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Alert, DrainNode, Liveness, Node, Operation, RaftRole, Role, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -70,7 +69,7 @@ pub struct UpgradeArgs {
     #[arg(long)]
     reboot: bool,
     /// Maximum time for each node to return and the cluster to become healthy
-    #[arg(long, alias = "patience", value_name = "DURATION", value_parser = units::parse_duration, default_value = "10m")]
+    #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, default_value = "10m")]
     node_timeout: Duration,
     #[command(flatten)]
     budget: BudgetArgs,
@@ -189,13 +188,7 @@ fn move_back_body(node: &str, cold: bool) -> Value {
 async fn move_back(session: &mut Session, node: &Node, machines: &[String], cold: bool) {
     for (tenant, name) in machines.iter().filter_map(|machine| machine.split_once('/')) {
         let body = move_back_body(node.name.as_str(), cold);
-        let started = match session.client.call(ops::MoveMachine::at(tenant, name).partial_body(&body)).await {
-            // Version 0.4 has no graceful moves.
-            Err(failure) if failure.class == Class::Invalid && !cold => {
-                session.client.call(ops::MoveMachine::at(tenant, name).partial_body(&json!({ "to": node.name }))).await
-            }
-            started => started,
-        };
+        let started = session.client.call(ops::MoveMachine::at(tenant, name).partial_body(&body)).await;
         let moved = match started {
             Ok(operation) => session.follow_operation(operation).await.map(drop),
             Err(failure) => Err(failure.into()),

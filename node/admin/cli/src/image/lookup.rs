@@ -7,7 +7,6 @@ use smartnode_settings::error::Result;
 use smartnode_storage::registry::Reference;
 
 use crate::session::Session;
-use crate::terminal::explain_old_node;
 
 /// Shortens a registry reference, for example to `nginx:1.27`.
 pub(crate) fn short_reference(reference: &str) -> String {
@@ -19,7 +18,7 @@ pub(crate) async fn find(session: &mut Session, text: &str) -> Result<Option<Ima
     let call = ops::ListImages::at(session.tenant()).with(ops::ListImagesQuery::REFERENCE, text);
     let found = match session.client.call(call.clone()).await {
         Ok(found) if found.partial || !found.items.is_empty() => found,
-        Err(failure) if failure.class != Class::NotFound => return Err(explain_old_node(failure)),
+        Err(failure) if failure.class != Class::NotFound => return Err(failure.into()),
         // The image or its tenant may have just been created, so retry with a linearizable read.
         _ => session.client.call(call.linearizable()).await?,
     };

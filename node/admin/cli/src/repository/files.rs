@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use clap::Args;
 use fabric::human;
-use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{CopyVolumeFiles, TimeArg};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -73,17 +72,9 @@ impl CopyFilesArgs {
     }
 }
 
-fn explain_old_node(failure: Failure) -> CliError {
-    if failure.refusal.code != "no-such-path" {
-        return failure.into();
-    }
-    CliError::new(Exit::Conflict, "this command requires smartnode 0.6 or later on the node")
-        .hint("upgrade the node, or select another with --admin")
-}
-
 async fn open_on_node(session: &mut Session, name: &str, request: &CopyVolumeFiles) -> Result<ArchiveSource> {
     let call = ops::CopyVolumeFiles::at(session.tenant(), name).body(request);
-    let stream = session.client.call_upgrade(call).await.map_err(explain_old_node)?;
+    let stream = session.client.call_upgrade(call).await?;
     Ok(ArchiveSource::Frames(Box::new(stream)))
 }
 

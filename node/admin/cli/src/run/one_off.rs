@@ -7,7 +7,7 @@ use clap::Args;
 use fabric::model::{SERVICE_LABEL, VolumeMount};
 use serde_json::{Value, json};
 use smartnode_api_types::client::Client;
-use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::failure::Class;
 use smartnode_api_types::limits::API_WAIT_MAX;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
@@ -66,7 +66,7 @@ pub(crate) async fn run(
     let body = json!({ "name": name, "spec": spec });
     if is_one_off_name(name) {
         let create = ops::CreateOneOff::at(session.tenant(), &service).partial_body(&body);
-        session.client.call_only(create.dry_run(session.global.dry_run)).await.map_err(explain_old_node)?;
+        session.client.call_only(create.dry_run(session.global.dry_run)).await?;
         session.report_dry_run();
     } else {
         session.write_no_response(ops::CreateMachine::at(session.tenant()).partial_body(&body)).await?;
@@ -78,14 +78,6 @@ pub(crate) async fn run(
         true => Ok(0),
         false if detach => output::print_name(session.global.output, &name, name).map(|()| 0),
         false => run_attached(session, name).await,
-    }
-}
-
-fn explain_old_node(failure: Failure) -> Failure {
-    match failure.refusal.code.as_str() {
-        "no-such-path" => Failure::denied("before version 0.6, one-off commands require the member role")
-            .hint("upgrade the node, or use a token with the member role"),
-        _ => failure,
     }
 }
 

@@ -14,7 +14,6 @@ use crate::flags::{ListArgs, Tail, millis, parse_tail};
 use crate::machine::create::CreateArgs;
 use crate::secret::SecretFlags;
 use crate::site::deployments::{ExportArgs, ServiceSitesArgs};
-use crate::systemd_unit::UnitArgs;
 use crate::update_helpers::{
     OrNone, cores_or_none, domain_or_none, list_patch, map_patch, or_none, parse_json_or_string, ports_or_none,
     ports_patch, size_or_none,
@@ -116,12 +115,6 @@ pub enum ServiceCommand {
     },
     /// Show the logs of a service's machines
     Logs(ServiceLogsArgs),
-    /// Install the systemd unit (same as unit install)
-    #[command(hide = true)]
-    Install(UnitArgs),
-    /// Remove the systemd unit (same as unit uninstall)
-    #[command(hide = true)]
-    Uninstall(UnitArgs),
 }
 
 #[derive(Debug, Args)]

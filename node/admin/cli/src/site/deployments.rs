@@ -93,8 +93,8 @@ pub(crate) fn service_names(name: &str, spec: &MachineSpec) -> ServiceNames {
         name: name.to_owned(),
         image: spec.image.clone(),
         secrets: spec.secrets.values().cloned().collect(),
-        has_folders: !spec.folders.is_empty(),
         volumes: spec.volumes.clone(),
+        ..ServiceNames::default()
     }
 }
 
@@ -160,24 +160,15 @@ impl Rollout {
         self.has_changes() || self.fetch(session).await.is_ok_and(|sites| !sites.is_empty())
     }
 
-    /// Fails if the names of these services collide at another site, or if a site is too old for them.
+    /// Fails if the names of these services collide at another site.
     pub(crate) async fn check_names(&self, session: &Session, check: Vec<ServiceNames>) -> Result<()> {
         let request = PutSiteDeployment { check, ..self.request.clone() };
         let checked = session.client.duplicate().call(self.put.clone().dry_run(true).body(&request)).await;
         match checked {
             Err(failure) if FINAL_CHECK_CODES.contains(&failure.refusal.code.as_str()) => Err(failure.into()),
-            // Older nodes lack the check, and a token may allow only the update. The rollout then reports a collision.
+            // A token may allow only the update. The rollout then reports a collision.
             _ => Ok(()),
         }
-    }
-
-    /// Fails if one of the sites of `service` does not support read-only folders.
-    pub(crate) async fn check_folders(&self, session: &mut Session, service: &str) -> Result<()> {
-        if !self.has_sites(session).await {
-            return Ok(());
-        }
-        let names = ServiceNames { name: service.to_owned(), has_folders: true, ..ServiceNames::default() };
-        self.check_names(session, vec![names]).await
     }
 
     pub(crate) fn has_changes(&self) -> bool {

@@ -67,8 +67,8 @@ async fn start_flows(client: &mut Client, flow: Option<Flow>) -> Result<(Option<
         None => match (start_browser_login(client).await, start_login(client, None).await) {
             (browser, Ok(device)) => Ok((browser.ok().filter(|it| !it.login.redirect_rejected), Some(device))),
             (Ok(browser), Err(_)) => Ok((Some(browser), None)),
-            // Both flows failed. A version 0.4 node always rejects the loopback redirect (`Exit::Failed`), so the
-            // device flow's error is more useful in that case.
+            // Both flows failed. If the loopback redirect was rejected (`Exit::Failed`), the device flow's error
+            // is more useful.
             (Err(browser), Err(device)) => Err(if browser.exit == Exit::Failed { device } else { browser }),
         },
     }

@@ -245,7 +245,7 @@ fn version_metadata_is_bound_in_both_forms() {
     assert_eq!((&bindings(&build)["A"], &bindings(&build)["B"]), (&expected, &expected));
     assert!(build.notes.is_empty(), "{:?}", build.notes);
 
-    build.reject_bindings(Binding::is_new_in_0_6, "too new");
+    build.reject_bindings(|binding| matches!(binding, Binding::VersionMetadata { .. }), "too new");
     let unsupported: Vec<String> = build.unsupported.iter().map(ToString::to_string).collect();
     assert_eq!(unsupported, ["C (other)", "A (too new)", "B (too new)"]);
     assert_eq!(bindings(&build), json!({}));

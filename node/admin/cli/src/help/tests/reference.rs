@@ -1,33 +1,16 @@
-//! Generates docs/reference/commands.md, and checks that command and flag names from earlier releases still work.
+//! Generates docs/reference/commands.md, and checks that command and flag names of the previous release still work.
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, Command};
 
 use super::project::{arguments, assert_snapshot, built_parser, root, visible_commands};
 use crate::help::{GROUPS, examples};
 
-/// Renamed commands and flags, as `(example command line, current name, name in version 0.4)`.
-const FORMER_NAMES: [(&str, &str, &str); 20] = [
-    ("ingress list", "ingress", "door"),
-    ("alert list", "alert", "alarm"),
-    ("volume retained list", "volume retained", "volume kept"),
-    ("tenant list", "tenant", "project"),
-    ("unit install", "unit install", "service install"),
-    ("unit uninstall", "unit uninstall", "service uninstall"),
+/// Renamed flags that a unit file may contain, as `(example command line, current name, name in version 0.4)`.
+const FORMER_NAMES: [(&str, &str, &str); 3] = [
     ("start --ingress=8080,8443", "--ingress", "--front-door"),
     ("start --reserved-memory 1GiB", "--reserved-memory", "--keep-memory"),
     ("start --admin-tls cluster", "--admin-tls cluster", "--admin-tls fabric"),
-    ("node upgrade --node-timeout 20m", "--node-timeout", "--patience"),
-    ("node upgrade --binary new.deb", "--binary", "--program"),
-    ("node dedicate n4 --clear", "--clear", "--end"),
-    ("alert mute all --reason upgrade", "--reason", "--why"),
-    ("sink create ops - --topic alerts", "--topic alerts", "--topic alarms"),
-    ("tenant update acme --restricted", "--restricted", "--guarded"),
-    ("tenant update acme --allow-egress all", "--allow-egress", "--reach"),
-    ("restore cluster.backup --force", "--force", "--even-if-alive"),
-    ("app kv restore shop cluster.backup --source-app blog", "--source-app", "--of"),
-    ("audit verify audit.jsonl --contains HASH", "--contains", "--has"),
-    ("top --interval 5s", "--interval", "--every"),
 ];
 
 const INTRODUCTION: &str = "\
@@ -36,7 +19,7 @@ const INTRODUCTION: &str = "\
 <!-- Generated from the parser. To update: SMARTNODE_UPDATE_SNAPSHOTS=1 cargo test -p smartnode-cli help:: -->
 
 `smartnode COMMAND --help` shows the same text in a terminal. See also the [global options](#global-options), the
-[former names](#former-names) of commands and options, and the [exit codes](../guides/cli.md#exit-codes).
+[former names](#former-names) of node options, and the [exit codes](../guides/cli.md#exit-codes).
 
 You can omit the words `machine`, `image`, `node` and `service`; they are tried in this order. For example,
 `smartnode rm web` runs `smartnode machine delete web`.
@@ -48,9 +31,10 @@ You can omit the words `machine`, `image`, `node` and `service`; they are tried 
 const FORMER_NAMES_INTRODUCTION: &str = "
 ## Former names
 
-The names used by version 0.4 still work. These include the configuration keys `front_door` and `keep_memory` (now
-`ingress` and `reserved_memory`), and the variables `SMARTNODE_FRONT_DOOR` and `SMARTNODE_KEEP_MEMORY` (now
-`SMARTNODE_INGRESS` and `SMARTNODE_RESERVED_MEMORY`, which take precedence).
+Node options keep their names of version 0.4, because units and configuration files may contain them. These include
+the configuration keys `front_door` and `keep_memory` (now `ingress` and `reserved_memory`), and the variables
+`SMARTNODE_FRONT_DOOR` and `SMARTNODE_KEEP_MEMORY` (now `SMARTNODE_INGRESS` and `SMARTNODE_RESERVED_MEMORY`, which take
+precedence).
 
 | Former name | Current name | Example |
 |---|---|---|
@@ -121,7 +105,7 @@ fn command_reference_matches_the_parser() {
 #[test]
 fn former_names_mean_the_same_as_the_standard_names() {
     let parse = |line: &str| {
-        let line = format!("smartnode {line}").replace("HASH", &"0".repeat(64));
+        let line = format!("smartnode {line}");
         format!(
             "{:?}",
             crate::parse(arguments(&line).into_iter()).unwrap_or_else(|error| panic!("{line}: {error}")).command
@@ -133,24 +117,40 @@ fn former_names_mean_the_same_as_the_standard_names() {
     }
 }
 
+/// Whether the parser knows all commands, flags and values of a command line. Required arguments may be missing.
+fn is_known(parser: &mut Command, line: &str) -> bool {
+    let Err(error) = parser.try_get_matches_from_mut(arguments(line)) else { return true };
+    // A flag without its value is an invalid value too.
+    let is_wrong_value = error.kind() == ErrorKind::InvalidValue
+        && error.get(ContextKind::InvalidValue).is_some_and(|value| !value.to_string().is_empty());
+    !is_wrong_value && !matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)
+}
+
 #[test]
 fn released_commands_and_flags_are_still_accepted() {
     let mut parser = built_parser();
     let mut lost = Vec::new();
-    for release in ["850829c", "f84ac8b", "0673b402", "987965bc", "4e83c0a6"] {
-        let surface = std::fs::read(root().join(format!("tests/data/{release}/surface.json"))).unwrap();
-        let surface: serde_json::Value = serde_json::from_slice(&surface).unwrap();
-        for (command, flags) in surface["cli"].as_object().unwrap() {
-            for flag in flags.as_array().unwrap() {
-                let line = format!("smartnode {command} {}", flag.as_str().unwrap());
-                let error = parser.try_get_matches_from_mut(arguments(&line)).err().map(|error| error.kind());
-                if matches!(error, Some(ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)) {
-                    lost.push(line);
-                }
+    let surface = std::fs::read(root().join("tests/data/4e83c0a6/surface.json")).unwrap();
+    let surface: serde_json::Value = serde_json::from_slice(&surface).unwrap();
+    for (command, flags) in surface["cli"].as_object().unwrap() {
+        for flag in flags.as_array().unwrap() {
+            let line = format!("smartnode {command} {}", flag.as_str().unwrap());
+            if !is_known(&mut parser, &line) {
+                lost.push(line);
             }
         }
     }
-    // An early release's list includes this flag only because its top-level help mentions `init --detach`.
-    lost.retain(|line| line != "smartnode  --detach");
     assert!(lost.is_empty(), "no longer accepted: {lost:#?}");
+}
+
+#[test]
+fn changelog_lists_removed_names_with_working_replacements() {
+    let mut parser = built_parser();
+    let changelog = std::fs::read_to_string(root().join("CHANGELOG.md")).unwrap();
+    let newest = changelog.split("\n## ").nth(1).unwrap();
+    for row in newest.lines().filter(|line| line.starts_with("| command |") || line.starts_with("| option |")) {
+        let names: Vec<&str> = row.split('`').skip(1).step_by(2).collect();
+        assert!(!is_known(&mut parser, &format!("smartnode {}", names[0])), "still accepted: {row}");
+        assert!(is_known(&mut parser, &format!("smartnode {}", names[1])), "unknown replacement: {row}");
+    }
 }
