@@ -5,7 +5,6 @@
 //!
 //! The root exports what other packages use. A module is public only if its items need its name, as in `wire::encode`.
 
-pub mod codes;
 pub mod extension;
 pub mod host_changes;
 pub mod human;
@@ -16,6 +15,7 @@ pub mod testing;
 pub mod wire;
 
 mod binaries;
+mod codes;
 mod disk_image;
 mod events;
 mod gossip;
@@ -36,6 +36,7 @@ mod traffic_threads;
 mod transport;
 
 pub use binaries::find_binary;
+pub use codes::{Code, CodeSection, UnrecognizedCode};
 pub use disk_image::{DiskImageError, check_disk_image};
 pub use events::{Event, EventId, Events, ExpiredCursor, NewEvent, ParseCursorError};
 pub use gossip::{Gossip, GossipConfig, GossipStates, Supplement, Supplements, register_gossip_handler};

@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::codes::Code;
 use crate::human;
 use crate::ids::NodeId;
 use crate::model::Role;
@@ -28,8 +29,8 @@ pub type RpcKind = u16;
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, Error)]
 #[error("{message}")]
 pub struct RefusalV1 {
-    /// Stable error code in `kebab-case`, returned by the API as `code`.
-    pub code: String,
+    /// Returned by the API as `code`.
+    pub code: Code,
     /// Human-readable description.
     pub message: String,
     /// The name of the request field that caused the error.
@@ -69,13 +70,12 @@ fn reason_of(text: &str, coded: Option<&Reason>) -> Reason {
 }
 
 impl RefusalV1 {
-    pub fn new(code: &str, message: impl Into<Reason>) -> Self {
+    pub fn new(code: Code, message: impl Into<Reason>) -> Self {
         Self::from_reason(code, message.into())
     }
-    fn from_reason(code: &str, reason: Reason) -> Self {
+    fn from_reason(code: Code, reason: Reason) -> Self {
         let reasons = RefusalReasons::default();
-        RefusalV1 { code: code.into(), message: String::new(), field: None, value: None, hint: None, reasons }
-            .with_reason(reason)
+        RefusalV1 { code, message: String::new(), field: None, value: None, hint: None, reasons }.with_reason(reason)
     }
     /// Replaces the message.
     pub fn with_reason(mut self, reason: Reason) -> Self {

@@ -1,7 +1,7 @@
-//! Checks that the manual lists every event, metric and error code in the sources, and no obsolete ones, and that its
+//! Checks that the manual lists every event and metric in the sources, and no obsolete ones, and that its
 //! table of contents and links are complete.
 //!
-//! Names are found by the surrounding source text, such as `Refusal::new("` before an error code. A name that is
+//! Names are found by the surrounding source text, such as `gauge("` before a metric. A name that is
 //! constructed in another way is not found, and is wrongly reported as obsolete if the docs list it.
 #![expect(clippy::disallowed_methods, reason = "this test reads the sources")]
 
@@ -130,47 +130,6 @@ fn reference_lists_every_metric() {
         stem.cloned().unwrap_or_else(|| name.to_owned())
     };
     assert_same_names(&metrics, &documented_names("Metrics").into_iter().map(to_source_name).collect());
-}
-
-/// Patterns of the first `match` in a function, each with its value.
-fn match_arms(code: &str, function: &str) -> BTreeMap<String, String> {
-    let (_, rest) = code.split_once(function).expect("the function is there");
-    let (_, rest) = rest.split_once("match ").expect("it has a match");
-    let (_, rest) = rest.split_once('{').expect("it has arms");
-    let arms = rest.split('}').next().unwrap_or_default().split(',').filter_map(|arm| arm.split_once("=>"));
-    arms.flat_map(|(patterns, value)| patterns.split('|').map(move |pattern| (pattern.trim(), value.trim())))
-        .map(|(pattern, value)| (pattern.to_owned(), value.to_owned()))
-        .collect()
-}
-
-#[test]
-fn reference_lists_every_error_code() {
-    let sources = flattened_sources();
-    let failure = &sources["node/admin/api-types/src/failure.rs"];
-    let classes = match_arms(failure, "fn from_code(");
-    let patterns = [
-        ("fabric/src/codes.rs", "&str = \"", "\""),
-        ("node/admin/api-types/src/types", "const SNAPSHOT_IN_TRANSIT: &str = \"", "\""),
-        ("node/machines/agent", "const VOLUME_POPULATING: &str = \"", "\""),
-        ("node/machines/agent", "const STOPPING: &str = \"", "\""),
-        ("node/protection/sites", "const LINK_REVOKED: &str = \"", "\""),
-        ("node/protection/sites", "const LINK_VERSION: &str = \"", "\""),
-        ("node/protection/sites", "const TWO_PRIMARIES: &str = \"", "\""),
-        ("node/protection/sites", "const LINK_IN_USE: &str = \"", "\""),
-        ("", "Refusal::new(\"", "\""),
-        ("", "Failure::new(\"", "\""),
-    ];
-    let mut codes: Names = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix)).collect();
-    codes.extend(classes.keys().flat_map(|pattern| names_between(pattern, "\"", "\"")));
-    // Also find codes that are passed as a constant defined in the same file.
-    for code in sources.values() {
-        for call in code.split("Refusal::new(").skip(1) {
-            let constant = call.split(',').next().unwrap_or_default();
-            codes.extend(names_between(code, &format!("const {constant}: &str = \""), "\""));
-        }
-    }
-    let catalogue = fs::read_to_string(root().join("node/admin/api-types/src/error_codes.tsv")).unwrap();
-    assert_same_names(&codes, &names_between(&catalogue, "\n", "\t"));
 }
 
 /// The Markdown files below a directory.

@@ -1,28 +1,29 @@
-//! Generates docs/reference/errors.md from the meanings in `error_codes.tsv` and the mapping in [`Class`].
+//! Generates docs/reference/errors.md from the declaration of [`Code`] and the mapping in [`Class`].
 #![expect(clippy::disallowed_methods, reason = "this test compares a checked-in file")]
+
+use fabric::Code;
 
 use crate::failure::Class;
 
 const INTRODUCTION: &str = "# Error codes
 
-<!-- Generated from node/admin/api-types/src/error_codes.tsv. To update: SMARTNODE_UPDATE_SNAPSHOTS=1 make test -->
+<!-- Generated from fabric/src/codes.rs. To update: SMARTNODE_UPDATE_SNAPSHOTS=1 make test -->
 
 Every [API error](api.md) has a stable `code`, which determines its HTTP status and the command's
 [exit code](../guides/cli.md#exit-codes). Match on the code: the wording of `detail` and `hint` may change.
 ";
 
-/// A line of the catalogue is `CODE<tab>MEANING`, or `## TITLE<tab>INTRODUCTION` for a new section.
 fn render() -> String {
-    let render_line = |line: &str| match line.split_once('\t').expect("two columns") {
-        (title, text) if title.starts_with('#') => {
-            format!("\n{title}\n\n{text}\n\n| code | HTTP | exit | meaning |\n|---|---|---|---|\n")
-        }
-        (code, meaning) => {
+    let mut page = INTRODUCTION.to_owned();
+    for section in Code::SECTIONS {
+        page += &format!("\n## {}\n\n{}\n\n", section.title, section.introduction);
+        page += "| code | HTTP | exit | meaning |\n|---|---|---|---|\n";
+        for (code, meaning) in section.meanings {
             let class = Class::from_code(code);
-            format!("| `{code}` | {} | {} | {meaning} |\n", class.http_status(), class.exit_code())
+            page += &format!("| `{code}` | {} | {} | {meaning} |\n", class.http_status(), class.exit_code());
         }
-    };
-    INTRODUCTION.to_owned() + &include_str!("error_codes.tsv").lines().map(render_line).collect::<String>()
+    }
+    page
 }
 
 #[test]

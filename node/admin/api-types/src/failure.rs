@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 use thiserror::Error;
 
 /// The kind of a failure. Each has one HTTP status and one exit code.
@@ -119,31 +119,120 @@ impl Class {
         }
     }
 
-    /// Classifies an error code. Unlisted codes are conflicts: the request was well-formed, but the ledger state
-    /// forbids it.
-    pub fn from_code(code: &str) -> Class {
+    /// Classifies an error code. A code that this version does not recognize is a conflict, like most others: the
+    /// request was well-formed, but the current state forbids it.
+    pub fn from_code(code: &Code) -> Class {
         match code {
-            codes::INVALID | codes::FAILED | "unknown-field" | "tls-required" => Class::Invalid,
-            "too-large" => Class::TooLarge,
-            "slow-request" => Class::Slow,
-            "no-such-method" => Class::Method,
-            "unauthenticated" => Class::Unauthenticated,
-            codes::DENIED | codes::NODE_REMOVED => Class::Denied,
-            codes::TOKEN_WRONG | codes::TOKEN_EXPIRED | codes::TOKEN_USED_UP => Class::Denied,
-            codes::REVISION => Class::Stale,
-            "expired-cursor" => Class::Gone,
-            "misdirected" => Class::Misdirected,
-            "busy" => Class::Busy,
-            "timeout" => Class::Timeout,
-            "unreachable"
-            | "unreachable-connection-lost"
-            | "no-leader"
-            | "not-ready"
-            | "no-quorum"
-            | codes::NOT_INITIALIZED => Class::Unreachable,
-            "internal" | "damaged" => Class::Internal,
-            codes::NOT_FOUND | codes::NO_MOVE | "no-such-path" => Class::NotFound,
-            _ => Class::Conflict,
+            Code::Invalid | Code::Failed | Code::UnknownField | Code::TlsRequired => Class::Invalid,
+            Code::TooLarge => Class::TooLarge,
+            Code::SlowRequest => Class::Slow,
+            Code::NoSuchMethod => Class::Method,
+            Code::Unauthenticated => Class::Unauthenticated,
+            Code::Denied | Code::NodeRemoved | Code::TokenWrong | Code::TokenExpired | Code::TokenUsedUp => {
+                Class::Denied
+            }
+            Code::Revision => Class::Stale,
+            Code::ExpiredCursor => Class::Gone,
+            Code::Misdirected => Class::Misdirected,
+            Code::Busy => Class::Busy,
+            Code::Timeout => Class::Timeout,
+            Code::Unreachable
+            | Code::UnreachableConnectionLost
+            | Code::NoLeader
+            | Code::NotReady
+            | Code::NoQuorum
+            | Code::NotInitialized => Class::Unreachable,
+            Code::Internal | Code::Damaged => Class::Internal,
+            Code::NotFound | Code::NoMove | Code::NoSuchPath => Class::NotFound,
+            Code::Exists
+            | Code::AlreadyInitialized
+            | Code::SnapshotInTransit
+            | Code::InUse
+            | Code::LastCopy
+            | Code::LastVoter
+            | Code::Votes
+            | Code::Overlap
+            | Code::Limit
+            | Code::Quota
+            | Code::Unproven
+            | Code::Capacity
+            | Code::NoNode
+            | Code::Pinned
+            | Code::Placed
+            | Code::NotPlaced
+            | Code::NotWanted
+            | Code::NotStarted
+            | Code::Deleted
+            | Code::NotDeleted
+            | Code::PartOfService
+            | Code::TooEarly
+            | Code::Moving
+            | Code::Aborted
+            | Code::Outage
+            | Code::Transfer
+            | Code::Cancelled
+            | Code::Loss
+            | Code::Absent
+            | Code::DiskAway
+            | Code::NotWaiting
+            | Code::DiskFull
+            | Code::Volume
+            | Code::Backup
+            | Code::BackupWarning
+            | Code::CommandFailed
+            | Code::Image
+            | Code::Start
+            | Code::State
+            | Code::Outdated
+            | Code::PortClosed
+            | Code::Unsupported
+            | Code::Conflict
+            | Code::FeatureLevel
+            | Code::IdempotencyKeyReused
+            | Code::OtherKey
+            | Code::ClockSkew
+            | Code::TwoPrimaries
+            | Code::LinkInUse
+            | Code::LinkRevoked
+            | Code::LinkVersion
+            | Code::QuorumNotLost
+            | Code::RecoverElsewhere
+            | Code::NotLeader
+            | Code::Behind
+            | Code::Spare
+            | Code::Halted
+            | Code::NoGrant
+            | Code::LeaseUnknown
+            | Code::OtherTerm
+            | Code::LeaseHeld
+            | Code::Unannounced
+            | Code::StartInDoubt
+            | Code::Unleased
+            | Code::AgentStopping
+            | Code::StaleEpoch
+            | Code::OrderOver
+            | Code::NotHome
+            | Code::Filling
+            | Code::ImageNotHere
+            | Code::NoJoins
+            | Code::NoRenewals
+            | Code::NoCertificate
+            | Code::NotTrusted
+            | Code::ProofFailed
+            | Code::UnknownRequest
+            | Code::Garbled
+            | Code::RequestGarbled
+            | Code::WrongConnection
+            | Code::AnswerTooLarge
+            | Code::LargeValue
+            | Code::RequestTooLarge
+            | Code::LayerRefused
+            | Code::TransferFailed
+            | Code::VolumeLost
+            | Code::Slow
+            | Code::Errors
+            | Code::NodeDown
+            | Code::Unrecognized(_) => Class::Conflict,
         }
     }
 }
@@ -159,7 +248,7 @@ pub struct Failure {
 
 impl Failure {
     /// A failure with a code (which decides its class) and a message.
-    pub fn new(code: &str, message: impl Into<String>) -> Self {
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
         Refusal::new(code, message).into()
     }
 
@@ -290,9 +379,10 @@ mod tests {
             ("expired-cursor", 410, 1),
             ("misdirected", 421, 4),
             ("internal", 500, 1),
+            ("from-a-newer-node", 409, 5),
         ];
         for (code, status, exit) in table {
-            let class = Class::from_code(code);
+            let class = Class::from_code(&Code::from(code));
             assert_eq!((class.http_status(), class.exit_code()), (status, exit), "{code}");
             assert_eq!(Class::from_status(status).exit_code(), exit, "a client reads {status} as the server meant it");
         }
