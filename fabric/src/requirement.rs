@@ -51,6 +51,7 @@ impl MissingRequirement {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codes::Code;
 
     #[derive(Debug, thiserror::Error)]
     #[error("failed to format")]
@@ -60,9 +61,9 @@ mod tests {
     fn requirement_is_found_by_type_and_not_by_text() {
         let missing = MissingRequirement("install e2fsprogs".into());
         let found = MissingRequirement::find_in(&Outer(io::Error::other(missing.clone()))).unwrap();
-        assert_eq!(MissingRequirement::from_refusal(&Refusal::new("volume", found.reason())), Some(missing));
+        assert_eq!(MissingRequirement::from_refusal(&Refusal::new(Code::Volume, found.reason())), Some(missing));
         assert_eq!(MissingRequirement::find_in(&Outer(io::Error::other("install e2fsprogs"))), None);
-        assert_eq!(MissingRequirement::from_refusal(&Refusal::new("start", found.reason().to_string())), None);
+        assert_eq!(MissingRequirement::from_refusal(&Refusal::new(Code::Start, found.reason().to_string())), None);
     }
 
     #[test]

@@ -101,13 +101,13 @@ impl RefusalV1 {
     }
     /// A `timeout` error: there was no response, so the outcome is unknown.
     pub fn timeout(what: &str, after: Duration) -> Self {
-        RefusalV1::new("timeout", format!("timed out waiting for {what} after {}", human::duration(after))).hint(
+        RefusalV1::new(Code::Timeout, format!("timed out waiting for {what} after {}", human::duration(after))).hint(
             "the request may have succeeded; check before retrying, and reuse the Idempotency-Key if you sent one",
         )
     }
     /// An `internal` error: a bug or a host fault.
     pub fn internal(message: impl Into<String>) -> Self {
-        RefusalV1::new("internal", message)
+        RefusalV1::new(Code::Internal, message)
     }
     pub fn hint(self, hint: impl Into<Reason>) -> Self {
         self.with_hint(hint.into())
@@ -127,7 +127,7 @@ impl RefusalV1 {
 
 impl From<crate::model::Invalid> for RefusalV1 {
     fn from(invalid: crate::model::Invalid) -> Self {
-        RefusalV1::new("invalid", invalid.reason()).field(invalid.field, &invalid.value)
+        RefusalV1::new(Code::Invalid, invalid.reason()).field(invalid.field, &invalid.value)
     }
 }
 
@@ -165,9 +165,9 @@ impl CallError {
         let message = self.message(name_of);
         match self {
             CallError::Refused(refusal) => refusal,
-            CallError::Unreachable { .. } => RefusalV1::new("unreachable", message).hint("smartnode node list"),
+            CallError::Unreachable { .. } => RefusalV1::new(Code::Unreachable, message).hint("smartnode node list"),
             CallError::Timeout { .. } | CallError::ConnectionLost { .. } => {
-                RefusalV1::new("timeout", message).hint("the request may have succeeded; check before retrying")
+                RefusalV1::new(Code::Timeout, message).hint("the request may have succeeded; check before retrying")
             }
             CallError::Malformed { .. } => {
                 RefusalV1::internal(message).hint("check that all nodes run the same version: smartnode node list")
@@ -260,7 +260,7 @@ impl RpcRouter {
     pub async fn serve(&self, peer: Peer, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
         match self.handlers.get(&kind) {
             Some(handler) => handler(peer, body).await,
-            None => Err(Refusal::new("unknown-request", format!("this node does not support request kind {kind}"))
+            None => Err(Refusal::new(Code::UnknownRequest, format!("this node does not support request kind {kind}"))
                 .hint("upgrade this node")),
         }
     }
@@ -276,8 +276,8 @@ mod tests {
         assert_eq!(error.to_string(), "request to node 1111111111 timed out after 5s");
         let refusal = error.into_refusal(|_| "n1".to_owned());
         assert_eq!(
-            (refusal.code.as_str(), refusal.message.as_str()),
-            ("timeout", "request to node n1 timed out after 5s")
+            (&refusal.code, refusal.message.as_str()),
+            (&Code::Timeout, "request to node n1 timed out after 5s")
         );
     }
 }

@@ -442,6 +442,7 @@ impl<'a> Iterator for Frames<'a> {
 
 #[cfg(test)]
 mod tests {
+    use fabric::Code;
     use fabric::model::{Attachment, MachineOptions, MachineSpec, SERVICE_LABEL, ServiceSpecUpdate};
 
     use super::*;
@@ -482,7 +483,7 @@ mod tests {
     #[test]
     fn view_from_a_newer_binary_reports_its_feature_level() {
         let newer = FeedView { feature_level: FEATURE_LEVEL + 1, ..FeedView::default() };
-        let unknown = wire::encode(&fabric::Refusal::new("a", "record of then"));
+        let unknown = wire::encode(&fabric::Refusal::new(Code::from("a"), "record of then"));
         let view = FeedView::decode(((1, 9), 5), &[newer.encode(), unknown].concat());
         assert_eq!(view, Ok(FeedView { at: (1, 9), at_ms: 5, ..newer }));
     }

@@ -38,5 +38,3 @@ mod types;
 mod upgrade;
 pub mod voters;
 mod witness;
-
-pub use fabric::codes;

@@ -18,6 +18,7 @@ use super::pool::{Checkout, Pool};
 use super::protocols::{Alpn, ConnectionClass};
 use super::shared::Shared;
 use super::{nat, serving};
+use crate::codes::Code;
 use crate::identity::{IdentityError, Trust, server_name};
 use crate::ids::NodeId;
 use crate::limits::{HANDSHAKE_TIMEOUT, RELAY_FALLBACK_DELAY, RELAY_FALLBACK_DELAY_NAT};
@@ -383,9 +384,9 @@ pub(super) fn verify_peer(shared: &Shared, connection: &Connection) -> Result<(P
 pub(super) fn verify_peer_allow_expired(shared: &Shared, connection: &Connection) -> Result<Peer, Refusal> {
     let trust = shared.trust.read();
     let certificate = peer_certificate(connection, &trust)
-        .ok_or_else(|| Refusal::new("no-certificate", "the peer presented no certificate"))?;
+        .ok_or_else(|| Refusal::new(Code::NoCertificate, "the peer presented no certificate"))?;
     let verified = trust.verify_allow_expired(&certificate);
-    verified.map_err(|error| Refusal::new("not-trusted", error.to_string()))
+    verified.map_err(|error| Refusal::new(Code::NotTrusted, error.to_string()))
 }
 
 pub(super) fn peer_certificate(connection: &Connection, trust: &Trust) -> Option<Vec<u8>> {

@@ -14,6 +14,7 @@ use super::protocols::ConnectionClass;
 use super::request::{PERMIT_BYTES, TAG_REQUEST, TAG_STREAM, Tag, expect_end, respond};
 use super::shared::Shared;
 use super::stream::{StreamRequest, StreamRouter};
+use crate::codes::Code;
 use crate::limits::*;
 use crate::rpc::{Refusal, RpcKind};
 
@@ -141,12 +142,12 @@ pub(super) async fn serve(shared: Arc<Shared>, link: Arc<Link>, mut send: SendSt
 /// Acquires one of the peer's stream slots, released on drop.
 fn acquire_stream_permit(link: &Link) -> Result<OwnedSemaphorePermit, Refusal> {
     if link.class == ConnectionClass::Control {
-        return Err(Refusal::new("wrong-connection", "streams are not allowed on the control connection")
+        return Err(Refusal::new(Code::WrongConnection, "streams are not allowed on the control connection")
             .hint("check that all nodes run the same version: smartnode node list"));
     }
     link.stream_permits.clone().try_acquire_owned().map_err(|_| {
         let message = "too many open streams from the requesting node";
-        Refusal::new("busy", message)
+        Refusal::new(Code::Busy, message)
             .hint("close some sessions (logs --follow, exec, forward), or connect to another node")
     })
 }

@@ -18,6 +18,7 @@ use super::protocols::Alpn;
 use super::request::{self, RequestError, Tag, call_error};
 use super::shared::Shared;
 use super::{close_reason, endpoint, inbound, tls, unpooled};
+use crate::codes::Code;
 use crate::identity::{IdentityError, NodeKey, Trust, verify_signature};
 use crate::ids::{Digest, NodeId};
 use crate::limits::*;
@@ -31,7 +32,6 @@ pub use super::admission::{JoinRequest, JoinResponse, RenewRequest, RenewRespons
 
 const KIND_JOIN: RpcKind = 1;
 const KIND_RENEW: RpcKind = 2;
-const CLOCK_SKEW: &str = "clock-skew";
 const PROOF_LABEL: &[u8] = b"EXPORTER-smartnode-proof-v1";
 
 /// Describes the joining node.
@@ -253,7 +253,8 @@ fn handshake_error(peer: SocketAddr, fault: Option<IdentityError>, error: &Conne
 
 /// Converts an error response. A clock skew error carries the server's time and becomes [`JoinError::ClockSkew`].
 fn to_join_error(refusal: Refusal, local_ms: u64) -> JoinError {
-    let remote_ms = refusal.value.as_ref().filter(|_| refusal.code == CLOCK_SKEW).and_then(|value| value.parse().ok());
+    let remote_ms =
+        refusal.value.as_ref().filter(|_| refusal.code == Code::ClockSkew).and_then(|value| value.parse().ok());
     match remote_ms {
         Some(remote_ms) => JoinError::ClockSkew {
             skew: Duration::from_millis(local_ms.abs_diff(remote_ms)),
@@ -318,7 +319,7 @@ pub(super) async fn serve(shared: &Shared, connection: Connection, is_renewal: b
         (Tag::Request, KIND_JOIN, false) => serve_join(shared, &connection, &incoming.body).await,
         (Tag::Request, KIND_RENEW, true) => serve_renewal(shared, &connection, &incoming.body).await,
         (Tag::Request, kind, true) => unpooled::serve(shared, &connection, kind, incoming.body).await,
-        _ => Err(Refusal::new("unknown-request", "unsupported request for this protocol")),
+        _ => Err(Refusal::new(Code::UnknownRequest, "unsupported request for this protocol")),
     };
     request::respond(&mut send, response.as_deref(), HANDSHAKE_TIMEOUT).await;
     // The client closes the connection once it has the response.
@@ -326,12 +327,12 @@ pub(super) async fn serve(shared: &Shared, connection: Connection, is_renewal: b
 }
 
 fn malformed(error: wire::WireError) -> Refusal {
-    Refusal::new("request-garbled", format!("failed to decode the request: {error}"))
+    Refusal::new(Code::RequestGarbled, format!("failed to decode the request: {error}"))
 }
 
 fn verify_proof(connection: &Connection, public_key: &[u8; 32], proof: &[u8]) -> Result<(), Refusal> {
     let is_valid = channel_binding(connection).is_some_and(|exported| verify_signature(public_key, &exported, proof));
-    let refusal = || Refusal::new("proof-failed", "the request signature does not match the public key");
+    let refusal = || Refusal::new(Code::ProofFailed, "the request signature does not match the public key");
     if is_valid { Ok(()) } else { Err(refusal()) }
 }
 
@@ -339,23 +340,23 @@ async fn serve_join(shared: &Shared, connection: &Connection, body: &[u8]) -> Re
     let request: JoinRequest = wire::decode(body).map_err(malformed)?;
     verify_proof(connection, &request.public_key, &request.proof)?;
     if !request.name.is_valid() {
-        return Err(Refusal::new("invalid", "invalid node name").field("name", &request.name));
+        return Err(Refusal::new(Code::Invalid, "invalid node name").field("name", &request.name));
     }
     if request.zone.len() > LABEL_VALUE_BYTES_MAX {
         return Err(
-            Refusal::new("invalid", "the zone name exceeds the limit of 255 bytes").field("zone", &request.zone)
+            Refusal::new(Code::Invalid, "the zone name exceeds the limit of 255 bytes").field("zone", &request.zone)
         );
     }
     check_labels(&request.labels)?;
     let now_ms = millis(shared.seams.clock.wall());
     if excessive_skew(now_ms, request.wall_ms).is_some() {
         let message = "clock skew between the joining node and the cluster is too large";
-        return Err(Refusal::new(CLOCK_SKEW, message).field("wall_ms", now_ms));
+        return Err(Refusal::new(Code::ClockSkew, message).field("wall_ms", now_ms));
     }
     let handler =
-        shared.join.as_ref().ok_or_else(|| Refusal::new("no-joins", "this node does not accept join requests"))?;
+        shared.join.as_ref().ok_or_else(|| Refusal::new(Code::NoJoins, "this node does not accept join requests"))?;
     let admitted = timeout(JOIN_TIMEOUT, handler(request, connection.remote_address())).await;
-    let response = admitted.unwrap_or_else(|_| Err(Refusal::new("timeout", "timed out waiting for the ledger")))?;
+    let response = admitted.unwrap_or_else(|_| Err(Refusal::new(Code::Timeout, "timed out waiting for the ledger")))?;
     Ok(wire::encode(&response))
 }
 
@@ -364,11 +365,11 @@ async fn serve_renewal(shared: &Shared, connection: &Connection, body: &[u8]) ->
     verify_proof(connection, &request.public_key, &request.proof)?;
     let peer = verify_peer_allow_expired(shared, connection)?;
     if peer.id != NodeId::from_public_key(&request.public_key) {
-        return Err(Refusal::new("not-trusted", "the certificate does not match the public key"));
+        return Err(Refusal::new(Code::NotTrusted, "the certificate does not match the public key"));
     }
     let handler =
-        shared.renew.as_ref().ok_or_else(|| Refusal::new("no-renewals", "this node does not renew certificates"))?;
+        shared.renew.as_ref().ok_or_else(|| Refusal::new(Code::NoRenewals, "this node does not renew certificates"))?;
     let renewed = timeout(JOIN_TIMEOUT, handler(peer, request)).await;
-    let response = renewed.unwrap_or_else(|_| Err(Refusal::new("timeout", "timed out waiting for the ledger")))?;
+    let response = renewed.unwrap_or_else(|_| Err(Refusal::new(Code::Timeout, "timed out waiting for the ledger")))?;
     Ok(wire::encode(&response))
 }

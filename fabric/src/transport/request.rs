@@ -15,6 +15,7 @@ use quinn::{ConnectionError, ReadError, ReadExactError, RecvStream, SendStream, 
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::close_reason;
+use crate::codes::Code;
 use crate::ids::NodeId;
 use crate::limits::*;
 use crate::rpc::{CallError, Refusal, RpcKind};
@@ -183,7 +184,7 @@ pub(super) async fn write_response(send: &mut SendStream, response: Result<&[u8]
         Ok(body) if body.len() <= FRAME_BYTES_MAX => (STATUS_OK, body),
         Ok(body) => {
             let message = format!("response of {} bytes exceeds the limit of {FRAME_BYTES_MAX} bytes", body.len());
-            refusal = wire::encode(&Refusal::new("answer-too-large", message));
+            refusal = wire::encode(&Refusal::new(Code::AnswerTooLarge, message));
             (STATUS_REFUSED, &refusal[..])
         }
         Err(reason) => {

@@ -18,6 +18,7 @@ use super::link::{Link, LinkGuard};
 use super::protocols::ConnectionClass;
 use super::write_pacer::{RateLimit, WritePacer};
 use super::{close_reason, request};
+use crate::codes::Code;
 use crate::limits::RESPONSE_WRITE_TIMEOUT;
 use crate::model::Name;
 use crate::rpc::{BoxFuture, Peer, Refusal, RpcKind};
@@ -292,7 +293,7 @@ impl StreamRouter {
             Some(handler) => handler(request).await,
             None => {
                 let message = format!("this node does not support stream kind {}", request.kind);
-                request.refuse(Refusal::new("unknown-request", message).hint("upgrade this node")).await;
+                request.refuse(Refusal::new(Code::UnknownRequest, message).hint("upgrade this node")).await;
             }
         }
     }

@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::admission::{JoinHandler, RenewHandler};
 use super::join::{JoinError, JoinRequest, JoinResponse, Joiner, RenewResponse};
 use super::*;
+use crate::codes::Code;
 use crate::identity::{CaKey, IdentityError, NodeKey, Trust};
 use crate::ids::{ClusterId, Digest, TokenId};
 use crate::model::{Capacity, Labels, Role};
@@ -149,7 +150,7 @@ impl Cluster {
             let ca = ca.clone();
             Box::pin(async move {
                 if request.secret != [2; 16] {
-                    return Err(Refusal::new("token-unknown", "this token does not exist"));
+                    return Err(Refusal::new(Code::from("token-unknown"), "this token does not exist"));
                 }
                 let now = KernelClock.wall();
                 Ok(JoinResponse {
@@ -183,7 +184,9 @@ fn serve_test_requests(router: &mut RpcRouter, served: Arc<AtomicUsize>) {
         served.fetch_add(1, Ordering::Relaxed);
         async move {
             if body == b"refuse me" {
-                return Err(Refusal::new("refused", format!("{} may not", peer.id)).hint("try another node"));
+                return Err(
+                    Refusal::new(Code::from("refused"), format!("{} may not", peer.id)).hint("try another node")
+                );
             }
             Ok(body)
         }
@@ -194,7 +197,7 @@ fn serve_test_requests(router: &mut RpcRouter, served: Arc<AtomicUsize>) {
 /// Echoes the stream, then appends the number of bytes received.
 async fn serve_echo_stream(request: StreamRequest) {
     if request.header == b"refuse me" {
-        return request.refuse(Refusal::new("no-such-pipe", "there is no such pipe")).await;
+        return request.refuse(Refusal::new(Code::from("no-such-pipe"), "there is no such pipe")).await;
     }
     let Ok(mut stream) = request.accept().await else { return };
     let Ok(count) = tokio::io::copy(&mut stream.reader, &mut stream.writer).await else { return };
@@ -282,7 +285,7 @@ async fn refused_timeout_and_unreachable_errors_are_distinct() {
     let refused = a.echo(&b, b"refuse me").await.unwrap_err();
     assert!(matches!(refused, CallError::Refused(ref refusal) if refusal.hint.is_some()), "{refused:?}");
     let unknown = a.transport.call(b.id(), 999, vec![], deadline()).await.unwrap_err();
-    assert!(matches!(unknown, CallError::Refused(ref refusal) if refusal.code == "unknown-request"), "{unknown:?}");
+    assert!(matches!(unknown, CallError::Refused(ref refusal) if refusal.code == Code::UnknownRequest), "{unknown:?}");
     let slow = a.transport.call(b.id(), SLOW, vec![], Duration::from_millis(200)).await.unwrap_err();
     assert!(matches!(slow, CallError::Timeout { .. }), "{slow:?}");
 
@@ -314,7 +317,7 @@ async fn an_oversized_body_is_refused_on_both_sides() {
     let link = a.transport.shared.pool().live_link(b.id(), ConnectionClass::Control).unwrap();
     let result = request::call(&link.connection, ECHO, &huge, Instant::now() + 5 * SECOND).await;
     assert!(
-        matches!(result, Err(RequestError::Refused(ref refusal)) if refusal.code == "request-too-large"),
+        matches!(result, Err(RequestError::Refused(ref refusal)) if refusal.code == Code::RequestTooLarge),
         "{result:?}"
     );
     assert_eq!(a.echo(&b, b"x").await.unwrap(), b"x");
@@ -471,7 +474,10 @@ async fn refused_and_broken_streams_return_errors() {
         .open_stream(b.id(), ConnectionClass::Session, PIPE, b"refuse me".to_vec(), deadline())
         .await
         .unwrap_err();
-    assert!(matches!(refused, CallError::Refused(ref refusal) if refusal.code == "no-such-pipe"), "{refused:?}");
+    assert!(
+        matches!(refused, CallError::Refused(ref refusal) if refusal.code == Code::from("no-such-pipe")),
+        "{refused:?}"
+    );
     let unknown = a.transport.open_stream(b.id(), ConnectionClass::Session, 999, vec![], deadline()).await.unwrap_err();
     assert!(matches!(unknown, CallError::Refused(_)), "{unknown:?}");
     // Dropping an unfinished writer resets the stream. The echo handler gets an error instead of EOF, and resets its
@@ -487,13 +493,13 @@ async fn open_streams_do_not_starve_requests() {
     let (a, b) = Cluster::new().pair();
     let open = |class| a.transport.open_stream(b.id(), class, SILENT, vec![], 5 * SECOND);
     let mixed = open(ConnectionClass::Control).await.unwrap_err();
-    assert!(matches!(mixed, CallError::Refused(ref refusal) if refusal.code == "wrong-connection"), "{mixed:?}");
+    assert!(matches!(mixed, CallError::Refused(ref refusal) if refusal.code == Code::WrongConnection), "{mixed:?}");
     let mut held = vec![];
     for _ in 0..STREAMS_OPEN_MAX {
         held.push(open(ConnectionClass::Session).await.unwrap());
     }
     let full = open(ConnectionClass::Session).await.unwrap_err();
-    assert!(matches!(full, CallError::Refused(ref refusal) if refusal.code == "busy"), "{full:?}");
+    assert!(matches!(full, CallError::Refused(ref refusal) if refusal.code == Code::Busy), "{full:?}");
     assert_eq!(a.echo(&b, b"x").await.unwrap(), b"x");
     assert_eq!(b.echo(&a, b"x").await.unwrap(), b"x");
     // The handler must notice that the streams were dropped, even though it never writes.
@@ -588,7 +594,10 @@ async fn join_distinguishes_refusal_clock_skew_and_unreachable() {
     let (a, key) = (cluster.node(), NodeKey::generate(&KernelEntropy));
     let bad = JoinToken { secret: [3; 16], ..cluster.token() };
     let refused = join::request_join(&a.seams, a.addr(), &bad, &key, joiner()).await.unwrap_err();
-    assert!(matches!(refused, JoinError::Refused(ref refusal) if refusal.code == "token-unknown"), "{refused:?}");
+    assert!(
+        matches!(refused, JoinError::Refused(ref refusal) if refusal.code == Code::from("token-unknown")),
+        "{refused:?}"
+    );
 
     for (by, ahead) in [(3_600, true), (-240 - 3_600, false)] {
         let seams = Seams { clock: Arc::new(SkewedClock(by)), ..a.seams.clone() };
@@ -609,7 +618,7 @@ async fn join_protocol_does_not_serve_regular_requests() {
     let connection = endpoint.connect_with(config, a.addr(), "join.smartnode").unwrap().await.unwrap();
     let result = request::call(&connection, ECHO, b"x", Instant::now() + 5 * SECOND).await;
     assert!(
-        matches!(result, Err(RequestError::Refused(ref refusal)) if refusal.code == "unknown-request"),
+        matches!(result, Err(RequestError::Refused(ref refusal)) if refusal.code == Code::UnknownRequest),
         "{result:?}"
     );
     assert_eq!(a.echo_count.load(Ordering::Relaxed), 0);

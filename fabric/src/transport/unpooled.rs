@@ -16,6 +16,7 @@ use super::dial::{handshake, verify_peer_allow_expired};
 use super::protocols::Alpn;
 use super::request::{self, call_error};
 use super::shared::Shared;
+use crate::codes::Code;
 use crate::ids::NodeId;
 use crate::rpc::{CallError, Refusal, RpcKind};
 
@@ -46,6 +47,6 @@ pub(super) async fn serve(
     body: Vec<u8>,
 ) -> Result<Vec<u8>, Refusal> {
     let peer = verify_peer_allow_expired(shared, connection)?;
-    let router = shared.unpooled_router.get().ok_or_else(|| Refusal::new("not-ready", "this node is starting"))?;
+    let router = shared.unpooled_router.get().ok_or_else(|| Refusal::new(Code::NotReady, "this node is starting"))?;
     router.serve(peer, kind, body).await
 }

@@ -2,7 +2,7 @@ use fabric::model::{
     AccessRole, Limit, ServiceChange, ServiceSpec, ServiceSpecUpdate, SnapshotSettings, VolumeSettings,
 };
 use fabric::wire::{decode, encode};
-use fabric::{Refusal, VolumeId, extension};
+use fabric::{Code, Refusal, VolumeId, extension};
 
 use super::*;
 use crate::state::tests::*;
@@ -661,7 +661,7 @@ commit-transfer 446155a0bf
 
 #[test]
 fn response_converts_to_and_from_result() {
-    for result in [Ok(Outcome::Removed), Err(Refusal::new("code", "message"))] {
+    for result in [Ok(Outcome::Removed), Err(Refusal::new(Code::from("code"), "message"))] {
         let response = CommandResponse::from(result.clone());
         assert_eq!(decode::<CommandResponse>(&encode(&response)), Ok(response.clone()));
         assert_eq!(Result::from(response), result);

@@ -2,13 +2,12 @@
 
 use std::io;
 
-use fabric::{Disk, NodeId, Refusal};
+use fabric::{Code, Disk, NodeId, Refusal};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
 use super::{Inner, Ledger};
-use crate::codes;
 use crate::store::{FILE, JOURNAL, MARKER_FILE, VoteFloorV1};
 use crate::tuning::READ_TIMEOUT;
 use crate::types::Member;
@@ -41,7 +40,7 @@ impl Inner {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let configs = [&metrics.membership_config, &metrics.committed_membership_config];
         match configs.iter().any(|config| config.membership().get_node(&Member(node)).is_some()) {
-            true => Err(Refusal::new(codes::VOTES, "the node has not left the Raft group yet")),
+            true => Err(Refusal::new(Code::Votes, "the node has not left the Raft group yet")),
             false => Ok(()),
         }
     }

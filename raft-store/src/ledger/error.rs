@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::Refusal;
+use fabric::{Code, Refusal};
 use thiserror::Error;
 
 use crate::store::{HaltKind, HaltReason, StoreError};
@@ -79,7 +79,7 @@ impl From<LedgerError> for Refusal {
         match error {
             LedgerError::Refused(refusal) => refusal,
             LedgerError::Timeout { after } => Refusal::timeout("the ledger", after),
-            LedgerError::NoLeader { .. } => Refusal::new("no-leader", error.to_string())
+            LedgerError::NoLeader { .. } => Refusal::new(Code::NoLeader, error.to_string())
                 .hint("writes need a majority of the voters; check them: smartnode status"),
             LedgerError::NoQuorum { sent, .. } => {
                 let (code, outcome) = match sent {
@@ -91,7 +91,7 @@ impl From<LedgerError> for Refusal {
                      recover --quorum-lost"
                 ))
             }
-            LedgerError::Halted { .. } => Refusal::new("not-ready", error.to_string())
+            LedgerError::Halted { .. } => Refusal::new(Code::NotReady, error.to_string())
                 .hint("check this node's log, and use another node in the meantime"),
         }
     }
@@ -110,7 +110,7 @@ mod tests {
         {
             let error = LedgerError::NoQuorum { after: Duration::from_secs(10), message: message.clone(), sent };
             let refusal = Refusal::from(error);
-            assert_eq!((refusal.code.as_str(), refusal.message), (code, format!("timed out after 10s: {message}")));
+            assert_eq!((&refusal.code, refusal.message), (&code, format!("timed out after 10s: {message}")));
             let hint = refusal.hint.unwrap();
             assert!(hint.contains(outcome) && hint.contains("recover --quorum-lost"), "{hint}");
         }

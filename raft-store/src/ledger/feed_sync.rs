@@ -12,7 +12,7 @@ mod server;
 mod source;
 mod view;
 
-use fabric::{Backoff, NodeId, Refusal};
+use fabric::{Backoff, Code, NodeId, Refusal};
 use futures_util::future::BoxFuture;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -24,7 +24,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::messages::SubjectV1;
 use super::{Inner, Ledger, LedgerError, LedgerRole, Replica};
-use crate::codes;
 use crate::feed::{self, FeedView, PublishedPort, Update};
 use crate::store::{Store, run_blocking};
 use crate::tuning::{
@@ -186,7 +185,7 @@ impl Inner {
             return Ok(());
         }
         if self.role == Role::Worker {
-            return Err(LedgerError::Refused(Refusal::new(codes::DENIED, "a worker does not have the full ledger")));
+            return Err(LedgerError::Refused(Refusal::new(Code::Denied, "a worker does not have the full ledger")));
         }
         let fetching = async {
             // Only one fetch runs at a time. Tasks that waited for it find a fresh copy.

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::sync::{Arc, OnceLock, Weak};
 
-use fabric::{Peer, Refusal, RpcKind, RpcRouter, wire};
+use fabric::{Code, Peer, Refusal, RpcKind, RpcRouter, wire};
 
 use super::Inner;
 use super::messages::{
@@ -28,11 +28,11 @@ where
                 Some(ledger) => match ledger.halt_reason() {
                     // A halted ledger cannot serve any request. Fail fast instead of letting peers time out.
                     Some(reason) => {
-                        Err(Refusal::new("halted", format!("the ledger on this node has stopped: {reason}")))
+                        Err(Refusal::new(Code::Halted, format!("the ledger on this node has stopped: {reason}")))
                     }
                     None => serve(ledger, peer, body).await,
                 },
-                None => Err(Refusal::new("not-started", "the ledger on this node has not started yet")),
+                None => Err(Refusal::new(Code::NotStarted, "the ledger on this node has not started yet")),
             }
         }
     });

@@ -9,7 +9,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{CallError, MachineId, NodeId, Peer, Refusal, wire};
+use fabric::{CallError, Code, MachineId, NodeId, Peer, Refusal, wire};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +18,6 @@ use super::messages::{
     CHECK_LEASE, CheckLeaseV1, EmptyV1, RELAY_RENEW, RENEW, RelayRenewV1, RenewResponseV1, VerdictV1,
 };
 use super::{Inner, Ledger, LedgerError};
-use crate::codes;
 use crate::command::{Command, Envelope};
 use crate::lease::{Grant, LeaseVerdict};
 use crate::tuning::{READ_INDEX_TIMEOUT, RELAY_AFTER, RENEW_TIMEOUT, VERDICT_WAIT_MAX};
@@ -93,7 +92,7 @@ impl Inner {
                     self.learn_leader(Some(target));
                     return Ok(bytes);
                 }
-                Err(CallError::Refused(refusal)) if refusal.code == codes::NOT_LEADER => {
+                Err(CallError::Refused(refusal)) if refusal.code == Code::NotLeader => {
                     let hint = refusal.value.and_then(|value| value.parse().ok());
                     self.learn_leader(hint);
                 }
@@ -146,7 +145,7 @@ impl Inner {
     }
 
     fn not_leader_error(&self) -> Refusal {
-        let refusal = Refusal::new(codes::NOT_LEADER, "this node is not the leader");
+        let refusal = Refusal::new(Code::NotLeader, "this node is not the leader");
         match self.server_metrics().current_leader.map(|leader| leader.0).filter(|leader| *leader != self.me) {
             Some(leader) => Refusal { field: Some("leader".into()), value: Some(leader.to_string()), ..refusal },
             None => refusal,
@@ -160,24 +159,24 @@ impl Inner {
             let machine = self.shared.read();
             let state = &machine.state;
             if !state.nodes.contains_key(&holder) || state.tombstones.contains_key(&holder) {
-                return Err(Refusal::new(codes::NODE_REMOVED, "this node is not part of the cluster"));
+                return Err(Refusal::new(Code::NodeRemoved, "this node is not part of the cluster"));
             }
         }
         let index = self.leader_read_index().await.map_err(|_| self.not_leader_error())?;
         let caught_up = self.wait_applied(index, Instant::now() + READ_INDEX_TIMEOUT).await;
-        caught_up.map_err(|error| Refusal::new(codes::NOT_LEADER, error.to_string()))?;
+        caught_up.map_err(|error| Refusal::new(Code::NotLeader, error.to_string()))?;
         // Hold the state lock while granting. A takeover applied after the revision is read would unblock the owner's
         // renewals, and the grant would carry a stale revision.
         let machine = self.shared.read();
         let revision = machine.state.placement_revision(holder);
         let granted = self.shared.leases().grant(self.clock.boottime(), holder, revision);
         drop(machine);
-        granted.map_err(|why| Refusal::new(codes::NO_GRANT, why.to_string()))
+        granted.map_err(|why| Refusal::new(Code::NoGrant, why.to_string()))
     }
 
     /// Serves [`RENEW`].
     pub(super) async fn serve_renew(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         if !self.is_leader() {
             return Err(self.not_leader_error());
         }
@@ -192,10 +191,10 @@ impl Inner {
     /// takeover.
     pub(super) async fn serve_relayed_renew(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: RelayRenewV1 =
-            wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+            wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         let first_hop = peer.id == request.origin;
         if !first_hop && peer.role != Role::Voter {
-            return Err(Refusal::new(codes::DENIED, "a worker cannot relay requests for other nodes"));
+            return Err(Refusal::new(Code::Denied, "a worker cannot relay requests for other nodes"));
         }
         if self.is_leader() {
             let grant = self.grant_lease(request.origin).await?;
@@ -223,7 +222,7 @@ impl Inner {
     /// Serves [`CHECK_LEASE`].
     pub(super) async fn serve_check_lease(&self, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: CheckLeaseV1 =
-            wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+            wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         if !self.is_leader() {
             return Err(self.not_leader_error());
         }
@@ -268,16 +267,15 @@ impl Inner {
         *leader_term = self.shared.leases().begin_takeover(now, *from, exclusive).map_err(|verdict| match verdict {
             LeaseVerdict::Held { until } => {
                 let left = until.saturating_sub(now);
-                Refusal::new(codes::LEASE_HELD, format!("the machine's node holds its lease for another {left:.1?}"))
+                Refusal::new(Code::LeaseHeld, format!("the machine's node holds its lease for another {left:.1?}"))
                     .field("from", from)
                     .hint("the request is retried automatically")
             }
-            LeaseVerdict::Expired { .. } | LeaseVerdict::Unknown => Refusal::new(
-                codes::LEASE_UNKNOWN,
-                "the new leader cannot tell yet whether the node's lease has expired",
-            )
-            .field("from", from)
-            .hint("the request is retried automatically"),
+            LeaseVerdict::Expired { .. } | LeaseVerdict::Unknown => {
+                Refusal::new(Code::LeaseUnknown, "the new leader cannot tell yet whether the node's lease has expired")
+                    .field("from", from)
+                    .hint("the request is retried automatically")
+            }
         })?;
         Ok(())
     }

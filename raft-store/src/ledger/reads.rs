@@ -2,7 +2,7 @@
 //! the leader's index.
 
 use fabric::limits::WRITE_TIMEOUT;
-use fabric::{Backoff, CallError, Peer, Refusal, wire};
+use fabric::{Backoff, CallError, Code, Peer, Refusal, wire};
 use futures_util::future::BoxFuture;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::messages::{EmptyV1, READ_INDEX, RELAY_READ_INDEX, ReadIndexV1};
 use super::{Inner, Ledger, LedgerError, LedgerRole};
-use crate::codes;
 use crate::tuning::{READ_INDEX_TIMEOUT, READ_TIMEOUT, RETRY_MAX, RETRY_MIN};
 use crate::types::log_id;
 
@@ -217,7 +216,7 @@ impl Inner {
 
     /// Serves [`READ_INDEX`].
     pub(super) async fn serve_read_index(&self, _peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         let response = match self.leader_read_index().await {
             Ok(index) => ReadIndexV1::Index(index),
             Err(hint) => ReadIndexV1::NotLeader(hint),
@@ -227,7 +226,7 @@ impl Inner {
 
     /// Serves [`RELAY_READ_INDEX`] by calling the leader, which does not relay further.
     pub(super) async fn serve_relayed_read_index(&self, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         let unknown = || wire::encode(&ReadIndexV1::NotLeader(None));
         if self.is_leader() {
             return Ok(self

@@ -17,7 +17,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use fabric::model::{NodeRecord, Role, Tombstone};
-use fabric::{CaKey, CallError, NodeId, Peer, Refusal, RpcKind, Seams, records, wire};
+use fabric::{CaKey, CallError, Code, NodeId, Peer, Refusal, RpcKind, Seams, records, wire};
 use futures_util::future::{BoxFuture, join_all};
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -26,7 +26,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{Inner, Ledger, LedgerError, StartError};
 use crate::codec::{LogIdV1, VoteV1};
-use crate::codes;
 use crate::command::{Actor, Command, Envelope};
 use crate::snapshot::CaKeys;
 use crate::state::{EntryContext, State};
@@ -43,11 +42,6 @@ pub(crate) const LOG_POSITION: RpcKind = 330;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for this node to elect itself after a rebuild.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Error code: a node declared dead is alive, or the quorum is intact.
-const QUORUM_NOT_LOST: &str = "quorum-not-lost";
-/// Error code: another node must rebuild the ledger, or is already doing so.
-const RECOVER_ELSEWHERE: &str = "recover-elsewhere";
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogPositionRequestV1 {
@@ -137,7 +131,7 @@ impl ReplicaSurvey {
 
     /// Checks that the quorum is lost and that all other nodes have responded.
     fn check_quorum_lost(&self) -> Result<(), Refusal> {
-        let refuse = |message: String| Err(Refusal::new(QUORUM_NOT_LOST, message));
+        let refuse = |message: String| Err(Refusal::new(Code::QuorumNotLost, message));
         if self.dead.contains(&self.me) {
             return refuse(format!("cannot declare {} dead: it is the node serving this request", self.name(&self.me)));
         }
@@ -154,7 +148,7 @@ impl ReplicaSurvey {
             self.join_names(self.probes.keys().filter(|node| !self.dead.contains(*node) && !responded(node)));
         if !unreachable.is_empty() {
             return Err(Refusal::new(
-                QUORUM_NOT_LOST,
+                Code::QuorumNotLost,
                 format!("unreachable nodes may have a newer ledger replica: {unreachable}"),
             )
             .hint("start those nodes, or list them in --dead if they are permanently lost"));
@@ -179,7 +173,7 @@ impl ReplicaSurvey {
         });
         if let Some((node, why)) = refusals.next() {
             let message = format!("failed to check how up to date the ledger is on {}: {why}", self.name(node));
-            return Err(Refusal::new(RECOVER_ELSEWHERE, message).hint(
+            return Err(Refusal::new(Code::RecoverElsewhere, message).hint(
                 "try again in a moment; upgrade that node if it runs an older version; if its ledger has failed \
                  permanently, stop the node and list it in --dead",
             ));
@@ -187,7 +181,7 @@ impl ReplicaSurvey {
         if let Some((node, position)) = self.positions().find(|(_, position)| position.epoch > self.own_position.epoch)
         {
             let message = format!("{} already has a recovered ledger (epoch {})", self.name(node), position.epoch);
-            return Err(Refusal::new(RECOVER_ELSEWHERE, message)
+            return Err(Refusal::new(Code::RecoverElsewhere, message)
                 .hint("this node will fetch it automatically; check progress: smartnode status"));
         }
         let furthest = self.positions().max_by_key(|(_, position)| position.last_entry());
@@ -196,7 +190,7 @@ impl ReplicaSurvey {
             Some((node, _)) => {
                 let (name, dead) =
                     (self.name(node), self.dead.iter().map(|node| format!(" --dead {}", self.name(node))));
-                Err(Refusal::new(RECOVER_ELSEWHERE, format!("{name} has a newer ledger replica than this node"))
+                Err(Refusal::new(Code::RecoverElsewhere, format!("{name} has a newer ledger replica than this node"))
                     .hint(format!("on {name}: smartnode recover --quorum-lost{}", dead.collect::<String>())))
             }
         }
@@ -228,7 +222,9 @@ impl Ledger {
         Box::pin(async move {
             let ledger = &self.inner;
             if !ledger.shared.try_claim_rebuild(ledger.me) {
-                return Err(Refusal::new(RECOVER_ELSEWHERE, "another node is already recovering the ledger").into());
+                return Err(
+                    Refusal::new(Code::RecoverElsewhere, "another node is already recovering the ledger").into()
+                );
             }
             let rebuilt = ledger.rebuild(&actor, dead).await;
             ledger.shared.release_rebuild(ledger.me);
@@ -250,17 +246,17 @@ impl Inner {
     /// Serves [`LOG_POSITION`].
     pub(super) fn serve_log_position(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: LogPositionRequestV1 =
-            wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+            wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         if peer.role != Role::Voter {
             return Err(Refusal::new(
-                codes::DENIED,
+                Code::Denied,
                 "only voters can request a node's ledger position; a worker is not a Raft member",
             ));
         }
         if !request.claims_rebuild {
             self.shared.release_rebuild(peer.id);
         } else if !self.shared.try_claim_rebuild(peer.id) {
-            return Err(Refusal::new(RECOVER_ELSEWHERE, "another node is already recovering the ledger"));
+            return Err(Refusal::new(Code::RecoverElsewhere, "another node is already recovering the ledger"));
         }
         Ok(wire::encode(&self.log_position()))
     }
@@ -348,7 +344,7 @@ impl Inner {
         let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(halted)?;
         if response.vote != vote {
             return Err(Refusal::new(
-                QUORUM_NOT_LOST,
+                Code::QuorumNotLost,
                 "recovery was aborted because the cluster elected a leader in the meantime",
             )
             .hint("smartnode status")
@@ -439,7 +435,7 @@ pub fn newest_ca(state: &State) -> Result<CaKey, Refusal> {
 }
 
 fn no_replica_error() -> Refusal {
-    Refusal::new(RECOVER_ELSEWHERE, "this node has no full ledger replica")
+    Refusal::new(Code::RecoverElsewhere, "this node has no full ledger replica")
         .hint("run the command on a voter or standby; to list them: smartnode status")
 }
 

@@ -7,14 +7,13 @@ use std::sync::{PoisonError, Weak};
 use std::time::Duration;
 
 use fabric::model::{NodeRecord, Role};
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::VoteRequest;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Inner, Ledger};
-use crate::codes;
 use crate::command::{Actor, Command, Envelope};
 use crate::policies::level_hold;
 use crate::tuning::{
@@ -269,7 +268,7 @@ impl Inner {
         let name =
             self.shared.read().state.nodes.get(&node).map_or_else(|| node.short(), |record| record.name.to_string());
         Err(Refusal::new(
-            codes::VOTES,
+            Code::Votes,
             format!("{name} is still a voter; the cluster must first finish removing it from the set of voters"),
         )
         .field("node", name)

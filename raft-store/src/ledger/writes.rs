@@ -3,7 +3,7 @@
 //! Every write carries an idempotency key, so it can be retried after a lost response. While requests to the leader are
 //! in flight, further writes queue up and share the next request, and thus one disk sync.
 
-use fabric::{Backoff, CallError, IdempotencyKey, NodeId, Peer, Refusal, RpcKind, extension, random_bytes, wire};
+use fabric::{Backoff, CallError, Code, IdempotencyKey, NodeId, Peer, Refusal, RpcKind, extension, random_bytes, wire};
 use futures_util::future::BoxFuture;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -20,7 +20,6 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use super::messages::{FORWARD, ForwardResponseV1, ForwardV1, RELAY, RelayV1, WriteResponseV1};
 use super::proposals::{Applied, Attempt, AttemptError, PreparedWrite, run_ready_tasks};
 use super::{Inner, Ledger, LedgerError, leases};
-use crate::codes;
 use crate::command::{Actor, Command, Envelope, Outcome};
 use crate::store::Versioned;
 use crate::tuning::{
@@ -89,7 +88,7 @@ impl Inner {
             match attempt {
                 Ok(applied) => return Ok(applied),
                 // Rights are checked before the idempotency key, and may have been lost since the earlier attempt.
-                Err(AttemptError::Refused(refusal)) if maybe_applied && refusal.code == codes::DENIED => {
+                Err(AttemptError::Refused(refusal)) if maybe_applied && refusal.code == Code::Denied => {
                     return Err(self.deadline_error(maybe_applied));
                 }
                 Err(AttemptError::Refused(refusal)) => return Err(refusal.into()),
@@ -340,7 +339,7 @@ impl Inner {
 
     /// Serves [`FORWARD`].
     pub(super) async fn serve_forward(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let request: ForwardV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let request: ForwardV1 = wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         Ok(wire::encode(&self.propose_for(peer.id, &request.envelopes).await))
     }
 
@@ -350,10 +349,10 @@ impl Inner {
     /// A relay with the voter role is trusted to name the true origin, since it could be elected and write any entry
     /// anyway. Workers may not relay.
     pub(super) async fn serve_relay(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let request: RelayV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let request: RelayV1 = wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         let first_hop = peer.id == request.origin;
         if !first_hop && peer.role != Role::Voter {
-            return Err(Refusal::new(codes::DENIED, "a worker cannot relay requests for other nodes"));
+            return Err(Refusal::new(Code::Denied, "a worker cannot relay requests for other nodes"));
         }
         if first_hop
             && !self.is_leader()
@@ -400,20 +399,20 @@ impl Inner {
     /// Checks a forwarded envelope and prepares it for the log. A node may only send requests in its own name.
     fn prepare_forwarded(&self, origin: NodeId, frame: &[u8]) -> Result<PreparedWrite, Refusal> {
         if frame.len() > COMMAND_FRAME_BYTES_MAX {
-            return Err(Refusal::new(codes::LIMIT, "the request is too large"));
+            return Err(Refusal::new(Code::Limit, "the request is too large"));
         }
         let mut envelope: Envelope =
-            extension::decode(frame).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+            extension::decode(frame).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         if envelope.actor.node != origin {
             let message = format!(
                 "node {} cannot send requests on behalf of node {}",
                 origin.short(),
                 envelope.actor.node.short()
             );
-            return Err(Refusal::new(codes::DENIED, message));
+            return Err(Refusal::new(Code::Denied, message));
         }
         if let Some(cause) = envelope.command.halt_reason(self.shared.max_feature_level) {
-            return Err(Refusal::new(codes::INVALID, cause));
+            return Err(Refusal::new(Code::Invalid, cause));
         }
         self.prepare_write(&mut envelope)
     }
@@ -424,13 +423,13 @@ fn encode_within_limit(envelope: &Envelope) -> Result<Vec<u8>, Refusal> {
     if frame.len() > COMMAND_FRAME_BYTES_MAX {
         let message =
             format!("the request ({} bytes) exceeds the limit of {COMMAND_FRAME_BYTES_MAX} bytes", frame.len());
-        return Err(Refusal::new(codes::LIMIT, message));
+        return Err(Refusal::new(Code::Limit, message));
     }
     Ok(frame)
 }
 
 fn is_denied(response: &WriteResponseV1) -> bool {
-    matches!(response, WriteResponseV1::Refused(refusal) if refusal.code == codes::DENIED)
+    matches!(response, WriteResponseV1::Refused(refusal) if refusal.code == Code::Denied)
 }
 
 /// A denial is final only if the parallel request had no effect either: this node's role may have changed between the
@@ -525,7 +524,7 @@ mod tests {
 
     #[test]
     fn denial_is_final_only_if_the_parallel_request_had_no_effect() {
-        let denied = WriteResponseV1::Refused(Refusal::new(codes::DENIED, "the node is a worker"));
+        let denied = WriteResponseV1::Refused(Refusal::new(Code::Denied, "the node is a worker"));
         let applied = WriteResponseV1::Applied { index: 7, outcome: Outcome::Done { revision: 7 } };
         let lost = CallError::ConnectionLost { node: NodeId([1; 32]), cause: "reset".into() };
         for (parallel, expected) in [

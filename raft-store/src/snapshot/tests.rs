@@ -1,5 +1,5 @@
 use fabric::model::{AccessRole, MachineOptions, MachineSpec, ServiceChange, ServiceSpecUpdate};
-use fabric::{ClusterId, IdempotencyKey};
+use fabric::{ClusterId, Code, IdempotencyKey};
 use proptest::prelude::*;
 
 use super::*;
@@ -209,7 +209,7 @@ fn incomplete_or_corrupt_snapshot_is_rejected() {
     damaged[1][60] ^= 1;
     assert_eq!(read(&damaged), Err(SnapshotError::Record { index: 1, cause: WireError::Checksum }));
     let mut foreign = records;
-    foreign[2] = wire::encode(&fabric::Refusal::new("x", "y"));
+    foreign[2] = wire::encode(&fabric::Refusal::new(Code::from("x"), "y"));
     assert_eq!(read(&foreign), Err(SnapshotError::Unknown { index: 2, kind: 2, version: 1 }));
 }
 

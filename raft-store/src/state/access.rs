@@ -6,14 +6,13 @@
 use fabric::human::count;
 use fabric::limits::{ACCESS_ENTRIES_MAX, ACCESS_ENTRIES_PER_TENANT_MAX, API_TOKEN_SCOPE_ITEMS_MAX, API_TOKEN_TTL_MAX};
 use fabric::model::{AccessRole, Name, Subnet};
-use fabric::{Digest, Reason, Refusal, TokenId, reason, records};
+use fabric::{Code, Digest, Reason, Refusal, TokenId, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::cluster::millis;
 use super::resources::Resource;
 use super::violation::{Invariant, Violation};
 use super::{State, check_name, retain, truncate};
-use crate::codes;
 use crate::command::{AccessCommand, ApiTokenSpec, Outcome};
 use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX, TOKEN_GRACE};
 
@@ -62,23 +61,21 @@ pub type ApiTokenRecord = ApiTokenRecordV1;
 records!(MemberRecordV1 = (567, 1), ApiTokenRecordV1 = (568, 1));
 
 pub(super) fn token_not_found(id: TokenId) -> Refusal {
-    Refusal::new(codes::NOT_FOUND, reason!(ApiTokenNotFound, id)).field("token", id).hint(reason!(ListApiTokens))
+    Refusal::new(Code::NotFound, reason!(ApiTokenNotFound, id)).field("token", id).hint(reason!(ListApiTokens))
 }
 
 fn member_not_found(tenant: &Name, name: &Name) -> Refusal {
-    Refusal::new(codes::NOT_FOUND, reason!(MemberNotFound, tenant, name))
-        .field("member", name)
-        .hint(reason!(ListMembers))
+    Refusal::new(Code::NotFound, reason!(MemberNotFound, tenant, name)).field("member", name).hint(reason!(ListMembers))
 }
 
 fn limit_error(what: &str) -> Refusal {
     let message = reason!(AccessLimit, ACCESS_ENTRIES_PER_TENANT_MAX, what, ACCESS_ENTRIES_MAX);
-    Refusal::new(codes::LIMIT, message).hint(reason!(RemoveUnused))
+    Refusal::new(Code::Limit, message).hint(reason!(RemoveUnused))
 }
 
 fn check_token_spec(spec: &ApiTokenSpec) -> Result<(), Refusal> {
     let invalid =
-        |field: &str, value: String, message: Reason| Err(Refusal::new(codes::INVALID, message).field(field, value));
+        |field: &str, value: String, message: Reason| Err(Refusal::new(Code::Invalid, message).field(field, value));
     if !(1_000..=millis(API_TOKEN_TTL_MAX)).contains(&spec.ttl_ms) {
         return invalid("ttl", format!("{} s", spec.ttl_ms / 1000), reason!(ApiTokenTtl));
     }
@@ -163,7 +160,7 @@ impl State {
         check_name("name", name)?;
         if role.is_cluster_wide() {
             let message = reason!(InvalidMemberRole);
-            return Err(Refusal::new(codes::INVALID, message)
+            return Err(Refusal::new(Code::Invalid, message)
                 .field("role", role)
                 .hint(reason!(CreateClusterToken, role)));
         }
@@ -209,13 +206,13 @@ impl State {
                 return Err(member_not_found(tenant, member));
             }
             if let Some(service) = spec.services.iter().find(|service| self.service(tenant, service).is_none()) {
-                return Err(Refusal::new(codes::NOT_FOUND, reason!(TokenServiceNotFound, service))
+                return Err(Refusal::new(Code::NotFound, reason!(TokenServiceNotFound, service))
                     .field("services", service)
                     .hint(reason!(ListTokenServices)));
             }
         }
         if self.api_tokens.contains_key(&spec.id) {
-            return Err(Refusal::new(codes::EXISTS, reason!(ApiTokenExists, spec.id)));
+            return Err(Refusal::new(Code::Exists, reason!(ApiTokenExists, spec.id)));
         }
         for id in self.tokens_to_prune(spec.tenant.as_ref())? {
             self.api_tokens.remove(&id);
@@ -264,7 +261,7 @@ impl State {
         // cluster-wide limit under an older version.
         if own >= ACCESS_ENTRIES_PER_TENANT_MAX {
             let message = reason!(OperatorTokenLimit, own + 1, ACCESS_ENTRIES_PER_TENANT_MAX);
-            return Err(Refusal::new(codes::LIMIT, message).hint(reason!(RevokeToken)));
+            return Err(Refusal::new(Code::Limit, message).hint(reason!(RevokeToken)));
         }
         Ok(prunable)
     }

@@ -4,11 +4,10 @@ use fabric::model::{
     CurrentAccess, Desired, Domain, MachineSpec, Name, RouteOptions, ServiceChange, protected_routes, public_successor,
     wildcard_of,
 };
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::State;
 use super::domains::domain_hosts;
-use crate::codes;
 use crate::command::{Command, Envelope, ServiceCommand};
 
 /// The protected routes that a service or standalone machine had before a command.
@@ -73,7 +72,7 @@ impl State {
         };
         let routes = forwarding_routes(spec);
         match routes.iter().find(|route| self.access_rule(tenant, route, &routes).is_none()) {
-            Some(route) => Err(Refusal::new(codes::IN_USE, reason!(HostLacksLogin, name, old_host, route.host))
+            Some(route) => Err(Refusal::new(Code::InUse, reason!(HostLacksLogin, name, old_host, route.host))
                 .field("domains", route.host_path())
                 .hint(reason!(AddOrRemoveLogin, route.host, old_host))),
             None => Ok(()),
@@ -138,7 +137,7 @@ impl State {
             let successor = public_successor(dropped, &own, &others);
             if let Some((user, _)) = users.iter().find(|(_, route)| Some(route) == successor.as_ref()) {
                 let address = dropped.host_path();
-                return Err(Refusal::new(codes::IN_USE, reason!(PathBecomesPublic, address, name, user))
+                return Err(Refusal::new(Code::InUse, reason!(PathBecomesPublic, address, name, user))
                     .field("domains", dropped.host_path())
                     .hint(reason!(MoveOrRemoveRule, user, name)));
             }

@@ -5,12 +5,11 @@
 use std::sync::Arc;
 
 use fabric::model::Name;
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::resources::Resource;
 use super::shares::share_of;
 use super::{AcmeOrdersV1, State};
-use crate::codes;
 
 /// Let's Encrypt allows 300 orders per account in this window.
 const WINDOW_MS: u64 = 3 * 3_600_000;
@@ -39,7 +38,7 @@ impl State {
             return Ok(());
         }
         let message = reason!(AcmeShare, root, used, share);
-        Err(Refusal::new(codes::LIMIT, message))
+        Err(Refusal::new(Code::Limit, message))
     }
 
     /// Charges an order to the tenant's share. Fails if the share is used up.

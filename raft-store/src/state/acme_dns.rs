@@ -1,11 +1,10 @@
 //! The DNS zone in which ingress nodes answer ACME DNS-01 challenges, and the challenges in progress.
 
 use fabric::model::{Name, is_exact_host};
-use fabric::{Digest, NodeId, Refusal, reason, records};
+use fabric::{Code, Digest, NodeId, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{State, truncate};
-use crate::codes;
 use crate::command::{AcmeZone, Outcome};
 
 /// Leaves space for a challenge's label within the 253 bytes of a name.
@@ -55,12 +54,12 @@ impl State {
         for (field, name) in [("zone", zone), ("nameserver", nameserver)] {
             if name.len() > NAME_BYTES_MAX || !is_exact_host(name) || !name.contains('.') {
                 let message = reason!(InvalidDnsName, field, NAME_BYTES_MAX);
-                return Err(Refusal::new(codes::INVALID, message).field(field, truncate(name, 80)));
+                return Err(Refusal::new(Code::Invalid, message).field(field, truncate(name, 80)));
             }
         }
         // The zone has no address records, so resolvers could not find a name server inside it.
         if nameserver.strip_suffix(zone.as_str()).is_some_and(|labels| labels.is_empty() || labels.ends_with('.')) {
-            return Err(Refusal::new(codes::INVALID, reason!(NameserverInZone, zone)).field("nameserver", nameserver));
+            return Err(Refusal::new(Code::Invalid, reason!(NameserverInZone, zone)).field("nameserver", nameserver));
         }
         // A machine on this port could answer the challenges of all tenants.
         let is_published = self.exposed_specs().any(|(_, spec)| {
@@ -68,7 +67,7 @@ impl State {
         });
         let is_http = self.settings.extension.ingress_ports.values().flatten().any(|used| used == port);
         if *port == 0 || is_published || is_http {
-            let code = if *port == 0 { codes::INVALID } else { codes::EXISTS };
+            let code = if *port == 0 { Code::Invalid } else { Code::Exists };
             let refusal = Refusal::new(code, reason!(DnsPortUnavailable, port));
             return Err(refusal.field("port", port).hint(reason!(ChooseDnsPort)));
         }
@@ -93,11 +92,11 @@ impl State {
         value: &str,
     ) -> Result<(), Refusal> {
         if !(1..=VALUE_BYTES_MAX).contains(&value.len()) {
-            return Err(Refusal::new(codes::INVALID, reason!(InvalidLength, "value", VALUE_BYTES_MAX)));
+            return Err(Refusal::new(Code::Invalid, reason!(InvalidLength, "value", VALUE_BYTES_MAX)));
         }
         self.remove_dns_challenge(node);
         let dns = self.settings.extension.acme_dns.as_mut();
-        let dns = dns.ok_or_else(|| Refusal::new(codes::NOT_FOUND, reason!(NoAcmeZone)))?;
+        let dns = dns.ok_or_else(|| Refusal::new(Code::NotFound, reason!(NoAcmeZone)))?;
         let name = dns.challenge_target(tenant, domain);
         dns.challenges.push(DnsChallengeV1 { node, name, value: value.to_owned() });
         Ok(())

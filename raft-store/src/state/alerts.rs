@@ -2,11 +2,10 @@
 //! From that level on they are in the telemetry store (see [`super::sinks`]), and a command only adds an audit entry.
 
 use fabric::model::Name;
-use fabric::{Refusal, reason, records};
+use fabric::{Code, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{State, truncate};
-use crate::codes;
 use crate::command::{AlertCommand, AlertKey, AlertUpdate, Command, Outcome};
 use crate::limits::REASON_BYTES_MAX;
 
@@ -55,14 +54,14 @@ impl State {
         let updates = request.updates();
         if !(1..=ALERTS_PER_ENTRY_MAX).contains(&updates.len()) {
             let message = reason!(AlertBatchSize, ALERTS_PER_ENTRY_MAX);
-            return Err(Refusal::new(codes::INVALID, message).field("troubles", updates.len()));
+            return Err(Refusal::new(Code::Invalid, message).field("troubles", updates.len()));
         }
         let key_lengths = |key: &AlertKey| [key.kind.len(), key.name.len(), key.code.len()];
         if let Some(long) =
             updates.iter().find(|update| key_lengths(&update.key).iter().any(|bytes| *bytes > KEY_PART_BYTES_MAX))
         {
             let name = truncate(&long.key.name, KEY_PART_BYTES_MAX);
-            return Err(Refusal::new(codes::INVALID, reason!(AlertKeyTooLong)).field("name", name));
+            return Err(Refusal::new(Code::Invalid, reason!(AlertKeyTooLong)).field("name", name));
         }
         if self.uses_sink_store() {
             return Ok(Outcome::Done { revision: self.revision() });
@@ -74,10 +73,10 @@ impl State {
         };
         let changed: Vec<&AlertUpdate> = updates.iter().filter(is_change).collect();
         if changed.is_empty() {
-            return Err(Refusal::new(codes::REVISION, reason!(AlertAlreadyRecorded)));
+            return Err(Refusal::new(Code::Revision, reason!(AlertAlreadyRecorded)));
         }
         if is_raise && self.alerts.len() + changed.len() > ALERTS_MAX {
-            return Err(Refusal::new(codes::LIMIT, reason!(AlertLimit, ALERTS_MAX)));
+            return Err(Refusal::new(Code::Limit, reason!(AlertLimit, ALERTS_MAX)));
         }
         let (now_ms, revision) = (self.now_ms(), self.revision());
         for update in changed {

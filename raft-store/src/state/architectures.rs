@@ -11,13 +11,12 @@ use fabric::model::{
     ImageRecord, ImageSource, ImageVariant, ImageVariants, MachineRecord, MachineSpec, MissingVariant, Name, Role,
     ServiceRecord, VM_ARCHITECTURE, VariantPulls, VolumeRecord, total_image_bytes,
 };
-use fabric::{Digest, NodeId, Reason, Refusal, reason};
+use fabric::{Code, Digest, NodeId, Reason, Refusal, reason};
 
 use super::constraints::Mismatch;
 use super::eligibility::Purpose;
 use super::table::changed_records;
 use super::{State, truncate};
-use crate::codes;
 use crate::command::{Command, Outcome, SettingCommand, VariantAction, VariantCommand};
 use crate::limits::REASON_BYTES_MAX;
 
@@ -43,7 +42,7 @@ fn check_supported(architecture: &str) -> Result<(), Refusal> {
         true => Ok(()),
         false => {
             let name = truncate(architecture, ARCHITECTURE_BYTES_MAX);
-            Err(Refusal::new(codes::INVALID, reason!(UnsupportedArchitecture, name)))
+            Err(Refusal::new(Code::Invalid, reason!(UnsupportedArchitecture, name)))
         }
     }
 }
@@ -57,7 +56,7 @@ fn add_variant(record: &mut ImageVariants, variant: &ImageVariant) -> Result<(),
     match record.digest_for(&variant.architecture) {
         Some(digest) if digest == variant.digest => {}
         // The disks of machines are layers on top of the existing variant.
-        Some(_) => return Err(Refusal::new(codes::EXISTS, reason!(VariantExists, variant.architecture))),
+        Some(_) => return Err(Refusal::new(Code::Exists, reason!(VariantExists, variant.architecture))),
         None => {
             let layers = variant.layers.iter().copied().take(SHARED_LAYERS_MAX).collect();
             record.missing.retain(|it| it.architecture != variant.architecture);
@@ -174,7 +173,7 @@ impl State {
         let mismatch = nodes.find_map(|node| self.architecture_mismatch(node, &machine.tenant, spec, image));
         let Some(mismatch) = mismatch else { return Ok(()) };
         let updated = MachineRecord { spec: spec.clone(), image, ..machine.clone() };
-        Err(Refusal::new(codes::PLACED, reason!(ConstraintExcludesOwner, machine.name, mismatch.reason()))
+        Err(Refusal::new(Code::Placed, reason!(ConstraintExcludesOwner, machine.name, mismatch.reason()))
             .hint(self.new_image_hint(machine, &updated)))
     }
 
@@ -232,7 +231,7 @@ impl State {
                 Some(record)
             }
             (VariantAction::Add(_), None) => {
-                return Err(Refusal::new(codes::REVISION, reason!(ImageChanged, command.image.short())));
+                return Err(Refusal::new(Code::Revision, reason!(ImageChanged, command.image.short())));
             }
             (VariantAction::Fail(missing), Some(mut record)) if record.digest_for(&missing.architecture).is_none() => {
                 check_supported(&missing.architecture)?;

@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use fabric::limits::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL};
 use fabric::model::{Name, Role};
-use fabric::{IdempotencyKey, MachineId, NodeId, Refusal, reason};
+use fabric::{Code, IdempotencyKey, MachineId, NodeId, Refusal, reason};
 
 use super::{AuditEntry, IdempotencyRecord, State, alerts, policies, settings, truncate};
 use crate::audit_text::{AuditResult, ClientSubject, DedicationTarget};
-use crate::codes;
 use crate::command::{
     Actor, Command, CommandResponse, CommandV1, Envelope, Outcome, PlaceResult, SettingCommand, TenantPolicyCommand,
 };
@@ -124,7 +123,9 @@ impl State {
         if record.request_hash == fingerprint(envelope) {
             return Some(super::reasons::decode_response(record.response.clone().into()));
         }
-        Some(Err(Refusal::new(codes::KEY_REUSED, reason!(IdempotencyKeyReused)).hint(reason!(UseNewIdempotencyKey))))
+        Some(Err(
+            Refusal::new(Code::IdempotencyKeyReused, reason!(IdempotencyKeyReused)).hint(reason!(UseNewIdempotencyKey))
+        ))
     }
 
     /// The log index at which the request with this key succeeded.

@@ -4,10 +4,9 @@
 //! own record and the machines that it owns. A tenant's token is valid for that tenant and its descendants.
 
 use fabric::model::{Name, Role};
-use fabric::{MachineId, NodeId, Reason, Refusal, reason};
+use fabric::{Code, MachineId, NodeId, Reason, Refusal, reason};
 
 use super::State;
-use crate::codes;
 use crate::command::{
     AccessCommand, Actor, Command, CommandV1, IngressCommand, OwnershipProof, PolicyCommand, ServiceCommand,
     SettingCommand, TenantPolicyCommand, VolumeCommand,
@@ -22,7 +21,7 @@ impl State {
         if !self.is_initialized() {
             return match command {
                 Command::InitCluster { node, .. } if node.id == actor.node && actor.tenant.is_none() => Ok(()),
-                _ => Err(Refusal::new(codes::NOT_INITIALIZED, reason!(NotInitialized)).hint(reason!(InitOrJoin))),
+                _ => Err(Refusal::new(Code::NotInitialized, reason!(NotInitialized)).hint(reason!(InitOrJoin))),
             };
         }
         let Some(node) = self.nodes.get(&actor.node) else {
@@ -186,7 +185,7 @@ impl State {
 }
 
 fn denied(message: Reason) -> Refusal {
-    Refusal::new(codes::DENIED, message)
+    Refusal::new(Code::Denied, message)
 }
 
 impl State {

@@ -1,10 +1,9 @@
 //! The tenants that may run machines with the builder's sandbox profile.
 
 use fabric::model::Name;
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::State;
-use crate::codes;
 use crate::command::Outcome;
 
 impl State {
@@ -29,6 +28,6 @@ impl State {
         if self.allows_builds(tenant) {
             return Ok(());
         }
-        Err(Refusal::new(codes::DENIED, reason!(BuildsNotAllowed, tenant)).hint(reason!(RequestBuilds, tenant)))
+        Err(Refusal::new(Code::Denied, reason!(BuildsNotAllowed, tenant)).hint(reason!(RequestBuilds, tenant)))
     }
 }

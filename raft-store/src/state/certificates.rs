@@ -6,11 +6,10 @@
 use std::sync::Arc;
 
 use fabric::model::{Name, is_exact_host, wildcard_of};
-use fabric::{NodeId, Reason, Refusal, reason, records};
+use fabric::{Code, NodeId, Reason, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{State, check_revision, truncate};
-use crate::codes;
 use crate::command::{AcmeAccount, AcmeAccountV1, Certificate, CertificateCommand, IngressCommand, Outcome};
 use crate::limits::{BACK_OFF_MAX, REASON_BYTES_MAX};
 
@@ -86,7 +85,7 @@ fn check_domain(domain: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     // Truncate the input, because responses are stored for a day.
-    Err(Refusal::new(codes::INVALID, reason!(InvalidCertificateDomain, format!("{:?}", truncate(domain, 80))))
+    Err(Refusal::new(Code::Invalid, reason!(InvalidCertificateDomain, format!("{:?}", truncate(domain, 80))))
         .field("domain", domain)
         .hint(reason!(DomainExample)))
 }
@@ -95,7 +94,7 @@ pub(super) fn check_length(field: &str, text: &str, bytes_max: usize) -> Result<
     if (1..=bytes_max).contains(&text.len()) {
         return Ok(());
     }
-    Err(Refusal::new(codes::INVALID, reason!(InvalidLength, field, bytes_max))
+    Err(Refusal::new(Code::Invalid, reason!(InvalidLength, field, bytes_max))
         .field(field, format!("{} bytes", text.len())))
 }
 
@@ -143,7 +142,7 @@ impl State {
         if (is_deleted || *command == CertificateCommand::Retry) && existing.is_none() {
             let message = reason!(CertificateNotFound, tenant, domain);
             let hint = reason!(ListCertificates);
-            return Err(Refusal::new(codes::NOT_FOUND, message).field("domain", domain).hint(hint));
+            return Err(Refusal::new(Code::NotFound, message).field("domain", domain).hint(hint));
         }
         check_revision(expected_revision, existing.map_or(0, |existing| existing.revision))?;
         if is_deleted {
@@ -152,7 +151,7 @@ impl State {
         }
         if existing.is_none() && self.certificates.len() >= CERTIFICATES_MAX {
             let message = reason!(CertificateLimit, CERTIFICATES_MAX);
-            return Err(Refusal::new(codes::LIMIT, message));
+            return Err(Refusal::new(Code::Limit, message));
         }
         let blank = || CertificateRecord::new(tenant.clone(), domain, revision);
         let mut record = existing.map_or_else(blank, |existing| (**existing).clone());
@@ -188,7 +187,7 @@ impl State {
         check_length("credentials", account.credentials.as_deref().unwrap_or_default(), KEY_BYTES_MAX)?;
         if !self.acme_accounts.contains_key(&account.directory) && self.acme_accounts.len() >= ACCOUNTS_MAX {
             let message = reason!(AcmeAccountLimit, ACCOUNTS_MAX);
-            return Err(Refusal::new(codes::LIMIT, message));
+            return Err(Refusal::new(Code::Limit, message));
         }
         self.acme_accounts.insert(account.directory.clone(), account.clone());
         Ok(Outcome::Done { revision: self.revision() })
@@ -219,7 +218,7 @@ impl CertificateRecordV1 {
     fn apply(&mut self, node: NodeId, now_ms: u64, command: &CertificateCommand) -> Result<(), Refusal> {
         if let Some(why) = self.rejection_reason(node, now_ms, command) {
             let message = reason!(CertificateLocked, self.domain, why);
-            return Err(Refusal::new(codes::TOO_EARLY, message).field("domain", &self.domain));
+            return Err(Refusal::new(Code::TooEarly, message).field("domain", &self.domain));
         }
         match command {
             CertificateCommand::Delete | CertificateCommand::DnsChallenge(_) => {}

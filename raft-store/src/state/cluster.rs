@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use fabric::limits::{TOKEN_TTL_MAX, TOKEN_USES_MAX, TOKENS_MAX};
 use fabric::model::{Name, NodeRecord, Quota, Role, TenantRecord};
-use fabric::{ClusterId, Digest, Refusal, TokenId, reason};
+use fabric::{ClusterId, Code, Digest, Refusal, TokenId, reason};
 
 use super::{CaRecord, State, TokenRecord, check_name};
-use crate::codes;
 use crate::command::{Ca, Command, Outcome};
 use crate::limits::{CA_BYTES_MAX, CAS_MAX, PRUNED_PER_ENTRY_MAX, TOKEN_GRACE};
 
@@ -31,16 +30,19 @@ impl State {
                 Some(record) if self.settings.cluster_id == cluster_id => {
                     Ok(Outcome::Admitted { node: Box::new(record.clone()) })
                 }
-                _ => Err(Refusal::new(codes::INITIALIZED, reason!(ClusterExists, self.settings.cluster_id.short()))
-                    .field("cluster_id", cluster_id)
-                    .hint(reason!(JoinExistingCluster))),
+                _ => Err(Refusal::new(
+                    Code::AlreadyInitialized,
+                    reason!(ClusterExists, self.settings.cluster_id.short()),
+                )
+                .field("cluster_id", cluster_id)
+                .hint(reason!(JoinExistingCluster))),
             };
         }
         check_ca(ca)?;
         check_name("tenant", tenant)?;
         self.check_node(node)?;
         if node.role != Role::Voter {
-            return Err(Refusal::new(codes::INVALID, reason!(FirstNodeRole)).field("role", "worker"));
+            return Err(Refusal::new(Code::Invalid, reason!(FirstNodeRole)).field("role", "worker"));
         }
         self.settings.cluster_id = cluster_id;
         self.settings.epoch = 1;
@@ -60,7 +62,7 @@ impl State {
     pub(super) fn set_feature_level(&mut self, level: u32) -> Result<Outcome, Refusal> {
         let current = self.settings.feature_level;
         if level < current {
-            return Err(Refusal::new(codes::INVALID, reason!(FeatureLevelLowered, current)).field("level", level));
+            return Err(Refusal::new(Code::Invalid, reason!(FeatureLevelLowered, current)).field("level", level));
         }
         self.begin_sink_handover(level);
         self.record_loopback_routes(level);
@@ -82,7 +84,7 @@ impl State {
         if needed <= current || current == 0 {
             return Ok(());
         }
-        Err(Refusal::new(codes::FEATURE_LEVEL, reason!(FeatureLevelTooLow))
+        Err(Refusal::new(Code::FeatureLevel, reason!(FeatureLevelTooLow))
             .field("feature_level", format!("{current}, needed is {needed}"))
             .hint(reason!(UpgradeNodes)))
     }
@@ -93,7 +95,7 @@ impl State {
             return Ok(Outcome::Done { revision: existing.revision });
         }
         if self.cas.len() >= CAS_MAX {
-            return Err(Refusal::new(codes::LIMIT, reason!(CaLimit, CAS_MAX)).hint(reason!(FinishRotation)));
+            return Err(Refusal::new(Code::Limit, reason!(CaLimit, CAS_MAX)).hint(reason!(FinishRotation)));
         }
         self.trust_ca(ca);
         Ok(Outcome::Done { revision: self.revision() })
@@ -118,20 +120,20 @@ impl State {
         ttl_ms: u64,
     ) -> Result<Outcome, Refusal> {
         if !(1..=TOKEN_USES_MAX).contains(&uses) {
-            return Err(Refusal::new(codes::INVALID, reason!(JoinTokenUses, TOKEN_USES_MAX)).field("uses", uses));
+            return Err(Refusal::new(Code::Invalid, reason!(JoinTokenUses, TOKEN_USES_MAX)).field("uses", uses));
         }
         if !(1_000..=millis(TOKEN_TTL_MAX)).contains(&ttl_ms) {
             let days = TOKEN_TTL_MAX.as_secs() / (24 * 3600);
             return Err(
-                Refusal::new(codes::INVALID, reason!(JoinTokenTtl, days)).field("ttl", format!("{} s", ttl_ms / 1000))
+                Refusal::new(Code::Invalid, reason!(JoinTokenTtl, days)).field("ttl", format!("{} s", ttl_ms / 1000))
             );
         }
         if self.tokens.contains_key(&id) {
-            return Err(Refusal::new(codes::EXISTS, reason!(JoinTokenExists, id.short())));
+            return Err(Refusal::new(Code::Exists, reason!(JoinTokenExists, id.short())));
         }
         let prunable = self.prunable_tokens();
         if self.tokens.len() - prunable.len() >= TOKENS_MAX {
-            return Err(Refusal::new(codes::LIMIT, reason!(JoinTokenLimit, TOKENS_MAX)).hint(reason!(RevokeJoinTokens)));
+            return Err(Refusal::new(Code::Limit, reason!(JoinTokenLimit, TOKENS_MAX)).hint(reason!(RevokeJoinTokens)));
         }
         for id in prunable {
             self.tokens.remove(&id);
@@ -154,7 +156,7 @@ impl State {
     pub(super) fn revoke_token(&mut self, id: TokenId) -> Result<Outcome, Refusal> {
         match self.tokens.remove(&id) {
             Some(_) => Ok(Outcome::Removed),
-            None => Err(Refusal::new(codes::NOT_FOUND, reason!(JoinTokenNotFound, id.short()))
+            None => Err(Refusal::new(Code::NotFound, reason!(JoinTokenNotFound, id.short()))
                 .field("token", id)
                 .hint(reason!(ListJoinTokens))),
         }
@@ -172,7 +174,7 @@ impl State {
     /// # Errors
     /// `token-wrong`: no token has this id and secret.
     pub fn check_token(&self, id: TokenId, secret_hash: Digest) -> Result<&TokenRecord, Refusal> {
-        let wrong = || Refusal::new(codes::TOKEN_WRONG, reason!(JoinTokenWrong)).hint(reason!(CopyOrCreateToken));
+        let wrong = || Refusal::new(Code::TokenWrong, reason!(JoinTokenWrong)).hint(reason!(CopyOrCreateToken));
         // A constant-time comparison is not needed, because this compares hashes and not secrets.
         self.tokens.get(&id).filter(|token| token.secret_hash == secret_hash).ok_or_else(wrong)
     }
@@ -181,7 +183,7 @@ impl State {
 fn check_ca(ca: &Ca) -> Result<(), Refusal> {
     for (field, bytes) in [("cert_der", &ca.cert_der), ("key_pkcs8", &ca.key_pkcs8)] {
         if !(1..=CA_BYTES_MAX).contains(&bytes.len()) {
-            return Err(Refusal::new(codes::INVALID, reason!(CaLength, field, CA_BYTES_MAX))
+            return Err(Refusal::new(Code::Invalid, reason!(CaLength, field, CA_BYTES_MAX))
                 .field(field, format!("{} bytes", bytes.len())));
         }
     }

@@ -11,14 +11,13 @@ use std::sync::Arc;
 
 use fabric::human::count;
 use fabric::model::{Name, NetworkRecord, Subnet};
-use fabric::{NodeId, Reason, Refusal, reason};
+use fabric::{Code, NodeId, Reason, Refusal, reason};
 
 use super::networks::{NetworkMembers, last_offset};
 use super::policies::{PolicyRecord, policy_not_found};
 use super::violation::{Invariant, Violation};
 use super::{State, check_name, retain};
 use crate::audit_text::ClientSubject;
-use crate::codes;
 use crate::command::{Actor, FloatingAddress, Policy, PolicyKey, PolicyKind, VpnClient};
 
 /// Maximum VPN clients in the cluster.
@@ -31,7 +30,7 @@ pub const FLOATING_MACHINES_MAX: usize = 8;
 pub const ROUTES_MAX: usize = 16;
 
 fn invalid(message: Reason) -> Refusal {
-    Refusal::new(codes::INVALID, message)
+    Refusal::new(Code::Invalid, message)
 }
 
 fn policy_key(kind: PolicyKind, network: &NetworkRecord) -> PolicyKey {
@@ -158,14 +157,14 @@ impl State {
             return Err(invalid(reason!(GatewayCount, GATEWAYS_MAX)));
         }
         if self.policies.contains_key(key) {
-            return Err(Refusal::new(codes::EXISTS, reason!(VpnClientExists, key.name)).hint(reason!(RenameOrDelete)));
+            return Err(Refusal::new(Code::Exists, reason!(VpnClientExists, key.name)).hint(reason!(RenameOrDelete)));
         }
         // Gateways identify clients only by their keys.
         if self.policies_of(PolicyKind::Client).any(|it| it.client().is_some_and(|other| other.key == client.key)) {
-            return Err(Refusal::new(codes::EXISTS, reason!(VpnKeyInUse)).hint(reason!(GenerateKey)));
+            return Err(Refusal::new(Code::Exists, reason!(VpnKeyInUse)).hint(reason!(GenerateKey)));
         }
         if self.policies_of(PolicyKind::Client).count() >= VPN_CLIENTS_MAX {
-            return Err(Refusal::new(codes::LIMIT, reason!(VpnClientLimit, VPN_CLIENTS_MAX)));
+            return Err(Refusal::new(Code::Limit, reason!(VpnClientLimit, VPN_CLIENTS_MAX)));
         }
         Ok(())
     }
@@ -190,7 +189,7 @@ impl State {
                 return Err(invalid(message).field("addresses", address));
             }
             if !members.is_free(address) || others.contains(address) {
-                return Err(Refusal::new(codes::EXISTS, reason!(AddressReserved, address, network.name))
+                return Err(Refusal::new(Code::Exists, reason!(AddressReserved, address, network.name))
                     .field("addresses", address)
                     .hint(reason!(ChooseAddress)));
             }
@@ -199,7 +198,7 @@ impl State {
             let mut preferred = wanted.iter().copied().chain(own.iter().map(|(address, _)| *address));
             let free =
                 || members.next_free_address(subnet, last_offset(subnet) / 4 * 3, &others).map(|(_, address)| address);
-            let full = || Refusal::new(codes::LIMIT, reason!(SubnetFull, subnet, network.name));
+            let full = || Refusal::new(Code::Limit, reason!(SubnetFull, subnet, network.name));
             preferred.find(|address| subnet.contains(*address)).or_else(free).ok_or_else(full)
         };
         network.subnets.iter().map(pick_address).collect()
@@ -207,7 +206,7 @@ impl State {
 
     /// Validates a network's route list. Neither end of an active route may end up connected to overlapping subnets.
     fn check_routes(&self, network: &NetworkRecord, routes: &[(Name, Name)]) -> Result<(), Refusal> {
-        let too_many = |of: &Name| Refusal::new(codes::LIMIT, reason!(RouteLimit, of, ROUTES_MAX));
+        let too_many = |of: &Name| Refusal::new(Code::Limit, reason!(RouteLimit, of, ROUTES_MAX));
         if routes.len() > ROUTES_MAX {
             return Err(too_many(&network.name));
         }
@@ -231,7 +230,7 @@ impl State {
             let mut theirs = self.peered_networks(other).filter(|it| it.vni != network.vni);
             if reachable.iter().any(|it| subnets_overlap(it, other)) || theirs.any(|it| subnets_overlap(it, network)) {
                 let message = reason!(RouteOverlap, tenant, name);
-                return Err(Refusal::new(codes::OVERLAP, message).hint(reason!(UseDistinctSubnets)));
+                return Err(Refusal::new(Code::Overlap, message).hint(reason!(UseDistinctSubnets)));
             }
             reachable.push(other);
         }
@@ -286,7 +285,7 @@ impl State {
         let clients = self.policies_on_network(PolicyKind::Client, network).len();
         if clients > 0 {
             let message = reason!(NetworkInUse, network.name, count(clients, "VPN client"));
-            return Err(Refusal::new(codes::IN_USE, message).hint(reason!(DeleteVpnClients)));
+            return Err(Refusal::new(Code::InUse, message).hint(reason!(DeleteVpnClients)));
         }
         let floating =
             self.policies_on_network(PolicyKind::Floating, network).into_iter().map(|record| record.key.clone());

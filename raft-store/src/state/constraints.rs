@@ -5,10 +5,9 @@
 //! has no approvals. A CPU architecture needs none, since it implies no trust.
 
 use fabric::model::{Constraint, MachineRecord, MachineSpec, NodeRecord};
-use fabric::{NodeId, Reason, Refusal, reason};
+use fabric::{Code, NodeId, Reason, Refusal, reason};
 
 use super::State;
-use crate::codes;
 
 /// A placement requirement that a node does not meet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +94,7 @@ impl State {
         let Some(placement) = machine.placement.filter(|_| is_checked) else { return Ok(()) };
         let mut nodes = super::index::reserved_nodes(&placement).chain([placement.node]);
         let Some(mismatch) = nodes.find_map(|node| self.find_mismatch(node, constraints)) else { return Ok(()) };
-        Err(Refusal::new(codes::PLACED, reason!(ConstraintExcludesOwner, machine.name, mismatch.reason()))
+        Err(Refusal::new(Code::Placed, reason!(ConstraintExcludesOwner, machine.name, mismatch.reason()))
             .hint(reason!(MoveBeforeConstraining)))
     }
 }

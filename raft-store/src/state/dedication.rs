@@ -7,10 +7,9 @@
 
 use fabric::human::count;
 use fabric::model::{Desired, MachineRecord, Name, VolumeRecord};
-use fabric::{NodeId, Refusal, reason};
+use fabric::{Code, NodeId, Refusal, reason};
 
 use super::State;
-use crate::codes;
 use crate::command::Outcome;
 
 /// The feature level from which the audit entry of a dedication names the tenants, and a machine on another tenant's
@@ -135,7 +134,7 @@ impl State {
             return Ok(());
         }
         let name = &machine.name;
-        Err(Refusal::new(codes::NO_NODE, reason!(GrowthOnForeignNode, name)).hint(reason!(MoveFirst, name)))
+        Err(Refusal::new(Code::NoNode, reason!(GrowthOnForeignNode, name)).hint(reason!(MoveFirst, name)))
     }
 
     /// The warning to show before `node` is removed, if it is a tenant's last dedicated node.

@@ -11,12 +11,11 @@ use std::sync::Arc;
 
 use fabric::limits::LABEL_VALUE_BYTES_MAX;
 use fabric::model::Name;
-use fabric::{NodeId, OperationId, Refusal, extension, reason, records};
+use fabric::{Code, NodeId, OperationId, Refusal, extension, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::violation::{Invariant, Violation};
 use super::{State, truncate, units};
-use crate::codes;
 use crate::command::{
     Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentKind, DeploymentResult, Envelope, Executor,
     FencingToken, NewDeploymentRequest, Outcome,
@@ -102,7 +101,7 @@ impl DeploymentRequestV1 {
 
     /// The error, unless the request was cancelled.
     pub fn failure(&self) -> Option<&Refusal> {
-        self.result.as_ref()?.error.as_ref().filter(|error| error.code != codes::CANCELLED)
+        self.result.as_ref()?.error.as_ref().filter(|error| error.code != Code::Cancelled)
     }
 }
 
@@ -215,11 +214,11 @@ fn is_allowed_step(command: &Command, level: u32) -> bool {
 }
 
 fn cancelled_result(message: String) -> DeploymentResult {
-    DeploymentResult { notes: Vec::new(), error: Some(Refusal::new(codes::CANCELLED, message)) }
+    DeploymentResult { notes: Vec::new(), error: Some(Refusal::new(Code::Cancelled, message)) }
 }
 
 fn fenced_error() -> Refusal {
-    Refusal::new(codes::ORDER_OVER, reason!(OperationFenced))
+    Refusal::new(Code::OrderOver, reason!(OperationFenced))
 }
 
 /// Truncates a result to the size limits.
@@ -352,7 +351,7 @@ impl State {
         self.tenant_of(&key.tenant)?;
         if !is_deployment_name(key.kind, &key.name) {
             let message = reason!(InvalidDeploymentName, key.kind.as_str());
-            return Err(Refusal::new(codes::INVALID, message).field("name", &key.name));
+            return Err(Refusal::new(Code::Invalid, message).field("name", &key.name));
         }
         let (versions, requests) = (Vec::new(), Vec::new());
         let empty = DeploymentRecord { key: key.clone(), versions, requests, staged: None, changed_ms: 0, revision: 0 };
@@ -361,7 +360,7 @@ impl State {
 
     fn check_new_request(&self, id: OperationId) -> Result<(), Refusal> {
         match self.index.deployment_requests.contains_key(&id) {
-            true => Err(Refusal::new(codes::EXISTS, reason!(OperationExists, id))),
+            true => Err(Refusal::new(Code::Exists, reason!(OperationExists, id))),
             false => Ok(()),
         }
     }
@@ -413,7 +412,7 @@ impl State {
         let prunable: Vec<DeploymentKey> = prunable.map(|record| record.key.clone()).collect();
         if self.deployments.len() - prunable.len() >= DEPLOYMENTS_MAX {
             let message = reason!(DeploymentLimit, DEPLOYMENTS_MAX);
-            return Err(Refusal::new(codes::LIMIT, message).hint(reason!(DeleteDeployments)));
+            return Err(Refusal::new(Code::Limit, message).hint(reason!(DeleteDeployments)));
         }
         prunable.iter().for_each(|key| self.remove_deployment(key));
         Ok(())
@@ -462,7 +461,7 @@ fn take_staged(record: &mut DeploymentRecord, request: OperationId, bytes: usize
         return Ok(content);
     }
     let message = reason!(DeploymentConflict, record.key.kind.as_str());
-    Err(Refusal::new(codes::REVISION, message).hint(reason!(RetryRequest)))
+    Err(Refusal::new(Code::Revision, message).hint(reason!(RetryRequest)))
 }
 
 fn check_size(bytes: usize) -> Result<(), Refusal> {
@@ -470,5 +469,5 @@ fn check_size(bytes: usize) -> Result<(), Refusal> {
         return Ok(());
     }
     let max = units::bytes(DEPLOYMENT_BYTES_MAX as u64, true);
-    Err(Refusal::new(codes::LIMIT, reason!(DeploymentTooLarge, max)))
+    Err(Refusal::new(Code::Limit, reason!(DeploymentTooLarge, max)))
 }

@@ -4,17 +4,13 @@
 //! All of this requires feature level 3, because replicas running older binaries must apply entries identically.
 
 use fabric::model::{AbandonedDisk, Desired, MachineRecord, OnLoss, Placement};
-use fabric::{MachineId, NodeId, Refusal, reason};
+use fabric::{Code, MachineId, NodeId, Refusal, reason};
 
 use super::State;
 use super::machines::check_deleted;
 use super::placement::{clear_failures, may_have_run, reversible_move, unsettled_move};
 use crate::command::{Command, Outcome};
 
-/// Error code: the takeover was rejected because the machine waits for its disk, which is on a dead node.
-pub const DISK_AWAY: &str = "disk-away";
-/// Error code: the disk cannot be abandoned because the machine is not waiting for it.
-const NOT_WAITING: &str = "not-waiting";
 /// The feature level from which the ledger records abandoned disks.
 const ABANDONED_DISK_LEVEL: u32 = 3;
 
@@ -37,7 +33,7 @@ impl State {
             None => reason!(DiskOnRemovedNode, self.name_of(placement.node)),
         };
         let message = reason!(AbandonDisk, why, machine.name);
-        Err(Refusal::new(DISK_AWAY, message).field("machine", &machine.name))
+        Err(Refusal::new(Code::DiskAway, message).field("machine", &machine.name))
     }
 
     /// Whether the machine is already recorded as waiting for the disk on its dead owner, so that another takeover
@@ -100,7 +96,7 @@ impl State {
             _ if keep_own_disk => None,
             Some(placement) => Some(self.abandoned_disk(&placement)),
             None => {
-                return Err(Refusal::new(NOT_WAITING, reason!(NotWaitingForDisk, machine.name))
+                return Err(Refusal::new(Code::NotWaiting, reason!(NotWaitingForDisk, machine.name))
                     .field("machine", &machine.name)
                     .hint(reason!(InspectMachine, machine.name)));
             }

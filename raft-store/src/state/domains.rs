@@ -4,11 +4,10 @@
 //! only use that tenant's host names.
 
 use fabric::model::{Domain, Name, is_exact_host};
-use fabric::{Refusal, reason, records};
+use fabric::{Code, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;
-use crate::codes;
 use crate::command::OwnershipProof;
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -31,7 +30,7 @@ pub(super) fn domain_hosts(domains: &[String]) -> impl Iterator<Item = String> +
 }
 
 fn foreign_domain_error(host: &str, field: &str) -> Refusal {
-    let refusal = Refusal::new(codes::EXISTS, reason!(ForeignDomain, host)).field(field, host);
+    let refusal = Refusal::new(Code::Exists, reason!(ForeignDomain, host)).field(field, host);
     refusal.hint(reason!(ReleaseDomain))
 }
 
@@ -49,7 +48,7 @@ impl State {
     pub fn check_claim(&self, tenant: &Name, host: &str, proof: OwnershipProof) -> Result<(), Refusal> {
         self.tenant_of(tenant)?;
         if !is_exact_host(host) {
-            return Err(Refusal::new(codes::INVALID, reason!(InvalidDomain)).field("domain", host));
+            return Err(Refusal::new(Code::Invalid, reason!(InvalidDomain)).field("domain", host));
         }
         let conflicts = |owner: &DomainRecord| match owner.host == host {
             true => owner.tenant != *tenant,
@@ -72,7 +71,7 @@ impl State {
 
     fn owned_domain_mut(&mut self, tenant: &Name, host: &str) -> Result<&mut DomainRecord, Refusal> {
         self.domains.get_mut(host).filter(|domain| domain.tenant == *tenant).ok_or_else(|| {
-            let refusal = Refusal::new(codes::NOT_FOUND, reason!(DomainNotFound, tenant));
+            let refusal = Refusal::new(Code::NotFound, reason!(DomainNotFound, tenant));
             refusal.field("domain", super::truncate(host, 255)).hint(reason!(ListDomains))
         })
     }
@@ -97,7 +96,7 @@ impl State {
             Some(owner) if self.is_within(tenant, &owner.tenant) => self.check_wildcard_owners(tenant, host),
             Some(_) if !by_token => Err(foreign_domain_error(host, "domains")),
             None if !by_token => self.check_wildcard_owners(tenant, host),
-            _ => Err(Refusal::new(codes::UNPROVEN, reason!(DomainNotVerified, host, tenant))
+            _ => Err(Refusal::new(Code::Unproven, reason!(DomainNotVerified, host, tenant))
                 .field("domains", host)
                 .hint(reason!(VerifyDomain, host.trim_start_matches("*.")))),
         }

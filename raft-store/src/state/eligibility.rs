@@ -4,11 +4,10 @@
 //! so they cannot disagree. Liveness and free disk space are not in the ledger; callers check them separately.
 
 use fabric::model::{Name, RolloutState, ServiceRecord, VolumeRecord};
-use fabric::{NodeId, Reason, Refusal, reason};
+use fabric::{Code, NodeId, Reason, Refusal, reason};
 use thiserror::Error;
 
 use super::State;
-use crate::codes;
 
 /// The feature level from which the ledger checks eligibility for volume moves and service updates.
 pub(super) const ELIGIBILITY_LEVEL: u32 = 5;
@@ -126,7 +125,7 @@ impl State {
     pub fn check_volume_node(&self, tenant: &Name, node: NodeId) -> Result<(), Refusal> {
         self.check_eligibility(node, tenant, Purpose::Primary).map_err(|reason| {
             let name = self.name_of(node);
-            Refusal::new(codes::NO_NODE, reason!(IneligibleVolumeNode, tenant, name, reason.reason()))
+            Refusal::new(Code::NoNode, reason!(IneligibleVolumeNode, tenant, name, reason.reason()))
                 .field("node", name)
                 .hint(reason!(OmitDestination))
         })

@@ -11,13 +11,12 @@ use fabric::model::{
     FirewallProtocol, FirewallRule, MachineRecord, MachineSpec, Name, PortKind, Publish, RouteOptions, ServiceRecord,
     inherited_from,
 };
-use fabric::{MachineId, Refusal, reason};
+use fabric::{Code, MachineId, Refusal, reason};
 
 use super::domains::domain_hosts;
 use super::table::changed_records;
 use super::tags::Tag;
 use super::{PolicyRecord, State};
-use crate::codes;
 use crate::command::{Command, Policy, PolicyKey, PolicyKind};
 
 const PROJECT_LABEL: &str = "project";
@@ -44,10 +43,10 @@ impl Bypass {
         let Publish { host_port, machine_port, .. } = self.port;
         let refusal = match &self.rule {
             Rule::Route { address, name } => {
-                Refusal::new(codes::IN_USE, reason!(PortBypassesRoute, host_port, workload, name, address))
+                Refusal::new(Code::InUse, reason!(PortBypassesRoute, host_port, workload, name, address))
                     .hint(reason!(ClosePortOrNameIt, address))
             }
-            Rule::Firewall => Refusal::new(codes::IN_USE, reason!(PortBypassesFirewall, host_port, workload))
+            Rule::Firewall => Refusal::new(Code::InUse, reason!(PortBypassesFirewall, host_port, workload))
                 .hint(reason!(ClosePortOrAllowIt, machine_port)),
         };
         refusal.field("port", host_port)

@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 
 use fabric::human::count;
 use fabric::model::{ImageRecord, MachineSpec, Name, ServiceChange, ServiceRecord};
-use fabric::{Digest, Refusal, reason};
+use fabric::{Code, Digest, Refusal, reason};
 
 use super::State;
-use crate::codes;
 use crate::command::{Command, ServiceCommand};
 
 fn templates(service: &ServiceRecord) -> impl Iterator<Item = &MachineSpec> {
@@ -71,7 +70,7 @@ impl State {
         let is_new = |digest: Digest| old.is_none_or(|old| old.options.folder_images().all(|it| it != digest));
         let is_missing = |digest: &Digest| is_new(*digest) && self.image_by_digest(tenant, *digest).is_none();
         let Some(digest) = new.options.folder_images().find(is_missing) else { return Ok(()) };
-        Err(Refusal::new(codes::NOT_FOUND, reason!(ImageNotFound, tenant, digest.short()))
+        Err(Refusal::new(Code::NotFound, reason!(ImageNotFound, tenant, digest.short()))
             .field("folders", digest.to_string())
             .hint(reason!(ListImages)))
     }
@@ -84,13 +83,13 @@ impl State {
             return Ok(());
         }
         if let Some(service) = self.services_of(tenant).find(|service| templates(service).any(mounts)) {
-            return Err(Refusal::new(codes::IN_USE, reason!(ImageUsedByService, name, service.name))
+            return Err(Refusal::new(Code::InUse, reason!(ImageUsedByService, name, service.name))
                 .field("image", name)
                 .hint(reason!(DeleteServiceFirst)));
         }
         match self.machines_of(tenant).filter(|machine| mounts(&machine.spec)).count() {
             0 => Ok(()),
-            users => Err(Refusal::new(codes::IN_USE, reason!(ImageInUse, name, count(users, "machine")))
+            users => Err(Refusal::new(Code::InUse, reason!(ImageInUse, name, count(users, "machine")))
                 .field("image", name)
                 .hint(reason!(DeleteMachinesFirst))),
         }

@@ -13,11 +13,10 @@ use fabric::model::{
     Desired, EpochOrigin, GROUP_MACHINES_MAX, MachineRecord, MachineSpec, OnLoss, Resources, Restart, VolumeCopy,
     VolumePrimary, VolumeRecord,
 };
-use fabric::{MachineId, NodeId, Reason, Refusal, reason};
+use fabric::{Code, MachineId, NodeId, Reason, Refusal, reason};
 
 use super::State;
 use super::eligibility::ELIGIBILITY_LEVEL;
-use crate::codes;
 
 /// From this feature level on, several machines can write to one volume.
 const GROUPS_LEVEL: u32 = 4;
@@ -342,7 +341,7 @@ impl State {
         let group = self.group_members(machine);
         if group.len() > GROUP_MACHINES_MAX {
             let message = reason!(GroupLimit, group.len(), GROUP_MACHINES_MAX);
-            return Err(Refusal::new(codes::LIMIT, message)
+            return Err(Refusal::new(Code::Limit, message)
                 .field("machine", &machine.name)
                 .hint(reason!(UseSeparateVolumes)));
         }
@@ -367,7 +366,7 @@ impl State {
             (NodeConstraint::HostDirectory, NodeConstraint::HostDirectory) => reason!(UseOneHost),
         };
         let is_pinned = first_kind == NodeConstraint::Pinned || second_kind == NodeConstraint::Pinned;
-        Err(Refusal::new(if is_pinned { codes::PINNED } else { codes::IN_USE }, message)
+        Err(Refusal::new(if is_pinned { Code::Pinned } else { Code::InUse }, message)
             .field("machine", &machine.name)
             .hint(hint))
     }

@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use fabric::human::count;
 use fabric::limits::{IMAGES_MAX, SHARED_LAYERS_MAX};
 use fabric::model::{ImageRecord, ImageSource, Name, ServiceRecord};
-use fabric::{Digest, Refusal, reason};
+use fabric::{Code, Digest, Refusal, reason};
 
 use super::{State, check_name, check_revision};
-use crate::codes;
 use crate::command::{ImageAction, ImageCommand, ImageContent, Outcome, PulledImage};
 
 /// Maximum length of an image reference and of its resolved digest.
@@ -50,9 +49,7 @@ impl State {
                 Ok(Outcome::Done { revision })
             }
             None if expected.is_some() => Err(image_not_found(tenant, name)),
-            None if full => {
-                Err(Refusal::new(codes::LIMIT, reason!(ImageLimit, IMAGES_MAX)).hint(reason!(DeleteImages)))
-            }
+            None if full => Err(Refusal::new(Code::Limit, reason!(ImageLimit, IMAGES_MAX)).hint(reason!(DeleteImages))),
             None => {
                 let (tenant, name) = key.clone();
                 let record = ImageRecord { tenant, name, digest, size_bytes, created_ms, revision, source };
@@ -119,7 +116,7 @@ impl State {
                 }
                 let has_version = |service: &&ServiceRecord| service.history.iter().any(|it| it.machine.image == *name);
                 if let Some(service) = self.services_of(tenant).find(has_version) {
-                    return Err(Refusal::new(codes::IN_USE, reason!(ImageUsedByService, name, service.name)));
+                    return Err(Refusal::new(Code::InUse, reason!(ImageUsedByService, name, service.name)));
                 }
                 self.delete_image(tenant, name, None)
             }
@@ -156,12 +153,12 @@ impl State {
         let image = self.image_of(tenant, name)?;
         check_revision(expected, image.revision)?;
         if let Some(users) = self.index.image_users.get(&key) {
-            return Err(Refusal::new(codes::IN_USE, reason!(ImageInUse, name, count(*users as usize, "machine")))
+            return Err(Refusal::new(Code::InUse, reason!(ImageInUse, name, count(*users as usize, "machine")))
                 .field("image", name)
                 .hint(reason!(DeleteMachinesFirst)));
         }
         if let Some(service) = self.services_of(tenant).find(|service| service.spec.machine.image == *name) {
-            return Err(Refusal::new(codes::IN_USE, reason!(ImageUsedByService, name, service.name))
+            return Err(Refusal::new(Code::InUse, reason!(ImageUsedByService, name, service.name))
                 .field("image", name)
                 .hint(reason!(DeleteServiceFirst)));
         }
@@ -177,17 +174,17 @@ impl State {
 }
 
 fn image_not_found(tenant: &Name, name: &Name) -> Refusal {
-    Refusal::new(codes::NOT_FOUND, reason!(ImageNotFound, tenant, name)).field("image", name).hint(reason!(ListImages))
+    Refusal::new(Code::NotFound, reason!(ImageNotFound, tenant, name)).field("image", name).hint(reason!(ListImages))
 }
 
 fn image_changed(name: &Name) -> Refusal {
-    Refusal::new(codes::REVISION, reason!(ImageChanged, name)).hint(reason!(TryAgain))
+    Refusal::new(Code::Revision, reason!(ImageChanged, name)).hint(reason!(TryAgain))
 }
 
 fn new_source(reference: &str, resolved_digest: &str) -> Result<ImageSource, Refusal> {
     if let Some(long) = [reference, resolved_digest].into_iter().find(|text| text.len() > SOURCE_BYTES_MAX) {
         let message = reason!(ImageReferenceLength, SOURCE_BYTES_MAX);
-        return Err(Refusal::new(codes::INVALID, message).field("reference", long));
+        return Err(Refusal::new(Code::Invalid, message).field("reference", long));
     }
     Ok(ImageSource { reference: reference.to_owned(), named: resolved_digest.to_owned(), ..ImageSource::default() })
 }

@@ -18,7 +18,7 @@ use fabric::model::{
     Capacity, Desired, MachineRecord, MachineSpec, Name, Placement, PortKind, SERVICE_LABEL, ServiceRecord, Vni,
     addresses_overlap,
 };
-use fabric::{Digest, MachineId, NodeId, OperationId, Refusal, VolumeId, reason};
+use fabric::{Code, Digest, MachineId, NodeId, OperationId, Refusal, VolumeId, reason};
 use imbl::{OrdMap, OrdSet};
 
 use super::networks::NetworkMembers;
@@ -26,7 +26,6 @@ use super::placement::volume_use::running_node;
 use super::services::ServiceKey;
 use super::tags::Tags;
 use super::{PlacementRevision, State};
-use crate::codes;
 use crate::command::DeploymentKey;
 
 /// Resources reserved for machines on one node.
@@ -434,12 +433,12 @@ impl State {
     /// Rejects a spec whose port is used by another machine, or whose domain is used by another tenant.
     pub(super) fn check_ports(&self, id: MachineId, tenant: &Name, spec: &MachineSpec) -> Result<(), Refusal> {
         if let Some(host) = self.find_domain_conflict(tenant, spec) {
-            return Err(Refusal::new(codes::EXISTS, reason!(DomainInUse, host))
+            return Err(Refusal::new(Code::Exists, reason!(DomainInUse, host))
                 .field("domains", host)
                 .hint(reason!(ChooseDomain)));
         }
         if let Some(host) = self.registry_host().filter(|host| hosts_of(spec).any(|used| used == *host)) {
-            return Err(Refusal::new(codes::EXISTS, reason!(DomainOfRegistry, host))
+            return Err(Refusal::new(Code::Exists, reason!(DomainOfRegistry, host))
                 .field("domains", host)
                 .hint(reason!(ChooseDomain)));
         }
@@ -449,7 +448,7 @@ impl State {
             Some(other) => reason!(NamedMachine, other.name),
             None => reason!(ForeignMachine),
         };
-        Err(Refusal::new(codes::EXISTS, reason!(PortInUse, port, by))
+        Err(Refusal::new(Code::Exists, reason!(PortInUse, port, by))
             .field("publish", port)
             .hint(reason!(ChoosePort, SERVICE_LABEL)))
     }

@@ -2,10 +2,9 @@
 //! the ingress for all domains.
 
 use fabric::model::{Desired, MachineRecord, MachineSpec, PortKind, Publish};
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::State;
-use crate::codes;
 use crate::limits::INGRESS_PORTS_LEVEL;
 
 /// With the value `true`, lets an operator's machine publish an ingress port.
@@ -35,7 +34,7 @@ impl State {
                 && old.is_none_or(|old| !publishes(old, port.host_port))
         };
         let Some(port) = tcp_ports(new).find(is_taken_over) else { return Ok(()) };
-        Err(Refusal::new(codes::DENIED, reason!(PortState, port.host_port, reason!(IsIngressPort)))
+        Err(Refusal::new(Code::Denied, reason!(PortState, port.host_port, reason!(IsIngressPort)))
             .field("publish", port.host_port)
             .hint(reason!(UseDomainOrReplaceIngress, port.machine_port, REPLACE_INGRESS_LABEL)))
     }

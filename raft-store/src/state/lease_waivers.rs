@@ -13,10 +13,9 @@
 //! Removing the node by force voids its waivers.
 
 use fabric::model::{Desired, LeaseWaiver, MachineRecord, MachineSpec, ServiceRecord, VolumeRecord};
-use fabric::{MachineId, NodeId, Refusal, reason};
+use fabric::{Code, MachineId, NodeId, Refusal, reason};
 
 use super::{State, check_revision};
-use crate::codes;
 use crate::command::Outcome;
 use crate::limits::LEASE_WAIVER_LEVEL;
 
@@ -60,7 +59,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let mut machine = self.owned_placement(actor, id, epoch)?.0.clone();
         if returned.is_none() && !self.qualifies_for_waiver(&machine) {
-            return Err(Refusal::new(codes::NOT_WANTED, reason!(LeaseRequired, machine.name)));
+            return Err(Refusal::new(Code::NotWanted, reason!(LeaseRequired, machine.name)));
         }
         let waiver = &mut machine.spec.options.history.lease_waiver;
         match returned {
@@ -105,7 +104,7 @@ impl State {
 
     fn may_still_run_error(&self, machine: &MachineRecord) -> Refusal {
         let node = machine.placement.map(|placement| self.name_of(placement.node)).unwrap_or_default();
-        Refusal::new(codes::IN_USE, reason!(MayStillRun, machine.name, node)).field("machine", &machine.name)
+        Refusal::new(Code::InUse, reason!(MayStillRun, machine.name, node)).field("machine", &machine.name)
     }
 
     /// The warning for removing an unreachable node that has waivers. Not stored in the ledger.

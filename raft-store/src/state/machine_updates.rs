@@ -7,14 +7,13 @@
 //! rebased.
 
 use fabric::model::{Desired, MachineHistory, MachineOptions, MachineRecord, MachineSpec, Placement, Resources};
-use fabric::{MachineId, NodeCapacity, NodeId, Refusal, reason};
+use fabric::{Code, MachineId, NodeCapacity, NodeId, Refusal, reason};
 
 use super::index::reserved_nodes;
 use super::placement::{unsettled_move, unsettled_move_error};
 use super::routes::RouteChange;
 use super::volumes::with_required_lease;
 use super::{State, units};
-use crate::codes;
 use crate::command::{MachineUpdate, Outcome};
 
 /// From this feature level on, a machine on a removed node can be pinned to another node.
@@ -101,7 +100,7 @@ impl State {
             return Ok(());
         }
         let name = &machine.name;
-        Err(Refusal::new(codes::PLACED, reason!(PinElsewhere, name, to)).field("node", &to).hint(reason!(
+        Err(Refusal::new(Code::Placed, reason!(PinElsewhere, name, to)).field("node", &to).hint(reason!(
             MoveBeforePinning,
             name,
             to
@@ -127,7 +126,7 @@ impl State {
                 continue;
             };
             let (name, owner, left) = (&machine.name, self.name_of(node), NodeCapacity::formatted(left));
-            return Err(Refusal::new(codes::CAPACITY, reason!(NoCapacityToGrow, name, more, owner, left))
+            return Err(Refusal::new(Code::Capacity, reason!(NoCapacityToGrow, name, more, owner, left))
                 .field(field, more)
                 .hint(reason!(MoveToLargerNode, name)));
         }

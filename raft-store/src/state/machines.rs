@@ -2,14 +2,13 @@
 
 use fabric::limits::{MACHINES_MAX, MACHINES_MAX_LEVEL_4};
 use fabric::model::{Desired, MachineRecord, MachineSpec, Name};
-use fabric::{Digest, MachineId, NodeId, Refusal, reason};
+use fabric::{Code, Digest, MachineId, NodeId, Refusal, reason};
 
 use super::nodes::patch_labels;
 use super::placement::clear_failures;
 use super::routes::RouteChange;
 use super::volumes::with_required_lease;
 use super::{State, check_name, check_revision};
-use crate::codes;
 use crate::command::{LabelPatch, Outcome};
 
 /// Whether a new machine must fit its tenant's CPU, memory and machine quota.
@@ -20,9 +19,7 @@ pub(super) enum QuotaCheck {
 }
 
 pub(super) fn machine_not_found(id: MachineId) -> Refusal {
-    Refusal::new(codes::NOT_FOUND, reason!(MachineNotFound, id.short()))
-        .field("machine", id)
-        .hint(reason!(ListMachines))
+    Refusal::new(Code::NotFound, reason!(MachineNotFound, id.short())).field("machine", id).hint(reason!(ListMachines))
 }
 
 /// Checks that a machine is marked for deletion, so that its record may be removed.
@@ -30,7 +27,7 @@ pub(super) fn check_deleted(machine: &MachineRecord) -> Result<(), Refusal> {
     if machine.desired == Desired::Deleted {
         return Ok(());
     }
-    Err(Refusal::new(codes::NOT_DELETED, reason!(MachineNotDeleted, machine.name)).field("machine", machine.id))
+    Err(Refusal::new(Code::NotDeleted, reason!(MachineNotDeleted, machine.name)).field("machine", machine.id))
 }
 
 impl State {
@@ -44,7 +41,7 @@ impl State {
         check_revision(expected, machine.revision)?;
         if machine.desired == Desired::Deleted {
             return Err(
-                Refusal::new(codes::DELETED, reason!(MachineDeleting, machine.name)).field("machine", &machine.name)
+                Refusal::new(Code::Deleted, reason!(MachineDeleting, machine.name)).field("machine", &machine.name)
             );
         }
         Ok(machine)
@@ -60,12 +57,12 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         check_name("name", name)?;
         if desired == Desired::Deleted {
-            return Err(Refusal::new(codes::INVALID, reason!(InvalidInitialState)).field("desired", "deleted"));
+            return Err(Refusal::new(Code::Invalid, reason!(InvalidInitialState)).field("desired", "deleted"));
         }
         self.tenant_of(tenant)?;
         fabric::model::check_spec(spec)?;
         if self.machine_by_name(tenant, name).is_some() || self.machines.contains_key(&id) {
-            return Err(Refusal::new(codes::EXISTS, reason!(MachineExists, tenant, name))
+            return Err(Refusal::new(Code::Exists, reason!(MachineExists, tenant, name))
                 .field("name", name)
                 .hint(reason!(RenameOrDelete)));
         }
@@ -95,7 +92,7 @@ impl State {
         }
         let limit = if self.has_large_tables() { MACHINES_MAX } else { MACHINES_MAX_LEVEL_4 };
         if self.machines.len() >= limit {
-            return Err(Refusal::new(codes::LIMIT, reason!(MachineLimit, limit)));
+            return Err(Refusal::new(Code::Limit, reason!(MachineLimit, limit)));
         }
         if quota == QuotaCheck::Enforce {
             self.check_quota(tenant, &spec.resources, None)?;
@@ -191,7 +188,7 @@ impl State {
     pub(super) fn restart_machine(&mut self, id: MachineId, expected: Option<u64>) -> Result<Outcome, Refusal> {
         let machine = self.live_machine(id, expected)?;
         if machine.desired != Desired::Running {
-            return Err(Refusal::new(codes::NOT_WANTED, reason!(MachineStopped, machine.name))
+            return Err(Refusal::new(Code::NotWanted, reason!(MachineStopped, machine.name))
                 .field("machine", &machine.name)
                 .hint(reason!(StartMachine, machine.name)));
         }

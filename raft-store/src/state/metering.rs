@@ -6,12 +6,11 @@ use std::sync::Arc;
 use fabric::model::{
     Amounts, BilledKind, BilledKindV1, HOUR_MS, Name, UsageRecord, UsageRecordV1, add_amounts, month_of,
 };
-use fabric::{NodeId, Refusal, reason, records};
+use fabric::{Code, NodeId, Refusal, reason, records};
 use imbl::{OrdMap, Vector};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;
-use crate::codes;
 use crate::command::Topic;
 
 /// The feature level from which usage is in the merge store instead of the ledger.
@@ -172,7 +171,7 @@ pub fn check_usage_records(records: &[UsageRecord]) -> Result<(), Refusal> {
         |text: &String| text.len() <= USAGE_TEXT_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
     let is_valid = |it: &UsageRecord| it.tenant.is_valid() && is_text(&it.source) && is_text(&it.name);
     if records.len() > USAGE_BATCH_MAX || !records.iter().all(is_valid) {
-        return Err(Refusal::new(codes::INVALID, reason!(InvalidUsageRecords)));
+        return Err(Refusal::new(Code::Invalid, reason!(InvalidUsageRecords)));
     }
     Ok(())
 }
@@ -211,7 +210,7 @@ impl State {
 
     pub(super) fn record_usage(&mut self, node: NodeId, batch: u64, records: &[UsageRecord]) -> Result<(), Refusal> {
         if self.settings.feature_level >= STORE_LEVEL {
-            return Err(Refusal::new(codes::FEATURE_LEVEL, reason!(UsageNotInLedger)));
+            return Err(Refusal::new(Code::FeatureLevel, reason!(UsageNotInLedger)));
         }
         check_usage_records(records)?;
         if self.metering.last_batches.get(&node).is_some_and(|last| batch <= *last) {

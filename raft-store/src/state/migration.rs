@@ -8,12 +8,11 @@
 //! Machines that share volumes move together. Each command names one of them and applies to all.
 
 use fabric::model::{Desired, MachineRecord, MoveV1 as Move, PastMove, Placement, PreviousOwnerV1 as Previous};
-use fabric::{IdempotencyKey, MachineId, MoveId, NodeId, Reason, Refusal, reason};
+use fabric::{Code, IdempotencyKey, MachineId, MoveId, NodeId, Reason, Refusal, reason};
 
 use super::State;
 use super::audit::move_key;
 use super::placement::{move_id_for, unsettled_move, unsettled_move_error};
-use crate::codes;
 use crate::command::{Command, CommandResponse, Outcome};
 
 /// The feature level from which the ledger records each machine's moves.
@@ -65,19 +64,19 @@ impl State {
             Some(moving) if moving.id == id && moving.to == to => return Ok(Outcome::Moving { id, epoch: from_epoch }),
             Some(moving) => {
                 let to = self.name_of(moving.to);
-                return refuse(codes::MOVING, reason!(MachineMoving, record.name, to));
+                return refuse(Code::Moving, reason!(MachineMoving, record.name, to));
             }
             None => {}
         }
         if record.desired == Desired::Deleted {
-            return refuse(codes::DELETED, reason!(MachineDeleting, record.name));
+            return refuse(Code::Deleted, reason!(MachineDeleting, record.name));
         }
         if unsettled_move(&placement).is_some() {
             return Err(unsettled_move_error(record));
         }
         if to == placement.node {
             let owner = self.name_of(to);
-            return refuse(codes::PLACED, reason!(AlreadyOnNode, record.name, owner));
+            return refuse(Code::Placed, reason!(AlreadyOnNode, record.name, owner));
         }
         if let Some(other) = self.migrating_peer(record) {
             return Err(unsettled_move_error(other));
@@ -101,7 +100,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let (record, placement) = self.owned_placement(actor, machine, from_epoch)?;
         if placement.active_move.is_none_or(|moving| moving.id != id) {
-            return Err(Refusal::new(codes::NO_MOVE, reason!(MoveAborted, id.short()))
+            return Err(Refusal::new(Code::NoMove, reason!(MoveAborted, id.short()))
                 .field("machine", &record.name)
                 .hint(reason!(StaysOnSource)));
         }
@@ -109,7 +108,7 @@ impl State {
         let stays = |other: &&&MachineRecord| other.spec.options.writes_to(None) && !members.contains(&other.id);
         if let Some(other) = self.migration_group(record).machines().iter().find(stays) {
             let message = reason!(PeerNotMoving, other.name, record.name);
-            return Err(Refusal::new(codes::NO_MOVE, message).field("machine", &record.name).hint(reason!(TryAgain)));
+            return Err(Refusal::new(Code::NoMove, message).field("machine", &record.name).hint(reason!(TryAgain)));
         }
         members.iter().filter_map(|id| self.machines.get(id)).try_for_each(|it| self.check_moving_in_sync(it))?;
         let moved = members.into_iter().filter_map(|other| Some((other, self.switch_owner(other)?)));
@@ -154,7 +153,7 @@ impl State {
         let (record, placement) = self.placement_in_epoch(machine, from_epoch)?;
         if let Some(moving) = placement.active_move.filter(|moving| moving.id != id) {
             return Err(
-                Refusal::new(codes::NO_MOVE, reason!(OtherMove, moving.id.short())).field("machine", &record.name)
+                Refusal::new(Code::NoMove, reason!(OtherMove, moving.id.short())).field("machine", &record.name)
             );
         }
         let is_open = |other: &MachineId| {
@@ -190,7 +189,7 @@ impl State {
         if !self.has_moved_away(actor, machine, epoch) {
             let from = self.name_of(actor);
             let message = reason!(MoveNotFound, record.name, epoch, from);
-            return Err(Refusal::new(codes::NO_MOVE, message).field("epoch", epoch));
+            return Err(Refusal::new(Code::NoMove, message).field("epoch", epoch));
         }
         self.change_machine(machine, |record| {
             let moves = record.spec.options.history.moves.iter_mut();

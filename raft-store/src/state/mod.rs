@@ -95,7 +95,7 @@ use fabric::model::{
     Capacity, ImageRecord, ImageSource, ImageVariants, MachineRecord, Name, NetworkRecord, NodeRecord, ServiceRecord,
     TenantRecord, Tombstone, Vni, VolumeRecord,
 };
-use fabric::{Digest, IdempotencyKey, MachineId, NodeId, Refusal, TokenId, VolumeId, reason};
+use fabric::{Code, Digest, IdempotencyKey, MachineId, NodeId, Refusal, TokenId, VolumeId, reason};
 use imbl::{OrdMap, Vector};
 
 pub use access::*;
@@ -108,7 +108,6 @@ pub use connectivity::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIE
 pub use constraints::Mismatch;
 pub(crate) use delta::StateDelta;
 pub use deployments::*;
-pub use disks::DISK_AWAY;
 pub use domain_logins::INHERITED_LOGIN_LEVEL;
 pub use domains::{DomainRecord, DomainRecordV1};
 pub use eligibility::{Ineligible, Purpose};
@@ -137,7 +136,6 @@ pub use violation::{Invariant, Violation};
 pub use volume_origins::{VolumeOrigin, VolumeOriginV1};
 pub use volumes::removal_impact::RemovalImpact;
 
-use crate::codes;
 use crate::command::{
     AcmeAccount, Actor, AlertKey, Command, CommandV1, DeploymentKey, Envelope, Outcome, PolicyKey, SecretKey,
 };
@@ -506,7 +504,7 @@ fn retain<K: Ord + Clone, V: Clone>(records: &mut OrdMap<K, V>, keep: impl Fn(&K
 fn check_revision(expected: Option<u64>, actual: u64) -> Result<(), Refusal> {
     match expected {
         Some(revision) if revision != actual => {
-            Err(Refusal::new(codes::REVISION, reason!(RevisionMismatch, actual, revision))
+            Err(Refusal::new(Code::Revision, reason!(RevisionMismatch, actual, revision))
                 .field("revision", revision)
                 .hint(reason!(ReloadAndRetry)))
         }
@@ -519,7 +517,7 @@ fn check_name(field: &str, name: &Name) -> Result<(), Refusal> {
     if name.is_valid() {
         Ok(())
     } else {
-        Err(Refusal::new(codes::INVALID, reason!(InvalidName, field)).field(field, name))
+        Err(Refusal::new(Code::Invalid, reason!(InvalidName, field)).field(field, name))
     }
 }
 

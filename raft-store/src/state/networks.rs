@@ -13,14 +13,13 @@ use fabric::model::{
     Attachment, FirewallRule, Interface, Mac, MachineRecord, MachineSpec, Name, NetworkRecord, ServiceRecord, Subnet,
     Vni,
 };
-use fabric::{MachineId, Reason, Refusal, reason};
+use fabric::{Code, MachineId, Reason, Refusal, reason};
 use imbl::{OrdMap, OrdSet};
 
 use super::machines::machine_not_found;
 use super::services::ServiceKey;
 use super::violation::{Invariant, Violation};
 use super::{State, check_name, check_revision};
-use crate::codes;
 use crate::command::Outcome;
 
 /// Feature level from which virtual machines can join a LAN.
@@ -114,7 +113,7 @@ impl State {
     pub(super) fn network_of(&self, tenant: &Name, name: &Name) -> Result<&NetworkRecord, Refusal> {
         check_name("network", name)?;
         self.network_by_name(tenant, name).ok_or_else(|| {
-            Refusal::new(codes::NOT_FOUND, reason!(NetworkNotFound, tenant, name))
+            Refusal::new(Code::NotFound, reason!(NetworkNotFound, tenant, name))
                 .field("network", name)
                 .hint(reason!(ListNetworks))
         })
@@ -143,7 +142,7 @@ impl State {
         self.tenant_of(tenant)?;
         fabric::model::check_network(subnets, mtu, firewall)?;
         if self.network_by_name(tenant, name).is_some() {
-            return Err(Refusal::new(codes::EXISTS, reason!(NetworkExists, tenant, name))
+            return Err(Refusal::new(Code::Exists, reason!(NetworkExists, tenant, name))
                 .field("name", name)
                 .hint(reason!(RenameOrDelete)));
         }
@@ -153,7 +152,7 @@ impl State {
             self.next_vni().filter(|_| tenant_count < NETWORKS_PER_TENANT_MAX && self.networks.len() < NETWORKS_MAX);
         let Some(vni) = vni else {
             let message = reason!(NetworkLimit, tenant, count(tenant_count, "network"), self.networks.len());
-            return Err(Refusal::new(codes::LIMIT, message).hint(reason!(
+            return Err(Refusal::new(Code::Limit, message).hint(reason!(
                 DeleteNetworks,
                 NETWORKS_PER_TENANT_MAX,
                 NETWORKS_MAX
@@ -188,7 +187,7 @@ impl State {
     /// address takes precedence.
     fn check_overlap(&self, tenant: &Name, subnets: &[Subnet], is_lan: bool) -> Result<(), Refusal> {
         let overlap = |subnet: &Subnet, with: Reason| {
-            Err(Refusal::new(codes::OVERLAP, reason!(SubnetOverlap, subnet, with))
+            Err(Refusal::new(Code::Overlap, reason!(SubnetOverlap, subnet, with))
                 .field("subnets", subnet)
                 .hint(reason!(ChooseSubnet)))
         };
@@ -225,15 +224,13 @@ impl State {
         let (vni, members) = (network.vni, self.index.members.get(&network.vni).map_or(0, |it| it.machines.len()));
         if members > 0 {
             let message = reason!(NetworkInUse, name, count(members, "machine"));
-            return Err(Refusal::new(codes::IN_USE, message)
-                .field("network", name)
-                .hint(reason!(DeleteNetworkMachines)));
+            return Err(Refusal::new(Code::InUse, message).field("network", name).hint(reason!(DeleteNetworkMachines)));
         }
         let joins = |service: &&ServiceRecord| {
             service.spec.machine.networks.iter().any(|attachment| attachment.network == *name)
         };
         if let Some(service) = self.services_of(tenant).find(joins) {
-            return Err(Refusal::new(codes::IN_USE, reason!(NetworkUsedByService, name, service.name))
+            return Err(Refusal::new(Code::InUse, reason!(NetworkUsedByService, name, service.name))
                 .field("network", name)
                 .hint(reason!(DeleteServiceFirst)));
         }
@@ -354,7 +351,7 @@ impl State {
         let mac = Mac::for_interface(machine, network.vni);
         if self.lan_of(network).is_some() && !uses_dhcp && wanted.addresses.len() < network.subnets.len() {
             let name = &network.name;
-            return Err(Refusal::new(codes::INVALID, reason!(LanAddressRequired, name))
+            return Err(Refusal::new(Code::Invalid, reason!(LanAddressRequired, name))
                 .field("networks", name)
                 .hint(reason!(ChooseLanAddress, name)));
         }
@@ -367,7 +364,7 @@ impl State {
         {
             let subnets: Vec<String> = network.subnets.iter().map(ToString::to_string).collect();
             let message = reason!(AddressNotAssignable, foreign, network.name);
-            return Err(Refusal::new(codes::INVALID, message)
+            return Err(Refusal::new(Code::Invalid, message)
                 .field("networks", foreign)
                 .hint(reason!(ChooseAssignableAddress, subnets.join(" or "))));
         }
@@ -382,7 +379,7 @@ impl State {
             let requested = wanted.addresses.iter().find(|address| subnet.contains(**address)).copied();
             let address =
                 requested.or_else(|| allocate_address(subnet, cursor, mac, (members, &reserved))).ok_or_else(|| {
-                    Refusal::new(codes::LIMIT, reason!(SubnetFull, subnet, network.name))
+                    Refusal::new(Code::Limit, reason!(SubnetFull, subnet, network.name))
                         .field("networks", &network.name)
                         .hint(reason!(FreeAddresses))
                 })?;
@@ -410,7 +407,7 @@ impl State {
             },
         };
         let message = reason!(AddressInUse, address, network.name, holder);
-        Err(Refusal::new(codes::EXISTS, message).field("networks", address).hint(reason!(ChooseAddress)))
+        Err(Refusal::new(Code::Exists, message).field("networks", address).hint(reason!(ChooseAddress)))
     }
 
     /// Commits the interfaces chosen by [`State::assign_addresses`], once the machine has passed all checks.

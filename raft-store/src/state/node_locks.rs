@@ -1,11 +1,10 @@
 //! Prevents a node from overriding settings that an operator has changed on it: cordon, drain, zone and labels.
 
 use fabric::model::{NodeRecord, Role};
-use fabric::{NodeId, Refusal, reason};
+use fabric::{Code, NodeId, Refusal, reason};
 
 use super::State;
 use super::violation::{Invariant, Violation};
-use crate::codes;
 use crate::command::{Actor, LabelPatch, NodePatch};
 
 /// The feature level from which the ledger records whether an operator or the node itself changed a setting.
@@ -71,7 +70,7 @@ impl State {
         } else {
             return Ok(());
         };
-        Err(Refusal::new(codes::DENIED, reason!(NodeSettingLocked, name, setting)).hint(reason!(RunOnVoter, command)))
+        Err(Refusal::new(Code::Denied, reason!(NodeSettingLocked, name, setting)).hint(reason!(RunOnVoter, command)))
     }
 
     pub(super) fn remove_node_locks(&mut self, node: NodeId) {

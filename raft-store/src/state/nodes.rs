@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 use fabric::human::count;
 use fabric::limits::{ABSENCE_MAX, LABELS_MAX, NODES_MAX};
 use fabric::model::{Capacity, Desired, Labels, Name, NodeRecord, Role, Tombstone};
-use fabric::{Digest, MachineId, NodeId, Refusal, TokenId, reason};
+use fabric::{Code, Digest, MachineId, NodeId, Refusal, TokenId, reason};
 
 use super::cluster::millis;
 use super::{AbsenceRecord, FormerNodeRecord, State, check_name, check_revision, units};
-use crate::codes;
 use crate::command::{Actor, LabelPatch, NodePatch, Outcome};
 use crate::limits::TOMBSTONES_MAX;
 
@@ -21,7 +20,7 @@ impl State {
     pub(super) fn check_node(&self, node: &NodeRecord) -> Result<(), Refusal> {
         check_name("name", &node.name)?;
         if node.id != NodeId::from_public_key(&node.public_key) {
-            return Err(Refusal::new(codes::INVALID, reason!(NodeIdMismatch)).field("id", node.id));
+            return Err(Refusal::new(Code::Invalid, reason!(NodeIdMismatch)).field("id", node.id));
         }
         fabric::model::check_labels(&node.labels)?;
         fabric::model::check_zone(&node.zone)?;
@@ -63,7 +62,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         self.check_node(node)?;
         if self.tombstones.contains_key(&node.id) {
-            return Err(Refusal::new(codes::NODE_REMOVED, reason!(JoinAfterRemoval, node.name))
+            return Err(Refusal::new(Code::NodeRemoved, reason!(JoinAfterRemoval, node.name))
                 .field("node", node.id)
                 .hint(reason!(RejoinWithNewIdentity)));
         }
@@ -74,7 +73,7 @@ impl State {
             return Ok(Outcome::Admitted { node: Box::new(existing.clone()) });
         }
         if record.expires_ms <= self.now_ms() {
-            return Err(Refusal::new(codes::TOKEN_EXPIRED, reason!(JoinTokenExpired))
+            return Err(Refusal::new(Code::TokenExpired, reason!(JoinTokenExpired))
                 .field("token", token)
                 .hint(reason!(CreateJoinToken)));
         }
@@ -84,13 +83,13 @@ impl State {
         }
         if record.admitted.len() >= record.max_uses as usize {
             let uses = count(record.max_uses as usize, "node");
-            return Err(Refusal::new(codes::TOKEN_USED_UP, reason!(JoinTokenUsedUp, uses))
+            return Err(Refusal::new(Code::TokenUsedUp, reason!(JoinTokenUsedUp, uses))
                 .field("token", token)
                 .hint(reason!(CreateJoinToken)));
         }
         self.check_name_is_free(node)?;
         if self.nodes.len() >= NODES_MAX {
-            return Err(Refusal::new(codes::LIMIT, reason!(NodeLimit, NODES_MAX)));
+            return Err(Refusal::new(Code::Limit, reason!(NodeLimit, NODES_MAX)));
         }
         let revision = self.revision();
         if let Some(record) = self.tokens.get_mut(&token) {
@@ -102,7 +101,7 @@ impl State {
 
     fn check_name_is_free(&self, node: &NodeRecord) -> Result<(), Refusal> {
         match self.node_by_name(&node.name) {
-            Some(other) if other.id != node.id => Err(Refusal::new(codes::EXISTS, reason!(NodeExists, node.name))
+            Some(other) if other.id != node.id => Err(Refusal::new(Code::Exists, reason!(NodeExists, node.name))
                 .field("name", &node.name)
                 .hint(reason!(ChooseNodeName))),
             _ => Ok(()),
@@ -114,8 +113,8 @@ impl State {
             return Ok(node);
         }
         let (code, what) = match self.tombstones.contains_key(&id) {
-            true => (codes::NODE_REMOVED, reason!(WasRemoved)),
-            false => (codes::NOT_FOUND, reason!(IsNotInCluster)),
+            true => (Code::NodeRemoved, reason!(WasRemoved)),
+            false => (Code::NotFound, reason!(IsNotInCluster)),
         };
         Err(Refusal::new(code, reason!(NamedNodeState, self.name_of(id), what))
             .field("node", id)
@@ -164,7 +163,7 @@ impl State {
             return Ok(());
         }
         let guaranteed = format!("{} and {}", units::cores(claims.cpu_millis), units::bytes(claims.memory_bytes, true));
-        Err(Refusal::new(codes::IN_USE, reason!(CapacityInUse, guaranteed, node.name))
+        Err(Refusal::new(Code::InUse, reason!(CapacityInUse, guaranteed, node.name))
             .field("capacity", units::bytes(capacity.memory_bytes, false))
             .hint(reason!(DrainFirst)))
     }
@@ -172,7 +171,7 @@ impl State {
     pub(super) fn plan_absence(&mut self, id: NodeId, for_ms: u64) -> Result<Outcome, Refusal> {
         self.node_of(id)?;
         if !(1..=millis(ABSENCE_MAX)).contains(&for_ms) {
-            return Err(Refusal::new(codes::INVALID, reason!(AbsenceRange, ABSENCE_MAX.as_secs()))
+            return Err(Refusal::new(Code::Invalid, reason!(AbsenceRange, ABSENCE_MAX.as_secs()))
                 .field("for", format!("{} s", for_ms / 1000)));
         }
         // Keeps a longer absence that was never ended, since the node may still rely on it.
@@ -213,7 +212,7 @@ impl State {
         let node = self.node_of(id)?;
         check_revision(expected, node.revision)?;
         if tombstone.node != id || tombstone.signature.len() != 64 {
-            return Err(Refusal::new(codes::INVALID, reason!(TombstoneMismatch)).field("tombstone", id));
+            return Err(Refusal::new(Code::Invalid, reason!(TombstoneMismatch)).field("tombstone", id));
         }
         self.check_not_last_voter(id)?;
         let name = node.name.clone();
@@ -245,7 +244,7 @@ impl State {
         let counts = |node: NodeId| node == id || self.pending_role(node).is_none();
         let mut voters = self.nodes.values().filter(|node| node.role == Role::Voter && counts(node.id));
         match (voters.next(), voters.next()) {
-            (Some(last), None) if last.id == id => Err(Refusal::new(codes::LAST_VOTER, reason!(LastVoter, last.name))
+            (Some(last), None) if last.id == id => Err(Refusal::new(Code::LastVoter, reason!(LastVoter, last.name))
                 .field("node", id)
                 .hint(reason!(AddVoterFirst))),
             _ => Ok(()),
@@ -300,7 +299,7 @@ impl State {
 pub(super) fn patch_labels(labels: &Labels, patch: &LabelPatch) -> Result<Labels, Refusal> {
     if patch.remove.len() > LABELS_MAX {
         return Err(
-            Refusal::new(codes::INVALID, reason!(LabelRemovalLimit, LABELS_MAX)).field("labels", patch.remove.len())
+            Refusal::new(Code::Invalid, reason!(LabelRemovalLimit, LABELS_MAX)).field("labels", patch.remove.len())
         );
     }
     fabric::model::check_labels(&patch.set)?;
@@ -316,7 +315,7 @@ pub(super) fn patch_labels(labels: &Labels, patch: &LabelPatch) -> Result<Labels
 fn check_address(address: &str) -> Result<(), Refusal> {
     match address.parse::<SocketAddr>() {
         Ok(_) => Ok(()),
-        Err(_) => Err(Refusal::new(codes::INVALID, reason!(InvalidNodeAddress)).field("address", address)),
+        Err(_) => Err(Refusal::new(Code::Invalid, reason!(InvalidNodeAddress)).field("address", address)),
     }
 }
 
@@ -325,6 +324,6 @@ fn check_capacity(capacity: &Capacity) -> Result<(), Refusal> {
     if capacity.cpu_millis <= 1_024_000_000 && capacity.memory_bytes <= 1 << 50 && capacity.disk_bytes <= 1 << 60 {
         return Ok(());
     }
-    Err(Refusal::new(codes::INVALID, reason!(InvalidCapacity))
+    Err(Refusal::new(Code::Invalid, reason!(InvalidCapacity))
         .field("capacity", units::bytes(capacity.memory_bytes, false)))
 }

@@ -12,11 +12,10 @@ pub(super) mod volume_use;
 
 use fabric::limits::{PLACE_BATCH_MAX, PLACE_CANDIDATES_MAX};
 use fabric::model::{Desired, MachineRecord, NodeRecord, Placement, PreviousOwnerV1 as Previous};
-use fabric::{MachineId, NodeCapacity, NodeId, REASON_CODES_LEVEL, Reason, Refusal, reason};
+use fabric::{Code, MachineId, NodeCapacity, NodeId, REASON_CODES_LEVEL, Reason, Refusal, reason};
 
 use super::cluster::millis;
 use super::{Ineligible, PlacementGroup, Purpose, State, units};
-use crate::codes;
 use crate::command::{Outcome, PlaceItem, PlaceResult};
 use crate::limits::BACK_OFF_MAX;
 
@@ -58,12 +57,12 @@ impl State {
     pub(super) fn placement_in_epoch(&self, id: MachineId, epoch: u64) -> Result<(&MachineRecord, Placement), Refusal> {
         let machine = self.machine_of(id)?;
         let Some(placement) = machine.placement else {
-            return Err(Refusal::new(codes::NOT_PLACED, reason!(NotScheduled, machine.name)).field("machine", id));
+            return Err(Refusal::new(Code::NotPlaced, reason!(NotScheduled, machine.name)).field("machine", id));
         };
         if placement.epoch != epoch {
             let owner = self.name_of(placement.node);
             let message = reason!(StaleMachineEpoch, machine.name, owner, placement.epoch);
-            return Err(Refusal::new(codes::STALE_EPOCH, message).field("epoch", epoch));
+            return Err(Refusal::new(Code::StaleEpoch, message).field("epoch", epoch));
         }
         Ok((machine, placement))
     }
@@ -79,7 +78,7 @@ impl State {
         if placement.node != actor {
             let owner = self.name_of(placement.node);
             return Err(
-                Refusal::new(codes::DENIED, reason!(AssignedElsewhere, machine.name, owner)).field("node", actor)
+                Refusal::new(Code::Denied, reason!(AssignedElsewhere, machine.name, owner)).field("node", actor)
             );
         }
         Ok((machine, placement))
@@ -88,7 +87,7 @@ impl State {
     pub(super) fn place(&mut self, items: &[PlaceItem]) -> Result<Outcome, Refusal> {
         if !(1..=PLACE_BATCH_MAX).contains(&items.len()) {
             return Err(
-                Refusal::new(codes::INVALID, reason!(PlacementBatchSize, PLACE_BATCH_MAX)).field("items", items.len())
+                Refusal::new(Code::Invalid, reason!(PlacementBatchSize, PLACE_BATCH_MAX)).field("items", items.len())
             );
         }
         items.iter().try_for_each(|item| check_candidates(&item.candidates))?;
@@ -108,7 +107,7 @@ impl State {
         };
         if let Some(message) = self.move_wait_reason(machine) {
             self.set_wait_reason(id, &message);
-            return refused(Refusal::new(codes::MOVING, message));
+            return refused(Refusal::new(Code::Moving, message));
         }
         let group = self.scheduling_group(machine);
         let candidates = self.sort_for_spread(machine, group.nodes_with_volumes(&item.candidates));
@@ -135,15 +134,15 @@ impl State {
         let refuse = |code, message| Err(Refusal::new(code, message).field("machine", &machine.name));
         if let Some(placement) = machine.placement {
             let owner = self.name_of(placement.node);
-            return refuse(codes::PLACED, reason!(AlreadyScheduled, machine.name, owner));
+            return refuse(Code::Placed, reason!(AlreadyScheduled, machine.name, owner));
         }
         if machine.epoch != item.expected_epoch {
-            return refuse(codes::STALE_EPOCH, reason!(Rescheduled, machine.name, item.expected_epoch));
+            return refuse(Code::StaleEpoch, reason!(Rescheduled, machine.name, item.expected_epoch));
         }
         check_should_run(machine)?;
         if machine.not_before_ms > self.now_ms() {
             let wait = machine.not_before_ms - self.now_ms();
-            return refuse(codes::TOO_EARLY, reason!(StartBackoff, machine.name, wait));
+            return refuse(Code::TooEarly, reason!(StartBackoff, machine.name, wait));
         }
         Ok(machine)
     }
@@ -226,7 +225,7 @@ impl State {
             (true, None) => reason!(NoNode),
         };
         let machine = &group.machines()[0].name;
-        Err(Refusal::new(codes::NO_NODE, why).field("machine", machine).hint(reason!(CheckNodes)))
+        Err(Refusal::new(Code::NoNode, why).field("machine", machine).hint(reason!(CheckNodes)))
     }
 
     fn capacity_error(
@@ -247,7 +246,7 @@ impl State {
             None => reason!(NoCapacity, need, name, has),
             Some(machines) => reason!(NoGroupCapacity, need, machines, name, has),
         };
-        Refusal::new(codes::CAPACITY, message).field(field, need).hint(reason!(AddCapacity))
+        Refusal::new(Code::Capacity, message).field(field, need).hint(reason!(AddCapacity))
     }
 
     fn check_fit(&self, group: &PlacementGroup<'_>, node: NodeId) -> Result<(), FitError> {
@@ -297,7 +296,7 @@ impl State {
         for machine in group.machines() {
             let Some(pinned) = machine.spec.pinned.filter(|pinned| *pinned != node) else { continue };
             let name = self.name_of(pinned);
-            return Err(Refusal::new(codes::PINNED, reason!(MachinePinned, machine.name, name))
+            return Err(Refusal::new(Code::Pinned, reason!(MachinePinned, machine.name, name))
                 .field("node", self.name_of(node)));
         }
         self.check_volume_migration(machine, node)?;
@@ -338,9 +337,7 @@ impl State {
         let (machine, _) = self.owned_placement(actor, id, epoch)?;
         check_should_run(machine)?;
         if machine.restarts != restarts {
-            return Err(
-                Refusal::new(codes::REVISION, reason!(RestartPending, machine.name)).field("restarts", restarts)
-            );
+            return Err(Refusal::new(Code::Revision, reason!(RestartPending, machine.name)).field("restarts", restarts));
         }
         self.change_machine(id, |machine| {
             machine.desired = Desired::Stopped;
@@ -458,10 +455,10 @@ impl State {
         checked_in_term: bool,
     ) -> Result<(), Refusal> {
         if self.is_leased(machine) && !checked_in_term {
-            return Err(Refusal::new(codes::OTHER_TERM, reason!(LeaseCheckOutdated)).hint(reason!(RetryWithNewLeader)));
+            return Err(Refusal::new(Code::OtherTerm, reason!(LeaseCheckOutdated)).hint(reason!(RetryWithNewLeader)));
         }
         if self.is_absent(from) {
-            return Err(Refusal::new(codes::ABSENT, reason!(NodeAbsent, self.name_of(from))).field("node", from));
+            return Err(Refusal::new(Code::Absent, reason!(NodeAbsent, self.name_of(from))).field("node", from));
         }
         Ok(())
     }
@@ -545,7 +542,7 @@ impl State {
             }
         }
         let (to, from) = (self.name_of(placement.node), self.name_of(source));
-        Err(Refusal::new(codes::NO_NODE, reason!(MoveInterrupted, from, to))
+        Err(Refusal::new(Code::NoNode, reason!(MoveInterrupted, from, to))
             .field("machine", &machine.name)
             .hint(reason!(RestoreEitherNode, from, to)))
     }
@@ -556,11 +553,11 @@ fn check_should_run(machine: &MachineRecord) -> Result<(), Refusal> {
     if machine.desired == Desired::Running {
         return Ok(());
     }
-    Err(Refusal::new(codes::NOT_WANTED, reason!(ShouldNotRun, machine.name)).field("machine", &machine.name))
+    Err(Refusal::new(Code::NotWanted, reason!(ShouldNotRun, machine.name)).field("machine", &machine.name))
 }
 
 pub(super) fn unsettled_move_error(machine: &MachineRecord) -> Refusal {
-    Refusal::new(codes::MOVING, reason!(MoveUnfinished, machine.name))
+    Refusal::new(Code::Moving, reason!(MoveUnfinished, machine.name))
         .field("machine", &machine.name)
         .hint(reason!(WaitUntilRunning))
 }
@@ -569,6 +566,6 @@ fn check_candidates(candidates: &[NodeId]) -> Result<(), Refusal> {
     if candidates.len() <= PLACE_CANDIDATES_MAX {
         return Ok(());
     }
-    Err(Refusal::new(codes::INVALID, reason!(CandidateLimit, PLACE_CANDIDATES_MAX))
+    Err(Refusal::new(Code::Invalid, reason!(CandidateLimit, PLACE_CANDIDATES_MAX))
         .field("candidates", candidates.len()))
 }

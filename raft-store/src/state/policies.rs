@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use fabric::limits::{AUDIT_ENTRIES_MAX, NETWORKS_PER_TENANT_MAX};
 use fabric::model::{Name, format_month};
-use fabric::{Reason, Refusal, reason, records};
+use fabric::{Code, Reason, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::violation::{Invariant, Violation};
 use super::{State, retain, truncate};
-use crate::codes;
 use crate::command::{
     Actor, Command, NamedTargetV1, Outcome, Policy, PolicyCommand, PolicyKey, PolicyKeyV1, PolicyKind, PolicyStatus,
     PolicyV1, Sink, Topic,
@@ -113,7 +112,7 @@ pub(super) fn policy_not_found(key: &PolicyKey) -> Refusal {
         "" => reason!(PolicyNotSet, noun),
         name => reason!(PolicyNotFound, noun, name),
     };
-    Refusal::new(codes::NOT_FOUND, message)
+    Refusal::new(Code::NotFound, message)
 }
 
 impl State {
@@ -180,7 +179,7 @@ impl State {
         match command {
             PolicyCommand::Site { key, action } => self.apply_site(actor, key, action)?,
             _ if command.key().is_some_and(|key| key.kind.is_site()) => {
-                return Err(Refusal::new(codes::INVALID, reason!(InvalidPolicy, reason!(SiteLinkNoun))));
+                return Err(Refusal::new(Code::Invalid, reason!(InvalidPolicy, reason!(SiteLinkNoun))));
             }
             PolicyCommand::Put { key, policy } => {
                 let policy = self.resolve_network_policy(actor, key, policy)?;
@@ -202,7 +201,7 @@ impl State {
             }
             PolicyCommand::SetGateway { client, revision } => self.set_vpn_gateway(actor.node, client, *revision)?,
             PolicyCommand::Delete(key) if matches!(key.kind, PolicyKind::Routes | PolicyKind::Lan) => {
-                return Err(Refusal::new(codes::INVALID, reason!(PolicyPartOfNetwork)));
+                return Err(Refusal::new(Code::Invalid, reason!(PolicyPartOfNetwork)));
             }
             PolicyCommand::Delete(key) => {
                 if key.kind == PolicyKind::NamedTarget && self.policies.contains_key(key) {
@@ -241,7 +240,7 @@ impl State {
             _ => key.tenant.is_some(),
         };
         if !is_valid_scope || policy.kind() != key.kind {
-            return Err(Refusal::new(codes::INVALID, reason!(InvalidPolicy, what)));
+            return Err(Refusal::new(Code::Invalid, reason!(InvalidPolicy, what)));
         }
         let (now_ms, revision) = (self.now_ms(), self.revision());
         let is_expired = |it: &PolicyRecord| matches!(it.policy, Policy::Mute { until_ms, .. } if until_ms <= now_ms);
@@ -253,11 +252,11 @@ impl State {
                 true => reason!(PolicyLimit, what, others.len(), limit),
                 false => reason!(PolicyLimitReached, what, limit),
             };
-            return Err(Refusal::new(codes::LIMIT, message).hint(reason!(DeleteOneFirst)));
+            return Err(Refusal::new(Code::Limit, message).hint(reason!(DeleteOneFirst)));
         }
         let is_new_sink = existing.is_none() && key.kind == PolicyKind::Sink && key.tenant.is_some();
         if is_new_sink && self.policies_of(PolicyKind::Sink).count() >= SINKS_MAX {
-            return Err(Refusal::new(codes::LIMIT, reason!(SinkLimit, SINKS_MAX)));
+            return Err(Refusal::new(Code::Limit, reason!(SinkLimit, SINKS_MAX)));
         }
         // A replaced sink resumes delivery where it left off. A budget starts at zero, so it stops no machines until it
         // has been evaluated.
@@ -271,7 +270,7 @@ impl State {
             _ => POLICY_BYTES_MAX,
         };
         if fabric::wire::encode(&record).len() > bytes_max {
-            return Err(Refusal::new(codes::INVALID, reason!(PolicyTooLarge, what, bytes_max >> 10)));
+            return Err(Refusal::new(Code::Invalid, reason!(PolicyTooLarge, what, bytes_max >> 10)));
         }
         expired.iter().for_each(|expired| drop(self.policies.remove(&expired.key)));
         self.policies.insert(key.clone(), Arc::new(record));

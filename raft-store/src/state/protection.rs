@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use fabric::model::{Name, VolumeRecord};
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::State;
-use crate::codes;
 use crate::command::{NamedTargetV1, Policy, PolicyKey, PolicyKind};
 use crate::limits::PROTECTION_LEVEL;
 
@@ -18,7 +17,7 @@ impl State {
         if count == 0 {
             return Ok(());
         }
-        Err(Refusal::new(codes::IN_USE, reason!(BackupTargetInUse, target.name, count)).hint(reason!(ListTargetUsers)))
+        Err(Refusal::new(Code::InUse, reason!(BackupTargetInUse, target.name, count)).hint(reason!(ListTargetUsers)))
     }
 
     pub(super) fn update_named_targets(&mut self, update: impl Fn(&mut NamedTargetV1)) {

@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 
 use fabric::model::{ImageRecord, Name, ServiceChange, ServiceRecord, is_exact_host};
-use fabric::{Digest, Refusal, reason};
+use fabric::{Code, Digest, Refusal, reason};
 
 use super::State;
-use crate::codes;
 use crate::command::{Outcome, REGISTRY_LEVEL};
 
 /// No valid image reference starts with it.
@@ -85,13 +84,13 @@ impl State {
         if let Some(address) = address {
             if !is_valid_address(address) {
                 let shown = super::truncate(address, 255);
-                return Err(Refusal::new(codes::INVALID, reason!(InvalidDomain)).field("address", shown));
+                return Err(Refusal::new(Code::Invalid, reason!(InvalidDomain)).field("address", shown));
             }
             let (host, tenant) = (host_of(address), registry_tenant());
             self.tenant_of(&tenant)?;
             self.check_domain_owner(&tenant, host, false)?;
             if self.machines_at(host).next().is_some() || !self.services_at(host).is_empty() {
-                let refusal = Refusal::new(codes::EXISTS, reason!(DomainHasRoutes, host));
+                let refusal = Refusal::new(Code::Exists, reason!(DomainHasRoutes, host));
                 return Err(refusal.field("address", address).hint(reason!(ChooseDomain)));
             }
         }
@@ -118,7 +117,7 @@ impl State {
         // The tag of an artifact has the content of its manifest.
         let is_manifest = |it: &ImageRecord| it.digest == *digest && manifest_repository(it).is_some();
         if !source.pulled && !source.named.is_empty() && self.images_of(tenant).any(is_manifest) {
-            return Err(Refusal::new(codes::INVALID, reason!(ImageNotRunnable, name)).field("image", name));
+            return Err(Refusal::new(Code::Invalid, reason!(ImageNotRunnable, name)).field("image", name));
         }
         Ok(*digest)
     }

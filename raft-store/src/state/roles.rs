@@ -5,10 +5,9 @@
 //! it is not chosen as a voter or standby.
 
 use fabric::model::{NodeRecord, Role};
-use fabric::{NodeId, Refusal, reason};
+use fabric::{Code, NodeId, Refusal, reason};
 
 use super::{RoleRecord, State, check_revision};
-use crate::codes;
 use crate::command::{Command, Outcome, RoleCommand, RoleStep, SettingCommand};
 
 impl From<RoleCommand> for Command {
@@ -41,7 +40,7 @@ impl State {
         let node = self.node_of(command.node)?.clone();
         check_revision(command.expected_revision, node.revision)?;
         if self.is_witness(node.id) {
-            return Err(Refusal::new("conflict", reason!(WitnessRole, node.name)).hint(reason!(RejoinInOtherRole)));
+            return Err(Refusal::new(Code::Conflict, reason!(WitnessRole, node.name)).hint(reason!(RejoinInOtherRole)));
         }
         let (mut role, revision) = (node.role, self.revision());
         let mut record = self.role_record(node.id).unwrap_or(RoleRecord { node: node.id, ..RoleRecord::default() });
@@ -50,12 +49,14 @@ impl State {
             (RoleStep::Promote, Role::Voter, Some(Role::Worker)) => record.pending = None,
             (RoleStep::Demote, Role::Voter, None) => {
                 self.check_not_last_voter(node.id).map_err(|_| {
-                    Refusal::new(codes::LAST_VOTER, reason!(DemoteLastVoter, node.name)).hint(reason!(PromoteFirst))
+                    Refusal::new(Code::LastVoter, reason!(DemoteLastVoter, node.name)).hint(reason!(PromoteFirst))
                 })?;
                 record.pending = Some(Role::Worker);
             }
             (RoleStep::Promote, Role::Worker, Some(_)) | (RoleStep::Demote, Role::Voter, Some(Role::Voter)) => {
-                return Err(Refusal::new("conflict", reason!(RoleChanging, node.name)).hint(reason!(StartNodeFirst)));
+                return Err(
+                    Refusal::new(Code::Conflict, reason!(RoleChanging, node.name)).hint(reason!(StartNodeFirst))
+                );
             }
             (RoleStep::StepDown, Role::Voter, Some(Role::Worker)) => {
                 (role, record.step_down_term, record.step_down_index) = (Role::Worker, term, revision);

@@ -2,10 +2,9 @@
 
 use fabric::human::count;
 use fabric::model::NodeRecord;
-use fabric::{Digest, NodeId, Refusal, TokenId, reason};
+use fabric::{Code, Digest, NodeId, Refusal, TokenId, reason};
 
 use super::{CaRecord, CaRotation, State, retain};
-use crate::codes;
 use crate::command::{Ca, CaCommand, Command, Outcome, SettingCommand};
 
 /// Maximum nodes listed in an error message.
@@ -82,13 +81,13 @@ impl State {
 
     fn retire_ca(&mut self, ca: Digest, force: bool) -> Result<(), Refusal> {
         if self.previous_ca().is_none_or(|(previous, _)| *previous != ca) {
-            return Err(Refusal::new("conflict", reason!(CaNotRotating, ca.short())).hint(reason!(ShowRotation)));
+            return Err(Refusal::new(Code::Conflict, reason!(CaNotRotating, ca.short())).hint(reason!(ShowRotation)));
         }
         let pending = self.nodes_pending_ca().count();
         if pending > 0 && !force {
             let names: Vec<_> = self.nodes_pending_ca().take(NAMED_NODES_MAX).map(|node| self.name_of(node)).collect();
             let message = reason!(CaNotInstalled, count(pending, "node"), names.join(", "));
-            return Err(Refusal::new(codes::IN_USE, message).hint(reason!(StartOrRemoveNodes)));
+            return Err(Refusal::new(Code::InUse, message).hint(reason!(StartOrRemoveNodes)));
         }
         // Nodes that had not seen the new CA yet may have written values with the old key.
         self.reencrypt();
@@ -119,7 +118,7 @@ impl State {
         };
         match is_current {
             true => Ok(()),
-            false => Err(Refusal::new("other-key", reason!(CaRotated)).hint(reason!(TryAgain))),
+            false => Err(Refusal::new(Code::OtherKey, reason!(CaRotated)).hint(reason!(TryAgain))),
         }
     }
 }

@@ -5,10 +5,9 @@
 use std::collections::BTreeMap;
 
 use fabric::model::{Desired, Domain, MachineSpec, Name, Redirect, RouteOptions, has_path_prefix, is_wildcard};
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::State;
-use crate::codes;
 use crate::command::PolicyKind;
 
 /// Longest chain of redirects.
@@ -41,12 +40,12 @@ impl State {
             let may_join = users.iter().any(|(name, other)| *name == change.name || other.options == route.options);
             if let Some((name, other)) = users.first().filter(|_| !may_join) {
                 let example = Domain { port: route.port, ..other.clone() };
-                return Err(Refusal::new(codes::EXISTS, reason!(RouteConflict, route.host_path(), name))
+                return Err(Refusal::new(Code::Exists, reason!(RouteConflict, route.host_path(), name))
                     .field("domains", route.host_path())
                     .hint(reason!(MatchRoute, name, example)));
             }
             if self.redirects_forever(change, &route) {
-                return Err(Refusal::new(codes::INVALID, reason!(RedirectLoop, route.host_path(), REDIRECTS_MAX))
+                return Err(Refusal::new(Code::Invalid, reason!(RedirectLoop, route.host_path(), REDIRECTS_MAX))
                     .field("domains", route.host_path())
                     .hint(reason!(RedirectElsewhere)));
             }

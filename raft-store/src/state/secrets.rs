@@ -10,12 +10,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fabric::model::{Desired, MachineOptions, MachineSpec, Name, SECRET_BYTES_MAX, SecretRef, ServiceRecord};
-use fabric::{Refusal, reason, records};
+use fabric::{Code, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::tags::Tag;
 use super::{State, check_name, check_revision, retain};
-use crate::codes;
 use crate::command::{Outcome, Resealed, SecretCommand, SecretKey, SecretKeyV1};
 
 /// Maximum number of secrets in the cluster.
@@ -27,8 +26,6 @@ const SEAL_OVERHEAD_MAX: usize = 64;
 const VERSIONS_MAX: usize = 32;
 /// Unused versions that a unit's standby retains, for a rollback after its promotion.
 const STANDBY_VERSIONS: u64 = 8;
-/// Error code for a value that is not encrypted with the newest key.
-const OUTDATED_KEY: &str = "other-key";
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct SecretVersionV1 {
@@ -80,7 +77,7 @@ fn referenced_versions<'a>(options: &'a MachineOptions, name: &'a Name) -> impl 
 }
 
 fn secret_not_found(tenant: &Name, name: &Name) -> Refusal {
-    Refusal::new(codes::NOT_FOUND, reason!(SecretNotFound, tenant, name))
+    Refusal::new(Code::NotFound, reason!(SecretNotFound, tenant, name))
         .field("secret", name)
         .hint(reason!(CreateSecret, name))
 }
@@ -116,7 +113,7 @@ impl State {
             let number = version.unwrap_or_else(|| secret.version());
             if !secret.versions.iter().any(|existing| existing.number == number) {
                 let message = reason!(SecretVersionNotFound, name, number, secret.version());
-                return Err(Refusal::new(codes::NOT_FOUND, message).field("secret", text));
+                return Err(Refusal::new(Code::NotFound, message).field("secret", text));
             }
             *text = SecretRef { name, version: Some(number) }.to_string();
         }
@@ -200,12 +197,12 @@ impl State {
         self.check_secret_key(key)?;
         if !(1..=SECRET_BYTES_MAX + SEAL_OVERHEAD_MAX).contains(&sealed.len()) {
             let message = reason!(SecretTooLarge, SECRET_BYTES_MAX >> 10);
-            return Err(Refusal::new(codes::INVALID, message).field("value", format!("{} bytes", sealed.len())));
+            return Err(Refusal::new(Code::Invalid, message).field("value", format!("{} bytes", sealed.len())));
         }
         let bytes: usize = self.secrets.values().flat_map(|it| &it.versions).map(|version| version.sealed.len()).sum();
         if (existing.is_none() && self.secrets.len() >= SECRETS_MAX) || bytes + sealed.len() > TOTAL_BYTES_MAX {
             let message = reason!(SecretLimit, SECRETS_MAX, TOTAL_BYTES_MAX >> 20);
-            return Err(Refusal::new(codes::LIMIT, message).hint(reason!(DeleteSecrets)));
+            return Err(Refusal::new(Code::Limit, message).hint(reason!(DeleteSecrets)));
         }
         let (now_ms, revision) = (self.now_ms(), self.revision());
         let (number, created_ms) =
@@ -219,9 +216,7 @@ impl State {
             earlier.filter(|version| keeps_unused || in_use.contains(&version.number)).cloned().collect();
         if versions.len() >= VERSIONS_MAX {
             let message = reason!(SecretVersionLimit, VERSIONS_MAX, name);
-            return Err(Refusal::new(codes::LIMIT, message)
-                .field("secret", name)
-                .hint(reason!(UseCurrentSecret, name)));
+            return Err(Refusal::new(Code::Limit, message).field("secret", name).hint(reason!(UseCurrentSecret, name)));
         }
         versions.push(SecretVersion { number, key_number: key, sealed: sealed.to_vec(), created_ms: now_ms });
         let (tenant, name) = (tenant.clone(), name.clone());
@@ -233,7 +228,7 @@ impl State {
     fn delete_secret(&mut self, tenant: &Name, name: &Name, expected: Option<u64>) -> Result<Outcome, Refusal> {
         check_revision(expected, self.secret_of(tenant, name)?.revision)?;
         if let Some(user) = self.users_of_secret(tenant, name).first() {
-            return Err(Refusal::new(codes::IN_USE, reason!(SecretInUse, name, user))
+            return Err(Refusal::new(Code::InUse, reason!(SecretInUse, name, user))
                 .field("secret", name)
                 .hint(reason!(ShowSecretUsers, name)));
         }
@@ -248,13 +243,13 @@ impl State {
             return Ok(());
         }
         let message = reason!(SecretKeyOutdated, newest, key);
-        Err(Refusal::new(OUTDATED_KEY, message).hint(reason!(TryAgain)))
+        Err(Refusal::new(Code::OtherKey, message).hint(reason!(TryAgain)))
     }
 
     fn rotate_secrets(&mut self, key: &SecretKey) -> Result<Outcome, Refusal> {
         if key.number != self.secret_key_number() + 1 || key.part.is_none() {
             let message = reason!(SecretKeyRotated, self.secret_key_number());
-            return Err(Refusal::new(OUTDATED_KEY, message).hint(reason!(TryAgain)));
+            return Err(Refusal::new(Code::OtherKey, message).hint(reason!(TryAgain)));
         }
         self.secret_keys.insert(key.number, key.clone());
         self.prune_secret_keys();
@@ -265,7 +260,7 @@ impl State {
     fn reseal_secrets(&mut self, key: u64, values: &[Resealed]) -> Result<Outcome, Refusal> {
         self.check_secret_key(key)?;
         if let Some(long) = values.iter().find(|value| value.sealed.len() > SECRET_BYTES_MAX + SEAL_OVERHEAD_MAX) {
-            return Err(Refusal::new(codes::INVALID, reason!(ResealedTooLarge)).field("secret", &long.name));
+            return Err(Refusal::new(Code::Invalid, reason!(ResealedTooLarge)).field("secret", &long.name));
         }
         for Resealed { tenant, name, version, sealed } in values {
             let Some(secret) = self.secrets.get_mut(&(tenant.clone(), name.clone())) else { continue };

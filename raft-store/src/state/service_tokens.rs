@@ -1,10 +1,9 @@
 //! Generations of service tokens. A generation is a ledger index, so a revoked token is never issued again.
 
 use fabric::model::ServiceRecord;
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::State;
-use crate::codes;
 use crate::limits::TOKEN_ROTATION_LEVEL;
 
 impl State {
@@ -16,7 +15,7 @@ impl State {
     pub(super) fn with_rotated_token(&self, service: &ServiceRecord) -> Result<ServiceRecord, Refusal> {
         let name = &service.name;
         if !service.spec.machine.options.api {
-            return Err(Refusal::new(codes::INVALID, reason!(NoServiceToken, name))
+            return Err(Refusal::new(Code::Invalid, reason!(NoServiceToken, name))
                 .field("service", name)
                 .hint(reason!(IssueServiceToken, name)));
         }

@@ -21,21 +21,18 @@ use fabric::model::{
     Desired, JobRun, MachineHistory, MachineRecord, Name, Rollout, RolloutState, SERVICE_LABEL, ServiceChange,
     ServiceRecord, ServiceSpec, ServiceSpecUpdate,
 };
-use fabric::{Digest, MachineId, NodeId, Refusal, reason};
+use fabric::{Code, Digest, MachineId, NodeId, Refusal, reason};
 
 use super::exposure::close_automatic_port;
 use super::routes::RouteChange;
 use super::service_tokens::issue_token_if_enabled;
 use super::{State, check_name, check_revision};
-use crate::codes;
 use crate::command::{Command, CommandV1, Outcome, ServiceCommand};
 
 pub(super) const SERVICES_MAX: usize = 20_000;
 const SERVICES_MAX_LEVEL_4: usize = 10_000;
 /// Maximum length of the `-N` suffix in a machine's name.
 const SUFFIX_BYTES_MAX: usize = 7;
-/// Error code for an attempt to change an individual machine of a service.
-const PART_OF_SERVICE: &str = "part-of-service";
 
 /// Tenant and name of a service.
 pub(super) type ServiceKey = (Name, Name);
@@ -105,7 +102,7 @@ impl State {
             return Ok(());
         }
         let message = reason!(NameUsedByService, tenant, name);
-        Err(Refusal::new(codes::EXISTS, message).field("name", name).hint(reason!(ChooseName)))
+        Err(Refusal::new(Code::Exists, message).field("name", name).hint(reason!(ChooseName)))
     }
 
     /// Checks that no machine has the name that a new service wants. A standalone machine with a service label is
@@ -117,13 +114,13 @@ impl State {
         };
         let Some(machine) = self.machine_by_name(tenant, name).filter(conflicts) else { return Ok(()) };
         let message = reason!(NameUsedByMachine, tenant, machine.name);
-        Err(Refusal::new(codes::EXISTS, message).field("name", name).hint(reason!(RenameOrDeleteMachine, name)))
+        Err(Refusal::new(Code::Exists, message).field("name", name).hint(reason!(RenameOrDeleteMachine, name)))
     }
 
     pub(super) fn require_service(&self, tenant: &Name, name: &Name) -> Result<&ServiceRecord, Refusal> {
         check_name("service", name)?;
         self.service(tenant, name).ok_or_else(|| {
-            Refusal::new(codes::NOT_FOUND, reason!(ServiceNotFound, tenant, name))
+            Refusal::new(Code::NotFound, reason!(ServiceNotFound, tenant, name))
                 .field("service", name)
                 .hint(reason!(ListServices))
         })
@@ -144,7 +141,7 @@ impl State {
         }
         let missing = |network: &&Name| self.network_by_name(tenant, network).is_none();
         if let Some(network) = spec.machine.networks.iter().map(|attachment| &attachment.network).find(missing) {
-            return Err(Refusal::new(codes::NOT_FOUND, reason!(NetworkNotFound, tenant, network))
+            return Err(Refusal::new(Code::NotFound, reason!(NetworkNotFound, tenant, network))
                 .field("network", network)
                 .hint(reason!(CreateNetwork)));
         }
@@ -205,19 +202,19 @@ impl State {
         self.tenant_of(tenant)?;
         if name.as_str().len() + SUFFIX_BYTES_MAX > NAME_BYTES_MAX {
             let longest = NAME_BYTES_MAX - SUFFIX_BYTES_MAX;
-            return Err(Refusal::new(codes::INVALID, reason!(ServiceNameLength, longest))
+            return Err(Refusal::new(Code::Invalid, reason!(ServiceNameLength, longest))
                 .field("name", name)
                 .hint(reason!(ShortenServiceName)));
         }
         if self.service(tenant, name).is_some() {
-            return Err(Refusal::new(codes::EXISTS, reason!(ServiceExists, tenant, name))
+            return Err(Refusal::new(Code::Exists, reason!(ServiceExists, tenant, name))
                 .field("name", name)
                 .hint(reason!(UpdateService, name)));
         }
         self.check_no_machine(tenant, name)?;
         let limit = if self.has_large_tables() { SERVICES_MAX } else { SERVICES_MAX_LEVEL_4 };
         if self.services.len() >= limit {
-            return Err(Refusal::new(codes::LIMIT, reason!(ServiceLimit, limit)));
+            return Err(Refusal::new(Code::Limit, reason!(ServiceLimit, limit)));
         }
         let spec = self.validated_service_spec(tenant, name, &request.spec)?;
         let image = self.runnable_image(tenant, &spec.machine.image)?;
@@ -313,7 +310,7 @@ impl State {
         let kind = |spec: &ServiceSpec| (spec.job.is_some(), spec.every_node);
         if kind(&spec) != kind(&service.spec) {
             let message = reason!(ServiceKindFixed);
-            return Err(Refusal::new(codes::INVALID, message)
+            return Err(Refusal::new(Code::Invalid, message)
                 .field("service", &service.name)
                 .hint(reason!(RecreateService)));
         }
@@ -352,12 +349,9 @@ impl State {
         if is_named || service.image == digest || service.history.iter().any(|it| it.image == digest) {
             return Ok(digest);
         }
-        Err(Refusal::new(
-            codes::NOT_FOUND,
-            reason!(ImageNotFound, service.tenant, format!("{name}@{}", digest.short())),
-        )
-        .field("image_digest", digest)
-        .hint(reason!(ListTemplates, service.name)))
+        Err(Refusal::new(Code::NotFound, reason!(ImageNotFound, service.tenant, format!("{name}@{}", digest.short())))
+            .field("image_digest", digest)
+            .hint(reason!(ListTemplates, service.name)))
     }
 
     pub(super) fn delete_service(
@@ -407,7 +401,7 @@ impl State {
         let Some(service) = self.service_of(machine) else { return Ok(()) };
         let (name, service) = (self.machine_of(machine)?.name.clone(), &service.name);
         let message = reason!(ManagedByService, name, service);
-        Err(Refusal::new(PART_OF_SERVICE, message).field("machine", name).hint(reason!(UpdateOrScale, service)))
+        Err(Refusal::new(Code::PartOfService, message).field("machine", name).hint(reason!(UpdateOrScale, service)))
     }
 }
 
@@ -427,12 +421,12 @@ fn job_schedule(spec: &ServiceSpec) -> Option<(Option<&str>, &str)> {
 fn with_rollback(service: &ServiceRecord, to: Option<u64>, now_ms: u64) -> Result<ServiceRecord, Refusal> {
     let name = &service.name;
     let Some(template) = to.or_else(|| service.history.last().map(|earlier| earlier.number)) else {
-        return Err(Refusal::new(codes::NOT_FOUND, reason!(NoPreviousVersion, name)).field("service", name));
+        return Err(Refusal::new(Code::NotFound, reason!(NoPreviousVersion, name)).field("service", name));
     };
     let mut changed = service.clone();
     if template != service.template {
         if !changed.roll_back_to(template, now_ms) {
-            return Err(Refusal::new(codes::NOT_FOUND, reason!(TemplateExpired, name, template))
+            return Err(Refusal::new(Code::NotFound, reason!(TemplateExpired, name, template))
                 .field("to", template)
                 .hint(reason!(ListTemplates, name)));
         }
@@ -452,10 +446,10 @@ fn with_update_resumed(service: &ServiceRecord, now_ms: u64) -> ServiceRecord {
 fn with_new_run(service: &ServiceRecord, now_ms: u64) -> Result<ServiceRecord, Refusal> {
     let name = &service.name;
     let Some(job) = &service.spec.job else {
-        return Err(Refusal::new(codes::INVALID, reason!(NotAJob, name)).field("service", name));
+        return Err(Refusal::new(Code::Invalid, reason!(NotAJob, name)).field("service", name));
     };
     if let Some(run) = service.runs.iter().find(|run| run.ended_ms.is_none() && !job.overlap) {
-        return Err(Refusal::new(codes::IN_USE, reason!(RunInProgress, run.number, name)).field("service", name));
+        return Err(Refusal::new(Code::InUse, reason!(RunInProgress, run.number, name)).field("service", name));
     }
     let mut changed = service.clone();
     changed.add_run(JobRun { due_ms: now_ms, started_ms: now_ms, ..JobRun::default() });

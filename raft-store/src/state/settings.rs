@@ -4,12 +4,11 @@
 //! even across leader changes.
 
 use fabric::limits::{BALANCE_AFTER_MS, BALANCE_COOLDOWN, BALANCE_MOVES_MAX};
-use fabric::{MachineId, Refusal, reason};
+use fabric::{Code, MachineId, Refusal, reason};
 
 use super::cluster::millis;
 use super::volumes::backups::{new_schedule, record_backup_result};
 use super::{State, truncate};
-use crate::codes;
 use crate::command::{Command, Outcome, RegistryMirror, SettingCommand};
 use crate::limits::REASON_BYTES_MAX;
 
@@ -61,14 +60,14 @@ impl State {
     fn set_mirror(&mut self, registry: &str, mirror: Option<&RegistryMirror>) -> Result<Outcome, Refusal> {
         let (noun, mirrors) = ("registry mirror", &mut self.settings.extension.registry_mirrors);
         if registry.len() + mirror.map_or(0, |it| it.url.len()) > MIRROR_BYTES_MAX {
-            return Err(Refusal::new(codes::INVALID, reason!(InvalidPolicy, noun)));
+            return Err(Refusal::new(Code::Invalid, reason!(InvalidPolicy, noun)));
         }
         let Some(mirror) = mirror else {
-            let not_found = || Refusal::new(codes::NOT_FOUND, reason!(PolicyNotFound, noun, registry));
+            let not_found = || Refusal::new(Code::NotFound, reason!(PolicyNotFound, noun, registry));
             return mirrors.remove(registry).map(|_| Outcome::Removed).ok_or_else(not_found);
         };
         if mirrors.len() >= MIRRORS_MAX && !mirrors.contains_key(registry) {
-            return Err(Refusal::new(codes::LIMIT, reason!(PolicyLimitReached, noun, MIRRORS_MAX)));
+            return Err(Refusal::new(Code::Limit, reason!(PolicyLimitReached, noun, MIRRORS_MAX)));
         }
         mirrors.insert(registry.to_owned(), mirror.clone());
         Ok(Outcome::Done { revision: self.revision() })
@@ -77,7 +76,7 @@ impl State {
     fn set_balancing(&mut self, after_ms: Option<u64>) -> Result<Outcome, Refusal> {
         if let Some(after_ms) = after_ms.filter(|after_ms| !BALANCE_AFTER_MS.contains(after_ms)) {
             let message = reason!(BalanceDelayRange);
-            return Err(Refusal::new(codes::INVALID, message).field("after_ms", after_ms));
+            return Err(Refusal::new(Code::Invalid, message).field("after_ms", after_ms));
         }
         self.settings.extension.balance_after_ms = after_ms;
         Ok(Outcome::Done { revision: self.revision() })
@@ -86,17 +85,17 @@ impl State {
     fn record_rebalance(&mut self, machines: &[MachineId]) -> Result<Outcome, Refusal> {
         let now_ms = self.now_ms();
         if self.settings.extension.balance_after_ms.is_none() {
-            return Err(Refusal::new(codes::DENIED, reason!(BalancingDisabled)));
+            return Err(Refusal::new(Code::Denied, reason!(BalancingDisabled)));
         }
         if let Some(machine) = machines.iter().find(|machine| self.in_balance_cooldown(**machine, now_ms)) {
             let message = reason!(RecentlyBalanced);
-            return Err(Refusal::new(codes::TOO_EARLY, message).field("machine", machine));
+            return Err(Refusal::new(Code::TooEarly, message).field("machine", machine));
         }
         let balanced = &self.settings.extension.balanced;
         let recent = balanced.values().filter(|at_ms| in_cooldown(**at_ms, now_ms)).count();
         if recent + machines.len() > BALANCE_MOVES_MAX {
             let message = reason!(BalanceLimit, BALANCE_MOVES_MAX);
-            return Err(Refusal::new(codes::LIMIT, message));
+            return Err(Refusal::new(Code::Limit, message));
         }
         let balanced = &mut self.settings.extension.balanced;
         balanced.retain(|_, at_ms| in_cooldown(*at_ms, now_ms));

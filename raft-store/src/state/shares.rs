@@ -6,11 +6,10 @@ use fabric::limits::{
     ACCESS_ENTRIES_MAX, ACCESS_ENTRIES_PER_TENANT_MAX, IMAGES_MAX, MACHINES_MAX, NETWORKS_MAX, TENANTS_MAX,
 };
 use fabric::model::{Bound, Name};
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::resources::{Resource, SHARES_LEVEL, Tally};
 use super::{State, units};
-use crate::codes;
 use crate::command::Actor;
 
 /// A cluster-wide table that tenants share.
@@ -121,7 +120,7 @@ impl State {
             let limit = format_amount(limit, bound.is_in_bytes(), !self.enforces_shares());
             let message = reason!(TenantLimit, tenant, used, limit, name);
             let hint = reason!(RaiseLimit, name);
-            return Err(Refusal::new(codes::QUOTA, message).field(name, used).hint(hint));
+            return Err(Refusal::new(Code::Quota, message).field(name, used).hint(hint));
         }
         Ok(())
     }
@@ -135,7 +134,7 @@ impl State {
         let is_bytes = matches!(resource, Resource::StoredBytes | Resource::SecretBytes);
         let (used, share) = (format_amount(used, is_bytes, true), format_amount(share, is_bytes, false));
         let message = reason!(TenantShare, root, noun, used, share);
-        Err(Refusal::new(codes::LIMIT, message).hint(reason!(DeleteOrContactOperator)))
+        Err(Refusal::new(Code::Limit, message).hint(reason!(DeleteOrContactOperator)))
     }
 
     /// Checks that a tenant's share of one table has space for another record.
@@ -175,7 +174,7 @@ impl State {
             true => format!(" ({} of {})", units::bytes(used, true), units::bytes(limit, false)),
             false => String::new(),
         };
-        Err(Refusal::new(codes::LIMIT, reason!(LedgerFull, size)).hint(reason!(DeleteUnusedResources)))
+        Err(Refusal::new(Code::Limit, reason!(LedgerFull, size)).hint(reason!(DeleteUnusedResources)))
     }
 }
 
@@ -189,5 +188,5 @@ fn check_access_limit(root: &Name, table: &SharedTable, used: u64) -> Result<(),
     };
     let noun = table.noun;
     let message = reason!(TenantAccessLimit, noun, root, used, ACCESS_ENTRIES_PER_TENANT_MAX);
-    Err(Refusal::new(codes::LIMIT, message).hint(hint))
+    Err(Refusal::new(Code::Limit, message).hint(hint))
 }

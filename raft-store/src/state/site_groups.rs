@@ -7,10 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fabric::model::{Desired, GROUP_MACHINES_MAX, MachineRecord, Name, VolumePrimary, VolumeRecord, VolumeSiteRole};
-use fabric::{MoveId, NodeId, Reason, Refusal, reason};
+use fabric::{Code, MoveId, NodeId, Reason, Refusal, reason};
 
 use super::{PolicyRecord, State, check_name};
-use crate::codes;
 use crate::command::{Actor, Ownership, Phase, Policy, PolicyKey, PolicyKind, SiteAction, SiteGroup, StandbyOffer};
 use crate::ownership::GENERATION_MAX;
 
@@ -26,15 +25,15 @@ mod workloads;
 pub const SITE_GROUP_VOLUMES_MAX: usize = 64;
 
 fn conflict(message: Reason) -> Refusal {
-    Refusal::new(codes::IN_USE, message)
+    Refusal::new(Code::InUse, message)
 }
 
 fn limit_error() -> Refusal {
-    Refusal::new(codes::LIMIT, reason!(SiteGroupLimit, GROUP_MACHINES_MAX, SITE_GROUP_VOLUMES_MAX))
+    Refusal::new(Code::Limit, reason!(SiteGroupLimit, GROUP_MACHINES_MAX, SITE_GROUP_VOLUMES_MAX))
 }
 
 fn wrong_phase(key: &PolicyKey) -> Refusal {
-    Refusal::new(codes::STALE_EPOCH, reason!(SiteGroupChanged, key.name)).hint(reason!(ListStandbys))
+    Refusal::new(Code::StaleEpoch, reason!(SiteGroupChanged, key.name)).hint(reason!(ListStandbys))
 }
 
 fn new_group(id: MoveId, site: &Name, ownership: Ownership, machines: Vec<Name>, volumes: Vec<Name>) -> SiteGroup {
@@ -272,7 +271,7 @@ impl State {
         if self.has_site_safety() {
             let present = self.site_workloads(tenant, group);
             if let Some(name) = group.machines.first().filter(|_| present.is_empty()) {
-                return Err(Refusal::new(codes::NOT_FOUND, reason!(MachineNotFound, name)));
+                return Err(Refusal::new(Code::NotFound, reason!(MachineNotFound, name)));
             }
             group.machines = present;
             if let Some(name) = self.pending_site_volumes(tenant, group).first() {
@@ -384,7 +383,7 @@ impl State {
         }
         match existing {
             Some(group) if (group.id, &group.site) != (offer.id, &offer.site) => {
-                return Err(Refusal::new(codes::EXISTS, reason!(StandbyExists, key.name)).hint(reason!(ListStandbys)));
+                return Err(Refusal::new(Code::Exists, reason!(StandbyExists, key.name)).hint(reason!(ListStandbys)));
             }
             Some(group)
                 if (group.ownership.phase, group.ownership.generation) != (Phase::Standby, offer.generation) =>
@@ -402,12 +401,12 @@ impl State {
             check_name("name", name)?;
             self.check_no_service(tenant, name)?;
             if self.machine_by_name(tenant, name).is_some() || self.site_group_of(tenant, name).is_some() {
-                return Err(Refusal::new(codes::EXISTS, reason!(MachineExists, tenant, name)));
+                return Err(Refusal::new(Code::Exists, reason!(MachineExists, tenant, name)));
             }
         }
         let is_new = |name: &Name| existing.is_none_or(|group| !group.volumes.contains(name));
         match offer.volumes.iter().find(|it| is_new(&it.name) && self.volume_by_name(tenant, &it.name).is_some()) {
-            Some(volume) => Err(Refusal::new(codes::EXISTS, reason!(VolumeExists, tenant, volume.name))),
+            Some(volume) => Err(Refusal::new(Code::Exists, reason!(VolumeExists, tenant, volume.name))),
             None => Ok(()),
         }
     }

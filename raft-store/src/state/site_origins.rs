@@ -7,10 +7,9 @@
 use std::collections::BTreeSet;
 
 use fabric::model::{Desired, ImageRecord, MachineSpec, Name, SecretRef, ServiceChange, VolumeMount};
-use fabric::{Digest, NodeId, Refusal, reason};
+use fabric::{Code, Digest, NodeId, Refusal, reason};
 
 use super::{PolicyRecord, State, changed_records};
-use crate::codes;
 use crate::command::{
     Actor, Command, ImageAction, Policy, PolicyKey, PolicyKind, SITE_ORIGIN_LABEL, SITE_SAFETY_LEVEL, SecretCommand,
     ServiceCommand, SiteGroup,
@@ -130,10 +129,10 @@ impl State {
             return Ok(());
         }
         let refusal = if self.origins(&key).is_none_or(|sites| !sites.contains(site)) {
-            Refusal::new(codes::EXISTS, reason!(NotFromSite, kind, name, site))
+            Refusal::new(Code::Exists, reason!(NotFromSite, kind, name, site))
         } else if let Some(other) = self.dependents(tenant, kind, name).iter().find(|it| it.site.as_ref() != Some(site))
         {
-            Refusal::new(codes::IN_USE, reason!(SharedWithSite, kind, name, other.name, site))
+            Refusal::new(Code::InUse, reason!(SharedWithSite, kind, name, other.name, site))
         } else {
             return Ok(());
         };

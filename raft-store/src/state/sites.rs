@@ -4,10 +4,9 @@ pub(super) mod proxies;
 mod units;
 
 use fabric::model::{Domain, MachineRecord, Name, ServiceRecord};
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::{PolicyRecord, State};
-use crate::codes;
 use crate::command::{
     Actor, Phase, Policy, PolicyKey, PolicyKind, SiteAction, SiteDeployment, SiteGroup, SiteLink, TargetMode,
 };
@@ -56,11 +55,11 @@ impl State {
     /// Fails unless the invitation to `site` has been used.
     pub fn require_site(&self, site: &str) -> Result<&SiteLink, Refusal> {
         let link = self.site_link(site).filter(|link| link.cluster.is_some());
-        link.ok_or_else(|| Refusal::new(codes::NOT_FOUND, reason!(SiteNotLinked, site)).hint(reason!(ListSites)))
+        link.ok_or_else(|| Refusal::new(Code::NotFound, reason!(SiteNotLinked, site)).hint(reason!(ListSites)))
     }
 
     pub(super) fn apply_site(&mut self, actor: &Actor, key: &PolicyKey, action: &SiteAction) -> Result<(), Refusal> {
-        let invalid = || Err(Refusal::new(codes::INVALID, reason!(InvalidPolicy, reason!(SiteLinkNoun))));
+        let invalid = || Err(Refusal::new(Code::Invalid, reason!(InvalidPolicy, reason!(SiteLinkNoun))));
         if let SiteAction::Claim(change) = action {
             return self.change_link_claims(key, *change);
         }
@@ -100,10 +99,10 @@ impl State {
     fn check_link(&self, name: &str, link: &SiteLink) -> Result<(), Refusal> {
         link.grant.tenants.iter().try_for_each(|tenant| self.tenant_of(tenant).map(drop))?;
         if link.cluster == Some(self.settings.cluster_id) {
-            return Err(Refusal::new(codes::INVALID, reason!(SiteIsSelf)));
+            return Err(Refusal::new(Code::Invalid, reason!(SiteIsSelf)));
         }
         let taken =
-            |name: &str| Err(Refusal::new(codes::EXISTS, reason!(SiteNameTaken, name)).hint(reason!(RenameSite)));
+            |name: &str| Err(Refusal::new(Code::Exists, reason!(SiteNameTaken, name)).hint(reason!(RenameSite)));
         if link.cluster.is_some() && link.own_name.as_str() == name {
             return taken(name);
         }
@@ -115,7 +114,7 @@ impl State {
                 return taken(other_name);
             }
             if other.id == link.id || (link.cluster.is_some() && other.cluster == link.cluster) {
-                return Err(Refusal::new(codes::EXISTS, reason!(SiteAlreadyLinked, other_name)));
+                return Err(Refusal::new(Code::Exists, reason!(SiteAlreadyLinked, other_name)));
             }
         }
         Ok(())

@@ -6,7 +6,7 @@
 
 use fabric::extension::Extensible;
 use fabric::model::{MachineRecord, MachineSpec, Name, Publish, Resources, SERVICE_SUBJECT_PREFIX};
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::domains::domain_hosts;
 use super::exposure::may_bypass_rules;
@@ -15,7 +15,6 @@ use super::shares::Growth;
 use super::table::changed_records;
 use super::tenant_policy::TENANT_POLICY_LEVEL;
 use super::{DeploymentRecord, EntryContext, State};
-use crate::codes;
 use crate::command::{
     AccessCommand, Command, CommandV1, DeployAction, Envelope, IngressCommand, Outcome, PolicyCommand, PolicyKind,
     ServiceCommand, TenantPolicyCommand,
@@ -183,7 +182,7 @@ fn check_privileges(old: Option<(&MachineSpec, bool)>, new: &MachineSpec) -> Res
         return Ok(());
     }
     let message = reason!(PrivilegedWorkload);
-    Err(Refusal::new(codes::DENIED, message).hint(reason!(OmitPrivileges)))
+    Err(Refusal::new(Code::Denied, message).hint(reason!(OmitPrivileges)))
 }
 
 impl State {

@@ -7,13 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{Bound, MachineSpec, Name, PortGrant, Publish, Quota, Subnet, TenantBounds};
-use fabric::{NodeId, Reason, Refusal, reason, records};
+use fabric::{Code, NodeId, Reason, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;
 use super::tags::Tag;
 use super::violation::{Invariant, Violation};
-use crate::codes;
 use crate::command::{Outcome, TenantChange, TenantPolicyCommand};
 
 pub(super) const TENANT_POLICY_LEVEL: u32 = 4;
@@ -58,7 +57,7 @@ impl TenantPolicyRecordV1 {
 }
 
 fn invalid(field: &str, value: impl ToString, message: Reason) -> Refusal {
-    Refusal::new(codes::INVALID, reason!(InvalidTenantPolicy, field, message)).field(field, value.to_string())
+    Refusal::new(Code::Invalid, reason!(InvalidTenantPolicy, field, message)).field(field, value.to_string())
 }
 
 impl State {
@@ -167,7 +166,7 @@ impl State {
             granted.chain(published.map(|(owner, port)| (owner, PortGrant::for_port(&port), reason!(IsPublishedBy))));
         match taken.find(|(_, other, _)| ports.iter().any(|grant| grant.overlaps(other))) {
             None => Ok(()),
-            Some((other, port, how)) => Err(Refusal::new(codes::IN_USE, reason!(PortOfOtherTenant, port, how, other))
+            Some((other, port, how)) => Err(Refusal::new(Code::InUse, reason!(PortOfOtherTenant, port, how, other))
                 .field("ports", port)
                 .hint(reason!(OmitOrFreePort))),
         }
@@ -206,12 +205,12 @@ impl State {
                 self.tenant_policies.values().filter(|policy| policy.ports.iter().any(|grant| grant.overlaps(&wanted)));
             let Some(owner) = owners.find(|policy| !self.is_within(tenant, &policy.tenant)) else { return Ok(()) };
             let hint = reason!(RevokePortGrant, owner.tenant);
-            return refuse(codes::EXISTS, reason!(IsGrantedToTenant, owner.tenant), hint);
+            return refuse(Code::Exists, reason!(IsGrantedToTenant, owner.tenant), hint);
         }
         if self.settings.extension.ingress_ports.values().flatten().any(|ingress_port| *ingress_port == port.host_port)
             || self.settings.extension.acme_dns.as_ref().is_some_and(|dns| dns.port == port.host_port)
         {
-            return refuse(codes::DENIED, reason!(IsIngressPort), reason!(UseDomain));
+            return refuse(Code::Denied, reason!(IsIngressPort), reason!(UseDomain));
         }
         if granted.iter().any(|grant| grant.covers(port)) {
             return Ok(());
@@ -220,7 +219,7 @@ impl State {
             granted if granted.is_empty() => reason!(RequestPorts, tenant),
             granted => reason!(UseGrantedPort, granted),
         };
-        refuse(codes::DENIED, reason!(IsNotGranted, tenant), hint)
+        refuse(Code::Denied, reason!(IsNotGranted, tenant), hint)
     }
 
     /// The limit set on the tenant itself, ignoring its ancestors. Default limits apply if the tenant is restricted or

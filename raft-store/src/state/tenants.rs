@@ -3,11 +3,10 @@
 use fabric::human::count;
 use fabric::limits::TENANTS_MAX;
 use fabric::model::{Limit, Name, Quota, Resources, TenantRecord};
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::tenant_policy::TENANT_POLICY_LEVEL;
 use super::{State, TenantPolicyRecord, Usage, check_name, check_revision, retain, units};
-use crate::codes;
 use crate::command::Outcome;
 use crate::limits::TENANT_DEPTH_MAX;
 
@@ -15,9 +14,7 @@ impl State {
     pub(super) fn tenant_of(&self, name: &Name) -> Result<&TenantRecord, Refusal> {
         check_name("tenant", name)?;
         self.tenants.get(name).ok_or_else(|| {
-            Refusal::new(codes::NOT_FOUND, reason!(TenantNotFound, name))
-                .field("tenant", name)
-                .hint(reason!(ListTenants))
+            Refusal::new(Code::NotFound, reason!(TenantNotFound, name)).field("tenant", name).hint(reason!(ListTenants))
         })
     }
 
@@ -29,17 +26,17 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         check_name("name", name)?;
         if self.tenants.contains_key(name) {
-            return Err(Refusal::new(codes::EXISTS, reason!(TenantExists, name))
+            return Err(Refusal::new(Code::Exists, reason!(TenantExists, name))
                 .field("name", name)
                 .hint(reason!(ChooseName)));
         }
         if self.tenants.len() >= TENANTS_MAX {
-            return Err(Refusal::new(codes::LIMIT, reason!(TenantCountLimit, TENANTS_MAX)));
+            return Err(Refusal::new(Code::Limit, reason!(TenantCountLimit, TENANTS_MAX)));
         }
         if let Some(parent) = parent {
             self.tenant_of(parent)?;
             if self.self_and_ancestors(parent).len() >= TENANT_DEPTH_MAX {
-                return Err(Refusal::new(codes::LIMIT, reason!(TenantDepth, TENANT_DEPTH_MAX)).field("parent", parent));
+                return Err(Refusal::new(Code::Limit, reason!(TenantDepth, TENANT_DEPTH_MAX)).field("parent", parent));
             }
         }
         // Use the uncorrected entry timestamp, which never decreases: it separates this tenant's data from that of an
@@ -61,13 +58,13 @@ impl State {
         check_revision(expected, tenant.revision)?;
         let services = self.services_of(name).count();
         if services > 0 {
-            return Err(Refusal::new(codes::IN_USE, reason!(TenantOwns, name, count(services, "service")))
+            return Err(Refusal::new(Code::InUse, reason!(TenantOwns, name, count(services, "service")))
                 .field("tenant", name)
                 .hint(reason!(DeleteTenantResources)));
         }
         let volumes = self.volumes_of(name).count();
         if volumes > 0 {
-            return Err(Refusal::new(codes::IN_USE, reason!(TenantOwns, name, count(volumes, "volume")))
+            return Err(Refusal::new(Code::InUse, reason!(TenantOwns, name, count(volumes, "volume")))
                 .field("tenant", name)
                 .hint(reason!(DeleteTenantVolumes)));
         }
@@ -77,7 +74,7 @@ impl State {
         let children = self.index.children.get(name).copied().unwrap_or(0);
         if machines + images + networks + children as usize > 0 {
             return Err(Refusal::new(
-                codes::IN_USE,
+                Code::InUse,
                 reason!(
                     TenantOwnsResources,
                     name,
@@ -128,7 +125,7 @@ impl State {
         if tenant.quota != quota
             && let Some(excess) = find_exceeded_limit(&quota, &Usage::default(), &self.usage(name))
         {
-            return Err(Refusal::new(codes::IN_USE, reason!(QuotaBelowUsage, name, excess.describe()))
+            return Err(Refusal::new(Code::InUse, reason!(QuotaBelowUsage, name, excess.describe()))
                 .field(excess.field, excess.limit)
                 .hint(reason!(DeleteOrAllowMore)));
         }
@@ -206,7 +203,7 @@ impl State {
             let used = self.usage(&name);
             if let Some(excess) = find_exceeded_limit(&record.quota, &used, &apply_change(used)) {
                 let message = reason!(QuotaExceeded, name, excess.describe());
-                return Err(Refusal::new(codes::QUOTA, message).field(excess.field, excess.wanted));
+                return Err(Refusal::new(Code::Quota, message).field(excess.field, excess.wanted));
             }
         }
         Ok(())

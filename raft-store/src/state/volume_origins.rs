@@ -6,11 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::Name;
-use fabric::{Refusal, VolumeId, reason, records};
+use fabric::{Code, Refusal, VolumeId, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;
-use crate::codes;
 use crate::command::{OriginChange, Outcome, SetOrigin};
 
 const MANIFEST_BYTES_MAX: usize = 1536 << 10;
@@ -49,16 +48,16 @@ impl VolumeOriginV1 {
                 self.claims.insert(project.clone(), sources.iter().cloned().collect());
                 self.claims.retain(|_, sources| !sources.is_empty());
                 if self.claims_bytes() > CLAIMS_BYTES_MAX {
-                    return Err(Refusal::new(codes::LIMIT, reason!(VolumeClaimLimit)).hint(reason!(DeclareExternal)));
+                    return Err(Refusal::new(Code::Limit, reason!(VolumeClaimLimit)).hint(reason!(DeclareExternal)));
                 }
             }
             OriginChange::Manifest { offset, total_bytes, bytes } => {
                 let (offset, total) = (*offset as usize, *total_bytes as usize);
                 if total > MANIFEST_BYTES_MAX || offset + bytes.len() > total {
-                    return Err(Refusal::new(codes::LIMIT, reason!(ManifestTooLarge)));
+                    return Err(Refusal::new(Code::Limit, reason!(ManifestTooLarge)));
                 }
                 if offset > self.staged_manifest.len() {
-                    return Err(Refusal::new(codes::REVISION, reason!(ManifestConflict)));
+                    return Err(Refusal::new(Code::Revision, reason!(ManifestConflict)));
                 }
                 self.staged_manifest.truncate(offset);
                 self.staged_manifest.extend(bytes);
@@ -73,7 +72,7 @@ impl VolumeOriginV1 {
 
 impl State {
     pub(super) fn set_origin(&mut self, SetOrigin { tenant, name, change }: &SetOrigin) -> Result<Outcome, Refusal> {
-        let missing = || Refusal::new(codes::NOT_FOUND, reason!(VolumeNotFound, tenant, name));
+        let missing = || Refusal::new(Code::NotFound, reason!(VolumeNotFound, tenant, name));
         let volume = self.volume_by_name(tenant, name).ok_or_else(missing)?.id;
         let mut origin = match self.volume_origins.get(&volume) {
             Some(origin) => VolumeOrigin::clone(origin),

@@ -35,14 +35,13 @@ use fabric::model::{
     Desired, EpochOrigin, InlineFile, MachineRecord, MachineSpec, Name, Quota, QuotaExtension, VOLUME_BYTES_DEFAULT,
     VOLUME_COPIES_MAX, VOLUME_SYNC_INTERVAL_MS, VolumeCopy, VolumeMount, VolumePrimary, VolumeRecord, check_volume,
 };
-use fabric::{MachineId, NodeId, Reason, Refusal, VolumeId, reason};
+use fabric::{Code, MachineId, NodeId, Reason, Refusal, VolumeId, reason};
 
 use self::deletion::Retention;
 use super::groups::good_copies;
 use super::placement::{unsettled_move, unsettled_move_error};
 use super::violation::{Invariant, Violation};
 use super::{PlacementGroup, State, check_name, check_revision, units};
-use crate::codes;
 use crate::command::{Actor, Outcome, VolumeCommand};
 
 /// Maximum volumes in the cluster, including snapshots.
@@ -167,7 +166,7 @@ impl State {
                 self.check_target_has_copy((machine, &group), volume, to)?;
                 continue;
             }
-            let refuse = |message: Reason| Err(Refusal::new(codes::IN_USE, message).field("machine", &machine.name));
+            let refuse = |message: Reason| Err(Refusal::new(Code::InUse, message).field("machine", &machine.name));
             if Some(primary.node) != owner {
                 let message = reason!(MachineVolumeElsewhere, volume.name, self.name_of(primary.node));
                 return refuse(message)
@@ -223,7 +222,7 @@ impl State {
                     true => reason!(CancelClone, other.name),
                     false => reason!(WaitForClone),
                 };
-                Err(volume_error(codes::IN_USE, &volume.name, message).hint(hint))
+                Err(volume_error(Code::InUse, &volume.name, message).hint(hint))
             }
             None => Ok(()),
         }
@@ -248,7 +247,7 @@ impl State {
                 self.check_external_mount(&mount, external, current_node)?;
                 continue;
             }
-            let refuse = |message: Reason, hint: Reason| Err(volume_error(codes::IN_USE, &name, message).hint(hint));
+            let refuse = |message: Reason, hint: Reason| Err(volume_error(Code::InUse, &name, message).hint(hint));
             let elsewhere = volume.primary.filter(|primary| primary.settled || primary.origin != EpochOrigin::Empty);
             if let (Some(primary), Some(current_node)) = (elsewhere, current_node)
                 && primary.node != current_node
@@ -324,7 +323,7 @@ impl State {
         if self.volumes.len() + new <= limit {
             return Ok(());
         }
-        Err(Refusal::new(codes::LIMIT, reason!(VolumeLimit, limit)).hint(reason!(DeleteVolumes)))
+        Err(Refusal::new(Code::Limit, reason!(VolumeLimit, limit)).hint(reason!(DeleteVolumes)))
     }
 
     /// Creates any volumes that the machine mounts and that do not exist yet.
@@ -472,7 +471,7 @@ impl State {
     fn require_volume(&self, tenant: &Name, name: &Name, expected: Option<u64>) -> Result<&VolumeRecord, Refusal> {
         check_name("volume", name)?;
         let volume = self.volume_by_name(tenant, name).ok_or_else(|| {
-            volume_error(codes::NOT_FOUND, name, reason!(VolumeNotFound, tenant, name)).hint(reason!(ListVolumes))
+            volume_error(Code::NotFound, name, reason!(VolumeNotFound, tenant, name)).hint(reason!(ListVolumes))
         })?;
         check_revision(expected, volume.revision)?;
         Ok(volume)
@@ -485,7 +484,7 @@ impl State {
             return Ok(());
         }
         let message = reason!(TooFewNodesForCopies, copies, others);
-        Err(Refusal::new(codes::CAPACITY, message).field("copies", copies).hint(reason!(ReduceCopies)))
+        Err(Refusal::new(Code::Capacity, message).field("copies", copies).hint(reason!(ReduceCopies)))
     }
 
     /// Checks that a volume with this name can be created.
@@ -499,7 +498,7 @@ impl State {
         self.tenant_of(tenant)?;
         if self.volume_by_name(tenant, name).is_some() || is_id_taken {
             return Err(
-                volume_error(codes::EXISTS, name, reason!(VolumeExists, tenant, name)).hint(reason!(RenameOrDelete))
+                volume_error(Code::Exists, name, reason!(VolumeExists, tenant, name)).hint(reason!(RenameOrDelete))
             );
         }
         self.check_volume_count(1)
@@ -548,10 +547,10 @@ impl State {
         };
         if !primary.settled || primary.lost || !self.nodes.contains_key(&primary.node) {
             let message = reason!(VolumeDataPending, source.name);
-            return Err(volume_error(codes::IN_USE, &source.name, message).hint(reason!(WaitForVolume)));
+            return Err(volume_error(Code::InUse, &source.name, message).hint(reason!(WaitForVolume)));
         }
         if source.damage().is_some() {
-            return Err(volume_error(codes::IN_USE, &source.name, reason!(VolumeDamaged, source.name))
+            return Err(volume_error(Code::InUse, &source.name, reason!(VolumeDamaged, source.name))
                 .hint(reason!(RepairVolume, source.name)));
         }
         let origin = EpochOrigin::Volume(source.id);
@@ -571,7 +570,7 @@ impl State {
         };
         if changed.size_bytes < volume.size_bytes {
             let message = reason!(VolumeShrink, volume.name, units::bytes(volume.size_bytes, false));
-            return Err(Refusal::new(codes::INVALID, message)
+            return Err(Refusal::new(Code::Invalid, message)
                 .field("size", units::bytes(changed.size_bytes, false))
                 .hint(reason!(CopyToSmallerVolume)));
         }
@@ -600,7 +599,7 @@ impl State {
         let volume = self.volumes.get(&id).filter(is_primary).filter(|volume| !volume.deleted);
         volume.ok_or_else(|| {
             let message = reason!(NotPrimary, id.short(), epoch);
-            Refusal::new(codes::STALE_EPOCH, message).field("epoch", epoch)
+            Refusal::new(Code::StaleEpoch, message).field("epoch", epoch)
         })
     }
 
@@ -622,7 +621,7 @@ impl State {
         let volume = self.volume_on_primary(actor, id, epoch)?;
         if copies.len() > VOLUME_COPIES_MAX as usize {
             return Err(
-                Refusal::new(codes::INVALID, reason!(CopyLimit, VOLUME_COPIES_MAX)).field("copies", copies.len())
+                Refusal::new(Code::Invalid, reason!(CopyLimit, VOLUME_COPIES_MAX)).field("copies", copies.len())
             );
         }
         let others: BTreeSet<NodeId> =

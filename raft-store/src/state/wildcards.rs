@@ -3,18 +3,17 @@
 //! Specs contain wildcards only from feature level 5 on, so these checks reject nothing below it.
 
 use fabric::model::{MachineSpec, Name, host_matches, is_wildcard, wildcard_of};
-use fabric::{MachineId, Refusal, reason};
+use fabric::{Code, MachineId, Refusal, reason};
 
 use super::State;
 use super::domains::domain_hosts;
 use super::tags::Tag;
-use crate::codes;
 use crate::command::OwnershipProof;
 
 /// Does not name the other tenant or its domain, which the caller may not be allowed to see.
 fn overlap_error(field: &str, host: &str) -> Refusal {
     let message = if is_wildcard(host) { reason!(WildcardOverlaps, host) } else { reason!(UnderForeignWildcard, host) };
-    Refusal::new(codes::EXISTS, message).field(field, host).hint(reason!(ChooseSubdomain))
+    Refusal::new(Code::Exists, message).field(field, host).hint(reason!(ChooseSubdomain))
 }
 
 fn has_wildcard(spec: &MachineSpec) -> bool {

@@ -187,7 +187,7 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use fabric::{KernelEntropy, NodeId};
+    use fabric::{Code, KernelEntropy, NodeId};
 
     use super::super::conformance::disk::MemoryDisk;
     use super::*;
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn snapshot_from_a_newer_version_is_not_reported_as_damage() {
-        let later = Bytes::from(wire::encode(&fabric::Refusal::new("a", "record of then")));
+        let later = Bytes::from(wire::encode(&fabric::Refusal::new(Code::from("a"), "record of then")));
         let meta = SnapshotMeta { last_log_id: Some(log_id(3, 5)), last_membership: StoredMembership::default() };
         let error = decode_state(&meta, &SnapshotData { chunks: vec![later] }).unwrap_err();
         assert!(matches!(error, StoreError::Unknown { index: 5, .. }), "{error}");

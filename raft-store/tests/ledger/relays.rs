@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::common::{Cluster, create_tenant, eventually, id_of, machine_commands, machine_id, place};
+use fabric::Code;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::{LedgerError, LedgerRole};
 use tokio::time::Instant;
@@ -84,7 +85,7 @@ async fn relayed_worker_writes_only_its_own_records() {
     assert!(matches!(error, LedgerError::Timeout { .. }), "{error}");
 
     cluster.net.unreachable.lock().insert((id_of(4), cluster.hosts[leader].id));
-    let denied = |error: &LedgerError| matches!(error, LedgerError::Refused(refusal) if refusal.code == "denied");
+    let denied = |error: &LedgerError| matches!(error, LedgerError::Refused(refusal) if refusal.code == Code::Denied);
     let error = cluster.write(3, create_tenant(1)).await.unwrap_err();
     assert!(denied(&error), "{error}");
     // No node can pretend to be another one, whichever member relays its request.

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::common::{Cluster, create_tenant, eventually, id_of, machine_commands, machine_id, name, place};
+use fabric::Code;
 use raft_store::command::{Command, NodePatch};
 use raft_store::ledger::{LedgerError, LedgerRole};
 use raft_store::state::Topic;
@@ -182,11 +183,11 @@ async fn worker_lease_depends_only_on_its_own_machines() {
 async fn worker_cannot_impersonate_nodes_or_read_all_state() {
     let cluster = Cluster::with_worker().await;
     let error = cluster.write(3, create_tenant(1)).await.unwrap_err();
-    assert!(matches!(error, LedgerError::Refused(ref refusal) if refusal.code == "denied"), "{error}");
+    assert!(matches!(error, LedgerError::Refused(ref refusal) if refusal.code == Code::Denied), "{error}");
     // A request in the name of another node is refused before it is applied.
     let actor = raft_store::command::Actor::system(id_of(1));
     let error = cluster.ledger(3).write(actor, None, create_tenant(1)).await.unwrap_err();
-    assert!(matches!(error, LedgerError::Refused(ref refusal) if refusal.code == "denied"), "{error}");
+    assert!(matches!(error, LedgerError::Refused(ref refusal) if refusal.code == Code::Denied), "{error}");
     assert!(cluster.ledger(3).refresh(Duration::ZERO).await.is_err());
 }
 

@@ -9,8 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{Desired, EVICTION_TTL_MS};
-use fabric::{MachineId, Refusal};
-use raft_store::codes;
+use fabric::{Code, MachineId, Refusal};
 use raft_store::state::State;
 
 use crate::ids::HostId;
@@ -49,17 +48,17 @@ pub fn due_steps(state: &State) -> Vec<MachineStep> {
 }
 
 /// The errors that need an operator, even in a healthy cluster.
-const DOCUMENTED_CODES: [&str; 6] = [
+const DOCUMENTED_CODES: [Code; 6] = [
     // No other node can take a machine or a volume (docs/reference/errors.md).
-    codes::NO_NODE,
-    codes::CAPACITY,
+    Code::NoNode,
+    Code::Capacity,
     // A machine is pinned (docs/operations/maintenance.md). The codes are for its volume and for the machine itself.
-    codes::PINNED,
-    "conflict",
+    Code::Pinned,
+    Code::Conflict,
     // The node has the only good copy of a damaged volume (docs/guides/volumes.md).
-    "damaged",
+    Code::Damaged,
     // A copy is missing or exceeds the maximum loss, or machines share a read-only volume (docs/guides/volumes.md).
-    codes::IN_USE,
+    Code::InUse,
 ];
 
 /// Checks the error of a drain of a live node in a healthy cluster.

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Capacity, NodeRecord, Role};
-use fabric::{JoinToken, NodeId, TokenId, random_bytes};
+use fabric::{Code, JoinToken, NodeId, TokenId, random_bytes};
 use parking_lot::Mutex;
-use raft_store::codes;
 use raft_store::command::{Actor, Command, SettingCommand};
 use raft_store::ledger::LedgerError;
 use rand::rngs::StdRng;
@@ -222,7 +221,7 @@ impl Admins {
         boot.recorder
             .event(format_args!("join with an exhausted token: {:?}", result.as_ref().map(|applied| applied.index)));
         match result {
-            Err(LedgerError::Refused(refusal)) if refusal.code == codes::TOKEN_USED_UP => {
+            Err(LedgerError::Refused(refusal)) if refusal.code == Code::TokenUsedUp => {
                 self.roster.record_coverage("used-token-refused");
             }
             Err(_) => {}

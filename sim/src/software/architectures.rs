@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use fabric::model::{MachineSpec, Name, Quota, Resources, ServiceSpec, ServiceSpecUpdate};
-use fabric::{Digest, Refusal};
+use fabric::{Code, Digest, Refusal};
 use raft_store::command::{Actor, Command, ImageAction, ImageCommand, ImageContent, ServiceCommand};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
@@ -41,7 +41,7 @@ pub(super) fn inspect(wanted: Digest) -> Option<ImageDetails> {
 }
 
 pub(super) fn pull(image: &str, architecture: &str) -> Result<ImageDetails, Refusal> {
-    let missing = || Refusal::new("invalid", "no image found for the platform").field(PLATFORM_FIELD, architecture);
+    let missing = || Refusal::new(Code::Invalid, "no image found for the platform").field(PLATFORM_FIELD, architecture);
     inspect(digest(image, architecture)).ok_or_else(missing)
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{CallError, ConnectionClass, Digest, GOSSIP, MachineId, NodeId, Rpc, RpcKind, Transport, wire};
+use fabric::{CallError, Code, ConnectionClass, Digest, GOSSIP, MachineId, NodeId, Rpc, RpcKind, Transport, wire};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -85,7 +85,7 @@ async fn is_responsive(transport: &Transport, peer: NodeId) -> bool {
     let request = wire::encode(&StatusRequestV1 { machines: Vec::new() });
     let response = transport.call(peer, STATUS_RPC, request, PROBE_TIMEOUT).await;
     let stream = transport.open_stream(peer, ConnectionClass::Session, LOGS_STREAM, vec![0], PROBE_TIMEOUT).await;
-    response.is_ok() && matches!(&stream, Err(CallError::Refused(refusal)) if refusal.code != "busy")
+    response.is_ok() && matches!(&stream, Err(CallError::Refused(refusal)) if refusal.code != Code::Busy)
 }
 
 fn random_payload(rng: &mut StdRng) -> Vec<u8> {

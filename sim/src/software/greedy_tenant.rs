@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{AccessRole, Bound, MachineSpec, Name, ServiceSpec};
-use fabric::{Digest, TokenId, codes};
+use fabric::{Code, Digest, TokenId};
 use parking_lot::Mutex;
 use raft_store::command::{Actor, Command, TenantChange, TenantPolicyCommand};
 use raft_store::ledger::Ledger;
@@ -125,7 +125,7 @@ impl GreedyTenant {
             let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
             let created =
                 backends.service.create_service(&write, &tenant(), &name.parse().expect("a valid name"), spec).await;
-            if created.is_err_and(|failure| failure.refusal.code == codes::QUOTA) {
+            if created.is_err_and(|failure| failure.refusal.code == Code::Quota) {
                 roster.record_coverage("ledger-bytes-refused");
             }
             ledger.read(check).into_iter().for_each(|violation| boot.recorder.violation(&violation));

@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Name, Quota, Role};
-use fabric::{IdempotencyKey, MachineId, random_bytes};
+use fabric::{Code, IdempotencyKey, MachineId, random_bytes};
 use parking_lot::Mutex;
-use raft_store::codes;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::{Ledger, LedgerError, LedgerRole};
 use raft_store::state::State;
@@ -318,7 +317,7 @@ impl History {
         }
         let result = self.write_with_key(boot, ledger, key, command).await;
         self.record_result(boot, key, call, &result);
-        if matches!(&result, Err(LedgerError::Refused(refusal)) if refusal.code == codes::NOT_FOUND) {
+        if matches!(&result, Err(LedgerError::Refused(refusal)) if refusal.code == Code::NotFound) {
             // The register's tenant does not exist yet, so create it.
             let command = Command::CreateTenant { name, parent: None, quota: Quota::default() };
             let _created = self.write(boot, ledger, command).await;

@@ -14,9 +14,8 @@ use fabric::model::{
     Attachment, Desired, Labels, MachineOptions, MachineRecord, MachineSpec, Name, OnLoss, Publish, Quota, Resources,
     SERVICE_LABEL, VolumeRecord,
 };
-use fabric::{Digest, MachineId, NodeId};
+use fabric::{Code, Digest, MachineId, NodeId};
 use parking_lot::Mutex;
-use raft_store::codes;
 use raft_store::command::{Actor, Command, VolumeCommand};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
@@ -89,8 +88,6 @@ const SUBNETS: [&str; 2] = ["172.30.0.0/24", "fd05::/64"];
 const NETWORK_CHANCE: f64 = 0.7;
 /// The image of every machine.
 const IMAGE: &str = "simulated";
-/// The error code that leaves a request's outcome unknown.
-const TIMEOUT_CODE: &str = "timeout";
 /// A child of the default tenant. The parent's quota covers both tenants' machines.
 const CHILD_TENANT: &str = "lower";
 
@@ -186,7 +183,7 @@ fn describe(request: &Request, result: &Result<Option<MachineView>, Failure>) ->
 fn outcome<T>(result: &Result<T, Failure>) -> Outcome {
     match result {
         Ok(_) => Outcome::Done,
-        Err(failure) if failure.refusal.code == TIMEOUT_CODE => Outcome::Unknown,
+        Err(failure) if failure.refusal.code == Code::Timeout => Outcome::Unknown,
         Err(_) => Outcome::Refused,
     }
 }
@@ -450,7 +447,7 @@ impl Operators {
         if matches!((&request, &result), (Request::Change(..), Ok(_))) {
             *inner.coverage.entry("updated".to_owned()).or_default() += 1;
         }
-        if matches!(&result, Err(failure) if failure.refusal.code == codes::QUOTA) {
+        if matches!(&result, Err(failure) if failure.refusal.code == Code::Quota) {
             *inner.coverage.entry("quota-refused".to_owned()).or_default() += 1;
         }
     }

@@ -8,7 +8,7 @@ async fn unpooled_call_reaches_a_clone_without_disturbing_connections() {
     let (a, b) = cluster.pair();
     a.echo(&b, b"x").await.unwrap();
     let early = a.transport.call_at(b.id(), b.addr(), ECHO, b"x", 5 * SECOND).await;
-    assert!(matches!(early, Err(CallError::Refused(ref refusal)) if refusal.code == "not-ready"), "{early:?}");
+    assert!(matches!(early, Err(CallError::Refused(ref refusal)) if refusal.code == Code::NotReady), "{early:?}");
     let mut router = RpcRouter::default();
     serve_test_requests(&mut router, Arc::default());
     b.transport.set_unpooled_router(router);

@@ -18,7 +18,7 @@ mod trust;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fabric::{Entropy, KernelEntropy, Trust, random_bytes};
+use fabric::{Code, Entropy, KernelEntropy, Trust, random_bytes};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
@@ -322,7 +322,7 @@ impl Client {
             Ok((status, body)) => return Err(parse_failure(status, &body)),
             Err(failure) => failure,
         };
-        if failure.refusal.code != CONNECTION_LOST {
+        if failure.refusal.code != Code::UnreachableConnectionLost {
             return Err(failure);
         }
         tracing::debug!("no response received; retrying the request");
@@ -375,7 +375,7 @@ impl Client {
             && let Some(insecure) = self.addresses.iter().find(|address| address.is_insecure())
         {
             let message = format!("refusing to send the token to {insecure} without TLS");
-            return Err(Failure::new("tls-required", message).hint("use an https:// address"));
+            return Err(Failure::new(Code::TlsRequired, message).hint("use an https:// address"));
         }
         // Boxed, so that the TLS handshake does not enlarge the future of every command.
         let connection = Box::pin(self.take_connection()).await?;
@@ -425,13 +425,10 @@ fn long_poll_timeout(path: &str) -> Duration {
 /// The time that a node may need for its last check after a long poll has expired.
 const LONG_POLL_MARGIN: Duration = Duration::from_secs(10);
 
-/// The error code for a connection that broke before the response was complete.
-const CONNECTION_LOST: &str = "unreachable-connection-lost";
-
 fn connection_lost(cause: &str) -> Failure {
     let mut failure = Failure::unreachable(format!("lost the connection to the daemon: {cause}"))
         .hint("check whether the request succeeded before retrying: smartnode status");
-    failure.refusal.code = CONNECTION_LOST.into();
+    failure.refusal.code = Code::UnreachableConnectionLost;
     failure
 }
 
@@ -593,7 +590,7 @@ mod tests {
         for token in [api, "0a".repeat(32)] {
             let mut client = Client::new("http://n1.invalid".parse().unwrap(), Some(token));
             let refused = client.get_text("/v1/whoami").await.unwrap_err();
-            assert_eq!(refused.refusal.code, "tls-required");
+            assert_eq!(refused.refusal.code, Code::TlsRequired);
         }
         assert!(is_service_token(&format!("acme.web.{}", "0a".repeat(32))), "it asks the gateway of its network");
     }

@@ -271,18 +271,18 @@ impl Failure {
             _ => "check the name",
         };
         let hint = lowercase_hint(&name).unwrap_or_else(|| hint.to_owned());
-        Refusal::new("not-found", format!("{kind} {name:?} not found")).field(kind, name).hint(hint).into()
+        Refusal::new(Code::NotFound, format!("{kind} {name:?} not found")).field(kind, name).hint(hint).into()
     }
 
     pub fn denied(message: impl Into<String>) -> Self {
-        Failure::new("denied", message)
+        Failure::new(Code::Denied, message)
     }
 
     /// `invalid`: a field failed validation.
     pub fn invalid(field: &str, value: impl ToString, rule: impl Into<String>) -> Self {
         let (value, rule) = (value.to_string(), rule.into());
         let excerpt: String = value.chars().take(80).collect();
-        Refusal::new("invalid", format!("invalid {field} {excerpt:?}: expected {rule}")).field(field, value).into()
+        Refusal::new(Code::Invalid, format!("invalid {field} {excerpt:?}: expected {rule}")).field(field, value).into()
     }
 
     /// `invalid`: a field could not be parsed or read. `cause` is a complete error message.
@@ -295,7 +295,7 @@ impl Failure {
         } else {
             format!("invalid {field} {excerpt:?}: {cause}")
         };
-        Refusal::new("invalid", message).field(field, value).into()
+        Refusal::new(Code::Invalid, message).field(field, value).into()
     }
 
     /// `timeout`: the outcome is unknown.
@@ -305,16 +305,16 @@ impl Failure {
 
     /// `timeout`: a long poll expired before its condition was met. [`wait_reason`] extracts `reason` from the message.
     pub fn still_waiting(reason: &str) -> Self {
-        Failure::new("timeout", format!("{WAITING_PREFIX}{reason}"))
+        Failure::new(Code::Timeout, format!("{WAITING_PREFIX}{reason}"))
     }
 
     /// `unreachable`: the request was not executed.
     pub fn unreachable(message: impl Into<String>) -> Self {
-        Failure::new("unreachable", message)
+        Failure::new(Code::Unreachable, message)
     }
 
     pub fn internal(message: impl Into<String>) -> Self {
-        Failure::new("internal", message)
+        Failure::new(Code::Internal, message)
     }
 
     /// Adds a hint that suggests the next step.

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use fabric::RateLimiter;
+use fabric::{Code, RateLimiter};
 
 use crate::auth_failures::client_key;
 use crate::failure::Failure;
@@ -41,7 +41,7 @@ impl AnonymousRateLimiter {
         }
         let message =
             format!("too many requests without a token from this address; the limit is {per_second} per second");
-        Err(Failure::new("busy", message).hint("retry in a few seconds"))
+        Err(Failure::new(Code::Busy, message).hint("retry in a few seconds"))
     }
 }
 

@@ -12,7 +12,7 @@ use axum::http::HeaderMap;
 use axum::http::header::IF_MATCH;
 use axum::http::request::Parts;
 use fabric::model::MachineState;
-use fabric::{IdempotencyKey, Refusal, json};
+use fabric::{Code, IdempotencyKey, Refusal, json};
 use serde::de::DeserializeOwned;
 
 use super::backend::{Caller, Query, Read, Write};
@@ -54,12 +54,12 @@ impl RawParams {
                     true => "remove the parameter".to_owned(),
                     false => format!("use one of these parameters: {}", allowed.join(", ")),
                 };
-                return Err(Refusal::new("unknown-field", message).field(key, value).hint(hint).into());
+                return Err(Refusal::new(Code::UnknownField, message).field(key, value).hint(hint).into());
             }
             // Only `label` may be repeated. For other parameters it would be unclear which value applies.
             if key != "label" && pairs[..index].iter().any(|(other, _)| other == key) {
                 let message = format!("duplicate query parameter {key:?}");
-                return Err(Refusal::new("invalid", message).field(key, value).into());
+                return Err(Refusal::new(Code::Invalid, message).field(key, value).into());
             }
         }
         Ok(RawParams(pairs))
@@ -142,7 +142,7 @@ impl<O> FromRequestParts<ApiState> for Params<O> {
 /// [`Write`], so none can skip this check.
 fn authorized_caller(parts: &Parts) -> Result<Caller, Failure> {
     let caller = parts.extensions.get::<Caller>().cloned();
-    let caller = caller.ok_or_else(|| Failure::new("unauthenticated", "authentication required"))?;
+    let caller = caller.ok_or_else(|| Failure::new(Code::Unauthenticated, "authentication required"))?;
     let route = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
     roles::check_operation(&caller, &parts.method, route)?;
     Ok(caller)
@@ -313,7 +313,7 @@ pub(crate) fn parse_body<T: DeserializeOwned>(body: &[u8], allowance_bytes: usiz
 }
 
 fn too_many_values(error: json::TooManyValues) -> Failure {
-    Failure::new("too-large", format!("request body too large: {error}"))
+    Failure::new(Code::TooLarge, format!("request body too large: {error}"))
         .hint("reduce the number of JSON objects and list items in the request")
 }
 
@@ -334,8 +334,11 @@ pub(crate) fn too_large(bytes_max: usize) -> Failure {
 /// The failure for a body of `size` bytes that exceeds its limit.
 pub(crate) fn body_too_large(size: &str, bytes_max: usize) -> Failure {
     let limit = fabric::human::bytes(bytes_max as u64);
-    Failure::new("too-large", format!("request body of {size} bytes exceeds the limit of {bytes_max} bytes ({limit})"))
-        .hint("send a smaller request")
+    Failure::new(
+        Code::TooLarge,
+        format!("request body of {size} bytes exceeds the limit of {bytes_max} bytes ({limit})"),
+    )
+    .hint("send a smaller request")
 }
 
 /// Error messages longer than this have their list of expected fields removed.
@@ -349,9 +352,11 @@ pub(crate) fn invalid_json(error: &serde_json::Error) -> Failure {
     // Drop long lists of expected fields. For a machine spec, the list would fill a screen.
     let message = if text.len() > MESSAGE_BYTES_MAX { parsed.without_name_list() } else { &text };
     let unknown = parsed.is_unknown_field();
-    let mut refusal =
-        Refusal::new(if unknown { "unknown-field" } else { "invalid" }, format!("invalid request body: {message}"))
-            .hint("see /v1/openapi.json for the valid fields");
+    let mut refusal = Refusal::new(
+        if unknown { Code::UnknownField } else { Code::Invalid },
+        format!("invalid request body: {message}"),
+    )
+    .hint("see /v1/openapi.json for the valid fields");
     if unknown || parsed.is_missing_field() {
         refusal.field = Some(parsed.quoted_names().next().unwrap_or_default().to_owned());
     }
@@ -376,10 +381,7 @@ mod tests {
     fn field_name_is_extracted_from_the_serde_error() {
         let error = serde_json::from_str::<CreateToken>("{\"colour\":1}").unwrap_err();
         let failure = invalid_json(&error);
-        assert_eq!(
-            (failure.refusal.code.as_str(), failure.refusal.field.as_deref()),
-            ("unknown-field", Some("colour"))
-        );
+        assert_eq!((&failure.refusal.code, failure.refusal.field.as_deref()), (&Code::UnknownField, Some("colour")));
     }
 
     #[test]

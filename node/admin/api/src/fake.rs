@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use fabric::model::FirewallRule;
 use fabric::model::*;
-use fabric::{ClusterId, Digest, IdempotencyKey, MachineId, NodeId, OperationId, Refusal, TokenId, codes};
+use fabric::{ClusterId, Code, Digest, IdempotencyKey, MachineId, NodeId, OperationId, Refusal, TokenId};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use smartnode_kv::request::{KvRequestV1, KvResponseV1, PageV1};
@@ -262,7 +262,7 @@ fn paginate<T>(items: impl Iterator<Item = (String, T)>, query: &Query) -> Page<
 
 fn check_revision(write: &Write, kind: &str, name: &Name, revision: u64) -> Result<()> {
     if write.if_revision.is_some_and(|expected| expected != revision) {
-        return Err(Refusal::new(codes::REVISION, format!("{kind} {name} is at revision {revision}")).into());
+        return Err(Refusal::new(Code::Revision, format!("{kind} {name} is at revision {revision}")).into());
     }
     Ok(())
 }
@@ -364,7 +364,7 @@ impl MachineBackend for Fake {
             return Ok(Self::view(&state, &record));
         }
         if state.machines.contains_key(&new.name) {
-            return Err(Refusal::new(codes::EXISTS, format!("machine {} already exists", new.name)).into());
+            return Err(Refusal::new(Code::Exists, format!("machine {} already exists", new.name)).into());
         }
         if let Some(key) = write.idempotency {
             state.created_by_key.insert(key, new.name.clone());
@@ -593,7 +593,9 @@ impl EventBackend for Fake {
     async fn events(&self, since: Option<String>, _: usize, _: bool) -> Result<BoxStream<'static, Result<EventView>>> {
         let since = since.map_or(OLDEST_CURSOR, |cursor| cursor.parse().unwrap_or(0));
         if since < OLDEST_CURSOR {
-            return Err(Failure::new("expired-cursor", "events before 5 have expired").hint("retry without a cursor"));
+            return Err(
+                Failure::new(Code::ExpiredCursor, "events before 5 have expired").hint("retry without a cursor")
+            );
         }
         Ok(stream::iter((since + 1..=10).map(|at| Ok(sample_event(at)))).boxed())
     }

@@ -14,7 +14,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use axum::response::IntoResponse;
 use fabric::model::Name;
-use fabric::{BoxFuture, CustomCertificate, NodeId, RateLimiter, Share, Shares, TokenId};
+use fabric::{BoxFuture, Code, CustomCertificate, NodeId, RateLimiter, Share, Shares, TokenId};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use netvirt::budget::Account;
@@ -303,7 +303,7 @@ impl Gate {
             let host = hosts.next().and_then(|value| value.to_str().ok()).unwrap_or_default();
             if host.is_empty() || hosts.next().is_some() || !self.is_allowed_host(transport, host) {
                 return Err(fabric::Refusal::new(
-                    "denied",
+                    Code::Denied,
                     format!("host name {host:?} is not allowed on the admin port"),
                 )
                 .field("Host", host)
@@ -315,7 +315,7 @@ impl Gate {
             let authority = origin.split_once("://").map_or("", |(_, authority)| authority);
             if !self.is_allowed_host(transport, authority) {
                 return Err(fabric::Refusal::new(
-                    "denied",
+                    Code::Denied,
                     format!("cross-origin requests from {origin} are not allowed"),
                 )
                 .field("Origin", origin)
@@ -332,7 +332,7 @@ impl Gate {
     /// Fails on a worker or witness, which has no sessions and no access to the identity provider.
     fn check_accepts_logins(&self) -> Result<(), Failure> {
         if self.relay.as_ref().is_some_and(|relay| relay.is_worker()) {
-            return Err(Failure::new("misdirected", "this node is a worker or witness and accepts no logins"));
+            return Err(Failure::new(Code::Misdirected, "this node is a worker or witness and accepts no logins"));
         }
         Ok(())
     }
@@ -350,7 +350,8 @@ impl Gate {
             let token = value.to_str().ok().and_then(|text| text.strip_prefix("Bearer ")).map(str::trim);
             let token = token.filter(|token| !token.is_empty());
             let token = token.ok_or_else(|| {
-                Failure::new("unauthenticated", "invalid Authorization header: expected a bearer token").hint(AUTH_HINT)
+                Failure::new(Code::Unauthenticated, "invalid Authorization header: expected a bearer token")
+                    .hint(AUTH_HINT)
             })?;
             if !token.starts_with(CODE_PREFIX)
                 || (request.method(), request.uri().path()) != (&Method::POST, SESSION_PATH)
@@ -358,7 +359,8 @@ impl Gate {
                 return Ok((Credential::Token(token.to_owned()), None));
             }
             let invalid_code = || {
-                Failure::new("unauthenticated", "the login code has expired or was already used").hint("smartnode ui")
+                Failure::new(Code::Unauthenticated, "the login code has expired or was already used")
+                    .hint("smartnode ui")
             };
             return Ok((
                 self.sessions.redeem(token).ok_or_else(|| self.record_auth_failure(transport, invalid_code()))?,
@@ -367,16 +369,16 @@ impl Gate {
         }
         if let Some(key) = sessions::extract_key(headers) {
             self.check_accepts_logins()?;
-            let expired = || Failure::new("unauthenticated", "the session has expired").hint("log in again");
+            let expired = || Failure::new(Code::Unauthenticated, "the session has expired").hint("log in again");
             return self.sessions.find(key, headers).map(|(id, credential)| (credential, Some(id))).ok_or_else(expired);
         }
         match transport {
             Transport::Unix { uid: 0 } => Ok((Credential::Root, None)),
             Transport::Unix { uid } => {
-                Err(Failure::new("unauthenticated", format!("a token is required for non-root users (uid {uid})"))
+                Err(Failure::new(Code::Unauthenticated, format!("a token is required for non-root users (uid {uid})"))
                     .hint(AUTH_HINT))
             }
-            _ => Err(Failure::new("unauthenticated", "a token is required for TCP connections").hint(AUTH_HINT)),
+            _ => Err(Failure::new(Code::Unauthenticated, "a token is required for TCP connections").hint(AUTH_HINT)),
         }
     }
 
@@ -449,14 +451,14 @@ impl Gate {
             let from = transport.describe_client();
             tracing::warn!(%from, "throttled a client after repeated authentication failures");
         }
-        Failure::new("busy", "too many failed authentication attempts from your address").hint("retry in a minute")
+        Failure::new(Code::Busy, "too many failed authentication attempts from your address").hint("retry in a minute")
     }
 
     /// Acquires a request slot for the caller's tenant and waits for its rate limiter.
     pub(crate) async fn acquire_tenant_slot(&self, caller: Option<&Caller>) -> Result<Option<Share<Name>>, Failure> {
         let Some(Rights::Tenant(tenant)) = caller.map(|caller| &caller.rights) else { return Ok(None) };
         let LimitScope { name, per_second } = self.backends.tenant_policy.limit_scope(tenant);
-        let busy = || Failure::new("busy", "too many requests from this tenant").hint("retry in a few seconds");
+        let busy = || Failure::new(Code::Busy, "too many requests from this tenant").hint("retry in a few seconds");
         let slot = self.tenant_requests.try_acquire(&name).ok_or_else(busy)?;
         match per_second {
             Some(per_second) if !self.tenant_rate.wait(&name, per_second).await => Err(busy()),
@@ -471,7 +473,7 @@ impl Gate {
             None
         };
         let slot = tokio::time::timeout(API_WAIT_MAX, self.upload_slots.acquire(&tenant)).await;
-        slot.map_err(|_| Failure::new("busy", "too many concurrent uploads").hint("retry later"))
+        slot.map_err(|_| Failure::new(Code::Busy, "too many concurrent uploads").hint("retry later"))
     }
 
     /// Refuses a request that would stop the voter instead of the worker that the client has dialed, a login on a
@@ -630,13 +632,13 @@ fn restricted_token_through_worker(failure: Failure) -> Failure {
     if failure.class != Class::Unauthenticated {
         return failure;
     }
-    Failure::new("unauthenticated", "a token that is limited to certain addresses is not accepted through a worker")
+    Failure::new(Code::Unauthenticated, "a token that is limited to certain addresses is not accepted through a worker")
         .hint("connect to another node")
 }
 
 pub(crate) fn too_many_requests() -> Failure {
     let message = format!("this token has reached the limit of {API_REQUESTS_PER_TOKEN_MAX} concurrent requests");
-    Failure::new("busy", message).hint("retry after some of them have finished")
+    Failure::new(Code::Busy, message).hint("retry after some of them have finished")
 }
 
 /// Rejects a URL that contains a token, since servers and proxies log URLs.
@@ -645,7 +647,7 @@ fn reject_token_in_url(uri: &Uri) -> Result<(), Failure> {
     if !parts.into_iter().flatten().any(fabric::contains_token) {
         return Ok(());
     }
-    Err(Failure::new("invalid", "the request URL contains a token, which may leak through logs")
+    Err(Failure::new(Code::Invalid, "the request URL contains a token, which may leak through logs")
         .hint("revoke the token, and send a new one as Authorization: Bearer TOKEN"))
 }
 
@@ -696,7 +698,7 @@ pub(crate) async fn read_body(mut body: Incoming, bytes_max: usize, timeout: Dur
         Ok(result) => result,
         Err(_) => {
             let message = format!("timed out waiting for the request body after {}", fabric::human::duration(timeout));
-            Err(Failure::new("slow-request", message).hint("check your connection and retry"))
+            Err(Failure::new(Code::SlowRequest, message).hint("check your connection and retry"))
         }
     }
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::{CustomCertificate, NodeId, Refusal, Share, Shares};
+use fabric::{Code, CustomCertificate, NodeId, Refusal, Share, Shares};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use netvirt::proxy::{ProxyTimeouts, copy_bidirectional};
@@ -408,7 +408,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 async fn tls_handshake(acceptor: TlsAcceptor, mut stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0] != TLS_HANDSHAKE {
-        let refusal = Refusal::new("tls-required", "received a plain HTTP request on an HTTPS port");
+        let refusal = Refusal::new(Code::TlsRequired, "received a plain HTTP request on an HTTPS port");
         let problem = Problem::from(&Failure::from(refusal.hint("use https://, and pass the cluster's CA with --ca")));
         let body = serde_json::to_string(&Problem { status: 400, ..problem })?;
         let head = "HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nConnection: close\r\n";

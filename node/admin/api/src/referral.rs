@@ -51,12 +51,14 @@ pub(crate) fn redirect_to_console(refusal: Failure, voter_url: Option<&str>) -> 
 
 #[cfg(test)]
 mod tests {
+    use fabric::Code;
+
     use super::*;
 
     const URL: &str = "https://api.example.org:7421";
 
     fn failure() -> Failure {
-        Failure::new("misdirected", "this node is a worker")
+        Failure::new(Code::Misdirected, "this node is a worker")
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::body::Body;
-use fabric::{ADMIN_VOTER_ALPN, NodeId};
+use fabric::{ADMIN_VOTER_ALPN, Code, NodeId};
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use rustls::server::Acceptor;
@@ -97,7 +97,7 @@ pub(crate) fn needs_keys(method: &Method, path: &str) -> bool {
 /// Sends one request on a stream from [`Relay::open_forwarded`].
 pub(crate) async fn forward(stream: Duplex, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
     let lost = |error: hyper::Error| {
-        Failure::new("unreachable-connection-lost", format!("lost the connection to a voter: {error}"))
+        Failure::new(Code::UnreachableConnectionLost, format!("lost the connection to a voter: {error}"))
             .hint("check whether the request succeeded before retrying")
     };
     let client = request.headers().contains_key(header::UPGRADE).then(|| hyper::upgrade::on(&mut request));

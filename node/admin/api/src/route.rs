@@ -9,6 +9,7 @@ use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response, Sse};
 use axum::routing::{MethodFilter, MethodRouter, on};
+use fabric::Code;
 
 use crate::backend::{Query, Read, Write};
 pub use crate::backends::Route;
@@ -92,7 +93,7 @@ macro_rules! implements {
             fn into_router(self, filter: MethodFilter, handle: Weak<S>) -> MethodRouter<ApiState> {
                 let handler = move |$($name: $argument,)* last: Last| async move {
                     let Some(handle) = handle.upgrade() else {
-                        return ApiError(Failure::new("not-ready", "the node has stopped")).into_response();
+                        return ApiError(Failure::new(Code::NotReady, "the node has stopped")).into_response();
                     };
                     self(handle, $($name,)* last).await.map_err(ApiError).into_response()
                 };

@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::get;
-use fabric::Refusal;
+use fabric::{Code, Refusal};
 
 use super::failure::{Class, Failure};
 use super::gate::OPENAPI_PATH;
@@ -57,14 +57,14 @@ async fn serve_openapi() -> impl IntoResponse {
 
 async fn no_such_path(request: Request) -> ApiError {
     let path = request.uri().path().to_owned();
-    Failure::new("no-such-path", format!("API path {path} not found"))
+    Failure::new(Code::NoSuchPath, format!("API path {path} not found"))
         .hint("see /v1/openapi.json for the valid paths")
         .into()
 }
 
 async fn no_such_method(request: Request) -> ApiError {
     let message = format!("method {} is not allowed for {}", request.method(), request.uri().path());
-    let refusal = Refusal::new("no-such-method", message).hint("see /v1/openapi.json for the valid methods");
+    let refusal = Refusal::new(Code::NoSuchMethod, message).hint("see /v1/openapi.json for the valid methods");
     Failure { class: Class::Method, refusal: Box::new(refusal) }.into()
 }
 

@@ -11,6 +11,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::{Method, Request, Response};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use fabric::Code;
 use fabric::model::SERVICE_SUBJECT_PREFIX;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -75,7 +76,7 @@ impl ServiceApi {
     async fn handle(&self, request: Request<Incoming>, trace: &mut RequestTrace) -> Result<Response<Body>, Failure> {
         let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
         let token = token.ok_or_else(|| {
-            Failure::new("unauthenticated", "a service token is required").hint(
+            Failure::new(Code::Unauthenticated, "a service token is required").hint(
                 "send the header `Authorization: Bearer TOKEN`, where TOKEN is the content of \
                      /run/secrets/smartnode-token",
             )
@@ -156,7 +157,7 @@ mod tests {
     async fn send(node: &TestServer, token: &str, request: &str, body: &str) -> (u16, String) {
         let resolve_token: TokenResolver = Box::new(|token| match token {
             "own" => Ok((name("acme"), name("web"))),
-            _ => Err(Failure::new("unauthenticated", "not a service token")),
+            _ => Err(Failure::new(Code::Unauthenticated, "not a service token")),
         });
         let (mut client, server) = tokio::io::duplex(64 << 10);
         let server_task = tokio::spawn(serve(node.fake.backends(), resolve_token, server));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fabric::model::Name;
-use fabric::{BoxFuture, Share, Shares};
+use fabric::{BoxFuture, Code, Share, Shares};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::backend::{Caller, Result, Rights};
@@ -33,7 +33,7 @@ impl std::ops::Deref for TenantPath {
 pub(crate) const ACCESS_REVOKED: &str = "the token expired, was revoked or changed role during the request";
 
 pub(crate) fn access_revoked() -> Failure {
-    Failure::new("unauthenticated", ACCESS_REVOKED).hint("ask the token's creator for a new one")
+    Failure::new(Code::Unauthenticated, ACCESS_REVOKED).hint("ask the token's creator for a new one")
 }
 
 /// One of the limited slots for long-lived streams.
@@ -136,7 +136,7 @@ impl ApiState {
     /// Acquires a slot for a long-lived stream, or fails with `busy`. Dropping the permit releases it.
     pub fn stream_permit(&self) -> Result<OwnedSemaphorePermit> {
         self.stream_slots.clone().try_acquire_owned().map_err(|_| {
-            Failure::new("busy", format!("this node has reached the limit of {API_STREAMS_MAX} open streams"))
+            Failure::new(Code::Busy, format!("this node has reached the limit of {API_STREAMS_MAX} open streams"))
                 .hint("try another node")
         })
     }
@@ -144,7 +144,7 @@ impl ApiState {
     /// Acquires a slot for a stream that closes when the caller loses access.
     pub fn stream_slot(&self, caller: &Caller) -> Result<StreamSlot> {
         let full = || {
-            Failure::new("busy", "this tenant has too many open streams")
+            Failure::new(Code::Busy, "this tenant has too many open streams")
                 .hint("close unused log, event or exec streams")
         };
         let share = caller
@@ -160,7 +160,7 @@ impl ApiState {
             return self.stream_slot(caller);
         }
         let full = || {
-            Failure::new("busy", "too many console tabs are connected to this node")
+            Failure::new(Code::Busy, "too many console tabs are connected to this node")
                 .hint("close some tabs, or use another node")
         };
         let share = self.session_streams.try_acquire(&self.slot_key(caller)).ok_or_else(full)?;

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use axum::body::Body;
+use fabric::Code;
 use fabric::model::Name;
 use futures_util::future::join_all;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -72,7 +73,7 @@ fn keep_headers(headers: &mut HeaderMap, names: &[HeaderName]) {
 }
 
 fn lost(site: &str, error: &dyn std::error::Error) -> Failure {
-    Failure::new("unreachable-connection-lost", format!("lost the connection to site {site}: {error}"))
+    Failure::new(Code::UnreachableConnectionLost, format!("lost the connection to site {site}: {error}"))
         .hint("check whether the request succeeded before retrying: smartnode site list")
 }
 
@@ -162,10 +163,7 @@ async fn read_list(site: &str, source: Source<'_>, uri: &Uri) -> (Vec<List<Value
             let Some(cursor) = cursor else { return Ok(()) };
             path = format!("{first}{}cursor={cursor}", if uri.query().is_some() { '&' } else { '?' });
         }
-        Err(Failure::new(
-            fabric::codes::LIMIT,
-            format!("the list has more than {PAGES_MAX} pages; request it from the site"),
-        ))
+        Err(Failure::new(Code::Limit, format!("the list has more than {PAGES_MAX} pages; request it from the site")))
     };
     let result = tokio::time::timeout(LIST_TIMEOUT, read).await;
     (pages, result.unwrap_or_else(|_| Err(Failure::timeout("a response", LIST_TIMEOUT))).err())

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use fabric::Code;
 use fabric::model::Name;
 use netvirt::budget::Account;
 
@@ -18,7 +19,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) async fn admit(backends: &Backends, tenant: &Name) -> Result<Account, Failure> {
     let account = backends.budgets.account(backends.tenant_policy.payer(tenant).as_ref());
     tokio::time::timeout(WAIT_MAX, account.admit()).await.map_err(|_| {
-        Failure::new("busy", "this tenant has used up its API time on this node")
+        Failure::new(Code::Busy, "this tenant has used up its API time on this node")
             .hint("retry in a few seconds, with fewer concurrent requests")
     })?;
     Ok(account)

@@ -4,6 +4,7 @@ mod ready;
 
 use std::time::Duration;
 
+use fabric::Code;
 use tokio::sync::watch;
 
 use self::ready::Readiness;
@@ -106,7 +107,7 @@ pub(crate) fn machine_wait_reason(
                 .as_ref()
                 .is_some_and(|why| fabric::ReasonCode::NoExecutable.matches(fabric::restart_cause(why))) =>
             {
-                return Err(Failure::new("conflict", describe("unable to start"))
+                return Err(Failure::new(Code::Conflict, describe("unable to start"))
                     .hint(format!("smartnode machine update {name} -- COMMAND [ARG...]")));
             }
             None => Some(describe("waiting to start")),
@@ -121,7 +122,7 @@ pub(crate) fn machine_wait_reason(
         match ready::evaluate(status) {
             Readiness::Ready => return Ok(None),
             Readiness::Failing(why) => {
-                return Err(Failure::new("conflict", format!("machine {name} is failing: {why}"))
+                return Err(Failure::new(Code::Conflict, format!("machine {name} is failing: {why}"))
                     .hint(format!("smartnode machine logs {name}")));
             }
             Readiness::Pending => {}
@@ -157,8 +158,11 @@ fn check_requirements(view: &MachineView) -> Result<(), Failure> {
     use MachineState::{Frozen, Preparing, Running};
     let MachineView { record, status, lacks_requirement, .. } = view;
     if view.is_over_budget {
-        return Err(Failure::new("conflict", format!("machine {} is unable to run: {BUDGET_EXHAUSTED}", record.name))
-            .hint("the machine starts once the budget is raised or the month ends; see: smartnode budget list"));
+        return Err(Failure::new(
+            Code::Conflict,
+            format!("machine {} is unable to run: {BUDGET_EXHAUSTED}", record.name),
+        )
+        .hint("the machine starts once the budget is raised or the month ends; see: smartnode budget list"));
     }
     // The ledger clears the reason only after a successful start.
     let has_started = status.as_ref().is_some_and(|it| matches!(it.state, Preparing | Running | Frozen));
@@ -166,7 +170,7 @@ fn check_requirements(view: &MachineView) -> Result<(), Failure> {
         return Ok(());
     };
     let cause = fabric::restart_cause(reason);
-    Err(Failure::new("conflict", format!("machine {} is unable to start: {cause}", record.name))
+    Err(Failure::new(Code::Conflict, format!("machine {} is unable to start: {cause}", record.name))
         .hint("the machine starts by itself once a host meets the requirement"))
 }
 
@@ -192,7 +196,7 @@ fn describe_unreachable(view: &MachineView, node: &Name) -> String {
 fn exit_error(name: &Name, reason: Option<&str>, exit_code: Option<i32>) -> Failure {
     let cause = reason.map(str::to_owned).or_else(|| exit_code.map(|code| format!("exited with code {code}")));
     let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
-    Failure::new("conflict", format!("machine {name} failed{cause}")).hint(format!("smartnode machine logs {name}"))
+    Failure::new(Code::Conflict, format!("machine {name} failed{cause}")).hint(format!("smartnode machine logs {name}"))
 }
 
 /// A node reports no status before the machine's image and disk exist, or after they are removed.
@@ -208,7 +212,7 @@ fn describe_without_status(awaited: AwaitedState, name: &Name, node: &Name) -> S
 
 /// The error for a running machine or service whose published ports no node could open.
 pub(crate) fn ports_error(kind: &str, name: &str, reason: &str) -> Failure {
-    fabric::Refusal::new("conflict", format!("no node could open the published ports of {kind} {name} ({reason})"))
+    fabric::Refusal::new(Code::Conflict, format!("no node could open the published ports of {kind} {name} ({reason})"))
         .field("publish", name)
         .hint("stop the process that uses the port, or publish a different port")
         .into()

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::Args;
-use fabric::BoxFuture;
+use fabric::{BoxFuture, Code};
 use futures_util::future::LocalBoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use smartnode_api_types::client::{Address, Client};
@@ -415,7 +415,7 @@ async fn wait_ready(
         }
         match ready_status(options).await {
             Ok(status) => return Ok(status),
-            Err(failure) if failure.refusal.code == "unreachable" => {
+            Err(failure) if failure.refusal.code == Code::Unreachable => {
                 progress.update(&startup_status(&read_log_tail(log, log_offset)))
             }
             Err(failure) => progress.update(&failure.refusal.message),

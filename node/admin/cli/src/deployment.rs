@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use fabric::Code;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::limits::API_BULK_TIMEOUT;
 use smartnode_api_types::ops::{self, Accepts, Call, DryRun, JsonOperation};
@@ -40,9 +41,9 @@ impl From<OperationError> for CliError {
 
 /// Replaces a `no-such-path` error with an upgrade hint. Nodes up to version 0.3 have no API for projects and apps.
 pub(crate) fn explain_old_node(failure: Failure) -> Failure {
-    match failure.refusal.code.as_str() {
-        "no-such-path" => Failure::new(
-            fabric::codes::FEATURE_LEVEL,
+    match failure.refusal.code {
+        Code::NoSuchPath => Failure::new(
+            Code::FeatureLevel,
             "this command is not supported by the node, which runs smartnode 0.3 or earlier",
         )
         .hint("upgrade the node, select an upgraded node with --admin, or use the node's own smartnode binary"),
@@ -93,9 +94,9 @@ pub(crate) async fn wait(
     match result.error.take() {
         Some(problem) => Err(OperationError::Failed(problem.into())),
         None if result.state == OperationState::Done => Ok(result),
-        None => {
-            Err(OperationError::Failed(Failure::new("conflict", "the deployment was cancelled").hint(status_command)))
-        }
+        None => Err(OperationError::Failed(
+            Failure::new(Code::Conflict, "the deployment was cancelled").hint(status_command),
+        )),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use fabric::Code;
 use fabric::human;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{LogMatches, LogRetention, UpdateLogRetention};
@@ -74,7 +75,7 @@ pub(crate) async fn run_retention(session: &mut Session, RetentionArgs { size, l
         let (partial, full) = (call().body(&update), call());
         policy = match session.client.call(partial).await {
             // Nodes before 0.6 require both fields.
-            Err(failure) if failure.refusal.code == "invalid" && (size.is_none() || length.is_none()) => {
+            Err(failure) if failure.refusal.code == Code::Invalid && (size.is_none() || length.is_none()) => {
                 let (size_bytes, for_ms) = (size.unwrap_or(policy.size_bytes), update.for_ms.unwrap_or(policy.for_ms));
                 session.client.call(full.partial_body(&LogRetention { size_bytes, for_ms })).await?
             }

@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use clap::Args;
+use fabric::Code;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use rustix::termios::tcgetwinsize;
 use smartnode_api_types::failure::{Class, Failure};
@@ -100,9 +101,9 @@ pub(crate) async fn exec(session: &mut Session, args: ExecArgs) -> Result<u8> {
 /// path.
 pub(crate) fn explain_old_node(failure: Failure) -> CliError {
     let refusal = &failure.refusal;
-    let is_unknown = match refusal.code.as_str() {
-        "unknown-field" | "no-such-path" => true,
-        "not-found" => is_legacy_unknown_path(&refusal.message),
+    let is_unknown = match refusal.code {
+        Code::UnknownField | Code::NoSuchPath => true,
+        Code::NotFound => is_legacy_unknown_path(&refusal.message),
         _ => false,
     };
     if !is_unknown {

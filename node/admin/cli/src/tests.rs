@@ -7,6 +7,7 @@ mod one_off;
 
 use clap::CommandFactory;
 use clap::error::ErrorKind;
+use fabric::Code;
 use smartnode_api::fake::{TestServer, name};
 use smartnode_api_types::failure::Failure;
 use smartnode_settings::error::{CliError, Exit};
@@ -754,7 +755,7 @@ async fn wait_returns_on_success_and_reports_failed_move() {
         server.fake.update_state(|state| {
             let operation = state.operation.as_mut().unwrap();
             operation.state = smartnode_api_types::backend::OperationState::Failed;
-            operation.error = Some(fabric::Refusal::new(fabric::codes::CAPACITY, "n2 is full"));
+            operation.error = Some(fabric::Refusal::new(Code::Capacity, "n2 is full"));
         });
     };
     let (moved, ()) = tokio::join!(moving, fail_move);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::model::{Name, Role};
-use fabric::{Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, records, wire};
+use fabric::{Code, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, records, wire};
 use raft_store::policies::kv_durability;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -17,7 +17,7 @@ use smartnode_api_types::types::{KvDurability, KvSettings};
 use smartnode_cluster::{Cluster, Requests, Starting, decode_message, require_started, staleness_ms};
 use smartnode_kv::limits::{SMALL_VALUE_BYTES_MAX, VALUE_BYTES_MAX};
 use smartnode_kv::request::{KvRequestV1, KvResponseV1, bytes_to_reserve};
-use smartnode_kv::{Account, NOT_READY, Purpose, Replica, Reservation, attach_value, detach_value, require_voter};
+use smartnode_kv::{Account, Purpose, Replica, Reservation, attach_value, detach_value, require_voter};
 use smartnode_runtime::traits::MachineConnections;
 
 use crate::replica::{REPLICA_STREAM, ReplicaCallV1, new_replica, store_id, sum_by_tenant, uses_store};
@@ -103,7 +103,7 @@ impl KvService {
     /// The id of a store in this node's replica. Only on a voter.
     pub fn store_of(&self, tenant: &Name, name: &Name) -> Result<String, Refusal> {
         if !has_replica(&self.cluster) {
-            return Err(Refusal::new(NOT_READY, "this node is not a voter and holds no key-value stores"));
+            return Err(Refusal::new(Code::NotReady, "this node is not a voter and holds no key-value stores"));
         }
         local_id(self, tenant, name)
     }
@@ -189,7 +189,7 @@ impl KvBackend for KvService {
         let is_local = new.durability == KvDurability::Local;
         match self.requests.set_policy(write, kv_durability::allow_local_writes(tenant, name, is_local)).await {
             // The store already has the default.
-            Err(failure) if !is_local && failure.refusal.code == raft_store::codes::NOT_FOUND => Ok(()),
+            Err(failure) if !is_local && failure.refusal.code == Code::NotFound => Ok(()),
             result => result,
         }
     }
@@ -270,17 +270,17 @@ fn check_request(service: &KvService, peer: Peer, message: &StoreRequestV1) -> R
     };
     if peer.role == Role::Worker && !service.cluster.ledger().read(is_used) {
         let message = format!("no machine on this worker uses key-value store {name} of tenant {tenant}");
-        return Err(Refusal::new("denied", message).hint("send the request from a node that joined as a voter"));
+        return Err(Refusal::new(Code::Denied, message).hint("send the request from a node that joined as a voter"));
     }
     if !has_replica(&service.cluster) {
-        return Err(Refusal::new(NOT_READY, "this node is not a voter and holds no key-value stores"));
+        return Err(Refusal::new(Code::NotReady, "this node is not a voter and holds no key-value stores"));
     }
     Ok(())
 }
 
 fn local_id(service: &KvService, tenant: &Name, name: &Name) -> Result<String, Refusal> {
     let store = service.cluster.ledger().read(|state| store_id(state, tenant, name.as_str()));
-    store.ok_or_else(|| Refusal::new("not-found", format!("tenant {tenant} not found")))
+    store.ok_or_else(|| Refusal::new(Code::NotFound, format!("tenant {tenant} not found")))
 }
 
 /// Executes a request on the local replica.
@@ -302,7 +302,7 @@ async fn call_small(cluster: &Cluster, message: StoreRequestV1, wants_age: bool)
     if wants_age {
         let result: Result<ReadResponseV1, Refusal> = cluster.call_voters(STORE_READ, body.clone()).await;
         // An older voter cannot state an age.
-        if !result.as_ref().is_err_and(|refusal| refusal.code == "unknown-request") {
+        if !result.as_ref().is_err_and(|refusal| refusal.code == Code::UnknownRequest) {
             return result;
         }
     }
@@ -323,7 +323,7 @@ async fn call_large(cluster: &Cluster, mut message: StoreRequestV1, scope: Scope
     let mut cause = String::new();
     for voter in voters {
         match streams::call(cluster, (voter, STORE_STREAM), &header, &value).await {
-            Err(refusal) if refusal.code == NOT_READY => cause = format!(": {}", refusal.message),
+            Err(refusal) if refusal.code == Code::NotReady => cause = format!(": {}", refusal.message),
             response => {
                 let (value, mut result) = detach_value::<ReadResponseV1>(response?)?;
                 if let Some(bytes) = result.value_mut() {
@@ -333,7 +333,7 @@ async fn call_large(cluster: &Cluster, mut message: StoreRequestV1, scope: Scope
             }
         }
     }
-    Err(Refusal::new("unreachable", format!("no voter is available{cause}"))
+    Err(Refusal::new(Code::Unreachable, format!("no voter is available{cause}"))
         .hint("check the voters with `smartnode status`, then try again"))
 }
 
@@ -346,7 +346,7 @@ async fn route(service: &KvService, message: StoreRequestV1, scope: Scope) -> Re
             return execute_local(service, message, scope).await;
         }
         match execute_local(service, message.clone(), scope).await {
-            Err(refusal) if refusal.code == NOT_READY => local_error = Some(refusal),
+            Err(refusal) if refusal.code == Code::NotReady => local_error = Some(refusal),
             result => return result,
         }
     }
@@ -355,7 +355,7 @@ async fn route(service: &KvService, message: StoreRequestV1, scope: Scope) -> Re
         false => call_small(cluster, message, scope.wants_age).await,
     };
     // If no other node responds either, the local replica's error is more informative.
-    result.map_err(|refusal| local_error.filter(|_| refusal.code == "unreachable").unwrap_or(refusal))
+    result.map_err(|refusal| local_error.filter(|_| refusal.code == Code::Unreachable).unwrap_or(refusal))
 }
 
 /// Repeats a read that finds a large value, once the reservation covers it.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fabric::model::{KV_SOCKET, KvLink, Name};
-use fabric::{MachineId, Refusal, codes};
+use fabric::{Code, MachineId, Refusal};
 use raft_store::state::Topic;
 use smartnode_agent::MachineSocket;
 use smartnode_api_types::backend::KvBackend;
@@ -26,7 +26,7 @@ struct Store {
 
 impl Store {
     fn name_of(&self, binding: &str) -> Result<Name, Refusal> {
-        let invalid = || Refusal::new(codes::INVALID, "the machine has an invalid key-value store");
+        let invalid = || Refusal::new(Code::Invalid, "the machine has an invalid key-value store");
         let link = KvLink::resolve(&self.app, &self.links, binding).ok_or_else(invalid)?;
         store_name(&link.home, &link.binding)
     }

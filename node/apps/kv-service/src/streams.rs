@@ -6,10 +6,10 @@
 use std::io;
 
 use fabric::wire::{self, Record};
-use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, human};
+use fabric::{Code, ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, human};
 use smartnode_cluster::{Cluster, decode_message};
+use smartnode_kv::Reservation;
 use smartnode_kv::limits::{LARGE_MESSAGE_BYTES_MAX, LARGE_TRANSFER_TIMEOUT, VALUE_BYTES_MAX};
-use smartnode_kv::{NOT_READY, Reservation};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -34,17 +34,17 @@ async fn read_message(stream: &mut (impl AsyncRead + Unpin), bytes_max: usize) -
     Ok(message)
 }
 
-/// Sends one message, and returns the response. [`NOT_READY`] means that another node may succeed.
+/// Sends one message, and returns the response. `Code::NotReady` means that another node may succeed.
 pub(crate) async fn call(
     cluster: &Cluster,
     (node, kind): (NodeId, RpcKind),
     header: &(impl Record + Sync),
     message: &[u8],
 ) -> Result<Vec<u8>, Refusal> {
-    let failed = |cause: String| Refusal::new(NOT_READY, format!("failed to transfer a large value: {cause}"));
+    let failed = |cause: String| Refusal::new(Code::NotReady, format!("failed to transfer a large value: {cause}"));
     let opened = cluster.open_stream(node, ConnectionClass::Bulk, kind, wire::encode(header), LARGE_TRANSFER_TIMEOUT);
-    let mut stream = opened.await.map_err(|refusal| match refusal.code.as_str() {
-        "denied" | "not-found" => refusal,
+    let mut stream = opened.await.map_err(|refusal| match refusal.code {
+        Code::Denied | Code::NotFound => refusal,
         _ => failed(refusal.message),
     })?;
     let exchange = async {

@@ -29,7 +29,7 @@ impl Replica {
     /// The age of a read that follows this call. If the last sync is not recent, waits briefly for another.
     ///
     /// # Errors
-    /// Fails with [`NOT_READY`](crate::NOT_READY) if the replica cannot serve reads.
+    /// Fails with `Code::NotReady` if the replica cannot serve reads.
     pub async fn refresh(&self) -> Result<ReplicaAge, Refusal> {
         self.wait_until_synced().await?;
         let is_recent = |pass: &Option<SyncPass>| pass.is_some_and(|it| it.started_at.elapsed() <= REFRESH_AFTER);

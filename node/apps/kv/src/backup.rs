@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use fabric::wire::{self, Readable, Record};
-use fabric::{Disk, NodeId, Refusal, RpcKind};
+use fabric::{Code, Disk, NodeId, Refusal, RpcKind};
 use redb::Error;
 
 use crate::clock::HybridClock;
@@ -16,7 +16,7 @@ use crate::messages::{
     COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PushV1,
     decode_message,
 };
-use crate::replica::{NOT_READY, Replica};
+use crate::replica::Replica;
 use crate::storage::{Storage, Write, WriteOrigin};
 use crate::sync::Counterpart;
 
@@ -43,7 +43,7 @@ impl Replica {
     /// Starts exporting all live keys.
     ///
     /// # Errors
-    /// [`NOT_READY`] if no complete replica responds.
+    /// `Code::NotReady` if no complete replica responds.
     pub async fn export(&self) -> Result<KvExport<'_>, Refusal> {
         let me = self.env().node();
         let local = self.env().replica_nodes().into_iter().find(|node| *node == me);
@@ -65,7 +65,8 @@ impl Replica {
         }
         self.request_sync();
         Err(reason.unwrap_or_else(|| {
-            Refusal::new(NOT_READY, "no node has finished syncing the key-value stores").hint("try again in a moment")
+            Refusal::new(Code::NotReady, "no node has finished syncing the key-value stores")
+                .hint("try again in a moment")
         }))
     }
 

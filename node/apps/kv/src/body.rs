@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use fabric::{Refusal, codes, human};
+use fabric::{Code, Refusal, human};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use tokio::sync::mpsc;
@@ -23,7 +23,7 @@ fn check_length(bytes: usize) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::new(
-        "too-large",
+        Code::TooLarge,
         format!("the value has at least {bytes} bytes; the limit is {VALUE_BYTES_MAX} bytes"),
     ))
 }
@@ -47,11 +47,11 @@ where
             Ok(None) => return Ok(value),
             Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
             Ok(Some(Err(error))) => {
-                return Err(Refusal::new(codes::INVALID, format!("failed to read the value: {error}")));
+                return Err(Refusal::new(Code::Invalid, format!("failed to read the value: {error}")));
             }
             Err(_) => {
                 let message = format!("timed out waiting for the value after {}", human::duration(limit));
-                return Err(Refusal::new("slow-request", message).hint("check your connection and retry"));
+                return Err(Refusal::new(Code::SlowRequest, message).hint("check your connection and retry"));
             }
         };
         check_length(value.len() + data.len())?;

@@ -5,16 +5,16 @@
 
 use std::sync::Arc;
 
-use fabric::{Refusal, wire};
+use fabric::{Code, Refusal, wire};
 use tokio::time::{Instant, sleep};
 
 use crate::entry::EntryV1;
 use crate::limits::{CONFIRMATION_RETRY_DELAY, CONFIRMATION_TIMEOUT};
 use crate::messages::PushV1;
-use crate::replica::{NOT_READY, Replica};
+use crate::replica::Replica;
 
 fn unconfirmed(outcome: &str) -> Refusal {
-    Refusal::new(NOT_READY, format!("no second replica of the key-value store is available; {outcome}"))
+    Refusal::new(Code::NotReady, format!("no second replica of the key-value store is available; {outcome}"))
         .hint("check the voters with `smartnode status`, then try again")
 }
 

@@ -15,7 +15,7 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 
-use fabric::{BoxFuture, Refusal, codes};
+use fabric::{BoxFuture, Code, Refusal};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::server::conn::http1;
@@ -32,7 +32,6 @@ use crate::body::{ValueBody, read_value};
 use crate::budget::{Account, Reservation};
 use crate::limits::{ACCEPT_RETRY_DELAY, CONNECTIONS_MAX, HEADER_TIMEOUT, LARGE_TRANSFER_TIMEOUT, LIST_MAX};
 use crate::namespace::DEFAULT_BINDING;
-use crate::replica::NOT_READY;
 use crate::request::{ExpiryV1, KeyV1, KvRequestV1, KvResponseV1, PageV1};
 
 /// Handles requests for the stores of one app. The first argument is the binding name. The reservation lasts until
@@ -123,12 +122,12 @@ fn percent_decode(text: &str) -> Option<String> {
 fn parse_binding(headers: &HeaderMap) -> Result<String, Refusal> {
     let Some(value) = headers.get(NAMESPACE_HEADER) else { return Ok(DEFAULT_BINDING.to_owned()) };
     let binding = value.to_str().ok().and_then(percent_decode);
-    binding.ok_or_else(|| Refusal::new(codes::INVALID, "invalid KV namespace: expected percent-encoded UTF-8 text"))
+    binding.ok_or_else(|| Refusal::new(Code::Invalid, "invalid KV namespace: expected percent-encoded UTF-8 text"))
 }
 
 /// Converts an HTTP request into a store request.
 fn parse_request(method: &Method, uri: &Uri, headers: &HeaderMap, value: Vec<u8>) -> Result<KvRequestV1, Refusal> {
-    let invalid = |what: &str| Refusal::new(codes::INVALID, format!("invalid {what}"));
+    let invalid = |what: &str| Refusal::new(Code::Invalid, format!("invalid {what}"));
     let key = percent_decode(uri.path().trim_start_matches('/')).ok_or_else(|| invalid("key: expected UTF-8 text"))?;
     let pairs: Vec<(String, String)> =
         form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
@@ -201,12 +200,12 @@ fn to_http_response(result: KvResponseV1, reservation: Reservation) -> Response<
 }
 
 fn error_response(refusal: &Refusal) -> Response<ValueBody> {
-    let status = match refusal.code.as_str() {
-        codes::INVALID => StatusCode::BAD_REQUEST,
-        "too-large" => StatusCode::PAYLOAD_TOO_LARGE,
-        "slow-request" => StatusCode::REQUEST_TIMEOUT,
-        codes::LIMIT => StatusCode::INSUFFICIENT_STORAGE,
-        NOT_READY | "unreachable" | "timeout" => StatusCode::SERVICE_UNAVAILABLE,
+    let status = match refusal.code {
+        Code::Invalid => StatusCode::BAD_REQUEST,
+        Code::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        Code::SlowRequest => StatusCode::REQUEST_TIMEOUT,
+        Code::Limit => StatusCode::INSUFFICIENT_STORAGE,
+        Code::NotReady | Code::Unreachable | Code::Timeout => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
     plain_response(status, refusal.message.clone())

@@ -6,14 +6,14 @@
 
 use std::collections::btree_map::Entry;
 
-use fabric::{NodeId, Refusal, codes, wire};
+use fabric::{Code, NodeId, Refusal, wire};
 use tokio::io::{AsyncRead, BufReader};
 use tokio::time::sleep;
 
 use crate::import_format::KeyWrite;
 use crate::limits::{IMPORT_HOLD, KEY_OVERHEAD_BYTES, MESSAGE_TARGET_BYTES, TRANSFER_TIMEOUT};
 use crate::messages::{IMPORT_COPY, ImportCopyV1, ImportStepV1};
-use crate::replica::{NOT_READY, Replica};
+use crate::replica::Replica;
 use crate::storage::{Change, Write, is_staging, staging_id};
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -61,10 +61,10 @@ impl Replica {
     /// run stages them and checks the limits.
     pub async fn import(&self, store: &str, input: impl AsyncRead + Unpin, is_dry_run: bool) -> Result<u64, Refusal> {
         if !self.env().has_large_values() {
-            return Err(Refusal::new(codes::FEATURE_LEVEL, "importing keys requires feature level 6")
+            return Err(Refusal::new(Code::FeatureLevel, "importing keys requires feature level 6")
                 .hint("finish the upgrade to version 0.6"));
         }
-        let busy = || Refusal::new("busy", "too many imports of keys are running").hint("retry later");
+        let busy = || Refusal::new(Code::Busy, "too many imports of keys are running").hint("retry later");
         let _slot = self.import_slot(store).ok_or_else(busy)?;
         self.wait_until_synced().await?;
         self.settle_imports().await?;
@@ -92,7 +92,7 @@ impl Replica {
             self.env().check_unsealed().map_err(|it| with_suffix(it, "repeat the import on another node"))?;
             if peer.is_some() {
                 let message = "this node has imported the keys, but no other voter has confirmed them";
-                return Err(Refusal::new("unreachable", message));
+                return Err(Refusal::new(Code::Unreachable, message));
             }
         }
         Ok(keys)
@@ -161,7 +161,7 @@ impl Replica {
                 Err(refusal) => cause = format!(": {}", refusal.message),
             }
         }
-        Err(Refusal::new("unreachable", format!("failed to copy the import to another voter{cause}")))
+        Err(Refusal::new(Code::Unreachable, format!("failed to copy the import to another voter{cause}")))
     }
 
     async fn copy_to(&self, peer: NodeId, staging: &str) -> Result<(), Refusal> {
@@ -190,14 +190,14 @@ impl Replica {
     fn pass_copy(&self, staging: &str, next: Holder) -> Result<(), Refusal> {
         match self.claimed_stagings().lock().get_mut(staging) {
             Some(holder @ Holder::Peer { .. }) => *holder = next,
-            _ => return Err(Refusal::new(NOT_READY, "this node has discarded its copy of the import")),
+            _ => return Err(Refusal::new(Code::NotReady, "this node has discarded its copy of the import")),
         }
         Ok(())
     }
 
     pub(crate) async fn serve_import_copy(&self, ImportCopyV1 { staging, step }: ImportCopyV1) -> Result<(), Refusal> {
         if !is_staging(&staging) {
-            return Err(Refusal::new("garbled", "the request names no import"));
+            return Err(Refusal::new(Code::Garbled, "the request names no import"));
         }
         let held = Holder::Peer { until_ms: self.env().now_ms().saturating_add(IMPORT_HOLD.as_millis() as u64) };
         if step != ImportStepV1::Finish {
@@ -210,7 +210,7 @@ impl Replica {
                 let is_free = self.is_complete() && self.store_sizes()?.iter().all(|(store, _)| *store != staging);
                 match self.claimed_stagings().lock().entry(staging) {
                     Entry::Vacant(entry) if is_free => _ = entry.insert(held),
-                    _ => return Err(Refusal::new(NOT_READY, "this node is not ready for a copy of the import")),
+                    _ => return Err(Refusal::new(Code::NotReady, "this node is not ready for a copy of the import")),
                 }
                 Ok(())
             }

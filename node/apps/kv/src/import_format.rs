@@ -7,7 +7,7 @@
 
 use std::io;
 
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
@@ -29,7 +29,7 @@ pub struct KeyWrite {
 }
 
 fn interrupted(error: io::Error) -> Refusal {
-    Refusal::new(codes::INVALID, format!("the import is incomplete: {error}"))
+    Refusal::new(Code::Invalid, format!("the import is incomplete: {error}"))
 }
 
 /// Returns a key without its value, and the value's length.
@@ -78,7 +78,7 @@ impl KeyWrite {
         (&mut *input).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await.map_err(interrupted)?;
         if line == END {
             let has_more = !input.fill_buf().await.map_err(interrupted)?.is_empty();
-            return if has_more { Err(Refusal::new(codes::INVALID, "data follows the empty line")) } else { Ok(None) };
+            return if has_more { Err(Refusal::new(Code::Invalid, "data follows the empty line")) } else { Ok(None) };
         }
         if !line.ends_with(END) && (line.len() as u64) < LINE_BYTES_MAX {
             return Err(interrupted(io::ErrorKind::UnexpectedEof.into()));
@@ -86,7 +86,7 @@ impl KeyWrite {
         let Some((mut write, bytes)) = parse_line(&line).filter(|_| line.ends_with(END)) else {
             let expected = "key and bytes, and optionally metadata and expiration or expiration_ttl";
             return Err(Refusal::new(
-                codes::INVALID,
+                Code::Invalid,
                 format!("expected a line of at most 16 KiB of JSON with {expected}"),
             ));
         };

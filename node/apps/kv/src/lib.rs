@@ -39,7 +39,7 @@ pub use backup::{KvExport, KvRestore};
 pub use budget::{Account, Purpose, Reservation};
 pub use messages::{FetchV1, PushV1, ValuePartV1, attach_value, detach_value, is_large_kind, parse_store_id};
 pub use mirror::OwnWrites;
-pub use replica::{NOT_READY, Replica, ReplicaEnv};
+pub use replica::{Replica, ReplicaEnv};
 pub use snapshot::{KvSnapshot, SnapshotEntry, SnapshotPage};
 pub use standalone::standalone;
 pub use storage::DB_FILE;

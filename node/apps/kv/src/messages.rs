@@ -2,7 +2,7 @@
 
 use fabric::model::Name;
 use fabric::wire::{self, Readable, Record};
-use fabric::{Refusal, RpcKind, records};
+use fabric::{Code, Refusal, RpcKind, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::digest::{KeyVersionV1, RangeV1};
@@ -119,7 +119,7 @@ impl PushV1 {
         let (value, mut push) = detach_value::<PushV1>(message)?;
         match push.set_large_value(value) {
             true => Ok(push),
-            false => Err(Refusal::new("garbled", "a key-value entry does not match the length of its value")),
+            false => Err(Refusal::new(Code::Garbled, "a key-value entry does not match the length of its value")),
         }
     }
 
@@ -231,7 +231,7 @@ where
     T::Archived: Readable<T>,
 {
     wire::decode(frame).map_err(|error| {
-        Refusal::new("garbled", error.to_string())
+        Refusal::new(Code::Garbled, error.to_string())
             .hint("check that all nodes run the same version: smartnode node list")
     })
 }

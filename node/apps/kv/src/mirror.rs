@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use fabric::{BoxFuture, NodeId, Refusal, RpcKind, wire};
+use fabric::{BoxFuture, Code, NodeId, Refusal, RpcKind, wire};
 
 use crate::budget::Purpose;
 use crate::clock::StampV1;
@@ -17,7 +17,7 @@ use crate::limits::{MESSAGE_TARGET_BYTES, VALUE_BYTES_MAX};
 use crate::messages::{
     EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, FETCH_LARGE, PUSH, PUSH_LARGE, PushV1, decode_message,
 };
-use crate::replica::{NOT_READY, Replica};
+use crate::replica::Replica;
 use crate::sites::local_id;
 use crate::storage::Storage;
 use crate::sync::SiteCall;
@@ -94,7 +94,7 @@ impl Replica {
     pub async fn mirror_to_site(&self, store: &str, site: SiteCall<'_>) -> Result<(), Refusal> {
         self.wait_until_synced().await?;
         if !self.is_complete() {
-            return Err(Refusal::new(NOT_READY, "this node's key-value stores are outdated"));
+            return Err(Refusal::new(Code::NotReady, "this node's key-value stores are outdated"));
         }
         let one_way = |kind: RpcKind, body: Vec<u8>| -> BoxFuture<Result<Vec<u8>, Refusal>> {
             let response = site(kind, body);
@@ -123,7 +123,7 @@ impl Replica {
         if missing < copies_per_write {
             return Ok(());
         }
-        Err(Refusal::new(NOT_READY, "unreachable replicas of a key-value store may have its latest writes")
+        Err(Refusal::new(Code::NotReady, "unreachable replicas of a key-value store may have its latest writes")
             .hint("start or remove the nodes that `smartnode status` shows as down, then try again"))
     }
 
@@ -157,7 +157,7 @@ impl Replica {
                 }
                 self.replace_entries(app, &request.store, own, changes).await.map(|()| wire::encode(&response))
             }
-            FETCH_LARGE => Err(Refusal::new("denied", "a primary cannot read the values of its standby")),
+            FETCH_LARGE => Err(Refusal::new(Code::Denied, "a primary cannot read the values of its standby")),
             _ => self.serve_site(app, kind, body).await,
         }
     }

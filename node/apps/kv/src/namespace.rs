@@ -6,7 +6,7 @@
 
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::{KV_BINDING_BYTES_MAX as BINDING_BYTES_MAX, Name};
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 
 /// The binding of an app's default store.
 pub const DEFAULT_BINDING: &str = "KV";
@@ -29,7 +29,7 @@ pub fn store_name(app: &Name, binding: &str) -> Result<Name, Refusal> {
     }
     let invalid = || {
         let message = format!("invalid KV namespace: expected a binding name of 1-{BINDING_BYTES_MAX} bytes");
-        Refusal::new(codes::INVALID, message)
+        Refusal::new(Code::Invalid, message)
     };
     if !(1..=BINDING_BYTES_MAX).contains(&binding.len()) {
         return Err(invalid());
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn empty_and_long_bindings_are_rejected() {
         for binding in [String::new(), "B".repeat(BINDING_BYTES_MAX + 1)] {
-            assert_eq!(store_name(&"shop".parse().unwrap(), &binding).unwrap_err().code, codes::INVALID);
+            assert_eq!(store_name(&"shop".parse().unwrap(), &binding).unwrap_err().code, Code::Invalid);
         }
     }
 }

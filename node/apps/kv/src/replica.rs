@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::{Disk, NodeId, Refusal, Rpc, RpcKind, Share, Shares, codes};
+use fabric::{Code, Disk, NodeId, Refusal, Rpc, RpcKind, Share, Shares};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -25,9 +25,6 @@ use crate::messages::PUSH;
 use crate::request::{KvRequestV1, KvResponseV1, ValueV1, too_large, unreserved};
 use crate::storage::{Change, DB_FILE, Storage, Write, WriteOrigin, WriteResult};
 
-/// Error code that means the request can be retried on another replica.
-pub const NOT_READY: &str = "not-ready";
-
 /// The node and cluster state that a replica depends on.
 #[async_trait]
 pub trait ReplicaEnv: Send + Sync {
@@ -44,7 +41,7 @@ pub trait ReplicaEnv: Send + Sync {
     fn standby_nodes(&self) -> Vec<NodeId> {
         Vec::new()
     }
-    /// Fails with [`NOT_READY`] while this node is about to depart, so that its replica does not count as a copy.
+    /// Fails with `Code::NotReady` while this node is about to depart, so that its replica does not count as a copy.
     fn check_unsealed(&self) -> Result<(), Refusal> {
         Ok(())
     }
@@ -127,7 +124,7 @@ fn run_blocking<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, S
 }
 
 fn storage_error(cause: &StorageError) -> Refusal {
-    Refusal::new(NOT_READY, format!("failed to access {DB_FILE} on this node: {cause}")).hint(
+    Refusal::new(Code::NotReady, format!("failed to access {DB_FILE} on this node: {cause}")).hint(
         "if the file is corrupt, stop the node, delete the file and start the node to resync from the other voters",
     )
 }
@@ -187,7 +184,7 @@ impl Replica {
     pub(crate) fn check_disk_space(&self) -> Result<(), Refusal> {
         match self.env().has_disk_space() {
             true => Ok(()),
-            false => Err(Refusal::new(codes::LIMIT, "this node's disk is full").hint("free up disk space on the node")),
+            false => Err(Refusal::new(Code::Limit, "this node's disk is full").hint("free up disk space on the node")),
         }
     }
 
@@ -290,7 +287,7 @@ impl Replica {
         let is_ready = timeout(INITIAL_SYNC_TIMEOUT, state.wait_for(|state| state.is_ready)).await;
         match is_ready.is_ok_and(|result| result.is_ok()) {
             true => Ok(()),
-            false => Err(Refusal::new(NOT_READY, "this node is still syncing the key-value stores")
+            false => Err(Refusal::new(Code::NotReady, "this node is still syncing the key-value stores")
                 .hint("try again in a moment")),
         }
     }
@@ -299,7 +296,7 @@ impl Replica {
     /// (see `confirmation`).
     ///
     /// # Errors
-    /// Fails if the request is invalid. [`NOT_READY`] means that it should be retried on another replica.
+    /// Fails if the request is invalid. `Code::NotReady` means that it should be retried on another replica.
     pub async fn handle(&self, store: &str, request: KvRequestV1) -> Result<KvResponseV1, Refusal> {
         self.handle_up_to(store, request, VALUE_BYTES_MAX).await
     }

@@ -2,12 +2,10 @@
 
 #![expect(missing_docs, reason = "rkyv generates undocumented structs for enum variants")]
 
-use fabric::{Refusal, codes, records};
+use fabric::{Code, Refusal, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::limits::{KEY_BYTES_MAX, LIST_MAX, METADATA_BYTES_MAX, TTL_MIN, VALUE_BYTES_MAX};
-
-const UNRESERVED: &str = "large-value";
 
 /// When a value expires.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,12 +92,12 @@ impl ExpiryV1 {
 }
 
 pub(crate) fn too_large(what: &str, bytes: usize, max: usize) -> Refusal {
-    Refusal::new("too-large", format!("{what} of {bytes} bytes exceeds the limit of {max} bytes")).field(what, bytes)
+    Refusal::new(Code::TooLarge, format!("{what} of {bytes} bytes exceeds the limit of {max} bytes")).field(what, bytes)
 }
 
 fn invalid(field: &str, value: impl ToString, rule: &str) -> Refusal {
     let value = value.to_string();
-    Refusal::new(codes::INVALID, format!("invalid {field} {value:?}: expected {rule}")).field(field, value)
+    Refusal::new(Code::Invalid, format!("invalid {field} {value:?}: expected {rule}")).field(field, value)
 }
 
 fn check_key(key: &str) -> Result<(), Refusal> {
@@ -170,12 +168,13 @@ pub(crate) fn check_put(
 
 /// The error for a read whose reservation does not cover the value.
 pub(crate) fn unreserved(bytes: u32) -> Refusal {
-    Refusal::new(UNRESERVED, format!("reading a value of {bytes} bytes requires version 0.6")).field("bytes", bytes)
+    Refusal::new(Code::LargeValue, format!("reading a value of {bytes} bytes requires version 0.6"))
+        .field("bytes", bytes)
 }
 
 /// The size that a refused read must reserve before it is repeated.
 pub fn bytes_to_reserve(refusal: &Refusal) -> Option<usize> {
-    refusal.value.as_ref().filter(|_| refusal.code == UNRESERVED)?.parse().ok()
+    refusal.value.as_ref().filter(|_| refusal.code == Code::LargeValue)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use fabric::limits::CLOCK_SKEW_MAX;
-use fabric::{Refusal, RpcKind, codes, wire};
+use fabric::{Code, Refusal, RpcKind, wire};
 
 use crate::entry::EntryV1;
 use crate::limits::{KEY_BYTES_MAX, METADATA_BYTES_MAX, TENANT_STORES_MAX, VALUE_BYTES_MAX};
@@ -95,7 +95,7 @@ impl Replica {
         let latest_ms = self.env().now_ms() + CLOCK_SKEW_MAX.as_millis() as u64;
         if entries.iter().any(|entry| entry.head.stamp.ms() > latest_ms) {
             let message = "the sites' clocks differ by more than 5 min, so their key-value stores are not merged";
-            return Err(Refusal::new("clock-skew", message).hint("synchronize the clocks of both sites"));
+            return Err(Refusal::new(Code::ClockSkew, message).hint("synchronize the clocks of both sites"));
         }
         let is_oversized = |entry: &EntryV1| {
             entry.key.len() > KEY_BYTES_MAX
@@ -103,14 +103,14 @@ impl Replica {
                 || entry.head.length.is_some_and(|length| length as usize > VALUE_BYTES_MAX)
         };
         if entries.iter().any(is_oversized) {
-            return Err(Refusal::new(codes::LIMIT, "the other site sent an oversized key-value entry"));
+            return Err(Refusal::new(Code::Limit, "the other site sent an oversized key-value entry"));
         }
         if entries.iter().any(|entry| entry.head.is_large()) && !self.env().has_large_values() {
             let message = "both sites need feature level 6 to sync key-value entries above 1 MiB";
-            return Err(Refusal::new(codes::FEATURE_LEVEL, message).hint("finish the upgrade to version 0.6"));
+            return Err(Refusal::new(Code::FeatureLevel, message).hint("finish the upgrade to version 0.6"));
         }
         if !self.env().has_disk_space() {
-            return Err(Refusal::new("disk-full", "not enough disk space to merge the key-value store"));
+            return Err(Refusal::new(Code::DiskFull, "not enough disk space to merge the key-value store"));
         }
         let result = self.commit(Write::Foreign(PushV1 { store: store.to_owned(), entries })).await;
         self.request_sync();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::{CallError, Clock, Disk, NodeId, Refusal, Rpc, RpcKind};
+use fabric::{CallError, Clock, Code, Disk, NodeId, Refusal, Rpc, RpcKind};
 
 use crate::replica::{Replica, ReplicaEnv};
 
@@ -38,7 +38,7 @@ impl ReplicaEnv for SingleNode {
         true
     }
     async fn call_large(&self, _: NodeId, _: RpcKind, _: &[u8]) -> Result<Vec<u8>, Refusal> {
-        Err(Refusal::new("unreachable", "there are no other nodes"))
+        Err(Refusal::new(Code::Unreachable, "there are no other nodes"))
     }
 }
 

@@ -9,7 +9,7 @@ mod values;
 
 use std::ops::Bound;
 
-use fabric::{Disk, Refusal, codes, human, open_database, wire};
+use fabric::{Code, Disk, Refusal, human, open_database, wire};
 use redb::{
     Database, Error, ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table, TableDefinition,
     WriteTransaction,
@@ -96,7 +96,7 @@ fn decode_header(frame: &[u8]) -> Result<EntryHeaderV1> {
 }
 
 fn limit_reached(message: &str, bytes_max: u64) -> Refusal {
-    Refusal::new(codes::LIMIT, format!("{message} (limit: {})", human::bytes(bytes_max)))
+    Refusal::new(Code::Limit, format!("{message} (limit: {})", human::bytes(bytes_max)))
         .hint("delete unused keys; the names of deleted keys count toward the limit for another 7 days")
 }
 
@@ -254,13 +254,13 @@ impl<'t> Tables<'t> {
         if keys == 0 && stores >= TENANT_STORES_MAX {
             let message = format!("this tenant has reached the limit of {TENANT_STORES_MAX} key-value stores");
             return Ok(Some(
-                Refusal::new(codes::LIMIT, message).hint("remove an unused store by deleting all of its keys"),
+                Refusal::new(Code::Limit, message).hint("remove an unused store by deleting all of its keys"),
             ));
         }
         if keys == 0 && self.stores.len()? >= STORES_MAX {
             let message = format!("the cluster has reached the limit of {STORES_MAX} key-value stores");
             return Ok(Some(
-                Refusal::new(codes::LIMIT, message).hint("remove an unused store by deleting all of its keys"),
+                Refusal::new(Code::Limit, message).hint("remove an unused store by deleting all of its keys"),
             ));
         }
         Ok(None)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::Role;
 use fabric::wire::{self, Readable, Record};
-use fabric::{BoxFuture, NodeId, Peer, Refusal, RpcKind, RpcRouter};
+use fabric::{BoxFuture, Code, NodeId, Peer, Refusal, RpcKind, RpcRouter};
 use tokio::time::{Instant, sleep};
 
 use crate::age::SyncPass;
@@ -19,7 +19,7 @@ use crate::messages::{
     COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, HISTORY_START,
     IMPORT_COPY, PUSH, PushV1, StoreSumV1, decode_message,
 };
-use crate::replica::{NOT_READY, Replica, SyncState};
+use crate::replica::{Replica, SyncState};
 use crate::storage::{Storage, Write, is_staging};
 
 /// Sends a message to another site, and returns its response.
@@ -43,7 +43,7 @@ struct Session<'a> {
 pub fn require_voter(peer: Peer) -> Result<(), Refusal> {
     match peer.role {
         Role::Voter => Ok(()),
-        Role::Worker | Role::Witness => Err(Refusal::new("denied", "only voters can replicate key-value stores")),
+        Role::Worker | Role::Witness => Err(Refusal::new(Code::Denied, "only voters can replicate key-value stores")),
     }
 }
 
@@ -71,7 +71,7 @@ fn differing_stores(ours: Vec<StoreSumV1>, theirs: Vec<StoreSumV1>) -> Vec<Strin
 }
 
 pub(crate) fn unexpected_response() -> Refusal {
-    Refusal::new("garbled", "unexpected response type")
+    Refusal::new(Code::Garbled, "unexpected response type")
         .hint("check that all nodes run the same version: smartnode node list")
 }
 
@@ -150,7 +150,7 @@ impl Replica {
         if peers.is_empty() {
             peers.extend(successors.iter().take(SUCCESSORS_MAX));
         }
-        let mut result = Err(Refusal::new(NOT_READY, "no other voter is available"));
+        let mut result = Err(Refusal::new(Code::NotReady, "no other voter is available"));
         for peer in peers {
             result = result.or(self.sync_with(peer).await.map(drop));
         }
@@ -396,7 +396,7 @@ impl Replica {
                     // Syncing from this replica would resurrect deleted keys everywhere.
                     self.request_sync();
                     return Err(Refusal::new(
-                        NOT_READY,
+                        Code::NotReady,
                         "the key-value data on this node is outdated after a long disconnection and must be resynced \
                          first",
                     ));

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::{CallError, HostDirectory, NodeId, Refusal, Rpc, RpcKind};
+use fabric::{CallError, Code, HostDirectory, NodeId, Refusal, Rpc, RpcKind};
 use parking_lot::Mutex;
 
 use crate::backup::KvRestore;
@@ -68,7 +68,7 @@ impl ReplicaEnv for TestNode {
     }
     fn check_unsealed(&self) -> Result<(), Refusal> {
         let is_sealed = self.net.sealed.lock().contains(&self.me);
-        if is_sealed { Err(Refusal::new(crate::NOT_READY, "sealed")) } else { Ok(()) }
+        if is_sealed { Err(Refusal::new(Code::NotReady, "sealed")) } else { Ok(()) }
     }
     fn allows_local_writes(&self, _: &str) -> bool {
         self.net.allows_local_writes.load(Ordering::Relaxed)
@@ -87,7 +87,7 @@ impl ReplicaEnv for TestNode {
     }
     async fn call_large(&self, node: NodeId, kind: RpcKind, message: &[u8]) -> Result<Vec<u8>, Refusal> {
         if !self.is_alive(node) || self.net.drops_large.load(Ordering::Relaxed) {
-            return Err(Refusal::new("unreachable", "it is cut off"));
+            return Err(Refusal::new(Code::Unreachable, "it is cut off"));
         }
         let other = self.net.replicas.lock()[&node].clone();
         other.serve_large(kind, message.to_vec()).await
@@ -201,7 +201,7 @@ async fn a_sealed_replica_acknowledges_only_writes_that_a_staying_node_has() {
     assert_eq!(checksum(&new), checksum(&old));
     net.sealed.lock().insert(NodeId([2; 32]));
     let refused = old.handle(STORE, KvRequestV1::Delete { key: "before".to_owned() }).await;
-    assert_eq!(refused.unwrap_err().code, crate::NOT_READY);
+    assert_eq!(refused.unwrap_err().code, Code::NotReady);
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use fabric::{NodeId, Refusal, RpcKind, codes, wire};
+use fabric::{Code, NodeId, Refusal, RpcKind, wire};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -19,10 +19,10 @@ use crate::sync::Counterpart;
 
 /// A site before version 0.6 fails to decode an offer.
 fn explain_old_site(refusal: Refusal) -> Refusal {
-    if refusal.code != "garbled" {
+    if refusal.code != Code::Garbled {
         return refusal;
     }
-    Refusal::new(codes::FEATURE_LEVEL, "the other site needs version 0.6 to receive key-value entries above 1 MiB")
+    Refusal::new(Code::FeatureLevel, "the other site needs version 0.6 to receive key-value entries above 1 MiB")
         .hint("upgrade that site")
 }
 

@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{NodeRecord, Role, Tombstone};
 use fabric::{
-    CaKey, Digest, JoinRequest, JoinResponse, JoinToken, NodeId, Peer, Refusal, RenewRequest, RenewResponse, RpcKind,
-    TokenId, wire,
+    CaKey, Code, Digest, JoinRequest, JoinResponse, JoinToken, NodeId, Peer, Refusal, RenewRequest, RenewResponse,
+    RpcKind, TokenId, wire,
 };
 use raft_store::command::{Actor, Command, Outcome};
 use raft_store::state::CaRecord;
@@ -61,7 +61,7 @@ pub async fn admit(
     let written = cluster.ledger().write(Actor::system(cluster.me()), None, command).await?;
     let admitted = match written.outcome {
         Outcome::Admitted { node } => node,
-        other => return Err(Refusal::new("internal", format!("unexpected ledger response: {other:?}"))),
+        other => return Err(Refusal::new(Code::Internal, format!("unexpected ledger response: {other:?}"))),
     };
     cluster.transport().set_peer_address(id, request.address);
     // A lagging replica may still list a retired CA. Its certificate would lock the node out, and the leader could not
@@ -87,7 +87,7 @@ fn check_issuer(cluster: &Cluster, issued: &IssueResponseV1) -> Result<(), Refus
     if cluster.ledger().read(|state| state.cas.contains_key(&ca)) {
         return Ok(());
     }
-    Err(Refusal::new("not-ready", "the voter that signed the certificate does not have the latest CA change yet"))
+    Err(Refusal::new(Code::NotReady, "the voter that signed the certificate does not have the latest CA change yet"))
 }
 
 /// Checks the join token with a read, so that unauthenticated requests with invalid tokens cause no ledger writes.
@@ -108,10 +108,10 @@ async fn validate_token(cluster: &Cluster, token: TokenId, secret_hash: Digest) 
 pub async fn renew(starting: Starting<Cluster>, peer: Peer, request: RenewRequest) -> Result<RenewResponse, Refusal> {
     let cluster = require_started(&starting)?;
     if NodeId::from_public_key(&request.public_key) != peer.id {
-        return Err(Refusal::new("denied", "a node can only renew its own certificate"));
+        return Err(Refusal::new(Code::Denied, "a node can only renew its own certificate"));
     }
     let record = cluster.ledger().read(|state| state.nodes.get(&peer.id).cloned());
-    let record = record.ok_or_else(|| Refusal::new("denied", "this node is not a cluster member"))?;
+    let record = record.ok_or_else(|| Refusal::new(Code::Denied, "this node is not a cluster member"))?;
     let issued = issue_certificate(&cluster, &record, Issuer::Oldest).await?;
     Ok(RenewResponse { certificate: issued.certificate, ca: issued.ca, cas: trusted_cas(&cluster) })
 }
@@ -142,7 +142,7 @@ pub async fn sign_tombstone(cluster: &Cluster, node: NodeId) -> Result<Tombstone
     let signed = response.tombstones.into_iter().find(|tombstone| tombstone.node == node);
     signed.ok_or_else(|| {
         Refusal::new(
-            "internal",
+            Code::Internal,
             "asked a voter to sign a node's removal, but the response has no removal record for that node",
         )
     })
@@ -178,9 +178,9 @@ pub(crate) async fn serve_issue(
         cluster.ledger().linearizable().await?;
         record = find();
     }
-    let record = record.ok_or_else(|| Refusal::new("denied", "the key does not belong to a cluster member"))?;
-    let response =
-        sign_locally(&cluster, &record, issuer).ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?;
+    let record = record.ok_or_else(|| Refusal::new(Code::Denied, "the key does not belong to a cluster member"))?;
+    let response = sign_locally(&cluster, &record, issuer)
+        .ok_or_else(|| Refusal::new(Code::NotReady, "this node has no CA key"))?;
     Ok(wire::encode(&response))
 }
 
@@ -193,9 +193,9 @@ pub(crate) async fn serve_revoke(starting: Starting<Cluster>, peer: Peer, body: 
     let cluster = require_started(&starting)?;
     let request: RevokeRequestV1 = super::rpc::decode_message(&body)?;
     if peer.role != Role::Voter && peer.id != request.node {
-        return Err(Refusal::new("denied", "a worker cannot remove other nodes"));
+        return Err(Refusal::new(Code::Denied, "a worker cannot remove other nodes"));
     }
-    let ca = ca_key(&cluster, Issuer::Newest).ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?;
+    let ca = ca_key(&cluster, Issuer::Newest).ok_or_else(|| Refusal::new(Code::NotReady, "this node has no CA key"))?;
     Ok(wire::encode(&TombstonesV1 { tombstones: vec![ca.sign_tombstone(request.node, cluster.now_ms())] }))
 }
 

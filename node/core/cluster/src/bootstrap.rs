@@ -354,8 +354,7 @@ fn save_membership(
 
 #[cfg(test)]
 mod tests {
-    use fabric::Refusal;
-    use raft_store::codes;
+    use fabric::{Code, Refusal};
 
     use super::*;
 
@@ -376,10 +375,10 @@ mod tests {
             assert_eq!(classify(error), (true, false), "{message}");
         }
         for error in [
-            refused(codes::TOKEN_WRONG),
-            refused(codes::TOKEN_EXPIRED),
-            refused(codes::TOKEN_USED_UP),
-            refused(codes::EXISTS),
+            refused(Code::TokenWrong),
+            refused(Code::TokenExpired),
+            refused(Code::TokenUsedUp),
+            refused(Code::Exists),
             JoinError::ClockSkew { skew: HEDGE_DELAY, ahead: true },
             JoinError::Untrusted { peer, source: IdentityError::Untrusted },
         ] {

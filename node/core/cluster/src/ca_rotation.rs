@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, human, records, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, human, records, wire};
 use futures_util::future::join_all;
 use raft_store::command::CaCommand;
 use raft_store::state::{CaRecord, State, Topic};
@@ -52,7 +52,7 @@ pub(crate) fn register(router: &mut RpcRouter, identity: &Starting<Identity>) {
 
 async fn serve_install(identity: Starting<Identity>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     if peer.role != Role::Voter {
-        return Err(Refusal::new("denied", "only voters can change the cluster CA"));
+        return Err(Refusal::new(Code::Denied, "only voters can change the cluster CA"));
     }
     let identity = require_started(&identity)?;
     let InstallCaV1 { revision, added_at, current, previous, members } = rpc::decode_message(&body)?;
@@ -120,7 +120,7 @@ async fn distribute(cluster: &Cluster, logged: &mut Vec<NodeId>) {
 }
 
 async fn send_install(cluster: &Cluster, state: &State, revision: u64, node: NodeId) -> Result<(), Refusal> {
-    let no_key = || Refusal::new("not-ready", "this node does not have the private key of the cluster CA");
+    let no_key = || Refusal::new(Code::NotReady, "this node does not have the private key of the cluster CA");
     let issue = |ca: &CaRecord| {
         let key = admission::signing_key(ca).ok_or_else(no_key)?;
         Ok::<_, Refusal>(admission::sign_with(cluster, &key, &state.nodes[&node]))

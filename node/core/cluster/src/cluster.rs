@@ -9,8 +9,8 @@ use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{MachineRecord, Name, Role};
 use fabric::wire::{Readable, Record};
 use fabric::{
-    CallError, Clock, ClusterId, Digest, Events, Gossip, GossipStates, IdempotencyKey, MachineId, Membership, NodeId,
-    Refusal, Rpc, RpcKind, Seams, SharedTrust, Transport,
+    CallError, Clock, ClusterId, Code, Digest, Events, Gossip, GossipStates, IdempotencyKey, MachineId, Membership,
+    NodeId, Refusal, Rpc, RpcKind, Seams, SharedTrust, Transport,
 };
 use raft_store::command::{Actor, Command, Outcome};
 use raft_store::ledger::{Applied, Ledger};
@@ -319,13 +319,13 @@ impl Cluster {
             match self.transport().call(voter, kind, request.clone(), limit.min(remaining)).await {
                 Ok(response) => return rpc::decode_message(&response),
                 // Only `not-ready` is worth retrying on another voter: it means that this one is starting or lagging.
-                Err(CallError::Refused(refusal)) if refusal.code != "not-ready" => {
+                Err(CallError::Refused(refusal)) if refusal.code != Code::NotReady => {
                     return Err(self.with_node_names(refusal));
                 }
                 Err(_) => {}
             }
         }
-        Err(Refusal::new("unreachable", "no voter is available")
+        Err(Refusal::new(Code::Unreachable, "no voter is available")
             .hint("check the voters with `smartnode status`, then try again"))
     }
 

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::model::RaftRole;
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::time::Instant;
@@ -95,6 +95,6 @@ async fn serve(starting: Starting<Cluster>, peer: Peer) -> Result<Vec<u8>, Refus
     rpc::require_voter(peer)?;
     let booting = require_started(&starting)?.booting_nodes().borrow().clone();
     let booting = booting
-        .ok_or_else(|| Refusal::new("not-ready", "this node has not been in contact with a quorum of voters yet"))?;
+        .ok_or_else(|| Refusal::new(Code::NotReady, "this node has not been in contact with a quorum of voters yet"))?;
     Ok(wire::encode(&BootingNodesV1 { nodes: booting.into_iter().collect() }))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{NodeId, Peer, Refusal, RpcKind, records, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::Liveness;
@@ -32,7 +32,7 @@ pub(crate) async fn serve(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>
     require_voter(peer)?;
     let (cluster, entry) = (require_started(&starting)?, decode_message::<ConfirmAppliedV1>(&body)?);
     if !cluster.has_applied(&entry).await {
-        return Err(Refusal::new("not-ready", "this node has not applied the ledger entry yet"));
+        return Err(Refusal::new(Code::NotReady, "this node has not applied the ledger entry yet"));
     }
     Ok(Vec::new())
 }

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::model::{Capacity, NodeState};
-use fabric::{MachineId, NodeCapacity, Refusal};
+use fabric::{Code, MachineId, NodeCapacity, Refusal};
 use parking_lot::Mutex;
 use smartnode_storage::space::{DiskSpace, watermarks};
 
@@ -52,7 +52,7 @@ impl DiskSpaceState {
 
     /// The error for a start on a node with a full disk.
     pub fn full_error(&self, node: &fabric::model::Name) -> Refusal {
-        Refusal::new("disk-full", format!("disk on {node} is nearly full"))
+        Refusal::new(Code::DiskFull, format!("disk on {node} is nearly full"))
             .hint("delete machines with large disks, or free up space in the node's data directory")
     }
 }

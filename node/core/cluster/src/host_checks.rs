@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{MissingRequirement, NodeId, Refusal, RpcKind, records, wire};
+use fabric::{Code, MissingRequirement, NodeId, Refusal, RpcKind, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::cluster::Cluster;
@@ -79,7 +79,7 @@ impl Cluster {
             return Ok(());
         };
         let missing = MissingRequirement(format!("node {}: {missing}", self.node_name(node)));
-        Err(Refusal::new("conflict", missing.reason())
+        Err(Refusal::new(Code::Conflict, missing.reason())
             .hint("no eligible node meets the requirement; fix at least one host, then try again"))
     }
 
@@ -108,17 +108,17 @@ impl Cluster {
         Err(match shortage {
             Shortage::Requirement { node, missing } => {
                 let missing = MissingRequirement(format!("node {}: {missing}", self.node_name(node)));
-                Refusal::new("conflict", missing.reason()).hint(
+                Refusal::new(Code::Conflict, missing.reason()).hint(
                     "a synchronous volume needs two voters that meet the requirement; fix the host, then try again",
                 )
             }
             Shortage::SecondNode => {
                 let scope = if constraints.is_empty() { "" } else { " and matches its constraints" };
                 let message = format!("a synchronous volume needs a second node that runs machines{scope}");
-                Refusal::new("conflict", message).hint("add a node, or use --replication async")
+                Refusal::new(Code::Conflict, message).hint("add a node, or use --replication async")
             }
             Shortage::Voter => Refusal::new(
-                "conflict",
+                Code::Conflict,
                 "a synchronous volume needs two eligible voters, because workers store no copies",
             )
             .hint("promote a worker with `smartnode node promote NODE`, or use --replication async"),

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use parking_lot::Mutex;
 
 /// Data that no remaining node has.
@@ -120,7 +120,9 @@ impl DataStores {
     /// Fails with `not-ready` if this node is sealed.
     pub fn check_unsealed(&self) -> Result<(), Refusal> {
         match self.is_sealed() {
-            true => Err(Refusal::new("not-ready", "this node is handing over its data").hint("retry on another node")),
+            true => {
+                Err(Refusal::new(Code::NotReady, "this node is handing over its data").hint("retry on another node"))
+            }
             false => Ok(()),
         }
     }

@@ -12,9 +12,8 @@ use std::sync::{Arc, OnceLock};
 
 use fabric::limits::OPERATIONS_MAX;
 use fabric::model::Name;
-use fabric::{Clock, Digest, Entropy, IdempotencyKey, NodeId, OperationId, Refusal, random_bytes};
+use fabric::{Clock, Code, Digest, Entropy, IdempotencyKey, NodeId, OperationId, Refusal, random_bytes};
 use parking_lot::Mutex;
-use raft_store::codes;
 use smartnode_api_types::backend::{OperationState, OperationView};
 use smartnode_api_types::types::{INITIAL_PHASE, MachineMove, VolumeMove};
 use tokio::sync::watch;
@@ -202,7 +201,7 @@ impl Operations {
         if running.iter().flatten().filter(|tenant| is_own(tenant)).count() + running.len() < OPERATIONS_MAX / 4 * 3 {
             return Ok(());
         }
-        Err(Refusal::new("busy", "the tenant has too many operations in progress on this node")
+        Err(Refusal::new(Code::Busy, "the tenant has too many operations in progress on this node")
             .hint("wait for an operation to finish, then try again"))
     }
 
@@ -230,7 +229,7 @@ impl Operations {
             let oldest = finished.min_by_key(|entry| entry.view.updated_ms).map(|entry| entry.view.id);
             let Some(oldest) = oldest else {
                 return Err(Refusal::new(
-                    "busy",
+                    Code::Busy,
                     format!("this node has reached the limit of {OPERATIONS_MAX} running operations"),
                 )
                 .hint("wait for an operation to finish (see GET /v1/operations)"));
@@ -303,7 +302,7 @@ fn find_by_request(
     match entries.values().find(same_key) {
         None => Ok(None),
         Some(existing) if existing.request == Some(request) => Ok(Some(existing.view.clone())),
-        Some(_) => Err(Refusal::new(codes::KEY_REUSED, "this Idempotency-Key was used for another request")
+        Some(_) => Err(Refusal::new(Code::IdempotencyKeyReused, "this Idempotency-Key was used for another request")
             .hint("send a new key with each new request")),
     }
 }
@@ -377,7 +376,7 @@ impl Progress {
 
     /// Marks the operation as cancelled if a client requested that on any node, otherwise as failed.
     pub fn fail(self, error: Refusal) {
-        let cancelled = self.cancelled.is_cancelled() || error.code == "cancelled";
+        let cancelled = self.cancelled.is_cancelled() || error.code == Code::Cancelled;
         self.set_final_state(if cancelled { OperationState::Cancelled } else { OperationState::Failed }, Some(error));
     }
 
@@ -409,7 +408,7 @@ impl Drop for Progress {
         entry.handles -= 1;
         if entry.handles == 0 && entry.view.state == OperationState::Running {
             (entry.view.state, entry.view.progress) = (OperationState::Failed, None);
-            entry.view.error = Some(Refusal::new("internal", "the operation was interrupted"));
+            entry.view.error = Some(Refusal::new(Code::Internal, "the operation was interrupted"));
             drop(entries);
             self.operations.update(self.id, |_| {});
         }
@@ -435,7 +434,7 @@ mod tests {
         assert!(operations.get(first_id).is_some());
         let last = operations.begin("move", None, "c").unwrap();
         assert!(operations.get(first_id).is_none());
-        assert_eq!(operations.begin("move", None, "d").unwrap_err().code, "busy");
+        assert_eq!(operations.begin("move", None, "d").unwrap_err().code, Code::Busy);
         drop((running, last));
     }
 
@@ -451,7 +450,7 @@ mod tests {
         first.succeed();
         let existing = operations.find_by_request(request("root@n1", "n2")).unwrap().expect("also when it has ended");
         assert_eq!((existing.id, existing.state), (id, OperationState::Done));
-        assert_eq!(begin(request("root@n1", "n3")).unwrap_err().code, codes::KEY_REUSED);
+        assert_eq!(begin(request("root@n1", "n3")).unwrap_err().code, Code::IdempotencyKeyReused);
         assert!(matches!(begin(request("root@n2", "n3")), Ok(BeginOutcome::New(_))), "another client's key");
         assert!(matches!(begin(None), Ok(BeginOutcome::New(_))));
     }
@@ -464,7 +463,7 @@ mod tests {
             BeginOutcome::New(progress) => progress,
             BeginOutcome::Existing(view) => panic!("{view:?}"),
         };
-        begin().fail(Refusal::new("unreachable", "its owner does not answer"));
+        begin().fail(Refusal::new(Code::Unreachable, "its owner does not answer"));
         let existing = || operations.find_by_request(request).unwrap().unwrap();
         assert_eq!(existing().state, OperationState::Failed);
         let second = begin();
@@ -483,7 +482,7 @@ mod tests {
             meter.set(permille);
         }
         assert_eq!((*steps.borrow(), progress.view().progress_permille), (100, 1000));
-        progress.fail(Refusal::new("cancelled", "at another node"));
+        progress.fail(Refusal::new(Code::Cancelled, "at another node"));
         assert_eq!(operations.list()[0].state, OperationState::Cancelled);
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{NodeRecord, RaftRole, Role};
-use fabric::{BoxFuture, Refusal, human};
+use fabric::{BoxFuture, Code, Refusal, human};
 use raft_store::command::{RoleCommand, RoleStep};
 use raft_store::state::{State, Topic};
 use tokio::time::{Instant, sleep};
@@ -84,7 +84,7 @@ async fn advance(identity: &Identity, seal: &mut Option<Seal>) -> Result<(), Ref
         Action::StepDown => {
             let status = ledger.status();
             if status.role != RaftRole::Spare || status.voters.contains(&own.id) {
-                return Err(Refusal::new("not-ready", "no other voter has replaced this node yet"));
+                return Err(Refusal::new(Code::NotReady, "no other voter has replaced this node yet"));
             }
             *seal = None;
             let (sealed, failures) = hand_over_locally(cluster, Departure::Demotion, false).await;
@@ -93,7 +93,10 @@ async fn advance(identity: &Identity, seal: &mut Option<Seal>) -> Result<(), Ref
             }
             *seal = sealed;
             if !cluster.merge_store().flush().await {
-                return Err(Refusal::new("not-ready", "failed to copy bills and sink queues to a majority of voters"));
+                return Err(Refusal::new(
+                    Code::NotReady,
+                    "failed to copy bills and sink queues to a majority of voters",
+                ));
             }
             RoleStep::StepDown
         }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 use fabric::model::{MachineStatus, Tombstone, Vni};
 use fabric::wire::{self, Record};
-use fabric::{Digest, MachineId, NodeId, Refusal, RpcKind, records};
+use fabric::{Code, Digest, MachineId, NodeId, Refusal, RpcKind, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Requests the status of machines from a node.
@@ -237,7 +237,7 @@ where
     T::Archived: wire::Readable<T>,
 {
     wire::decode(frame).map_err(|error| {
-        Refusal::new("garbled", error.to_string())
+        Refusal::new(Code::Garbled, error.to_string())
             .hint("check that all nodes run the same version: smartnode node list")
     })
 }
@@ -249,10 +249,8 @@ where
 pub fn require_voter(peer: fabric::Peer) -> Result<(), Refusal> {
     match peer.role {
         fabric::model::Role::Voter => Ok(()),
-        _ => {
-            Err(Refusal::new("denied", "a worker cannot access machines on other nodes")
-                .hint("run the command on a voter"))
-        }
+        _ => Err(Refusal::new(Code::Denied, "a worker cannot access machines on other nodes")
+            .hint("run the command on a voter")),
     }
 }
 
@@ -268,7 +266,7 @@ mod tests {
         for client in ["192.0.2.7:5000", "[2001:db8::7]:5000"].map(|client| client.parse::<SocketAddr>().unwrap()) {
             let request = wire::encode(&ConnectRequestV2 { machine, port, client });
             assert_eq!(decode_connect(&request), Ok((plain.clone(), Some(client))));
-            assert_eq!(decode_connect(&request[1..]).unwrap_err().code, "garbled");
+            assert_eq!(decode_connect(&request[1..]).unwrap_err().code, Code::Garbled);
         }
     }
 }

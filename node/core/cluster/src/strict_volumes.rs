@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fabric::model::{NodeRecord, Role, VolumeRecord};
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use raft_store::state::State;
 use smartnode_api_types::backend::Liveness;
 
@@ -82,7 +82,7 @@ impl Cluster {
             "writes to strict volume {tenant}/{name} would block: no other node can replace {}",
             self.node_name(node)
         );
-        Err(Refusal::new("conflict", message).hint(format!(
+        Err(Refusal::new(Code::Conflict, message).hint(format!(
             "add a voter, or allow writes without a copy: `smartnode volume copies {name} {desired_copies} \
              --replication sync --tenant {tenant}`"
         )))

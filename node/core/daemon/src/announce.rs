@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use fabric::Code;
 use fabric::model::{Capacity, Labels, NodeRecord};
 use raft_store::command::{Actor, Command, LabelPatch, NodePatch};
 use raft_store::ledger::LedgerError;
@@ -75,7 +76,7 @@ pub(crate) async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, 
                     Command::UpdateNode { node: cluster.me(), patch: Box::new(patch), expected_revision: None };
                 match cluster.ledger().write(Actor::system(cluster.me()), None, update).await {
                     Ok(_) => {}
-                    Err(LedgerError::Refused(refusal)) if refusal.code == raft_store::codes::DENIED => {
+                    Err(LedgerError::Refused(refusal)) if refusal.code == Code::Denied => {
                         if logged.insert(refusal.message.clone()) {
                             tracing::warn!(reason = %refusal, "ignored a setting in this node's configuration because the cluster denied the change");
                         }

@@ -1,5 +1,6 @@
 //! Tests that need the routes of all packages.
 
+use fabric::Code;
 use fabric::model::AccessRole;
 use serde_json::{Value, json};
 use smartnode_api::fake::TestServer;
@@ -66,7 +67,7 @@ async fn port_denies_operations_that_the_table_does_not_allow() {
                 method => client.send_only(method.parse().unwrap(), &path, &json!({})).await.unwrap_err(),
             };
             let case = format!("{role}: {}", operation_name(spec));
-            assert_eq!((failure.class, failure.refusal.code.as_str()), (Class::Denied, "denied"), "{case}");
+            assert_eq!((failure.class, &failure.refusal.code), (Class::Denied, &Code::Denied), "{case}");
             assert!(failure.refusal.hint.is_some_and(|hint| hint.contains("operator")), "{case}");
         }
     }
@@ -82,7 +83,7 @@ async fn only_the_listed_operations_pass_on_a_node_without_a_quorum() {
         let segments: Vec<&str> = spec.path.split('/').map(|it| if it.starts_with('{') { "a" } else { it }).collect();
         let result =
             server.root_client().send_only(spec.method.parse().unwrap(), &segments.join("/"), &json!({})).await;
-        if !result.is_err_and(|failure| failure.refusal.code == "no-quorum") {
+        if !result.is_err_and(|failure| failure.refusal.code == Code::NoQuorum) {
             passed.push(operation_name(spec));
         }
     }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use fabric::model::{MachineRecord, Name, SecretRef, default_secret_mount};
-use fabric::{MachineId, Peer, Refusal, RpcKind, RpcRouter, StreamRouter, records, wire};
+use fabric::{Code, MachineId, Peer, Refusal, RpcKind, RpcRouter, StreamRouter, records, wire};
 use raft_store::command::Resealed;
 use raft_store::state::State;
 use raft_store::state::encryption::{SECRETS_CONTEXT, secret_label};
@@ -117,7 +117,7 @@ impl EncryptedSecret {
         let opened = self.keys.iter().find_map(|key| seal::open(key, &self.label, self.sealed.clone()));
         opened.ok_or_else(|| {
             Refusal::new(
-                "conflict",
+                Code::Conflict,
                 format!("secret {} was encrypted with a key that the cluster no longer has", self.label),
             )
             .hint("set the value again with `smartnode secret set`")
@@ -151,7 +151,7 @@ fn decrypt_all(found: MachineSecrets) -> Result<SecretFiles, Refusal> {
     let token = found.token.map(|token| Ok((default_secret_mount(TOKEN_FILE), token.into_bytes())));
     let files = found.secrets.into_iter().map(|(path, encrypted)| {
         let encrypted = encrypted.ok_or_else(|| {
-            Refusal::new("not-found", format!("secret for {path} not found")).hint("smartnode secret list")
+            Refusal::new(Code::NotFound, format!("secret for {path} not found")).hint("smartnode secret list")
         })?;
         let content = encrypted.decrypt()?;
         Ok((path, content))
@@ -161,7 +161,7 @@ fn decrypt_all(found: MachineSecrets) -> Result<SecretFiles, Refusal> {
 
 /// Decrypts one version of a secret, to send it to another site. Needs the CA key.
 pub fn decrypt_secret(state: &State, tenant: &Name, secret_ref: &SecretRef) -> Result<Vec<u8>, Refusal> {
-    let missing = || Refusal::new(fabric::codes::NOT_FOUND, format!("secret {secret_ref} not found"));
+    let missing = || Refusal::new(Code::NotFound, format!("secret {secret_ref} not found"));
     EncryptedSecret::lookup(state, tenant, secret_ref).ok_or_else(missing)?.decrypt()
 }
 
@@ -195,10 +195,10 @@ async fn serve_decrypt(starting: Starting<Secrets>, peer: Peer, body: Vec<u8>) -
     if found.is_none() {
         // The peer's replica may be ahead of this node's.
         let current = ledger.linearizable().await;
-        current.map_err(|_| Refusal::new("not-ready", "the ledger is temporarily unavailable on this node"))?;
+        current.map_err(|_| Refusal::new(Code::NotReady, "the ledger is temporarily unavailable on this node"))?;
         found = lookup();
     }
-    let denied = || Refusal::new("denied", "only the machine's node can read its secrets");
+    let denied = || Refusal::new(Code::Denied, "only the machine's node can read its secrets");
     let found = found.ok_or_else(denied)?.ok_or_else(missing_key_error)?;
     Ok(wire::encode(&decrypt_all(found)?))
 }

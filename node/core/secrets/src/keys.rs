@@ -1,6 +1,6 @@
 //! Keys derived from the cluster's CA keys. They are never stored, and only nodes with a CA key can derive them.
 
-use fabric::Refusal;
+use fabric::{Code, Refusal};
 use raft_store::state::State;
 use raft_store::state::encryption::derive_key;
 
@@ -12,6 +12,6 @@ pub fn derive_keys(state: &State, purpose: &str, part: &[u8]) -> Vec<[u8; 32]> {
 }
 
 pub(crate) fn missing_key_error() -> Refusal {
-    Refusal::new("not-ready", "this node does not have the encryption key for secrets")
+    Refusal::new(Code::NotReady, "this node does not have the encryption key for secrets")
         .hint("run the command on a voter (see `smartnode status`)")
 }

@@ -1,8 +1,8 @@
 //! API tokens with which services query their own state. They are derived from the CA key and the service, so no node
 //! stores them.
 
-use fabric::Refusal;
 use fabric::model::{Name, ServiceRecord};
+use fabric::{Code, Refusal};
 use raft_store::state::State;
 
 use crate::keys;
@@ -28,7 +28,7 @@ pub(crate) fn derive_token(state: &State, service: &ServiceRecord) -> Option<Str
 pub fn verify_service_token(state: &State, token: &str) -> Result<(Name, Name), Refusal> {
     let keys = keys::derive_keys(state, PURPOSE, &[]);
     if keys.is_empty() {
-        return Err(Refusal::new("unreachable", "no voter is available").hint("try again in a moment"));
+        return Err(Refusal::new(Code::Unreachable, "no voter is available").hint("try again in a moment"));
     }
     let verify = || {
         let mut parts = token.split('.');
@@ -38,7 +38,7 @@ pub fn verify_service_token(state: &State, token: &str) -> Result<(Name, Name), 
         keys.iter().any(|key| mac(key, service) == presented).then_some((tenant, name))
     };
     verify().ok_or_else(|| {
-        Refusal::new("unauthenticated", "invalid service token")
+        Refusal::new(Code::Unauthenticated, "invalid service token")
             .hint("use the token in /run/secrets/smartnode-token, available in services created with --api")
     })
 }
@@ -61,7 +61,7 @@ mod tests {
         assert_eq!(derive_token(&state, &web), None);
         assert_eq!(
             verify_service_token(&state, "default.web.00").unwrap_err().code,
-            "unreachable",
+            Code::Unreachable,
             "another node knows"
         );
         let ca = |n: u8| CaRecord { cert_der: vec![n], key_pkcs8: Some(vec![n; 40]), added_ms: 0, revision: n.into() };

@@ -1,7 +1,7 @@
 //! Computes when a job runs next. Pure, except for time zone rules, which come from the host or the binary.
 
-use fabric::Refusal;
 use fabric::model::{Job, Schedule};
+use fabric::{Code, Refusal};
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
@@ -18,7 +18,7 @@ pub fn resolve_time_zone(job: &Job) -> Result<TimeZone, Refusal> {
     match job.time_zone.as_str() {
         "" | "UTC" => Ok(TimeZone::UTC),
         name => TimeZone::get(name).map_err(|_| {
-            Refusal::new("invalid", format!("unknown time zone {name:?}"))
+            Refusal::new(Code::Invalid, format!("unknown time zone {name:?}"))
                 .field("time_zone", name)
                 .hint("use a name such as Europe/Berlin, or omit the time zone for UTC")
         }),

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use fabric::Refusal;
+use fabric::{Code, Refusal};
 use smartnode_api_types::failure::{Class, FIELDS_HINT, Failure};
 
 use crate::config::ConfigError;
@@ -137,8 +137,10 @@ impl std::error::Error for CliError {}
 impl From<Failure> for CliError {
     fn from(failure: Failure) -> Self {
         // Drop `FIELDS_HINT`, which only makes sense to direct API users.
-        let hint = match failure.refusal.code.as_str() {
-            "unknown-field" => Some("the node may be too old for this option; compare: smartnode node list".to_owned()),
+        let hint = match failure.refusal.code {
+            Code::UnknownField => {
+                Some("the node may be too old for this option; compare: smartnode node list".to_owned())
+            }
             _ => failure.refusal.hint.filter(|hint| hint != FIELDS_HINT),
         };
         CliError { hint, ..CliError::new(failure.class.into(), failure.refusal.message) }

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{Backoff, NodeId, Peer, Refusal, RpcKind, RpcRouter, codes, records, wire};
+use fabric::{Backoff, Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -60,11 +60,11 @@ pub enum AuditMessageV1 {
 records!(AuditMessageV1 = (882, 1));
 
 fn unexpected_message() -> Refusal {
-    Refusal::new(codes::INVALID, "unexpected audit archive message")
+    Refusal::new(Code::Invalid, "unexpected audit archive message")
 }
 
 fn archive_of(telemetry: &Telemetry) -> Result<&Arc<AuditArchive>, Refusal> {
-    telemetry.audit.as_ref().ok_or_else(|| Refusal::new("not-ready", "this node has no audit archive"))
+    telemetry.audit.as_ref().ok_or_else(|| Refusal::new(Code::NotReady, "this node has no audit archive"))
 }
 
 async fn with_archive<T: Send + 'static>(
@@ -73,7 +73,7 @@ async fn with_archive<T: Send + 'static>(
 ) -> Result<T, Refusal> {
     let archive = archive_of(telemetry)?.clone();
     let result = blocking(move || work(&archive)).await.and_then(|result| result);
-    result.map_err(|error| Refusal::new("not-ready", format!("failed to access the audit archive: {error}")))
+    result.map_err(|error| Refusal::new(Code::NotReady, format!("failed to access the audit archive: {error}")))
 }
 
 /// Cuts spans to the entries that the ledger has discarded.
@@ -162,7 +162,7 @@ async fn download(telemetry: &Telemetry, peer: NodeId, spans: Vec<SpanV1>) -> Re
             }
             if bytes > PULL_BYTES_MAX || telemetry.agent.disk_space().full {
                 let message = format!("node {} has no space for the audit archive", telemetry.cluster.name());
-                return Err(Refusal::new("not-ready", message));
+                return Err(Refusal::new(Code::NotReady, message));
             }
             let stage = move |archive: &AuditArchive| {
                 let last = verify_page(&page, rest)?;
@@ -243,7 +243,7 @@ pub(crate) async fn hand_over(telemetry: &Telemetry, successors: &[NodeId]) -> R
         return Ok(());
     }
     let mut pending = only_archived(&telemetry.cluster, &with_archive(telemetry, AuditArchive::coverage).await?.spans);
-    let mut error = Refusal::new("not-ready", "no other node has copied the audit archive");
+    let mut error = Refusal::new(Code::NotReady, "no other node has copied the audit archive");
     for node in successors {
         if pending.is_empty() {
             break;

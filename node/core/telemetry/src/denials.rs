@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{Disk, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, Disk, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -140,7 +140,7 @@ impl Telemetry {
                 return Ok(());
             }
         }
-        Err(Refusal::new("not-ready", "no voter accepted this node's log of denied requests"))
+        Err(Refusal::new(Code::NotReady, "no voter accepted this node's log of denied requests"))
     }
 
     /// The newest matching entries of the nodes that have left.

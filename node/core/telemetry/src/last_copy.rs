@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use fabric::model::Role;
-use fabric::{NodeId, Refusal, human};
+use fabric::{Code, NodeId, Refusal, human};
 use futures_util::future::join_all;
 use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};
 
@@ -32,7 +32,7 @@ pub(crate) fn data_stores(handle: &Weak<Telemetry>) -> Vec<Arc<dyn DataStore>> {
 }
 
 pub(crate) fn upgrade(handle: &Weak<Telemetry>) -> Result<Arc<Telemetry>, Refusal> {
-    handle.upgrade().ok_or_else(|| Refusal::new("not-ready", "this node is stopping"))
+    handle.upgrade().ok_or_else(|| Refusal::new(Code::NotReady, "this node is stopping"))
 }
 
 fn is_last_pass_of_removal(handover: &Handover) -> bool {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{Peer, Refusal, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::Liveness;
@@ -50,7 +50,7 @@ async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Resu
     require_voter(peer)?;
     let telemetry = require_started(&starting)?;
     if !telemetry.cluster.merge_store().is_ready() {
-        return Err(Refusal::new("not-ready", "this node has no current copy of alerts and sink positions"));
+        return Err(Refusal::new(Code::NotReady, "this node has no current copy of alerts and sink positions"));
     }
     Ok(wire::encode(&read_local(&telemetry.outbox, &decode_message(&body)?)))
 }

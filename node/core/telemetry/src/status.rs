@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use fabric::model::{MachineState, Name, RaftRole};
-use fabric::{ConnectionClass, Digest, NodeId};
+use fabric::{Code, ConnectionClass, Digest, NodeId};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -67,14 +67,14 @@ async fn add_write_limits(registry: &mut Registry, telemetry: &Telemetry) {
 /// Whether this node is ready: it is not stopping, its ledger has not halted, and the ledger's records have arrived.
 fn check_ready(cluster: &Cluster) -> Result<(), Failure> {
     if cluster.shutdown().is_cancelled() {
-        return Err(Failure::new("not-ready", "this node is stopping"));
+        return Err(Failure::new(Code::NotReady, "this node is stopping"));
     }
     let status = cluster.ledger().status();
     if let Some(reason) = status.halted {
-        return Err(Failure::new("not-ready", format!("the ledger has halted on this node: {reason}")));
+        return Err(Failure::new(Code::NotReady, format!("the ledger has halted on this node: {reason}")));
     }
     if !cluster.ledger().read(|state| state.nodes.contains_key(&cluster.me())) {
-        return Err(Failure::new("not-ready", "this node has not received the ledger yet"));
+        return Err(Failure::new(Code::NotReady, "this node has not received the ledger yet"));
     }
     Ok(())
 }

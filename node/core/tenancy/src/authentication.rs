@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{Name, Role};
-use fabric::{ApiToken, JoinToken, TokenError};
+use fabric::{ApiToken, Code, JoinToken, TokenError};
 use raft_store::state::{ApiTokenRecord, State};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -30,7 +30,7 @@ const RECHECK_CACHE_AGE: Duration = Duration::from_secs(10);
 const NEW_TOKEN_HINT: &str = "ask the token's creator for a new one";
 
 fn unauthenticated(message: impl Into<String>, hint: &str) -> Failure {
-    Failure::new("unauthenticated", message).hint(hint)
+    Failure::new(Code::Unauthenticated, message).hint(hint)
 }
 
 /// Builds the error for text that is not an API token, with a specific message if it is a join token.
@@ -136,11 +136,11 @@ impl Tenancy {
         }
         if self.cluster.role() != Role::Voter {
             // Not `unauthenticated`: the token may be valid, and must not count as a failed attempt.
-            return Err(Failure::new("misdirected", "this node is a worker or witness and cannot verify tokens"));
+            return Err(Failure::new(Code::Misdirected, "this node is a worker or witness and cannot verify tokens"));
         }
         if self.may_miss_revocations(CACHE_AGE_MAX).await {
             let message = "failed to verify the token: this node is disconnected from the cluster";
-            return Err(Failure::new("no-leader", message).hint("try another node"));
+            return Err(Failure::new(Code::NoLeader, message).hint("try another node"));
         }
         let ledger = self.cluster.ledger();
         if !ledger.read(|state| state.api_tokens.contains_key(&token.id)) {

@@ -5,8 +5,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use fabric::Code;
 use fabric::model::{DEFAULT_NETWORK, MachineSpec, Name, Subnet};
-use raft_store::codes;
 use raft_store::command::{Command, Outcome};
 use raft_store::policies::connectivity::create_lan;
 use raft_store::state::State;
@@ -103,7 +103,7 @@ impl Tenancy {
             host_interface: None,
         };
         match self.write_network(&Write { idempotency: None, ..write.clone() }, tenant, &network).await {
-            Err(failure) if failure.refusal.code != codes::EXISTS => Err(failure),
+            Err(failure) if failure.refusal.code != Code::Exists => Err(failure),
             // Another machine's request may have created the network in the meantime.
             _ => Ok(spec),
         }
@@ -141,7 +141,7 @@ impl Tenancy {
             match self.requests.write(&Write { idempotency, ..write.clone() }, command).await {
                 // The subnet overlaps a network or node address that this node has not seen yet. Retry with another
                 // subnet.
-                Err(failure) if is_auto && failure.refusal.code == codes::OVERLAP => refused.extend(subnets),
+                Err(failure) if is_auto && failure.refusal.code == Code::Overlap => refused.extend(subnets),
                 result => return result.map(|outcome| (outcome, subnets)),
             }
         }
@@ -176,7 +176,7 @@ impl Tenancy {
             || {
                 let network = &new.name;
                 let reason = "all private subnets are in use by this host or the tenant's networks";
-                Failure::new(codes::OVERLAP, format!("failed to create network {network}: {reason}")).hint(format!(
+                Failure::new(Code::Overlap, format!("failed to create network {network}: {reason}")).hint(format!(
                     "run `smartnode network create {network} --subnet SUBNET`, or disable networking with \
                          --network none"
                 ))

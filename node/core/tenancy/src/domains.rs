@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{BoxFuture, Digest, Refusal, codes, random_bytes};
+use fabric::{BoxFuture, Code, Digest, Refusal, random_bytes};
 use raft_store::command::{Command, OwnershipProof, TenantPolicyCommand};
 use raft_store::state::DomainRecord;
 use smartnode_api_types::backend::{Result, Rights, Write};
@@ -117,8 +117,7 @@ impl Tenancy {
             _ => {}
         }
         let text = self.verification_token(&tenant, &host);
-        let refusal =
-            Refusal::new(codes::UNPROVEN, format!("domain {host} is not verified yet")).field("domain", &text);
+        let refusal = Refusal::new(Code::Unproven, format!("domain {host} is not verified yet")).field("domain", &text);
         Err(Failure::from(refusal).hint(format!(
             "add a TXT record {TXT_PREFIX}.{host} with the value {text} (also verifies subdomains), or serve that \
              value at http://{host}{PAGE_PATH} (this domain only), then retry"

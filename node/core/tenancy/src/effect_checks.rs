@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use fabric::model::{Attachment, Bound, MachineSpec, Name, Probe};
-use fabric::{Refusal, codes, reason};
+use fabric::{Code, Refusal, reason};
 use raft_store::command::PolicyKey;
 use raft_store::policies::logins::{delete_login, require_login};
 use raft_store::state::{INHERITED_LOGIN_LEVEL, State};
@@ -24,9 +24,9 @@ fn can_see(state: &State, caller: &Caller, tenant: &Name) -> bool {
 /// that tenant.
 fn wrong_tenant_error(state: &State, caller: &Caller, problem: &str, tenant: &Name) -> Failure {
     if can_see(state, caller, tenant) {
-        Failure::new("conflict", format!("{problem} tenant {tenant}")).hint(format!("retry with --tenant {tenant}"))
+        Failure::new(Code::Conflict, format!("{problem} tenant {tenant}")).hint(format!("retry with --tenant {tenant}"))
     } else {
-        Failure::new("conflict", format!("{problem} another tenant")).hint("contact an operator")
+        Failure::new(Code::Conflict, format!("{problem} another tenant")).hint("contact an operator")
     }
 }
 
@@ -42,7 +42,7 @@ fn check_login(state: &State, caller: &Caller, tenant: &Name, host: &str) -> Res
         Some(owner) if covers(&owner.tenant) || state.is_within(tenant, &owner.tenant) => Ok(()),
         Some(owner) => Err(wrong_tenant_error(state, caller, &format!("domain {host} belongs to"), &owner.tenant)),
         None if caller.rights == Rights::Operator => Ok(()),
-        None => Err(Failure::new(codes::UNPROVEN, format!("tenant {tenant} does not own domain {host}"))
+        None => Err(Failure::new(Code::Unproven, format!("tenant {tenant} does not own domain {host}"))
             .hint(format!("smartnode domain add {host}"))),
     }
 }
@@ -55,7 +55,7 @@ fn check_no_login(state: &State, caller: &Caller, tenant: &Name, host: &str) -> 
     let mut visible = serving_tenants.iter().filter(|server| can_see(state, caller, server));
     match visible.find_map(|server| state.domain_login(server, host)) {
         Some(PolicyKey { name, .. }) if name != host => {
-            Err(Failure::new("conflict", format!("domain {host} still requires the login of {name}"))
+            Err(Failure::new(Code::Conflict, format!("domain {host} still requires the login of {name}"))
                 .hint(format!("to make it public, give it a route that admits everyone: --domain '{host} open=/'")))
         }
         Some(PolicyKey { tenant: Some(other), .. }) => {
@@ -71,7 +71,7 @@ fn check_vm_networks(state: &State, tenant: &Name, spec: &MachineSpec) -> Result
     let mut networks = spec.networks.iter().filter_map(|it| state.network_by_name(tenant, &it.network));
     let Some(lan) = networks.find(|it| is_unsupported && state.lan_of(it).is_some()) else { return Ok(()) };
     let message = format!("network {} is attached to a LAN, which virtual machines cannot join before 0.6", lan.name);
-    Err(Refusal::new(codes::FEATURE_LEVEL, message).field("networks", &lan.name).hint("upgrade all nodes").into())
+    Err(Refusal::new(Code::FeatureLevel, message).field("networks", &lan.name).hint("upgrade all nodes").into())
 }
 
 /// Rejects a node's address on a LAN. Also rejects a missing address, which for a service the ledger would report only
@@ -85,12 +85,12 @@ fn check_lan_addresses(state: &State, tenant: &Name, old: Option<&MachineSpec>, 
             .any(|it| wanted.addresses.contains(&it.ip()) && lan.subnets.iter().any(|subnet| subnet.contains(it.ip())))
         {
             let refusal =
-                Refusal::new(codes::EXISTS, format!("the requested address in network {name} belongs to a node"));
+                Refusal::new(Code::Exists, format!("the requested address in network {name} belongs to a node"));
             return Err(refusal.field("networks", name).hint(reason!(ChooseLanAddress, name)).into());
         }
         let is_new = old.is_none_or(|old| old.networks.iter().all(|it| it.network != *name));
         if is_new && wanted.addresses.len() < lan.subnets.len() && !state.uses_lan_dhcp(tenant, new, wanted) {
-            let refusal = Refusal::new(codes::INVALID, reason!(LanAddressRequired, name));
+            let refusal = Refusal::new(Code::Invalid, reason!(LanAddressRequired, name));
             return Err(refusal.field("networks", name).hint(reason!(ChooseLanAddress, name)).into());
         }
     }
@@ -109,7 +109,7 @@ fn check_guest_address(state: &State, tenant: &Name, spec: &MachineSpec) -> Resu
         || matches!(spec.options.health.probe(), Ok(Some(Probe::Tcp(_) | Probe::Http(..))));
     let Some(lan) = leased.first().filter(|_| needs_address && !has_address) else { return Ok(()) };
     let message = "published ports, domains, and TCP or HTTP health checks need an address that is not from DHCP";
-    Err(Refusal::new(codes::INVALID, message.to_owned())
+    Err(Refusal::new(Code::Invalid, message.to_owned())
         .field("networks", &lan.network)
         .hint(format!("use --network {0}:ADDRESS, or --network default --network {0}", lan.network))
         .into())
@@ -133,7 +133,7 @@ fn find_ineffective_field(state: &State, tenant: &Name, spec: &MachineSpec) -> O
 }
 
 fn no_effect_error(field: &str, reason: &str) -> Failure {
-    Refusal::new(codes::INVALID, format!("{field} would have no effect: {reason}")).field(field, "set").into()
+    Refusal::new(Code::Invalid, format!("{field} would have no effect: {reason}")).field(field, "set").into()
 }
 
 impl Tenancy {
@@ -155,7 +155,7 @@ impl Tenancy {
         // other's removal.
         let state = state.without_domain_login(tenant, host);
         match self.requests.set_policy(write, delete_login(tenant, host)).await {
-            Err(failure) if failure.refusal.code != codes::NOT_FOUND => Err(failure),
+            Err(failure) if failure.refusal.code != Code::NotFound => Err(failure),
             _ => check_no_login(&state, &write.caller, tenant, host),
         }
     }

@@ -6,8 +6,7 @@
 use std::sync::{Arc, Weak};
 
 use fabric::model::{AccessRole, Domain, Name, Role};
-use fabric::{ApiToken, TokenId, random_bytes};
-use raft_store::codes;
+use fabric::{ApiToken, Code, TokenId, random_bytes};
 use raft_store::command::{AccessCommand, ApiTokenSpec, Grant, Provider};
 use raft_store::policies::logins::set_provider;
 use smartnode_api::handler::*;
@@ -32,7 +31,7 @@ const TOKEN_TTL_MS: u64 = 12 * 3_600_000;
 const GRANTS_MAX: usize = 1_000;
 
 fn no_provider_error() -> Failure {
-    Failure::new("not-found", "SSO is not configured for this cluster")
+    Failure::new(Code::NotFound, "SSO is not configured for this cluster")
         .hint("log in with a token, or ask an operator to run `smartnode sso set`")
 }
 
@@ -130,7 +129,7 @@ impl Tenancy {
             let can_skip = created > 0 || (requested.is_none() && index + 1 < grants.len());
             match self.write_access(&write, AccessCommand::CreateToken(spec)).await {
                 Ok(_) => created += 1,
-                Err(failure) if can_skip && [codes::QUOTA, codes::LIMIT].contains(&failure.refusal.code.as_str()) => {
+                Err(failure) if can_skip && [Code::Quota, Code::Limit].contains(&failure.refusal.code) => {
                     tracing::warn!(error = %failure.refusal.message, "failed to add a grant to an SSO login");
                 }
                 Err(failure) => return Err(failure),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::model::{ImageRecord, ImageSource, Name, VariantPulls};
-use fabric::{Digest, NodeId, Refusal, human};
+use fabric::{Code, Digest, NodeId, Refusal, human};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use raft_store::command::{Actor, Command, IMAGE_RETENTION_LEVEL, ImageAction, ImageContent, Outcome, PulledImage};
@@ -61,7 +61,7 @@ pub fn parse_reference(text: &str) -> Result<Reference> {
         return Err(Failure::invalid("reference", text, "at most 512 bytes"));
     }
     text.parse().map_err(|error: smartnode_storage::registry::ReferenceError| {
-        Refusal::new("invalid", error.to_string())
+        Refusal::new(Code::Invalid, error.to_string())
             .field("reference", text)
             .hint("use an image reference such as nginx:1.27")
             .into()
@@ -234,7 +234,7 @@ impl ImageService {
         };
         let pulled = tokio::select! {
             biased;
-            () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the pull was cancelled")),
+            () = progress.cancelled.cancelled() => Err(Refusal::new(Code::Cancelled, "the pull was cancelled")),
             pulled = Box::pin(self.pull_all_variants(job, &report)) => pulled,
             never = reporting => match never {},
         };
@@ -290,7 +290,7 @@ impl ImageService {
         // During a long download, the tenant may have been deleted and another one created with the same name.
         self.cluster.ledger().linearizable().await?;
         if tenant_created_ms != 0 && self.tenant_created_ms(tenant) != tenant_created_ms {
-            return Err(Refusal::new("not-found", format!("tenant {tenant} was deleted during the pull")));
+            return Err(Refusal::new(Code::NotFound, format!("tenant {tenant} was deleted during the pull")));
         }
         let digest = content.digest;
         let command = self.register_command((tenant, name), &details, content);
@@ -439,7 +439,7 @@ impl ImageBackend for ImageService {
         };
         if text.is_empty() {
             let detail = format!("image {name} was not pulled from a registry");
-            return Err(Refusal::new("invalid", detail)
+            return Err(Refusal::new(Code::Invalid, detail)
                 .field("reference", "")
                 .hint("specify the image reference to pull")
                 .into());
@@ -482,7 +482,7 @@ impl ImageBackend for ImageService {
         let record = self.image_record(tenant, name)?;
         if record.source.named.is_empty() || manifest_repository(&record).is_some() {
             let message = format!("image {name} was not pulled from a registry");
-            return Err(Refusal::new("conflict", message).hint("smartnode image pull").into());
+            return Err(Refusal::new(Code::Conflict, message).hint("smartnode image pull").into());
         }
         let reference = parse_reference(&record.source.reference)?;
         if self.is_pushed_reference(tenant, &reference) {
@@ -564,7 +564,7 @@ impl ImageService {
         self.cluster.ledger().linearizable().await?;
         let (record, variant) = (self.image_record(tenant, name)?, self.image_record(tenant, &from)?);
         if write.if_revision.is_some_and(|revision| revision != record.revision) {
-            return Err(Failure::new(fabric::codes::REVISION, format!("image {name} has changed")));
+            return Err(Failure::new(Code::Revision, format!("image {name} has changed")));
         }
         if record.digest == variant.digest {
             return Err(Failure::invalid("from", &from, "an image for another CPU architecture"));
@@ -597,7 +597,7 @@ impl ImageService {
             move |progress| async move {
                 let result = tokio::select! {
                     biased;
-                    () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the prefetch was cancelled")),
+                    () = progress.cancelled.cancelled() => Err(Refusal::new(Code::Cancelled, "the prefetch was cancelled")),
                     result = service.distribute_image(nodes, &progress) => result,
                 };
                 progress.finish(result);

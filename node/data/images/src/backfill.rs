@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{ImageVariants, Name, VariantPulls};
-use fabric::{Digest, Refusal, codes};
+use fabric::{Code, Digest, Refusal};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raft_store::command::{Actor, Command};
@@ -92,7 +92,7 @@ async fn report_architecture(service: &ImageService, architecture: &str) {
         if cluster.ledger().linearizable().await.is_ok() {
             match cluster.submit(Command::set_architecture(me, architecture)).await {
                 Ok(_) => return,
-                Err(refusal) if [codes::INVALID, codes::DENIED].contains(&refusal.code.as_str()) => {
+                Err(refusal) if [Code::Invalid, Code::Denied].contains(&refusal.code) => {
                     tracing::warn!(reason = %refusal, "failed to report this node's CPU architecture");
                     return;
                 }
@@ -160,7 +160,7 @@ async fn pull_variants(service: &ImageService, tenant: &Name, image: Digest) -> 
     // The digest covers the origin, so a tenant cannot redirect an operator's pull.
     let details = service.store.inspect_local_or_remote(image, cluster.image_sources(image)).await?;
     let origin = details.origin.unwrap_or_default();
-    let reference = origin.reference.parse::<Reference>().map_err(|it| Refusal::new(codes::INVALID, it.to_string()))?;
+    let reference = origin.reference.parse::<Reference>().map_err(|it| Refusal::new(Code::Invalid, it.to_string()))?;
     let credentials = service.credentials(tenant, &reference, Credentials::Anonymous).await?;
     let reusable = Some(service.images_used_by(tenant));
     let request =

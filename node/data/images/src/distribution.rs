@@ -11,7 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use fabric::human::with_causes;
 use fabric::{
-    ConnectionClass, Digest, NodeId, Peer, Refusal, Rpc, RpcKind, RpcRouter, Stream, StreamRequest, StreamRouter, wire,
+    Code, ConnectionClass, Digest, NodeId, Peer, Refusal, Rpc, RpcKind, RpcRouter, Stream, StreamRequest, StreamRouter,
+    wire,
 };
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
@@ -72,7 +73,7 @@ fn parse_request(
 }
 
 fn first_image(images: &[Digest]) -> Result<Digest, Refusal> {
-    images.first().copied().ok_or_else(|| Refusal::new("garbled", "the request specifies no image"))
+    images.first().copied().ok_or_else(|| Refusal::new(Code::Garbled, "the request specifies no image"))
 }
 
 /// Also serves workers, which check for other copies before they leave.
@@ -106,7 +107,7 @@ async fn serve_archive(starting: Starting<ImageService>, request: StreamRequest)
         let (images, digest) = (service.store.clone(), first_image(&images)?);
         match images.local_images().contains(&digest) {
             true => Ok((images, digest)),
-            false => Err(Refusal::new("image-not-here", "image not found on this node")),
+            false => Err(Refusal::new(Code::ImageNotHere, "image not found on this node")),
         }
     });
     let (images, digest) = match prepared {
@@ -152,7 +153,7 @@ impl ImageService {
                     Err(cluster
                         .with_node_names(decode_message::<Refusal>(&frame).unwrap_or_else(|unreadable| unreadable)))
                 }
-                Err(error) => Err(Refusal::new("unreachable", with_causes(&error))),
+                Err(error) => Err(Refusal::new(Code::Unreachable, with_causes(&error))),
             }
         })
     }
@@ -216,7 +217,7 @@ pub(crate) async fn open_archive(service: &ImageService, digest: Digest) -> Resu
         return Ok(open_local_archive(service.store.clone(), digest));
     }
     let header = wire::encode(&ImageRefsRequestV1 { images: vec![digest] });
-    let (mut failure, mut tried) = (Refusal::new("image", format!("image {digest} not found on any node")), 0);
+    let (mut failure, mut tried) = (Refusal::new(Code::Image, format!("image {digest} not found on any node")), 0);
     for node in service.cluster.image_sources(digest) {
         match service
             .cluster
@@ -224,7 +225,7 @@ pub(crate) async fn open_archive(service: &ImageService, digest: Digest) -> Resu
             .await
         {
             Ok(stream) => return Ok(ReaderStream::with_capacity(stream, CHUNK_BYTES).boxed()),
-            Err(refusal) if refusal.code == "image-not-here" => {}
+            Err(refusal) if refusal.code == Code::ImageNotHere => {}
             Err(refusal) => (failure, tried) = (refusal, tried + 1),
         }
         if tried == ATTEMPTS_MAX {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use async_trait::async_trait;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::Role;
-use fabric::{Digest, NodeId, Refusal, wire};
+use fabric::{Code, Digest, NodeId, Refusal, wire};
 use futures_util::future::join_all;
 use raft_store::state::State;
 use smartnode_cluster::{
@@ -69,7 +69,7 @@ impl ImageService {
             }
         }
         let names = self.cluster.ledger().read(|state| describe(state, digest)).join(", ");
-        Err(Refusal::new(raft_store::codes::LAST_COPY, format!("{names}: {cause}")))
+        Err(Refusal::new(Code::LastCopy, format!("{names}: {cause}")))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Registry logins that a tenant stores in the ledger. The API never returns their passwords.
 
 use fabric::model::Name;
-use fabric::{Peer, Refusal, RpcKind, codes, records, wire};
+use fabric::{Code, Peer, Refusal, RpcKind, records, wire};
 use raft_store::command::PolicyKey;
 use raft_store::policies::registries::{RegistryLogin, login_key, set_login};
 use raft_store::state::State;
@@ -100,7 +100,7 @@ impl ImageService {
         };
         if reference.is_plain_http() && !plain_http {
             let message = format!("the stored login for {} is only sent over TLS", key.name);
-            return Err(Refusal::new(codes::DENIED, message)
+            return Err(Refusal::new(Code::Denied, message)
                 .hint(format!("to allow plain HTTP, run `smartnode image login http://{} --cluster`", key.name)));
         }
         let request = RegistryPasswordV1 { key, password: sealed };

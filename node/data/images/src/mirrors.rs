@@ -5,8 +5,8 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use fabric::Refusal;
 use fabric::model::Name;
+use fabric::{Code, Refusal};
 use raft_store::command::{Command, RegistryMirror, SettingCommand};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::{Query, Read, Write};
@@ -46,7 +46,7 @@ fn parse_registry(text: &str) -> Result<String, Failure> {
 /// Normalizes a mirror's URL.
 fn parse_url(text: &str) -> Result<String, Failure> {
     if text.contains('@') {
-        return Err(Failure::new("invalid", "a mirror's URL cannot contain credentials")
+        return Err(Failure::new(Code::Invalid, "a mirror's URL cannot contain credentials")
             .hint("smartnode image login MIRROR --cluster"));
     }
     let (scheme, address) = text.split_once("://").unwrap_or(("https", text));
@@ -64,7 +64,7 @@ fn parse_url(text: &str) -> Result<String, Failure> {
 fn mirrored(url: &str, reference: &Reference) -> Result<Reference, Refusal> {
     let separator = if reference.digest().is_some() { '@' } else { ':' };
     let text = format!("{url}/{}{separator}{}", reference.repository(), reference.version());
-    text.parse::<Reference>().map_err(|error| Refusal::new("invalid", error.to_string()))
+    text.parse::<Reference>().map_err(|error| Refusal::new(Code::Invalid, error.to_string()))
 }
 
 pub(crate) fn routes(handle: &Weak<ImageService>) -> [Route; 3] {
@@ -117,13 +117,13 @@ impl ImageService {
         let message = format!("mirror {url}: {}", failure.message);
         // The mirror defines the platforms of a tag, since all variants must come from one index.
         if !fallback || failure.field.as_deref() == Some(PLATFORM_FIELD) {
-            let hint = match failure.code.as_str() {
-                "denied" => {
+            let hint = match failure.code {
+                Code::Denied => {
                     // A login without the scheme would be restricted to TLS.
                     let origin = url.split('/').take(3).collect::<Vec<_>>().join("/");
                     Some(format!("smartnode image login {} --cluster", origin.trim_start_matches("https://")))
                 }
-                "unreachable" => Some("check the mirror: smartnode image mirror list".to_owned()),
+                Code::Unreachable => Some("check the mirror: smartnode image mirror list".to_owned()),
                 _ => failure.hint.clone(),
             };
             return Err(Refusal { message, hint, ..failure });
@@ -142,7 +142,7 @@ impl ImageService {
         let location = mirrored(url, request.location())?;
         // A login that is restricted to TLS is not sent.
         let credentials = match self.credentials(tenant, &location, Credentials::Anonymous).await {
-            Err(refusal) if refusal.code == fabric::codes::DENIED => Credentials::Anonymous,
+            Err(refusal) if refusal.code == Code::Denied => Credentials::Anonymous,
             stored => stored?,
         };
         Ok(PullRequest { location: Some(location), credentials, policy: RegistryPolicy::Any, ..request.clone() })

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{ImageRecord, Name, folder_of_image};
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 use raft_store::command::{Actor, Command, Envelope, IMAGE_RETENTION_LEVEL, ImageAction, ImageCommand, SettingCommand};
 use raft_store::ledger::LedgerError;
 use raft_store::state::registry::manifest_repository;
@@ -43,7 +43,7 @@ fn simulate(state: &mut State, actor: &Actor, command: Command) -> Result<(), Re
 }
 
 pub(crate) fn is_limit(refusal: &Refusal) -> bool {
-    refusal.code == codes::QUOTA || refusal.code == codes::LIMIT
+    refusal.code == Code::Quota || refusal.code == Code::Limit
 }
 
 impl ImageService {
@@ -66,7 +66,7 @@ impl ImageService {
                 Ok(true)
             }
             Err(LedgerError::Refused(refusal))
-                if [codes::REVISION, codes::IN_USE, codes::NOT_FOUND].contains(&refusal.code.as_str()) =>
+                if [Code::Revision, Code::InUse, Code::NotFound].contains(&refusal.code) =>
             {
                 Ok(false)
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fabric::model::{Name, Role};
-use fabric::{Digest, Refusal, wire};
+use fabric::{Code, Digest, Refusal, wire};
 use raft_store::state::{ImageUse, ImageUser, ImageUses, State};
 use smartnode_cluster::{
     Cluster, IMAGE_REFS_MAX, IMAGE_REFS_RPC, ImageRefsRequestV1, ImageRefsResponseV1, Starting, decode_message,
@@ -60,7 +60,7 @@ pub async fn filter_referenced(cluster: &Cluster, images: Vec<Digest>) -> Result
 pub(crate) async fn serve_image_refs(starting: Starting<ImageService>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let service = require_started(&starting)?;
     let request: ImageRefsRequestV1 = decode_message(&body)?;
-    let not_ready = |_| Refusal::new("not-ready", "the ledger is temporarily unavailable on this node");
+    let not_ready = |_| Refusal::new(Code::NotReady, "the ledger is temporarily unavailable on this node");
     if service.cluster.role() != Role::Voter {
         return Err(not_ready(()));
     }

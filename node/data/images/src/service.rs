@@ -5,11 +5,11 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::limits::SHARED_LAYERS_MAX;
 use fabric::model::{EgressFilter, MachineRecord, Name};
-use fabric::{Digest, Refusal};
+use fabric::{Code, Digest, Refusal};
 use raft_store::command::ImageContent;
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, DiskSpaceState, Host, Requests};
-use smartnode_storage::images::service::{DISK_FULL, ImageDetails, Images, ReadyImage, RegistryPolicy};
+use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, RegistryPolicy};
 use tokio::sync::watch;
 
 use crate::registry_state::Registry;
@@ -103,8 +103,8 @@ impl ImageService {
     /// If no node provides the image, or the disk fails or is full.
     pub async fn ensure_image(&self, digest: Digest) -> Result<ReadyImage, Refusal> {
         let cluster = &self.cluster;
-        self.store.ensure(digest, cluster.image_sources(digest)).await.map_err(|refusal| match refusal.code.as_str() {
-            DISK_FULL => {
+        self.store.ensure(digest, cluster.image_sources(digest)).await.map_err(|refusal| match refusal.code {
+            Code::DiskFull => {
                 let message = format!("disk on {} is full: {}", cluster.name(), refusal.message);
                 Refusal { message, ..refusal }
             }

@@ -1,7 +1,7 @@
 //! Records the CPU architecture of each image, and adds variants for the cluster's other architectures.
 
 use fabric::model::{ImageRecord, ImageVariant, ImageVariants, MissingVariant, Name, VariantPulls, node_architecture};
-use fabric::{Digest, Refusal, codes};
+use fabric::{Code, Digest, Refusal};
 use raft_store::command::{Actor, Command, IMAGE_VARIANTS_LEVEL, VariantAction};
 use raft_store::state::State;
 use smartnode_api_types::types::ImageArchitectures;
@@ -128,7 +128,7 @@ impl ImageService {
         self.store.download(variant, self.cluster.image_sources(variant)).await?;
         let architecture = self.detect_architecture(variant).await?;
         let architecture =
-            architecture.ok_or_else(|| Refusal::new(codes::INVALID, "the variant has no CPU architecture"))?;
+            architecture.ok_or_else(|| Refusal::new(Code::Invalid, "the variant has no CPU architecture"))?;
         let details = self.store.inspect(variant).await?;
         let layers = self.content_of(&details).await?.layers;
         let variant = ImageVariant { architecture, digest: variant, size_bytes: details.size_bytes, layers };
@@ -185,9 +185,9 @@ impl ImageService {
         let empty =
             ImageVariant { architecture: architecture.to_owned(), digest: image, size_bytes: 0, layers: Vec::new() };
         let command = Command::image_variant(tenant, image, VariantAction::Add(empty));
-        if self.requests.dry_run_command(actor.clone(), command).is_err_and(|it| it.refusal.code == codes::DENIED) {
+        if self.requests.dry_run_command(actor.clone(), command).is_err_and(|it| it.refusal.code == Code::Denied) {
             return Err(Refusal::new(
-                codes::DENIED,
+                Code::Denied,
                 "the image runs with added capabilities or devices, so an operator must pull it",
             ));
         }
@@ -208,23 +208,23 @@ impl ImageService {
             let pull = async {
                 self.check_may_add(actor, (tenant, image), &architecture)?;
                 let location = request.reference.with_digest(index);
-                let location = Some(location.map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?);
+                let location = Some(location.map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?);
                 let request = PullRequest { location, ..for_architecture(request, &architecture) };
                 let details = self.pull_from_registry(tenant, request, report).await?;
                 self.add_variant(actor, tenant, image, details.digest).await
             };
             // Another node may have been faster.
-            let Some(refusal) = pull.await.err().filter(|it| it.code != codes::EXISTS) else { continue };
+            let Some(refusal) = pull.await.err().filter(|it| it.code != Code::Exists) else { continue };
             let message =
                 format!("registered the image, but failed to pull its {architecture} variant: {}", refusal.message);
-            let is_permanent = refusal.code == codes::INVALID || is_limit(&refusal);
+            let is_permanent = refusal.code == Code::Invalid || is_limit(&refusal);
             let missing = MissingVariant { architecture, error: refusal.message.clone(), is_permanent };
             if !variants.missing.contains(&missing) {
                 self.cluster.submit(Command::image_variant(tenant, image, VariantAction::Fail(missing))).await?;
             }
             if !lacks_platform(&refusal) {
                 // The hint for a missing image, to check its name, does not apply to a variant.
-                let hint = refusal.hint.clone().filter(|_| refusal.code != codes::NOT_FOUND);
+                let hint = refusal.hint.clone().filter(|_| refusal.code != Code::NotFound);
                 return Err(Refusal { message, hint, ..refusal });
             }
         }

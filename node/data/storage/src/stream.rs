@@ -207,14 +207,15 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fabric::Code;
     use proptest::prelude::*;
 
     #[tokio::test]
     async fn refusal_frame_is_read_as_an_error() {
         let mut bytes = Vec::new();
-        write_record(&mut bytes, &Refusal::new("no", "not here")).await.unwrap();
+        write_record(&mut bytes, &Refusal::new(Code::from("no"), "not here")).await.unwrap();
         let error = read_record::<Refusal>(&mut bytes.as_slice(), IDLE_TIMEOUT).await.unwrap_err();
-        assert!(matches!(error, StreamError::Refused(refusal) if refusal.code == "no"));
+        assert!(matches!(error, StreamError::Refused(refusal) if refusal.code == Code::from("no")));
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::{EpochOrigin, VolumeRecord};
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::{Liveness, OperationView};
@@ -88,7 +88,7 @@ async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> 
     let ActivityRequestV1 { volumes } = decode_message(&body)?;
     if volumes.len() > VOLUMES_MAX {
         let message = format!("request for {} volumes exceeds the limit of {VOLUMES_MAX}", volumes.len());
-        return Err(Refusal::new("limit", message));
+        return Err(Refusal::new(Code::Limit, message));
     }
     Ok(wire::encode(&ActivityResponseV1 { volumes: list_local(&manager, volumes).await }))
 }

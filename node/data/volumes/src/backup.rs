@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{BackupPlan, Retention, VolumeRecord, check_backup};
-use fabric::{Clock, Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
+use fabric::{Clock, Code, Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
@@ -61,7 +61,7 @@ pub(crate) fn check_periods(cluster: &Cluster, keep: Retention) -> Result<(), Re
     periods.check()?;
     if cluster.ledger().read(|state| state.settings.feature_level) < PERIODS_LEVEL {
         let message = "hourly, daily and weekly retention needs version 0.6 on all nodes";
-        return Err(Refusal::new(raft_store::codes::FEATURE_LEVEL, message).hint("smartnode node upgrade"));
+        return Err(Refusal::new(Code::FeatureLevel, message).hint("smartnode node upgrade"));
     }
     Ok(())
 }
@@ -91,7 +91,7 @@ pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, start
 }
 
 pub fn parse_write_key(target: &BackupTarget) -> Result<WriteKey, Refusal> {
-    let refused = |_| Refusal::new("invalid", "invalid backup keys").field("recipient", &target.recipient);
+    let refused = |_| Refusal::new(Code::Invalid, "invalid backup keys").field("recipient", &target.recipient);
     WriteKey::from_parts(&target.recipient, &target.write_key).map_err(refused)
 }
 
@@ -124,7 +124,7 @@ pub(crate) fn group_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'
 /// captured at the same instant.
 pub(crate) fn group_sources(state: &State, volume: &VolumeRecord) -> Result<Vec<VolumeRecord>, Refusal> {
     if state.settings.feature_level < GROUP_LEVEL {
-        return Err(Refusal::new(raft_store::codes::FEATURE_LEVEL, "group backups need version 0.5 on all nodes")
+        return Err(Refusal::new(Code::FeatureLevel, "group backups need version 0.5 on all nodes")
             .hint("smartnode node upgrade"));
     }
     let mut group = group_of(state, volume);
@@ -151,7 +151,7 @@ pub(crate) async fn create(
     let found = cluster.ledger().read(|state| state.volumes.get(&id).cloned());
     let Some(volume) = found.filter(|volume| local_primary(cluster, volume).is_some_and(|primary| primary.settled))
     else {
-        return Err(Refusal::new("conflict", format!("the volume is no longer on {}", cluster.name()))
+        return Err(Refusal::new(Code::Conflict, format!("the volume is no longer on {}", cluster.name()))
             .hint("check the volume's node with `smartnode volume list`, then try again"));
     };
     let members = match unit {
@@ -172,7 +172,7 @@ pub(crate) async fn create(
         // target is still detected, because the requested volume is opened first.
         let writer = open_writer(manager, &volume, &store, (request, may_init || volume.id != id)).await?;
         let Some(path) = manager.store.image_path(volume.id) else {
-            return Err(Refusal::new("backup", "the volume storage on this node does not support backups"));
+            return Err(Refusal::new(Code::Backup, "the volume storage on this node does not support backups"));
         };
         let mut source = Source { volume, path, writer, base: None };
         source.prepare(manager, progress).await?;
@@ -206,7 +206,7 @@ pub(crate) async fn create(
 fn corruption_warning(source: &Source) -> Option<Refusal> {
     let pack = source.base.as_ref()?.corrupt_pack.as_ref()?;
     let message = format!("{pack} is corrupt; the new backup does not use it, but older backups may be damaged");
-    Some(Refusal::new("damaged", message).hint("smartnode volume backups verify"))
+    Some(Refusal::new(Code::Damaged, message).hint("smartnode volume backups verify"))
 }
 
 /// Uploads the captured blocks, then records a backup of each volume.
@@ -275,7 +275,7 @@ async fn open_writer(
                 "backup repository not found in {}; the disk or bucket may have been replaced",
                 request.place.to
             );
-            return Err(Refusal::new("backup", message)
+            return Err(Refusal::new(Code::Backup, message)
                 .hint("run `smartnode volume backup` manually to create a new repository"));
         }
     };
@@ -405,7 +405,7 @@ pub fn build_backup_plan(
 ) -> Result<Box<BackupPlan>, Refusal> {
     if config.target.recipient.is_empty() {
         let key = config.target.write_key.parse::<BackupKey>();
-        let key = key.map_err(|error| Refusal::new("invalid", error.to_string()))?;
+        let key = key.map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         (config.target.recipient, config.target.write_key) = key.write_key().parts();
     }
     // Keys that cannot be used are refused now, and not when the first backup is due.

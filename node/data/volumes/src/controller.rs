@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord};
-use fabric::{NewEvent, NodeId, Refusal, VolumeId};
+use fabric::{Code, NewEvent, NodeId, Refusal, VolumeId};
 use raft_store::state::{State, Topic};
 use smartnode_agent::QUARANTINE;
 use smartnode_storage::images::Pipe;
@@ -175,7 +175,11 @@ async fn fill_volume(manager: Arc<VolumeManager>, id: VolumeId) -> VolumeId {
                     1 => clone_content(&manager, id, source, primary.epoch).await,
                     _ => restore_snapshot(&manager, &volume, primary, source).await,
                 };
-                report_fill_space(&manager, &volume, cloned.as_ref().is_err_and(|refusal| refusal.code == "disk-full"));
+                report_fill_space(
+                    &manager,
+                    &volume,
+                    cloned.as_ref().is_err_and(|refusal| refusal.code == Code::DiskFull),
+                );
                 unfinished_clones::fail_if_corrupt(&manager, std::slice::from_ref(&volume), cloned).await?;
             } else {
                 retained::restore(&manager, id, (source, primary.epoch)).await?;
@@ -277,7 +281,7 @@ pub(crate) async fn send_capture(
 async fn clone_content(manager: &VolumeManager, to: VolumeId, from: VolumeId, epoch: u64) -> Result<(), Refusal> {
     let (volumes, source) = (&manager.store, manager.cluster.ledger().read(|state| state.volumes.get(&from).cloned()));
     let source = source.and_then(|source| local_primary(&manager.cluster, &source));
-    let source = source.ok_or_else(|| Refusal::new("volume", "the source volume is no longer on this node"))?;
+    let source = source.ok_or_else(|| Refusal::new(Code::Volume, "the source volume is no longer on this node"))?;
     let copy = pseudo_node_id(to.0);
     let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
     let is_wanted =

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, EpochOrigin, MachineRecord, VolumePrimary, VolumeRecord};
-use fabric::{ConnectionClass, NewEvent, NodeId, Refusal, RpcKind, VolumeId, human, random_bytes, records, wire};
+use fabric::{Code, ConnectionClass, NewEvent, NodeId, Refusal, RpcKind, VolumeId, human, random_bytes, records, wire};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::copy_lag::{CopyStatus, ERRORS};
+use crate::copy_lag::CopyStatus;
 use crate::lookup::is_moving;
 use crate::manager::VolumeManager;
 use crate::sets::{self, Member, RUN_TO_PAUSE_RATIO};
@@ -336,7 +336,7 @@ async fn drop_unsendable(manager: &VolumeManager, all: &[VolumeRecord], plan: &m
         } else if let Some(index) = plan.members.iter().position(|member| member.volume == volume.id) {
             let Some(errors) = damage::sync_block_reason(manager, volume.id).await else { continue };
             plan.volumes.remove(index);
-            report(&plan.members.remove(index), &Refusal::new(ERRORS, errors.clone()));
+            report(&plan.members.remove(index), &Refusal::new(Code::Errors, errors.clone()));
             if sets::listed_copies(manager, volume.id).is_empty() {
                 continue;
             }
@@ -344,7 +344,7 @@ async fn drop_unsendable(manager: &VolumeManager, all: &[VolumeRecord], plan: &m
         } else if !would_roll_back(manager, volume).await {
             continue;
         }
-        let refusal = Refusal::new(ERRORS, format!("waiting for volume {}: {problem}", volume.name));
+        let refusal = Refusal::new(Code::Errors, format!("waiting for volume {}: {problem}", volume.name));
         plan.members.iter().for_each(|member| report(member, &refusal));
         return Err(refusal);
     }

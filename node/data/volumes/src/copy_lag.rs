@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::VolumeRecord;
-use fabric::{NodeId, Refusal, human};
+use fabric::{Code, NodeId, Refusal, human};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_storage::volumes::SyncResult;
@@ -22,16 +22,6 @@ const CORRUPTIONS_MAX: u32 = 2;
 
 /// Lag codes for an unreachable node.
 const UNREACHABLE_CODES: [&str; 2] = ["unreachable", "timeout"];
-/// Lag code: the node receives data too slowly.
-pub(crate) const SLOW: &str = "slow";
-/// Lag code: the volume's write rate is too high, so no other node would do better.
-pub(crate) const BUSY: &str = "busy";
-/// Lag code: the copy is not updated because the volume's file system has errors.
-pub(crate) const ERRORS: &str = "errors";
-/// Lag code: the node is down. This does not cause the node to be avoided after it returns.
-pub(crate) const NODE_DOWN: &str = "node-down";
-/// Lag code: the node's disk is full.
-pub(crate) const DISK_FULL: &str = "disk-full";
 /// Occurs in the error of a sync whose stream broke, as after a restart of the peer. It has no code of its own.
 const INTERRUPTED: &str = "stream interrupted";
 
@@ -55,7 +45,7 @@ pub(crate) type Lag = LagV1;
 
 /// Whether the copy's node causes the lag, so that another node would do better.
 fn is_node_fault(code: &str) -> bool {
-    ![NODE_DOWN, BUSY, ERRORS].contains(&code)
+    ![Code::NodeDown, Code::Busy, Code::Errors].contains(&code)
 }
 
 impl LagV1 {
@@ -95,7 +85,7 @@ impl CopyStatusV2 {
     /// Whether the copy should be replaced on another node.
     fn is_unfit(&self, now_ms: u64, every_ms: u64) -> bool {
         let Some(lag) = self.lag.as_ref().filter(|lag| lag.is_node_fault()) else { return false };
-        let avoided_ms = if lag.code == SLOW { AVOID_LONG_MS } else { AVOID_MS };
+        let avoided_ms = if lag.code == Code::Slow { AVOID_LONG_MS } else { AVOID_MS };
         lag.last_ms.saturating_sub(lag.since_ms) >= lag_tolerance_ms(every_ms)
             && now_ms.saturating_sub(lag.last_ms) < avoided_ms
     }
@@ -173,9 +163,9 @@ impl CopyTracker {
             if let Some(refusal) = sync.failed.get(node) {
                 copy.set_lag(&refusal.code, &refusal.message, at_ms);
             } else if sync.slow.contains(node) {
-                copy.set_lag(SLOW, "receiving data too slowly", at_ms);
+                copy.set_lag(Code::Slow, "receiving data too slowly", at_ms);
             } else if behind.is_some() && copy.at_ms.is_some() {
-                copy.set_lag(BUSY, "replication cannot keep up with writes to the volume", at_ms);
+                copy.set_lag(Code::Busy, "replication cannot keep up with writes to the volume", at_ms);
             } else if behind.is_some() {
                 copy.lag = None;
             }
@@ -195,7 +185,7 @@ impl CopyTracker {
 
     /// Whether a node's copy lags because it receives data too slowly.
     pub(crate) fn is_slow(&self, node: NodeId) -> bool {
-        self.all.iter().any(|copy| copy.node == node && copy.lag.as_ref().is_some_and(|lag| lag.code == SLOW))
+        self.all.iter().any(|copy| copy.node == node && copy.lag.as_ref().is_some_and(|lag| lag.code == Code::Slow))
     }
 
     /// The nodes to avoid if others are available.
@@ -238,7 +228,7 @@ pub(crate) fn find_shortfall(
     // A throttle holds such a copy within the maximum loss, and has its own warning.
     let is_bounded = |copy: &CopyStatus| {
         !volume.options.no_throttle
-            && copy.lag.as_ref().is_some_and(|lag| lag.code == BUSY)
+            && copy.lag.as_ref().is_some_and(|lag| lag.code == Code::Busy)
             && copy
                 .at_ms
                 .zip(volume.max_loss_ms())
@@ -297,11 +287,11 @@ pub(crate) fn describe_problem(copy: &CopyStatus, name_of: impl Fn(NodeId) -> St
             bytes => format!("the first sync to {name} has {} left to transfer", human::bytes(bytes)),
         });
     };
-    Some(match lag.code.as_str() {
-        DISK_FULL => format!("the disk of {name} is full"),
+    Some(match lag.code {
+        Code::DiskFull => format!("the disk of {name} is full"),
         code if UNREACHABLE_CODES.contains(&code) => format!("{name} is not responding"),
-        BUSY | ERRORS => lag.reason.clone(),
-        NODE_DOWN => format!("the copy's node {name} is down"),
+        Code::Busy | Code::Errors => lag.reason.clone(),
+        Code::NodeDown => format!("the copy's node {name} is down"),
         _ if lag.reason.contains(INTERRUPTED) => format!("{name} is catching up after an interrupted sync"),
         _ => format!("{name}: {}", lag.reason),
     })
@@ -347,7 +337,7 @@ mod tests {
     }
 
     fn disk_full_result() -> SyncResult {
-        let refusal = Refusal::new(DISK_FULL, "the disk has no room for more of the volume");
+        let refusal = Refusal::new(Code::DiskFull, "the disk has no room for more of the volume");
         SyncResult { failed: [(NEAR, refusal)].into(), written_bytes: 4096, ..SyncResult::default() }
     }
 
@@ -447,7 +437,7 @@ mod tests {
             40_000,
             &SyncResult { lagging: [(NEAR, 3 << 20)].into(), ..SyncResult::default() },
         );
-        copies.record_error(FAR, &Refusal::new("timeout", "no answer"), 40_000);
+        copies.record_error(FAR, &Refusal::new(Code::Timeout, "no answer"), 40_000);
         assert_eq!(
             message(&copies, 41_000).unwrap(),
             "0 of 2 copies: the first sync to n2 has 3 MiB left to transfer; n3 is not responding"

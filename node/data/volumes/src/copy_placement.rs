@@ -8,14 +8,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{MachineRecord, RaftRole, Role, VolumeRecord};
-use fabric::{MemberState::Alive, NodeId, Refusal, RpcKind, VolumeId, records, wire};
+use fabric::{Code, MemberState::Alive, NodeId, Refusal, RpcKind, VolumeId, records, wire};
 use raft_store::limits::feature_level_of;
 use raft_store::state::{Purpose, State};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, has_planned_absence, reports_disk_full, reports_unreachable};
 use smartnode_scheduler::image_fit;
 
-use crate::copy_lag::{NODE_DOWN, lag_tolerance_ms};
+use crate::copy_lag::lag_tolerance_ms;
 
 /// Requests the nodes for a volume's copies from a voter, since workers have no records of other nodes.
 pub(crate) const HOLDERS: RpcKind = 348;
@@ -224,7 +224,7 @@ fn downtime_ms(cluster: &Cluster, node: NodeId) -> Option<u64> {
 pub(crate) fn ensure_node_up(cluster: &Cluster, node: NodeId) -> Result<(), Refusal> {
     match cluster.membership().active().contains_key(&node) {
         true => Ok(()),
-        false => Err(Refusal::new(NODE_DOWN, "the node is down")),
+        false => Err(Refusal::new(Code::NodeDown, "the node is down")),
     }
 }
 

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use fabric::model::{EpochOrigin, MachineRecord, Role, VOLUME_DAMAGE_LEVEL, VolumePrimary, VolumeRecord, VolumeRepair};
-use fabric::{NodeId, Refusal, VolumeId};
+use fabric::{Code, NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
-use smartnode_agent::VOLUME_LOST;
 use smartnode_storage::volumes::{Damage, VolumeError};
 
 use crate::lookup::{group_volumes, local_primary};
@@ -249,7 +248,7 @@ pub(crate) async fn reject_damaged(
             return report_lost(manager, volume, primary, Some(reason)).await;
         }
     };
-    Refusal::new("damaged", format!("volume {name} is damaged ({reason}); {remedy}"))
+    Refusal::new(Code::Damaged, format!("volume {name} is damaged ({reason}); {remedy}"))
 }
 
 /// Reports that the local content is missing or damaged, so that a copy can replace it. Returns the error for the
@@ -292,7 +291,10 @@ pub(crate) async fn report_lost(
                 .to_owned()
         }
     };
-    Refusal::new(if primary.previous_node.is_none() { VOLUME_LOST } else { "volume" }, format!("{problem}; {next}"))
+    Refusal::new(
+        if primary.previous_node.is_none() { Code::VolumeLost } else { Code::Volume },
+        format!("{problem}; {next}"),
+    )
 }
 
 /// Removes from `volumes` those that a move must not send. If one volume is lost and must resume from its copy, every

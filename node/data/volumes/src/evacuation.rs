@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
-use fabric::{Backoff, Digest, MachineId, NodeId, Peer, Refusal, RpcKind, VolumeId, records, wire};
+use fabric::{Backoff, Code, Digest, MachineId, NodeId, Peer, Refusal, RpcKind, VolumeId, records, wire};
 use futures_util::future::BoxFuture;
-use raft_store::codes;
 use raft_store::state::{State, Topic};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::VolumeMove;
@@ -147,7 +146,7 @@ fn source_node(volume: &VolumeRecord, drained: NodeId, is_alive: impl Fn(NodeId)
         return Ok(drained);
     };
     if volume.damage().is_some() {
-        return Err(Refusal::new("damaged", "the volume is damaged, and the drained node has its only good copy")
+        return Err(Refusal::new(Code::Damaged, "the volume is damaged, and the drained node has its only good copy")
             .hint(format!("smartnode --tenant {} volume repair {}", volume.tenant, volume.name)));
     }
     Ok(primary.node)
@@ -166,7 +165,7 @@ fn check_may_evacuate(volume: &VolumeRecord, role: Role, me: NodeId, my_name: &s
     if role != Role::Worker || volume.primary.is_none_or(|primary| primary.node == me) {
         return Ok(());
     }
-    Err(Refusal::new(codes::IN_USE, "this worker has the only available copy, and only a voter can promote it")
+    Err(Refusal::new(Code::InUse, "this worker has the only available copy, and only a voter can promote it")
         .hint(format!("run `smartnode node drain {my_name}` on a voter")))
 }
 
@@ -217,7 +216,7 @@ fn rank_targets_locally(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) 
     if let Some(user) = user.as_ref().filter(|user| user.spec.pinned == Some(from)) {
         let node = cluster.node_name(from);
         let message = format!("the volume is in use by machine {}, which is pinned to {node}", user.name);
-        return Err(Refusal::new(codes::PINNED, message)
+        return Err(Refusal::new(Code::Pinned, message)
             .hint(format!("smartnode --tenant {} machine update {} --node none", user.tenant, user.name)));
     }
     let placeholder = placeholder_machine(volume);
@@ -233,8 +232,7 @@ fn rank_targets_locally(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) 
     let mut ranked = match fitting {
         Some(ranked) => ranked,
         None => smartnode_scheduler::rank_nodes(placeholder.id, &placeholder.spec, &inventory).map_err(|why| {
-            Refusal::new(codes::NO_NODE, format!("no other node can store the volume: {why}"))
-                .hint("smartnode node list")
+            Refusal::new(Code::NoNode, format!("no other node can store the volume: {why}")).hint("smartnode node list")
         })?,
     };
     ranked.sort_by_key(|node| (!good.contains(node), affinity.preferred != Some(*node), workers.contains(node)));
@@ -248,8 +246,8 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: V
     let volume = manager.cluster.ledger().read(|state| state.volumes.get(&request.volume).cloned());
     let is_primary = |volume: &VolumeRecord| volume.primary.is_some_and(|primary| primary.node == peer.id);
     let volume = volume.filter(|volume| peer.role == Role::Voter || is_primary(volume));
-    let volume =
-        volume.ok_or_else(|| Refusal::new("not-ready", "this node has not received the volume's configuration yet"))?;
+    let volume = volume
+        .ok_or_else(|| Refusal::new(Code::NotReady, "this node has not received the volume's configuration yet"))?;
     Ok(wire::encode(&HoldersResponseV1 { nodes: rank_targets_locally(&manager.cluster, &volume, request.from)? }))
 }
 
@@ -284,7 +282,7 @@ async fn wait_movable(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Re
     tokio::time::timeout(STRANDED_TIMEOUT, wait_settled(cluster, volume)).await.map_err(|_| {
         let (tenant, name) = (&volume.tenant, &volume.name);
         let noun = if volume.snapshot_of.is_some() { "snapshot" } else { "volume" };
-        Refusal::new("volume", format!("{noun} {name} is incomplete: {problem}"))
+        Refusal::new(Code::Volume, format!("{noun} {name} is incomplete: {problem}"))
             .hint(format!("smartnode --tenant {tenant} {noun} delete {name}"))
     })?
 }
@@ -323,7 +321,7 @@ async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node:
             }
         }
     }
-    Err(failed.unwrap_or_else(|| Refusal::new(codes::NO_NODE, "no other node can store the volume")))
+    Err(failed.unwrap_or_else(|| Refusal::new(Code::NoNode, "no other node can store the volume")))
 }
 
 /// The volume's new primary, if a concurrent drain has moved it off `node`.
@@ -519,7 +517,7 @@ mod tests {
         assert!(check_may_evacuate(&volume, Role::Worker, PRIMARY, "n1").is_ok());
         assert!(check_may_evacuate(&volume, Role::Voter, DRAINED, "n3").is_ok());
         let refusal = check_may_evacuate(&volume, Role::Worker, DRAINED, "n3").unwrap_err();
-        assert_eq!(refusal.code.as_str(), codes::IN_USE);
+        assert_eq!(refusal.code, Code::InUse);
         assert_eq!(refusal.hint.as_deref(), Some("run `smartnode node drain n3` on a voter"));
     }
 

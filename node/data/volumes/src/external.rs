@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{ExternalSource, MountSource, VolumeRecord, split_nfs_export};
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
 use tokio::net::{TcpStream, lookup_host};
@@ -108,7 +108,8 @@ pub(crate) async fn mount_source(
     manager: &VolumeManager,
     volume: &VolumeRecord,
 ) -> Result<Option<MountSource>, Refusal> {
-    let refuse = |message: String| Refusal::new("volume", format!("failed to mount volume {}: {message}", volume.name));
+    let refuse =
+        |message: String| Refusal::new(Code::Volume, format!("failed to mount volume {}: {message}", volume.name));
     let source = match &volume.options.outside {
         None => return Ok(None),
         Some(ExternalSource::HostPath { path, .. }) => {

@@ -10,10 +10,9 @@ mod split;
 mod times;
 
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord, VolumeRepair};
-use fabric::{NodeId, Reason, Refusal, reason};
+use fabric::{Code, NodeId, Reason, Refusal, reason};
 use futures_util::future::join_all;
 use raft_store::command::{Command, FailoverCommand, VolumeCommand};
-use smartnode_agent::VOLUME_POPULATING;
 
 pub(crate) use self::monitor::run;
 pub(crate) use self::times::register;
@@ -130,7 +129,7 @@ pub(crate) async fn commit(
     let resume = VolumeCommand::Resume { volume: volume.id, epoch: primary.epoch, as_of_ms };
     cluster.submit(Command::Volume(Box::new(resume))).await.map(drop).map_err(|refusal| {
         Refusal::new(
-            VOLUME_POPULATING,
+            Code::Filling,
             format!("failed to record the failover of volume {}: {}", volume.name, refusal.message),
         )
     })

@@ -5,14 +5,13 @@
 //! again.
 
 use fabric::model::{EpochOrigin, VolumeRecord};
-use fabric::{Refusal, VolumeId};
+use fabric::{Code, Refusal, VolumeId};
 use futures_util::future::join_all;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::pseudo_node_id;
 
 use crate::controller::{PIPE_BYTES, report_fill_space};
-use crate::copy_lag::DISK_FULL;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::settle::settle;
@@ -50,11 +49,11 @@ pub(crate) async fn fill(manager: &VolumeManager, group: VolumeId) -> Result<boo
     };
     if !any_settled && !pending.iter().any(is_promoted) {
         let captured = capture(manager, group, &pending).await;
-        let is_full = captured.as_ref().is_err_and(|refusal| refusal.code == DISK_FULL);
+        let is_full = captured.as_ref().is_err_and(|refusal| refusal.code == Code::DiskFull);
         pending.iter().for_each(|member| report_fill_space(manager, member, is_full));
         unfinished_clones::fail_if_corrupt(manager, &pending, captured).await?;
     } else if let Some(missing) = pending.iter().find(|it| stored.get(&it.id).is_none_or(|stored| stored.epoch == 0)) {
-        return Err(Refusal::new("volume", format!("the data of snapshot {} is missing", missing.name)));
+        return Err(Refusal::new(Code::Volume, format!("the data of snapshot {} is missing", missing.name)));
     }
     for member in pending.iter().filter(|member| !is_promoted(member)) {
         volumes.promote_clone(member.id, FIRST_EPOCH).await?;
@@ -77,7 +76,7 @@ async fn capture(manager: &VolumeManager, group: VolumeId, members: &[VolumeReco
             .read(|state| members.iter().all(|it| state.volumes.get(&it.id).and_then(pending_group).is_some()))
     };
     if !wanted() {
-        return Err(Refusal::new("cancelled", "the group snapshot changed while it was being created"));
+        return Err(Refusal::new(Code::Cancelled, "the group snapshot changed while it was being created"));
     }
     let has_lost_source = cluster.ledger().read(|state| {
         // A worker has no record of a volume that has left it.
@@ -94,7 +93,10 @@ async fn capture(manager: &VolumeManager, group: VolumeId, members: &[VolumeReco
             Some((source.id, local_primary(cluster, source).filter(|primary| primary.settled)?.epoch))
         });
         let unavailable = || {
-            Refusal::new("volume", format!("the source volume of snapshot {} is not ready on this node", member.name))
+            Refusal::new(
+                Code::Volume,
+                format!("the source volume of snapshot {} is not ready on this node", member.name),
+            )
         };
         let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
         sources.push((source.ok_or_else(unavailable)?, Pipe::split(tx)));
@@ -115,5 +117,5 @@ async fn capture(manager: &VolumeManager, group: VolumeId, members: &[VolumeReco
         tokio::join!(sets::export(manager, sources, pseudo_node_id(group.0), &wanted), join_all(receivers));
     // Return a receiver's error first, since it causes the sender's error. A full disk also interrupts other receivers.
     let failures = received.into_iter().filter_map(Result::err).map(Refusal::from);
-    failures.min_by_key(|refusal| refusal.code != DISK_FULL).map_or(sent.map(drop), Err)
+    failures.min_by_key(|refusal| refusal.code != Code::DiskFull).map_or(sent.map(drop), Err)
 }

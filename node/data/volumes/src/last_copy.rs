@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use futures_util::future::join;
-use raft_store::codes;
 use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};
 
 use crate::evacuation::Selection;
@@ -26,7 +25,7 @@ async fn hand_over_volumes(manager: &VolumeManager, is_final: bool) -> Result<()
     }
     let Some(first) = remaining().await.into_iter().next() else { return Ok(()) };
     let verb = if first.is_certain { "has" } else { "may have" };
-    Err(Refusal::new(codes::LAST_COPY, format!("the node {verb} the only copy of {}", first.description))
+    Err(Refusal::new(Code::LastCopy, format!("the node {verb} the only copy of {}", first.description))
         .hint(format!("smartnode node drain {} --wait", cluster.name())))
 }
 
@@ -50,7 +49,7 @@ impl DataStore for VolumeManager {
         let Some(description) = stranded else { return Ok(()) };
         let name = self.cluster.node_name(node);
         let message = format!("node {name} has the only copy of {description}, and no other node can store it");
-        Err(Refusal::new(codes::LAST_COPY, message)
+        Err(Refusal::new(Code::LastCopy, message)
             .hint("start, uncordon or add a node, or add --force to discard the data"))
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use fabric::model::{EpochOrigin, MachineRecord, MachineSpec, VolumeRecord};
-use fabric::{NodeId, Refusal, VolumeId, human};
+use fabric::{Code, NodeId, Refusal, VolumeId, human};
 use smartnode_cluster::{COLD_START_GRACE, Cluster, OwnerState, is_booting, owner_states};
 use smartnode_scheduler::{Inventory, VolumeLocality, rejection_reason};
 
@@ -150,9 +150,9 @@ impl VolumeManager {
         let mut lost = group_volumes(&self.cluster, record);
         lost.retain(|volume| volume.primary.is_some_and(|primary| primary.lost));
         let allowed =
-            failover::screen(self, &lost, candidates).await.map_err(|reason| Refusal::new("in-use", reason))?;
+            failover::screen(self, &lost, candidates).await.map_err(|reason| Refusal::new(Code::InUse, reason))?;
         let best = self.newest_first(record, allowed).await.into_iter().next();
-        best.ok_or_else(|| Refusal::new(raft_store::codes::NO_NODE, fabric::reason!(NoNode)))
+        best.ok_or_else(|| Refusal::new(Code::NoNode, fabric::reason!(NoNode)))
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{MachineRecord, VolumeRecord};
-use fabric::{Digest, NodeId, Refusal, VolumeId};
+use fabric::{Code, Digest, NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use smartnode_agent::mounted_volumes;
 use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
@@ -103,7 +103,7 @@ impl SetTransfer {
                 let (name, node) = (&volume.name, cluster.node_name(self.to));
                 let message = format!("cannot update the copy of volume {name} on {node}: {errors}");
                 let hint = format!("start a machine that uses volume {name} to check its file system, then retry");
-                return Err(send_error(Refusal::new("damaged", message).hint(hint)));
+                return Err(send_error(Refusal::new(Code::Damaged, message).hint(hint)));
             }
             self.members.push(Member { volume: volume.id, epoch: primary.epoch, nodes: vec![self.to] });
         }
@@ -147,12 +147,12 @@ impl SetTransfer {
                 return Ok(behind.reduce(u64::saturating_add).map(|bytes| (bytes, sets::max_pause(&syncs))));
             }
             let reason = syncs.iter().find_map(|result| result.failed.get(&self.to).cloned());
-            if let Some(reason) = reason.clone().filter(|reason| reason.code == "disk-full") {
+            if let Some(reason) = reason.clone().filter(|reason| reason.code == Code::DiskFull) {
                 return Err(send_error(reason));
             }
             self.retries_left = self.retries_left.checked_sub(1).ok_or_else(|| {
                 let message = "the destination cannot keep up with writes to a volume";
-                send_error(reason.unwrap_or_else(|| Refusal::new("volume", message)))
+                send_error(reason.unwrap_or_else(|| Refusal::new(Code::Volume, message)))
             })?;
         }
     }
@@ -182,7 +182,7 @@ impl SetTransfer {
             failures += 1;
             if failures == RETRIES_MAX {
                 let message = format!("failed to verify the volume copy on {node}: {reason}");
-                return Err(send_error(Refusal::new("volume", message)));
+                return Err(send_error(Refusal::new(Code::Volume, message)));
             }
             self.catch_up().await?;
         }

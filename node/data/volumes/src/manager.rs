@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
 use fabric::model::MachineRecord;
-use fabric::{NodeId, Refusal, VolumeId};
+use fabric::{Code, NodeId, Refusal, VolumeId};
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Progress, Requests};
 use smartnode_runtime::traits::{MachineLifecycle, MachineSessions};
@@ -128,7 +128,7 @@ impl VolumeManager {
     }
 
     pub(crate) fn mover(&self) -> Result<Arc<dyn MachineMover>, Refusal> {
-        self.mover.get().and_then(Weak::upgrade).ok_or_else(|| Refusal::new("not-ready", "this node is stopping"))
+        self.mover.get().and_then(Weak::upgrade).ok_or_else(|| Refusal::new(Code::NotReady, "this node is stopping"))
     }
 
     /// A strong reference, for work that outlives a request.

@@ -1,10 +1,10 @@
 //! Prepares the volumes of a machine that starts here.
 
 use fabric::model::{Desired, EpochOrigin, MachineRecord, MachineSpec, VolumeMount, VolumePrimary, VolumeRecord};
-use fabric::{NewEvent, Refusal, VolumeId};
+use fabric::{Code, NewEvent, Refusal, VolumeId};
 use futures_util::future::join_all;
 use raft_store::state::unsettled_move;
-use smartnode_agent::{VOLUME_POPULATING, mounted_volumes};
+use smartnode_agent::mounted_volumes;
 use smartnode_cluster::Cluster;
 use smartnode_storage::volumes::{AttachedVolume, Damage, VolumeError};
 
@@ -18,7 +18,7 @@ fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(Vo
     let volumes = mounted_volumes(cluster, record);
     if volumes.len() < record.spec.options.volumes.len() {
         return Err(Refusal::new(
-            "volume",
+            Code::Volume,
             format!("this node has not received the volume configuration of machine {} yet", record.name),
         ));
     }
@@ -52,7 +52,7 @@ pub(crate) async fn activate(manager: &VolumeManager, record: &MachineRecord) ->
     // them.
     let results = join_all(volumes.iter().map(|(_, volume)| activate_one(manager, record, volume))).await;
     let mut failed: Vec<Refusal> = results.into_iter().filter_map(Result::err).collect();
-    let first = failed.iter().position(|refusal| refusal.code == VOLUME_POPULATING).unwrap_or_default();
+    let first = failed.iter().position(|refusal| refusal.code == Code::Filling).unwrap_or_default();
     if failed.is_empty() { Ok(()) } else { Err(failed.swap_remove(first)) }
 }
 
@@ -76,7 +76,7 @@ fn is_rolled_back(cluster: &Cluster, record: &MachineRecord, primary: VolumePrim
 
 async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &VolumeRecord) -> Result<(), Refusal> {
     let Some(primary) = local_primary(&manager.cluster, volume) else {
-        return Err(Refusal::new("volume", format!("volume {} is not on this node", volume.name)));
+        return Err(Refusal::new(Code::Volume, format!("volume {} is not on this node", volume.name)));
     };
     // A settled volume must already have content here. Using its original origin could recreate it empty, which would
     // also wipe its copies.
@@ -102,7 +102,7 @@ async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &
             damage::reject_damaged(manager, volume, primary, &Damage { reason, is_mountable: false }).await
         }
         VolumeError::WrongEpoch { .. } if matches!(origin, EpochOrigin::Volume(_)) => {
-            Refusal::new(VOLUME_POPULATING, format!("volume {} is still being populated", volume.name))
+            Refusal::new(Code::Filling, format!("volume {} is still being populated", volume.name))
         }
         error if fabric::MissingRequirement::find_in(&error).is_some() => Refusal::from(error),
         error => {
@@ -121,8 +121,9 @@ async fn attach_one(manager: &VolumeManager, volume: &VolumeRecord) -> Result<At
     let attached = match manager.store.attach(volume.id, needs_tracing).await {
         Err(VolumeError::Damaged(reason)) => {
             let primary = local_primary(&manager.cluster, volume);
-            let primary = primary
-                .ok_or_else(|| Refusal::new("volume", format!("volume {} is no longer on this node", volume.name)))?;
+            let primary = primary.ok_or_else(|| {
+                Refusal::new(Code::Volume, format!("volume {} is no longer on this node", volume.name))
+            })?;
             return Err(damage::reject_damaged(manager, volume, primary, &Damage { reason, is_mountable: false }).await);
         }
         attached => attached?,
@@ -154,7 +155,7 @@ pub(crate) async fn attach(
             continue;
         }
         if manager.replication.outgoing_to(volume.id).is_some() {
-            return Err(Refusal::new("volume", format!("volume {} is being moved to another node", volume.name)));
+            return Err(Refusal::new(Code::Volume, format!("volume {} is being moved to another node", volume.name)));
         }
         if guards.last().is_none_or(|(id, _)| *id != volume.id) {
             guards.push((volume.id, attach_one(manager, &volume).await?));

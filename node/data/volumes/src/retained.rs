@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{EpochOrigin, Role, VolumeRecord};
-use fabric::{Digest, NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, extension, random_bytes, records, wire};
+use fabric::{
+    Code, Digest, NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, extension, random_bytes, records, wire,
+};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -96,7 +98,7 @@ async fn serve_unused_copy(starting: Starting<VolumeManager>, body: Vec<u8>) -> 
     let request: UnusedCopyRequestV1 = decode_message(&body)?;
     let ledger = manager.cluster.ledger();
     if manager.cluster.role() == Role::Worker || ledger.linearizable().await.is_err() {
-        return Err(Refusal::new("not-ready", "this node has no current ledger replica"));
+        return Err(Refusal::new(Code::NotReady, "this node has no current ledger replica"));
     }
     let has_newer_writes = |volume: &VolumeRecord| is_discarded(volume, request.epoch, request.at_ms);
     let is_needed = ledger.read(|state| {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::model::{Role, VolumePrimary};
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, wire};
 use raft_store::state::State;
 use smartnode_cluster::{Starting, accept_or_refuse, decode_message, require_started, require_voter, wait_for_ledger};
 use smartnode_storage::space::usable_bytes;
@@ -55,7 +55,7 @@ async fn serve_status(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u
     };
     if volumes.len() > VOLUMES_MAX {
         return Err(Refusal::new(
-            "limit",
+            Code::Limit,
             format!("request for {} volumes exceeds the limit of {VOLUMES_MAX}", volumes.len()),
         ));
     }
@@ -84,8 +84,8 @@ async fn serve_holders(starting: Starting<VolumeManager>, peer: Peer, body: Vec<
     // A worker may query only volumes for which it is the primary.
     let is_primary = |primary: VolumePrimary| primary.node == peer.id;
     let volume = volume.filter(|volume| peer.role == Role::Voter || volume.primary.is_some_and(is_primary));
-    let volume =
-        volume.ok_or_else(|| Refusal::new("not-ready", "this node has not received the volume's configuration yet"))?;
+    let volume = volume
+        .ok_or_else(|| Refusal::new(Code::NotReady, "this node has not received the volume's configuration yet"))?;
     Ok(wire::encode(&HoldersResponseV1 { nodes: copy_placement::choose_locally(&manager.cluster, &volume, &unfit) }))
 }
 
@@ -156,5 +156,5 @@ async fn check_primary(manager: &VolumeManager, peer: NodeId, params: CopyReques
         }
     };
     let current = tokio::time::timeout(CATCH_UP_TIMEOUT, confirmed).await;
-    current.map_err(|_| Refusal::new("not-home", "the sending node is not the volume's primary"))
+    current.map_err(|_| Refusal::new(Code::NotHome, "the sending node is not the volume's primary"))
 }

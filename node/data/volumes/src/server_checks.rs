@@ -1,8 +1,7 @@
 //! Checks whether a synchronous volume can be written to, and describes its problems.
 
 use fabric::model::VolumeRecord;
-use fabric::{Refusal, VolumeId, human};
-use smartnode_agent::VOLUME_POPULATING;
+use fabric::{Code, Refusal, VolumeId, human};
 use smartnode_sync_volumes::{Progress, STALL_TIMEOUT};
 
 use crate::lookup::{local_primary, served_by};
@@ -10,7 +9,7 @@ use crate::manager::VolumeManager;
 use crate::server_states::ServerState;
 
 pub(crate) fn not_ready(volume: &VolumeRecord, reason: &str) -> Refusal {
-    Refusal::new(VOLUME_POPULATING, format!("volume {} is not ready: {reason}", volume.name))
+    Refusal::new(Code::Filling, format!("volume {} is not ready: {reason}", volume.name))
 }
 
 pub(crate) fn current(manager: &VolumeManager, id: VolumeId) -> Option<VolumeRecord> {
@@ -40,7 +39,7 @@ pub(crate) fn check_writable(manager: &VolumeManager, volume: &VolumeRecord) -> 
 /// Like [`check_writable`], for work that would otherwise wait indefinitely, and delay that of other volumes.
 pub(crate) fn check_unblocked(manager: &VolumeManager, id: VolumeId) -> Result<(), Refusal> {
     let checked = current(manager, id).map_or(Ok(()), |volume| check_writable(manager, &volume));
-    checked.map_err(|refusal| Refusal::new("conflict", refusal.message).hint("try again when a copy is in sync"))
+    checked.map_err(|refusal| Refusal::new(Code::Conflict, refusal.message).hint("try again when a copy is in sync"))
 }
 
 /// Whether a volume that is to become asynchronous has yet to read all its blocks. One that cannot be served does not.

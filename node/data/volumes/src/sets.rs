@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::VolumeRecord;
-use fabric::{MachineId, NodeId, Refusal, VolumeId, random_bytes};
+use fabric::{Code, MachineId, NodeId, Refusal, VolumeId, random_bytes};
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::volumes::{CloneOf, SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};
@@ -211,11 +211,11 @@ async fn send_locally(
             return Ok(stamp.at_ms);
         }
         if !syncs.iter().all(|result| result.lagging.contains_key(&copy)) {
-            return Err(Refusal::new("volume", "the copy was interrupted"));
+            return Err(Refusal::new(Code::Volume, "the copy was interrupted"));
         }
         tokio::time::sleep(max_pause(&syncs) * RUN_TO_PAUSE_RATIO).await;
     }
-    Err(Refusal::new("cancelled", "copying of the volumes was cancelled"))
+    Err(Refusal::new(Code::Cancelled, "copying of the volumes was cancelled"))
 }
 
 /// How long a sync paused the writers of its set.

@@ -1,9 +1,8 @@
 //! Reports to the ledger that a new primary has its content, where no machine's confirmation does that.
 
 use fabric::model::{MachineRecord, VolumeRecord};
-use fabric::{Refusal, VolumeId};
+use fabric::{Code, Refusal, VolumeId};
 use raft_store::command::{Command, VolumeCommand};
-use smartnode_agent::VOLUME_POPULATING;
 
 use crate::manager::VolumeManager;
 
@@ -34,6 +33,6 @@ pub(crate) async fn settle_added(
         return Ok(());
     }
     settle(manager, volume.id, primary.epoch).await.map_err(|refusal| {
-        Refusal::new(VOLUME_POPULATING, format!("volume {} is not ready: {}", volume.name, refusal.message))
+        Refusal::new(Code::Filling, format!("volume {} is not ready: {}", volume.name, refusal.message))
     })
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{EpochOrigin, VolumeLineage, VolumeRecord, VolumeSiteRole};
-use fabric::{Digest, NewEvent, NodeId, Refusal, VolumeId, codes, random_bytes};
+use fabric::{Code, Digest, NewEvent, NodeId, Refusal, VolumeId, random_bytes};
 use futures_util::future::{join_all, try_join_all};
 use raft_store::state::{State, Topic};
 use smartnode_cluster::wait_for_topics;
@@ -114,7 +114,7 @@ impl SiteSender {
     async fn announced(&self, volume: VolumeId) -> Result<Ancestry, Refusal> {
         let current = self.manager.sendable_ancestry(volume).await?;
         let announced = self.ancestries.get(&volume).copied().filter(|announced| *announced == current);
-        announced.ok_or_else(|| Refusal::new(codes::STALE_EPOCH, "the volume was replaced during the sync"))
+        announced.ok_or_else(|| Refusal::new(Code::StaleEpoch, "the volume was replaced during the sync"))
     }
 
     /// Adds a volume. The pipe connects to the other site's [`VolumeManager::receive_from_site`].
@@ -174,7 +174,7 @@ impl SiteSender {
         }
         if !results.iter().all(|result| result.lagging.contains_key(&self.copy)) {
             let reason = results.iter().find_map(|result| result.failed.get(&self.copy).cloned());
-            return Err(reason.unwrap_or_else(|| Refusal::new("volume", "the sync was interrupted")));
+            return Err(reason.unwrap_or_else(|| Refusal::new(Code::Volume, "the sync was interrupted")));
         }
         if !is_final {
             tokio::time::sleep(sets::max_pause(&results) * sets::RUN_TO_PAUSE_RATIO).await;
@@ -193,7 +193,7 @@ impl SiteSender {
                     CopyCheck::Finished => break,
                     CopyCheck::Intact { next_chunk } => (chunk, attempts) = (next_chunk, 0),
                     CopyCheck::Corrupt if attempts == VERIFY_ATTEMPTS_MAX => {
-                        return Err(Refusal::new("volume", "the standby's disk keeps corrupting the volume"));
+                        return Err(Refusal::new(Code::Volume, "the standby's disk keeps corrupting the volume"));
                     }
                     CopyCheck::Corrupt => {
                         attempts += 1;
@@ -229,7 +229,7 @@ impl VolumeManager {
             let is_here = volume.primary.is_some_and(|primary| primary.node == self.cluster.me());
             is_here && !volume.deleted && volume.options.site.as_ref().is_some_and(|site| site.role == role)
         });
-        volume.cloned().ok_or_else(|| Refusal::new(codes::STALE_EPOCH, "the volume's site or node has changed"))
+        volume.cloned().ok_or_else(|| Refusal::new(Code::StaleEpoch, "the volume's site or node has changed"))
     }
 
     async fn sendable_ancestry(&self, id: VolumeId) -> Result<Ancestry, Refusal> {
@@ -241,7 +241,7 @@ impl VolumeManager {
             }
             (_, reason) => {
                 let reason = reason.unwrap_or_else(|| "not ready yet".to_owned());
-                Err(Refusal::new("volume", format!("volume {} cannot be sent: {reason}", volume.name)))
+                Err(Refusal::new(Code::Volume, format!("volume {} cannot be sent: {reason}", volume.name)))
             }
         }
     }
@@ -333,7 +333,7 @@ impl VolumeManager {
             tokio::select! {
                 biased;
                 received = self.store.receive(id, pipe, &mut reserve) => Ok(received?),
-                () = oversized => Err(Refusal::new(codes::QUOTA, format!("received more data than volume {} holds", volume.name))),
+                () = oversized => Err(Refusal::new(Code::Quota, format!("received more data than volume {} holds", volume.name))),
             }
         };
         let topics = [Topic::Node(self.cluster.me())];
@@ -367,7 +367,7 @@ impl VolumeManager {
             self.store.complete_copy(id).await?;
             let Some(Some((stored, _))) = self.standby_contents(&[id]).await?.pop() else {
                 return Err(Refusal::new(
-                    "volume",
+                    Code::Volume,
                     format!("volume {} has no complete copy at this site", volume.name),
                 ));
             };

@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::{VolumePrimary, VolumeRecord};
-use fabric::{NodeId, Refusal, VolumeId};
-use raft_store::codes;
+use fabric::{Code, NodeId, Refusal, VolumeId};
 use raft_store::command::MaintenanceCommand;
 use raft_store::state::{State, Topic};
 use smartnode_storage::space::usable_bytes;
@@ -23,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(60);
 const STEP_DELAY: Duration = Duration::from_secs(1);
 const NO_SPACE: &str = "the volume's node has too little disk space";
 /// Refusals that a retry is unlikely to resolve at once.
-const LASTING_CODES: [&str; 5] = [codes::QUOTA, codes::LIMIT, codes::IN_USE, codes::EXISTS, codes::INVALID];
+const LASTING_CODES: [Code; 5] = [Code::Quota, Code::Limit, Code::InUse, Code::Exists, Code::Invalid];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
@@ -87,7 +86,7 @@ async fn start(manager: &VolumeManager, epoch: u64, sources: &[VolumeId]) -> Res
         return Ok(Some(NO_SPACE.to_owned()));
     }
     match manager.cluster.submit(MaintenanceCommand::StartSnapshot { volume: sources[0], epoch }.into()).await {
-        Err(refusal) if LASTING_CODES.contains(&refusal.code.as_str()) => Ok(Some(refusal.message)),
+        Err(refusal) if LASTING_CODES.contains(&refusal.code) => Ok(Some(refusal.message)),
         result => result.map(|_| None),
     }
 }

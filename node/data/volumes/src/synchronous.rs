@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{SyncState, VolumeRecord};
-use fabric::{MachineId, NodeId, Refusal, VolumeId};
+use fabric::{Code, MachineId, NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::LEDGER_RETRY_DELAY;
@@ -66,13 +66,13 @@ fn read_members(manager: &VolumeManager, members: &[(VolumeId, u64)]) -> Option<
 }
 
 fn store(manager: &VolumeManager) -> Result<SyncVolumes<'_>, Refusal> {
-    manager.store.synchronous().ok_or_else(|| Refusal::new("volume", "this node has no synchronous volumes"))
+    manager.store.synchronous().ok_or_else(|| Refusal::new(Code::Volume, "this node has no synchronous volumes"))
 }
 
 /// Like [`store`], and checks that this host could serve a volume.
 fn checked_store(manager: &VolumeManager) -> Result<SyncVolumes<'_>, Refusal> {
     match manager.agent.host().missing_sync_volume_feature() {
-        Some(missing) => Err(Refusal::new("volume", fabric::MissingRequirement(missing.to_owned()).reason())),
+        Some(missing) => Err(Refusal::new(Code::Volume, fabric::MissingRequirement(missing.to_owned()).reason())),
         None => store(manager),
     }
 }

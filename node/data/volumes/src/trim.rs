@@ -8,8 +8,7 @@ pub(crate) mod remote;
 use std::time::Duration;
 
 use fabric::model::{MachineKind, TRIM_COMMAND, VOLUME_MAINTENANCE_LEVEL, VolumePrimary, VolumeRecord};
-use fabric::{MachineId, Refusal, VolumeId};
-use raft_store::codes;
+use fabric::{Code, MachineId, Refusal, VolumeId};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_runtime::ExecStream;
@@ -33,7 +32,7 @@ pub struct TrimResultV1 {
 }
 
 fn damaged(volume: &VolumeRecord) -> Refusal {
-    Refusal::new("damaged", format!("cannot trim volume {}: it is damaged", volume.name))
+    Refusal::new(Code::Damaged, format!("cannot trim volume {}: it is damaged", volume.name))
         .hint(format!("smartnode volume inspect {}", volume.name))
 }
 
@@ -44,31 +43,31 @@ pub(crate) fn check(state: &State, volume: &VolumeRecord) -> Result<VolumePrimar
         Err(Refusal::new(code, format!("cannot trim volume {name}: {cause}")).field("volume", name).hint(hint))
     };
     if state.settings.feature_level < VOLUME_MAINTENANCE_LEVEL {
-        return refuse(codes::FEATURE_LEVEL, "this needs feature level 6", "smartnode node upgrade");
+        return refuse(Code::FeatureLevel, "this needs feature level 6", "smartnode node upgrade");
     }
     if volume.options.outside.is_some() {
-        return refuse(codes::INVALID, "it is a host directory or NFS export", "run fstrim on the host that stores it");
+        return refuse(Code::Invalid, "it is a host directory or NFS export", "run fstrim on the host that stores it");
     }
     if volume.snapshot_of.is_some() {
-        return refuse(codes::INVALID, "it is a read-only snapshot", "trim its source before the next snapshot");
+        return refuse(Code::Invalid, "it is a read-only snapshot", "trim its source before the next snapshot");
     }
     if volume.options.is_standby() {
-        return refuse(codes::IN_USE, "it is the standby of another site", "trim the volume at that site");
+        return refuse(Code::InUse, "it is the standby of another site", "trim the volume at that site");
     }
     if volume.damage_or_loss().is_some() {
         return Err(damaged(volume));
     }
     match volume.primary {
-        None => refuse(codes::IN_USE, "it has no data yet", "start a machine that uses it"),
+        None => refuse(Code::InUse, "it has no data yet", "start a machine that uses it"),
         Some(primary) if primary.settled && !is_moving(state, volume) => Ok(primary),
-        Some(_) => refuse(codes::IN_USE, "it is moving or not ready yet", "try again when the volume is ready"),
+        Some(_) => refuse(Code::InUse, "it is moving or not ready yet", "try again when the volume is ready"),
     }
 }
 
 /// The volume's record, if this node is its primary in `epoch` and may change its content now.
 async fn local_volume(manager: &VolumeManager, id: VolumeId, epoch: u64) -> Result<VolumeRecord, Refusal> {
     let cluster = &manager.cluster;
-    let moved = || Refusal::new(codes::IN_USE, "the volume was moved, restored or deleted during the trim");
+    let moved = || Refusal::new(Code::InUse, "the volume was moved, restored or deleted during the trim");
     let volume = cluster.ledger().read(|state| state.volumes.get(&id).filter(|it| !it.deleted).cloned());
     let volume = volume.ok_or_else(moved)?;
     server_checks::check_unblocked(manager, id)?;

@@ -4,7 +4,7 @@
 //! knows whether they are complete, so it settles them or reports them as lost. Neither removes any data.
 
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord};
-use fabric::{Refusal, VolumeId};
+use fabric::{Code, Refusal, VolumeId};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 
@@ -76,7 +76,7 @@ pub(crate) async fn fail(manager: &VolumeManager, volumes: &[VolumeRecord]) -> R
         }
         tracing::warn!(volume = %volume.name, "failed to create a snapshot or clone because its source failed over or is corrupt");
     }
-    Refusal::new("volume", "the source volume failed over, was replaced or is corrupt")
+    Refusal::new(Code::Volume, "the source volume failed over, was replaced or is corrupt")
 }
 
 /// Passes on the result of copying snapshots or clones. Fails them for good if a retry would meet a corrupt block.

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{EpochOrigin, Role, VolumeRecord};
-use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
-use raft_store::codes;
+use fabric::{Code, ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -67,7 +66,7 @@ fn check_can_settle(state: &State, id: VolumeId) -> Result<(), Refusal> {
     let mut group = std::iter::once(volume).chain(state.sibling_volumes(volume));
     let damaged = group.find(|member| member.damage().is_some() && member.repair().is_none());
     let Some(VolumeRecord { tenant, name, .. }) = damaged else { return Ok(()) };
-    Err(Refusal::new("damaged", format!("volume {name} is damaged"))
+    Err(Refusal::new(Code::Damaged, format!("volume {name} is damaged"))
         .hint(format!("smartnode --tenant {tenant} volume repair {name}")))
 }
 
@@ -86,8 +85,11 @@ pub(crate) async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Re
     };
     let limit = cluster.ledger().read(|state| settle_timeout(volume, state.settings.feature_level));
     timeout(limit, wait_for_ledger(cluster, is_decided)).await.map_err(|_| {
-        Refusal::new("timeout", format!("timed out waiting for the data of volume {} to reach its node", volume.name))
-            .hint(format!("smartnode volume inspect {}", volume.name))
+        Refusal::new(
+            Code::Timeout,
+            format!("timed out waiting for the data of volume {} to reach its node", volume.name),
+        )
+        .hint(format!("smartnode volume inspect {}", volume.name))
     })?;
     cluster.ledger().read(|state| check_can_settle(state, volume.id))
 }
@@ -132,7 +134,7 @@ pub(crate) async fn move_volume(
         let Ok(Some(frame)) = response else {
             let message =
                 format!("lost the connection to {} during the volume transfer", cluster.node_name(primary.node));
-            return Err(Refusal::new("unreachable", message));
+            return Err(Refusal::new(Code::Unreachable, message));
         };
         decode_message::<VolumeMoveResponseV1>(&frame)?.refusal.map_or(Ok(()), Err)?;
     }
@@ -145,7 +147,7 @@ pub(crate) async fn promote_copy(manager: &VolumeManager, volume: &VolumeRecord,
     let group: Vec<VolumeRecord> = cluster
         .ledger()
         .read(|state| state.resume_plan(volume).rolled_back.into_iter().chain([volume]).cloned().collect());
-    crate::failover::screen(manager, &group, vec![node]).await.map_err(|reason| Refusal::new("in-use", reason))?;
+    crate::failover::screen(manager, &group, vec![node]).await.map_err(|reason| Refusal::new(Code::InUse, reason))?;
     let epoch = volume.primary.map_or(0, |primary| primary.epoch);
     cluster.submit(set_primary_command(VolumeMoveRequestV1 { volume: volume.id, epoch, to: node })).await?;
     wait_arrived(manager, volume).await
@@ -180,7 +182,7 @@ async fn check_siblings(manager: &VolumeManager, volume: &VolumeRecord) -> Resul
             let message =
                 format!("cannot move volume {}: volume {name} in its placement group is damaged", volume.name);
             return Err(
-                Refusal::new("damaged", message).hint(format!("smartnode --tenant {tenant} volume repair {name}"))
+                Refusal::new(Code::Damaged, message).hint(format!("smartnode --tenant {tenant} volume repair {name}"))
             );
         }
     }
@@ -198,11 +200,11 @@ fn movable_volume(cluster: &Cluster, params: VolumeMoveRequestV1) -> Result<Volu
             .is_some_and(|primary| primary.epoch == params.epoch && primary.settled && !primary.lost)
     };
     let Some((volume, user)) = found.filter(|(volume, _)| is_ours(volume)) else {
-        return Err(Refusal::new(codes::STALE_EPOCH, "the volume has moved or is not ready on this node yet")
+        return Err(Refusal::new(Code::StaleEpoch, "the volume has moved or is not ready on this node yet")
             .hint("smartnode volume list"));
     };
     if let Some(user) = user {
-        return Err(Refusal::new(codes::IN_USE, format!("volume {} is in use by machine {user}", volume.name))
+        return Err(Refusal::new(Code::InUse, format!("volume {} is in use by machine {user}", volume.name))
             .hint(format!("smartnode machine move {user}")));
     }
     Ok(volume)
@@ -221,7 +223,7 @@ async fn wait_turn(manager: &VolumeManager, params: VolumeMoveRequestV1) -> Resu
     let has_moved = |it: &&VolumeRecord| it.primary.is_some_and(|primary| primary.node != cluster.me());
     let moved = cluster.ledger().read(|state| Some(state.volumes.get(&params.volume).filter(has_moved)?.name.clone()));
     let Some(name) = moved else { return Ok(guard) };
-    Err(Refusal::new(codes::STALE_EPOCH, format!("another operation has moved volume {name} in the meantime"))
+    Err(Refusal::new(Code::StaleEpoch, format!("another operation has moved volume {name} in the meantime"))
         .hint(format!("smartnode volume inspect {name}")))
 }
 
@@ -243,7 +245,7 @@ async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -
     let _guard = manager.replication.mark_outgoing(params.volume, params.to);
     let to_refusal = |error: SendError| match error {
         SendError::Stream(smartnode_storage::stream::StreamError::Refused(refusal)) => refusal,
-        error => Refusal::new("volume", fabric::human::with_causes(&error)),
+        error => Refusal::new(Code::Volume, fabric::human::with_causes(&error)),
     };
     let mut transfer = machine_move::volume_transfer(manager, params.volume, params.epoch, params.to);
     transfer.sync().await.map_err(to_refusal)?;

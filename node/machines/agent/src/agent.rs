@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::model::Capacity;
-use fabric::{Digest, MachineId, Refusal};
+use fabric::{Code, Digest, MachineId, Refusal};
 use parking_lot::Mutex;
 use smartnode_cluster::{Cluster, DiskSpaceState, Host, IncomingBytes, Requests, offered_capacity};
 use smartnode_images::ImageService;
@@ -17,7 +17,7 @@ use smartnode_tenancy::Tenancy;
 use tokio::sync::{RwLock, watch};
 
 use crate::engine::Engine;
-use crate::hooks::{AgentHooks, MigrationHooks, NetworkHooks, STOPPING, StartGate, TelemetryHooks, VolumeHooks};
+use crate::hooks::{AgentHooks, MigrationHooks, NetworkHooks, StartGate, TelemetryHooks, VolumeHooks};
 use crate::interruptions::Interruptions;
 use crate::lease::Lease;
 use crate::locks::MachineLocks;
@@ -216,7 +216,7 @@ impl Agent {
 
     fn upgrade_hook<T: ?Sized>(&self, select: fn(&AgentHooks) -> &Weak<T>) -> Result<Arc<T>, Refusal> {
         let hook = self.hooks.get().and_then(|hooks| select(hooks).upgrade());
-        hook.ok_or_else(|| Refusal::new(STOPPING, "the node is stopping"))
+        hook.ok_or_else(|| Refusal::new(Code::AgentStopping, "the node is stopping"))
     }
 
     pub(crate) fn volumes(&self) -> Result<Arc<dyn VolumeHooks>, Refusal> {

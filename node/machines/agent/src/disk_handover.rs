@@ -12,11 +12,10 @@ use async_trait::async_trait;
 use fabric::human::with_causes;
 use fabric::model::{Desired, Name, Role};
 use fabric::{
-    ConnectionClass, MachineId, MoveId, NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter,
+    Code, ConnectionClass, MachineId, MoveId, NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter,
     records, wire,
 };
 use futures_util::future::join_all;
-use raft_store::codes;
 use raft_store::state::Purpose;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{
@@ -90,7 +89,7 @@ fn describe(disk: &QuarantinedDisk) -> String {
 }
 
 fn transfer_error(error: &dyn Error) -> Refusal {
-    Refusal::new("transfer", with_causes(error))
+    Refusal::new(Code::Transfer, with_causes(error))
 }
 
 fn layers_at(cluster: &Cluster, location: DiskLocation) -> HostLayers {
@@ -150,7 +149,7 @@ async fn serve_commit(starting: Starting<Agent>, _: Peer, body: Vec<u8>) -> Resu
     let agent = require_started(&starting)?;
     let DiskCommitV1 { metadata } = decode_message::<DiskCommitV1>(&body)?;
     let Ok(_receiving) = agent.disk_handover_lock.try_read() else {
-        return Err(Refusal::new("not-ready", "this node is handing over its data"));
+        return Err(Refusal::new(Code::NotReady, "this node is handing over its data"));
     };
     let location = agent.runtime.stage_disk(&metadata.name).await?;
     // The layer's path does not depend on the machine.
@@ -195,7 +194,7 @@ async fn move_disk(agent: &Agent, disk: &QuarantinedDisk) -> Result<(), Refusal>
         let Err(refusal) = move_to(agent, disk, to).await else { return Ok(()) };
         failed.get_or_insert(Refusal { message: format!("{}: {}", cluster.node_name(to), refusal.message), ..refusal });
     }
-    Err(failed.unwrap_or_else(|| Refusal::new(codes::NO_NODE, "no other node can store it")))
+    Err(failed.unwrap_or_else(|| Refusal::new(Code::NoNode, "no other node can store it")))
 }
 
 /// Moves as many disks as possible, and returns the first failure.
@@ -217,7 +216,7 @@ async fn move_all(agent: &Agent) -> Result<(), Refusal> {
             if let Err(cause) = move_disk(agent, &disk).await {
                 let message = format!("{}: {}", describe(&disk), cause.message);
                 let hint = format!("start or add a node, or discard the disk with `smartnode disk delete {}`", disk.id);
-                result = result.and(Err(Refusal::new(codes::LAST_COPY, message).hint(hint)));
+                result = result.and(Err(Refusal::new(Code::LastCopy, message).hint(hint)));
             }
         }
     }
@@ -231,7 +230,7 @@ async fn check_deletions_finished(agent: &Agent) -> Result<(), Refusal> {
         local.iter().any(|machine| is_deleted(&machine.id))
     });
     if is_deleting {
-        return Err(Refusal::new("not-ready", "a deleted machine has not stopped yet").hint("try again in a moment"));
+        return Err(Refusal::new(Code::NotReady, "a deleted machine has not stopped yet").hint("try again in a moment"));
     }
     Ok(())
 }

@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::MachineRecord;
-use fabric::{MachineId, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
-use raft_store::codes;
+use fabric::{Code, MachineId, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use raft_store::command::{Actor, Command};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, Progress, Starting, decode_message, require_started, require_voter, wait_for_ledger};
@@ -98,7 +97,7 @@ pub(crate) async fn restore(
         move_to_disk(agent, record, node, progress).await?;
     }
     if progress.cancelled.is_cancelled() {
-        return Err(Refusal::new("cancelled", "the restore was cancelled before the machine's disk was replaced"));
+        return Err(Refusal::new(Code::Cancelled, "the restore was cancelled before the machine's disk was replaced"));
     }
     progress.set_phase("swapping disks", 700);
     let request = RestoreRequestV1 { disk, machine: record.id };
@@ -135,12 +134,12 @@ async fn wait_settled(
         () = tokio::time::sleep(START_TIMEOUT) => {}
     }
     let current = cluster.ledger().read(|state| state.machines.get(&record.id).cloned());
-    let current = current.ok_or_else(|| Refusal::new(codes::NOT_FOUND, format!("machine {name} was deleted")))?;
+    let current = current.ok_or_else(|| Refusal::new(Code::NotFound, format!("machine {name} was deleted")))?;
     if has_settled(&current) {
         return Ok(current);
     }
     let why = current.wait_message().map_or_else(String::new, |why| format!(": {why}"));
-    Err(Refusal::new(codes::NOT_PLACED, format!("machine {name} is still starting or moving{why}"))
+    Err(Refusal::new(Code::NotPlaced, format!("machine {name} is still starting or moving{why}"))
         .hint("try again when the machine is running"))
 }
 
@@ -151,7 +150,7 @@ async fn move_to_disk(agent: &Agent, record: &MachineRecord, to: NodeId, parent:
     let moved = migration.move_to(record, to, &step);
     let moved = tokio::select! {
         biased;
-        () = parent.cancelled.cancelled() => Err(Refusal::new("cancelled", "the disk restore was cancelled")),
+        () = parent.cancelled.cancelled() => Err(Refusal::new(Code::Cancelled, "the disk restore was cancelled")),
         moved = moved => moved,
     };
     match &moved {
@@ -172,7 +171,7 @@ async fn restore_local(agent: Arc<Agent>, request: RestoreRequestV1) -> Result<(
 async fn swap_disks(agent: &Agent, RestoreRequestV1 { disk, machine }: &RestoreRequestV1) -> Result<(), Refusal> {
     // Until this is dropped, nothing else starts or moves the machine.
     let Some(_lock) = agent.locks.wait_for_move_lock(*machine, START_TIMEOUT).await else {
-        return Err(Refusal::new(codes::MOVING, "the machine is being moved or started").hint("try again in a moment"));
+        return Err(Refusal::new(Code::Moving, "the machine is being moved or started").hint("try again in a moment"));
     };
     let (cluster, runtime) = (&agent.cluster, &agent.runtime);
     // The local ledger replica may not yet show that the machine has left this node.
@@ -183,7 +182,7 @@ async fn swap_disks(agent: &Agent, RestoreRequestV1 { disk, machine }: &RestoreR
     };
     let Some(record) = found.filter(is_here) else {
         let message = format!("the machine has not started on {} yet, or has moved to another node", cluster.name());
-        return Err(Refusal::new(codes::NOT_PLACED, message).hint("try again when the machine is running"));
+        return Err(Refusal::new(Code::NotPlaced, message).hint("try again when the machine is running"));
     };
     let launch = agent.build_launch(&record, record.epoch).await?;
     match runtime.stop(record.id, STOP_GRACE_PERIOD).await {

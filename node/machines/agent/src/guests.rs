@@ -4,11 +4,11 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use fabric::Refusal;
 use fabric::model::{
     DISK_BYTES_LABEL, DISK_FORMAT_LABEL, GuestNic, Hypervisor, IN_VM_FLAG, INTERNAL_DOMAIN, ImageConfig, MTU,
     MachineRecord, MachineSpec, NicAddress, Probe, VolumeMount,
 };
+use fabric::{Code, Refusal};
 use raft_store::state::State;
 use smartnode_runtime::Launch;
 use smartnode_vm::plan::{self, Disk, Hardware, Plan};
@@ -31,7 +31,7 @@ impl Agent {
         loop {
             if let Poll::Ready(probed) = self.host.hypervisor() {
                 return match record.spec.options.unmet_requirement(probed.as_ref()) {
-                    Some(missing) => Err(Refusal::new("unsupported", format!("{} {missing}", self.cluster.name()))),
+                    Some(missing) => Err(Refusal::new(Code::Unsupported, format!("{} {missing}", self.cluster.name()))),
                     None => Ok(probed.unwrap_or_default()),
                 };
             }
@@ -101,7 +101,7 @@ impl Agent {
         let Some(format) = labels.get(DISK_FORMAT_LABEL).filter(|_| is_bare) else {
             let message =
                 format!("image {} is not a virtual machine disk: expected qcow2, raw, VMDK, OVA or ISO", spec.image);
-            return Err(Refusal::new("image", message));
+            return Err(Refusal::new(Code::Image, message));
         };
         let disk = |mount: VolumeMount| {
             let name = mount.path.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("root");
@@ -126,7 +126,7 @@ impl Agent {
             cd: format == "iso",
             disks: ordered_mounts(spec).into_iter().map(disk).collect(),
             cards: nic_list.ok_or_else(|| {
-                Refusal::new("not-ready", "this node has not received the machine's network configuration yet")
+                Refusal::new(Code::NotReady, "this node has not received the machine's network configuration yet")
             })?,
         };
         let plan = Plan {

@@ -12,9 +12,6 @@ use smartnode_cluster::Progress;
 use smartnode_runtime::Launch;
 use smartnode_storage::volumes::AttachedVolume;
 
-/// Failure code of an action that needs a component which has already shut down. Does not count as a machine failure.
-pub(crate) const STOPPING: &str = "agent-stopping";
-
 /// Resolves to the reason why a machine must not start yet.
 pub type StartGate = Box<dyn Fn(&MachineRecord) -> fabric::BoxFuture<Option<String>> + Send + Sync>;
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_RENEW_INTERVAL, LEASE_TTL, SHORT_LEASE_RENEW_INTERVAL};
-use fabric::{MachineId, Refusal};
+use fabric::{Code, MachineId, Refusal};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -135,7 +135,7 @@ impl Lease {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        Err(Refusal::new("not-ready", format!("{} cannot renew its lease", self.cluster.name()))
+        Err(Refusal::new(Code::NotReady, format!("{} cannot renew its lease", self.cluster.name()))
             .hint("check that the cluster has a quorum: smartnode status"))
     }
 

@@ -60,7 +60,7 @@ pub use self::hooks::{AgentHooks, MigrationHooks, NetworkHooks, StartGate, Telem
 pub use self::lease::{LEASE_WAIVERS_FILE, Lease};
 pub use self::locks::{MachineGuard, MachineLocks};
 pub use self::machine_socket::MachineSocket;
-pub use self::mounts::{VOLUME_LOST, VOLUME_POPULATING, mounted_volumes, volume_wait_reason};
+pub use self::mounts::{mounted_volumes, volume_wait_reason};
 pub use self::move_markers::{
     MOVES_DONE_FILE, MOVES_GIVEN_UP_FILE, MOVES_IN_FILE, MOVES_OUT_FILE, MarkerFile, MarkerV1, MoveMarkers,
 };

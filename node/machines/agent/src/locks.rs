@@ -172,6 +172,8 @@ pub(crate) fn classify_write(result: &Result<Applied, LedgerError>, in_doubt: bo
 
 #[cfg(test)]
 mod tests {
+    use fabric::Code;
+
     use super::*;
 
     const MACHINE: MachineId = MachineId([1; 16]);
@@ -216,7 +218,7 @@ mod tests {
         use raft_store::command::Outcome;
         let (after, done) = (SHORT_TIMEOUT, Applied { index: 7, outcome: Outcome::Removed });
         let no_leader = || LedgerError::NoLeader { after, unreachable: vec![] };
-        let refused = || LedgerError::Refused(fabric::Refusal::new("stale-epoch", "another owns it"));
+        let refused = || LedgerError::Refused(fabric::Refusal::new(Code::StaleEpoch, "another owns it"));
         assert_eq!(classify_write(&Err(LedgerError::Timeout { after }), false), WriteOutcome::Unknown);
         let no_quorum = |sent| Err(LedgerError::NoQuorum { after, message: String::new(), sent });
         assert_eq!(classify_write(&no_quorum(true), false), WriteOutcome::Unknown);

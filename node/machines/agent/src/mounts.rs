@@ -5,11 +5,6 @@ use raft_store::state::State;
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{Cluster, liveness};
 
-/// Start error code while a volume is being populated from another. Does not increase the machine's failure count.
-pub const VOLUME_POPULATING: &str = "filling";
-/// Failure code when a volume's data is missing on this node and the volume cannot fall back to a former primary.
-pub const VOLUME_LOST: &str = "volume-lost";
-
 /// The machine's mounts, each with its volume record.
 pub fn mounted_volumes(cluster: &Cluster, record: &MachineRecord) -> Vec<(VolumeMount, VolumeRecord)> {
     if record.spec.options.volumes.is_empty() {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{Domain, MachineRecord};
-use fabric::{Digest, MachineId, Refusal};
+use fabric::{Code, Digest, MachineId, Refusal};
 use smartnode_cluster::is_unready;
 use tokio::time::{Instant, sleep};
 
@@ -75,7 +75,7 @@ impl Agent {
         loop {
             let connected = match self.runtime.status(request.machine).await {
                 Ok(status) if !is_unready(&status) => self.dial_upstream(request, reports_resets).await,
-                Ok(_) => Err(Refusal::new("state", "the machine has not passed its health check yet")),
+                Ok(_) => Err(Refusal::new(Code::State, "the machine has not passed its health check yet")),
                 Err(error) => Err(error.into()),
             };
             if connected.is_ok() || Instant::now() >= deadline {
@@ -97,7 +97,7 @@ pub(crate) async fn resolve_port(agent: &Agent, machine: MachineId, port: u16) -
     }
     let image =
         agent.cluster.ledger().read(|state| state.machines.get(&machine).map(|it| agent.images.local_variant(it)));
-    let image = image.ok_or_else(|| Refusal::new("not-found", "machine not found on this node"))?;
+    let image = image.ok_or_else(|| Refusal::new(Code::NotFound, "machine not found on this node"))?;
     agent.exposed_port(image).await
 }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use fabric::{Peer, Refusal, Stream, StreamRequest, StreamRouter, wire};
+use fabric::{Code, Peer, Refusal, Stream, StreamRequest, StreamRouter, wire};
 use smartnode_cluster::{
     EXEC_STREAM, ExecRequestV1, HostNeedV1, LOGS_STREAM, LogLineV1, LogsRequestV1, STATUS_MACHINES_MAX, Starting,
     StatusExtras, accept_or_refuse, decode_message, decode_status_request, encode_status_response, require_started,
@@ -26,12 +26,12 @@ pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
 pub(crate) async fn serve_status(starting: Starting<Agent>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let agent = require_started(&starting)?;
     let (machines, mut extras) = decode_status_request(&body).map_err(|error| {
-        Refusal::new("garbled", error.to_string())
+        Refusal::new(Code::Garbled, error.to_string())
             .hint("check that all nodes run the same version: smartnode node list")
     })?;
     if machines.len() > STATUS_MACHINES_MAX {
         return Err(Refusal::new(
-            "limit",
+            Code::Limit,
             format!("request for {} machines exceeds the limit of {STATUS_MACHINES_MAX}", machines.len()),
         ));
     }

@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{MachineRecord, NodeRecord, RaftRole};
-use fabric::{MachineId, NodeId, Refusal};
-use raft_store::codes;
+use fabric::{Code, MachineId, NodeId, Refusal};
 use raft_store::command::{Command, SettingCommand};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::types::Balancing;
@@ -127,7 +126,7 @@ async fn free_capacity(
         let name =
             cluster.ledger().read(|state| state.machines.get(&machine).map(|it| format!("{}/{}", it.tenant, it.name)));
         Refusal::new(
-            codes::NO_NODE,
+            Code::NoNode,
             format!("made room for machine {}, but it is still pending", name.unwrap_or_default()),
         )
         .hint("check its waiting reason, then try again: smartnode node balance")

@@ -2,9 +2,8 @@
 //! records.
 
 use fabric::model::{Desired, MachineRecord, Role, ServiceRecord};
-use fabric::{MachineId, Peer, Refusal, RpcKind, wire};
+use fabric::{Code, MachineId, Peer, Refusal, RpcKind, wire};
 use futures_util::future::BoxFuture;
-use raft_store::codes;
 use raft_store::command::{Command, ServiceCommand, ServiceSteps};
 use raft_store::limits::EVICTION_LEVEL;
 use raft_store::state::State;
@@ -52,7 +51,7 @@ pub(crate) fn advance(
 pub(crate) async fn serve(starting: Starting<Migrator>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let migrator = require_started(&starting)?;
     if migrator.cluster.role() != Role::Voter {
-        return Err(Refusal::new("not-ready", "this node is not a voter"));
+        return Err(Refusal::new(Code::NotReady, "this node is not a voter"));
     }
     // The sender can evict machines only from its own node, and cannot choose their destination.
     let request = EvictionRequestV1 { from: peer.id, to: None, ..decode_message(&body)? };
@@ -72,7 +71,7 @@ async fn advance_on_voter(migrator: &Migrator, request: &EvictionRequestV1) -> R
         StageV1::Prepare
             if !cluster.membership().active().contains_key(&request.from) && request.from != cluster.me() =>
         {
-            Err(Refusal::new("unreachable", format!("{} is down", cluster.node_name(request.from))))
+            Err(Refusal::new(Code::Unreachable, format!("{} is down", cluster.node_name(request.from))))
         }
         StageV1::Prepare => destination::choose(cluster, &record, request.from, request.to, &PlannedUsage::default()),
         _ => Ok(request.from),
@@ -103,7 +102,7 @@ async fn advance_on_voter(migrator: &Migrator, request: &EvictionRequestV1) -> R
         }
     }
     match (status, destination) {
-        (Failed(cause), Err(refusal)) => Err(Refusal { hint: refusal.hint, ..Refusal::new(codes::NO_NODE, cause) }),
+        (Failed(cause), Err(refusal)) => Err(Refusal { hint: refusal.hint, ..Refusal::new(Code::NoNode, cause) }),
         (status, _) => Ok(status),
     }
 }

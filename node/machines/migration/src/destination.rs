@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Capacity, Desired, MachineRecord, MachineSpec, Resources, Role, VolumeRecord};
-use fabric::{Digest, MachineId, NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
+use fabric::{Code, Digest, MachineId, NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
 use futures_util::future::try_join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::{MachineMove, MoveCheck};
@@ -89,7 +89,7 @@ fn ranked_candidates(
 ) -> Result<Vec<NodeId>, Refusal> {
     if to == Some(owner) {
         let node = cluster.node_name(owner);
-        return Err(Refusal::new("conflict", fabric::reason!(AlreadyOnNode, record.name, node).to_string()));
+        return Err(Refusal::new(Code::Conflict, fabric::reason!(AlreadyOnNode, record.name, node).to_string()));
     }
     let (spec, machines, pinned) = cluster.ledger().read(|state| {
         let group = state.migration_group(record);
@@ -103,11 +103,11 @@ fn ranked_candidates(
             "for a reboot or maintenance without moving the machine, run `smartnode stop --absence 10m` on {node}; \
              to move only the other machines, run `smartnode node drain {node} --keep-pinned`"
         );
-        return Err(Refusal::new("conflict", message).hint(hint));
+        return Err(Refusal::new(Code::Conflict, message).hint(hint));
     }
     let mut inventory = smartnode_scheduler::inventory(cluster, record);
     planned.apply(&mut inventory);
-    let refuse = |why: String| Refusal::new("no-node", why).hint("smartnode node list");
+    let refuse = |why: String| Refusal::new(Code::NoNode, why).hint("smartnode node list");
     if let Some(to) = to {
         let name = cluster.node_name(to);
         let checks = inventory.get(&to).map(|node| preflight_checks(&spec, node, None));
@@ -185,8 +185,8 @@ async fn find_destination_local(migrator: &Migrator, machine: MachineId, node: N
     let cluster = &migrator.cluster;
     let record = cluster.ledger().read(|state| state.machines.get(&machine).cloned());
     let owned = record.filter(|record| record.placement.is_some_and(|placement| placement.node == node));
-    let record =
-        owned.ok_or_else(|| Refusal::new("not-found", "the machine is not assigned to the source node of the move"))?;
+    let record = owned
+        .ok_or_else(|| Refusal::new(Code::NotFound, "the machine is not assigned to the source node of the move"))?;
     let ranked = loop {
         match ranked_candidates(cluster, &record, node, None, &PlannedUsage::default()) {
             Err(_) if migrator.started.elapsed() < DISCOVERY_TIME => tokio::time::sleep(DISCOVERY_TIME / 10).await,
@@ -225,7 +225,7 @@ async fn estimate_local(migrator: &Migrator, request: EstimateRequestV1) -> Resu
     let ping = wire::encode(&StatusRequestV1 { machines: Vec::new() });
     if let Err(error) = cluster.call(request.to, STATUS_RPC, ping, CALL_TIMEOUT).await {
         let message = format!("{} cannot reach {}: {error}", cluster.name(), cluster.node_name(request.to));
-        return Err(Refusal::new("unreachable", message).hint("smartnode node list"));
+        return Err(Refusal::new(Code::Unreachable, message).hint("smartnode node list"));
     }
     let rtt = cluster.transport().round_trips().get(&request.to).copied().unwrap_or_default();
     let (machines, used) = cluster.ledger().read(|state| {

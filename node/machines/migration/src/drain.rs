@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord};
-use fabric::{NodeId, Refusal, human};
-use raft_store::codes;
+use fabric::{Code, NodeId, Refusal, human};
 use raft_store::command::SITE_SAFETY_LEVEL;
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
@@ -71,7 +70,7 @@ pub(crate) async fn drain(
             }
         }
         let mut failed_volumes = migrator.volumes.evacuate(node, Selection::All, progress).await?;
-        failed_volumes.retain(|(_, refusal)| !keep_pinned || refusal.code != codes::PINNED);
+        failed_volumes.retain(|(_, refusal)| !keep_pinned || refusal.code != Code::Pinned);
         if !policy.options.force {
             let notes = migrator.cluster.ledger().read(|state| standby_notes(state, node));
             notes.into_iter().for_each(|note| progress.add_note(note));
@@ -90,7 +89,7 @@ pub(crate) async fn drain(
 fn interrupted_result(cluster: &Cluster, node: NodeId, progress: &Progress) -> Result<(), Refusal> {
     let has_left = |state: &State| state.nodes.get(&node).is_none() && state.volumes_on(node).next().is_none();
     if !cluster.ledger().read(has_left) {
-        return Err(Refusal::new("cancelled", "the drain was cancelled"));
+        return Err(Refusal::new(Code::Cancelled, "the drain was cancelled"));
     }
     progress.add_note("the node was removed from the cluster after its machines had moved".to_owned());
     Ok(())
@@ -148,7 +147,7 @@ pub(crate) async fn relocate(migrator: &Arc<Migrator>, nodes: &[NodeId], progres
         failed_volumes.extend(migrator.volumes.evacuate(node, Selection::Misplaced, progress).await?);
     }
     if progress.cancelled.is_cancelled() {
-        return moved.and(Err(Refusal::new("cancelled", "the relocation was cancelled")));
+        return moved.and(Err(Refusal::new(Code::Cancelled, "the relocation was cancelled")));
     }
     drain_result(moved, failed_volumes)
 }
@@ -186,11 +185,11 @@ mod tests {
 
     #[test]
     fn a_failed_drain_names_machines_and_volumes() {
-        let volume = ("default/data".to_owned(), Refusal::new("no-node", "no other node can take it"));
+        let volume = ("default/data".to_owned(), Refusal::new(Code::NoNode, "no other node can take it"));
         assert_eq!(drain_result(Ok(()), vec![]), Ok(()));
         let alone = drain_result(Ok(()), vec![volume.clone()]).unwrap_err();
         assert_eq!(alone.message, "failed to move 1 volume: default/data: no other node can take it");
-        let machines = Refusal::new("no-node", "1 of 5 machines did not move");
+        let machines = Refusal::new(Code::NoNode, "1 of 5 machines did not move");
         let combined = drain_result(Err(machines), vec![volume]).unwrap_err();
         assert!(
             combined.message.contains("1 of 5 machines") && combined.message.ends_with(&alone.message),

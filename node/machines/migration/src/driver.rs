@@ -10,11 +10,10 @@ use std::time::Duration;
 use fabric::extension;
 use fabric::model::{Desired, MachineRecord, Placement};
 use fabric::{
-    CallError, ConnectionClass, IdempotencyKey, MachineId, MoveId, NodeId, Refusal, StreamRequest, random_bytes,
+    CallError, Code, ConnectionClass, IdempotencyKey, MachineId, MoveId, NodeId, Refusal, StreamRequest, random_bytes,
     records, wire,
 };
 use futures_util::future::{BoxFuture, join_all, try_join_all};
-use raft_store::codes;
 use raft_store::command::{Command, Outcome};
 use raft_store::state::State;
 use rkyv::with::Skip;
@@ -41,9 +40,6 @@ const RESERVATION_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// From this feature level on, owners report the outage that they have measured.
 const MEASURED_OUTAGE_LEVEL: u32 = 3;
-
-/// Error code of a move that left the machine on its source.
-const ABORTED: &str = "aborted";
 
 /// Parameters of a move.
 #[derive(Debug, Clone, Copy)]
@@ -108,7 +104,7 @@ pub(crate) async fn execute(
     progress: &Progress,
 ) -> Result<(), Refusal> {
     let Some(placement) = record.placement else {
-        return Err(Refusal::new("not-placed", format!("machine {} is not scheduled on a node", record.name)));
+        return Err(Refusal::new(Code::NotPlaced, format!("machine {} is not scheduled on a node", record.name)));
     };
     let (cluster, key) = (&migrator.cluster, params.key);
     let (from, to) = (cluster.node_name(placement.node), cluster.node_name(params.to));
@@ -141,7 +137,8 @@ pub(crate) async fn execute(
     match key {
         Some(key)
             if !reported
-                || (failed.code != ABORTED && failure::Class::from_code(&failed.code) == failure::Class::Conflict) =>
+                || (failed.code != Code::Aborted
+                    && failure::Class::from_code(&failed.code) == failure::Class::Conflict) =>
         {
             let recorded = idempotency::await_outcome(cluster, record, key, progress).await;
             recorded.filter(|outcome| outcome.is_ok() || !reported).unwrap_or(Err(failed))
@@ -214,7 +211,7 @@ async fn forward_to_owner(
             }
             Ok(None) | Err(_) => {
                 return Err(Refusal::new(
-                    "timeout",
+                    Code::Timeout,
                     "lost the connection to the source node; the result of the move is unknown",
                 )
                 .hint(format!("smartnode machine inspect {}", record.name)));
@@ -243,7 +240,7 @@ pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) 
         require_voter(request.peer)?;
         let migrator = require_started(&starting)?;
         let header: MoveRequestV1 = extension::decode(&request.header).map_err(|error| {
-            Refusal::new("garbled", error.to_string())
+            Refusal::new(Code::Garbled, error.to_string())
                 .hint("check that all nodes run the same version: smartnode node list")
         })?;
         let record = local_record(&migrator.cluster, header.machine).await?;
@@ -296,7 +293,7 @@ async fn local_record(cluster: &Cluster, machine: MachineId) -> Result<MachineRe
         return Ok(record);
     }
     cluster.ledger().linearizable().await?;
-    find().ok_or_else(|| Refusal::new("not-found", "machine not found on this node"))
+    find().ok_or_else(|| Refusal::new(Code::NotFound, "machine not found on this node"))
 }
 
 async fn send_progress(
@@ -319,7 +316,7 @@ async fn move_from_here(
 ) -> Result<(), Refusal> {
     progress.set_phase("preflight", 20);
     let Some(placement) = record.placement.filter(|placement| placement.node == migrator.cluster.me()) else {
-        return Err(Refusal::new("conflict", "the machine is no longer on this node")
+        return Err(Refusal::new(Code::Conflict, "the machine is no longer on this node")
             .hint("check the machine's node with `smartnode machine list`, then try again"));
     };
     let (machines, locks) = group::lock_group(migrator, record).await?;
@@ -329,7 +326,7 @@ async fn move_from_here(
     let applied = migrator.cluster.propose_once(key, begin).await?;
     if applied.outcome != (Outcome::Moving { id, epoch }) {
         return Err(Refusal::new(
-            codes::MOVING,
+            Code::Moving,
             format!("an earlier attempt of this request already started moving machine {}", record.name),
         ));
     }
@@ -343,11 +340,11 @@ async fn move_from_here(
                 "another machine that shares volumes with machine {} was just scheduled on this node",
                 record.name
             );
-            return Err(Refusal::new(codes::MOVING, message).hint("try again"));
+            return Err(Refusal::new(Code::Moving, message).hint("try again"));
         }
         migrator.cluster.ledger().read(|state| group::check_volumes_unchanged(state, &group.machines))?;
         // The local replica may have learned of a restore only now. Drains retry after this code.
-        migrator.cluster.ledger().read(|state| group::check_populated(state, record, codes::MOVING))?;
+        migrator.cluster.ledger().read(|state| group::check_populated(state, record, Code::Moving))?;
         for marker in &group.markers {
             migrator.agent.lease().drop_waiver(marker.machine).await?;
         }
@@ -408,7 +405,7 @@ async fn propose_switch(
     }
     match pending.complete(decided) {
         Some(Verdict::Switched) => wait_started(migrator, group, &stopped, progress).await,
-        Some(_) => Err(Refusal::new(ABORTED, ABORTED_MESSAGE)),
+        Some(_) => Err(Refusal::new(Code::Aborted, ABORTED_MESSAGE)),
         None => Err(unknown_outcome(&record.name)),
     }
 }
@@ -436,7 +433,7 @@ async fn prepare_source(migrator: &Migrator, machines: &[MachineRecord]) -> Resu
         let is_missing = lacks_disk(&observed, record.id, &placement);
         if is_missing && !placement.confirmed {
             let message = format!("machine {} has not started on this node yet", record.name);
-            return Err(Refusal::new(codes::MOVING, message).hint("try again when the machine is running"));
+            return Err(Refusal::new(Code::Moving, message).hint("try again when the machine is running"));
         }
         if !is_missing && has_stale_disk(&observed, record.id, &placement) {
             let message = format!(
@@ -444,7 +441,7 @@ async fn prepare_source(migrator: &Migrator, machines: &[MachineRecord]) -> Resu
                      disk",
                 record.name
             );
-            return Err(Refusal::new(codes::MOVING, message).hint("try again when the machine is running"));
+            return Err(Refusal::new(Code::Moving, message).hint("try again when the machine is running"));
         }
         if !placement.confirmed && may_have_written(&observed, record, placement.epoch) {
             migrator.runtime.persist(record.id).await?;
@@ -558,7 +555,7 @@ async fn record_exits(migrator: &Migrator, group: &MoveGroup) -> Result<Vec<Mach
         let command = Command::Ended { machine, epoch, restarts: local.restarts, code };
         match migrator.cluster.submit(command).await {
             // The exit is already recorded, or a restart was requested since.
-            Err(failure) if [codes::NOT_WANTED, codes::REVISION].contains(&failure.code.as_str()) => {}
+            Err(failure) if [Code::NotWanted, Code::Revision].contains(&failure.code) => {}
             result => drop(result?),
         }
         exited.push(machine);
@@ -686,7 +683,7 @@ async fn wait_running(cluster: &Cluster, record: &MachineRecord, epoch: u64) -> 
     });
     match reason {
         None => Ok(()),
-        Some(reason) if reason.is_empty() => Err(Refusal::new(ABORTED, ABORTED_MESSAGE)),
+        Some(reason) if reason.is_empty() => Err(Refusal::new(Code::Aborted, ABORTED_MESSAGE)),
         Some(reason) => Err(start_failure(&reason, cluster.ledger().read(|state| state.settings.feature_level))),
     }
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::Refusal;
 use fabric::model::Name;
+use fabric::{Code, Refusal};
 
 /// How long the source waits for the machine to run at its destination before it reports a time-out.
 pub(crate) const RUNNING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -16,7 +16,7 @@ pub(crate) const LIVE_FAILURE_HINT: &str =
 
 /// This node is stopping before the move's outcome is known.
 pub(crate) fn unknown_outcome(name: &Name) -> Refusal {
-    Refusal::new("not-ready", "this node is stopping; the result of the move is unknown")
+    Refusal::new(Code::NotReady, "this node is stopping; the result of the move is unknown")
         .hint(format!("smartnode machine inspect {name}"))
 }
 
@@ -33,12 +33,12 @@ pub(crate) fn pause_exceeded(limit: Duration) -> Refusal {
 
 /// Recognizes a [`pause_exceeded`], which may come from another node.
 pub(crate) fn is_pause_exceeded(refusal: &Refusal) -> bool {
-    refusal.code == "timeout" && refusal.message.contains(LIVE_MIGRATION)
+    refusal.code == Code::Timeout && refusal.message.contains(LIVE_MIGRATION)
 }
 
 /// The move was rolled back because the machine failed to start at its destination.
 pub(crate) fn start_failure(reason: &str, feature_level: u32) -> Refusal {
-    Refusal::new("aborted", fabric::reason!(DestinationStartFailed, reason).text_at(feature_level))
+    Refusal::new(Code::Aborted, fabric::reason!(DestinationStartFailed, reason).text_at(feature_level))
 }
 
 /// Recognizes a [`start_failure`], which may come from another node.

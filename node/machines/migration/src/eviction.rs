@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord};
-use fabric::{NodeId, Reason, ReasonCode, Refusal, human};
+use fabric::{Code, NodeId, Reason, ReasonCode, Refusal, human};
 use futures_util::stream::{self, StreamExt};
-use raft_store::codes;
 use raft_store::state::State;
 use smartnode_api_types::types::MachineMove;
 use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
@@ -132,7 +131,7 @@ pub(crate) async fn move_all_with(
     if progress.cancelled.is_cancelled() {
         let moved = done - failed.len();
         return Err(Refusal::new(
-            "cancelled",
+            Code::Cancelled,
             format!("cancelled after moving {moved} of {}", human::count(count, "machine")),
         ));
     }
@@ -155,7 +154,7 @@ async fn evict(
     if result.is_ok() && cluster.ledger().read(is_deleted) && !has_left(cluster, *from, record).await {
         result = Err(Refusal::timeout("the machine to be deleted", DELETION_TIMEOUT));
     }
-    if let Some(refusal) = result.as_ref().err().filter(|refusal| refusal.code != "cancelled") {
+    if let Some(refusal) = result.as_ref().err().filter(|refusal| refusal.code != Code::Cancelled) {
         tracing::warn!(machine = %name, reason = %refusal, "failed to move a machine");
         let entry = destination::describe_move(record, cluster.node_name(*from));
         if !progress.view().moves.iter().any(|it| it.tenant == entry.tenant && it.machine == entry.machine) {
@@ -168,10 +167,10 @@ async fn evict(
 /// Whether a failed move may succeed later: the machine failed to start at its destination, a guest's pause took too
 /// long, the previous move has not settled, or a daemon restart may have interrupted it.
 fn is_retryable(refusal: &Refusal, is_peer_restarting: bool) -> bool {
-    let is_interrupted = matches!(refusal.code.as_str(), "unreachable" | "timeout" | "not-ready" | "transfer");
+    let is_interrupted = matches!(refusal.code, Code::Unreachable | Code::Timeout | Code::NotReady | Code::Transfer);
     is_start_failure(refusal)
         || is_pause_exceeded(refusal)
-        || refusal.code == codes::MOVING
+        || refusal.code == Code::Moving
         || (is_interrupted && is_peer_restarting)
 }
 
@@ -197,7 +196,7 @@ async fn move_with_retries(
             result = move_one(migrator, machine, cold, placement_lock, progress).await;
         }
     }
-    let has_failed = result.as_ref().is_err_and(|refusal| refusal.code != "cancelled");
+    let has_failed = result.as_ref().is_err_and(|refusal| refusal.code != Code::Cancelled);
     if has_failed && has_left(&migrator.cluster, machine.from, &machine.record).await { Ok(()) } else { result }
 }
 
@@ -212,7 +211,7 @@ pub(crate) async fn move_one(
     let Eviction { record, from, to } = machine;
     let guard = placement_lock.lock().await;
     if parent.cancelled.is_cancelled() {
-        return Err(Refusal::new("cancelled", "the move was cancelled before it started"));
+        return Err(Refusal::new(Code::Cancelled, "the move was cancelled before it started"));
     }
     // The machine may have changed while it waited.
     let current = migrator.cluster.ledger().read(|state| state.machines.get(&record.id).cloned());
@@ -224,7 +223,7 @@ pub(crate) async fn move_one(
     let to = match chosen {
         Ok(to) => to,
         // The machine has left the node meanwhile.
-        Err(refusal) if refusal.code == "not-found" => return Ok(()),
+        Err(refusal) if refusal.code == Code::NotFound => return Ok(()),
         Err(refusal) => {
             let entry = destination::describe_move(record, migrator.cluster.node_name(*from));
             parent.report_moves([MachineMove { reason: Some(refusal.message.clone()), ..entry }]);
@@ -322,8 +321,8 @@ mod tests {
             let refusal = Refusal::new(code, "cause");
             assert!(is_retryable(&refusal, true) && !is_retryable(&refusal, false), "{code}");
         }
-        assert!(is_retryable(&Refusal::new(codes::MOVING, "cause"), false));
-        assert!(!is_retryable(&Refusal::new(codes::NO_NODE, "cause"), true));
+        assert!(is_retryable(&Refusal::new(Code::Moving, "cause"), false));
+        assert!(!is_retryable(&Refusal::new(Code::NoNode, "cause"), true));
     }
 
     #[test]
@@ -334,11 +333,12 @@ mod tests {
 
     #[test]
     fn a_failure_names_the_machines_that_did_not_move() {
-        let failure =
-            |n: usize| (format!("default/m{n}"), Refusal::new("no-node", format!("no room for {n}")).hint("make room"));
+        let failure = |n: usize| {
+            (format!("default/m{n}"), Refusal::new(Code::NoNode, format!("no room for {n}")).hint("make room"))
+        };
         let refusal = machines_error(5, vec![failure(1), failure(4)]);
         let expected = "failed to move 2 of 5 machines: default/m1: no room for 1; default/m4: no room for 4";
-        assert_eq!((refusal.code.as_str(), refusal.message.as_str()), ("no-node", expected));
+        assert_eq!((&refusal.code, refusal.message.as_str()), (&Code::NoNode, expected));
         assert_eq!(refusal.hint.as_deref(), Some("make room"));
         let many = machines_error(20, (0..12).map(failure).collect());
         assert!(many.message.ends_with("and 4 more"), "{many}");

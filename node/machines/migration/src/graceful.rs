@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::MachineRecord;
-use fabric::{Backoff, MachineId, NodeId, Refusal};
+use fabric::{Backoff, Code, MachineId, NodeId, Refusal};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use raft_store::codes;
 use smartnode_api_types::types::{DrainNode, MachineMove};
 use smartnode_cluster::Progress;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -106,7 +105,7 @@ impl<'a> Pacer<'a> {
             };
             let result = self.evict(record, request, transfer).await;
             // After a timeout the move may still begin, so its eviction is left to expire.
-            if result.as_ref().is_err_and(|refusal| refusal.code != "timeout") || self.is_overdue() {
+            if result.as_ref().is_err_and(|refusal| refusal.code != Code::Timeout) || self.is_overdue() {
                 self.abandon(request).await;
             }
             self.report(record.id, None);
@@ -138,7 +137,7 @@ impl<'a> Pacer<'a> {
         poll.request.stage = StageV1::Moved;
         loop {
             match self.poll(&mut poll).await? {
-                Status::Failed(cause) => return Err(Refusal::new("timeout", format!("moved, but {cause}"))),
+                Status::Failed(cause) => return Err(Refusal::new(Code::Timeout, format!("moved, but {cause}"))),
                 Status::Blocked(cause) | Status::Pending(cause) => self.report(record.id, Some(cause)),
                 Status::Settling => {}
                 Status::Proceed | Status::Gone | Status::Replaced { .. } => return Ok(()),
@@ -163,7 +162,7 @@ impl<'a> Pacer<'a> {
                 Status::Blocked(mut cause) => {
                     cause.extend(failure.iter().map(|(_, failure)| format!(": {failure}")));
                     if self.is_overdue() {
-                        return Err(Refusal::new("timeout", cause));
+                        return Err(Refusal::new(Code::Timeout, cause));
                     }
                     // A blocked machine must not delay the others.
                     slot = None;
@@ -198,8 +197,8 @@ impl<'a> Pacer<'a> {
                 Ok(status)
             }
             // Another eviction or the service's controller wrote first.
-            Err(refusal) if refusal.code == codes::REVISION => Ok(Status::Settling),
-            Err(refusal) if refusal.code == codes::NO_NODE || self.is_overdue() => Err(refusal),
+            Err(refusal) if refusal.code == Code::Revision => Ok(Status::Settling),
+            Err(refusal) if refusal.code == Code::NoNode || self.is_overdue() => Err(refusal),
             Err(refusal) => {
                 poll.failing_since.get_or_insert_with(Instant::now);
                 Ok(Status::Pending(refusal.message))
@@ -210,7 +209,7 @@ impl<'a> Pacer<'a> {
     /// Returns the eviction's share of the budget. If that fails, the eviction expires.
     async fn abandon(&self, request: EvictionRequestV1) {
         let request = EvictionRequestV1 { stage: StageV1::Abandon, ..request };
-        while advance(self.migrator, request).await.is_err_and(|refusal| refusal.code == codes::REVISION) {
+        while advance(self.migrator, request).await.is_err_and(|refusal| refusal.code == Code::Revision) {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -222,7 +221,7 @@ impl<'a> Pacer<'a> {
     async fn pause(&self) -> Result<(), Refusal> {
         let is_cancelled = timeout(POLL_INTERVAL, self.progress.cancelled.cancelled()).await.is_ok();
         if is_cancelled || self.migrator.cluster.shutdown().is_cancelled() {
-            return Err(Refusal::new("cancelled", "the move was cancelled"));
+            return Err(Refusal::new(Code::Cancelled, "the move was cancelled"));
         }
         Ok(())
     }

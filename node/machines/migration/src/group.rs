@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use fabric::model::{Desired, EpochOrigin, MachineRecord, Placement};
-use fabric::{MoveId, Refusal};
-use raft_store::codes;
+use fabric::{Code, MoveId, Refusal};
 use raft_store::state::{State, move_id_for};
-use smartnode_agent::{MachineGuard, MarkerV1, VOLUME_POPULATING};
+use smartnode_agent::{MachineGuard, MarkerV1};
 use smartnode_cluster::{Cluster, wait_for_ledger};
 use tokio::time::timeout;
 
@@ -81,7 +80,7 @@ pub(crate) async fn lock_group(
     // A timeout can be ignored: the ledger then rejects the move and gives the reason.
     let _ = timeout(DELETION_TIMEOUT, wait_for_ledger(cluster, |state| !is_shared_with_deleted(state, record))).await;
     // Wait before locking, because a restore may first have to stop a machine.
-    let populated = |state: &State| check_populated(state, record, VOLUME_POPULATING);
+    let populated = |state: &State| check_populated(state, record, Code::Filling);
     let _ = timeout(POPULATE_TIMEOUT, wait_for_ledger(cluster, |state| populated(state).is_ok())).await;
     cluster.ledger().read(populated)?;
     let mut machines = members(cluster, record);
@@ -91,7 +90,7 @@ pub(crate) async fn lock_group(
     for machine in &machines {
         let Some(guard) = migrator.agent.locks().wait_for_move_lock(machine.id, LOCK_TIMEOUT).await else {
             let message = format!("machine {} is already being moved or started", machine.name);
-            return Err(Refusal::new(codes::MOVING, message));
+            return Err(Refusal::new(Code::Moving, message));
         };
         locks.push(guard);
     }
@@ -124,5 +123,5 @@ pub(crate) fn check_volumes_unchanged(state: &State, machines: &[MachineRecord])
     };
     let Some(record) = machines.iter().find(has_changed) else { return Ok(()) };
     let message = format!("the volumes of machine {} have just changed", record.name);
-    Err(Refusal::new(codes::MOVING, message).hint("try again"))
+    Err(Refusal::new(Code::Moving, message).hint("try again"))
 }

@@ -4,7 +4,7 @@
 //! matter which node receives the request or owns the machine.
 
 use fabric::model::{MachineRecord, Name};
-use fabric::{IdempotencyKey, Refusal};
+use fabric::{Code, IdempotencyKey, Refusal};
 use raft_store::state::KeyedMoveStatus;
 use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 
@@ -41,7 +41,7 @@ fn move_result(found: Option<KeyedMoveStatus>, name: &Name) -> Result<(), Refusa
     match found {
         Some(KeyedMoveStatus::Done) => Ok(()),
         Some(KeyedMoveStatus::Refused(refusal)) => Err(refusal),
-        Some(KeyedMoveStatus::Aborted) => Err(Refusal::new("aborted", ABORTED_MESSAGE)),
+        Some(KeyedMoveStatus::Aborted) => Err(Refusal::new(Code::Aborted, ABORTED_MESSAGE)),
         Some(KeyedMoveStatus::Switched) => Err(not_running_yet(name)),
         Some(KeyedMoveStatus::InProgress) | None => Err(unknown_outcome(name)),
     }
@@ -49,7 +49,6 @@ fn move_result(found: Option<KeyedMoveStatus>, name: &Name) -> Result<(), Refusa
 
 #[cfg(test)]
 mod tests {
-    use raft_store::codes;
 
     use super::*;
 
@@ -59,8 +58,8 @@ mod tests {
         let code = |found| move_result(found, &name).map_err(|failure| failure.code);
         assert_eq!(code(Some(KeyedMoveStatus::Done)), Ok(()));
         assert_eq!(code(Some(KeyedMoveStatus::Aborted)), Err("aborted".into()));
-        let full = Refusal::new(codes::CAPACITY, "n2 is full");
-        assert_eq!(code(Some(KeyedMoveStatus::Refused(full))), Err(codes::CAPACITY.into()));
+        let full = Refusal::new(Code::Capacity, "n2 is full");
+        assert_eq!(code(Some(KeyedMoveStatus::Refused(full))), Err(Code::Capacity));
         // An unknown outcome is not reported as a rejection.
         assert_eq!(code(Some(KeyedMoveStatus::Switched)), Err("timeout".into()));
         assert_eq!(code(Some(KeyedMoveStatus::InProgress)), Err("not-ready".into()));

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use fabric::model::MachineRecord;
-use fabric::{MachineId, MoveId, NodeId, Refusal, StreamRequest};
+use fabric::{Code, MachineId, MoveId, NodeId, Refusal, StreamRequest};
 use raft_store::state::Topic;
 use smartnode_agent::{MarkerV1, quarantine_time};
 use smartnode_cluster::{Starting, require_started};
@@ -82,7 +82,7 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
     };
     let found = tokio::time::timeout(ANNOUNCE_TIMEOUT, wait).await.ok().flatten();
     let (images, epoch, network_revision) = found.ok_or_else(|| {
-        Refusal::new("no-move", "cannot receive the machine: the ledger has no record of this move to this node")
+        Refusal::new(Code::NoMove, "cannot receive the machine: the ledger has no record of this move to this node")
     })?;
     let marker = MarkerV1 { machine, id, epoch };
     migrator.agent.markers().incoming.add(marker).map_err(storage_error)?;
@@ -132,7 +132,7 @@ pub(crate) async fn adopt_disk(migrator: &Migrator, record: &MachineRecord, laun
     // A local disk without a valid launch record has an unknown epoch. If a layer is staged, that disk is outdated and
     // can be replaced. Otherwise it may hold the machine's current data, so fail instead of guessing.
     if local.as_ref().is_some_and(|local| local.image.is_none()) && !ready {
-        return Err(Refusal::new("damaged", "the launch record is missing or damaged"));
+        return Err(Refusal::new(Code::Damaged, "the launch record is missing or damaged"));
     }
     let marker =
         match (locate_disk(marker.as_ref(), ready, local.as_ref().map(|local| local.epoch), placement.epoch), marker) {
@@ -147,7 +147,7 @@ pub(crate) async fn adopt_disk(migrator: &Migrator, record: &MachineRecord, laun
             }
             _ => {
                 let lost = "the moved disk is missing on the destination node";
-                return Err(Refusal::new("damaged", lost).hint("look for the disk on the source node"));
+                return Err(Refusal::new(Code::Damaged, lost).hint("look for the disk on the source node"));
             }
         };
     if local.is_some_and(|local| local.epoch < placement.epoch) {
@@ -180,7 +180,8 @@ pub(crate) fn resume_guest_command(migrator: &Migrator, machine: MachineId) -> R
         .map_err(storage_error)?
         .into_iter()
         .find(|marker| marker.machine == machine);
-    let marker = marker.ok_or_else(|| Refusal::new("no-move", "no incoming live migration found for the machine"))?;
+    let marker =
+        marker.ok_or_else(|| Refusal::new(Code::NoMove, "no incoming live migration found for the machine"))?;
     Ok(format!("{} {}", smartnode_vm::protocol::RUN, marker.id))
 }
 

@@ -9,8 +9,7 @@ use std::io;
 use std::time::Duration;
 
 use fabric::model::{Desired, Hypervisor, MachineOptions, MachineRecord, MachineState};
-use fabric::{ConnectionClass, MachineId, MoveId, NodeId, Refusal, Stream, records, wire};
-use raft_store::codes;
+use fabric::{Code, ConnectionClass, MachineId, MoveId, NodeId, Refusal, Stream, records, wire};
 use raft_store::limits::feature_level_of;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::MarkerV1;
@@ -25,7 +24,7 @@ use crate::errors::LIVE_FAILURE_HINT;
 use crate::migrator::Migrator;
 
 /// Error code from a destination that cannot receive the VM live, so that the VM must reboot there.
-pub(crate) const NEEDS_REBOOT: &str = "unsupported";
+pub(crate) const NEEDS_REBOOT: Code = Code::Unsupported;
 /// Idle timeout for the monitor and the stream while the guest runs.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the whole memory transfer.
@@ -74,9 +73,10 @@ pub(crate) fn check_cold_support(cluster: &Cluster, record: &MachineRecord, owne
     if !record.spec.options.is_vm() || record.desired != Desired::Running || is_supported() {
         return Ok(());
     }
-    Err(Refusal::new(codes::FEATURE_LEVEL, "a cold move requires version 0.6 or later on the source node").hint(
-        format!("stop the machine before moving it: smartnode --tenant {} machine stop {}", record.tenant, record.name),
-    ))
+    Err(Refusal::new(Code::FeatureLevel, "a cold move requires version 0.6 or later on the source node").hint(format!(
+        "stop the machine before moving it: smartnode --tenant {} machine stop {}",
+        record.tenant, record.name
+    )))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,7 +96,7 @@ pub(crate) struct OutgoingGuest {
 }
 
 fn transfer_error(error: io::Error) -> Refusal {
-    Refusal::new("transfer", format!("failed to transfer guest memory: {error}")).hint(LIVE_FAILURE_HINT)
+    Refusal::new(Code::Transfer, format!("failed to transfer guest memory: {error}")).hint(LIVE_FAILURE_HINT)
 }
 
 /// Copies until EOF.

@@ -5,7 +5,7 @@
 use std::io;
 
 use fabric::model::{HealthCheck, MachineRecord, MachineSpec, Restart};
-use fabric::{NodeId, Refusal, Stream, StreamRequest};
+use fabric::{Code, NodeId, Refusal, Stream, StreamRequest};
 use raft_store::state::State;
 use smartnode_agent::configure_monitor;
 use smartnode_cluster::{Starting, decode_message, require_started, wait_for_ledger};
@@ -28,7 +28,7 @@ pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) 
         let record =
             record.filter(|record| record.placement.is_some_and(|placement| placement.node == request.peer.id));
         let record = record
-            .ok_or_else(|| Refusal::new("no-move", "the ledger has no record of this machine move to this node"))?;
+            .ok_or_else(|| Refusal::new(Code::NoMove, "the ledger has no record of this machine move to this node"))?;
         let monitor = start_monitor(&migrator, &record, &header).await?;
         Ok::<_, Refusal>((migrator, record, header, monitor))
     };
@@ -76,7 +76,8 @@ async fn start_monitor(
     header: &MemoryRequestV1,
 ) -> Result<(Control, Box<dyn Duplex>), Refusal> {
     let runtime = &migrator.runtime;
-    let local = migrator.agent.hypervisor(record).await.map_err(|refusal| Refusal::new("no-node", refusal.message))?;
+    let local =
+        migrator.agent.hypervisor(record).await.map_err(|refusal| Refusal::new(Code::NoNode, refusal.message))?;
     if let Some(why) = live::incompatibility(&record.spec.options, &header.hypervisor, &local) {
         return Err(Refusal::new(NEEDS_REBOOT, why));
     }
@@ -86,7 +87,7 @@ async fn start_monitor(
     (launch.spec.options.health, launch.spec.options.volumes) = (HealthCheck::default(), Vec::new());
     let mut plan = migrator.agent.guest_plan(record, &launch).await?;
     let layout: GuestLayout =
-        serde_json::from_str(&header.layout).map_err(|error| Refusal::new("transfer", error.to_string()))?;
+        serde_json::from_str(&header.layout).map_err(|error| Refusal::new(Code::Transfer, error.to_string()))?;
     plan.hardware.limit_mitigations_to(&layout.hardware);
     // The guest keeps its router, even if this host uses another one.
     for (own, original) in plan.hardware.cards.iter_mut().zip(&layout.hardware.cards) {
@@ -103,15 +104,15 @@ async fn start_monitor(
     let lock = migrator.agent.locks().wait_for_move_lock(record.id, IDLE_TIMEOUT).await;
     let is_wanted =
         migrator.cluster.ledger().read(|state| announced_machine(state, header, migrator.cluster.me()).is_some());
-    let _lock = lock.filter(|_| is_wanted).ok_or_else(|| Refusal::new("no-move", "the move was aborted"))?;
+    let _lock = lock.filter(|_| is_wanted).ok_or_else(|| Refusal::new(Code::NoMove, "the move was aborted"))?;
     // Leftovers from an earlier placement are safe to destroy, since a VM keeps all its data in volumes.
     runtime.destroy(record.id).await?;
-    runtime.start(&launch).await.map_err(|error| Refusal::new("start", Refusal::from(error).message))?;
+    runtime.start(&launch).await.map_err(|error| Refusal::new(Code::Start, Refusal::from(error).message))?;
     let Monitor { control, memory } = runtime.monitor(record.id, protocol::RECEIVE).await?;
     let mut control = BufReader::new(control);
     let ready = protocol::expect_line(&mut control, protocol::READY, IDLE_TIMEOUT).await;
     ready.map_err(|error| {
-        Refusal::new("start", format!("failed to start QEMU on {}: {error}", migrator.cluster.name()))
+        Refusal::new(Code::Start, format!("failed to start QEMU on {}: {error}", migrator.cluster.name()))
     })?;
     Ok((control, memory))
 }

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::NodeId;
 use fabric::model::{MachineRecord, ReplicaEviction};
+use fabric::{Code, NodeId};
 use raft_store::state::State;
 use smartnode_cluster::find_operation;
 
@@ -43,7 +43,7 @@ pub(crate) async fn run(migrator: Arc<Migrator>) {
 async fn end_if_lost(migrator: &Migrator, ReplicaEviction { machine, operation, from, .. }: ReplicaEviction) {
     let found = find_operation(&migrator.cluster, migrator.requests.operations(), operation, false).await;
     // An operation whose node does not respond may still be running.
-    let is_lost = found.is_err_and(|refusal| refusal.code == "not-found");
+    let is_lost = found.is_err_and(|refusal| refusal.code == Code::NotFound);
     if !is_lost || migrator.agent.locks().is_moving(machine) {
         return;
     }

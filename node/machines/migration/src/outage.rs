@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use fabric::Refusal;
 use fabric::human::duration;
 use fabric::model::PastMove;
+use fabric::{Code, Refusal};
 
 /// Assumed duration of stop, switch and start, until it has been measured.
 const DEFAULT_OVERHEAD: Duration = Duration::from_millis(50);
@@ -75,7 +75,7 @@ impl Forecast {
             "estimated downtime of {total} exceeds the limit of {limit} ({sync} for the final sync, {overhead} to \
              stop and start)"
         );
-        Refusal::new("outage", message)
+        Refusal::new(Code::Outage, message)
             .hint("increase --max-outage, or try again when the machine is writing less data")
     }
 }
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(forecast.next_step(Some(399 * MS), CONVERGE_TIMEOUT), SyncDecision::GiveUp);
         assert_eq!(forecast.next_step(Some(100 * MS), Duration::ZERO), SyncDecision::GiveUp, "no round changes that");
         assert!(check_limit(Some(DEFAULT_OVERHEAD + MS), &[]).is_ok() && check_limit(None, &[]).is_ok());
-        assert_eq!(check_limit(Some(DEFAULT_OVERHEAD), &[]).unwrap_err().code, "outage");
+        assert_eq!(check_limit(Some(DEFAULT_OVERHEAD), &[]).unwrap_err().code, Code::Outage);
         let message = forecast.limit_error(200 * MS).message;
         assert!(message.starts_with("estimated downtime of 400ms exceeds the limit of 200ms"), "{message}");
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use fabric::human::with_causes;
 use fabric::model::{MachineRecord, MachineState, PastMove};
-use fabric::{CallError, ConnectionClass, MachineId, NodeId, Refusal};
+use fabric::{CallError, Code, ConnectionClass, MachineId, NodeId, Refusal};
 use futures_util::future::{join_all, try_join_all};
 use raft_store::state::State;
 use smartnode_agent::MarkerV1;
@@ -308,7 +308,7 @@ async fn send_live(
 }
 
 fn cancelled_error() -> Refusal {
-    Refusal::new("cancelled", "the move was cancelled; the machine remains on the source node")
+    Refusal::new(Code::Cancelled, "the move was cancelled; the machine remains on the source node")
 }
 
 /// Returns when the move is aborted in the ledger, by a client's cancellation or by the rescheduler. `begin_index` is
@@ -350,21 +350,21 @@ async fn stop_machine(runtime: &dyn MachineLifecycle, machine: MachineId) -> Res
 
 fn transfer_error(error: transfer::SendError) -> Refusal {
     if let transfer::SendError::Stream(StreamError::Refused(refusal)) = &error
-        && refusal.code == "damaged"
+        && refusal.code == Code::Damaged
     {
         let hint = refusal.hint.as_deref().unwrap_or("find the damaged volume and repair it: smartnode status");
         return refusal.clone().hint(hint);
     }
     if let transfer::SendError::Stream(StreamError::Refused(refusal)) = &error
-        && refusal.code == "no-node"
+        && refusal.code == Code::NoNode
     {
         return refusal.clone().hint("fix that node, or choose another with --to NODE");
     }
     if error.is_disk_full() {
-        return Refusal::new("disk-full", with_causes(&error))
+        return Refusal::new(Code::DiskFull, with_causes(&error))
             .hint("free up disk space on the destination, or choose another node with --to NODE");
     }
-    Refusal::new("transfer", with_causes(&error))
+    Refusal::new(Code::Transfer, with_causes(&error))
         .hint("try again to resume the transfer; the machine remains on the source node")
 }
 

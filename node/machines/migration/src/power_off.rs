@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord, NodeRecord, OnLoss};
-use fabric::{MachineId, Refusal, human};
+use fabric::{Code, MachineId, Refusal, human};
 use futures_util::{StreamExt, stream};
 use raft_store::command::{Command, NodePatch};
 use smartnode_agent::{Agent, MachineGuard};
@@ -229,7 +229,7 @@ async fn move_all_machines(migrator: &Arc<Migrator>, extend_stop_timeout: fn(Dur
     let moved = wait_for_moves(moves, agent, extend_stop_timeout).await;
     match moved {
         true => progress.succeed(),
-        false => progress.fail(Refusal::new("timeout", "timed out moving machines before power-off")),
+        false => progress.fail(Refusal::new(Code::Timeout, "timed out moving machines before power-off")),
     }
 }
 

@@ -47,7 +47,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::human::with_causes;
 use fabric::model::{GuestNic, ImageConfig, MachineSpec, MachineStatus, Name, Resources, Restart};
-use fabric::{Digest, MachineId, Refusal, codes};
+use fabric::{Code, Digest, MachineId, Refusal};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -265,18 +265,18 @@ impl From<RuntimeError> for Refusal {
     fn from(error: RuntimeError) -> Self {
         let text = with_causes(&error);
         match error {
-            RuntimeError::NotFound(_) => Refusal::new("not-found", text),
-            RuntimeError::NoDisk(_) => Refusal::new("not-found", text).hint("smartnode disk list"),
-            RuntimeError::State { hint, .. } => Refusal::new("state", text).hint(hint),
+            RuntimeError::NotFound(_) => Refusal::new(Code::NotFound, text),
+            RuntimeError::NoDisk(_) => Refusal::new(Code::NotFound, text).hint("smartnode disk list"),
+            RuntimeError::State { hint, .. } => Refusal::new(Code::State, text).hint(hint),
             // The machine name is already displayed next to the error.
-            RuntimeError::Start { reason, .. } => Refusal::new("start", reason),
-            RuntimeError::Requirement(missing) => Refusal::new("start", missing.reason()),
-            RuntimeError::LeaseExpired(_) => Refusal::new("start", LEASE_EXPIRED),
-            RuntimeError::Outdated { .. } => Refusal::new(codes::OUTDATED, text).hint("restart the machine"),
-            RuntimeError::Timeout { .. } => Refusal::new("timeout", text),
-            RuntimeError::Connect { .. } => Refusal::new("port-closed", text)
+            RuntimeError::Start { reason, .. } => Refusal::new(Code::Start, reason),
+            RuntimeError::Requirement(missing) => Refusal::new(Code::Start, missing.reason()),
+            RuntimeError::LeaseExpired(_) => Refusal::new(Code::Start, LEASE_EXPIRED),
+            RuntimeError::Outdated { .. } => Refusal::new(Code::Outdated, text).hint("restart the machine"),
+            RuntimeError::Timeout { .. } => Refusal::new(Code::Timeout, text),
+            RuntimeError::Connect { .. } => Refusal::new(Code::PortClosed, text)
                 .hint("check that the machine is listening on that port: smartnode machine logs NAME"),
-            RuntimeError::Unsupported(_) => Refusal::new("unsupported", text),
+            RuntimeError::Unsupported(_) => Refusal::new(Code::Unsupported, text),
             RuntimeError::Supervisor { .. } | RuntimeError::Io { .. } => Refusal::internal(text),
         }
     }

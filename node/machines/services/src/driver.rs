@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use fabric::limits::SWEEP_INTERVAL;
 use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, RolloutState, ServiceRecord};
-use fabric::{Digest, MachineId, NodeId, Refusal};
-use raft_store::codes;
+use fabric::{Code, Digest, MachineId, NodeId, Refusal};
 use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
 use raft_store::limits::{BACKGROUND_DRAIN_LEVEL, JOB_STOP_LEVEL, SAFE_DEFAULTS_LEVEL};
 use raft_store::state::{Purpose, State, Topic};
@@ -419,7 +418,7 @@ async fn propose(cluster: Cluster, service: ServiceRecord, steps: Vec<ServiceSte
     match cluster.submit(command).await {
         Ok(_) => {}
         // Another controller was faster, or the service changed. The next pass decides again.
-        Err(refusal) if refusal.code == codes::REVISION || refusal.code == codes::NOT_FOUND => {}
+        Err(refusal) if refusal.code == Code::Revision || refusal.code == Code::NotFound => {}
         Err(refusal) => tracing::debug!(service = %service.name, reason = %refusal, "failed to reconcile service"),
     }
 }

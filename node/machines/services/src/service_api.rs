@@ -5,7 +5,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fabric::{ConnectionClass, RpcKind, Stream, StreamRequest};
+use fabric::{Code, ConnectionClass, RpcKind, Stream, StreamRequest};
 use netvirt::proxy::{self, ProxyTimeouts};
 use smartnode_api_types::backend::TokenResolver;
 use smartnode_api_types::failure::Failure;
@@ -31,7 +31,7 @@ where
     let Some(api) = controller.api.get().and_then(Weak::upgrade) else { return };
     let authenticate: TokenResolver = Box::new(move |token| {
         if !node.tenancy.can_verify_tokens() {
-            return Err(Failure::new("no-leader", "failed to verify the token: this node cannot reach the leader"));
+            return Err(Failure::new(Code::NoLeader, "failed to verify the token: this node cannot reach the leader"));
         }
         let is_own_network =
             tenant.is_empty() || token.split('.').next().is_some_and(|prefix| prefix.as_bytes() == tenant);

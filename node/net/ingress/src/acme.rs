@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use fabric::human::with_causes;
 use fabric::model::Name;
-use fabric::{Backoff, NewEvent, Refusal};
+use fabric::{Backoff, Code, NewEvent, Refusal};
 use raft_store::command::CertificateCommand;
 use raft_store::feed::IngressView;
 use raft_store::state::Topic;
@@ -314,7 +314,7 @@ impl Issuer {
         let mut revision = Some(record.map_or(0, |record| record.revision));
         let error = loop {
             let client = self.account.client(cluster, &self.acme, &self.settings, config).await;
-            let client = client.map_err(|error| Refusal::new("unreachable", with_causes(&error)))?;
+            let client = client.map_err(|error| Refusal::new(Code::Unreachable, with_causes(&error)))?;
             subject.begin_order(cluster, client.thumbprint(), order.timeout(), revision).await?;
             let Err(error) = order.run(client).await else { return Ok(()) };
             let is_account_unknown = matches!(&error, OrderError::Server(error) if error.is_unknown_account());

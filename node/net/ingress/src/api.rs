@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use fabric::human::with_causes;
 use fabric::model::{self, Desired, Name};
-use fabric::{MachineId, NodeId, wire};
+use fabric::{Code, MachineId, NodeId, wire};
 use raft_store::command::{self, AcmeZone, CertificateCommand, Command, IngressCommand, Outcome};
 use raft_store::state::{CertificateRecord, State};
 use smartnode_api::handler::*;
@@ -74,7 +74,8 @@ fn check_upload(state: &State, upload: CertificateRecord, force: bool, now_ms: u
     let mut coverage = Coverage::of_tenant(state, &upload.tenant);
     if !force {
         coverage.check_upload(upload.clone(), &routed_hosts(state, &upload.tenant), now_ms).map_err(|error| {
-            Failure::new("invalid", with_causes(&error)).hint("to replace the working certificate anyway, add --force")
+            Failure::new(Code::Invalid, with_causes(&error))
+                .hint("to replace the working certificate anyway, add --force")
         })?;
     }
     let upload = Arc::new(upload);
@@ -230,7 +231,7 @@ impl IngressBackend for Ingress {
         let PutCertificate { chain, key, force } = upload;
         let (chain, key) = (certificates::normalize_chain(&chain), certificates::normalize_key(&key));
         let parsed = certificates::Certificate::from_pem(&chain, &key)
-            .map_err(|error| Failure::new("invalid", format!("invalid certificate: {}", with_causes(&error))))?;
+            .map_err(|error| Failure::new(Code::Invalid, format!("invalid certificate: {}", with_causes(&error))))?;
         if !parsed.covers(domain) {
             let rule = format!("a domain that the certificate covers ({})", parsed.names.join(", "));
             return Err(Failure::invalid("domain", domain, rule));
@@ -238,7 +239,7 @@ impl IngressBackend for Ingress {
         let now_ms = self.cluster.now_ms();
         let issuer = certificates::Chain::from_pem(&chain)
             .and_then(|chain| chain.check(domain, now_ms).map(|()| Some(chain.issuer)))
-            .map_err(|error| Failure::new("invalid", with_causes(&error)))?;
+            .map_err(|error| Failure::new(Code::Invalid, with_causes(&error)))?;
         let until_ms = Some(parsed.not_after_ms);
         let (not_before_ms, not_after_ms) = (parsed.not_before_ms, parsed.not_after_ms);
         let certificate = command::Certificate { chain, key: Some(key), not_before_ms, not_after_ms };
@@ -315,7 +316,7 @@ impl Ingress {
             state.settings.extension.acme_dns.as_ref().map(|it| zone_view(state, &it.zone, &it.nameserver, it.port))
         });
         found.map(Json).ok_or_else(|| {
-            Failure::new(fabric::codes::NOT_FOUND, "no zone is configured for DNS validation")
+            Failure::new(Code::NotFound, "no zone is configured for DNS validation")
                 .hint("smartnode certificate dns --zone acme.example.org")
         })
     }

@@ -5,7 +5,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fabric::model::Name;
-use fabric::{ApiToken, Refusal, TokenId, random_bytes};
+use fabric::{ApiToken, Code, Refusal, TokenId, random_bytes};
 use raft_store::command::{Grant, Provider};
 use raft_store::state::State;
 use serde::de::DeserializeOwned;
@@ -165,9 +165,9 @@ pub(crate) async fn evaluate_auth_check(
         (created_ms, state.provider().map(|provider| (provider.clone(), registration(state, provider))))
     });
     let is_current = ledger.state_age().is_some_and(|age| age < REPLICA_AGE_MAX);
-    let created_ms = created_ms
-        .filter(|_| is_current)
-        .ok_or_else(|| Refusal::new("not-ready", "this node has no up-to-date login configuration for the domain"))?;
+    let created_ms = created_ms.filter(|_| is_current).ok_or_else(|| {
+        Refusal::new(Code::NotReady, "this node has no up-to-date login configuration for the domain")
+    })?;
     let (jar, oidc) = (
         CookieJar { ingress, label: format!("pass {tenant} {created_ms} {host}"), now_ms: ledger.now_ms() },
         &ingress.oidc,

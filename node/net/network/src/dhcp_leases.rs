@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{MachineRecord, Vni};
-use fabric::{MachineId, Peer, Refusal, Rpc, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, MachineId, Peer, Refusal, Rpc, RpcKind, RpcRouter, records, wire};
 use netvirt::switch::DhcpLease;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started};
@@ -35,7 +35,7 @@ pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Network>) {
 }
 
 fn transfer_error(error: NetworkError) -> Refusal {
-    Refusal::new("transfer", format!("failed to transfer the guest's DHCP lease: {error}"))
+    Refusal::new(Code::Transfer, format!("failed to transfer the guest's DHCP lease: {error}"))
 }
 
 async fn serve(starting: Starting<Network>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
@@ -43,7 +43,7 @@ async fn serve(starting: Starting<Network>, peer: Peer, body: Vec<u8>) -> Result
     let DhcpLeaseRequestV1 { machine, vni } = decode_message(&body)?;
     let moving = network.cluster.ledger().read(|state| state.machines.get(&machine)?.placement?.active_move);
     if moving.is_none_or(|moving| moving.to != peer.id) {
-        return Err(Refusal::new("no-move", "the machine is not moving to the requesting node"));
+        return Err(Refusal::new(Code::NoMove, "the machine is not moving to the requesting node"));
     }
     let lease = network.overlay.lan(vni).map_err(transfer_error)?.dhcp_lease(machine);
     let remaining_ms = lease.map_or(0, |lease| lease.remaining.as_millis() as u64);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::model::{Desired, MachineRecord, Subnet};
-use fabric::{BoxFuture, MachineId, Peer, Refusal, RpcRouter, StreamRouter, wire};
+use fabric::{BoxFuture, Code, MachineId, Peer, Refusal, RpcRouter, StreamRouter, wire};
 use smartnode_agent::NetworkHooks;
 use smartnode_api_types::backend::ClosedPorts;
 use smartnode_cluster::{
@@ -79,7 +79,7 @@ impl NetworkHooks for Network {
             let Ok(lan) = self.overlay.lan(interface.vni) else { continue };
             lan.check_lan()
                 .await
-                .map_err(|error| Refusal::new("no-node", format!("node {}: {error}", self.cluster.name())))?;
+                .map_err(|error| Refusal::new(Code::NoNode, format!("node {}: {error}", self.cluster.name())))?;
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use raft_store::command::{DeployAction, DeploymentKey, DeploymentKind};
 use raft_store::policies::units::{Unit, UnitKind};
 use raft_store::state::{DeploymentRecord, State, is_deployment_name};
@@ -61,17 +61,17 @@ fn check_primary(state: &State, key: &DeploymentKey) -> Result<()> {
     let (site, verb) = (&record.value.site, if record.value.is_home { "failback" } else { "promote" });
     if record.value.ownership.phase.is_transferring() {
         return Err(
-            Failure::new(codes::MOVING, format!("{unit} is moving to site {site}")).hint("smartnode protect status")
+            Failure::new(Code::Moving, format!("{unit} is moving to site {site}")).hint("smartnode protect status")
         );
     }
     let force = format!("if {site} is lost, run `smartnode protect promote {unit} --force`");
     if record.value.ownership.phase.is_owner() {
         let message = format!("{unit} is stopped until {site} confirms that this site is still the primary");
-        return Err(Failure::new("conflict", message).hint(force));
+        return Err(Failure::new(Code::Conflict, message).hint(force));
     }
-    Err(Failure::new("conflict", format!("{unit} runs at site {site}, and this site has its standby")).hint(format!(
-        "add `--site {site}` to change it there, or first run `smartnode protect {verb} {unit}`; {force}"
-    )))
+    Err(Failure::new(Code::Conflict, format!("{unit} runs at site {site}, and this site has its standby")).hint(
+        format!("add `--site {site}` to change it there, or first run `smartnode protect {verb} {unit}`; {force}"),
+    ))
 }
 
 pub(crate) fn read_job<'a>(context: &'a NodeDeployContext<'_>) -> DeployJob<'a> {
@@ -134,7 +134,7 @@ impl Deployer {
                     key.kind.as_str(),
                     key.name
                 );
-                return Err(Failure::new(codes::REVISION, message).hint("retry the command"));
+                return Err(Failure::new(Code::Revision, message).hint("retry the command"));
             }
             let accepted = prepare_deployment(
                 &DeployJob { context: &ctx, timeout },

@@ -8,13 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, Role};
-use fabric::{Digest, NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRouter, codes, records, wire};
+use fabric::{Code, Digest, NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRouter, records, wire};
 use futures_util::{StreamExt, stream};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
-use smartnode_storage::images::service::DISK_FULL;
 use smartnode_storage::stream::blocking;
 use smartnode_storage::uploads::{self, Uploads};
 use tokio::time::Instant;
@@ -80,7 +79,7 @@ async fn serve_missing(
     require_voter(peer)?;
     let ChunkListV1 { tenant, chunks } = decode_message(&body)?;
     if chunks.len() > LISTED_CHUNKS_MAX {
-        return Err(Refusal::new(codes::LIMIT, format!("too many chunks: expected at most {LISTED_CHUNKS_MAX}")));
+        return Err(Refusal::new(Code::Limit, format!("too many chunks: expected at most {LISTED_CHUNKS_MAX}")));
     }
     let chunks = require_started(&starting)?.chunks_missing_locally(&tenant, chunks).await.map_err(|it| *it.refusal)?;
     Ok(wire::encode(&ChunkListV1 { tenant, chunks }))
@@ -130,7 +129,7 @@ impl Deployer {
                 "uploads of tenant {tenant} would exceed the daily limit of {} (node_disk_bytes)",
                 fabric::human::bytes(limit)
             );
-            return Err(Failure::new(fabric::codes::QUOTA, message).hint("ask an operator to raise the limit"));
+            return Err(Failure::new(Code::Quota, message).hint("ask an operator to raise the limit"));
         };
         *bytes += added;
         Ok(())
@@ -139,7 +138,9 @@ impl Deployer {
     async fn store_local_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
         self.charge_upload_quota(tenant, (content.len() as u64).next_multiple_of(4_096)).await?;
         self.with_uploads(tenant, move |uploads| uploads.put(&content)).await?.map_err(|error| match error.kind() {
-            io::ErrorKind::StorageFull => Failure::new(DISK_FULL, "not enough free space on the node for the upload"),
+            io::ErrorKind::StorageFull => {
+                Failure::new(Code::DiskFull, "not enough free space on the node for the upload")
+            }
             _ => Failure::internal(format!("failed to write chunk: {error}")),
         })
     }
@@ -168,7 +169,7 @@ impl Deployer {
     ) -> std::result::Result<(), Refusal> {
         let digest = Digest::of(&content);
         let request = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: Some(content) });
-        let mut error = Refusal::new("unreachable", "no other voter is available");
+        let mut error = Refusal::new(Code::Unreachable, "no other voter is available");
         for node in nodes {
             match self.cluster.call(*node, CHUNK, request.clone(), CALL_TIMEOUT).await {
                 Ok(_) => return Ok(()),
@@ -246,7 +247,7 @@ impl Deployer {
             }
         }
         let message = format!("chunk {} not found on any reachable node", digest.short());
-        Err(Failure::new(codes::NOT_FOUND, message).hint("retry the command to upload the missing data"))
+        Err(Failure::new(Code::NotFound, message).hint("retry the command to upload the missing data"))
     }
 
     /// The file paths of these chunks, fetching any that are missing.

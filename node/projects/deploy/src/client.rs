@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fabric::Code;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -149,7 +150,7 @@ pub(crate) fn to_json(value: &impl Serialize) -> Value {
 
 /// Whether the ledger is only temporarily unavailable.
 pub(crate) fn is_transient(failure: &Failure) -> bool {
-    matches!(failure.refusal.code.as_str(), "no-leader" | "no-quorum" | "not-ready")
+    matches!(failure.refusal.code, Code::NoLeader | Code::NoQuorum | Code::NotReady)
 }
 
 pub(crate) fn not_found_as_none<T>(result: Result<T>) -> Result<Option<T>> {

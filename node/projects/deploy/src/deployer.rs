@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 
+use fabric::Code;
 use fabric::model::Name;
 use smartnode_agent::Agent;
 use smartnode_api_types::backend::{AuthBackend, LocalApi, Result};
@@ -55,7 +56,10 @@ impl Deployer {
     }
 
     pub(crate) fn api(&self) -> Result<Arc<dyn LocalApi>> {
-        self.api.get().and_then(Weak::upgrade).ok_or_else(|| Failure::new("not-ready", "the admin API is not running"))
+        self.api
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or_else(|| Failure::new(Code::NotReady, "the admin API is not running"))
     }
 
     /// An owned handle, for work that outlives a request.

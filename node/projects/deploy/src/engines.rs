@@ -5,7 +5,7 @@
 //! the one of [`SHARED_ENGINES_TENANT`], which no other tenant can change.
 
 use fabric::model::{ImageRecord, ImageVariant, Name, node_architecture};
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use raft_store::state::State;
 use smartnode_api_types::backend::{Read, Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -69,7 +69,7 @@ pub(crate) fn require_level(feature_level: u32) -> Result<()> {
         return Ok(());
     }
     let message = "Workers projects and installed engines require all nodes to run smartnode 0.5 or later";
-    Err(Failure::new(codes::FEATURE_LEVEL, message).hint("find the nodes to upgrade: smartnode node list"))
+    Err(Failure::new(Code::FeatureLevel, message).hint("find the nodes to upgrade: smartnode node list"))
 }
 
 /// The other variants of an installed engine, or of an app version that has one.
@@ -103,7 +103,7 @@ impl Deployer {
             return Ok(());
         }
         let message = format!("the engine is built for {found}: expected a binary for {}", expected.join(" or "));
-        Err(Failure::new(codes::INVALID, message))
+        Err(Failure::new(Code::Invalid, message))
     }
 
     pub(crate) async fn list_engines(&self, read: &Read, tenant: &Name) -> Result<AppEngines> {
@@ -152,7 +152,7 @@ impl Deployer {
         let chunks = parse_chunks(&chunks)?;
         let found = smartnode_images::elf_architecture(&context.read_chunks(&chunks[..1]).await?);
         self.check_engine_architecture(
-            found.ok_or_else(|| Failure::new(codes::INVALID, "the engine is not a Linux binary"))?,
+            found.ok_or_else(|| Failure::new(Code::Invalid, "the engine is not a Linux binary"))?,
         )?;
         if write.dry_run {
             return Ok(InstalledAppEngine { name: WORKERD.to_owned(), version, integrity, ..Default::default() });
@@ -173,7 +173,7 @@ impl Deployer {
             context.delete_image(old.name.as_str()).await?;
         }
         let installed = self.list_engines(&read, tenant).await?.items.into_iter().find(|it| it.version == version);
-        installed.ok_or_else(|| Failure::new("conflict", "another engine was installed at the same time"))
+        installed.ok_or_else(|| Failure::new(Code::Conflict, "another engine was installed at the same time"))
     }
 }
 

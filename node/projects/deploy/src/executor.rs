@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{AccessRole, Name};
-use fabric::{MachineId, OperationId, Refusal, TokenId, codes};
+use fabric::{Code, MachineId, OperationId, Refusal, TokenId};
 use raft_store::command::{
     Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentResult, FencingToken, NewDeploymentRequest,
 };
@@ -169,7 +169,7 @@ impl Deployer {
         if content.len() > DEPLOYMENT_BYTES_MAX {
             let [size, limit] = [content.len(), DEPLOYMENT_BYTES_MAX].map(|bytes| fabric::human::bytes(bytes as u64));
             let failure =
-                Failure::new("too-large", format!("compressed request size of {size} exceeds the limit of {limit}"));
+                Failure::new(Code::TooLarge, format!("compressed request size of {size} exceeds the limit of {limit}"));
             return Err(failure.hint(
                 "move large files into mounted directories; store directories over 30 GiB directly on a node's \
                      disk",
@@ -216,7 +216,7 @@ impl Deployer {
             let end = self.write_as_system(deploy_command(&run.key, DeployAction::End { token: fence, result })).await;
             // After a takeover, the ledger refuses this write too, and the new executor reports the result. If it
             // accepts the write, it refused the step itself, and would refuse it again in a rerun.
-            if end.is_err() && outcome.as_ref().is_err_and(|failure| failure.refusal.code == codes::ORDER_OVER) {
+            if end.is_err() && outcome.as_ref().is_err_and(|failure| failure.refusal.code == Code::OrderOver) {
                 return None;
             }
         }
@@ -270,19 +270,16 @@ impl Deployer {
                     record == Some(false)
                 };
                 if run.fence.is_some_and(is_superseded) {
-                    return Failure::new(codes::ORDER_OVER, "another node took over the deployment");
+                    return Failure::new(Code::OrderOver, "another node took over the deployment");
                 }
                 if progress.cancelled.is_cancelled() {
-                    return Failure::new(
-                        codes::CANCELLED,
-                        "deployment cancelled; completed steps were not rolled back",
-                    );
+                    return Failure::new(Code::Cancelled, "deployment cancelled; completed steps were not rolled back");
                 }
                 sleep(POLL_INTERVAL).await;
             }
             // The end of a monitor's token does not show that its version has failed.
             Failure::new(
-                if progress.view().kind == MONITOR_KIND { codes::CANCELLED } else { "unauthenticated" },
+                if progress.view().kind == MONITOR_KIND { Code::Cancelled } else { Code::Unauthenticated },
                 "the token that started this deployment is no longer valid, or its role has changed",
             )
         };

@@ -1,7 +1,7 @@
 //! Changes of projects and apps that are not deployments: restores, and the import of versions.
 
 use fabric::model::Name;
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 use raft_store::command::{
     DeployAction, DeploymentKey, DeploymentKind, DeploymentResult, FencingToken, NewDeploymentRequest,
 };
@@ -93,7 +93,7 @@ impl Deployer {
         for ProjectVersion { number, spec, succeeded, .. } in versions {
             let content = Content { version: number, spec, is_removal: false };
             let hold = self.begin_hold(write, key.clone(), IMPORT_KIND, content).await?;
-            let unproven = Refusal::new(codes::CANCELLED, "the version had not succeeded when it was copied");
+            let unproven = Refusal::new(Code::Cancelled, "the version had not succeeded when it was copied");
             self.release(hold, (!succeeded).then_some(unproven)).await?;
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Records a project version when one of its services is updated or rolled back directly.
 
+use fabric::Code;
 use fabric::model::{ServiceRecord, ServiceSpec};
 use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::limits::RELEASE_LEVEL;
@@ -33,7 +34,7 @@ pub(crate) fn check_previous_template(state: &State, service: &ServiceRecord) ->
         return Ok(());
     }
     let (project, name, number) = (&key.name, &service.name, previous.number);
-    Err(Failure::new("conflict", format!("the previous template of service {name} was rolled back")).hint(format!(
+    Err(Failure::new(Code::Conflict, format!("the previous template of service {name} was rolled back")).hint(format!(
         "choose a version from `smartnode projects {project}` for `up --rollback=N`, or deploy it anyway with --to {number}"
     )))
 }

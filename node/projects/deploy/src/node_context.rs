@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::model::{AccessRole, Name, ServiceSpec};
-use fabric::{Digest, codes, random_bytes};
+use fabric::{Code, Digest, random_bytes};
 use raft_store::command::{Command, OriginChange, SetOrigin, VolumeCommand};
 use raft_store::policies::staged_secrets::set_staged;
 use raft_store::state::step_name;
@@ -124,7 +124,8 @@ impl<'a> NodeDeployContext<'a> {
     }
 
     async fn stored_file(&self, file: &BorrowedFile) -> Result<ImageEntryV1> {
-        let missing = || Failure::new("image", format!("file {} not found in image {}", file.path, file.image.short()));
+        let missing =
+            || Failure::new(Code::Image, format!("file {} not found in image {}", file.path, file.image.short()));
         self.find_stored_file(file).await?.ok_or_else(missing)
     }
 
@@ -152,7 +153,7 @@ async fn wait_for_exit(reader: &mut (impl AsyncRead + Unpin)) -> Result<()> {
             _ => return Err(Failure::unreachable("lost connection to the machine")),
         }
     };
-    Err(Failure::new(codes::FAILED, reason))
+    Err(Failure::new(Code::Failed, reason))
 }
 
 #[async_trait]

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use fabric::Refusal;
 use fabric::human::{count, with_causes};
 use fabric::model::Retention;
+use fabric::{Code, Refusal};
 use futures_util::{Stream, StreamExt, pin_mut};
 use smartnode_storage::repository::{
     ArchiveBuilder, Backup, BackupEnv, BackupWriter, CLUSTER_PREFIX, LockHolder, ObjectStore, RepoError, Repository,
@@ -67,7 +67,7 @@ async fn open_writer(
         None if may_create => Repository::create(store, &folder, key, env).await?,
         None => {
             let message = "this cluster's backup repository is missing; the disk or bucket may have changed";
-            return Err(Refusal::new("backup", message)
+            return Err(Refusal::new(Code::Backup, message)
                 .hint("create a new repository with a manual backup: smartnode backup --to TARGET"));
         }
     };
@@ -95,10 +95,10 @@ pub async fn store_backup<E: From<Refusal>>(
             archive.add(writer, &frame).await.map_err(Refusal::from)?;
         }
     }
-    let incomplete = missing_content(&scanner).map(|missing| Refusal::new("backup", missing));
+    let incomplete = missing_content(&scanner).map(|missing| Refusal::new(Code::Backup, missing));
     let BackupScanner { header, end, lineage, .. } = scanner;
     let (Some(header), Some(_), Some(mut writer)) = (header, end, writer) else {
-        return Err(Refusal::new("unreachable", "the node stopped before the backup was complete").into());
+        return Err(Refusal::new(Code::Unreachable, "the node stopped before the backup was complete").into());
     };
     let metadata =
         Backup { cluster: header.cluster.to_string(), made_ms: header.created_ms, lineage, ..Backup::default() };

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use fabric::BoxFuture;
+use fabric::{BoxFuture, Code};
 use raft_store::state::State;
 use smartnode_agent::Agent;
 use smartnode_api_types::backend::{LocalApi, Result};
@@ -54,7 +54,10 @@ impl Protect {
     }
 
     pub(crate) fn api(&self) -> Result<Arc<dyn LocalApi>> {
-        self.api.get().and_then(Weak::upgrade).ok_or_else(|| Failure::new("not-ready", "the admin API is not running"))
+        self.api
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or_else(|| Failure::new(Code::NotReady, "the admin API is not running"))
     }
 
     pub(crate) fn to_arc(&self) -> Arc<Self> {

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
+use fabric::Code;
 use fabric::model::{BackupPlan, Retention};
 use futures_util::stream::BoxStream;
 use raft_store::command::{Command, SettingCommand};
@@ -21,7 +22,7 @@ use crate::backup::{self, ClusterBackups, ImageScope};
 use crate::quorum_loss;
 
 fn no_schedule() -> Failure {
-    Failure::new("not-found", "no cluster backup schedule is configured")
+    Failure::new(Code::NotFound, "no cluster backup schedule is configured")
         .hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d")
 }
 

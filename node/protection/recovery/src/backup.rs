@@ -6,10 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fabric::model::MachineOptions;
-use fabric::{Digest, Refusal, wire};
+use fabric::{Code, Digest, Refusal, wire};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use raft_store::codes;
 use raft_store::snapshot::{CaKeys, to_records};
 use raft_store::state::State;
 use smartnode_api_types::failure::Failure;
@@ -88,7 +87,7 @@ pub(crate) async fn create(
     let current = cluster.ledger().linearizable().await.is_ok();
     let (index, state) = cluster.ledger().read_at(|index, state| (index, state.clone()));
     if state.cas.values().all(|ca| ca.key_pkcs8.is_none()) {
-        let refusal = Refusal::new(codes::SPARE, "this node does not have a full ledger replica");
+        let refusal = Refusal::new(Code::Spare, "this node does not have a full ledger replica");
         return Err(refusal.hint("run the command on a voter (see `smartnode status`)").into());
     }
     let kv = has_stores(&state, kv).then(|| kv.clone());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
-use fabric::BoxFuture;
+use fabric::{BoxFuture, Code};
 use parking_lot::Mutex;
 use raft_store::command::{PolicyKey, PolicyStatus, SiteAction};
 use raft_store::limits::REASON_BYTES_MAX;
@@ -97,7 +97,10 @@ impl Sites {
     }
 
     pub(crate) fn api(&self) -> Result<Arc<dyn LocalApi>> {
-        self.api.get().and_then(Weak::upgrade).ok_or_else(|| Failure::new("not-ready", "the admin API is not running"))
+        self.api
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or_else(|| Failure::new(Code::NotReady, "the admin API is not running"))
     }
 
     pub(crate) fn to_arc(&self) -> Arc<Self> {

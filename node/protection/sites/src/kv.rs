@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::limits::FRAME_BYTES_MAX;
 use fabric::model::{Name, ServiceRecord};
-use fabric::{BoxFuture, Refusal, RpcKind, codes};
+use fabric::{BoxFuture, Code, Refusal, RpcKind};
 use raft_store::command::SITE_ORIGIN_LABEL;
 use raft_store::policies::sites::deployment_key;
 use raft_store::state::State;
@@ -42,7 +42,7 @@ pub(crate) fn check_app_origin(state: &State, granted: &Granted, app: &Name) -> 
     {
         true => Ok(()),
         false => {
-            Err(Failure::new(codes::EXISTS, format!("app {app} already exists, and site {site} did not create it")))
+            Err(Failure::new(Code::Exists, format!("app {app} already exists, and site {site} did not create it")))
         }
     }
 }

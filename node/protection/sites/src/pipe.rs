@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use fabric::LeakyBucket;
+use fabric::{Code, LeakyBucket};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -49,7 +49,10 @@ pub(crate) async fn send_bytes(pipe: &mut Pipe, bytes: &[u8]) -> Result<()> {
 pub(crate) async fn receive_bytes(pipe: &mut Pipe, limit: usize) -> Result<Vec<u8>> {
     let (length, mut bytes) = (pipe.reader.read_u32_le().await.map_err(lost)? as usize, Vec::new());
     if length > limit {
-        return Err(Failure::new("too-large", format!("a message of {length} bytes exceeds the limit of site links")));
+        return Err(Failure::new(
+            Code::TooLarge,
+            format!("a message of {length} bytes exceeds the limit of site links"),
+        ));
     }
     (&mut pipe.reader).take(length as u64).read_to_end(&mut bytes).await.map_err(lost)?;
     if bytes.len() < length { Err(lost(io::ErrorKind::UnexpectedEof.into())) } else { Ok(bytes) }
@@ -61,7 +64,7 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Vec<u8> {
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let unsupported = |cause: String| {
-        Failure::new("unknown-request", format!("received an unsupported message: {}", truncate(&cause)))
+        Failure::new(Code::UnknownRequest, format!("received an unsupported message: {}", truncate(&cause)))
             .hint("upgrade the site with the older version")
     };
     fabric::json::check_memory(bytes, MESSAGE_BYTES_MAX).map_err(|error| unsupported(error.to_string()))?;
@@ -221,8 +224,11 @@ mod tests {
     async fn oversized_and_unknown_messages_are_rejected() {
         let (mut near, mut far) = pair();
         send(&mut far, &"from-the-future").await.unwrap();
-        assert_eq!(receive::<crate::protocol::Request>(&mut near).await.unwrap_err().refusal.code, "unknown-request");
+        assert_eq!(
+            receive::<crate::protocol::Request>(&mut near).await.unwrap_err().refusal.code,
+            Code::UnknownRequest
+        );
         far.writer.write_u32_le(u32::MAX).await.unwrap();
-        assert_eq!(receive::<()>(&mut near).await.unwrap_err().refusal.code, "too-large");
+        assert_eq!(receive::<()>(&mut near).await.unwrap_err().refusal.code, Code::TooLarge);
     }
 }

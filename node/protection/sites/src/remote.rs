@@ -5,7 +5,7 @@ pub(crate) mod aliases;
 use std::collections::BTreeMap;
 
 use fabric::model::{FolderMount, Name, SecretRef};
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use raft_store::limits::RELEASE_LEVEL;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -37,17 +37,17 @@ pub(crate) fn is_transient(failure: &Failure) -> bool {
 
 /// Whether a site has refused a name because its own resource or workload has it.
 pub(crate) fn is_collision(failure: &Failure) -> bool {
-    failure.refusal.code == codes::EXISTS || failure.refusal.code == codes::IN_USE
+    failure.refusal.code == Code::Exists || failure.refusal.code == Code::InUse
 }
 
 pub(crate) fn folders_unsupported(site: &str) -> Failure {
-    Failure::new(codes::FEATURE_LEVEL, format!("site {site} needs version 0.6 to mount read-only folders"))
+    Failure::new(Code::FeatureLevel, format!("site {site} needs version 0.6 to mount read-only folders"))
         .hint("upgrade that site, or copy the files into the image")
 }
 
 /// Rewrites an older site's parser error, which names a field that this node sent and the user never wrote.
 fn explain_unknown_field(site: &str, failure: Failure) -> Failure {
-    if failure.refusal.code != "unknown-field" {
+    if failure.refusal.code != Code::UnknownField {
         return failure;
     }
     let message = match failure.refusal.field.as_deref() {
@@ -55,7 +55,7 @@ fn explain_unknown_field(site: &str, failure: Failure) -> Failure {
         Some(field) => format!("site {site} needs a newer version to support the setting {field:?}"),
         None => format!("site {site} needs a newer version: {}", failure.refusal.message),
     };
-    Failure::new("unknown-field", message).hint("upgrade that site")
+    Failure::new(Code::UnknownField, message).hint("upgrade that site")
 }
 
 /// The content of an image or secret.
@@ -86,7 +86,7 @@ pub(crate) fn merge_patch(old: &Value, new: &Value) -> Value {
 
 pub(crate) fn found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(failure) if failure.refusal.code == codes::NOT_FOUND => Ok(None),
+        Err(failure) if failure.refusal.code == Code::NotFound => Ok(None),
         result => result.map(Some),
     }
 }
@@ -163,7 +163,7 @@ impl Remote<'_> {
         }
         let (sites, site) = (self.sites, self.site);
         let level: u32 = match sites.call(site, &Request::FeatureLevel { tenant: self.tenant.clone() }).await {
-            Err(failure) if failure.refusal.code == "unknown-request" => 0,
+            Err(failure) if failure.refusal.code == Code::UnknownRequest => 0,
             level => level?,
         };
         if level >= RELEASE_LEVEL {
@@ -172,7 +172,7 @@ impl Remote<'_> {
         let manifest = sites.parts.images.store().manifest(image, sites.cluster.image_sources(image)).await?;
         let variables = manifest.map(|manifest| manifest.env).unwrap_or_default();
         let Some(feature) = smartnode_deploy::app_feature_of_0_6(&spec.command, &variables) else { return Ok(()) };
-        Err(Failure::new(codes::FEATURE_LEVEL, format!("site {site} needs version 0.6 on all nodes for {feature}"))
+        Err(Failure::new(Code::FeatureLevel, format!("site {site} needs version 0.6 on all nodes for {feature}"))
             .hint("upgrade that site"))
     }
 
@@ -222,7 +222,7 @@ impl Remote<'_> {
                 Content::Image(_) => self.at(ops::GetImage::at, name).accepting(),
                 Content::Secret(_) => self.at(ops::GetSecret::at, name).accepting(),
             };
-            let is_unrelated = index == 1 && refused.as_ref().is_some_and(|it| it.refusal.code == codes::EXISTS);
+            let is_unrelated = index == 1 && refused.as_ref().is_some_and(|it| it.refusal.code == Code::Exists);
             if is_new && is_unrelated && self.find(get).await?.is_none() {
                 break;
             }
@@ -260,7 +260,7 @@ impl Remote<'_> {
         if !runnable && missing.keys().all(|it| variants.digest_for(it).is_none()) {
             let reasons: Vec<String> = missing.iter().map(|(name, reason)| format!("{name}: {reason}")).collect();
             let message = format!("no node at site {} can run image {name} ({})", self.site, reasons.join("; "));
-            return Err(Failure::new("conflict", message).hint(format!("smartnode image add-variant {name} OTHER")));
+            return Err(Failure::new(Code::Conflict, message).hint(format!("smartnode image add-variant {name} OTHER")));
         }
         for variant in variants.others {
             if !available.contains(&variant.architecture) {
@@ -268,7 +268,7 @@ impl Remote<'_> {
                 let request = Request::ImageVariant { tenant, image: digest, architecture, digest: variant.digest };
                 match self.transfer_image(name, variant.digest, &request).await {
                     // The site has pulled the variant itself.
-                    Err(failure) if failure.refusal.code == codes::EXISTS => {}
+                    Err(failure) if failure.refusal.code == Code::Exists => {}
                     sent => sent?,
                 }
             }
@@ -307,7 +307,7 @@ impl Remote<'_> {
         let (tenant, digest) = (self.tenant.clone(), Digest::of(value));
         match self.sites.call(self.site, &Request::HasSecret { tenant, reference: reference.to_owned(), digest }).await
         {
-            Err(failure) if failure.refusal.code == "unknown-request" => Ok(None),
+            Err(failure) if failure.refusal.code == Code::UnknownRequest => Ok(None),
             result => result.map(Some),
         }
     }
@@ -329,7 +329,7 @@ impl Remote<'_> {
     async fn ensure_network(&self, name: &Name) -> Result<()> {
         match self.try_ensure_network(name).await {
             // The sync of another group has just created it.
-            Err(failure) if failure.refusal.code == codes::EXISTS => self.try_ensure_network(name).await,
+            Err(failure) if failure.refusal.code == Code::Exists => self.try_ensure_network(name).await,
             result => result,
         }
     }
@@ -340,7 +340,7 @@ impl Remote<'_> {
         if let Some(existing) = self.find(self.at(ops::GetNetwork::at, name)).await? {
             if has_rules && existing["firewall"] != local["firewall"] {
                 let message = format!("network {name} has different firewall rules at site {}", self.site);
-                return Err(Failure::new("conflict", message)
+                return Err(Failure::new(Code::Conflict, message)
                     .hint(format!("smartnode network inspect {name} --site {}", self.site)));
             }
             return Ok(());
@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     fn an_unknown_field_is_reported_as_an_old_site() {
-        let mut failure = Failure::new("unknown-field", "invalid request body: unknown field `folders`");
+        let mut failure = Failure::new(Code::UnknownField, "invalid request body: unknown field `folders`");
         failure.refusal.field = Some("folders".to_owned());
         assert_eq!(explain_unknown_field("old", failure).refusal.message, folders_unsupported("old").refusal.message);
     }

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use fabric::Digest;
 use fabric::limits::REQUEST_READ_TIMEOUT;
 use fabric::model::{Name, SecretRef};
+use fabric::{Code, Digest};
 use raft_store::state::State;
 use serde_json::Value;
 use smartnode_api_types::backend::{Caller, Method, Result, Write};
@@ -56,7 +56,7 @@ pub(crate) fn reply<T: serde::Serialize>(value: T) -> Continuation {
 }
 
 fn disconnected() -> Failure {
-    Failure::new("no-leader", "the gateway is disconnected from its cluster")
+    Failure::new(Code::NoLeader, "the gateway is disconnected from its cluster")
 }
 
 impl Sites {
@@ -67,7 +67,7 @@ impl Sites {
         limits: &SiteLimits,
         mut pipe: Pipe,
     ) {
-        let busy = || Failure::new("busy", "too many requests from this site").hint("retry in a few seconds");
+        let busy = || Failure::new(Code::Busy, "too many requests from this site").hint("retry in a few seconds");
         let mut caller = None;
         let handled = async {
             let per_second = if lane == Lane::Traffic { CONNECTIONS_PER_SECOND } else { REQUESTS_PER_SECOND };
@@ -196,8 +196,10 @@ impl Sites {
         from: SocketAddr,
         limits: &SiteLimits,
     ) -> Result<Description> {
-        let mut last =
-            limits.last_description.try_lock().map_err(|_| Failure::new("busy", "a description is being stored"))?;
+        let mut last = limits
+            .last_description
+            .try_lock()
+            .map_err(|_| Failure::new(Code::Busy, "a description is being stored"))?;
         if let Some(last) = *last {
             tokio::time::sleep_until(last + DESCRIBE_PAUSE).await;
         }

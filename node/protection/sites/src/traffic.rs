@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::model::{Desired, Domain, MachineRecord, Name, RolloutState, RouteOptions, RouteSource};
-use fabric::{ConnectionClass, Digest, MachineId, NodeId, codes, random_bytes, wire};
+use fabric::{Code, ConnectionClass, Digest, MachineId, NodeId, random_bytes, wire};
 use raft_store::command::Command;
 use raft_store::policies::units::IMPORTED_LABEL as SITE_LABEL;
 use raft_store::state::{State, proxied_workload};
@@ -296,7 +296,7 @@ impl Sites {
                 ops::UpdateService::at(tenant, alias.as_str()).partial_body(&body).erase()
             }
             Some(_) => {
-                return Err(Failure::new(codes::EXISTS, format!("service {alias} already exists"))
+                return Err(Failure::new(Code::Exists, format!("service {alias} already exists"))
                     .hint("export it under another name with --as NAME"));
             }
             None => {

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use fabric::limits::CHUNK_BYTES;
 use fabric::model::Role;
-use fabric::{Peer, Refusal, extension, wire};
+use fabric::{Code, Peer, Refusal, extension, wire};
 use futures_util::future::BoxFuture;
 use openraft::EntryPayload;
 use parking_lot::MutexGuard;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::history::{Blob, CLIENT_TTL, Head, History};
-use crate::codes;
 use crate::command::Envelope;
 use crate::feed::{Checkpoint, IngressDelta, IngressTable, IngressView, LedgerMember, ViewDelta, encode_state_delta};
 use crate::ledger::messages::{DeltaRequestV1, PageAgeV1, PageRequestV1, PageV1, SubjectV1};
@@ -156,8 +155,7 @@ impl Inner {
 
     /// Serves [`crate::ledger::messages::PAGE`].
     pub(in crate::ledger) async fn serve_page(&self, peer: Peer, body: &[u8]) -> Result<PageV1, Refusal> {
-        let page: PageRequestV1 =
-            wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let page: PageRequestV1 = wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         let request = Request { peer, page, accepts_deltas: false, has_base: false, received: Instant::now() };
         Ok(self.serve_feed(request).await?.0)
     }
@@ -166,7 +164,7 @@ impl Inner {
     pub(in crate::ledger) async fn serve_delta_page(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let received = Instant::now();
         let DeltaRequestV1 { page, has_base, has_keys } =
-            wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+            wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         let gets_keys = page.subject == SubjectV1::Ingress && ingress_keys(peer) == CaKeys::With;
         let has_base = has_base && has_keys == gets_keys;
         let (page, current_at) =
@@ -194,7 +192,7 @@ impl Inner {
             if has_more && is_continued {
                 history.client(key, now).downloads.insert(0, (now, blob.clone()));
             } else if has_more && !history.start_download(key, &blob, now) {
-                return Err(Refusal::new(codes::BEHIND, "this node is serving too many ledger downloads"));
+                return Err(Refusal::new(Code::Behind, "this node is serving too many ledger downloads"));
             }
             let sent = &mut history.client(key, now).sent;
             // An empty response never moves the client back.
@@ -208,15 +206,15 @@ impl Inner {
 
     fn check_feed_request(&self, Request { peer, page, .. }: &Request) -> Result<(), Refusal> {
         if self.raft_role() == LedgerRole::Spare {
-            return Err(Refusal::new(codes::SPARE, "this node is not a Raft member"));
+            return Err(Refusal::new(Code::Spare, "this node is not a Raft member"));
         }
         if page.subject == SubjectV1::State && peer.role != Role::Voter {
-            return Err(Refusal::new(codes::DENIED, "a worker can only read its own part of the ledger"));
+            return Err(Refusal::new(Code::Denied, "a worker can only read its own part of the ledger"));
         }
         // A member without leader contact gets no new entries. Reject the request, so that the spare polls another
         // member.
         if page.subject != SubjectV1::State && self.staleness().is_none_or(|age| age > PARTITIONED_AFTER) {
-            return Err(Refusal::new(codes::BEHIND, "this node has no contact with the leader"));
+            return Err(Refusal::new(Code::Behind, "this node has no contact with the leader"));
         }
         Ok(())
     }
@@ -241,7 +239,7 @@ impl Inner {
         let head = self.head(request, page.known_at.1);
         if !has_caught_up || head.checkpoint.at < page.known_at {
             return Err(Refusal::new(
-                codes::BEHIND,
+                Code::Behind,
                 "this node's ledger replica has not reached the requested log index",
             ));
         }

@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 
 use fabric::model::{Desired, MachineRecord, Placement, PreviousOwnerV1 as Previous};
-use fabric::{MachineId, MoveId, NodeId, Reason, Refusal, reason};
+use fabric::{Code, MachineId, MoveId, NodeId, Reason, Refusal, reason};
 
 use super::{State, check_should_run, may_have_run, unsettled_move};
-use crate::codes;
 use crate::command::{Outcome, PlaceItem, PlaceResult};
 use crate::state::groups::runs_once;
 
@@ -178,7 +177,7 @@ impl State {
 
     fn source_unavailable_error(&self, machine: &MachineRecord, (source, owner): (NodeId, NodeId)) -> Refusal {
         let (from, to) = (self.name_of(source), self.name_of(owner));
-        Refusal::new(codes::NO_NODE, reason!(MoveInterrupted, from, to)).field("machine", &machine.name).hint(reason!(
+        Refusal::new(Code::NoNode, reason!(MoveInterrupted, from, to)).field("machine", &machine.name).hint(reason!(
             RestoreEitherNode,
             from,
             to

@@ -6,9 +6,8 @@
 use fabric::model::{
     Desired, JobRun, Name, Rollout, RolloutState, SecretRef, ServiceChange, ServiceMember, ServiceRecord, ServiceSpec,
 };
-use fabric::{MachineId, Refusal, reason};
+use fabric::{Code, MachineId, Refusal, reason};
 
-use crate::codes;
 use crate::policies::sites::SPARE_JOB_LABEL;
 use crate::state::State;
 use crate::state::machines::QuotaCheck;
@@ -18,7 +17,7 @@ pub(super) fn check_not_stopped(service: &ServiceRecord) -> Result<(), Refusal> 
         return Ok(());
     }
     let name = &service.name;
-    Err(Refusal::new(codes::NOT_WANTED, reason!(ServiceStopped, name))
+    Err(Refusal::new(Code::NotWanted, reason!(ServiceStopped, name))
         .field("service", name)
         .hint(reason!(StartService, name)))
 }
@@ -28,7 +27,7 @@ fn check_not_job(service: &ServiceRecord) -> Result<(), Refusal> {
         return Ok(());
     }
     let name = &service.name;
-    Err(Refusal::new(codes::INVALID, reason!(JobHasNoReplicas, name))
+    Err(Refusal::new(Code::Invalid, reason!(JobHasNoReplicas, name))
         .field("service", name)
         .hint(reason!(RunJobNow, name)))
 }

@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use fabric::human::count;
 use fabric::model::{Desired, JobRun, Name, OnFailure, RolloutState, ServiceMember, ServiceRecord};
-use fabric::{Backoff, Digest, MachineId, NodeId, Reason, Refusal, reason};
+use fabric::{Backoff, Code, Digest, MachineId, NodeId, Reason, Refusal, reason};
 
 use super::{ServiceKey, State, check_revision};
 use crate::audit_text::ServiceEvent;
-use crate::codes;
 use crate::command::{Command, Outcome, PlaceItem, ServiceCommand, ServiceStep, ServiceSteps};
 use crate::limits::{BACKGROUND_DRAIN_LEVEL, REASON_BYTES_MAX};
 use crate::state::machines::QuotaCheck;
@@ -46,9 +45,7 @@ impl State {
         plan: &ServiceSteps,
     ) -> Result<Outcome, Refusal> {
         if !(1..=STEPS_MAX).contains(&plan.steps.len()) {
-            return Err(
-                Refusal::new(codes::INVALID, reason!(StepBatchSize, STEPS_MAX)).field("steps", plan.steps.len())
-            );
+            return Err(Refusal::new(Code::Invalid, reason!(StepBatchSize, STEPS_MAX)).field("steps", plan.steps.len()));
         }
         let service = self.require_service(tenant, name)?;
         check_revision(Some(plan.expected_step_count), service.step_count)?;
@@ -205,11 +202,11 @@ impl State {
             run => service.members.iter().any(|(id, other)| other.run_number == run && !gone.contains(id)),
         };
         if is_full {
-            return Err(Refusal::new(codes::LIMIT, reason!(ServiceFull, service_name)));
+            return Err(Refusal::new(Code::Limit, reason!(ServiceFull, service_name)));
         }
         let Some((machine, image)) = service.find_template(member.template) else {
             let message = reason!(TemplateNotFound, service_name, member.template);
-            return Err(Refusal::new(codes::NOT_FOUND, message));
+            return Err(Refusal::new(Code::NotFound, message));
         };
         let mut spec = machine.clone();
         spec.pinned = member.node.or(spec.pinned);
@@ -217,10 +214,9 @@ impl State {
         self.check_predecessors(service, &spec)?;
         self.check_replica_origins(tenant, service_name, &spec)?;
         let full_name = format!("{service_name}-{}", member.number);
-        let name: Name =
-            full_name.parse().map_err(|_| Refusal::new(codes::INVALID, reason!(InvalidName, full_name)))?;
+        let name: Name = full_name.parse().map_err(|_| Refusal::new(Code::Invalid, reason!(InvalidName, full_name)))?;
         if self.machine_by_name(tenant, &name).is_some() {
-            return Err(Refusal::new(codes::EXISTS, reason!(MachineExists, tenant, name)));
+            return Err(Refusal::new(Code::Exists, reason!(MachineExists, tenant, name)));
         }
         self.check_no_service(tenant, &name)?;
         let Digest(hash) = Digest::of(format!("{tenant}/{name} by {}", self.revision()).as_bytes());

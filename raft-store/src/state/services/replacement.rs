@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use fabric::model::{Capacity, Desired, MachineRecord, RolloutState, ServiceRecord, UpdateOrder};
-use fabric::{MachineId, NodeId, Reason, Refusal, reason};
+use fabric::{Code, MachineId, NodeId, Reason, Refusal, reason};
 
-use crate::codes;
 use crate::state::State;
 use crate::state::eligibility::{ELIGIBILITY_LEVEL, Purpose};
 
@@ -99,14 +98,14 @@ impl State {
         {
             let (others, hint) = self.explain_foreign_image(old, new, others);
             let message = reason!(NoReplacementNode, self.name_of(owner), mismatch.reason(), others);
-            return Err(Refusal::new(codes::NO_NODE, message).hint(hint));
+            return Err(Refusal::new(Code::NoNode, message).hint(hint));
         }
         let message = match &first_reason {
             Some((node, reason)) => reason!(NoReplacementNode, self.name_of(*node), reason, others),
             None => reason!(NoEligibleVolumeNode),
         };
         let cordoned = first_reason.and_then(|(node, _)| self.nodes.get(&node)).filter(|node| node.cordoned);
-        Err(Refusal::new(codes::NO_NODE, message).hint(match cordoned {
+        Err(Refusal::new(Code::NoNode, message).hint(match cordoned {
             Some(node) => reason!(UncordonNode, node.name),
             None => reason!(MoveWithVolumes, old.name),
         }))
@@ -144,7 +143,7 @@ impl State {
             && let Some(requirement) = unmet()
         {
             let message = reason!(NoMatchingNode, requirement);
-            return Err(Refusal::new(codes::NO_NODE, message).hint(reason!(CheckNodes)));
+            return Err(Refusal::new(Code::NoNode, message).hint(reason!(CheckNodes)));
         }
         // Skip the check when scaling down, which frees capacity and may remove the blocked machines. The controller
         // checks the remaining ones later.

@@ -4,10 +4,9 @@
 //! therefore at most one machine, and no other request can use it. The service's controller limits its duration.
 
 use fabric::model::{Name, RolloutState, ServiceMember, ServiceRecord};
-use fabric::{MachineId, Refusal};
+use fabric::{Code, MachineId, Refusal};
 
 use super::{ServiceKey, State};
-use crate::codes;
 use crate::state::machines::QuotaCheck;
 
 const SURGE_LEVEL: u32 = 5;
@@ -31,7 +30,7 @@ impl State {
     /// Adds a member within the tenant's limits or, if it is a replacement, above them.
     pub(super) fn admit_member(&mut self, key: &ServiceKey, member: ServiceMember) -> Result<(), Refusal> {
         match self.add_within_limits(key, member) {
-            Err(refusal) if refusal.code == codes::QUOTA && self.may_surge(key, member) => {}
+            Err(refusal) if refusal.code == Code::Quota && self.may_surge(key, member) => {}
             result => return result,
         }
         let before = self.clone();

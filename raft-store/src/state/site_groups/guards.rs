@@ -1,11 +1,10 @@
 //! Rejects machine and volume commands that would bypass a group's ownership.
 
 use fabric::model::{Desired, MachineSpec, Name, ServiceChange, ServiceSpec, VolumeRecord};
-use fabric::{MachineId, Reason, Refusal, reason};
+use fabric::{Code, MachineId, Reason, Refusal, reason};
 
 use super::members::template_volumes;
 use super::workloads::has_one_node;
-use crate::codes;
 use crate::command::{Command, Phase, PolicyKind, ServiceCommand, SiteGroup, VolumeCommand};
 use crate::state::{Invariant, State, Violation};
 
@@ -29,7 +28,7 @@ pub(super) fn linked_error(name: &Name, group: &SiteGroup) -> Refusal {
         }
         Some(status) => (reason!(NotPrimaryHere, name, status), reason!(PromoteStandby, anchor)),
     };
-    Refusal::new(codes::IN_USE, message).hint(hint)
+    Refusal::new(Code::InUse, message).hint(hint)
 }
 
 impl State {
@@ -37,7 +36,7 @@ impl State {
     pub fn check_not_standby(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
         let Some(site) = volume.options.site.as_ref().filter(|_| volume.options.is_standby()) else { return Ok(()) };
         let message = reason!(NotPrimaryHere, volume.name, reason!(StandbyOfSite, site.name));
-        Err(Refusal::new(codes::IN_USE, message).field("volume", &volume.name).hint(reason!(ListStandbys)))
+        Err(Refusal::new(Code::InUse, message).field("volume", &volume.name).hint(reason!(ListStandbys)))
     }
 
     /// Checks a new or changed machine. Returns its status if it belongs to a standby.

@@ -5,10 +5,9 @@
 use std::collections::BTreeSet;
 
 use fabric::model::{Desired, MachineRecord, MachineSpec, Name, ServiceSpec};
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::{conflict, guards};
-use crate::codes;
 use crate::command::{Phase, SiteGroup};
 use crate::state::State;
 use crate::state::groups::runs_once;
@@ -67,7 +66,7 @@ impl State {
     /// A workload and all that share volumes with it, then their volumes.
     pub(super) fn connected_workloads(&self, tenant: &Name, first: &Name) -> Result<(Vec<Name>, Vec<Name>), Refusal> {
         if self.service(tenant, first).is_none() && self.workload_machines(tenant, first).is_empty() {
-            return Err(Refusal::new(codes::NOT_FOUND, reason!(MachineNotFound, first)));
+            return Err(Refusal::new(Code::NotFound, reason!(MachineNotFound, first)));
         }
         let (mut names, mut volumes, mut next) = (vec![first.clone()], BTreeSet::new(), 0);
         while let Some(name) = names.get(next).cloned() {
@@ -111,7 +110,7 @@ impl State {
         }
         for machine in self.workload_machines(tenant, name) {
             if let Some(node) = machine.spec.pinned {
-                return Err(Refusal::new(codes::PINNED, reason!(MachinePinned, machine.name, self.name_of(node))));
+                return Err(Refusal::new(Code::Pinned, reason!(MachinePinned, machine.name, self.name_of(node))));
             }
         }
         Ok(())

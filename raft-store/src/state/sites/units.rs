@@ -4,9 +4,8 @@
 //! group follow that group instead. The other services have no data, so their handover needs no prepare step.
 
 use fabric::model::{Desired, MachineRecord, Name, ONE_SHOT_LABEL, ServiceChange, ServiceRecord};
-use fabric::{MachineId, NodeId, Refusal, reason};
+use fabric::{Code, MachineId, NodeId, Refusal, reason};
 
-use crate::codes;
 use crate::command::{
     Actor, Ownership, Phase, Policy, PolicyKey, PolicyKind, SITE_ORIGIN_LABEL, ServiceCommand, SiteGroup, SiteUnit,
     TargetMode,
@@ -65,7 +64,7 @@ impl State {
 
     pub(super) fn put_site_unit(&mut self, actor: &Actor, key: &PolicyKey, new: &SiteUnit) -> Result<(), Refusal> {
         let unit = key.tenant.as_ref().and_then(|tenant| Unit::parse(tenant, &key.name));
-        let unit = unit.ok_or_else(|| Refusal::new(codes::INVALID, reason!(InvalidPolicy, reason!(SiteLinkNoun))))?;
+        let unit = unit.ok_or_else(|| Refusal::new(Code::Invalid, reason!(InvalidPolicy, reason!(SiteLinkNoun))))?;
         let (before, mut new) = (self.site_unit(&unit).map(|it| it.value.ownership.phase), new.clone());
         // An existing record outlives its link, so that it can be promoted by force.
         if before.is_none() {
@@ -102,7 +101,7 @@ impl State {
         };
         match self.service(tenant, name).and_then(|service| self.standby_unit_of(service)) {
             Some(record) if !matches!(change, ServiceChange::Spec(_) | ServiceChange::Stop { .. }) => {
-                Err(Refusal::new(codes::IN_USE, reason!(NotPrimaryHere, name, reason!(StandbyOfSite, record.site))))
+                Err(Refusal::new(Code::InUse, reason!(NotPrimaryHere, name, reason!(StandbyOfSite, record.site))))
             }
             _ => Ok(()),
         }
@@ -117,7 +116,7 @@ impl State {
             return Ok(());
         }
         let what = format!("service to {unit}, which has a standby");
-        Err(Refusal::new(codes::LIMIT, reason!(PolicyLimit, what, count, SiteUnit::WORKLOADS_MAX)))
+        Err(Refusal::new(Code::Limit, reason!(PolicyLimit, what, count, SiteUnit::WORKLOADS_MAX)))
     }
 
     /// Stops a service that has joined a standby unit.
@@ -202,7 +201,7 @@ impl State {
     /// Starts a workload on a copy of the state, and returns its machines.
     fn try_start(&mut self, tenant: &Name, name: &Name) -> Result<Vec<MachineId>, Refusal> {
         let Some(service) = self.service(tenant, name) else {
-            let missing = || Refusal::new(codes::IN_USE, reason!(StandbyIncomplete, name));
+            let missing = || Refusal::new(Code::InUse, reason!(StandbyIncomplete, name));
             let id = self.machine_by_name(tenant, name).ok_or_else(missing)?.id;
             return self.set_desired(id, Desired::Running, None, None).map(|_| vec![id]);
         };

@@ -17,7 +17,7 @@ fn member_token(n: u8, member: &str) -> ApiTokenSpec {
 #[test]
 fn member_tokens_follow_the_members_role_and_removal() {
     let mut world = world();
-    assert_eq!(world.err(create_token_command(member_token(1, "anna"))), codes::NOT_FOUND);
+    assert_eq!(world.err(create_token_command(member_token(1, "anna"))), Code::NotFound);
     world.ok(put_member("acme", "anna", AccessRole::Viewer));
     world.ok(create_token_command(member_token(1, "anna")));
     world.ok(create_token_command(api_token(2, Some("acme"), AccessRole::Admin)));
@@ -28,19 +28,19 @@ fn member_tokens_follow_the_members_role_and_removal() {
     let remove = || access(AccessCommand::RemoveMember { tenant: name("acme"), name: name("anna") });
     world.ok(remove());
     assert_eq!(world.state.api_tokens.keys().copied().collect::<Vec<_>>(), [TokenId([2; 8])]);
-    assert_eq!(world.err(remove()), codes::NOT_FOUND);
+    assert_eq!(world.err(remove()), Code::NotFound);
 }
 
 #[test]
 fn token_is_removed_by_expiry_revocation_or_tenant_deletion() {
     let mut world = world();
     world.ok(create_token_command(api_token(1, Some("sub"), AccessRole::Member)));
-    assert_eq!(world.err(create_token_command(api_token(1, Some("sub"), AccessRole::Member))), codes::EXISTS);
+    assert_eq!(world.err(create_token_command(api_token(1, Some("sub"), AccessRole::Member))), Code::Exists);
     world.ok(create_token_command(api_token(2, None, AccessRole::Auditor)));
     let token = &world.state.api_tokens[&TokenId([1; 8])];
     assert_eq!((token.expires_ms - token.created_ms, token.created_by.as_str()), (3_600_000, "root@n1"));
     world.ok(access(AccessCommand::RevokeToken { id: TokenId([2; 8]) }));
-    assert_eq!(world.err(access(AccessCommand::RevokeToken { id: TokenId([2; 8]) })), codes::NOT_FOUND);
+    assert_eq!(world.err(access(AccessCommand::RevokeToken { id: TokenId([2; 8]) })), Code::NotFound);
     world.ok(put_member("sub", "anna", AccessRole::Admin));
     world.ok(Command::DeleteTenant { name: name("sub"), expected_revision: None });
     assert!(world.state.api_tokens.is_empty() && world.state.members.is_empty());
@@ -61,20 +61,20 @@ fn invalid_tokens_and_members_are_rejected() {
     let viewer = || api_token(1, Some("acme"), AccessRole::Viewer);
     let too_many: Vec<Subnet> = vec!["10.0.0.0/24".parse().unwrap(); 17];
     for (spec, code) in [
-        (api_token(1, None, AccessRole::Viewer), codes::INVALID),
-        (api_token(1, Some("acme"), AccessRole::Operator), codes::INVALID),
-        (api_token(1, Some("nobody"), AccessRole::Viewer), codes::NOT_FOUND),
-        (ApiTokenSpec { role: Some(AccessRole::Viewer), ..member_token(1, "anna") }, codes::INVALID),
-        (ApiTokenSpec { role: None, ..viewer() }, codes::INVALID),
-        (ApiTokenSpec { ttl_ms: 367 * 24 * 3_600_000, ..viewer() }, codes::INVALID),
-        (ApiTokenSpec { ttl_ms: 0, ..viewer() }, codes::INVALID),
-        (ApiTokenSpec { services: vec![name("none")], ..viewer() }, codes::NOT_FOUND),
-        (ApiTokenSpec { allowed_sources: too_many, ..viewer() }, codes::INVALID),
+        (api_token(1, None, AccessRole::Viewer), Code::Invalid),
+        (api_token(1, Some("acme"), AccessRole::Operator), Code::Invalid),
+        (api_token(1, Some("nobody"), AccessRole::Viewer), Code::NotFound),
+        (ApiTokenSpec { role: Some(AccessRole::Viewer), ..member_token(1, "anna") }, Code::Invalid),
+        (ApiTokenSpec { role: None, ..viewer() }, Code::Invalid),
+        (ApiTokenSpec { ttl_ms: 367 * 24 * 3_600_000, ..viewer() }, Code::Invalid),
+        (ApiTokenSpec { ttl_ms: 0, ..viewer() }, Code::Invalid),
+        (ApiTokenSpec { services: vec![name("none")], ..viewer() }, Code::NotFound),
+        (ApiTokenSpec { allowed_sources: too_many, ..viewer() }, Code::Invalid),
     ] {
         assert_eq!(world.err(create_token_command(spec.clone())), code, "{spec:?}");
     }
-    assert_eq!(world.err(put_member("acme", "anna", AccessRole::Operator)), codes::INVALID);
-    assert_eq!(world.err(put_member("nobody", "anna", AccessRole::Viewer)), codes::NOT_FOUND);
+    assert_eq!(world.err(put_member("acme", "anna", AccessRole::Operator)), Code::Invalid);
+    assert_eq!(world.err(put_member("nobody", "anna", AccessRole::Viewer)), Code::NotFound);
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn tenant_grants_access_only_within_its_subtree() {
     }
     let actor = Actor { node: node_id(1), subject: "token acme/1".into(), tenant: Some(name("acme")) };
     let mut send = |command| world.apply_as(actor.clone(), None, command).map(drop).map_err(|refusal| refusal.code);
-    let denied = Err(codes::DENIED.to_owned());
+    let denied = Err(Code::Denied);
     assert_eq!(send(create_token_command(api_token(4, Some("sub"), AccessRole::Admin))), Ok(()));
     assert_eq!(send(create_token_command(api_token(5, Some("other"), AccessRole::Viewer))), denied);
     assert_eq!(send(create_token_command(api_token(5, None, AccessRole::Operator))), denied);
@@ -96,6 +96,6 @@ fn tenant_grants_access_only_within_its_subtree() {
     // Other tenants' tokens appear not to exist.
     for n in [2, 3, 9] {
         let revoked = send(access(AccessCommand::RevokeToken { id: TokenId([n; 8]) }));
-        assert_eq!(revoked, Err(codes::NOT_FOUND.to_owned()), "{n}");
+        assert_eq!(revoked, Err(Code::NotFound), "{n}");
     }
 }

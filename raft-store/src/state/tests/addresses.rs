@@ -56,7 +56,7 @@ fn service_keeps_its_address_until_deleted() {
         ..spec(GIB)
     };
     let refused = world.apply(super::create(1, machine)).unwrap_err();
-    assert_eq!((refused.code.as_str(), refused.message.contains("is service web's")), (codes::EXISTS, true));
+    assert_eq!((&refused.code, refused.message.contains("is service web's")), (&Code::Exists, true));
 
     world.ok(delete("web"));
     assert_eq!(world.state.service_at(Vni::new(1).unwrap(), assigned[0]), None);
@@ -83,7 +83,7 @@ fn deleting_a_network_releases_service_addresses() {
     world.ok(create("web", spec_in_networks(1, &["lan", "wan"], &[])));
     assert_eq!(service_addresses(&world, "web").len(), 3);
     let delete = Command::DeleteNetwork { tenant: name("default"), name: name("wan"), expected_revision: None };
-    assert_eq!(world.err(delete.clone()), codes::IN_USE);
+    assert_eq!(world.err(delete.clone()), Code::InUse);
     world.ok(update("web", spec_in_networks(1, &["lan"], &[])));
     assert_eq!(service_addresses(&world, "web").len(), 3, "it may return there");
     world.ok(delete);

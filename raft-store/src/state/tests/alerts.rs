@@ -9,7 +9,7 @@ fn world_at_level_4() -> World {
 fn alert_is_raised_and_resolved_only_once() {
     let mut world = world_at_level_4();
     world.ok(alert_command("db", true));
-    assert_eq!(world.err(alert_command("db", true)), codes::REVISION, "by a leader that did not know it");
+    assert_eq!(world.err(alert_command("db", true)), Code::Revision, "by a leader that did not know it");
     let record = world.state.alerts.values().next().unwrap();
     assert_eq!((record.reason.as_str(), record.since_ms), ("its node n2 is down", 7));
     let entry =
@@ -19,7 +19,7 @@ fn alert_is_raised_and_resolved_only_once() {
     assert_eq!((entry.tenant.clone(), entry.target.as_str()), (Some(name("default")), "db"));
     world.ok(alert_command("db", false));
     assert!(world.state.alerts.is_empty());
-    assert_eq!(world.err(alert_command("db", false)), codes::REVISION);
+    assert_eq!(world.err(alert_command("db", false)), Code::Revision);
 }
 
 #[test]
@@ -32,12 +32,12 @@ fn alert_count_and_size_are_limited() {
         });
         Command::Alert(Box::new(AlertCommand::Raise(updates.collect())))
     };
-    assert_eq!(world.err(raise_alerts(0, 0)), codes::INVALID);
-    assert_eq!(world.err(raise_alerts(ALERTS_PER_ENTRY_MAX + 1, 0)), codes::INVALID);
-    assert_eq!(world.err(alert_command(&"x".repeat(300), true)), codes::INVALID);
+    assert_eq!(world.err(raise_alerts(0, 0)), Code::Invalid);
+    assert_eq!(world.err(raise_alerts(ALERTS_PER_ENTRY_MAX + 1, 0)), Code::Invalid);
+    assert_eq!(world.err(alert_command(&"x".repeat(300), true)), Code::Invalid);
     let full = ALERTS_MAX / ALERTS_PER_ENTRY_MAX;
     (0..full).for_each(|index| drop(world.ok(raise_alerts(ALERTS_PER_ENTRY_MAX, index * ALERTS_PER_ENTRY_MAX))));
-    assert_eq!(world.err(raise_alerts(ALERTS_PER_ENTRY_MAX, 9_000)), codes::LIMIT);
+    assert_eq!(world.err(raise_alerts(ALERTS_PER_ENTRY_MAX, 9_000)), Code::Limit);
     world.state.check_invariants().unwrap();
 }
 

@@ -18,10 +18,10 @@ fn repeated_key_returns_the_stored_response() {
     assert_eq!(world.apply_as(actor("a"), KEY, create(2, "web")), Ok(first));
     assert_eq!(world.state.machines.len(), 1);
     let other = world.apply_as(actor("a"), KEY, create(2, "db")).unwrap_err();
-    assert_eq!(other.code, codes::KEY_REUSED);
+    assert_eq!(other.code, Code::IdempotencyKeyReused);
     // Keys are scoped per client, so another client gets no stored response.
     let tenant = Actor { tenant: Some(name("default")), ..actor("a") };
-    assert_eq!(world.apply_as(tenant, KEY, create(2, "web")).unwrap_err().code, codes::EXISTS);
+    assert_eq!(world.apply_as(tenant, KEY, create(2, "web")).unwrap_err().code, Code::Exists);
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn operators_share_a_key_scope_but_workers_do_not() {
     assert_eq!(world.apply_as(root(2), KEY, create(2, "web")), Ok(first), "the first node died before it answered");
     assert_eq!(world.state.machines.len(), 1);
     let forged = Actor { node: node_id(4), ..root(1) };
-    assert_eq!(world.apply_as(forged, KEY, create(3, "web")).unwrap_err().code, codes::DENIED);
+    assert_eq!(world.apply_as(forged, KEY, create(3, "web")).unwrap_err().code, Code::Denied);
 }
 
 #[test]
@@ -43,19 +43,19 @@ fn retry_from_a_removed_voter_returns_the_stored_response() {
     world.ok(remove_node(2, true));
     assert_eq!(world.apply_as(root(2), KEY, create(2, "web")), Ok(first), "the answer was lost, and it asks again");
     let other = Some(IdempotencyKey([6; 16]));
-    assert_eq!(world.apply_as(root(2), other, create(2, "db")).unwrap_err().code, codes::DENIED);
+    assert_eq!(world.apply_as(root(2), other, create(2, "db")).unwrap_err().code, Code::Denied);
     let elsewhere = world.apply_as(root(1), other, create(2, "db")).unwrap_err();
-    assert_eq!(elsewhere.code, codes::DENIED, "a rejected request is not applied later");
+    assert_eq!(elsewhere.code, Code::Denied, "a rejected request is not applied later");
 }
 
 #[test]
 fn rejections_are_stored_too() {
     let mut world = World::new();
     world.ok(create(1, "web"));
-    assert_eq!(world.apply_as(actor("a"), KEY, create(2, "web")).unwrap_err().code, codes::EXISTS);
+    assert_eq!(world.apply_as(actor("a"), KEY, create(2, "web")).unwrap_err().code, Code::Exists);
     world.ok(set_desired(1, Desired::Deleted));
     let again = world.apply_as(actor("a"), KEY, create(2, "web")).unwrap_err();
-    assert_eq!(again.code, codes::EXISTS, "the client received this result");
+    assert_eq!(again.code, Code::Exists, "the client received this result");
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn idempotency_records_expire_after_a_day() {
     world.at_ms += 24 * 3_600_000 - 1;
     assert!(world.apply_as(actor("a"), KEY, create(2, "web")).is_ok());
     world.at_ms += 1;
-    assert_eq!(world.apply_as(actor("a"), KEY, create(2, "web")).unwrap_err().code, codes::EXISTS);
+    assert_eq!(world.apply_as(actor("a"), KEY, create(2, "web")).unwrap_err().code, Code::Exists);
     assert_eq!(world.state.idempotency_records().count(), 1);
 }
 
@@ -110,7 +110,7 @@ fn audit_log_is_hash_chained() {
     }
     let last = audit.back().unwrap();
     assert_eq!(last.hash(), world.state.settings.audit_head);
-    assert_eq!((last.verb.as_str(), last.result.as_str()), ("remove-node", codes::NOT_FOUND));
+    assert_eq!((last.verb.as_str(), last.result.as_str()), ("remove-node", Code::NotFound));
     assert_eq!(world.state.settings.audit_count, audit.len() as u64);
 }
 
@@ -126,7 +126,7 @@ fn audit_entry_names_a_deleted_object() {
     let default = Some(name("default"));
     assert_eq!(last[2], ("create-machine".into(), default.clone(), "web".into(), "ok".into()));
     assert_eq!(last[1], ("delete-machine".into(), default, "web".into(), "ok".into()));
-    assert_eq!(last[0].3, codes::NOT_FOUND);
+    assert_eq!(last[0].3, Code::NotFound);
 }
 
 #[test]

@@ -8,8 +8,8 @@ fn tenant_actor(tenant: &str, n: u8) -> Actor {
 #[test]
 fn unknown_node_is_denied() {
     let mut world = World::new();
-    assert_eq!(world.err_from(9, admit(1, 5)), codes::DENIED);
-    assert_eq!(world.err_from(9, cordon(2)), codes::DENIED);
+    assert_eq!(world.err_from(9, admit(1, 5)), Code::Denied);
+    assert_eq!(world.err_from(9, cordon(2)), Code::Denied);
 }
 
 #[test]
@@ -39,11 +39,11 @@ fn worker_may_act_only_for_itself() {
         Command::SetFeatureLevel { level: 1 },
     ];
     for command in foreign {
-        assert_eq!(world.err_from(4, command.clone()), codes::DENIED, "{command:?}");
+        assert_eq!(world.err_from(4, command.clone()), Code::Denied, "{command:?}");
     }
     // A worker gains no rights by acting with a tenant's token.
     let result = world.apply_as(tenant_actor("default", 4), None, put_image("default", "x", 1));
-    assert_eq!(result.unwrap_err().code, codes::DENIED);
+    assert_eq!(result.unwrap_err().code, Code::Denied);
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn tenant_token_is_limited_to_its_subtree() {
     }
     world.create(1, spec(GIB));
     let mut send = |command| world.apply_as(tenant_actor("top", 1), None, command).map_err(|refusal| refusal.code);
-    let denied = Err(codes::DENIED.to_owned());
+    let denied = Err(Code::Denied);
     let create_under = |parent: Option<&str>| Command::CreateTenant {
         name: name("new"),
         parent: parent.map(name),
@@ -71,7 +71,7 @@ fn tenant_token_is_limited_to_its_subtree() {
     assert!(send(quota("sub")).is_ok());
     assert_eq!(send(quota("top")), denied, "its own limits are its parent's business");
     let limit = |tenant| SettingCommand::Quota { tenant: name(tenant), limits: vec![], expected_revision: None };
-    assert_eq!(send(setting(limit("sub"))), Err(codes::FEATURE_LEVEL.to_owned()), "it may ask for that");
+    assert_eq!(send(setting(limit("sub"))), Err(Code::FeatureLevel), "it may ask for that");
     assert_eq!(send(setting(limit("top"))), denied);
     assert_eq!(send(setting(SettingCommand::Balance { after_ms: None })), denied);
     assert_eq!(send(cordon(2)), denied);
@@ -83,8 +83,8 @@ fn tenant_token_is_limited_to_its_subtree() {
     assert!(send(create("sub")).is_ok());
     assert!(send(set_desired(2, Desired::Stopped)).is_ok());
     // Other tenants' machines appear not to exist.
-    assert_eq!(send(set_desired(1, Desired::Stopped)), Err(codes::NOT_FOUND.to_owned()));
-    assert_eq!(send(set_desired(9, Desired::Stopped)), Err(codes::NOT_FOUND.to_owned()));
+    assert_eq!(send(set_desired(1, Desired::Stopped)), Err(Code::NotFound));
+    assert_eq!(send(set_desired(9, Desired::Stopped)), Err(Code::NotFound));
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn tenant_creates_subtenants_with_a_volume_limit() {
         let result = world.apply_as(tenant_actor("top", 1), None, Command::Volume(Box::new(limited)));
         result.map(drop).map_err(|refusal| refusal.code)
     };
-    assert_eq!(send(None), Err(codes::DENIED.to_owned()));
-    assert_eq!(send(Some("other")), Err(codes::DENIED.to_owned()));
+    assert_eq!(send(None), Err(Code::Denied));
+    assert_eq!(send(Some("other")), Err(Code::Denied));
     assert_eq!(send(Some("top")), Ok(()));
 }

@@ -12,7 +12,7 @@ fn put(source: &str, branch: Option<&str>) -> Command {
 fn catalog_sources_need_level_6() {
     let mut world = World::at_level(5);
     for command in [put("acme", None), set_source(&name("acme"), None)] {
-        assert_eq!(world.err(command), codes::FEATURE_LEVEL);
+        assert_eq!(world.err(command), Code::FeatureLevel);
     }
 }
 
@@ -22,11 +22,11 @@ fn catalog_sources_are_limited_replaced_and_deleted() {
     for number in 0..16 {
         world.ok(put(&format!("s{number}"), None));
     }
-    assert_eq!(world.err(put("more", None)), codes::LIMIT);
+    assert_eq!(world.err(put("more", None)), Code::Limit);
     world.ok(put("s0", Some("stable")));
     let first = world.state.catalog_sources().next().map(|(name, source)| (name, source.branch.as_deref()));
     assert_eq!(first, Some(("s0", Some("stable"))));
     world.ok(set_source(&name("s0"), None));
-    assert_eq!(world.err(set_source(&name("s0"), None)), codes::NOT_FOUND);
+    assert_eq!(world.err(set_source(&name("s0"), None)), Code::NotFound);
     assert_eq!(world.state.catalog_sources().count(), 15);
 }

@@ -21,16 +21,16 @@ fn domain_is_used_by_one_tenant_at_a_time() {
     world.create(1, with_domains(&[HOST]));
     world.create(2, with_domains(&["shop.example.org/api=8080", "www.example.org"]));
     assert_eq!(world.state.machines_with_domains().count(), 2);
-    assert_eq!(world.err(create_in("other", 3, with_domains(&["shop.example.org/other"]))), codes::EXISTS);
+    assert_eq!(world.err(create_in("other", 3, with_domains(&["shop.example.org/other"]))), Code::Exists);
     world.ok(create_in("other", 3, with_domains(&["example.org"])));
     let revision = world.machine(3).revision;
-    assert_eq!(world.err(update(3, with_domains(&["www.example.org"]), revision)), codes::EXISTS);
+    assert_eq!(world.err(update(3, with_domains(&["www.example.org"]), revision)), Code::Exists);
 
     let revision = world.machine(2).revision;
     world.ok(update(2, with_domains(&[]), revision));
     let revision = world.machine(3).revision;
     world.ok(update(3, with_domains(&["www.example.org"]), revision));
-    assert_eq!(world.err(create_in("other", 4, with_domains(&["Not.One.Form"]))), codes::INVALID);
+    assert_eq!(world.err(create_in("other", 4, with_domains(&["Not.One.Form"]))), Code::Invalid);
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_service_without_machines_keeps_its_domain() {
     let replicas =
         |world: &World| world.state.scale_to_zero_services_at(HOST).map(ServiceRecord::replicas).collect::<Vec<_>>();
     assert_eq!(replicas(&world), [0]);
-    assert_eq!(world.err(create_in("other", 1, with_domains(&[HOST]))), codes::EXISTS);
+    assert_eq!(world.err(create_in("other", 1, with_domains(&[HOST]))), Code::Exists);
 
     // An update scales up to one machine to test the new template, even without requests.
     let machine = MachineSpec { command: vec!["/bin/other".into()], ..with_domains(&[HOST]) };
@@ -68,7 +68,7 @@ fn rollback_to_published_ports_keeps_one_replica() {
 
     let roll_back = || change_service("web", ServiceChange::RollBack(None));
     world.ok(create_in("other", 1, with_domains(&[HOST])));
-    assert_eq!(world.err(roll_back()), codes::EXISTS, "the domain is another tenant's by now");
+    assert_eq!(world.err(roll_back()), Code::Exists, "the domain is another tenant's by now");
     world.ok(set_desired(1, Desired::Deleted));
     world.ok(roll_back());
     assert_eq!(replicas(&world), Some(1), "a published port cannot trigger a scale-up");
@@ -84,17 +84,17 @@ fn only_one_ingress_node_orders_a_certificate_at_a_time() {
     let fail = || {
         certificate_command("default", HOST, CertificateCommand::Fail { reason: "no way".into(), back_off_ms: 5_000 })
     };
-    assert_eq!(world.err(deliver()), codes::TOO_EARLY, "no order exists");
+    assert_eq!(world.err(deliver()), Code::TooEarly, "no order exists");
     world.ok_from(2, order());
-    assert_eq!([world.err_from(3, order()), world.err_from(3, fail())], [codes::TOO_EARLY; 2]);
+    assert_eq!([world.err_from(3, order()), world.err_from(3, fail())], [Code::TooEarly; 2]);
     world.ok_from(2, fail());
-    assert_eq!(world.err_from(3, order()), codes::TOO_EARLY);
+    assert_eq!(world.err_from(3, order()), Code::TooEarly);
     world.at_ms += 5_000;
     world.ok_from(3, order());
     // The order has timed out.
     world.at_ms += 60_000;
     world.ok_from(2, order());
-    assert_eq!(world.err_from(3, deliver()), codes::TOO_EARLY);
+    assert_eq!(world.err_from(3, deliver()), Code::TooEarly);
     world.ok_from(2, deliver());
     let record = world.state.certificate_for(&name("default"), HOST).unwrap();
     assert!(record.certificate.is_some() && record.order.is_none() && record.failures == 0 && !record.is_uploaded);
@@ -106,24 +106,24 @@ fn uploaded_certificate_is_not_renewed_by_acme() {
     let upload =
         |domain: &str| certificate_command("default", domain, CertificateCommand::Upload(Box::new(certificate(1))));
     world.ok(upload("*.example.org"));
-    assert_eq!(world.err(upload("example.org/path")), codes::INVALID);
+    assert_eq!(world.err(upload("example.org/path")), Code::Invalid);
     assert!(world.state.certificate_for(&name("default"), HOST).is_some_and(|record| record.is_uploaded));
     assert!(world.state.certificate_for(&name("other"), HOST).is_none(), "it is another tenant's");
     let order = CertificateCommand::Order { thumbprint: "t".into(), timeout_ms: 1 };
-    assert_eq!(world.err(certificate_command("default", "*.example.org", order.clone())), codes::TOO_EARLY);
+    assert_eq!(world.err(certificate_command("default", "*.example.org", order.clone())), Code::TooEarly);
 
     let token = Actor { node: node_id(1), subject: "token".into(), tenant: Some(name("default")) };
     let result = world.apply_as(token.clone(), None, certificate_command("default", HOST, order));
-    assert_eq!(result.unwrap_err().code, codes::DENIED, "only ingress nodes can order certificates");
+    assert_eq!(result.unwrap_err().code, Code::Denied, "only ingress nodes can order certificates");
     let delete = |expected_revision| {
         let (tenant, domain) = (name("default"), "*.example.org".to_owned());
         let command =
             IngressCommand::Certificate { tenant, domain, command: CertificateCommand::Delete, expected_revision };
         Command::Ingress { command: Box::new(command) }
     };
-    assert_eq!(world.err(delete(Some(1))), codes::REVISION);
+    assert_eq!(world.err(delete(Some(1))), Code::Revision);
     world.apply_as(token, None, delete(None)).unwrap();
-    assert_eq!(world.err(delete(None)), codes::NOT_FOUND);
+    assert_eq!(world.err(delete(None)), Code::NotFound);
 }
 
 #[test]
@@ -135,9 +135,9 @@ fn postponed_orders_wait_without_adding_failures() {
     assert_eq!(postpone().needs_level(), 6);
     for _ in 0..3 {
         world.ok_from(2, order());
-        assert_eq!(world.err_from(3, postpone()), codes::TOO_EARLY);
+        assert_eq!(world.err_from(3, postpone()), Code::TooEarly);
         world.ok_from(2, postpone());
-        assert_eq!(world.err_from(3, order()), codes::TOO_EARLY);
+        assert_eq!(world.err_from(3, order()), Code::TooEarly);
         world.at_ms += 5_000;
     }
     assert_eq!(world.state.certificate_for(&name("default"), HOST).unwrap().failures, 1);

@@ -3,8 +3,8 @@ use super::*;
 #[test]
 fn init_must_come_first_and_only_once() {
     let mut world = World::empty();
-    assert_eq!(world.err(Command::RevokeToken { id: TokenId([1; 8]) }), codes::NOT_INITIALIZED);
-    assert_eq!(world.err_from(2, init(1)), codes::NOT_INITIALIZED, "a node initialises for itself");
+    assert_eq!(world.err(Command::RevokeToken { id: TokenId([1; 8]) }), Code::NotInitialized);
+    assert_eq!(world.err_from(2, init(1)), Code::NotInitialized, "a node initialises for itself");
     world.ok(init(1));
     assert_eq!(world.state.settings.cluster_id, ClusterId([9; 16]));
     assert!(world.state.tenants.contains_key(&name("default")));
@@ -14,13 +14,13 @@ fn init_must_come_first_and_only_once() {
     if let Command::InitCluster { cluster_id, .. } = &mut other {
         *cluster_id = ClusterId([8; 16]);
     }
-    assert_eq!(world.err(other), codes::INITIALIZED);
+    assert_eq!(world.err(other), Code::AlreadyInitialized);
 }
 
 #[test]
 fn feature_level_never_decreases_and_unknown_levels_halt() {
     let mut world = World::at_level(1);
-    assert_eq!(world.err(Command::SetFeatureLevel { level: 0 }), codes::INVALID);
+    assert_eq!(world.err(Command::SetFeatureLevel { level: 0 }), Code::Invalid);
     assert!(Command::SetFeatureLevel { level: 2 }.halt_reason(1).is_some());
     assert_eq!(Command::SetFeatureLevel { level: 1 }.halt_reason(1), None);
 }
@@ -32,9 +32,9 @@ fn ca_count_is_limited() {
         world.ok(Command::AddCa { ca: ca(n) });
     }
     world.ok(Command::AddCa { ca: ca(8) });
-    assert_eq!(world.err(Command::AddCa { ca: ca(9) }), codes::LIMIT);
+    assert_eq!(world.err(Command::AddCa { ca: ca(9) }), Code::Limit);
     let empty = Ca { cert_der: vec![], key_pkcs8: vec![1] };
-    assert_eq!(world.err(Command::AddCa { ca: empty }), codes::INVALID);
+    assert_eq!(world.err(Command::AddCa { ca: empty }), Code::Invalid);
     assert!(!format!("{:?}", ca(1)).contains("[1, 1"), "a key reaches no log");
 }
 
@@ -45,9 +45,9 @@ fn create_token_command(n: u8, uses: u32, ttl_ms: u64) -> Command {
 #[test]
 fn join_tokens_are_validated_and_revocable() {
     let mut world = World::new();
-    assert_eq!(world.err(create_token_command(5, 0, 60_000)), codes::INVALID);
-    assert_eq!(world.err(create_token_command(5, 5_001, 60_000)), codes::INVALID);
-    assert_eq!(world.err(create_token_command(5, 1, 10)), codes::INVALID);
+    assert_eq!(world.err(create_token_command(5, 0, 60_000)), Code::Invalid);
+    assert_eq!(world.err(create_token_command(5, 5_001, 60_000)), Code::Invalid);
+    assert_eq!(world.err(create_token_command(5, 1, 10)), Code::Invalid);
     let longest_ms = fabric::limits::TOKEN_TTL_MAX.as_millis() as u64;
     assert_eq!(
         world.apply(create_token_command(5, 1, longest_ms + 1)).unwrap_err().message,
@@ -55,10 +55,10 @@ fn join_tokens_are_validated_and_revocable() {
     );
     world.ok(create_token_command(6, 1, longest_ms));
     world.ok(create_token_command(5, 1, 60_000));
-    assert_eq!(world.err(create_token_command(5, 1, 60_000)), codes::EXISTS);
+    assert_eq!(world.err(create_token_command(5, 1, 60_000)), Code::Exists);
     world.ok(Command::RevokeToken { id: TokenId([5; 8]) });
-    assert_eq!(world.err(Command::RevokeToken { id: TokenId([5; 8]) }), codes::NOT_FOUND);
-    assert_eq!(world.err(admit(5, 7)), codes::TOKEN_WRONG);
+    assert_eq!(world.err(Command::RevokeToken { id: TokenId([5; 8]) }), Code::NotFound);
+    assert_eq!(world.err(admit(5, 7)), Code::TokenWrong);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn newer_commands_require_their_feature_level() {
     let mut world = World::new();
     let options = MachineOptions { workdir: "/srv".into(), ..MachineOptions::default() };
     let command = create(1, MachineSpec { options, ..spec(1 << 30) });
-    assert_eq!(world.err(command.clone()), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(command.clone()), Code::FeatureLevel);
     world.ok(Command::SetFeatureLevel { level: 2 });
     world.ok(command);
     assert_eq!(world.machine(1).spec.options.workdir, "/srv");

@@ -29,7 +29,7 @@ fn route_requires_both_tenants_and_is_deleted_with_a_network() {
     let mut world = world();
     world.ok(put_policy("default", "front", routes(&["default/back", "acme/lan", "acme/twin", "nobody/nothing"])));
     assert_eq!([peers(&world, "default", "front"), peers(&world, "default", "back")], [["back"], ["front"]]);
-    assert_eq!(error_code_of(&mut world, put_policy("acme", "twin", routes(&["default/front"]))), codes::OVERLAP);
+    assert_eq!(error_code_of(&mut world, put_policy("acme", "twin", routes(&["default/front"]))), Code::Overlap);
     world.ok(put_policy("acme", "lan", routes(&["default/front"])));
     assert_eq!(peers(&world, "default", "front"), ["lan", "back"]);
     world.ok(put_policy("default", "back", routes(&[])));
@@ -53,11 +53,11 @@ fn vpn_clients_have_unique_addresses_keys_and_one_gateway() {
     for n in 1..=5 {
         world.ok(put_policy("default", &format!("c{n}"), vpn_client("front", n, vec![])));
     }
-    assert_eq!(error_code_of(&mut world, put_policy("default", "c6", vpn_client("front", 6, vec![]))), codes::LIMIT);
-    assert_eq!(error_code_of(&mut world, put_policy("acme", "c1", vpn_client("lan", 1, vec![]))), codes::EXISTS);
+    assert_eq!(error_code_of(&mut world, put_policy("default", "c6", vpn_client("front", 6, vec![]))), Code::Limit);
+    assert_eq!(error_code_of(&mut world, put_policy("acme", "c1", vpn_client("lan", 1, vec![]))), Code::Exists);
     assert_eq!(
         error_code_of(&mut world, put_policy("acme", "c1", vpn_client("lan", 9, vec![[10, 3, 0, 1].into()]))),
-        codes::INVALID
+        Code::Invalid
     );
     world.ok(put_policy("default", "front", routes(&["default/back"])));
     let view = FeedView::from_state(&world.state, node_id(1), (1, 9), vec![]);

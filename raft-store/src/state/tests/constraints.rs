@@ -65,8 +65,8 @@ fn moves_failovers_and_updates_respect_constraints() {
     let mut world = world();
     world.ok(set_zone(2, "home"));
     world.run(1, constrained("zone==home"), 2);
-    assert_eq!(world.err(move_begin(1, 1, 1, 3)), codes::NO_NODE);
-    assert_eq!(world.err(update(1, constrained("zone==cloud"), world.machine(1).revision)), codes::PLACED);
+    assert_eq!(world.err(move_begin(1, 1, 1, 3)), Code::NoNode);
+    assert_eq!(world.err(update(1, constrained("zone==cloud"), world.machine(1).revision)), Code::Placed);
     world.takeover(1, 2, &[3], 1).unwrap();
     assert_eq!(world.placement(1).node, node_id(2));
     world.ok(set_zone(3, "home"));
@@ -78,7 +78,7 @@ fn moves_failovers_and_updates_respect_constraints() {
 fn a_volume_is_created_with_valid_constraints_or_not_at_all() {
     let (mut world, id) = (world(), VolumeId([1; 16]));
     let configure = |id, constraint| Command::Volume(Box::new(configure_volume("default", "data", id, constraint)));
-    assert_eq!(world.err(configure(Some(id), "home")), codes::INVALID);
+    assert_eq!(world.err(configure(Some(id), "home")), Code::Invalid);
     world.ok(configure(Some(id), "zone==a"));
     world.ok(configure(None, "zone==b"));
     assert_eq!(world.state.volumes[&id].options.constraints, ["zone==b"]);

@@ -52,11 +52,11 @@ fn repair(accept_damage: bool, to: u8) -> Command {
 #[test]
 fn repair_moves_the_whole_group_to_its_copies() {
     let mut world = database_world(5, &["data", "wal"]);
-    assert_eq!(world.err(repair(false, 3)), codes::IN_USE);
+    assert_eq!(world.err(repair(false, 3)), Code::InUse);
     report_damage(&mut world, true);
     assert_eq!(world.state.stranded_machines(node_id(2)).count(), 0, "nothing is rolled back without a request");
     assert_eq!(world.state.last_copies_on(node_id(3)).count(), 1, "the copy is the last good one");
-    assert_eq!(world.err(repair(false, 1)), codes::NO_NODE);
+    assert_eq!(world.err(repair(false, 1)), Code::NoNode);
     world.ok(repair(false, 3));
     assert_eq!(primaries(&world), [(node_id(2), EpochOrigin::Empty, true); 2]);
     assert_eq!(world.state.stranded_machines(node_id(2)).count(), 1);
@@ -122,7 +122,7 @@ fn copies_that_a_repair_needs_cannot_be_removed() {
     for volume_name in ["data", "wal"] {
         world.ok(set_copies(volume_name, 2));
         world.ok(set_copies(volume_name, 1));
-        assert_eq!(world.err(set_copies(volume_name, 0)), codes::LAST_COPY);
+        assert_eq!(world.err(set_copies(volume_name, 0)), Code::LastCopy);
     }
     let repaired = |volume, epoch| VolumeCommand::Damaged { volume, epoch, reason: None, is_mountable: true };
     send_report(&mut world, 2, "data", repaired);
@@ -185,7 +185,7 @@ fn partly_copied_group_cannot_move_to_its_copy_without_a_request() {
         world
     };
     let mut world = lost_world(6, &["data"]);
-    assert_eq!(world.err(move_begin(1, 1, 1, 3)), codes::IN_USE);
+    assert_eq!(world.err(move_begin(1, 1, 1, 3)), Code::InUse);
     world.ok(repair(false, 3));
     world.ok(move_begin(1, 1, 1, 3));
     lost_world(6, &["data", "wal"]).ok(move_begin(1, 1, 1, 3));
@@ -224,7 +224,7 @@ fn only_mountable_damage_can_be_accepted() {
     assert_eq!(primaries(&world), [(node_id(2), EpochOrigin::Empty, false); 2]);
     report_damage(&mut world, false);
     assert_eq!(volume(&world, "data").repair(), None);
-    assert_eq!(world.err(repair(true, 3)), codes::IN_USE);
+    assert_eq!(world.err(repair(true, 3)), Code::InUse);
 }
 
 #[test]

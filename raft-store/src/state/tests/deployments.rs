@@ -29,7 +29,7 @@ fn only_the_current_executor_registers_an_image() {
         [step_name("put-image", "default/first")].into()
     );
     world.ok_from(2, deploy("my_shop", DeployAction::Claim(fencing_token(1, 1))));
-    assert_eq!(world.err(register("second")), codes::ORDER_OVER);
+    assert_eq!(world.err(register("second")), Code::OrderOver);
 }
 
 #[test]
@@ -38,24 +38,24 @@ fn only_the_current_executor_writes_and_steps_are_recorded() {
     begin_request(&mut world, 1);
     world.ok(deploy("my_shop", deploy_step(fencing_token(1, 1), create_service("web", 1))));
     assert_eq!(world.state.audit.last().unwrap().verb, "create-service", "it counts as what it holds");
-    assert_eq!(world.err(deploy("my_shop", deploy_step(fencing_token(1, 1), create_service("web", 1)))), codes::EXISTS);
+    assert_eq!(world.err(deploy("my_shop", deploy_step(fencing_token(1, 1), create_service("web", 1)))), Code::Exists);
     world.ok_from(2, deploy("my_shop", DeployAction::Claim(fencing_token(1, 1))));
     assert_eq!(
         world.err(deploy("my_shop", DeployAction::Claim(fencing_token(1, 1)))),
-        codes::ORDER_OVER,
+        Code::OrderOver,
         "one of two wins"
     );
     assert_eq!(
         world.err(deploy("my_shop", deploy_step(fencing_token(1, 1), create_service("db", 1)))),
-        codes::ORDER_OVER
+        Code::OrderOver
     );
-    assert_eq!(world.err(end_command(fencing_token(1, 1), None)), codes::ORDER_OVER);
+    assert_eq!(world.err(end_command(fencing_token(1, 1), None)), Code::OrderOver);
     let request = shop_deployment(&world).running().unwrap();
     assert_eq!((request.executor.node, &request.task[..]), (node_id(2), &b"task"[..]));
     assert_eq!(request.completed_steps, [step_name("create-service", "default/web")].into());
     assert_eq!(
         world.err(deploy("my_shop", deploy_step(fencing_token(1, 2), cordon(1)))),
-        codes::ORDER_OVER,
+        Code::OrderOver,
         "no work of orders"
     );
     world.ok(end_command(fencing_token(1, 2), None));
@@ -66,15 +66,15 @@ fn only_the_current_executor_writes_and_steps_are_recorded() {
 fn new_request_supersedes_the_running_one_unless_stale() {
     let mut world = world();
     begin_request(&mut world, 1);
-    assert_eq!(world.err(deploy("my_shop", DeployAction::Begin(new_request(2, 0)))), codes::REVISION);
+    assert_eq!(world.err(deploy("my_shop", DeployAction::Begin(new_request(2, 0)))), Code::Revision);
     begin_request(&mut world, 2);
     let (_, first) = world.state.deployment_request(fencing_token(1, 1).request).unwrap();
-    assert_eq!(first.result.as_ref().unwrap().error.as_ref().unwrap().code, codes::CANCELLED);
+    assert_eq!(first.result.as_ref().unwrap().error.as_ref().unwrap().code, Code::Cancelled);
     assert_eq!(
         world.err(deploy("my_shop", deploy_step(fencing_token(1, 1), create_service("web", 1)))),
-        codes::ORDER_OVER
+        Code::OrderOver
     );
-    assert_eq!(world.err(deploy("My shop", DeployAction::Begin(new_request(3, 0)))), codes::INVALID);
+    assert_eq!(world.err(deploy("My shop", DeployAction::Begin(new_request(3, 0)))), Code::Invalid);
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn resolving_completes_a_version_or_adds_one() {
         deploy("my_shop", DeployAction::Resolve { token, is_new_version, offset, bytes })
     };
     world.ok(resolve(1, false, 0, b"file one"));
-    assert_eq!(world.err(resolve(2, false, 0, b"fenced")), codes::ORDER_OVER);
+    assert_eq!(world.err(resolve(2, false, 0, b"fenced")), Code::OrderOver);
     world.ok(resolve(1, true, 5, b"two"));
     world.ok(end_command(fencing_token(1, 1), None));
     let versions = shop_deployment(&world).versions.iter().map(|it| (it.number, &it.spec[..], it.succeeded));
@@ -112,7 +112,7 @@ fn monitored_version_succeeds_only_with_its_monitor() {
     let (token, next) = (fencing_token(1, 1), fencing_token(9, 1));
     let monitor = deploy("my_shop", DeployAction::Monitor { token, notes: vec![], id: next.request, task: vec![1] });
     world.ok(monitor.clone());
-    assert_eq!(world.err(monitor), codes::ORDER_OVER);
+    assert_eq!(world.err(monitor), Code::OrderOver);
     assert!(!shop_deployment(&world).versions[0].succeeded);
     world.ok(end_command(next, None));
     assert!(shop_deployment(&world).versions[0].succeeded);
@@ -155,8 +155,8 @@ fn large_request_is_staged_up_to_the_size_limit() {
     };
     world.ok(stage(1, 0, 100));
     world.ok(stage(2, 0, DEPLOYMENT_BYTES_MAX - 10));
-    assert_eq!(world.err(stage(1, 100, 100)), codes::REVISION, "another client has come in between");
-    assert_eq!(world.err(stage(2, DEPLOYMENT_BYTES_MAX - 10, 11)), codes::LIMIT);
+    assert_eq!(world.err(stage(1, 100, 100)), Code::Revision, "another client has come in between");
+    assert_eq!(world.err(stage(2, DEPLOYMENT_BYTES_MAX - 10, 11)), Code::Limit);
     world.ok(deploy(
         "my_shop",
         DeployAction::Begin(NewDeploymentRequest { content_bytes: DEPLOYMENT_BYTES_MAX as u32, ..new_request(2, 0) }),
@@ -190,7 +190,7 @@ fn tenant_token_may_start_and_cancel_but_not_claim_requests() {
         let actor = Actor { tenant: Some(name(tenant)), ..Actor::system(node_id(1)) };
         world.apply_as(actor, None, deploy("my_shop", send)).map(drop).map_err(|refusal| refusal.code)
     };
-    let denied = Err(codes::DENIED.to_owned());
+    let denied = Err(Code::Denied);
     assert_eq!(send("acme", DeployAction::Begin(new_request(1, 0))), denied);
     assert_eq!(send("default", DeployAction::Begin(new_request(1, 0))), Ok(()));
     assert_eq!(send("acme", deploy_step(fencing_token(1, 1), put_image("acme", "x", 1))), denied);

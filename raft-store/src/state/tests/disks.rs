@@ -24,11 +24,11 @@ fn last_audit_result(world: &World) -> &str {
 #[test]
 fn a_machine_that_waits_for_its_disk_stays_with_its_dead_node() {
     let mut world = world_with_waiting_machine();
-    assert_eq!(world.err(use_disk(false)), "not-waiting", "it runs");
+    assert_eq!(world.err(use_disk(false)), Code::NotWaiting, "it runs");
     let refused = world.takeover(1, 2, &[3], 1).unwrap();
-    assert!(matches!(refused, PlaceResult::Refused { refusal, .. } if refusal.code == DISK_AWAY));
+    assert!(matches!(refused, PlaceResult::Refused { refusal, .. } if refusal.code == Code::DiskAway));
     let waits = "waits for n2, which has its disk; to start it without: smartnode disk abandon m1";
-    assert_eq!((world.machine(1).wait_reason.as_deref(), last_audit_result(&world)), (Some(waits), DISK_AWAY));
+    assert_eq!((world.machine(1).wait_reason.as_deref(), last_audit_result(&world)), (Some(waits), Code::DiskAway));
     assert!(world.state.waits_for_disk(world.machine(1)));
     assert_eq!(world.placement(1).node, node_id(2));
     world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 });
@@ -92,15 +92,15 @@ fn volume_backed_disk_is_not_abandoned() {
 fn deleted_machine_on_a_dead_node_is_removed_after_lease_check() {
     let mut world = World::new();
     world.run(1, MachineSpec { exclusive: true, ..spec(GIB) }, 2);
-    assert_eq!(world.err(forget_lost(1, 1, 2, 1)), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(forget_lost(1, 1, 2, 1)), Code::FeatureLevel);
     world.ok(Command::SetFeatureLevel { level: 3 });
-    assert_eq!(world.err(forget_lost(1, 1, 2, 1)), codes::NOT_DELETED);
+    assert_eq!(world.err(forget_lost(1, 1, 2, 1)), Code::NotDeleted);
     world.ok(set_desired(1, Desired::Deleted));
-    assert_eq!(world.err(create(1, spec(GIB))), codes::EXISTS, "its name is taken until then");
-    assert_eq!(world.err(forget_lost(1, 1, 3, 1)), codes::DENIED, "not the owner");
-    assert_eq!(world.err(forget_lost(1, 1, 2, 9)), codes::OTHER_TERM);
+    assert_eq!(world.err(create(1, spec(GIB))), Code::Exists, "its name is taken until then");
+    assert_eq!(world.err(forget_lost(1, 1, 3, 1)), Code::Denied, "not the owner");
+    assert_eq!(world.err(forget_lost(1, 1, 2, 9)), Code::OtherTerm);
     world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
-    assert_eq!(world.err(forget_lost(1, 1, 2, 1)), codes::ABSENT);
+    assert_eq!(world.err(forget_lost(1, 1, 2, 1)), Code::Absent);
     world.ok(Command::EndAbsence { node: node_id(2) });
     assert_eq!(world.ok(forget_lost(1, 1, 2, 1)), Outcome::Removed);
     assert_eq!(world.ok(forget_lost(1, 1, 2, 1)), Outcome::Removed, "again");

@@ -79,7 +79,7 @@ fn an_update_to_another_architecture_reports_the_cordon_of_a_matching_node() {
 fn a_replacement_may_reuse_the_old_machines_capacity() {
     let mut world = world_with_service(5);
     let capacity = node(2).capacity.memory_bytes;
-    assert_eq!(world.err(resize(capacity + GIB)), "no-node");
+    assert_eq!(world.err(resize(capacity + GIB)), Code::NoNode);
     world.ok(resize(capacity));
 }
 

@@ -113,14 +113,14 @@ fn requested_port_stays_when_a_domain_is_added() {
 fn port_and_access_rule_are_refused_in_either_order() {
     let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
     for route in [ALLOWED, "a.example allow=10.0.0.0/8", "a.example/admin=8080 forward-auth=http://b.example/check"] {
-        assert_eq!(world.err(serve("web", container(Some(81), &[route]))), codes::IN_USE, "{route}");
-        assert_eq!(world.err(create(1, container(Some(81), &[route]))), codes::IN_USE, "{route}");
+        assert_eq!(world.err(serve("web", container(Some(81), &[route]))), Code::InUse, "{route}");
+        assert_eq!(world.err(create(1, container(Some(81), &[route]))), Code::InUse, "{route}");
     }
     world.ok(serve("web", container(Some(81), &["a.example=8080"])));
-    assert_eq!(world.err(login("a.example")), codes::IN_USE);
+    assert_eq!(world.err(login("a.example")), Code::InUse);
     world.ok(change("web", container(None, &["a.example=8080"])));
     world.ok(login("a.example"));
-    assert_eq!(world.err(change("web", container(Some(81), &["a.example=8080"]))), codes::IN_USE);
+    assert_eq!(world.err(change("web", container(Some(81), &["a.example=8080"]))), Code::InUse);
     world.ok(change_service("web", ServiceChange::RollBack(None)));
     assert!(template(&world, "web").publish.is_empty());
 
@@ -140,9 +140,9 @@ fn port_and_denying_firewall_are_refused_in_either_order() {
     };
     let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
     let closed = MachineSpec { firewall: rules(&["deny in any"]), ..container(Some(81), &[]) };
-    assert_eq!(world.err(create(1, closed)), codes::IN_USE);
+    assert_eq!(world.err(create(1, closed)), Code::InUse);
     world.create(1, container(Some(81), &[]));
-    assert_eq!(world.err(set_rules(&["allow in tcp 8080 from 192.0.2.0/24", "deny in tcp"])), codes::IN_USE);
+    assert_eq!(world.err(set_rules(&["allow in tcp 8080 from 192.0.2.0/24", "deny in tcp"])), Code::InUse);
     world.ok(set_rules(&["allow in tcp 8080", "deny in any"]));
     world.ok(set_rules(&["deny in any from 10.0.0.0/8", "deny in udp", "deny out any"]));
 }
@@ -257,11 +257,11 @@ fn port_cannot_bypass_the_rule_of_another_workload() {
     let api = |port: Option<u16>| container(port, &["a.example/api=8080"]);
     let mut world = World::at_level(SAFE_DEFAULTS_LEVEL);
     world.ok(serve("api", api(Some(81))));
-    assert_eq!(world.err(serve("web", container(None, &[ALLOWED]))), codes::IN_USE);
-    assert_eq!(world.err(create(1, container(None, &[ALLOWED]))), codes::IN_USE);
+    assert_eq!(world.err(serve("web", container(None, &[ALLOWED]))), Code::InUse);
+    assert_eq!(world.err(create(1, container(None, &[ALLOWED]))), Code::InUse);
     world.ok(change("api", api(None)));
     world.ok(serve("web", container(None, &[ALLOWED])));
-    assert_eq!(world.err(change("api", api(Some(81)))), codes::IN_USE);
+    assert_eq!(world.err(change("api", api(Some(81)))), Code::InUse);
     world.ok(change_service("api", ServiceChange::RollBack(None)));
     assert!(template(&world, "api").publish.is_empty());
     world.ok(change("api", container(Some(81), &["a.example/api=8080 open=/api"])));

@@ -18,7 +18,7 @@ fn host_dir(n: u8) -> ExternalSource {
 /// The volume `media` is a host directory on node 3, and `films` is an NFS export.
 fn world() -> World {
     let mut world = World::new();
-    assert_eq!(world.err(create_external(1, "media", host_dir(3))), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(create_external(1, "media", host_dir(3))), Code::FeatureLevel);
     world.ok(Command::SetFeatureLevel { level: 4 });
     world.ok(create_external(1, "media", host_dir(3)));
     world.ok(create_external(2, "films", ExternalSource::Nfs("nas:/films".into())));
@@ -33,7 +33,7 @@ fn machine_runs_on_the_node_with_its_host_directory() {
     assert!(refusal.message.contains("waits for n3, which has its volume media in /srv/media"), "{refusal}");
     world.run(2, spec_with_mounts(&["media:/media", "films:/films"]), 3);
     world.run(3, spec_with_mounts(&["media:/media"]), 3);
-    assert_eq!(world.err(move_begin(3, world.machine(3).epoch, 1, 1)), codes::IN_USE, "the folder does not move");
+    assert_eq!(world.err(move_begin(3, world.machine(3).epoch, 1, 1)), Code::InUse, "the folder does not move");
     world.run(4, spec_with_mounts(&["films:/films"]), 1);
 
     let view = FeedView::from_state(&world.state, node_id(3), (1, 9), vec![]);
@@ -96,13 +96,13 @@ fn external_volume_has_no_copies_snapshots_or_backups() {
         let refusal = world.apply(Command::Volume(Box::new(command))).unwrap_err();
         assert!(refusal.message.contains("volume media is /srv/media of n3"), "{refusal}");
     }
-    assert_eq!(world.err(create(1, spec_with_mounts(&["films:/"]))), codes::IN_USE, "it cannot be a root disk");
-    assert_eq!(world.err(create_external(3, "media", host_dir(3))), codes::EXISTS);
-    assert_eq!(world.err(create_external(3, "more", host_dir(9))), codes::NOT_FOUND);
-    assert_eq!(world.err(create_external(3, "more", ExternalSource::Nfs("nas".into()))), codes::INVALID);
+    assert_eq!(world.err(create(1, spec_with_mounts(&["films:/"]))), Code::InUse, "it cannot be a root disk");
+    assert_eq!(world.err(create_external(3, "media", host_dir(3))), Code::Exists);
+    assert_eq!(world.err(create_external(3, "more", host_dir(9))), Code::NotFound);
+    assert_eq!(world.err(create_external(3, "more", ExternalSource::Nfs("nas".into()))), Code::Invalid);
     let token = Actor { node: node_id(1), subject: "token 1".into(), tenant: Some(tenant.clone()) };
     let denied = world.apply_as(token, None, create_external(3, "more", host_dir(3))).unwrap_err();
-    assert_eq!(denied.code, codes::DENIED, "only operators reach into hosts");
+    assert_eq!(denied.code, Code::Denied, "only operators reach into hosts");
     world.ok(volume_command(VolumeCommand::Delete { tenant, name: media, expected_revision: None }));
 
     let envelope = Envelope {
@@ -134,7 +134,7 @@ fn replacement_replica_reuses_its_predecessors_volume() {
         service_command("web", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false })))
     };
     let mut world = World::at_level(3);
-    assert_eq!(world.err(create()), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(create()), Code::FeatureLevel);
     world.ok(Command::SetFeatureLevel { level: 4 });
     world.ok(create());
     let add = |number| ServiceStep::Add { number, template: 1, node: None, run: 0 };
@@ -150,5 +150,5 @@ fn replacement_replica_reuses_its_predecessors_volume() {
     world.ok(reconcile("web", 2, vec![add(2)]));
     let (next, again) = second_replica(&world);
     assert!(next != machine && again == volume);
-    assert_eq!(world.err(super::create(1, spec_with_mounts(&["data-#:/data"]))), codes::INVALID, "it has no number");
+    assert_eq!(world.err(super::create(1, spec_with_mounts(&["data-#:/data"]))), Code::Invalid, "it has no number");
 }

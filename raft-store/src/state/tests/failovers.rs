@@ -68,7 +68,7 @@ fn limit_follows_the_interval_unless_it_is_set() {
 
 #[test]
 fn acceptance_covers_the_group_but_no_larger_or_later_loss() {
-    assert_eq!(assessed(60_000).err(accept()), codes::IN_USE);
+    assert_eq!(assessed(60_000).err(accept()), Code::InUse);
     let mut world = assessed(90_000);
     world.ok(accept());
     assert!(volume(&world, "wal").allows_loss(90_000) && !volume(&world, "wal").allows_loss(90_001));
@@ -81,19 +81,19 @@ fn assessment_of_an_outdated_record_cannot_shorten_or_revive_a_loss() {
     let mut world = assessed(9_000);
     let [shorter, first, longer] = [0, 10_000, 11_000].map(|loss_ms| assess(&world, "data", loss_ms));
     world.ok(first);
-    assert_eq!(world.err(shorter), codes::REVISION);
+    assert_eq!(world.err(shorter), Code::Revision);
     world.ok(longer.clone());
     world.ok_from(2, cancel(&world, 1));
-    assert_eq!(world.err(longer), codes::REVISION);
+    assert_eq!(world.err(longer), Code::Revision);
 }
 
 #[test]
 fn group_returns_to_a_primary_that_is_back_before_the_start() {
     let mut world = assessed(9_000);
     world.takeover(1, 2, &[3], 1).unwrap();
-    assert_eq!(world.err_from(1, cancel(&world, 2)), codes::IN_USE, "only the old primary has the writes");
+    assert_eq!(world.err_from(1, cancel(&world, 2)), Code::InUse, "only the old primary has the writes");
     world.ok_from(2, cancel(&world, 2));
-    assert_eq!(world.err_from(3, resume(&world, "wal")), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(3, resume(&world, "wal")), Code::StaleEpoch);
     world.ok_from(2, Command::Confirm { machine: machine_id(2), epoch: 3 });
     for volume in VOLUMES.map(|it| volume(&world, it)) {
         assert_eq!(volume.primary.map(|it| (it.node, it.settled)), Some((node_id(2), true)));
@@ -106,7 +106,7 @@ fn committed_failover_records_its_loss_until_it_is_acknowledged() {
     let mut world = assessed(9_000);
     world.takeover(1, 2, &[3], 1).unwrap();
     world.ok_from(3, resume(&world, "wal"));
-    assert_eq!(world.err_from(2, cancel(&world, 2)), codes::IN_USE);
+    assert_eq!(world.err_from(2, cancel(&world, 2)), Code::InUse);
     world.ok_from(3, Command::Confirm { machine: machine_id(1), epoch: 2 });
     for (epoch, expected) in [(0, vec![9_000]), (1, vec![])] {
         world.ok(FailoverCommand::Acknowledge { tenant: name("default"), name: name("data"), epoch }.into());
@@ -149,7 +149,7 @@ fn placement_that_races_with_a_cancellation_is_refused() {
     let proposal = Command::Place { items: vec![place_item(3, world.machine(3).epoch, &[3])] };
     world.ok_from(2, cancel(&world, 1));
     let Outcome::Placed { items } = world.ok(proposal) else { unreachable!() };
-    assert!(matches!(&items[0], PlaceResult::Refused { refusal, .. } if refusal.code == codes::STALE_EPOCH));
+    assert!(matches!(&items[0], PlaceResult::Refused { refusal, .. } if refusal.code == Code::StaleEpoch));
     assert!(matches!(world.place(3, &[2]), PlaceResult::Placed { .. }));
 }
 
@@ -198,7 +198,7 @@ fn promoted_with_damage() -> World {
 fn promoted_copy_does_not_settle_while_a_sibling_is_damaged() {
     let mut world = promoted_with_damage();
     let settle = VolumeCommand::Settle { volume: volume(&world, "data").id, epoch: 2 };
-    assert_eq!(world.err_from(3, Command::Volume(Box::new(settle))), codes::LAST_COPY);
+    assert_eq!(world.err_from(3, Command::Volume(Box::new(settle))), Code::LastCopy);
     assert!(world.state.secondary_nodes(volume(&world, "data")).contains(&node_id(2)));
 }
 
@@ -220,7 +220,7 @@ fn removed_copy_is_no_longer_offered() {
     world.ok(remove_node(3, true));
     let data = volume(&world, "data");
     assert_eq!((data.blocked_failover(), world.state.pending_failover(data)), (None, None));
-    assert_eq!(world.err(accept()), codes::IN_USE);
+    assert_eq!(world.err(accept()), Code::InUse);
 }
 
 #[test]

@@ -50,15 +50,15 @@ fn has_access(world: &World, machine: MachineId) -> bool {
 fn git_sources_need_level_6() {
     let mut world = World::at_level(5);
     for command in [set("shop", None), delete_source(&name("default"), "shop")] {
-        assert_eq!(world.err(command), codes::FEATURE_LEVEL);
+        assert_eq!(world.err(command), Code::FeatureLevel);
     }
 }
 
 #[test]
 fn counters_rise_and_the_status_survives_new_settings() {
     let mut world = World::at_level(6);
-    assert_eq!(world.err(change(GitSourceAction::Poll { retry: false })), codes::NOT_FOUND);
-    assert_eq!(world.err(change(GitSourceAction::Report { status: "{}".into() })), codes::NOT_FOUND);
+    assert_eq!(world.err(change(GitSourceAction::Poll { retry: false })), Code::NotFound);
+    assert_eq!(world.err(change(GitSourceAction::Report { status: "{}".into() })), Code::NotFound);
     for (command, expected) in [
         (set("shop", None), (1, 1, "")),
         (change(GitSourceAction::Poll { retry: false }), (1, 2, "")),
@@ -77,11 +77,11 @@ fn git_sources_are_limited_in_number_and_size() {
     let mut world = World::at_level(6);
     world.ok(set("shop", None));
     world.ok(change(GitSourceAction::Report { status: "s".repeat(128 << 10) }));
-    assert_eq!(world.err(change(GitSourceAction::Report { status: "s".repeat(130 << 10) })), codes::INVALID);
+    assert_eq!(world.err(change(GitSourceAction::Report { status: "s".repeat(130 << 10) })), Code::Invalid);
     for number in 1..100 {
         world.ok(set(&format!("s{number}"), None));
     }
-    assert_eq!(world.err(set("more", None)), codes::LIMIT);
+    assert_eq!(world.err(set("more", None)), Code::Limit);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn git_sources_belong_to_their_tenant() {
     let mut world = World::at_level(6);
     world.ok(Command::CreateTenant { name: name("acme"), parent: None, quota: Quota::default() });
     let actor = Actor { node: node_id(1), subject: "member acme/anna".into(), tenant: Some(name("acme")) };
-    assert_eq!(world.apply_as(actor.clone(), None, set("shop", None)).unwrap_err().code, codes::DENIED);
+    assert_eq!(world.apply_as(actor.clone(), None, set("shop", None)).unwrap_err().code, Code::Denied);
     let action = GitSourceAction::Set { settings: "{}".into(), status: None, service_revision: None };
     world.apply_as(actor, None, change_source(&name("acme"), "shop", action)).unwrap();
     assert_eq!(world.state.git_source_names().collect::<Vec<_>>(), [(&name("acme"), "shop")]);
@@ -109,7 +109,7 @@ fn only_the_granted_template_has_access_and_only_on_its_node() {
     world.ok(change_service(SERVICE, ServiceChange::Spec(follower_spec("other"))));
     let second = add_machine(&mut world, 2);
     assert!(!has_access(&world, first) && !has_access(&world, second));
-    assert_eq!(world.err(set("shop", Some(outdated))), codes::REVISION);
+    assert_eq!(world.err(set("shop", Some(outdated))), Code::Revision);
     world.ok(set("shop", Some(service(&world).revision)));
     assert!(!has_access(&world, first) && has_access(&world, second));
     world.ok(delete_source(&name("default"), "shop"));

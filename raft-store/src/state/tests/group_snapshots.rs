@@ -31,7 +31,7 @@ fn report_settled(id: u8) -> Command {
 #[test]
 fn all_snapshots_are_created_or_none() {
     let mut world = database_world();
-    assert_eq!(world.err(snapshot(&"x".repeat(60))), codes::INVALID, "the second name is too long");
+    assert_eq!(world.err(snapshot(&"x".repeat(60))), Code::Invalid, "the second name is too long");
     assert_eq!(world.state.volumes.len(), 2);
     world.ok(snapshot("before"));
     assert_eq!(world.state.volumes.len(), 4);
@@ -47,7 +47,7 @@ fn all_volumes_are_restored_or_none() {
     world.ok(snapshot("before"));
     world.ok(set_desired(1, Desired::Stopped));
     world.ok_from(2, report_settled(1));
-    assert_eq!(world.err(restore()), codes::IN_USE, "the second snapshot is not ready");
+    assert_eq!(world.err(restore()), Code::InUse, "the second snapshot is not ready");
     assert_eq!(sources(&world), [EpochOrigin::Empty; 2]);
     world.ok_from(2, report_settled(2));
     world.ok(restore());
@@ -60,5 +60,5 @@ fn an_incomplete_group_snapshot_is_not_restored() {
     world.ok(snapshot("before"));
     let delete = VolumeCommand::Delete { tenant: name("default"), name: name("before-wal"), expected_revision: None };
     world.ok(Command::Volume(Box::new(delete)));
-    assert_eq!(world.err(restore()), codes::NOT_FOUND);
+    assert_eq!(world.err(restore()), Code::NotFound);
 }

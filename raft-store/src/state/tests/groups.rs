@@ -95,7 +95,7 @@ fn service_replicas_can_share_a_writable_volume() {
 fn group_move_includes_running_and_stopped_members() {
     let mut world = shared_volume_world();
     world.ok(move_begin(1, 1, 1, 3));
-    assert_eq!(world.err(move_begin(2, 1, 9, 3)), codes::MOVING);
+    assert_eq!(world.err(move_begin(2, 1, 9, 3)), Code::Moving);
     world.create(4, spec_with_mounts(&["up:/srv"], 1));
     let waits = "waits for the move of machine m1, with which it shares volumes";
     assert_eq!(refusal_message(world.place(4, &[2, 3])), waits);
@@ -138,11 +138,11 @@ fn takeover_moves_the_whole_group() {
     assert_eq!(refusal_message(world.takeover(3, 2, &[1, 3], 1).unwrap()), "waits for n2, which has the volume up");
     report_copies(&mut world, &[3]);
     let early = world.takeover(3, 2, &[1, 3], 99).unwrap_err();
-    assert_eq!(early.code, codes::OTHER_TERM, "it only reads, but others write under the lease of that node");
+    assert_eq!(early.code, Code::OtherTerm, "it only reads, but others write under the lease of that node");
     assert!(matches!(world.takeover(3, 2, &[1, 3], 1), Ok(PlaceResult::Placed { .. })));
     assert_eq!(owners(&world, [1, 2, 3]), [Some(node_id(3)), None, Some(node_id(3))]);
     assert_eq!(volume_primary(&world), (node_id(3), 2, false));
-    assert_eq!(world.err(takeover(1, 1, 2, &[1], 1)), codes::STALE_EPOCH);
+    assert_eq!(world.err(takeover(1, 1, 2, &[1], 1)), Code::StaleEpoch);
     // The stopped machine was released from the dead node, and joins the group when started.
     assert!(world.machine(2).spec.options.history.abandoned_disk_in(1));
     (1..=3).filter(|n| *n != 2).for_each(|n| confirm(&mut world, n));
@@ -157,7 +157,7 @@ fn stopped_machine_on_a_dead_node_does_not_block_its_volume() {
     world.run(1, spec_with_mounts(&["up:/srv"], 1), 2);
     report_copies(&mut world, &[3]);
     world.ok(set_desired(1, Desired::Stopped));
-    assert_eq!(world.takeover(1, 2, &[3], 1).unwrap_err().code, codes::NOT_WANTED);
+    assert_eq!(world.takeover(1, 2, &[3], 1).unwrap_err().code, Code::NotWanted);
     world.create(2, spec_with_mounts(&["up:/srv"], 1));
     assert_eq!(refusal_message(world.place(2, &[1, 3])), "waits for n2, which has its volume up");
     assert_eq!(world.state.group_anchor(world.machine(2)).unwrap().id, machine_id(1));
@@ -197,7 +197,7 @@ fn abandoning_a_stopped_members_disk_unblocks_the_group() {
     world.ok(set_desired(2, Desired::Stopped));
     report_copies(&mut world, &[3]);
     let abandon = || Command::UseDisk { machine: machine_id(2), restore: false, expected_revision: None };
-    assert_eq!(world.err(abandon()), "not-waiting", "no machine waits for it");
+    assert_eq!(world.err(abandon()), Code::NotWaiting, "no machine waits for it");
     let message = refusal_message(world.takeover(1, 2, &[3], 1).unwrap());
     assert!(message.starts_with("machine m2, with which it shares volumes, waits for n2"), "{message}");
     assert!(message.ends_with("smartnode disk abandon m2"), "{message}");
@@ -239,22 +239,22 @@ fn sharing_is_rejected_if_machines_cannot_be_colocated() {
     assert_eq!((apart.message.as_str(), apart.hint.as_deref()), (message, Some("smartnode machine move m2 --to n2")));
     let pinned = MachineSpec { pinned: Some(node_id(1)), ..spec_with_mounts(&["a:/a:ro"], 1) };
     let refusal = world.apply(create(3, pinned)).unwrap_err();
-    assert_eq!(refusal.code, codes::PINNED);
+    assert_eq!(refusal.code, Code::Pinned);
     assert!(refusal.message.ends_with("m3 is pinned to n1, m1 is on n2"), "{refusal:?}");
     let revision = world.machine(2).revision;
-    assert_eq!(world.err(update(2, spec_with_mounts(&["b:/b", "a:/a"], 1), revision)), codes::IN_USE);
+    assert_eq!(world.err(update(2, spec_with_mounts(&["b:/b", "a:/a"], 1), revision)), Code::InUse);
 
     world.create(4, spec_with_mounts(&["own:/"], 1));
     let refusal = world.apply(create(5, spec_with_mounts(&["own:/srv"], 1))).unwrap_err();
     assert_eq!(refusal.message, "the volume own is the disk of machine m4");
-    assert_eq!(world.err(create(5, spec_with_mounts(&["a:/"], 1))), codes::IN_USE);
+    assert_eq!(world.err(create(5, spec_with_mounts(&["a:/"], 1))), Code::InUse);
 
     for n in 100..100 + GROUP_MACHINES_MAX as u8 {
         world.create(n, spec_with_mounts(&["many:/srv"], 1));
     }
     let refusal = world.apply(create(5, spec_with_mounts(&["many:/srv:ro"], 1))).unwrap_err();
     assert_eq!(
-        (refusal.code.as_str(), &*refusal.message),
-        (codes::LIMIT, "65 machines would share volumes, and at most 64 can")
+        (&refusal.code, &*refusal.message),
+        (&Code::Limit, "65 machines would share volumes, and at most 64 can")
     );
 }

@@ -47,7 +47,7 @@ fn older_images_count_in_full_until_they_are_indexed() {
     world.ok(register_image("a", 2));
     world.ok(put_pulled_image("default", "old", 3, "example.org/app:3"));
     assert_eq!(used_bytes(world), 2_000);
-    assert_eq!(world.err(image_command("old", ImageAction::Index(content(4)))), codes::REVISION);
+    assert_eq!(world.err(image_command("old", ImageAction::Index(content(4)))), Code::Revision);
     world.ok(image_command("old", ImageAction::Index(content(3))));
     assert_eq!(used_bytes(world), 1_100);
 }
@@ -64,7 +64,7 @@ fn prune_keeps_images_of_stopped_machines_and_earlier_service_versions() {
     spec.machine.image = name("current");
     world.ok(change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false }))));
     for image in ["stopped", "current", "shell"] {
-        assert_eq!(prune(world, image).unwrap_err().code, codes::IN_USE, "{image}");
+        assert_eq!(prune(world, image).unwrap_err().code, Code::InUse, "{image}");
     }
 }
 
@@ -77,7 +77,7 @@ fn a_mounted_folder_needs_an_image_of_the_tenant_and_keeps_its_last_name() {
         change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false })))
     };
     world.ok(create_service("web", 0));
-    assert_eq!(world.err(mount(Some(Digest([2; 32])))), codes::NOT_FOUND);
+    assert_eq!(world.err(mount(Some(Digest([2; 32])))), Code::NotFound);
     world.ok(register_image("site", 2));
     world.ok(mount(Some(Digest([2; 32]))));
     assert_eq!(world.state.mounted_folders()[0].name, name("site"));
@@ -88,8 +88,8 @@ fn a_mounted_folder_needs_an_image_of_the_tenant_and_keeps_its_last_name() {
     world.ok(mount(None));
     assert!(world.state.mounted_folders().is_empty());
     assert!(world.state.images_in_use(&name("default")).contains(&name("site")));
-    assert_eq!(prune(world, "site").unwrap_err().code, codes::IN_USE);
-    assert_eq!(world.err(register_image("site", 3)), codes::IN_USE);
+    assert_eq!(prune(world, "site").unwrap_err().code, Code::InUse);
+    assert_eq!(world.err(register_image("site", 3)), Code::InUse);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn prune_is_rejected_after_a_new_pull_or_deployment() {
     for change in [register_image("a", 3), deploy("shop", DeployAction::Begin(new_request(1, 0)))] {
         let checked_at = world.index;
         world.ok(change);
-        assert_eq!(world.err(image_command("a", ImageAction::Prune { checked_at })), codes::REVISION);
+        assert_eq!(world.err(image_command("a", ImageAction::Prune { checked_at })), Code::Revision);
     }
     prune(world, "a").unwrap();
 }
@@ -165,9 +165,9 @@ fn a_machine_reaches_a_node_only_with_a_variant_for_it() {
     world.create(2, spec(GIB));
     assert!(refusal_message(world.place(2, &[2])).contains("CPU architecture of image shell (amd64)"));
     world.run(1, spec(GIB), 1);
-    assert_eq!(world.err(move_begin(1, 1, 1, 2)), codes::NO_NODE);
+    assert_eq!(world.err(move_begin(1, 1, 1, 2)), Code::NoNode);
     world.ok(add_arm64(shell, ARM_SHELL));
-    assert_eq!(world.err(add_arm64(shell, Digest([78; 32]))), codes::EXISTS);
+    assert_eq!(world.err(add_arm64(shell, Digest([78; 32]))), Code::Exists);
     assert_eq!((used_bytes(&world), world.machine(1).restarts), (500, 0));
     assert_eq!(["amd64", "arm64"].map(|it| world.machine(1).image_for(Some(it))), [shell, ARM_SHELL]);
     world.ok(move_begin(1, 1, 1, 2));
@@ -220,7 +220,7 @@ fn variants_outlive_the_name_and_end_with_the_last_machine() {
     let next = world.state.images[&(name("default"), name("next"))].digest;
     world.ok(describe_as_amd64(next));
     let change = update(1, MachineSpec { image: name("next"), ..spec(GIB) }, world.machine(1).revision);
-    assert_eq!(world.err(change.clone()), codes::PLACED);
+    assert_eq!(world.err(change.clone()), Code::Placed);
     world.ok(add_arm64(next, Digest([78; 32])));
     world.ok(change);
     assert_eq!(world.machine(1).image_for(Some("arm64")), Digest([78; 32]));
@@ -253,10 +253,10 @@ fn image_change_suggests_a_move_only_to_a_node_that_runs_both_images() {
 
 #[test]
 fn architectures_and_variants_need_the_level_and_the_rights() {
-    assert_eq!(world().err(Command::set_architecture(node_id(1), "amd64")), codes::FEATURE_LEVEL);
+    assert_eq!(world().err(Command::set_architecture(node_id(1), "amd64")), Code::FeatureLevel);
     let (mut world, shell) = mixed_world();
-    assert_eq!(world.err_from(4, Command::set_architecture(node_id(1), "arm64")), codes::DENIED);
-    assert_eq!(world.err_from(4, Command::set_architecture(node_id(4), "s390x")), codes::INVALID);
+    assert_eq!(world.err_from(4, Command::set_architecture(node_id(1), "arm64")), Code::Denied);
+    assert_eq!(world.err_from(4, Command::set_architecture(node_id(4), "s390x")), Code::Invalid);
     let tenant = Actor { tenant: Some(name("default")), ..Actor::system(node_id(1)) };
     assert!(world.state.authorize(&tenant, &add_arm64(shell, ARM_SHELL)).is_ok());
     assert!(world.state.authorize(&tenant, &describe_as_amd64(shell)).is_err());

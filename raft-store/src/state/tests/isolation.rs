@@ -53,7 +53,7 @@ fn reenabling_api_access_always_issues_a_new_token() {
         start_web(&mut world);
         let revoked = web_service(&world).options.token_generation;
         change_web(&mut world, ServiceChange::Spec(service_request(false)));
-        assert_eq!(world.err(change_service("web", ServiceChange::RotateToken)), codes::INVALID);
+        assert_eq!(world.err(change_service("web", ServiceChange::RotateToken)), Code::Invalid);
         enable(&mut world);
         let service = web_service(&world);
         assert!(service.spec.machine.options.api && service.options.token_generation > revoked);

@@ -24,9 +24,9 @@ fn give_back(world: &World) -> Command {
 fn waived(spec: MachineSpec) -> World {
     let mut world = World::at_level(4);
     world.run(1, spec, 4);
-    assert_eq!(world.err_from(4, request()), codes::FEATURE_LEVEL);
+    assert_eq!(world.err_from(4, request()), Code::FeatureLevel);
     world.ok(Command::SetFeatureLevel { level: 5 });
-    assert_eq!(world.err_from(2, request()), codes::DENIED);
+    assert_eq!(world.err_from(2, request()), Code::Denied);
     world.ok_from(4, request());
     world
 }
@@ -61,7 +61,7 @@ fn waiver_holds_the_whole_group_after_a_copy_is_added() {
     let mut world = waived(with_volume("data"));
     world.run(2, with_volume("data"), 4);
     add_copy(&mut world);
-    assert_eq!(world.err_from(4, request()), codes::NOT_WANTED);
+    assert_eq!(world.err_from(4, request()), Code::NotWanted);
     for desired in [Desired::Running, Desired::Stopped, Desired::Deleted] {
         world.ok(set_desired(1, desired));
         assert!(!fails_over(&mut world, 2), "{desired:?}");
@@ -75,7 +75,7 @@ fn delayed_return_does_not_end_a_later_waiver() {
     let mut world = waived(pinned(spec(GIB)));
     let delayed = give_back(&world);
     world.ok_from(4, request());
-    assert_eq!(world.err_from(4, delayed), codes::REVISION);
+    assert_eq!(world.err_from(4, delayed), Code::Revision);
 }
 
 #[test]
@@ -115,9 +115,9 @@ fn detached_volume_stays_on_the_node_until_the_waiver_is_returned() {
     add_copy(&mut world);
     let outdated = give_back(&world);
     change(&mut world, pinned(with_volume("other")));
-    assert_eq!(world.err_from(4, outdated), codes::REVISION);
+    assert_eq!(world.err_from(4, outdated), Code::Revision);
     let delete = VolumeCommand::Delete { tenant: name("default"), name: name("data"), expected_revision: None };
-    assert_eq!(world.err(Command::Volume(Box::new(delete))), codes::IN_USE);
+    assert_eq!(world.err(Command::Volume(Box::new(delete))), Code::InUse);
     world.create(2, with_volume("data"));
     assert!(matches!(world.place(2, &[2]), PlaceResult::Refused { .. }));
     world.ok_from(4, give_back(&world));
@@ -142,7 +142,7 @@ fn detached_volume_records_the_end_of_the_waiver() {
 fn waiver_does_not_follow_a_machine_to_its_next_owner() {
     let mut moved = waived(with_volume("data"));
     moved.ok(move_begin(1, 1, 1, 2));
-    assert_eq!(moved.err_from(4, request()), codes::NOT_WANTED);
+    assert_eq!(moved.err_from(4, request()), Code::NotWanted);
     moved.ok_from(4, move_switch(1, 1, 1));
     let mut removed = waived(with_volume("data"));
     add_copy(&mut removed);

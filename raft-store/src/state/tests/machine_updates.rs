@@ -26,7 +26,7 @@ fn concurrent_update_with_a_stale_revision_is_rejected() {
     world.run(1, spec(GIB), 2);
     let revision = world.machine(1).revision;
     world.ok(update(1, spec(2 * GIB), revision));
-    assert_eq!(world.err(update(1, spec(3 * GIB), revision)), codes::REVISION);
+    assert_eq!(world.err(update(1, spec(3 * GIB), revision)), Code::Revision);
     let machine = world.machine(1);
     assert_eq!((machine.spec.resources.memory_bytes, machine.restarts), (2 * GIB, 1));
     let (revision, same) = (machine.revision, machine.spec.clone());
@@ -59,7 +59,7 @@ fn growth_is_limited_by_node_capacity_and_quota() {
     let (code, text) = error_of(apply_update(&mut world, 1, grow(4)));
     assert_eq!(
         (&*code, &*text),
-        (codes::CAPACITY, "machine m1 needs 2 GiB more guaranteed, its node n2 has 1 GiB free")
+        (Code::Capacity, "machine m1 needs 2 GiB more guaranteed, its node n2 has 1 GiB free")
     );
     apply_update(&mut world, 1, grow(3)).unwrap();
     assert_eq!(world.state.free_capacity(node_id(2)).memory_bytes, 0);
@@ -69,12 +69,12 @@ fn growth_is_limited_by_node_capacity_and_quota() {
     let epoch = world.machine(1).epoch;
     world.ok(move_begin(1, epoch, 7, 3));
     let (code, text) = error_of(apply_update(&mut world, 1, grow(3)));
-    assert!(code == codes::CAPACITY && text.contains("n3 has 1 GiB"), "{text}");
+    assert!(code == Code::Capacity && text.contains("n3 has 1 GiB"), "{text}");
     let quota = Quota { memory_bytes: Some(13 * GIB), machines: Some(3), ..Quota::default() };
     world.ok(Command::SetQuota { name: name("default"), quota, expected_revision: None });
     apply_update(&mut world, 1, grow(2)).unwrap();
     let (code, _) = error_of(apply_update(&mut world, 3, grow(7)));
-    assert_eq!(code, codes::QUOTA, "the machine itself counts once");
+    assert_eq!(code, Code::Quota, "the machine itself counts once");
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn update_keeps_addresses_in_unchanged_networks() {
     let taken = apply_update(&mut world, 1, |update| {
         update.spec.networks = vec![attach("lan", &before.addresses[0].to_string())]
     });
-    assert_eq!(error_of(taken).0, codes::EXISTS);
+    assert_eq!(error_of(taken).0, Code::Exists);
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn image_change_resets_the_disk_unless_keep_disk_is_set() {
     apply_update(&mut world, 1, image("shell", false)).unwrap();
     let placement = world.placement(1);
     assert_eq!((placement.node, placement.epoch, placement.needs_new_disk), (node_id(2), 2, true));
-    assert_eq!(error_of(apply_update(&mut world, 1, image("none", false))).0, codes::NOT_FOUND);
+    assert_eq!(error_of(apply_update(&mut world, 1, image("none", false))).0, Code::NotFound);
     // The name now points to another image. The machine picks it up only with `pull`.
     world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 2 });
     world.ok(put_image("default", "shell", 3));
@@ -128,9 +128,9 @@ fn image_change_resets_the_disk_unless_keep_disk_is_set() {
     assert_eq!((world.machine(1).image, world.placement(1).epoch), (Digest([3; 32]), 2));
     // The disk of a machine that is being moved cannot be replaced.
     world.ok(move_begin(1, 2, 7, 3));
-    assert_eq!(error_of(apply_update(&mut world, 1, image("next", false))).0, codes::MOVING);
+    assert_eq!(error_of(apply_update(&mut world, 1, image("next", false))).0, Code::Moving);
     world.ok_from(2, move_switch(1, 2, 7));
-    assert_eq!(error_of(apply_update(&mut world, 1, image("next", false))).0, codes::MOVING);
+    assert_eq!(error_of(apply_update(&mut world, 1, image("next", false))).0, Code::Moving);
 }
 
 #[test]
@@ -139,14 +139,14 @@ fn ports_and_pins_are_checked_as_for_a_new_machine() {
     let port = Publish { ip: None, host_port: 8080, machine_port: 80 };
     world.run(1, MachineSpec { publish: vec![port], ..spec(GIB) }, 2);
     world.run(2, spec(GIB), 2);
-    assert_eq!(error_of(apply_update(&mut world, 2, |update| update.spec.publish = vec![port])).0, codes::EXISTS);
+    assert_eq!(error_of(apply_update(&mut world, 2, |update| update.spec.publish = vec![port])).0, Code::Exists);
     apply_update(&mut world, 1, |update| update.spec.publish.clear()).unwrap();
     apply_update(&mut world, 2, |update| update.spec.publish = vec![port]).unwrap();
     let pin = |n: u8| move |update: &mut MachineUpdate| update.spec.pinned = Some(node_id(n));
     let (code, text) = error_of(apply_update(&mut world, 1, pin(3)));
-    assert_eq!((&*code, &*text), (codes::PLACED, "machine m1 is not on n3, to which it is to be pinned"));
+    assert_eq!((&*code, &*text), (Code::Placed, "machine m1 is not on n3, to which it is to be pinned"));
     apply_update(&mut world, 1, pin(2)).unwrap();
-    assert_eq!(error_of(apply_update(&mut world, 1, |update| update.spec.resources.cpu_millis = 0)).0, codes::INVALID);
+    assert_eq!(error_of(apply_update(&mut world, 1, |update| update.spec.resources.cpu_millis = 0)).0, Code::Invalid);
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn update_keeps_a_machine_stopped_and_checks_the_tenant() {
     assert_eq!((machine.desired, machine.restarts), (Desired::Stopped, 0));
     let other = Actor { tenant: Some(name("nobody")), ..Actor::system(node_id(1)) };
     let command = update(1, machine.spec.clone(), machine.revision);
-    assert_eq!(world.apply_as(other, None, command.clone()).unwrap_err().code, codes::NOT_FOUND);
+    assert_eq!(world.apply_as(other, None, command.clone()).unwrap_err().code, Code::NotFound);
     let own = Actor { tenant: Some(name("default")), ..Actor::system(node_id(1)) };
     world.apply_as(own, None, command).unwrap();
 }

@@ -14,7 +14,7 @@ fn machine_can_be_created_stopped() {
         spec: Box::new(spec(GIB)),
         desired,
     };
-    assert_eq!(world.err(create_as(Desired::Deleted)), codes::INVALID);
+    assert_eq!(world.err(create_as(Desired::Deleted)), Code::Invalid);
     world.ok(create_as(Desired::Stopped));
     assert_eq!((world.machine(1).desired, world.state.unplaced().count()), (Desired::Stopped, 0));
     world.ok(set_desired(1, Desired::Running));
@@ -29,17 +29,17 @@ fn duplicate_machine_name_or_id_is_rejected() {
     let machine = world.machine(1);
     assert_eq!((machine.desired, machine.epoch, machine.placement), (Desired::Running, 0, None));
     let refusal = world.apply(create(2, "web", spec(GIB))).unwrap_err();
-    assert_eq!((&*refusal.code, &*refusal.message), (codes::EXISTS, "tenant default has a machine web already"));
-    assert_eq!(world.err(create(1, "other", spec(GIB))), codes::EXISTS);
+    assert_eq!((&refusal.code, &*refusal.message), (&Code::Exists, "tenant default has a machine web already"));
+    assert_eq!(world.err(create(1, "other", spec(GIB))), Code::Exists);
     assert_eq!(world.state.unplaced().count(), 1);
 }
 
 #[test]
 fn machine_with_missing_references_is_rejected() {
     let mut world = World::new();
-    assert_eq!(world.err(create(1, "web", MachineSpec { image: name("none"), ..spec(GIB) })), codes::NOT_FOUND);
-    assert_eq!(world.err(create(1, "web", MachineSpec { pinned: Some(node_id(9)), ..spec(GIB) })), codes::NOT_FOUND);
-    assert_eq!(world.err(create(1, "web", spec(1))), codes::INVALID);
+    assert_eq!(world.err(create(1, "web", MachineSpec { image: name("none"), ..spec(GIB) })), Code::NotFound);
+    assert_eq!(world.err(create(1, "web", MachineSpec { pinned: Some(node_id(9)), ..spec(GIB) })), Code::NotFound);
+    assert_eq!(world.err(create(1, "web", spec(1))), Code::Invalid);
     let tenant = name("nobody");
     let no_tenant = Command::CreateMachine {
         id: machine_id(1),
@@ -48,7 +48,7 @@ fn machine_with_missing_references_is_rejected() {
         spec: Box::new(spec(GIB)),
         desired: Desired::Running,
     };
-    assert_eq!(world.err(no_tenant), codes::NOT_FOUND);
+    assert_eq!(world.err(no_tenant), Code::NotFound);
 }
 
 #[test]
@@ -57,10 +57,7 @@ fn desired_state_changes_until_deleted() {
     world.run(1, spec(GIB), 2);
     world.ok(set_desired(1, Desired::Stopped));
     assert_eq!(world.placement(1).node, node_id(2), "its disk and its room stay");
-    assert_eq!(
-        world.err(Command::RestartMachine { machine: machine_id(1), expected_revision: None }),
-        codes::NOT_WANTED
-    );
+    assert_eq!(world.err(Command::RestartMachine { machine: machine_id(1), expected_revision: None }), Code::NotWanted);
     world.ok(set_desired(1, Desired::Running));
     world.ok(Command::RestartMachine { machine: machine_id(1), expected_revision: None });
     assert_eq!(world.machine(1).restarts, 2, "start requests a new run, like restart");
@@ -68,8 +65,8 @@ fn desired_state_changes_until_deleted() {
     assert_eq!(world.ok(set_desired(1, Desired::Running)), Outcome::Done { revision });
     world.ok(set_desired(1, Desired::Deleted));
     world.ok(set_desired(1, Desired::Deleted));
-    assert_eq!(world.err(set_desired(1, Desired::Running)), codes::DELETED);
-    assert_eq!(world.err(set_desired(9, Desired::Running)), codes::NOT_FOUND);
+    assert_eq!(world.err(set_desired(1, Desired::Running)), Code::Deleted);
+    assert_eq!(world.err(set_desired(9, Desired::Running)), Code::NotFound);
 }
 
 #[test]
@@ -77,10 +74,10 @@ fn deleted_machine_is_removed_after_its_owner_destroys_it() {
     let mut world = World::new();
     world.run(1, spec(GIB), 2);
     let forget = |epoch| Command::Forget { machine: machine_id(1), epoch };
-    assert_eq!(world.err_from(2, forget(1)), codes::NOT_DELETED);
+    assert_eq!(world.err_from(2, forget(1)), Code::NotDeleted);
     world.ok(set_desired(1, Desired::Deleted));
-    assert_eq!(world.err_from(2, forget(2)), codes::STALE_EPOCH);
-    assert_eq!(world.err_from(3, forget(1)), codes::DENIED);
+    assert_eq!(world.err_from(2, forget(2)), Code::StaleEpoch);
+    assert_eq!(world.err_from(3, forget(1)), Code::Denied);
     assert_eq!(world.ok_from(2, forget(1)), Outcome::Removed);
     assert_eq!(world.ok_from(2, forget(1)), Outcome::Removed, "idempotent");
     assert_eq!(world.state.free_capacity(node_id(2)), world.state.nodes[&node_id(2)].capacity);
@@ -119,11 +116,11 @@ fn label_patches_are_validated_and_applied() {
     assert_eq!(labels, ["b=2", "c=3"]);
     let revision = world.machine(1).revision;
     assert_eq!(world.ok(update(&[("c", "3")], &[], Some(revision))), Outcome::Done { revision });
-    assert_eq!(world.err(update(&[("c", "4")], &[], Some(revision - 1))), codes::REVISION);
-    assert_eq!(world.err(update(&[("bad key", "")], &[], None)), codes::INVALID);
+    assert_eq!(world.err(update(&[("c", "4")], &[], Some(revision - 1))), Code::Revision);
+    assert_eq!(world.err(update(&[("bad key", "")], &[], None)), Code::Invalid);
     let many: Vec<String> = (0..31).map(|n| format!("k{n}")).collect();
     let many: Vec<(&str, &str)> = many.iter().map(|k| (k.as_str(), "")).collect();
-    assert_eq!(world.err(update(&many, &[], None)), codes::INVALID);
+    assert_eq!(world.err(update(&many, &[], None)), Code::Invalid);
 }
 
 fn exited(n: u8, epoch: u64, restarts: u64, code: i32) -> Command {
@@ -137,7 +134,7 @@ fn exited_machine_is_stopped_and_not_taken_over() {
     world.ok_from(2, exited(1, 1, 0, 3));
     let machine = world.machine(1);
     assert_eq!((machine.desired, machine.exit_code, machine.restarts), (Desired::Stopped, Some(3), 0));
-    assert_eq!(world.err(takeover(1, 1, 2, &[3], 1)), codes::NOT_WANTED);
+    assert_eq!(world.err(takeover(1, 1, 2, &[3], 1)), Code::NotWanted);
     // The machine stays stopped after a move.
     world.ok(move_begin(1, 1, 7, 3));
     world.ok_from(2, move_switch(1, 1, 7));
@@ -161,7 +158,7 @@ fn duplicate_starts_after_an_exit_create_one_run() {
     world.ok(start(Some(0)));
     world.ok(start(Some(0)));
     assert_eq!(world.machine(1).restarts, 1, "two saw the same run end");
-    assert_eq!(world.apply_from(2, exited(1, 1, 0, 0)).unwrap_err().code, codes::REVISION, "of the run before");
+    assert_eq!(world.apply_from(2, exited(1, 1, 0, 0)).unwrap_err().code, Code::Revision, "of the run before");
     world.ok_from(2, exited(1, 1, 1, 0));
     world.ok(start(Some(1)));
     assert_eq!((world.machine(1).restarts, world.machine(1).exit_code), (2, None), "the exit was reported in between");
@@ -172,15 +169,15 @@ fn only_the_owner_reports_an_exit_of_the_current_run() {
     let mut world = World::new();
     world.run(1, spec(GIB), 2);
     let err = |world: &mut World, from, command| world.apply_from(from, command).unwrap_err().code;
-    assert_eq!(err(&mut world, 3, exited(1, 1, 0, 0)), codes::DENIED);
-    assert_eq!(err(&mut world, 2, exited(1, 2, 0, 0)), codes::STALE_EPOCH);
+    assert_eq!(err(&mut world, 3, exited(1, 1, 0, 0)), Code::Denied);
+    assert_eq!(err(&mut world, 2, exited(1, 2, 0, 0)), Code::StaleEpoch);
     world.ok(Command::RestartMachine { machine: machine_id(1), expected_revision: None });
-    assert_eq!(err(&mut world, 2, exited(1, 1, 0, 0)), codes::REVISION, "another run was requested in the meantime");
+    assert_eq!(err(&mut world, 2, exited(1, 1, 0, 0)), Code::Revision, "another run was requested in the meantime");
     world.ok(set_desired(1, Desired::Stopped));
-    assert_eq!(err(&mut world, 2, exited(1, 1, 1, 0)), codes::NOT_WANTED);
+    assert_eq!(err(&mut world, 2, exited(1, 1, 1, 0)), Code::NotWanted);
     assert_eq!(world.machine(1).exit_code, None);
     world.ok(set_desired(1, Desired::Running));
-    assert_eq!(err(&mut world, 2, exited(1, 1, 1, 0)), codes::REVISION);
+    assert_eq!(err(&mut world, 2, exited(1, 1, 1, 0)), Code::Revision);
     world.ok_from(2, exited(1, 1, 2, 0));
-    assert_eq!(err(&mut world, 2, exited(1, 1, 2, 0)), codes::NOT_WANTED, "reported twice");
+    assert_eq!(err(&mut world, 2, exited(1, 1, 2, 0)), Code::NotWanted, "reported twice");
 }

@@ -98,7 +98,7 @@ fn only_scheduled_snapshots_expire_and_only_after_a_newer_one_is_ready() {
     let mut world = configured(keep_one_snapshot(false));
     world.ok(clone_of(name("data"), name("data-19700101-000001"), 9, true));
     let first = take(&mut world);
-    assert_eq!(start(&mut world).unwrap_err().code, codes::STALE_EPOCH, "the next one is not due");
+    assert_eq!(start(&mut world).unwrap_err().code, Code::StaleEpoch, "the next one is not due");
     world.at_ms += INTERVAL_MS;
     let failed = start(&mut world).unwrap();
     finish(&mut world, Some("no space"));
@@ -161,12 +161,12 @@ fn volume_grows_once_per_report_and_up_to_its_limit() {
     let mut world = configured(grow_up_to(16 * GIB));
     let id = volume(&world, "data").id;
     let grow = |from_bytes: u64| -> Command { MaintenanceCommand::Grow { volume: id, epoch: 1, from_bytes }.into() };
-    assert_eq!(world.err_from(2, grow(10 * GIB)), codes::STALE_EPOCH, "only the primary may report");
+    assert_eq!(world.err_from(2, grow(10 * GIB)), Code::StaleEpoch, "only the primary may report");
     world.ok_from(4, grow(10 * GIB));
-    assert_eq!(world.err_from(4, grow(10 * GIB)), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(4, grow(10 * GIB)), Code::StaleEpoch);
     assert_eq!(volume(&world, "data").size_bytes, 15 * GIB);
     world.ok_from(4, grow(15 * GIB));
-    assert_eq!(world.err_from(4, grow(16 * GIB)), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(4, grow(16 * GIB)), Code::StaleEpoch);
     assert_eq!(volume(&world, "data").size_bytes, 16 * GIB);
 }
 
@@ -178,7 +178,7 @@ fn clones_inherit_all_settings_but_the_schedule() {
     world.ok(clone_of(name("data"), name("trial"), 9, false));
     assert_eq!(VolumeSettings::of(volume(&world, "trial")), VolumeSettings { snapshots: None, ..settings });
     world.ok(clone_of(name("data"), name("before"), 8, true));
-    assert_eq!(world.err(configure_settings("before", None, keep_one_snapshot(false))), codes::INVALID);
+    assert_eq!(world.err(configure_settings("before", None, keep_one_snapshot(false))), Code::Invalid);
     let too_small = configure_settings("new", Some(VolumeId([7; 16])), grow_up_to(GIB));
-    assert_eq!((too_small.needs_level(), world.err(too_small).as_str()), (6, codes::INVALID));
+    assert_eq!((too_small.needs_level(), world.err(too_small).as_str()), (6, Code::Invalid));
 }

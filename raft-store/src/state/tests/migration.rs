@@ -40,17 +40,17 @@ fn move_begin_is_idempotent_and_checks_the_destination() {
     let mut world = World::new();
     world.run(1, spec(5 * GIB), 2);
     world.run(2, spec(5 * GIB), 1);
-    assert_eq!(world.err(move_begin(1, 2, 1, 3)), codes::STALE_EPOCH);
-    assert_eq!(world.err(move_begin(1, 1, 1, 2)), codes::PLACED);
-    assert_eq!(world.err(move_begin(1, 1, 1, 9)), codes::NOT_FOUND);
-    assert_eq!(world.err(move_begin(1, 1, 1, 1)), codes::CAPACITY);
+    assert_eq!(world.err(move_begin(1, 2, 1, 3)), Code::StaleEpoch);
+    assert_eq!(world.err(move_begin(1, 1, 1, 2)), Code::Placed);
+    assert_eq!(world.err(move_begin(1, 1, 1, 9)), Code::NotFound);
+    assert_eq!(world.err(move_begin(1, 1, 1, 1)), Code::Capacity);
     world.ok(cordon(4));
-    assert_eq!(world.err(move_begin(1, 1, 1, 4)), codes::NO_NODE);
+    assert_eq!(world.err(move_begin(1, 1, 1, 4)), Code::NoNode);
     let outcome = world.ok(move_begin(1, 1, 1, 3));
     assert_eq!(world.ok(move_begin(1, 1, 1, 3)), outcome, "idempotent");
-    assert_eq!(world.err(move_begin(1, 1, 2, 3)), codes::MOVING);
+    assert_eq!(world.err(move_begin(1, 1, 2, 3)), Code::Moving);
     world.run(3, MachineSpec { pinned: Some(node_id(2)), ..spec(GIB) }, 2);
-    assert_eq!(world.err(move_begin(3, 1, 3, 3)), codes::PINNED);
+    assert_eq!(world.err(move_begin(3, 1, 3, 3)), Code::Pinned);
 }
 
 #[test]
@@ -58,17 +58,17 @@ fn move_switch_and_abort_are_mutually_exclusive() {
     let mut world = World::new();
     world.run(1, spec(GIB), 2);
     world.ok(move_begin(1, 1, 1, 3));
-    assert_eq!(world.err_from(2, move_switch(1, 1, 2)), codes::NO_MOVE);
-    assert_eq!(world.err_from(3, move_switch(1, 1, 1)), codes::DENIED, "only the source says so");
+    assert_eq!(world.err_from(2, move_switch(1, 1, 2)), Code::NoMove);
+    assert_eq!(world.err_from(3, move_switch(1, 1, 1)), Code::Denied, "only the source says so");
     world.ok_from(3, move_abort(1, 1, 1));
     world.ok_from(2, move_abort(1, 1, 1));
-    assert_eq!(world.err_from(2, move_switch(1, 1, 1)), codes::NO_MOVE);
+    assert_eq!(world.err_from(2, move_switch(1, 1, 1)), Code::NoMove);
     assert_eq!(world.placement(1).epoch, 1);
     world.ok(move_begin(1, 1, 2, 3));
-    assert_eq!(world.err_from(2, move_abort(1, 1, 1)), codes::NO_MOVE, "of an earlier move");
+    assert_eq!(world.err_from(2, move_abort(1, 1, 1)), Code::NoMove, "of an earlier move");
     world.ok_from(2, move_switch(1, 1, 2));
     let refusal = world.apply_from(2, move_abort(1, 1, 2)).unwrap_err();
-    assert_eq!((&*refusal.code, &*refusal.message), (codes::STALE_EPOCH, "machine m1 is owned by n3 in epoch 2"));
+    assert_eq!((&refusal.code, &*refusal.message), (&Code::StaleEpoch, "machine m1 is owned by n3 in epoch 2"));
 }
 
 #[test]
@@ -77,12 +77,12 @@ fn a_move_ends_when_the_machine_is_deleted_or_taken_over() {
     world.run(1, spec(GIB), 2);
     world.ok(move_begin(1, 1, 1, 3));
     world.ok(set_desired(1, Desired::Deleted));
-    assert_eq!(world.err_from(2, move_switch(1, 1, 1)), codes::NO_MOVE);
+    assert_eq!(world.err_from(2, move_switch(1, 1, 1)), Code::NoMove);
     world.run(2, spec(GIB), 2);
     world.ok(move_begin(2, 1, 2, 3));
     assert!(matches!(world.takeover(2, 2, &[1], 1), Ok(PlaceResult::Placed { .. })));
     assert_eq!(free_gib(&world, 3), 8);
-    assert_eq!(world.err_from(2, move_switch(2, 1, 2)), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(2, move_switch(2, 1, 2)), Code::StaleEpoch);
 }
 
 #[test]
@@ -100,13 +100,13 @@ fn an_unsettled_move_goes_back_to_its_source_when_the_destination_fails() {
 fn only_source_or_destination_can_take_over_an_unsettled_move() {
     let mut world = world_after_switch();
     let elsewhere = world.takeover(1, 3, &[1, 4], 1).unwrap();
-    assert!(matches!(elsewhere, PlaceResult::Refused { refusal, .. } if refusal.code == codes::NO_NODE));
+    assert!(matches!(elsewhere, PlaceResult::Refused { refusal, .. } if refusal.code == Code::NoNode));
     assert_eq!(
         world.machine(1).wait_reason.as_deref(),
         Some("its move from n2 to n3 is not settled: waiting for either")
     );
-    assert_eq!(world.err_from(3, Command::Release { machine: machine_id(1), epoch: 2 }), codes::MOVING);
-    assert_eq!(world.err(move_begin(1, 2, 2, 1)), codes::MOVING);
+    assert_eq!(world.err_from(3, Command::Release { machine: machine_id(1), epoch: 2 }), Code::Moving);
+    assert_eq!(world.err(move_begin(1, 2, 2, 1)), Code::Moving);
     // The source qualifies even when cordoned, because it has the disk.
     world.ok(cordon(2));
     let back = world.takeover(1, 3, &[1, 2], 1).unwrap();
@@ -234,7 +234,7 @@ fn aborted_or_rejected_move_is_not_restarted_on_retry() {
     assert_eq!(apply_with_key(&mut world, 2, move_begin(1, 1, 2, 3)), move_started(1, 1));
     assert_eq!(world.placement(1).active_move, None);
     // `MoveSwitch` is rejected after the abort.
-    assert_eq!(apply_with_key(&mut world, 2, move_switch(1, 1, 1)).unwrap_err().code, codes::NO_MOVE);
+    assert_eq!(apply_with_key(&mut world, 2, move_switch(1, 1, 1)).unwrap_err().code, Code::NoMove);
     assert_eq!(move_state(&world), Some(KeyedMoveStatus::Aborted));
 
     let mut world = World::new();
@@ -248,7 +248,7 @@ fn aborted_or_rejected_move_is_not_restarted_on_retry() {
 fn only_the_owner_can_record_a_keyed_move() {
     let mut world = World::new();
     world.run(1, spec(GIB), 2);
-    assert_eq!(apply_with_key(&mut world, 4, move_begin(1, 1, 1, 3)).unwrap_err().code, codes::DENIED);
+    assert_eq!(apply_with_key(&mut world, 4, move_begin(1, 1, 1, 3)).unwrap_err().code, Code::Denied);
     assert_eq!(move_state(&world), None, "a worker's word");
     assert_eq!(apply_with_key(&mut world, 2, move_begin(1, 1, 2, 3)), move_started(2, 1));
     // A takeover aborts the move, even if the machine goes to the move's destination.
@@ -268,7 +268,7 @@ fn report_move_timing(epoch: u64) -> Command {
 fn machine_history_records_moves_and_downtime() {
     let mut world = world_after_switch();
     assert_eq!(world.machine(1).spec.options.history.moves, [], "earlier programs apply it alike");
-    assert_eq!(world.err_from(2, report_move_timing(2)), codes::FEATURE_LEVEL);
+    assert_eq!(world.err_from(2, report_move_timing(2)), Code::FeatureLevel);
     world.ok_from(3, confirm(1, 2));
     world.ok(Command::SetFeatureLevel { level: 3 });
     world.ok(move_begin(1, 2, 2, 4));
@@ -279,8 +279,8 @@ fn machine_history_records_moves_and_downtime() {
         (past.from, past.to, past.epoch, past.outage_ms)
     };
     assert_eq!(last(&world), ("n3".into(), "n4".into(), 3, None));
-    assert_eq!(world.err_from(2, report_move_timing(3)), codes::NO_MOVE, "it was not that node's move");
-    assert_eq!(world.err_from(4, report_move_timing(3)), codes::DENIED, "a worker speaks of its own moves alone");
+    assert_eq!(world.err_from(2, report_move_timing(3)), Code::NoMove, "it was not that node's move");
+    assert_eq!(world.err_from(4, report_move_timing(3)), Code::Denied, "a worker speaks of its own moves alone");
     world.ok_from(3, report_move_timing(3));
     assert_eq!(last(&world), ("n3".into(), "n4".into(), 3, Some(120)));
     assert_eq!(world.state.audit.back().unwrap().result, "ok: has moved from n3 to n4 and was down for 120 ms");

@@ -39,7 +39,7 @@ fn addresses_are_allocated_round_robin() {
     world.ok(create_machine(5, "default", vec![attach("lan", &[])]));
     world.ok(create_machine(6, "default", vec![attach("lan", &[])]));
     assert_eq!([5, 6].map(|n| first(&world, n)), ["10.0.0.6", "10.0.0.2"].map(ip));
-    assert_eq!(world.err(create_machine(7, "default", vec![attach("lan", &[])])), codes::LIMIT);
+    assert_eq!(world.err(create_machine(7, "default", vec![attach("lan", &[])])), Code::Limit);
     world.ok(set_desired(3, Desired::Deleted));
     world.ok(create_machine(7, "default", vec![attach("lan", &[])]));
     assert_eq!(first(&world, 7), ip("10.0.0.4"));
@@ -52,13 +52,13 @@ fn requested_address_is_assigned_only_once() {
     world.ok(create_network("default", "wan", &["10.0.1.0/24"]));
     world.ok(create_machine(1, "default", vec![attach("wan", &[]), attach("lan", &["fd00::7", "10.0.0.7"])]));
     assert_eq!(addresses(&world, 1), ["10.0.1.2", "10.0.0.7", "fd00::7"].map(ip));
-    assert_eq!(world.err(create_machine(2, "default", vec![attach("lan", &["10.0.0.7"])])), codes::EXISTS);
+    assert_eq!(world.err(create_machine(2, "default", vec![attach("lan", &["10.0.0.7"])])), Code::Exists);
     for foreign in ["10.0.0.0", "10.0.0.1", "10.0.0.255", "10.0.1.7", "fd00::1", "fd01::7"] {
         let refused = world.apply(create_machine(2, "default", vec![attach("lan", &[foreign])])).unwrap_err();
-        assert_eq!(refused.code, codes::INVALID, "{foreign}");
+        assert_eq!(refused.code, Code::Invalid, "{foreign}");
     }
-    assert_eq!(world.err(create_machine(2, "default", vec![attach("nowhere", &[])])), codes::NOT_FOUND);
-    assert_eq!(world.err(create_machine(2, "default", vec![attach("lan", &[]), attach("lan", &[])])), codes::INVALID);
+    assert_eq!(world.err(create_machine(2, "default", vec![attach("nowhere", &[])])), Code::NotFound);
+    assert_eq!(world.err(create_machine(2, "default", vec![attach("lan", &[]), attach("lan", &[])])), Code::Invalid);
     world.ok(create_machine(2, "default", vec![attach("lan", &["10.0.0.2"])]));
     world.ok(create_machine(3, "default", vec![attach("lan", &[])]));
     assert_eq!(addresses(&world, 3)[0], ip("10.0.0.3"));
@@ -73,7 +73,7 @@ fn machine_keeps_its_addresses_until_removed() {
     world.takeover(1, 1, &[2], 1).unwrap();
     assert_eq!((world.placement(1).node, addresses(&world, 1)), (node_id(2), vec![ip("10.0.0.2")]));
     world.ok(set_desired(1, Desired::Deleted));
-    assert_eq!(world.err(delete_network("default", "lan")), codes::IN_USE, "its owner has not destroyed it yet");
+    assert_eq!(world.err(delete_network("default", "lan")), Code::InUse, "its owner has not destroyed it yet");
     let epoch = world.machine(1).epoch;
     world.ok_from(2, Command::Forget { machine: machine_id(1), epoch });
     world.ok(delete_network("default", "lan"));
@@ -86,22 +86,22 @@ fn subnets_may_overlap_only_across_tenants() {
     world.ok(tenant("other"));
     world.ok(create_network("default", "lan", &["10.0.0.0/24"]));
     for inside in ["10.0.0.0/24", "10.0.0.128/25", "10.0.0.0/16"] {
-        assert_eq!(world.err(create_network("default", "two", &[inside])), codes::OVERLAP, "{inside}");
+        assert_eq!(world.err(create_network("default", "two", &[inside])), Code::Overlap, "{inside}");
     }
     world.ok(create_network("other", "lan", &["10.0.0.0/24"]));
     world.ok(put_image("other", "shell", 1));
     world.ok(create_machine(1, "default", vec![attach("lan", &["10.0.0.9"])]));
     world.ok(create_machine(2, "other", vec![attach("lan", &["10.0.0.9"])]));
     let refused = world.apply(create_network("other", "two", &["127.0.0.0/8"])).unwrap_err();
-    assert_eq!(refused.code, codes::INVALID);
+    assert_eq!(refused.code, Code::Invalid);
     let address = Some("192.168.7.1:7420".to_owned());
     world.ok(patch_node(3, NodePatch { address, ..NodePatch::default() }));
     let refused = world.apply(create_network("other", "two", &["192.168.0.0/16"])).unwrap_err();
     assert_eq!(
-        (refused.code.as_str(), refused.message.as_str()),
-        (codes::OVERLAP, "192.168.0.0/16 overlaps the address of node n3")
+        (&refused.code, refused.message.as_str()),
+        (&Code::Overlap, "192.168.0.0/16 overlaps the address of node n3")
     );
-    assert_eq!(world.err(Command::DeleteTenant { name: name("other"), expected_revision: None }), codes::IN_USE);
+    assert_eq!(world.err(Command::DeleteTenant { name: name("other"), expected_revision: None }), Code::InUse);
 }
 
 #[test]
@@ -116,11 +116,11 @@ fn vnis_are_allocated_round_robin() {
     world.ok(create_network("default", "b", &["10.0.1.0/24"]));
     world.ok(create_network("default", "c", &["10.0.2.0/24"]));
     assert_eq!((vni(&world, "b"), vni(&world, "c")), (1, 3), "2 is taken");
-    assert_eq!(world.err(create_network("default", "c", &["10.0.3.0/24"])), codes::EXISTS);
+    assert_eq!(world.err(create_network("default", "c", &["10.0.3.0/24"])), Code::Exists);
     for n in 3..NETWORKS_PER_TENANT_MAX {
         world.ok(create_network("default", &format!("n{n}"), &[&format!("10.{}.{}.0/24", 1 + n / 256, n % 256)]));
     }
-    assert_eq!(world.err(create_network("default", "more", &["10.99.0.0/24"])), codes::LIMIT);
+    assert_eq!(world.err(create_network("default", "more", &["10.99.0.0/24"])), Code::Limit);
 }
 
 #[test]
@@ -146,13 +146,13 @@ fn firewall_rules_are_replaced_as_a_whole() {
         Outcome::Done { revision },
         "nothing has changed"
     );
-    assert_eq!(world.err(set_on_network(&[], Some(revision - 1))), codes::REVISION);
+    assert_eq!(world.err(set_on_network(&[], Some(revision - 1))), Code::Revision);
     world.ok(set_on_machine(&["allow in tcp 80 from any"]));
     assert_eq!(world.machine(1).spec.firewall, rules(&["allow in tcp 80 from any"]));
-    assert_eq!(world.err(set_on_machine(&["deny in any"; 65])), codes::INVALID);
+    assert_eq!(world.err(set_on_machine(&["deny in any"; 65])), Code::Invalid);
     let other = Actor { tenant: Some(name("nobody")), ..Actor::system(node_id(1)) };
-    assert_eq!(world.apply_as(other.clone(), None, set_on_machine(&[])).unwrap_err().code, codes::NOT_FOUND);
-    assert_eq!(world.apply_as(other, None, set_on_network(&[], None)).unwrap_err().code, codes::DENIED);
+    assert_eq!(world.apply_as(other.clone(), None, set_on_machine(&[])).unwrap_err().code, Code::NotFound);
+    assert_eq!(world.apply_as(other, None, set_on_network(&[], None)).unwrap_err().code, Code::Denied);
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn only_virtual_machines_use_the_dhcp_server_of_a_lan() {
     let refusal = world.apply(create_in("default", 1, vm(&[]))).unwrap_err();
     assert_eq!(refusal.field.as_deref(), Some("networks"), "as on a node of 0.5");
     world.ok(Command::SetFeatureLevel { level: 6 });
-    assert_eq!(world.err(create_machine(2, "default", vec![attach("home", &[])])), codes::INVALID);
+    assert_eq!(world.err(create_machine(2, "default", vec![attach("home", &[])])), Code::Invalid);
     world.ok(create_in("default", 1, vm(&[])));
     assert!(addresses(&world, 1).is_empty());
     for wanted in [&["192.168.1.50"][..], &[]] {

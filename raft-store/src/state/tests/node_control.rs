@@ -36,9 +36,9 @@ fn a_worker_undoes_only_its_own_cordon() {
     world.ok(cordon(WORKER));
     // Cordoning itself again must not let the worker lift the operator's cordon.
     world.ok_from(WORKER, cordon(WORKER));
-    assert_eq!(world.err_from(WORKER, drain(false)), codes::DENIED);
+    assert_eq!(world.err_from(WORKER, drain(false)), Code::Denied);
     let end_drain = patch_node(WORKER, NodePatch { draining: Some(false), ..NodePatch::default() });
-    assert_eq!(world.err_from(WORKER, end_drain), codes::DENIED);
+    assert_eq!(world.err_from(WORKER, end_drain), Code::Denied);
     world.ok(drain(false));
 }
 
@@ -49,7 +49,7 @@ fn existing_cordons_are_locked_from_level_5() {
     world.ok_from(WORKER, drain(false));
     world.ok(cordon(WORKER));
     world.ok(Command::SetFeatureLevel { level: 5 });
-    assert_eq!(world.err_from(WORKER, drain(false)), codes::DENIED);
+    assert_eq!(world.err_from(WORKER, drain(false)), Code::Denied);
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn a_daemon_cannot_override_an_operators_zone_or_labels() {
             world.ok(patch_node(node, set("a")));
             assert_eq!(
                 world.apply_as(daemon.clone(), None, patch_node(node, set("b"))).unwrap_err().code,
-                codes::DENIED
+                Code::Denied
             );
             world.ok(patch_node(node, set("c")));
         }
@@ -76,7 +76,7 @@ fn a_daemon_cannot_override_an_operators_zone_or_labels() {
 
 #[test]
 fn a_tenant_that_requires_dedicated_nodes_gets_no_shared_node() {
-    assert_eq!(world(4).err(require_dedicated("default", true)), codes::FEATURE_LEVEL);
+    assert_eq!(world(4).err(require_dedicated("default", true)), Code::FeatureLevel);
     let mut world = world(5);
     world.ok(dedicate(3, Some("default")));
     assert!(world.state.last_dedicated_warning(node_id(3)).unwrap().ends_with("on shared nodes"));
@@ -86,7 +86,7 @@ fn a_tenant_that_requires_dedicated_nodes_gets_no_shared_node() {
     world.create(1, spec(GIB));
     assert!(matches!(world.place(1, &[2]), PlaceResult::Refused { .. }));
     let token = Actor { node: node_id(1), subject: "token".into(), tenant: Some(name("default")) };
-    assert_eq!(world.apply_as(token, None, require_dedicated("default", false)).unwrap_err().code, codes::DENIED);
+    assert_eq!(world.apply_as(token, None, require_dedicated("default", false)).unwrap_err().code, Code::Denied);
     world.ok(require_dedicated("default", false));
     assert!(matches!(world.place(1, &[2]), PlaceResult::Placed { .. }));
 

@@ -18,16 +18,16 @@ fn join_token_sets_the_role_and_counts_one_use() {
 fn wrong_used_up_and_expired_tokens_have_distinct_errors() {
     let mut world = World::new();
     world.ok(create_join_token(5, Role::Voter, 1, 60_000));
-    assert_eq!(world.err(admit(6, 5)), codes::TOKEN_WRONG);
+    assert_eq!(world.err(admit(6, 5)), Code::TokenWrong);
     let mut wrong = admit(5, 5);
     if let Command::AdmitNode { secret_hash, .. } = &mut wrong {
         *secret_hash = Digest([6; 32]);
     }
-    assert_eq!(world.err(wrong), codes::TOKEN_WRONG);
+    assert_eq!(world.err(wrong), Code::TokenWrong);
     world.ok(admit(5, 5));
-    assert_eq!(world.err(admit(5, 6)), codes::TOKEN_USED_UP);
+    assert_eq!(world.err(admit(5, 6)), Code::TokenUsedUp);
     world.at_ms += 60_000;
-    assert_eq!(world.err(admit(5, 6)), codes::TOKEN_EXPIRED);
+    assert_eq!(world.err(admit(5, 6)), Code::TokenExpired);
     world.ok(admit(5, 5));
 }
 
@@ -36,12 +36,12 @@ fn invalid_node_records_are_rejected() {
     let mut world = World::new();
     type Corruption = fn(&mut NodeRecord);
     let cases: [(&str, &str, Corruption); 6] = [
-        ("name", codes::EXISTS, |n| n.name = name("n2")),
-        ("id", codes::INVALID, |n| n.id = node_id(9)),
-        ("zone", codes::INVALID, |n| n.zone = "bad zone".into()),
-        ("address", codes::INVALID, |n| n.address = "n5:7420".into()),
+        ("name", Code::Exists, |n| n.name = name("n2")),
+        ("id", Code::Invalid, |n| n.id = node_id(9)),
+        ("zone", Code::Invalid, |n| n.zone = "bad zone".into()),
+        ("address", Code::Invalid, |n| n.address = "n5:7420".into()),
         ("labels", "invalid", |n| drop(n.labels.insert("bad key".into(), String::new()))),
-        ("capacity", codes::INVALID, |n| n.capacity.memory_bytes = u64::MAX),
+        ("capacity", Code::Invalid, |n| n.capacity.memory_bytes = u64::MAX),
     ];
     for (field, code, corrupt) in cases {
         let mut record = node(5);
@@ -49,7 +49,7 @@ fn invalid_node_records_are_rejected() {
         let command =
             Command::AdmitNode { token: TokenId([1; 8]), secret_hash: Digest([1; 32]), node: Box::new(record) };
         let refusal = world.apply(command).unwrap_err();
-        assert_eq!((refusal.field.as_deref(), &*refusal.code), (Some(field), code));
+        assert_eq!((refusal.field.as_deref(), &refusal.code), (Some(field), &code));
     }
 }
 
@@ -63,10 +63,10 @@ fn node_update_patches_fields_and_checks_the_revision() {
     let revision = node.revision;
     assert_eq!(world.ok(patch_node(2, NodePatch::default())), Outcome::Done { revision }, "no change, no revision");
     let stale = Command::UpdateNode { node: node_id(2), patch: Box::default(), expected_revision: Some(revision - 1) };
-    assert_eq!(world.err(stale), codes::REVISION);
-    assert_eq!(world.err(patch_node(9, NodePatch::default())), codes::NOT_FOUND);
+    assert_eq!(world.err(stale), Code::Revision);
+    assert_eq!(world.err(patch_node(9, NodePatch::default())), Code::NotFound);
     let bad_address = NodePatch { address: Some("nowhere".into()), ..NodePatch::default() };
-    assert_eq!(world.err(patch_node(2, bad_address)), codes::INVALID);
+    assert_eq!(world.err(patch_node(2, bad_address)), Code::Invalid);
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn capacity_cannot_drop_below_guarantees() {
 #[test]
 fn planned_absence_is_bounded_and_expires() {
     let mut world = World::new();
-    assert_eq!(world.err(Command::PlanAbsence { node: node_id(2), for_ms: 3_600_001 }), codes::INVALID);
+    assert_eq!(world.err(Command::PlanAbsence { node: node_id(2), for_ms: 3_600_001 }), Code::Invalid);
     world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
     assert!(world.state.is_absent(node_id(2)));
     assert_eq!(world.state.absences[&node_id(2)].duration_ms, 60_000);
@@ -114,11 +114,11 @@ fn a_node_with_machines_is_removed_by_force_only() {
     assert!(world.state.absences.contains_key(&node_id(2)), "which waits for as long as it is away by plan");
     assert!(!world.state.machines.contains_key(&machine_id(2)), "no node is left to destroy it");
     assert_eq!(world.placement(3).active_move, None);
-    assert_eq!(world.err(move_switch(3, 1, 1)), codes::DENIED);
-    assert_eq!(world.err_from(3, move_switch(3, 1, 1)), codes::NO_MOVE);
+    assert_eq!(world.err(move_switch(3, 1, 1)), Code::Denied);
+    assert_eq!(world.err_from(3, move_switch(3, 1, 1)), Code::NoMove);
     assert_eq!(world.ok(remove_node(2, false)), Outcome::Removed, "idempotent");
-    assert_eq!(world.err(admit(1, 2)), codes::NODE_REMOVED);
-    assert_eq!(world.err_from(2, cordon(2)), codes::DENIED);
+    assert_eq!(world.err(admit(1, 2)), Code::NodeRemoved);
+    assert_eq!(world.err_from(2, cordon(2)), Code::Denied);
     assert!(matches!(world.takeover(1, 2, &[3], 1), Ok(PlaceResult::Placed { .. })));
 }
 
@@ -127,8 +127,8 @@ fn last_voter_cannot_be_removed() {
     let mut world = World::new();
     world.ok(remove_node(2, false));
     world.ok(remove_node(3, false));
-    assert_eq!(world.err(remove_node(1, true)), codes::LAST_VOTER);
+    assert_eq!(world.err(remove_node(1, true)), Code::LastVoter);
     world.ok(remove_node(4, false));
     let wrong = Command::RemoveNode { node: node_id(1), tombstone: tombstone(2), force: true, expected_revision: None };
-    assert_eq!(world.err(wrong), codes::INVALID);
+    assert_eq!(world.err(wrong), Code::Invalid);
 }

@@ -14,7 +14,7 @@ fn a_manifest_is_replaced_atomically_and_deleted_with_its_volume() {
     let external = ExternalSource::Nfs("nas:/data".into());
     let volume = MountVolume { id, tenant: name("default"), name: name("data"), external };
     world.ok(volume_command(VolumeCommand::Mount(Box::new(volume))));
-    assert_eq!(world.err(upload_manifest(0, 3, b"old")), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(upload_manifest(0, 3, b"old")), Code::FeatureLevel);
     world.ok(Command::SetFeatureLevel { level: 5 });
     world.ok(upload_manifest(0, 3, b"old"));
     world.ok(upload_manifest(0, 3, b"ne"));
@@ -22,10 +22,10 @@ fn a_manifest_is_replaced_atomically_and_deleted_with_its_volume() {
     assert_eq!(from_records(to_records(&world.state, CaKeys::With)).as_ref(), Ok(&world.state));
     world.ok(upload_manifest(2, 3, b"w"));
     assert_eq!(world.state.volume_origins[&id].manifest, b"new");
-    assert_eq!(world.err(upload_manifest(2, 3, b"w")), codes::REVISION);
-    assert_eq!(world.err(upload_manifest(0, u32::MAX, b"w")), codes::LIMIT);
+    assert_eq!(world.err(upload_manifest(2, 3, b"w")), Code::Revision);
+    assert_eq!(world.err(upload_manifest(0, u32::MAX, b"w")), Code::Limit);
     let claim = OriginChange::Claim { project: "shop".into(), sources: vec!["x".repeat(1 << 16)] };
-    assert_eq!(world.err(set_origin("data", claim)), codes::LIMIT);
+    assert_eq!(world.err(set_origin("data", claim)), Code::Limit);
     let delete = VolumeCommand::Delete { tenant: name("default"), name: name("data"), expected_revision: None };
     world.ok(Command::Volume(Box::new(delete)));
     assert!(world.state.volume_origins.is_empty());

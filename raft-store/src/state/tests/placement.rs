@@ -41,7 +41,7 @@ fn placement_error_names_the_missing_resource() {
     world.run(2, spec(66 * GIB / 10), 2);
     world.create(3, spec(2 * GIB));
     let result = world.place(3, &[1, 2]);
-    assert_eq!(code_and_message(&result), (codes::CAPACITY, "needs 2 GiB guaranteed, the freest node n2 has 1.4 GiB"));
+    assert_eq!(code_and_message(&result), (Code::Capacity, "needs 2 GiB guaranteed, the freest node n2 has 1.4 GiB"));
     assert_eq!(world.machine(3).wait_reason.as_deref(), Some("needs 2 GiB guaranteed, the freest node n2 has 1.4 GiB"));
     let revision = world.machine(3).revision;
     world.place(3, &[1, 2]);
@@ -66,7 +66,7 @@ fn published_port_belongs_to_one_machine_or_service() {
     // The unspecified address conflicts with every address, and a different service cannot share the port.
     for (ip, service) in [(Some([127, 0, 0, 1]), None), (Some([0, 0, 0, 0]), None), (None, Some("mail"))] {
         let taken = world.apply(create(2, publishing(ip, 8080, service))).unwrap_err();
-        assert_eq!((taken.code.as_str(), &*taken.message), (codes::EXISTS, "port 8080 is published by machine m1"));
+        assert_eq!((&taken.code, &*taken.message), (&Code::Exists, "port 8080 is published by machine m1"));
     }
     // A different port or address does not conflict, and machines of one service can share a port.
     world.create(2, publishing(None, 8081, None));
@@ -78,7 +78,7 @@ fn published_port_belongs_to_one_machine_or_service() {
         patch: LabelPatch { remove: vec!["service".into()], ..LabelPatch::default() },
         expected_revision: None,
     };
-    assert_eq!(world.err(leave_service(3)), codes::EXISTS, "who leaves a service leaves its ports");
+    assert_eq!(world.err(leave_service(3)), Code::Exists, "who leaves a service leaves its ports");
     world.ok(leave_service(2));
     // Deleted machines free their ports.
     for n in [1, 3] {
@@ -162,11 +162,11 @@ fn placement_batch_items_succeed_or_fail_independently() {
     let Outcome::Placed { items } = world.ok(Command::Place { items }) else { panic!() };
     assert!(matches!(items[0], PlaceResult::Placed { .. }));
     let codes: Vec<_> = items[1..].iter().map(|item| code_and_message(item).0).collect();
-    let expected = [codes::CAPACITY, codes::PLACED, codes::STALE_EPOCH, codes::NOT_WANTED, codes::NOT_FOUND];
+    let expected = [Code::Capacity, Code::Placed, Code::StaleEpoch, Code::NotWanted, Code::NotFound];
     assert_eq!(codes, expected);
-    assert_eq!(world.err(Command::Place { items: vec![] }), codes::INVALID);
-    assert_eq!(world.err(Command::Place { items: vec![place_item(2, 0, &[3]); 65] }), codes::INVALID);
-    assert_eq!(world.err(Command::Place { items: vec![place_item(2, 0, &[3; 9])] }), codes::INVALID);
+    assert_eq!(world.err(Command::Place { items: vec![] }), Code::Invalid);
+    assert_eq!(world.err(Command::Place { items: vec![place_item(2, 0, &[3]); 65] }), Code::Invalid);
+    assert_eq!(world.err(Command::Place { items: vec![place_item(2, 0, &[3; 9])] }), Code::Invalid);
 }
 
 #[test]
@@ -174,11 +174,11 @@ fn failed_machine_is_rescheduled_after_backoff() {
     let mut world = World::new();
     world.create(1, spec(GIB));
     world.place(1, &[2]);
-    assert_eq!(world.err_from(3, report_failure(1, 1, 0)), codes::DENIED, "only the owner knows");
+    assert_eq!(world.err_from(3, report_failure(1, 1, 0)), Code::Denied, "only the owner knows");
     world.ok_from(2, report_failure(1, 1, 5_000));
     let machine = world.machine(1);
     assert_eq!((machine.failures, machine.wait_reason.as_deref()), (1, Some("no such program")));
-    assert_eq!(code_and_message(&world.place(1, &[3])).0, codes::TOO_EARLY);
+    assert_eq!(code_and_message(&world.place(1, &[3])).0, Code::TooEarly);
     world.at_ms += 5_000;
     world.ok(cordon(4));
     assert_eq!(world.place(1, &[3]), PlaceResult::Placed { machine: machine_id(1), node: node_id(3), epoch: 2 });
@@ -230,10 +230,10 @@ fn failed_machine_stays_on_the_node_with_its_disk() {
 fn owner_can_release_a_machine() {
     let mut world = World::new();
     world.run(1, spec(GIB), 2);
-    assert_eq!(world.err_from(2, release(1, 2)), codes::STALE_EPOCH);
-    assert_eq!(world.err_from(1, release(1, 1)), codes::DENIED);
+    assert_eq!(world.err_from(2, release(1, 2)), Code::StaleEpoch);
+    assert_eq!(world.err_from(1, release(1, 1)), Code::Denied);
     assert!(matches!(world.ok_from(2, release(1, 1)), Outcome::Owner { node: None, epoch: 1, .. }));
-    assert_eq!(world.err_from(2, release(1, 1)), codes::NOT_PLACED);
+    assert_eq!(world.err_from(2, release(1, 1)), Code::NotPlaced);
     assert_eq!(world.state.unplaced().count(), 1);
     assert!(matches!(world.place(1, &[3]), PlaceResult::Placed { epoch: 2, .. }));
 }
@@ -244,8 +244,8 @@ fn confirm_is_owner_only_and_idempotent() {
     world.create(1, spec(GIB));
     world.place(1, &[2]);
     let confirm = |epoch| Command::Confirm { machine: machine_id(1), epoch };
-    assert_eq!(world.err_from(3, confirm(1)), codes::DENIED);
-    assert_eq!(world.err_from(2, confirm(0)), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(3, confirm(1)), Code::Denied);
+    assert_eq!(world.err_from(2, confirm(0)), Code::StaleEpoch);
     let first = world.ok_from(2, confirm(1));
     assert_eq!(world.ok_from(2, confirm(1)), first);
     assert!(world.placement(1).confirmed);
@@ -262,12 +262,12 @@ fn takeover_increments_the_epoch_and_uses_a_new_disk() {
     assert_eq!(placement.previous.map(|p| (p.node, p.epoch)), Some((node_id(2), 1)));
     assert_eq!(world.state.free_capacity(node_id(2)).memory_bytes, 8 * GIB, "a dead owner keeps no room");
     // A second rescheduler is too late, because the epoch has changed.
-    assert_eq!(world.err(takeover(1, 1, 2, &[1], 99)), codes::STALE_EPOCH);
+    assert_eq!(world.err(takeover(1, 1, 2, &[1], 99)), Code::StaleEpoch);
     // The new owner dies before it confirms.
     assert!(matches!(world.takeover(1, 3, &[1], 99), Ok(PlaceResult::Placed { epoch: 3, .. })));
     world.ok_from(1, Command::Confirm { machine: machine_id(1), epoch: 3 });
     assert_eq!(world.placement(1).previous, None);
-    assert_eq!(world.err_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 }), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 }), Code::StaleEpoch);
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn exclusive_takeover_requires_a_lease_check_in_the_same_term() {
     let mut world = World::new();
     world.run(1, MachineSpec { exclusive: true, ..spec(GIB) }, 2);
     world.term = 5;
-    assert_eq!(world.takeover(1, 2, &[3], 4).unwrap_err().code, codes::OTHER_TERM);
+    assert_eq!(world.takeover(1, 2, &[3], 4).unwrap_err().code, Code::OtherTerm);
     assert!(world.takeover(1, 2, &[3], 5).is_ok());
 }
 
@@ -283,19 +283,19 @@ fn exclusive_takeover_requires_a_lease_check_in_the_same_term() {
 fn takeover_checks_absence_desired_state_and_owner() {
     let mut world = World::new();
     world.run(1, spec(GIB), 2);
-    assert_eq!(world.takeover(1, 3, &[1], 1).unwrap_err().code, codes::DENIED, "not the owner");
+    assert_eq!(world.takeover(1, 3, &[1], 1).unwrap_err().code, Code::Denied, "not the owner");
     world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
-    assert_eq!(world.takeover(1, 2, &[3], 1).unwrap_err().code, codes::ABSENT);
+    assert_eq!(world.takeover(1, 2, &[3], 1).unwrap_err().code, Code::Absent);
     world.ok(Command::EndAbsence { node: node_id(2) });
     world.ok(set_desired(1, Desired::Stopped));
-    assert_eq!(world.takeover(1, 2, &[3], 1).unwrap_err().code, codes::NOT_WANTED);
+    assert_eq!(world.takeover(1, 2, &[3], 1).unwrap_err().code, Code::NotWanted);
     world.ok(set_desired(1, Desired::Running));
     let nowhere = world.takeover(1, 2, &[2], 1).unwrap();
-    assert_eq!(code_and_message(&nowhere).0, codes::NO_NODE);
+    assert_eq!(code_and_message(&nowhere).0, Code::NoNode);
     assert_eq!(world.placement(1).epoch, 1);
     assert!(world.machine(1).wait_reason.is_some());
     world.create(2, spec(GIB));
-    assert_eq!(world.takeover(2, 2, &[3], 1).unwrap_err().code, codes::NOT_PLACED);
+    assert_eq!(world.takeover(2, 2, &[3], 1).unwrap_err().code, Code::NotPlaced);
 }
 
 #[test]
@@ -355,7 +355,7 @@ fn after_deletions_frees_the_ports_of_deleted_machines() {
     world.run(1, public.clone(), 2);
     assert!(world.state.after_deletions().is_none(), "none goes");
     world.ok(set_desired(1, Desired::Deleted));
-    assert_eq!(world.err(create(2, public.clone())), codes::EXISTS, "its node has not stopped it yet");
+    assert_eq!(world.err(create(2, public.clone())), Code::Exists, "its node has not stopped it yet");
     let after = world.state.after_deletions().unwrap();
     after.check_invariants().unwrap();
     let mut world = World { state: after, ..world };

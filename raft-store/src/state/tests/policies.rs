@@ -96,5 +96,5 @@ fn newest_months_survive_a_clock_jump() {
 #[test]
 fn usage_is_rejected_with_a_retryable_code_once_it_has_left_the_ledger() {
     let refusal = world(FEATURE_LEVEL).apply_as(Actor::system(node_id(1)), None, report_usage(1, "acme", 0));
-    assert_eq!(refusal.unwrap_err().code, crate::codes::FEATURE_LEVEL);
+    assert_eq!(refusal.unwrap_err().code, Code::FeatureLevel);
 }

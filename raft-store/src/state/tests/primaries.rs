@@ -56,8 +56,8 @@ fn last_volume_copy_blocks_node_removal() {
     // Node 3 now has the last copy, so its removal is refused.
     let refusal = world.apply(remove_node(3, false)).unwrap_err();
     assert_eq!(
-        (refusal.code.as_str(), refusal.message.as_str()),
-        (codes::LAST_COPY, "node n3 has the only copy of volume default/data")
+        (&refusal.code, refusal.message.as_str()),
+        (&Code::LastCopy, "node n3 has the only copy of volume default/data")
     );
     world.ok(remove_node(3, true));
     assert_eq!(world.state.audit.back().unwrap().result, "ok: which had the only copy of volume default/data");
@@ -91,12 +91,12 @@ fn removal_error_lists_machines_and_last_copies() {
 fn unused_volume_moves_to_another_node() {
     let mut world = unused_volume_world(&[]);
     let to_3 = set_primary(&world, 3);
-    assert_eq!(world.err(to_3.clone()), codes::IN_USE, "only its home knows that n3 has all of it");
+    assert_eq!(world.err(to_3.clone()), Code::InUse, "only its home knows that n3 has all of it");
     world.ok_from(2, to_3.clone());
     let now = primary(&world);
     assert_eq!((now.node, now.epoch, now.origin), (node_id(3), 2, EpochOrigin::Epoch(1)));
     assert_eq!((now.previous_node, now.settled), (Some(node_id(2)), false));
-    assert_eq!(world.err_from(2, to_3), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(2, to_3), Code::StaleEpoch);
     let report = report_copies(&world, &[]);
     world.ok_from(3, report);
     world.ok(remove_node(2, false));
@@ -107,8 +107,8 @@ fn good_copy_replaces_a_lost_primary_unless_in_use() {
     let mut world = unused_volume_world(&[3]);
     world.ok(remove_node(2, false));
     let [to_1, to_3] = [1, 3].map(|to| set_primary(&world, to));
-    assert_eq!(world.err(to_1), codes::IN_USE);
-    assert_eq!(world.err_from(4, to_3.clone()), codes::IN_USE, "a worker may not decide this");
+    assert_eq!(world.err(to_1), Code::InUse);
+    assert_eq!(world.err_from(4, to_3.clone()), Code::InUse, "a worker may not decide this");
     world.ok(to_3);
     assert_eq!((primary(&world).node, primary(&world).epoch), (node_id(3), 2));
 
@@ -123,12 +123,12 @@ fn good_copy_replaces_a_lost_primary_unless_in_use() {
 #[test]
 fn volume_is_restored_from_retained_content() {
     let mut world = unused_volume_world(&[3]);
-    assert_eq!(world.err(restore_retained("data", 3)), codes::IN_USE, "its present content is on n2");
+    assert_eq!(world.err(restore_retained("data", 3)), Code::InUse, "its present content is on n2");
     world.ok(restore_retained("data", 2));
     let now = primary(&world);
     assert_eq!((now.node, now.epoch, now.origin), (node_id(2), 2, EpochOrigin::Volume(VolumeId([77; 16]))));
     assert_eq!((data_volume(&world).size_bytes, data_volume(&world).copies.len()), (VOLUME_BYTES_DEFAULT, 0));
-    assert_eq!(world.err(restore_retained("data", 2)), codes::IN_USE, "it has not come yet");
+    assert_eq!(world.err(restore_retained("data", 2)), Code::InUse, "it has not come yet");
     world.ok(restore_retained("again", 3));
     let created = world.state.volume_by_name(&name("default"), &name("again")).unwrap();
     assert_eq!(
@@ -142,7 +142,7 @@ fn lost_volume_is_restored_while_its_machine_waits() {
     let mut world = World::at_level(4);
     let options = MachineOptions { volumes: vec!["data:/srv".into()], ..MachineOptions::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
-    assert_eq!(world.err(restore_retained("data", 3)), codes::IN_USE, "its machine runs");
+    assert_eq!(world.err(restore_retained("data", 3)), Code::InUse, "its machine runs");
     world.ok(remove_node(2, true));
     world.ok(restore_retained("data", 3));
     assert!(matches!(world.takeover(1, 2, &[1, 3], 1), Ok(PlaceResult::Placed { node, .. }) if node == node_id(3)));

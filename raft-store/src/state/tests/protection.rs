@@ -51,7 +51,7 @@ fn protection_needs_level_6() {
     let mut world = World::at_level(PROTECTION_LEVEL - 1);
     world.create(1, spec_with_mounts(&["data:/data"]));
     for command in [set(&unit("machine/m1"), Some(&copies(1))), put_target(&world, &[]), manage_copies("data", 1)] {
-        assert_eq!(world.err(command), codes::FEATURE_LEVEL);
+        assert_eq!(world.err(command), Code::FeatureLevel);
     }
     world.ok(volume_command(change_copies("data", 0)));
     assert_eq!(world.state.volume_by_name(&name("default"), &name("data")).unwrap().stated_copies(), None);
@@ -124,7 +124,7 @@ fn only_operators_set_targets_and_the_default_of_the_cluster() {
     let mut world = world();
     let member = || Actor { node: node_id(1), subject: "token 1".into(), tenant: Some(name("default")) };
     for command in [put_target(&world, &[]), set_target(&name("nightly"), None), set_default(None, Some(&copies(1)))] {
-        assert_eq!(world.apply_as(member(), None, command).unwrap_err().code, codes::DENIED);
+        assert_eq!(world.apply_as(member(), None, command).unwrap_err().code, Code::Denied);
     }
     world.apply_as(member(), None, set(&unit("project/shop"), Some(&copies(1)))).unwrap();
 }
@@ -134,8 +134,8 @@ fn a_change_from_an_outdated_revision_is_refused() {
     let (mut world, shop) = (world(), unit("project/shop"));
     world.ok(if_revision(set(&shop, Some(&copies(1))), 0));
     let revision = world.state.declared_protection(&shop).unwrap().revision;
-    assert_eq!(world.err(if_revision(set(&shop, Some(&copies(2))), 0)), codes::REVISION);
-    assert_eq!(world.err(if_revision(set(&shop, None), revision + 1)), codes::REVISION);
+    assert_eq!(world.err(if_revision(set(&shop, Some(&copies(2))), 0)), Code::Revision);
+    assert_eq!(world.err(if_revision(set(&shop, None), revision + 1)), Code::Revision);
     assert_eq!(world.state.effective_protection(&shop), copies(1));
     world.ok(if_revision(set(&shop, None), revision));
     assert!(!world.state.has_protection());
@@ -148,7 +148,7 @@ fn a_target_stays_while_it_is_used_and_closes_with_its_last_tenant() {
     world.ok(put_target(&world, &["sub"]));
     world.ok(set_default(Some(&name("sub")), Some(&nightly())));
     assert!(world.state.may_use_target(&name("sub"), &target(&world.state)));
-    assert_eq!(world.err(set_target(&name("nightly"), None)), codes::IN_USE);
+    assert_eq!(world.err(set_target(&name("nightly"), None)), Code::InUse);
     world.ok(Command::DeleteTenant { name: name("sub"), expected_revision: None });
     create_subtenant(&mut world);
     assert!(!world.state.may_use_target(&name("sub"), &target(&world.state)) && !world.state.has_protection());

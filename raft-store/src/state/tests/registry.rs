@@ -46,12 +46,12 @@ fn registry_has_its_host_to_itself() {
     };
     assert_eq!(enable("r.example").needs_level(), 6);
     for address in ["registry", "*.example", "R.example", "r.example:0", "r.example:080", "r.example/path"] {
-        assert_eq!(world.err(enable(address)), codes::INVALID, "{address}");
+        assert_eq!(world.err(enable(address)), Code::Invalid, "{address}");
     }
     world.create(1, routed("used.example"));
-    assert_eq!(world.err(enable("used.example")), codes::EXISTS);
+    assert_eq!(world.err(enable("used.example")), Code::Exists);
     world.ok(enable("r.example:8443"));
-    assert_eq!(world.err(create(2, routed("r.example/v2/acme"))), codes::EXISTS);
+    assert_eq!(world.err(create(2, routed("r.example/v2/acme"))), Code::Exists);
     let targets = |world: &World| {
         let view = IngressView::from_state(&world.state, (1, 1), CaKeys::Without);
         view.routes.iter().filter(|it| it.host == "r.example").map(|it| it.machine).collect::<Vec<_>>()
@@ -67,7 +67,7 @@ fn manifest_is_pruned_only_after_its_tag_has_moved() {
     let prune = || image_command("m1", ImageAction::Prune { checked_at: u64::MAX });
     push(&mut world, 1, 1);
     assert!(world.state.images_in_use(&name("default")).contains(&name("m1")));
-    assert_eq!(world.err(prune()), codes::REVISION);
+    assert_eq!(world.err(prune()), Code::Revision);
     push(&mut world, 2, 2);
     world.ok(prune());
 }
@@ -109,8 +109,8 @@ fn push_requests_one_release_of_each_following_service() {
     assert!(!is_pending(&world, "web"), "a rollback holds until the tag moves");
     push(&mut world, 3, 103);
     let release = change_service("web", ServiceChange::Spec(follower(true, true)));
-    assert_eq!(world.err(release.clone()), codes::INVALID, "an artifact is not released");
-    assert_eq!(world.err(service_command("other", ServiceCommand::Create(follower(false, false)))), codes::INVALID);
+    assert_eq!(world.err(release.clone()), Code::Invalid, "an artifact is not released");
+    assert_eq!(world.err(service_command("other", ServiceCommand::Create(follower(false, false)))), Code::Invalid);
     push(&mut world, 4, 4);
     assert!(is_pending(&world, "web"));
     world.ok(release);

@@ -148,13 +148,13 @@ fn a_former_primary_retains_a_volume_deleted_during_a_failover() {
 #[test]
 fn undelete_restores_backup_schedule_snapshots_and_copy_count() {
     let mut world = copied_volume_world(5);
-    assert_eq!(world.err(undelete(1)), codes::EXISTS);
+    assert_eq!(world.err(undelete(1)), Code::Exists);
     world.ok(delete());
     world.ok(undelete(4));
     let (volume, epoch) = (&world.state.volumes[&DATA], primary(&world).epoch);
     assert_eq!(volume.desired_copies as usize, world.state.nodes.len() - 1);
     assert!(volume.backup.is_some() && volume.copies.is_empty() && epoch > 1);
-    assert_eq!(world.err_from(3, volume_command(VolumeCommand::Forget { volume: DATA })), codes::IN_USE);
+    assert_eq!(world.err_from(3, volume_command(VolumeCommand::Forget { volume: DATA })), Code::InUse);
     world.ok_from(2, report_copies(DATA, epoch, &[]));
     world.ok(restore());
 }

@@ -20,18 +20,18 @@ fn roles(world: &World, node: u8) -> (Role, Option<Role>) {
 
 #[test]
 fn demotion_revokes_earlier_voter_certificates_for_good() {
-    assert_eq!(World::new().err(role_step(2, Demote)), codes::FEATURE_LEVEL);
+    assert_eq!(World::new().err(role_step(2, Demote)), Code::FeatureLevel);
     let mut world = world();
     world.ok(role_step(2, Demote));
     world.ok(role_step(2, Finish));
     assert_eq!(roles(&world, 2), (Role::Voter, Some(Role::Worker)));
     let last_voter_revision = world.state.nodes[&node_id(2)].revision;
     world.ok(role_step(2, StepDown));
-    assert_eq!(world.err(role_step(2, Promote)), "conflict");
-    assert_eq!(world.err_from(4, role_step(2, Finish)), codes::DENIED);
+    assert_eq!(world.err(role_step(2, Promote)), Code::Conflict);
+    assert_eq!(world.err_from(4, role_step(2, Finish)), Code::Denied);
     world.apply_as(Actor::system(node_id(2)), None, role_step(2, Finish)).unwrap();
     assert_eq!(roles(&world, 2), (Role::Worker, None));
-    assert_eq!(world.err_from(2, role_step(2, Promote)), codes::DENIED);
+    assert_eq!(world.err_from(2, role_step(2, Promote)), Code::Denied);
 
     world.ok(role_step(2, Promote));
     let first_valid_revision = world.state.nodes[&node_id(2)].revision;
@@ -55,7 +55,7 @@ fn denied_request_of_a_worker_stays_denied_after_its_promotion() {
                 Command::SetQuota { name: name("default"), quota: Default::default(), expected_revision: None };
             world.apply_as(Actor::system(node_id(4)), Some(IdempotencyKey([key; 16])), command)
         };
-        assert_eq!(send(&mut world, 1).unwrap_err().code, codes::DENIED);
+        assert_eq!(send(&mut world, 1).unwrap_err().code, Code::Denied);
         world.ok(role_step(4, Promote));
         world.ok(role_step(4, Finish));
         assert_eq!(send(&mut world, 1).is_ok(), is_applied);
@@ -78,8 +78,8 @@ fn nodes_in_a_role_change_do_not_count_as_voters() {
     for (node, step) in [(2, Demote), (3, Demote), (4, Promote)] {
         world.ok(role_step(node, step));
     }
-    assert_eq!(world.err(role_step(1, Demote)), codes::LAST_VOTER);
-    assert_eq!(world.err(remove_node(1, true)), codes::LAST_VOTER);
+    assert_eq!(world.err(role_step(1, Demote)), Code::LastVoter);
+    assert_eq!(world.err(remove_node(1, true)), Code::LastVoter);
     world.ok(role_step(4, Finish));
     world.ok(role_step(1, Demote));
 }

@@ -22,11 +22,11 @@ fn confirm(revision: u64, nodes: &[u8]) -> Command {
 
 #[test]
 fn the_old_ca_is_retired_only_after_every_node_has_the_new_one() {
-    assert_eq!(World::new().err(CaCommand::Rotate(ca(7)).into()), codes::FEATURE_LEVEL);
+    assert_eq!(World::new().err(CaCommand::Rotate(ca(7)).into()), Code::FeatureLevel);
     let mut world = world();
     let (old, founded_ms) = (current_ca(&world), world.state.cluster_created_ms());
-    assert_eq!(world.err(retire(&old, true)), "conflict");
-    assert_eq!(world.err_from(4, CaCommand::Rotate(ca(7)).into()), codes::DENIED);
+    assert_eq!(world.err(retire(&old, true)), Code::Conflict);
+    assert_eq!(world.err_from(4, CaCommand::Rotate(ca(7)).into()), Code::Denied);
     world.at_ms += 1_000;
     world.ok(CaCommand::Rotate(ca(7)).into());
     world.ok(CaCommand::Rotate(ca(8)).into());
@@ -36,15 +36,15 @@ fn the_old_ca_is_retired_only_after_every_node_has_the_new_one() {
     world.ok(admit(1, 5));
     assert_eq!(from_records(to_records(&world.state, CaKeys::With)).as_ref(), Ok(&world.state));
 
-    assert_eq!(world.err(remove_node(4, true)), "other-key");
+    assert_eq!(world.err(remove_node(4, true)), Code::OtherKey);
     let tombstone = Tombstone { ca: Digest::of(&new.cert_der), ..tombstone(4) };
     world.ok(Command::RemoveNode { node: node_id(4), tombstone, force: true, expected_revision: None });
-    assert_eq!(world.err(retire(&old, false)), codes::IN_USE);
+    assert_eq!(world.err(retire(&old, false)), Code::InUse);
     world.ok(confirm(new.revision, &[5]));
-    assert_eq!(world.err(retire(&new, false)), "conflict");
+    assert_eq!(world.err(retire(&new, false)), Code::Conflict);
     world.ok(retire(&old, false));
     assert_eq!((world.state.cas.len(), world.state.cluster_created_ms()), (1, founded_ms));
-    assert_eq!(world.err(admit(1, 6)), codes::TOKEN_WRONG);
+    assert_eq!(world.err(admit(1, 6)), Code::TokenWrong);
     world.ok(confirm(new.revision, &[1]));
     assert_eq!(world.state.nodes_pending_ca().count(), 4, "a late confirmation does not count for the retirement");
 }
@@ -116,7 +116,7 @@ fn ca_rotation_reencrypts_every_value() {
             );
         }
         for write in encrypted_writes(&world.state, &old) {
-            assert_eq!(world.err(write), "other-key");
+            assert_eq!(world.err(write), Code::OtherKey);
         }
     }
 }

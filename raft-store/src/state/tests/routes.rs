@@ -23,10 +23,10 @@ fn joining_a_route_needs_its_options_but_members_can_change_them() {
     let mut world = world();
     assert_eq!(serve("web", &["a.example sticky"]).needs_level(), 5);
     world.create(1, update(&["a.example sticky"]).spec.machine);
-    assert_eq!(world.err(serve("web", &["a.example"])), codes::EXISTS);
+    assert_eq!(world.err(serve("web", &["a.example"])), Code::Exists);
     world.ok(serve("api", &["a.example/api protocol=h2c"]));
-    assert_eq!(world.err(serve("web", &["a.example/api"])), codes::EXISTS);
-    assert_eq!(world.err(change_service("api", ServiceChange::Spec(update(&["a.example compress"])))), codes::EXISTS);
+    assert_eq!(world.err(serve("web", &["a.example/api"])), Code::Exists);
+    assert_eq!(world.err(change_service("api", ServiceChange::Spec(update(&["a.example compress"])))), Code::Exists);
     world.ok(serve("web", &["a.example=81 sticky"]));
     world.ok(change_service("web", ServiceChange::Spec(update(&["a.example compress"]))));
 }
@@ -38,7 +38,7 @@ fn redirect_loops_are_rejected() {
     for route in
         ["a.example redirect=www.a.example", "b.example redirect=b.example/c", "*.c.example redirect=w.c.example"]
     {
-        assert_eq!(world.err(serve("loop", &[route])), codes::INVALID);
+        assert_eq!(world.err(serve("loop", &[route])), Code::Invalid);
     }
     world.ok(serve("app", &["b.example redirect=b.example/c", "b.example/c"]));
     let reversed = update(&["a.example redirect=www.a.example", "www.a.example"]);
@@ -117,7 +117,7 @@ fn protected_routes_wait_for_level_6() {
         let machine = request.spec.machine.clone();
         let service = service_command("web", ServiceCommand::Create(request.clone()));
         for command in [service, create(1, machine.clone()), super::update(1, machine, 1)] {
-            assert_eq!(world().err(command), codes::FEATURE_LEVEL);
+            assert_eq!(world().err(command), Code::FeatureLevel);
         }
     }
 }

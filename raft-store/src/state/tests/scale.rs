@@ -140,5 +140,5 @@ fn the_ledger_admits_more_small_machines_only_from_level_5() {
     state.index.totals = state.index.totals.times(1_000);
     apply_unchecked(&mut state, Some("default"), create(1, spec(GIB))).unwrap();
     state.settings.feature_level = 4;
-    assert_eq!(apply_unchecked(&mut state, Some("default"), create(2, spec(GIB))).unwrap_err().code, codes::LIMIT);
+    assert_eq!(apply_unchecked(&mut state, Some("default"), create(2, spec(GIB))).unwrap_err().code, Code::Limit);
 }

@@ -64,7 +64,7 @@ fn stopped_service_runs_nothing_until_it_is_started() {
         step(&world, ServiceStep::Add { number: 2, template: 1, node: None, run: 0 }),
         Command::SetDesired { machine, desired: Desired::Running, exited_run: None, expected_revision: None },
     ] {
-        assert_eq!(world.err(command), codes::NOT_WANTED);
+        assert_eq!(world.err(command), Code::NotWanted);
     }
     world.ok(change_service("web", ServiceChange::Start));
     assert_eq!((replica(&world).id, replica(&world).desired), (machine, Desired::Running));
@@ -93,7 +93,7 @@ fn start_after_an_update_does_not_run_the_old_version() {
 fn lifecycle_changes_wait_for_the_feature_level() {
     let mut world = deployed(4);
     for change in [RESTART, STOP, ServiceChange::Start] {
-        assert_eq!(world.err(change_service("web", change)), fabric::codes::FEATURE_LEVEL);
+        assert_eq!(world.err(change_service("web", change)), Code::FeatureLevel);
     }
 }
 

@@ -44,7 +44,7 @@ fn change_shell_argument(world: &World, argument: &str) -> Command {
 fn only_one_of_two_concurrent_plans_applies() {
     let mut world = world(2);
     world.ok(reconcile("web", 0, vec![add_step(1, 1), add_step(2, 1)]));
-    assert_eq!(world.err(reconcile("web", 0, vec![add_step(3, 1), add_step(4, 1)])), codes::REVISION);
+    assert_eq!(world.err(reconcile("web", 0, vec![add_step(3, 1), add_step(4, 1)])), Code::Revision);
     assert_eq!(machine_names(&world), ["web-1", "web-2"]);
     let machine = &world.state.machines[&member(&world, 1)];
     assert_eq!((machine.desired, machine.spec.service()), (Desired::Running, Some("web")));
@@ -105,10 +105,10 @@ fn service_and_machine_cannot_share_a_name() {
         let (tenant, name, spec) = (name("default"), name(machine_name), Box::new(MachineSpec { labels, ..spec(GIB) }));
         Command::CreateMachine { id: machine_id(n), tenant, name, spec, desired: Desired::Running }
     };
-    assert_eq!(world.err(create_named(1, "web", None)), codes::EXISTS);
+    assert_eq!(world.err(create_named(1, "web", None)), Code::Exists);
     world.ok(create_named(1, "web", Some("web")));
     world.ok(create_named(2, "db", None));
-    assert_eq!(world.err(create_service("db", 1)), codes::EXISTS);
+    assert_eq!(world.err(create_service("db", 1)), Code::Exists);
     world.ok(create_named(3, "api", Some("api")));
     world.ok(create_service("api", 1));
 
@@ -121,7 +121,7 @@ fn service_and_machine_cannot_share_a_name() {
         web_service(&world)
     );
     assert!(world.state.taken_replica_numbers(web_service(&world)).into_iter().eq([1, 2]));
-    assert_eq!(world.err(create_service("web-1", 1)), codes::EXISTS);
+    assert_eq!(world.err(create_service("web-1", 1)), Code::Exists);
 
     // A service may reuse the name of a machine that is being deleted.
     assert!(matches!(world.place(2, &[1]), PlaceResult::Placed { .. }));
@@ -174,7 +174,7 @@ fn failed_update_rolls_back_to_the_last_good_template() {
     // A user may try the failed template again.
     world.ok(change_service("web", ServiceChange::RollBack(Some(2))));
     assert_eq!((web_service(&world).template, web_service(&world).rollout.state), (2, RolloutState::Running));
-    assert_eq!(world.err(change_service("web", ServiceChange::RollBack(Some(9)))), codes::NOT_FOUND);
+    assert_eq!(world.err(change_service("web", ServiceChange::RollBack(Some(9)))), Code::NotFound);
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn scaling_keeps_the_template_and_invalidates_plans() {
     spec.replicas = 3;
     world.ok(change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false }))));
     assert_eq!((web_service(&world).template, web_service(&world).replicas()), (1, 3));
-    assert_eq!(world.err(reconcile("web", 0, vec![add_step(1, 1)])), codes::REVISION);
+    assert_eq!(world.err(reconcile("web", 0, vec![add_step(1, 1)])), Code::Revision);
     let revision = web_service(&world).revision;
     let same = ServiceSpecUpdate { spec: web_service(&world).spec.clone(), pull: false };
     assert_eq!(
@@ -213,7 +213,7 @@ fn job_run_starts_once_per_scheduled_time() {
         (vec!["web-1".to_owned()], 1),
         "one machine a run"
     );
-    assert_eq!(world.err(change_service("web", ServiceChange::Run)), codes::IN_USE);
+    assert_eq!(world.err(change_service("web", ServiceChange::Run)), Code::InUse);
     let end = ServiceStep::EndRun { run: 1, failure: None, last_lines: vec!["done".into(); 30] };
     apply_steps(&mut world, vec![end]).unwrap();
     let run = &web_service(&world).runs[0];
@@ -227,10 +227,10 @@ fn service_blocks_image_deletion_and_deletes_its_machines() {
     let machine = member(&world, 1);
     let (tenant, image) = (name("default"), name("shell"));
     let delete_image = Command::DeleteImage { tenant: tenant.clone(), name: image, expected_revision: None };
-    assert_eq!(world.err(delete_image.clone()), codes::IN_USE);
+    assert_eq!(world.err(delete_image.clone()), Code::InUse);
     apply_steps(&mut world, vec![ServiceStep::Remove { machine }]).unwrap();
-    assert_eq!(world.err(delete_image), codes::IN_USE);
-    assert_eq!(world.err(create_service("web", 1)), codes::EXISTS);
+    assert_eq!(world.err(delete_image), Code::InUse);
+    assert_eq!(world.err(create_service("web", 1)), Code::Exists);
     apply_steps(&mut world, vec![add_step(1, 1)]).unwrap();
     let command = Box::new(ServiceCommand::Delete { expected_revision: None });
     world.ok(Command::Service { tenant, name: name("web"), command });

@@ -14,11 +14,11 @@ fn rebalance(machines: impl IntoIterator<Item = u8>) -> Command {
 #[test]
 fn machine_is_rebalanced_at_most_once_an_hour() {
     let mut world = World::new();
-    assert_eq!(world.err(set_balancing(Some(60_000))), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(set_balancing(Some(60_000))), Code::FeatureLevel);
     world.ok(Command::SetFeatureLevel { level: 3 });
-    assert_eq!(world.err(set_balancing(Some(10))), codes::INVALID);
-    assert_eq!(world.err(rebalance([1])), codes::DENIED, "it was not requested");
-    assert_eq!(world.err_from(4, set_balancing(Some(60_000))), codes::DENIED, "a worker speaks for itself");
+    assert_eq!(world.err(set_balancing(Some(10))), Code::Invalid);
+    assert_eq!(world.err(rebalance([1])), Code::Denied, "it was not requested");
+    assert_eq!(world.err_from(4, set_balancing(Some(60_000))), Code::Denied, "a worker speaks for itself");
     world.ok(set_balancing(Some(60_000)));
     world.create(1, spec(GIB));
     world.create(2, spec(GIB));
@@ -26,10 +26,10 @@ fn machine_is_rebalanced_at_most_once_an_hour() {
     let entry = world.state.audit.back().unwrap();
     assert_eq!((&*entry.verb, &*entry.target, &*entry.result), ("balance", "m1, m2", "ok: n1 is fuller than n2"));
     world.ok(rebalance([3]));
-    assert_eq!(world.err(rebalance([4, 2])), codes::TOO_EARLY);
+    assert_eq!(world.err(rebalance([4, 2])), Code::TooEarly);
     // The cooldown survives switching balancing off and on.
     world.ok(set_balancing(None));
-    assert_eq!(world.err(rebalance([4])), codes::DENIED);
+    assert_eq!(world.err(rebalance([4])), Code::Denied);
     world.ok(set_balancing(Some(60_000)));
     assert!(world.state.in_balance_cooldown(machine_id(2), world.at_ms));
     world.at_ms += BALANCE_COOLDOWN.as_millis() as u64;
@@ -45,18 +45,18 @@ fn rebalance_moves_per_hour_are_limited() {
         let all = (0..count as u128).map(|n| MachineId(n.to_be_bytes())).collect();
         setting(SettingCommand::Rebalance { machines: all, reason: String::new() })
     };
-    assert_eq!(world.err(machines(BALANCE_MOVES_MAX + 1)), codes::LIMIT);
+    assert_eq!(world.err(machines(BALANCE_MOVES_MAX + 1)), Code::Limit);
     world.ok(machines(BALANCE_MOVES_MAX));
-    assert_eq!(world.err(rebalance([200])), codes::LIMIT);
+    assert_eq!(world.err(rebalance([200])), Code::Limit);
 }
 
 #[test]
 fn cluster_backup_status_resets_when_the_target_changes() {
     let mut world = World::at_level(3);
     let plan = |to: &str| setting(SettingCommand::BackUp { plan: Some(Box::new(backup_plan(to))) });
-    assert_eq!(world.err(plan("s3://b")), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(plan("s3://b")), Code::FeatureLevel);
     world.ok(Command::SetFeatureLevel { level: 4 });
-    assert_eq!(world.err(plan("")), codes::INVALID);
+    assert_eq!(world.err(plan("")), Code::Invalid);
     let report = |created_ms, problem: Option<&str>| {
         setting(SettingCommand::BackedUp { created_ms, problem: problem.map(str::to_owned) })
     };

@@ -35,7 +35,7 @@ fn mixed_cluster_keeps_cursors_in_the_ledger_without_auditing_them() {
     report_failure(&mut world, 99);
     world.ok(put_sink(None, Topic::Audit));
     assert_eq!((world.state.settings.audit_count, sink(&world).watermark), (count + 1, 99), "a replaced sink resumes");
-    assert_eq!(world.err(policy(PolicyCommand::HandOverSinks { copied_to: 0 })), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(policy(PolicyCommand::HandOverSinks { copied_to: 0 })), Code::FeatureLevel);
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn a_primary_with_the_most_services_can_step_down() {
     for number in 0..SiteUnit::WORKLOADS_MAX {
         world.ok(create_member(&format!("{}{number:03}", "a".repeat(48)), None));
     }
-    assert_eq!(world.err(create_member("web", None)), codes::LIMIT);
+    assert_eq!(world.err(create_member("web", None)), Code::Limit);
     set_phase(&mut world, Phase::Standby);
     assert_eq!(world.state.site_unit(&shop()).unwrap().value.running.len(), SiteUnit::WORKLOADS_MAX);
 }
@@ -80,8 +80,8 @@ fn services_and_jobs_run_only_at_the_primary() {
             .map(|it| !world.state.service(&name("default"), &name(it)).unwrap().options.stopped)
     };
     assert_eq!(runs(&world), [false, false, false, true]);
-    assert_eq!(world.err(change_service("web", ServiceChange::Start)), codes::IN_USE);
-    assert_eq!(world.err(change_service("cron", ServiceChange::Run)), codes::IN_USE);
+    assert_eq!(world.err(change_service("web", ServiceChange::Start)), Code::InUse);
+    assert_eq!(world.err(change_service("cron", ServiceChange::Run)), Code::InUse);
 
     set_phase(&mut world, Phase::Primary);
     assert_eq!(runs(&world), [true, false, true, true]);

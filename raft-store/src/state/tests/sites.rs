@@ -86,28 +86,28 @@ fn replica(world: &World) -> &MachineRecord {
 fn a_standby_service_cannot_run_or_lend_its_volume() {
     let mut world = standby(0);
     assert!(db(&world).options.stopped);
-    assert_eq!(world.err(change_service("db", ServiceChange::Start)), codes::IN_USE);
-    assert_eq!(world.err(add_replica(&world)), codes::NOT_WANTED);
+    assert_eq!(world.err(change_service("db", ServiceChange::Start)), Code::InUse);
+    assert_eq!(world.err(add_replica(&world)), Code::NotWanted);
     let mut other = spec(GIB);
     other.options.volumes = vec!["data:/data".into()];
-    assert_eq!(world.err(create(1, other)), codes::IN_USE);
+    assert_eq!(world.err(create(1, other)), Code::InUse);
 }
 
 #[test]
 fn only_its_node_moves_a_standby_and_only_between_transfers() {
     let volume = VolumeId([1; 16]);
     let move_to = |epoch, to| volume_command(VolumeCommand::SetPrimary { volume, epoch, to: node_id(to) });
-    assert_eq!(standby(0).err(move_to(1, 2)), codes::IN_USE);
+    assert_eq!(standby(0).err(move_to(1, 2)), Code::InUse);
 
     let mut world = upgraded(standby(0));
     world.ok(move_to(1, 2));
     world.ok(offer(0));
     assert_eq!(world.state.volumes.get(&volume).unwrap().primary.unwrap().node, node_id(2));
-    assert_eq!(world.err(move_to(2, 3)), codes::STALE_EPOCH);
+    assert_eq!(world.err(move_to(2, 3)), Code::StaleEpoch);
 
     let mut promoting = upgraded(standby(0));
     promoting.ok(group_command(SiteAction::Force { above: 1 }));
-    assert_eq!(promoting.err(move_to(1, 2)), codes::IN_USE);
+    assert_eq!(promoting.err(move_to(1, 2)), Code::InUse);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_transfer_stops_the_service_and_an_abort_restarts_it() {
         change_service("db", ServiceChange::Start),
         service_command("db", ServiceCommand::Delete { expected_revision: None }),
     ] {
-        assert_eq!(world.err(command), codes::IN_USE);
+        assert_eq!(world.err(command), Code::InUse);
     }
     world.ok(group_command(SiteAction::Abort { attempt: 2 }));
     assert_eq!((db(&world).options.stopped, replica(&world).desired), (false, Desired::Running));
@@ -132,7 +132,7 @@ fn the_loser_of_a_forced_promotion_stops_its_service() {
     world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(3, Phase::Primary), is_fresh: false }));
     assert_eq!((db(&world).options.stopped, replica(&world).desired), (true, Desired::Stopped));
     assert!(world.state.is_standby(replica(&world)));
-    assert_eq!(world.err(group_command(SiteAction::Force { above: 3 })), codes::STALE_EPOCH);
+    assert_eq!(world.err(group_command(SiteAction::Force { above: 3 })), Code::StaleEpoch);
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn a_site_replaces_and_mounts_only_what_it_created() {
         assert_eq!(from_site(&mut deployed, command), None);
     }
     for command in take_resources() {
-        assert_eq!(from_site(&mut local, command.clone()).as_deref(), Some(codes::EXISTS));
+        assert_eq!(from_site(&mut local, command.clone()).as_deref(), Some(Code::Exists));
         assert_eq!(from_site(&mut deployed, command), None);
     }
 }
@@ -222,7 +222,7 @@ fn a_local_write_ends_an_origin() {
     world.ok(set_secret("default", "password", 0));
     world.ok(put_image("default", "app", 9));
     for command in take_resources() {
-        assert_eq!(from_site(&mut world, command).as_deref(), Some(codes::EXISTS));
+        assert_eq!(from_site(&mut world, command).as_deref(), Some(Code::Exists));
     }
 }
 
@@ -236,7 +236,7 @@ fn local_use_suspends_an_origin() {
     spec.machine.options.secrets.insert("/run/secrets/password".into(), "password".into());
     world.ok(service_command("own", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }))));
     for command in take_resources() {
-        assert_eq!(from_site(&mut world, command).as_deref(), Some(codes::IN_USE));
+        assert_eq!(from_site(&mut world, command).as_deref(), Some(Code::InUse));
     }
     world.ok(remove_service("own"));
     for command in take_resources() {
@@ -277,7 +277,7 @@ fn a_reused_name_does_not_inherit_an_origin() {
     assert_eq!(from_site(&mut world, new_volume("files", 2)), None);
     world.ok(remove_volume("files"));
     world.ok(new_volume("files", 3));
-    assert_eq!(from_site(&mut world, create_db("a", "files")).as_deref(), Some(codes::EXISTS));
+    assert_eq!(from_site(&mut world, create_db("a", "files")).as_deref(), Some(Code::Exists));
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn deployments_and_standbys_from_level_5_keep_their_resources() {
 #[test]
 fn the_image_of_a_group_follows_its_primary() {
     let mut world = upgraded(promoted());
-    assert_eq!(from_site(&mut world, put_image("default", "shell", 4)).as_deref(), Some(codes::EXISTS));
+    assert_eq!(from_site(&mut world, put_image("default", "shell", 4)).as_deref(), Some(Code::Exists));
     world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(3, Phase::Primary), is_fresh: false }));
     assert_eq!(from_site(&mut world, put_image("default", "shell", 4)), None);
 }
@@ -314,7 +314,7 @@ fn the_generation_lasts_as_long_as_the_volumes() {
     };
     let mut world = upgraded(promoted());
     world.ok(remove_service("db"));
-    assert_eq!(world.err(group_command(SiteAction::Stop)), codes::NOT_FOUND);
+    assert_eq!(world.err(group_command(SiteAction::Stop)), Code::NotFound);
     world.ok(create_db("db", "data"));
     assert_eq!(generation(&world), Some(2));
     world.ok(remove_service("db"));
@@ -380,13 +380,13 @@ fn update_db(replicas: u32, volumes: &[&str]) -> Command {
 
 #[test]
 fn a_new_volume_blocks_transfers_until_it_has_joined() {
-    assert_eq!(promoted().err(update_db(1, &["data:/data", "new:/new"])), codes::IN_USE);
+    assert_eq!(promoted().err(update_db(1, &["data:/data", "new:/new"])), Code::InUse);
     let mut world = upgraded(promoted());
-    assert_eq!(world.err(update_db(2, &["cache-#:/cache"])), codes::IN_USE, "the replicas could be on two nodes");
+    assert_eq!(world.err(update_db(2, &["cache-#:/cache"])), Code::InUse, "the replicas could be on two nodes");
     world.ok(update_db(1, &["data:/data", "new:/new"]));
     world.ok(group_command(SiteAction::Extend));
     assert_eq!(group(&world).volumes, [name("data")], "the new volume has no content yet");
-    assert_eq!(world.err(group_command(SiteAction::Stop)), codes::IN_USE);
+    assert_eq!(world.err(group_command(SiteAction::Stop)), Code::InUse);
 }
 
 #[test]
@@ -398,10 +398,10 @@ fn a_writing_service_joins_and_a_guest_stops_with_the_primary() {
     let mut guest = spec(GIB);
     guest.options.volumes = vec!["data:/data".into()];
     guest.restart = fabric::model::Restart::Always;
-    assert_eq!(world.err(create(1, guest.clone())), codes::IN_USE);
+    assert_eq!(world.err(create(1, guest.clone())), Code::InUse);
     guest.restart = fabric::model::Restart::Never;
     world.create(1, guest);
-    assert_eq!(world.err(group_command(SiteAction::Stop)), codes::IN_USE);
+    assert_eq!(world.err(group_command(SiteAction::Stop)), Code::InUse);
     world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(3, Phase::Primary), is_fresh: false }));
     assert_eq!(world.machine(1).desired, Desired::Stopped);
 }
@@ -427,9 +427,9 @@ fn a_service_that_is_stopped_while_suspended_stays_stopped() {
 #[test]
 fn only_diverged_volumes_are_relocated() {
     let relocate = |generation| group_command(SiteAction::Relocate { generation, node: node_id(2) });
-    assert_eq!(upgraded(standby(0)).err(relocate(1)), codes::STALE_EPOCH);
+    assert_eq!(upgraded(standby(0)).err(relocate(1)), Code::StaleEpoch);
     let mut world = upgraded(promoted());
-    assert_eq!(world.err(relocate(2)), codes::STALE_EPOCH);
+    assert_eq!(world.err(relocate(2)), Code::StaleEpoch);
     world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(3, Phase::Primary), is_fresh: false }));
     world.ok(relocate(3));
     assert_eq!(world.state.volumes.get(&VolumeId([1; 16])).unwrap().primary.unwrap().node, node_id(2));

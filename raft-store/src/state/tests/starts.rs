@@ -40,7 +40,7 @@ fn a_move_is_rolled_back_and_reported_before_the_start() {
     assert_eq!(world.placement(1).node, node_id(2));
     let result = &world.state.audit.back().unwrap().result;
     assert!(result.contains("returned to n2"), "{result}");
-    assert_eq!(world.err_from(3, starting(1, 2)), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(3, starting(1, 2)), Code::StaleEpoch);
 }
 
 #[test]

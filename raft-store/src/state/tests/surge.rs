@@ -39,7 +39,7 @@ fn one_replacement_per_tenant_may_exceed_the_quota() {
     start_update(&mut world, "a", 1, GIB);
     start_update(&mut world, "b", 1, GIB);
     assert!(add(&mut world, "a", 2) && !add(&mut world, "b", 2));
-    assert_eq!(world.err(create(1, spec(GIB))), codes::QUOTA);
+    assert_eq!(world.err(create(1, spec(GIB))), Code::Quota);
     let machine = world.state.machine_by_name(&name("default"), &name("a-1")).unwrap().id;
     world.ok(reconcile("a", record(&world, "a").step_count, vec![ServiceStep::Remove { machine }]));
     assert_eq!(record(&world, "a").options.surge, None);

@@ -193,7 +193,7 @@ fn only_the_first_of_a_drop_and_a_takeover_succeeds() {
             world.ok_from(2, command.clone());
         }
         assert_eq!(fail_over(&mut world, 3), !is_drop_first);
-        assert_eq!(world.err_from(2, command), codes::STALE_EPOCH);
+        assert_eq!(world.err_from(2, command), Code::StaleEpoch);
         assert_eq!(primary(&world), if is_drop_first { 2 } else { 3 });
     }
 }
@@ -203,7 +203,7 @@ fn move_waits_for_an_in_sync_destination_and_keeps_the_source_in_sync() {
     let mut world = synchronous();
     world.ok(move_begin(1, 1, 7, 1));
     for change in join_steps(1) {
-        assert_eq!(world.err_from(2, move_switch(1, 1, 7)), codes::NO_MOVE, "before {change:?}");
+        assert_eq!(world.err_from(2, move_switch(1, 1, 7)), Code::NoMove, "before {change:?}");
         commit(&mut world, 1, change);
     }
     world.ok_from(2, move_switch(1, 1, 7));
@@ -229,7 +229,7 @@ fn move_of_a_lost_volume_does_not_promote_a_dropped_copy() {
 fn unused_volume_is_handed_over_only_to_an_in_sync_copy() {
     let mut world = synchronous();
     delete_writer(&mut world);
-    assert_eq!(world.err_from(2, set_primary(&world, 1)), codes::NO_MOVE);
+    assert_eq!(world.err_from(2, set_primary(&world, 1)), Code::NoMove);
     world.ok_from(2, set_primary(&world, 3));
     assert_eq!((primary(&world), listed(&world)), (3, vec![2]));
 }
@@ -238,7 +238,7 @@ fn unused_volume_is_handed_over_only_to_an_in_sync_copy() {
 fn former_primary_stays_in_the_set_until_its_successor_settles() {
     let mut world = synchronous();
     assert!(fail_over(&mut world, 3));
-    assert_eq!(world.err_from(3, change_set(&world, 2, CopyChange::Remove)), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(3, change_set(&world, 2, CopyChange::Remove)), Code::StaleEpoch);
     confirm(&mut world);
     assert!(!fail_over(&mut world, 2));
     commit(&mut world, 2, CopyChange::Remove);
@@ -279,7 +279,7 @@ fn acceptance_ends_when_the_primary_returns() {
 fn completed_restore_ends_the_set() {
     let mut world = restoring();
     assert_eq!(listed(&world), [3]);
-    assert_eq!(world.err_from(2, change_set(&world, 3, CopyChange::Drop)), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(2, change_set(&world, 3, CopyChange::Drop)), Code::StaleEpoch);
     world.ok_from(2, settle(&world, "data", 2));
     let data = volume(&world, "data");
     assert!(data.options.sync.is_none() && data.copies.is_empty() && data.can_switch_mode());
@@ -300,7 +300,7 @@ fn removed_node_leaves_the_set() {
     let delayed = change_set(&world, 1, CopyChange::Add);
     world.ok(remove_node(3, true));
     assert!(listed(&world).is_empty() && copy_set(&world, "data").copies.is_empty());
-    assert_eq!(world.err_from(2, delayed), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(2, delayed), Code::StaleEpoch);
     assert!(world.apply_from(2, change_set(&world, 3, CopyChange::Add)).is_err());
 }
 
@@ -322,7 +322,7 @@ fn deleted_volume_is_recorded_until_its_dropped_copy_is_gone() {
     let (id, delayed) = (volume(&world, "data").id, change_set(&world, 1, CopyChange::Add));
     let delete = VolumeCommand::Delete { tenant: name("default"), name: name("data"), expected_revision: None };
     world.ok(volume_command(delete));
-    assert_eq!(world.err_from(2, delayed), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(2, delayed), Code::StaleEpoch);
     for n in [2, 3] {
         assert!(world.state.volumes_on(node_id(n)).any(|it| it.id == id));
         world.ok_from(n, volume_command(VolumeCommand::Forget { volume: id }));
@@ -362,12 +362,12 @@ fn asynchronous_copy_is_not_in_sync_after_the_switch() {
 fn first_copy_takes_the_mode_of_the_group_and_the_last_one_needs_async() {
     let mut world = uncopied();
     let modes = |world: &World| VOLUMES.map(|of| volume(world, of).options.replication);
-    assert_eq!(world.err(configure("data", None, Replication::Strict)), codes::INVALID);
+    assert_eq!(world.err(configure("data", None, Replication::Strict)), Code::Invalid);
     world.ok(configure("data", Some(1), Replication::Strict));
     assert_eq!(modes(&world), [Replication::Strict, Replication::Async]);
     world.ok(volume_command(change_copies("wal", 1)));
     assert_eq!(modes(&world), [Replication::Strict; 2]);
-    assert_eq!(world.err(volume_command(change_copies("wal", 0))), codes::INVALID);
+    assert_eq!(world.err(volume_command(change_copies("wal", 0))), Code::Invalid);
     world.ok(configure("wal", Some(0), Replication::Async));
     assert_eq!(modes(&world), [Replication::Strict, Replication::Async]);
 }
@@ -376,9 +376,9 @@ fn first_copy_takes_the_mode_of_the_group_and_the_last_one_needs_async() {
 fn machine_cannot_write_to_copied_volumes_of_both_kinds() {
     let mut world = synchronous();
     world.ok(empty_volume(VolumeId([8; 16]), "copied", 1));
-    assert_eq!(world.err(create(2, spec_with_mounts(&["data:/data:ro", "copied:/copied"]))), codes::INVALID);
+    assert_eq!(world.err(create(2, spec_with_mounts(&["data:/data:ro", "copied:/copied"]))), Code::Invalid);
     let (added, revision) = (spec_with_mounts(&["data:/data", "copied:/copied"]), world.machine(1).revision);
-    assert_eq!(world.err(update(1, added, revision)), codes::INVALID);
+    assert_eq!(world.err(update(1, added, revision)), Code::Invalid);
     world.create(2, spec_with_mounts(&["data:/data", "copied:/copied:ro", "scratch:/scratch"]));
 }
 
@@ -407,18 +407,18 @@ fn delayed_mode_switch_is_refused() {
     let mut world = configured();
     let first = switch_mode(&world);
     world.ok_from(2, first.clone());
-    assert_eq!(world.err_from(2, first.clone()), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(2, first.clone()), Code::StaleEpoch);
     world.ok(configure("data", None, Replication::Async));
-    assert_eq!(world.err_from(2, first), codes::STALE_EPOCH, "a machine may have the volumes mounted");
+    assert_eq!(world.err_from(2, first), Code::StaleEpoch, "a machine may have the volumes mounted");
 }
 
 #[test]
 fn set_change_needs_the_primary_and_the_current_version_of_every_volume() {
     let mut world = synchronous();
-    assert_eq!(world.err_from(3, change_set(&world, 3, CopyChange::Drop)), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(3, change_set(&world, 3, CopyChange::Drop)), Code::StaleEpoch);
     let mut changes = set_changes(&world, CopyChange::Drop);
     changes[1].version -= 1;
-    assert_eq!(world.err_from(2, SyncCommand::ChangeCopies { node: node_id(3), changes }.into()), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(2, SyncCommand::ChangeCopies { node: node_id(3), changes }.into()), Code::StaleEpoch);
     assert_eq!(listed(&world), [3]);
 }
 
@@ -430,5 +430,5 @@ fn renewal_drops_all_copies_and_skips_discarded_versions() {
     world.ok_from(2, command.clone());
     assert!(listed(&world).is_empty() && dropped(&world) == [3]);
     assert_eq!(copy_set(&world, "data").version, world.at_ms);
-    assert_eq!(world.err_from(2, command), codes::STALE_EPOCH);
+    assert_eq!(world.err_from(2, command), Code::StaleEpoch);
 }

@@ -63,7 +63,7 @@ fn token_publishes_only_granted_non_ingress_ports() {
         apply_with_token(world, "a", create_in("a", 1, spec_with_port(Some("127.0.0.1"), 81))).starts_with("denied")
     );
     assert_eq!(apply_with_token(world, "a", create_in("a", 1, spec_with_port(None, 81))), "ok");
-    assert_eq!(world.err(create_in("b", 2, spec_with_port(None, 82))), "exists", "not even for an operator");
+    assert_eq!(world.err(create_in("b", 2, spec_with_port(None, 82))), Code::Exists, "not even for an operator");
     world.ok(create_in("b", 2, spec_with_port(None, 2_000)));
     assert_eq!([world.err(grant_ports("b", "1000")), world.err(grant_ports("a", "2000"))], ["in-use"; 2]);
 }
@@ -77,10 +77,10 @@ fn operator_needs_a_label_to_publish_an_ingress_port() {
     let world = &mut world();
     enable_ingress(world);
     let mut web = spec_with_port(None, 80);
-    assert_eq!(world.err(create_in("a", 1, web.clone())), "denied");
-    assert_eq!(world.err(create_in("a", 1, spec_with_port(Some("127.0.0.1"), 443))), "denied");
+    assert_eq!(world.err(create_in("a", 1, web.clone())), Code::Denied);
+    assert_eq!(world.err(create_in("a", 1, spec_with_port(Some("127.0.0.1"), 443))), Code::Denied);
     let create = ServiceCommand::Create(spec_update(web.clone()));
-    assert_eq!(world.err(tenant_service_command("a", "web", create)), "denied");
+    assert_eq!(world.err(tenant_service_command("a", "web", create)), Code::Denied);
 
     let mut udp = spec(GIB);
     udp.options.publish_udp.clone_from(&web.publish);
@@ -100,9 +100,9 @@ fn service_keeps_an_ingress_port_until_it_releases_it() {
     world.ok(tenant_service_command("a", "web", ServiceCommand::Create(spec_update(spec_with_port(None, 80)))));
     enable_ingress(world);
     world.ok(update(Some("192.0.2.1"), 80));
-    assert_eq!(world.err(update(None, 443)), "denied");
+    assert_eq!(world.err(update(None, 443)), Code::Denied);
     world.ok(update(None, 81));
-    assert_eq!(world.err(update(None, 80)), "denied");
+    assert_eq!(world.err(update(None, 80)), Code::Denied);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn domain_ownership_survives_machine_deletion_and_lapsed_proof() {
                 .ends_with("belongs to another tenant")
         );
         assert!(apply_with_token(world, "a", create_in("a", 2, spec_with_domain(host))).starts_with("unproven"));
-        assert_eq!(world.err(create_in("a", 2, spec_with_domain(host))), "exists");
+        assert_eq!(world.err(create_in("a", 2, spec_with_domain(host))), Code::Exists);
     }
     let release =
         |tenant| tenant_policy(TenantPolicyCommand::Release { tenant: name(tenant), host: "b.example".into() });
@@ -275,8 +275,8 @@ fn allow_builds(tenant: &str, allowed: bool) -> Command {
 #[test]
 fn token_creates_builders_only_with_an_operators_grant() {
     let builder = MachineSpec { options: MachineOptions { builder: true, ..Default::default() }, ..spec(GIB) };
-    assert_eq!(World::at_level(5).err(allow_builds("default", true)), codes::FEATURE_LEVEL);
-    assert_eq!(World::at_level(5).err(create_in("default", 1, builder.clone())), codes::FEATURE_LEVEL);
+    assert_eq!(World::at_level(5).err(allow_builds("default", true)), Code::FeatureLevel);
+    assert_eq!(World::at_level(5).err(create_in("default", 1, builder.clone())), Code::FeatureLevel);
     let world = &mut world();
     world.ok(Command::CreateTenant { name: name("sub"), parent: Some(name("a")), quota: Quota::default() });
     assert!(apply_with_token(world, "a", create_in("a", 1, builder.clone())).starts_with("denied"));
@@ -304,7 +304,7 @@ fn dedicated_node_and_its_tenant_use_only_each_other() {
     }
     assert_eq!(
         world.err_from(4, tenant_policy(TenantPolicyCommand::Dedicate { node: node_id(4), tenant: Some(name("a")) })),
-        "denied"
+        Code::Denied
     );
     world.ok(tenant_policy(TenantPolicyCommand::Dedicate { node: node_id(3), tenant: None }));
     assert!(world.state.is_in_pool(node_id(3), &name("b")) && world.state.is_in_pool(node_id(2), &name("a")));

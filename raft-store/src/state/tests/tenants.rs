@@ -20,18 +20,18 @@ fn create(n: u8, tenant: &str, memory_bytes: u64) -> Command {
 fn tenant_tree_depth_is_limited() {
     let mut world = World::new();
     world.ok(create_tenant("t1", None));
-    assert_eq!(world.err(create_tenant("t1", None)), codes::EXISTS);
-    assert_eq!(world.err(create_tenant("t2", Some("nobody"))), codes::NOT_FOUND);
+    assert_eq!(world.err(create_tenant("t1", None)), Code::Exists);
+    assert_eq!(world.err(create_tenant("t2", Some("nobody"))), Code::NotFound);
     for level in 2..=8 {
         world.ok(create_tenant(&format!("t{level}"), Some(&format!("t{}", level - 1))));
     }
-    assert_eq!(world.err(create_tenant("t9", Some("t8"))), codes::LIMIT);
+    assert_eq!(world.err(create_tenant("t9", Some("t8"))), Code::Limit);
     assert!(world.state.is_within(&name("t8"), &name("t1")));
     assert!(!world.state.is_within(&name("t1"), &name("t8")));
-    assert_eq!(world.err(delete_tenant("t1")), codes::IN_USE);
+    assert_eq!(world.err(delete_tenant("t1")), Code::InUse);
     world.ok(delete_tenant("t8"));
     world.ok(delete_tenant("t7"));
-    assert_eq!(world.err(delete_tenant("t7")), codes::NOT_FOUND);
+    assert_eq!(world.err(delete_tenant("t7")), Code::NotFound);
 }
 
 #[test]
@@ -59,13 +59,13 @@ fn quotas_of_all_ancestors_apply() {
     let refusal = world.apply(create(2, "sub", 2 * GIB)).unwrap_err();
     assert_eq!(refusal.message, "the quota of tenant top is exceeded: 4 GiB of 3 GiB memory");
     world.ok(create(2, "top", GIB));
-    assert_eq!(world.err(create(3, "top", GIB)), codes::QUOTA);
-    assert_eq!(world.err(set_quota("top", Quota { machines: Some(1), ..Quota::default() })), codes::IN_USE);
-    assert_eq!(world.err(set_quota("sub", Quota { cpu_millis: Some(99), ..Quota::default() })), codes::IN_USE);
+    assert_eq!(world.err(create(3, "top", GIB)), Code::Quota);
+    assert_eq!(world.err(set_quota("top", Quota { machines: Some(1), ..Quota::default() })), Code::InUse);
+    assert_eq!(world.err(set_quota("sub", Quota { cpu_millis: Some(99), ..Quota::default() })), Code::InUse);
     world.ok(set_desired(1, Desired::Deleted));
     assert_eq!(world.state.usage(&name("top")).memory_bytes, GIB);
     world.ok(set_quota("top", Quota { machines: Some(1), ..Quota::default() }));
-    assert_eq!(world.err(create(3, "sub", GIB)), codes::QUOTA);
+    assert_eq!(world.err(create(3, "sub", GIB)), Code::Quota);
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn lowered_quota_rejects_growth_but_stops_nothing() {
     let revision = world.machine(1).revision;
     world.ok(update(1, spec(GIB), revision));
     let revision = world.machine(2).revision;
-    assert_eq!(world.err(update(2, spec(3 * GIB), revision)), codes::QUOTA);
+    assert_eq!(world.err(update(2, spec(3 * GIB), revision)), Code::Quota);
     let set = world.ok(limit(vec![Limit::MemoryBytes(None)]));
     assert_eq!(world.ok(limit(vec![Limit::MemoryBytes(None)])), set, "nothing has changed");
     let quota = world.state.tenants[&name("default")].quota;
@@ -100,11 +100,8 @@ fn stale_tenant_revision_is_rejected() {
     let quota = Quota { machines: Some(5), ..Quota::default() };
     let set = |expected| Command::SetQuota { name: name("t"), quota, expected_revision: Some(expected) };
     world.ok(set(revision));
-    assert_eq!(world.err(set(revision)), codes::REVISION);
-    assert_eq!(
-        world.err(Command::DeleteTenant { name: name("t"), expected_revision: Some(revision) }),
-        codes::REVISION
-    );
+    assert_eq!(world.err(set(revision)), Code::Revision);
+    assert_eq!(world.err(Command::DeleteTenant { name: name("t"), expected_revision: Some(revision) }), Code::Revision);
 }
 
 #[test]
@@ -117,11 +114,11 @@ fn image_in_use_can_be_replaced_but_not_deleted() {
     assert_eq!(world.ok(put_image("default", "shell", 2)), Outcome::Done { revision });
     let delete = Command::DeleteImage { tenant: name("default"), name: name("shell"), expected_revision: None };
     let refusal = world.apply(delete.clone()).unwrap_err();
-    assert_eq!((&*refusal.code, &*refusal.message), (codes::IN_USE, "image shell is used by 1 machine"));
+    assert_eq!((&refusal.code, &*refusal.message), (&Code::InUse, "image shell is used by 1 machine"));
     world.ok(set_desired(1, Desired::Deleted));
     world.ok(delete.clone());
-    assert_eq!(world.err(delete), codes::NOT_FOUND);
-    assert_eq!(world.err(put_image("nobody", "shell", 1)), codes::NOT_FOUND);
+    assert_eq!(world.err(delete), Code::NotFound);
+    assert_eq!(world.err(put_image("nobody", "shell", 1)), Code::NotFound);
     for image in ["b", "a", "c"] {
         world.ok(put_image("default", image, 1));
     }
@@ -133,7 +130,7 @@ fn image_in_use_can_be_replaced_but_not_deleted() {
 fn image_source_is_kept_until_replaced() {
     let mut world = World::new();
     let pulled = put_pulled_image("default", "nginx", 1, "docker.io/library/nginx:1.27");
-    assert_eq!(world.err(pulled.clone()), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(pulled.clone()), Code::FeatureLevel);
     world.ok(Command::SetFeatureLevel { level: 3 });
     world.ok(pulled.clone());
     let source = |world: &World| {
@@ -144,7 +141,7 @@ fn image_source_is_kept_until_replaced() {
     assert_eq!((&*first.1, &*first.2), ("docker.io/library/nginx:1.27", "sha256:1"));
     world.ok(pulled);
     assert_eq!(source(&world), first, "nothing has changed");
-    assert_eq!(world.err(put_pulled_image("default", "nginx", 2, &"x".repeat(2_000))), codes::INVALID);
+    assert_eq!(world.err(put_pulled_image("default", "nginx", 2, &"x".repeat(2_000))), Code::Invalid);
     world.ok(put_image("default", "nginx", 1));
     assert_eq!(source(&world).1, "");
 }

@@ -43,11 +43,11 @@ fn volume_is_created_on_first_mount_and_has_one_writer() {
     let mut world = writer_world();
     assert!(world.machine(1).spec.exclusive, "it writes under its node's lease");
     assert_eq!(primary(&world), (node_id(2), 1, EpochOrigin::Empty, true));
-    assert_eq!(world.err(create(2, spec_with_mounts(&["data:/srv"]))), codes::IN_USE);
+    assert_eq!(world.err(create(2, spec_with_mounts(&["data:/srv"]))), Code::InUse);
     world.create(2, spec_with_mounts(&["data:/srv:ro"]));
     assert!(refusal_message(world.place(2, &[1, 3])).contains("waits for n2, which has its volume data"));
     assert!(matches!(world.place(2, &[3, 2]), PlaceResult::Placed { node, .. } if node == node_id(2)));
-    assert_eq!(world.err(delete_volume("data")), codes::IN_USE);
+    assert_eq!(world.err(delete_volume("data")), Code::InUse);
 }
 
 #[test]
@@ -56,11 +56,11 @@ fn takeover_goes_to_a_good_copy_or_waits() {
     let waits = refusal_message(world.takeover(1, 2, &[1, 3], 1).unwrap());
     assert!(waits.contains("waits for n2, which has its volume data"), "{waits}");
     let report = report_copies(&world, &[3]);
-    assert_eq!(world.err_from(3, report.clone()), codes::STALE_EPOCH, "only the primary may report");
+    assert_eq!(world.err_from(3, report.clone()), Code::StaleEpoch, "only the primary may report");
     world.ok_from(2, report.clone());
     assert!(matches!(world.takeover(1, 2, &[1, 3], 1), Ok(PlaceResult::Placed { node, .. }) if node == node_id(3)));
     assert_eq!(primary(&world), (node_id(3), 2, EpochOrigin::Epoch(1), false));
-    assert_eq!(world.err_from(2, report), codes::STALE_EPOCH, "the former home is back");
+    assert_eq!(world.err_from(2, report), Code::StaleEpoch, "the former home is back");
     world.ok_from(3, Command::Confirm { machine: machine_id(1), epoch: 2 });
     assert!(primary(&world).3 && volume(&world, "data").copies.is_empty(), "copies of the epoch before count no more");
 }
@@ -93,14 +93,14 @@ fn machine_moves_to_a_copy_of_its_lost_volume() {
         world.state.stranded_machines(node_id(2)).next().is_none(),
         "no other copy exists, and the node may return"
     );
-    assert_eq!(world.err(move_begin(1, 1, 1, 3)), codes::IN_USE);
+    assert_eq!(world.err(move_begin(1, 1, 1, 3)), Code::InUse);
 
     let report = report_copies(&world, &[3]);
     world.ok_from(2, report);
     assert!(world.state.stranded_machines(node_id(2)).next().is_none(), "it is back: otherwise there would be no copy");
     report_loss(&mut world, true);
     assert_eq!(world.state.stranded_machines(node_id(2)).count(), 1);
-    assert_eq!(world.err(move_begin(1, 1, 1, 1)), codes::IN_USE, "no copy is there");
+    assert_eq!(world.err(move_begin(1, 1, 1, 1)), Code::InUse, "no copy is there");
     world.ok(move_begin(1, 1, 1, 3));
     world.ok_from(2, move_switch(1, 1, 1));
     assert_eq!(primary(&world), (node_id(3), 2, EpochOrigin::Epoch(1), false));
@@ -113,7 +113,7 @@ fn machine_moves_to_a_copy_of_its_lost_volume() {
 fn lost_volume_that_reappears_is_usable_again() {
     let mut world = writer_world();
     report_loss(&mut world, true);
-    assert_eq!(world.err(create_volume("trial", Some("data"), 0)), codes::IN_USE, "there is nothing to copy");
+    assert_eq!(world.err(create_volume("trial", Some("data"), 0)), Code::InUse, "there is nothing to copy");
     // The volume reappears, as if its disk had only been unmounted.
     world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 });
     assert!(!volume(&world, "data").primary.unwrap().lost);
@@ -136,7 +136,7 @@ fn machine_with_a_lost_disk_is_placed_at_a_copy() {
 fn volume_follows_a_move_and_its_reversal() {
     let mut world = writer_world();
     world.run(2, spec_with_mounts(&["data:/srv:ro"]), 2);
-    assert_eq!(world.err(move_begin(1, 1, 1, 3)), codes::IN_USE, "another one reads it there");
+    assert_eq!(world.err(move_begin(1, 1, 1, 3)), Code::InUse, "another one reads it there");
     world.ok(set_desired(2, Desired::Stopped));
     world.ok(move_begin(1, 1, 1, 3));
     world.ok_from(2, move_switch(1, 1, 1));
@@ -176,20 +176,20 @@ fn snapshot_is_created_on_the_primary_and_restored() {
     let created = volume(&world, "before").clone();
     let source = volume(&world, "data").id;
     assert_eq!((created.snapshot_of, created.primary.unwrap().origin), (Some(source), EpochOrigin::Volume(source)));
-    assert_eq!(world.err(create(3, spec_with_mounts(&["before:/srv"]))), codes::IN_USE, "it is only to be read");
+    assert_eq!(world.err(create(3, spec_with_mounts(&["before:/srv"]))), Code::InUse, "it is only to be read");
     let restore = || {
         let (tenant, name, from) = (name("default"), name("data"), name("before"));
         volume_command(VolumeCommand::Restore { tenant, name, from, expected_revision: None })
     };
-    assert_eq!(world.err(restore()), codes::IN_USE, "its machine runs");
+    assert_eq!(world.err(restore()), Code::InUse, "its machine runs");
     let refusal = world.apply(move_begin(1, 1, 1, 3)).unwrap_err();
     assert_eq!(refusal.message, "before is being made from volume data");
     world.ok(set_desired(1, Desired::Stopped));
-    assert_eq!(world.err(restore()), codes::IN_USE, "the snapshot is not there yet");
+    assert_eq!(world.err(restore()), Code::InUse, "the snapshot is not there yet");
     world.ok_from(2, volume_command(VolumeCommand::ReportCopies { volume: created.id, epoch: 1, copies: vec![] }));
     world.ok(restore());
     assert_eq!(primary(&world), (node_id(2), 2, EpochOrigin::Volume(created.id), false));
-    assert_eq!(world.err(delete_volume("before")), codes::IN_USE, "it is read still");
+    assert_eq!(world.err(delete_volume("before")), Code::InUse, "it is read still");
     let report = report_copies(&world, &[]);
     world.ok_from(2, report);
     world.ok(delete_volume("before"));
@@ -252,13 +252,13 @@ fn volume_quota_includes_copies() {
     world.ok(new_volume(1, 0));
     let refusal = world.apply(new_volume(2, 1)).unwrap_err();
     assert_eq!(refusal.message, "the quota of tenant limited is exceeded: 6 GiB of 5 GiB volumes");
-    assert_eq!(world.err(change(Some(6 * GIB), None)), codes::QUOTA);
+    assert_eq!(world.err(change(Some(6 * GIB), None)), Code::Quota);
     world.ok(change(None, Some(1)));
-    assert_eq!(world.err(new_volume(2, 0)), codes::QUOTA);
+    assert_eq!(world.err(new_volume(2, 0)), Code::Quota);
     // `SetQuota` leaves the volume limit unchanged.
     let quota = Quota { machines: Some(2), ..Quota::default() };
     world.ok(Command::SetQuota { name: limited.clone(), quota, expected_revision: None });
-    assert_eq!(world.err(new_volume(2, 0)), codes::QUOTA);
+    assert_eq!(world.err(new_volume(2, 0)), Code::Quota);
     world.ok(volume_command(VolumeCommand::Delete {
         tenant: limited.clone(),
         name: name("v1"),
@@ -283,8 +283,8 @@ fn deleted_volume_record_stays_until_all_nodes_release_it() {
         world.ok_from(node, volume_command(VolumeCommand::Forget { volume: id }));
     }
     assert!(!world.state.volumes.contains_key(&id));
-    assert_eq!(world.err(create_volume("several", None, 4)), codes::CAPACITY, "more copies than other nodes");
-    assert_eq!(world.err(Command::DeleteTenant { name: name("default"), expected_revision: None }), codes::IN_USE);
+    assert_eq!(world.err(create_volume("several", None, 4)), Code::Capacity, "more copies than other nodes");
+    assert_eq!(world.err(Command::DeleteTenant { name: name("default"), expected_revision: None }), Code::InUse);
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn imported_volume_records_backups_reported_by_its_primary() {
         let (id, tenant, name) = (VolumeId([n; 16]), name("default"), name(volume_name));
         volume_command(VolumeCommand::Import { id, tenant, name, size_bytes: GIB, copies: 0, sync_interval_ms: 10_000 })
     };
-    assert_eq!(world.err_from(3, import(8, "data")), codes::EXISTS);
+    assert_eq!(world.err_from(3, import(8, "data")), Code::Exists);
     world.ok_from(3, import(8, "restored"));
     let created = volume(&world, "restored").clone();
     assert_eq!((created.primary.unwrap().node, created.primary.unwrap().settled), (node_id(3), true));
@@ -310,7 +310,7 @@ fn imported_volume_records_backups_reported_by_its_primary() {
     };
     let last = |world: &World| volume(world, "restored").backup.clone().map(|plan| (plan.last_ms, plan.problem));
     world.ok(schedule(Some(plan("/mnt"))));
-    assert_eq!(world.err_from(2, backed_up(Some(50), None)), codes::STALE_EPOCH, "only the primary may report");
+    assert_eq!(world.err_from(2, backed_up(Some(50), None)), Code::StaleEpoch, "only the primary may report");
     world.ok_from(3, backed_up(Some(50), None));
     world.ok_from(3, backed_up(None, Some("it is full")));
     assert_eq!(last(&world), Some((Some(50), Some("it is full".into()))));

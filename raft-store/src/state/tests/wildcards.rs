@@ -38,7 +38,7 @@ fn wildcard_that_overlaps_another_tenant_is_refused_in_either_order() {
             for (first, second) in [(&wildcard, &foreign), (&foreign, &wildcard)] {
                 let mut world = world();
                 world.ok(first.clone());
-                assert_eq!(world.err(second.clone()), codes::EXISTS, "{second:?} after {first:?}");
+                assert_eq!(world.err(second.clone()), Code::Exists, "{second:?} after {first:?}");
             }
         }
     }
@@ -53,8 +53,8 @@ fn wildcard_leaves_own_parent_and_deeper_names_free() {
     world.ok(machine(4, "other", "*.team.example.org"));
     world.ok(claim_domain("other", "example.org", OwnershipProof::Http));
     let revision = world.machine(3).revision;
-    assert_eq!(world.err(update(3, with_domain("www.example.org"), revision)), codes::EXISTS);
-    assert_eq!(world.err(claim_domain("default", WILDCARD, OwnershipProof::Granted)), codes::INVALID);
+    assert_eq!(world.err(update(3, with_domain("www.example.org"), revision)), Code::Exists);
+    assert_eq!(world.err(claim_domain("default", WILDCARD, OwnershipProof::Granted)), Code::Invalid);
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn wildcards_and_dns_challenges_need_level_5() {
     let retry = certificate_command("default", HOST, CertificateCommand::Retry);
     let zone = set_zone("acme.example.org", HOST, 53);
     for command in [machine(1, "default", WILDCARD), service("default", WILDCARD), zone, retry] {
-        assert_eq!(world.err(command), codes::FEATURE_LEVEL);
+        assert_eq!(world.err(command), Code::FeatureLevel);
     }
 }
 
@@ -85,9 +85,9 @@ fn only_the_ordering_node_publishes_a_challenge_until_the_order_ends() {
     let challenge = || send(CertificateCommand::DnsChallenge("value".into()));
     let dns = |world: &World| world.state.settings.extension.acme_dns.clone().unwrap();
     world.ok(order());
-    assert_eq!(world.err(challenge()), codes::NOT_FOUND);
+    assert_eq!(world.err(challenge()), Code::NotFound);
     world.ok(set_zone("acme.example.org", HOST, 53));
-    assert_eq!(world.err_from(2, challenge()), codes::TOO_EARLY);
+    assert_eq!(world.err_from(2, challenge()), Code::TooEarly);
     world.ok(challenge());
     world.ok(challenge());
     let names: Vec<String> = dns(&world).challenges.iter().map(|it| it.name.clone()).collect();
@@ -96,7 +96,7 @@ fn only_the_ordering_node_publishes_a_challenge_until_the_order_ends() {
 
     world.ok(send(CertificateCommand::Fail { reason: "no record".into(), back_off_ms: 3_600_000 }));
     assert_eq!(dns(&world).challenges, []);
-    assert_eq!(world.err(order()), codes::TOO_EARLY);
+    assert_eq!(world.err(order()), Code::TooEarly);
     world.ok(send(CertificateCommand::Retry));
     world.ok(order());
 }
@@ -107,11 +107,11 @@ fn zone_needs_valid_names_and_reserves_a_free_port() {
     for (zone, nameserver, port) in
         [(WILDCARD, HOST, 53), ("acme", HOST, 53), ("example.org", HOST, 53), ("a.org", "", 53), ("a.org", HOST, 0)]
     {
-        assert_eq!(world.err(set_zone(zone, nameserver, port)), codes::INVALID, "{zone} {nameserver} {port}");
+        assert_eq!(world.err(set_zone(zone, nameserver, port)), Code::Invalid, "{zone} {nameserver} {port}");
     }
     let port = |host_port| Publish { ip: None, host_port, machine_port: 53 };
     world.create(1, MachineSpec { publish: vec![port(53)], ..spec(GIB) });
-    assert_eq!(world.err(set_zone("a.org", HOST, 53)), codes::EXISTS);
+    assert_eq!(world.err(set_zone("a.org", HOST, 53)), Code::Exists);
     world.ok(grant_ports("other", "5353"));
     let may_publish = |world: &World| world.state.check_port_owner(&name("other"), &port(5353), true).is_ok();
     assert!(may_publish(&world));

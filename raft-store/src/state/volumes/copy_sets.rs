@@ -9,12 +9,11 @@ use fabric::model::{
     COPY_SET_NODES_MAX, CopyChange, CopySet, CopyState, EpochOrigin, Fallback, MachineRecord, Promotion, Replication,
     StoreId, SyncState, VolumeCopy, VolumePrimary, VolumeRecord,
 };
-use fabric::{NodeId, Refusal, VolumeId, reason};
+use fabric::{Code, NodeId, Refusal, VolumeId, reason};
 
 use super::super::{State, unsettled_move};
 use super::maintenance::outdated;
 use super::{good_copies, volume_error};
-use crate::codes;
 use crate::command::{Command, ModeSwitch, Outcome, SetChange, SyncCommand, VolumeCommand};
 
 /// Removes a node's copy from the set.
@@ -88,7 +87,7 @@ impl State {
             let sync = volume.options.sync.as_mut().ok_or_else(|| outdated(stored))?;
             match change {
                 CopyChange::Add if sync.set.copies.len() >= COPY_SET_NODES_MAX => {
-                    return Err(volume_error(codes::LIMIT, &stored.name, reason!(CopyLimit, COPY_SET_NODES_MAX)));
+                    return Err(volume_error(Code::Limit, &stored.name, reason!(CopyLimit, COPY_SET_NODES_MAX)));
                 }
                 CopyChange::Add => drop(self.node_of(node)?),
                 // The volume may still return to an earlier primary.
@@ -112,7 +111,7 @@ impl State {
             && volume.options.sync.as_ref().is_some_and(|sync| !sync.is_in_sync(to))
         {
             let message = reason!(CopyNotInSync, volume.name, self.name_of(to));
-            return Err(volume_error(codes::NO_MOVE, &volume.name, message).hint(reason!(TryAgain)));
+            return Err(volume_error(Code::NoMove, &volume.name, message).hint(reason!(TryAgain)));
         }
         Ok(())
     }

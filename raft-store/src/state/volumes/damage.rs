@@ -9,11 +9,10 @@ use std::collections::BTreeSet;
 use fabric::model::{
     EpochOrigin, Name, PendingFailover, VOLUME_DAMAGE_LEVEL, VolumeDamage, VolumePrimary, VolumeRecord, VolumeRepair,
 };
-use fabric::{NodeId, Refusal, VolumeId, reason};
+use fabric::{Code, NodeId, Refusal, VolumeId, reason};
 
 use super::super::{State, truncate};
 use super::{good_copies, next_primary, restore, volume_error};
-use crate::codes;
 use crate::command::Outcome;
 use crate::limits::REASON_BYTES_MAX;
 
@@ -77,7 +76,7 @@ impl State {
         }
         let Some(damaged) = self.awaiting_repair(volume) else { return Ok(()) };
         let message = reason!(CopiesNeeded, volume.name, damaged.name);
-        Err(volume_error(codes::LAST_COPY, &volume.name, message).hint(reason!(RepairVolume, damaged.name)))
+        Err(volume_error(Code::LastCopy, &volume.name, message).hint(reason!(RepairVolume, damaged.name)))
     }
 
     /// Refuses to settle a moved or promoted volume while a sibling is damaged. Settling drops the older copies, to
@@ -90,7 +89,7 @@ impl State {
         let damaged = self.sibling_volumes(volume).into_iter().find(|sibling| sibling.damage().is_some());
         let Some(damaged) = damaged else { return Ok(()) };
         let message = reason!(CopiesNeeded, volume.name, damaged.name);
-        Err(volume_error(codes::LAST_COPY, &volume.name, message).hint(reason!(RepairVolume, damaged.name)))
+        Err(volume_error(Code::LastCopy, &volume.name, message).hint(reason!(RepairVolume, damaged.name)))
     }
 
     pub fn resume_plan(&self, volume: &VolumeRecord) -> ResumePlan<'_> {
@@ -209,10 +208,10 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let mut volume = self.require_volume(tenant, name, expected_revision)?.clone();
         let Some(damage) = volume.damage_or_loss() else {
-            return Err(volume_error(codes::IN_USE, name, reason!(VolumeNotDamaged, name)));
+            return Err(volume_error(Code::InUse, name, reason!(VolumeNotDamaged, name)));
         };
         if accept_damage && !damage.is_mountable {
-            return Err(volume_error(codes::IN_USE, name, reason!(VolumeNotMountable, name, damage.reason))
+            return Err(volume_error(Code::InUse, name, reason!(VolumeNotMountable, name, damage.reason))
                 .hint(reason!(ResumeFromCopy, name)));
         }
         let repair = if accept_damage { VolumeRepair::AcceptDamage } else { VolumeRepair::FromCopy };
@@ -245,7 +244,7 @@ impl State {
     ) -> Result<Vec<VolumeRecord>, Refusal> {
         let name = &volume.name;
         let Some(to) = to.filter(|to| self.resume_plan(volume).nodes.contains(to)) else {
-            return Err(volume_error(codes::NO_NODE, name, reason!(NoReachableCopy, name)).hint(reason!(RecoverVolume)));
+            return Err(volume_error(Code::NoNode, name, reason!(NoReachableCopy, name)).hint(reason!(RecoverVolume)));
         };
         let mut volumes = self.group_marked_lost(volume);
         // A requested rollback replaces the assessment, which may block the failover. A copy that is already promoted
@@ -266,7 +265,7 @@ impl State {
             self.check_host_dirs(machine, to)?;
             if machine.spec.pinned.is_some() {
                 let message = reason!(PinnedAwayFromCopy, machine.name);
-                return Err(volume_error(codes::PINNED, name, message).hint(reason!(UnpinMachine, machine.name)));
+                return Err(volume_error(Code::Pinned, name, message).hint(reason!(UnpinMachine, machine.name)));
             }
         }
         Ok(volumes)

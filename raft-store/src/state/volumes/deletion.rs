@@ -5,11 +5,10 @@
 //! copy becomes the primary and retains that instead.
 
 use fabric::model::{EpochOrigin, Name, VolumePrimary, VolumeRecord, check_backup, check_volume};
-use fabric::{NodeId, Refusal, VolumeId, reason};
+use fabric::{Code, NodeId, Refusal, VolumeId, reason};
 
 use super::super::State;
 use super::{holder_nodes, total_bytes, volume_error, without_node};
-use crate::codes;
 use crate::command::{Outcome, UNDELETE_LEVEL, Undelete};
 
 /// Whether a node managed to retain a deleted volume's content for undeletion.
@@ -29,7 +28,7 @@ impl State {
         let volume = self.require_volume(tenant, name, expected)?;
         if let Some(user) = self.users_of(volume).first() {
             return Err(
-                volume_error(codes::IN_USE, name, reason!(VolumeInUse, user.name, name)).hint(self.delete_hint(user))
+                volume_error(Code::InUse, name, reason!(VolumeInUse, user.name, name)).hint(self.delete_hint(user))
             );
         }
         self.check_not_clone_source(volume)?;
@@ -54,7 +53,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let Some(volume) = self.volumes.get(&id) else { return Ok(Outcome::Removed) };
         if !volume.deleted {
-            return Err(volume_error(codes::IN_USE, &volume.name, reason!(VolumeNotDeleted, volume.name)));
+            return Err(volume_error(Code::InUse, &volume.name, reason!(VolumeNotDeleted, volume.name)));
         }
         let remaining = self.without_holder(volume, node, retention);
         if remaining != *volume {

@@ -8,18 +8,17 @@ use fabric::model::{
     ExternalSource, MachineRecord, MachineSpec, VOLUME_SYNC_INTERVAL_MS, VolumeMount, VolumeRecord,
     check_external_source,
 };
-use fabric::{NodeId, Reason, Refusal, reason};
+use fabric::{Code, NodeId, Reason, Refusal, reason};
 
 use super::super::State;
 use super::volume_error;
-use crate::codes;
 use crate::command::{MountVolume, Outcome, VolumeCommand};
 use crate::state::violation::{Invariant, Violation};
 
 /// Rejects volume names with the replica placeholder `#`, which only services may use.
 pub(super) fn check_no_replica_volumes(spec: &MachineSpec) -> Result<(), Refusal> {
     match spec.options.mounts().find(VolumeMount::is_per_replica) {
-        Some(mount) => Err(Refusal::new(codes::INVALID, reason!(ReplicaVolumeOutsideService))
+        Some(mount) => Err(Refusal::new(Code::Invalid, reason!(ReplicaVolumeOutsideService))
             .field("volumes", mount.source)
             .hint(reason!(NameVolume))),
         None => Ok(()),
@@ -66,7 +65,7 @@ impl State {
             Some(ExternalSource::Nfs(export)) => export.into(),
         };
         let (name, lacks) = (&volume.name, reason!(ExternalLimits));
-        Err(volume_error(codes::INVALID, name, reason!(ExternalVolume, name, location, lacks)))
+        Err(volume_error(Code::Invalid, name, reason!(ExternalVolume, name, location, lacks)))
     }
 
     /// Applies [`State::check_not_external`] to a command's target or source volume.
@@ -120,7 +119,7 @@ impl State {
             Some((_, volume)) => {
                 let (host_node, path) = host_dir(volume).unwrap_or_default();
                 let message = reason!(HostDirectoryImmovable, volume.name, path, self.name_of(host_node));
-                Err(Refusal::new(codes::IN_USE, message).field("machine", &machine.name))
+                Err(Refusal::new(Code::InUse, message).field("machine", &machine.name))
             }
             None => Ok(()),
         }
@@ -133,7 +132,7 @@ impl State {
         external: &ExternalSource,
         machine_node: Option<NodeId>,
     ) -> Result<(), Refusal> {
-        let refuse = |message: Reason| Err(Refusal::new(codes::IN_USE, message).field("volume", &mount.source));
+        let refuse = |message: Reason| Err(Refusal::new(Code::InUse, message).field("volume", &mount.source));
         if mount.is_root_disk() {
             return refuse(reason!(ExternalDisk, mount.source));
         }

@@ -10,11 +10,10 @@ use fabric::model::{
     Desired, MAX_LOSS_LEVEL, MachineRecord, Name, PendingFailover, PreviousOwnerV1 as Previous, Role, VolumeRecord,
     VolumeRepair,
 };
-use fabric::{MachineId, NodeId, Reason, Refusal, VolumeId, reason};
+use fabric::{Code, MachineId, NodeId, Reason, Refusal, VolumeId, reason};
 
 use super::super::{Purpose, State, check_revision, may_have_run, unsettled_move};
 use super::{next_primary, volume_error};
-use crate::codes;
 use crate::command::{FailoverCommand, Outcome};
 
 /// A failover to a copy of unknown age.
@@ -89,16 +88,16 @@ impl State {
     pub(super) fn check_voter_report(&self, actor: NodeId) -> Result<(), Refusal> {
         match self.node_of(actor)? {
             node if node.role == Role::Voter => Ok(()),
-            node => Err(Refusal::new(codes::DENIED, reason!(WorkerDenied, node.name))),
+            node => Err(Refusal::new(Code::Denied, reason!(WorkerDenied, node.name))),
         }
     }
 
     pub(super) fn volume_in_epoch(&self, id: VolumeId, epoch: Option<u64>) -> Result<&VolumeRecord, Refusal> {
         let volume = self.volumes.get(&id).filter(|volume| !volume.deleted);
-        let volume = volume.ok_or_else(|| Refusal::new(codes::NOT_FOUND, reason!(VolumeDeleted, id.short())))?;
+        let volume = volume.ok_or_else(|| Refusal::new(Code::NotFound, reason!(VolumeDeleted, id.short())))?;
         match epoch.filter(|epoch| volume.primary.is_none_or(|primary| primary.epoch != *epoch)) {
             Some(epoch) => {
-                Err(volume_error(codes::STALE_EPOCH, &volume.name, reason!(StaleVolumeEpoch, volume.name, epoch)))
+                Err(volume_error(Code::StaleEpoch, &volume.name, reason!(StaleVolumeEpoch, volume.name, epoch)))
             }
             None => Ok(volume),
         }
@@ -149,7 +148,7 @@ impl State {
                 true => reason!(FailoverWithoutCopy, name),
                 false => reason!(FailoverNotBlocked, name),
             };
-            return Err(volume_error(codes::IN_USE, name, message).hint(reason!(InspectVolume, name)));
+            return Err(volume_error(Code::InUse, name, message).hint(reason!(InspectVolume, name)));
         }
         let accept = |volume: &VolumeRecord| {
             let pending = volume.blocked_failover()?;
@@ -223,7 +222,7 @@ impl State {
 
     fn cancel_failover(&mut self, actor: NodeId, id: VolumeId, epoch: u64) -> Result<Outcome, Refusal> {
         let mut volume = self.volume_in_epoch(id, Some(epoch))?.clone();
-        let too_late = volume_error(codes::IN_USE, &volume.name, reason!(FailoverCommitted, volume.name));
+        let too_late = volume_error(Code::InUse, &volume.name, reason!(FailoverCommitted, volume.name));
         if !self.can_cancel_failover(&volume, actor) {
             return Err(too_late);
         }

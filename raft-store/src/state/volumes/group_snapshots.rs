@@ -1,11 +1,10 @@
 //! Group snapshots: ordinary snapshots that list each other, and are created and restored in one entry.
 
 use fabric::model::{Name, VolumeRecord};
-use fabric::{Refusal, VolumeId, reason};
+use fabric::{Code, Refusal, VolumeId, reason};
 
 use super::super::State;
 use super::volume_error;
-use crate::codes;
 use crate::command::{GroupAction, GroupCommand, Outcome, VolumeCommand};
 
 /// Maximum volumes in a group snapshot or group backup.
@@ -45,7 +44,7 @@ impl State {
     pub fn check_group_snapshot(&self, volumes: &[&VolumeRecord]) -> Result<(), Refusal> {
         if !(1..=GROUP_VOLUMES_MAX).contains(&volumes.len()) {
             let message = reason!(GroupVolumeCount, volumes.len(), GROUP_VOLUMES_MAX);
-            return Err(Refusal::new(codes::LIMIT, message));
+            return Err(Refusal::new(Code::Limit, message));
         }
         for volume in volumes {
             self.check_not_external(volume)?;
@@ -55,7 +54,7 @@ impl State {
                 Some(primary) if first.primary.is_some_and(|other| other.node == primary.node) => continue,
                 Some(_) => reason!(VolumesOnDifferentNodes, first.name, name),
             };
-            return Err(volume_error(codes::IN_USE, name, message).hint(reason!(StartGroup)));
+            return Err(volume_error(Code::InUse, name, message).hint(reason!(StartGroup)));
         }
         Ok(())
     }
@@ -73,7 +72,7 @@ impl State {
         for (index, (source, id)) in sources.iter().enumerate() {
             let text = if index == 0 { command.name.to_string() } else { format!("{}-{source}", command.name) };
             let name: Name = text.parse().map_err(|_| {
-                Refusal::new(codes::INVALID, reason!(SnapshotNameLength, text)).hint(reason!(ShortenName))
+                Refusal::new(Code::Invalid, reason!(SnapshotNameLength, text)).hint(reason!(ShortenName))
             })?;
             self.create_volume(&VolumeCommand::Create {
                 id: *id,
@@ -99,7 +98,7 @@ impl State {
     pub fn group_restore_pairs(&self, tenant: &Name, name: &Name, from: &Name) -> Result<Vec<(Name, Name)>, Refusal> {
         let (volume, snapshot) = (self.require_volume(tenant, name, None)?, self.require_volume(tenant, from, None)?);
         if snapshot.snapshot_of != Some(volume.id) || snapshot.options.snapshot_group.is_empty() {
-            return Err(volume_error(codes::INVALID, name, reason!(NotGroupSnapshot, from, name)));
+            return Err(volume_error(Code::Invalid, name, reason!(NotGroupSnapshot, from, name)));
         }
         let existing = |id: VolumeId| self.volumes.get(&id).filter(|volume| !volume.deleted);
         let pair = |id: &VolumeId| {
@@ -108,7 +107,7 @@ impl State {
         };
         snapshot.options.snapshot_group.iter().map(pair).collect::<Option<_>>().ok_or_else(|| {
             let message = reason!(GroupSnapshotIncomplete, from);
-            volume_error(codes::NOT_FOUND, name, message).hint(reason!(RestoreSingleVolume, name, from))
+            volume_error(Code::NotFound, name, message).hint(reason!(RestoreSingleVolume, name, from))
         })
     }
 }

@@ -8,12 +8,11 @@ use std::collections::BTreeSet;
 
 use fabric::human::count;
 use fabric::model::{EpochOrigin, NodeRecord, Role, VolumePrimary, VolumeRecord};
-use fabric::{NodeId, Reason, Refusal, reason};
+use fabric::{Code, NodeId, Reason, Refusal, reason};
 
 use super::super::State;
 use super::deletion::Retention;
 use super::good_copies;
-use crate::codes;
 use crate::command::Command;
 
 /// From this feature level on, a node with the last copy of a volume cannot be removed.
@@ -109,9 +108,9 @@ impl State {
             self.describe_last_copies(node.id).filter(|_| protects_last_copy).map(|names| reason!(OnlyCopyOf, names));
         let (code, what) = match (machines, volumes) {
             (None, None) => return Ok(()),
-            (Some(machines), None) => (codes::IN_USE, Reason::from(machines)),
-            (None, Some(volumes)) => (codes::LAST_COPY, volumes),
-            (Some(machines), Some(volumes)) => (codes::LAST_COPY, reason!(Both, machines, volumes)),
+            (Some(machines), None) => (Code::InUse, Reason::from(machines)),
+            (None, Some(volumes)) => (Code::LastCopy, volumes),
+            (Some(machines), Some(volumes)) => (Code::LastCopy, reason!(Both, machines, volumes)),
         };
         Err(Refusal::new(code, reason!(NodeNotEmpty, node.name, what))
             .field("node", node.id)

@@ -4,11 +4,10 @@
 //! machine migrates with that disk to a node that has a copy.
 
 use fabric::model::{Desired, MachineRecord, VolumePrimary, VolumeRecord, VolumeRepair};
-use fabric::{NodeId, Reason, Refusal, VolumeId, reason};
+use fabric::{Code, NodeId, Reason, Refusal, VolumeId, reason};
 
 use super::super::{PlacementGroup, State, unsettled_move};
 use super::good_copies;
-use crate::codes;
 use crate::command::{Command, Outcome, VolumeCommand};
 
 /// From this feature level on, the ledger refuses a move that would roll back part of a group without a repair request.
@@ -52,14 +51,14 @@ impl State {
     ) -> Result<(), Refusal> {
         let is_in_sync = volume.options.sync.as_ref().is_some_and(|sync| sync.is_in_sync(to));
         if let Some(reason) = self.blocked_failover_reason(volume).filter(|_| !is_in_sync) {
-            return Err(Refusal::new(codes::IN_USE, reason).field("machine", &machine.name));
+            return Err(Refusal::new(Code::InUse, reason).field("machine", &machine.name));
         }
         if group.can_provide(volume, to) {
             return self.check_repair_requested(machine, volume);
         }
         let (to, name) = (self.name_of(to), &volume.name);
         let message = reason!(DestinationWithoutCopy, to, name);
-        Err(Refusal::new(codes::IN_USE, message).field("machine", &machine.name).hint(reason!(InspectVolume, name)))
+        Err(Refusal::new(Code::InUse, message).field("machine", &machine.name).hint(reason!(InspectVolume, name)))
     }
 
     /// Refuses to resume a lost volume from a copy while its group waits for a repair request. A worker cannot check
@@ -73,7 +72,7 @@ impl State {
             return Ok(());
         }
         let message = reason!(VolumeDamaged, volume.name);
-        let refusal = Refusal::new(codes::IN_USE, message).field("machine", &machine.name);
+        let refusal = Refusal::new(Code::InUse, message).field("machine", &machine.name);
         Err(refusal.hint(reason!(ResumeFromCopy, volume.name)))
     }
 

@@ -1,18 +1,17 @@
 //! A volume's settings and its automatic growth.
 
 use fabric::model::{Name, Replication, VolumeRecord, VolumeSettings};
-use fabric::{NodeId, Refusal, VolumeId, reason};
+use fabric::{Code, NodeId, Refusal, VolumeId, reason};
 
 use super::super::protection::with_managed_copies;
 use super::super::{State, units};
 use super::replication::check_has_copy;
 use super::{total_bytes, volume_error};
-use crate::codes;
 use crate::command::{Actor, Command, ConfigureVolume, MaintenanceCommand, Outcome, VolumeCommand};
 
 /// Refuses a primary's report that an earlier entry has made obsolete.
 pub(super) fn outdated(volume: &VolumeRecord) -> Refusal {
-    volume_error(codes::STALE_EPOCH, &volume.name, reason!(VolumeNotReady, volume.name)).hint(reason!(TryAgainSoon))
+    volume_error(Code::StaleEpoch, &volume.name, reason!(VolumeNotReady, volume.name)).hint(reason!(TryAgainSoon))
 }
 
 fn maintenance_of(command: &Command) -> Option<&MaintenanceCommand> {
@@ -65,7 +64,7 @@ impl State {
         next.configure_volume(request)?;
         let volume = next.require_volume(&request.tenant, &request.name, None)?;
         if volume.snapshot_of.is_some() && settings.needs_writable_volume() {
-            return Err(volume_error(codes::INVALID, &volume.name, reason!(SnapshotReadOnly, volume.name)));
+            return Err(volume_error(Code::Invalid, &volume.name, reason!(SnapshotReadOnly, volume.name)));
         }
         let mut volume = settings.applied_to(volume.clone(), self.now_ms())?;
         if let Some(schedule) = volume.options.snapshot_schedule.as_mut().filter(|_| settings.snapshots.is_some()) {

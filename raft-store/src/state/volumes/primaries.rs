@@ -1,11 +1,10 @@
 //! Changes to unused volumes: moving the primary to another node, and restoring retained content.
 
 use fabric::model::{Desired, EpochOrigin, MachineRecord, Role, VolumePrimary, VolumeRecord, check_volume};
-use fabric::{NodeId, Reason, Refusal, VolumeId, reason};
+use fabric::{Code, NodeId, Reason, Refusal, VolumeId, reason};
 
 use super::super::{State, check_revision};
 use super::{good_copies, total_bytes, volume_error};
-use crate::codes;
 use crate::command::{Outcome, RestoreRetained};
 
 /// From this feature level on, error hints about a service's machine name the service.
@@ -33,24 +32,24 @@ impl State {
         self.node_of(to)?;
         let existing = self.volumes.get(&id).filter(|volume| !volume.deleted);
         let Some((volume, primary)) = existing.and_then(|volume| Some((volume, volume.primary?))) else {
-            return Err(Refusal::new(codes::NOT_FOUND, reason!(VolumeDeleted, id.short())));
+            return Err(Refusal::new(Code::NotFound, reason!(VolumeDeleted, id.short())));
         };
         if primary.epoch != epoch {
             let message = reason!(StaleVolumeEpoch, volume.name, epoch);
-            return Err(volume_error(codes::STALE_EPOCH, &volume.name, message));
+            return Err(volume_error(Code::StaleEpoch, &volume.name, message));
         }
         let is_voter = self.nodes.get(&actor).is_some_and(|node| node.role == Role::Voter);
         let is_handover = primary.node == actor && primary.settled && !primary.lost;
         if primary.node == to || !(is_handover || (is_voter && good_copies(volume, primary).any(|node| node == to))) {
             let message = reason!(NoGoodCopy, self.name_of(to), volume.name);
-            return Err(volume_error(codes::IN_USE, &volume.name, message));
+            return Err(volume_error(Code::InUse, &volume.name, message));
         }
         if is_handover && self.settings.feature_level >= crate::state::eligibility::ELIGIBILITY_LEVEL {
             self.check_volume_node(&volume.tenant, to)?;
         }
         if let Some(user) = self.pinning_machine(volume) {
             let message = reason!(VolumeMovesWithMachine, user.name, volume.name);
-            return Err(volume_error(codes::IN_USE, &volume.name, message).hint(reason!(
+            return Err(volume_error(Code::InUse, &volume.name, message).hint(reason!(
                 MoveMachineTo,
                 user.name,
                 self.name_of(to)
@@ -92,7 +91,7 @@ impl State {
                 promoted.push(sibling);
             } else if can_return && !holders.is_empty() {
                 let message = reason!(NoGoodCopy, self.name_of(to), sibling.name);
-                return Err(volume_error(codes::IN_USE, &sibling.name, message));
+                return Err(volume_error(Code::InUse, &sibling.name, message));
             }
         }
         Ok(promoted)
@@ -154,7 +153,7 @@ impl State {
     /// node can retain it before overwriting it.
     fn check_replaceable(&self, volume: &VolumeRecord, node: NodeId) -> Result<(), Refusal> {
         let (name, to) = (&volume.name, self.name_of(node));
-        let refuse = |message: Reason, hint: Reason| Err(volume_error(codes::IN_USE, name, message).hint(hint));
+        let refuse = |message: Reason, hint: Reason| Err(volume_error(Code::InUse, name, message).hint(hint));
         if volume.snapshot_of.is_some() {
             return refuse(reason!(SnapshotImmutable, name), reason!(RestoreToOtherName));
         }

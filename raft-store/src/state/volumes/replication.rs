@@ -2,18 +2,17 @@
 //! some of them.
 
 use fabric::model::{MachineRecord, MachineSpec, Name, Replication, VolumeRecord};
-use fabric::{Refusal, reason};
+use fabric::{Code, Refusal, reason};
 
 use super::super::State;
 use super::volume_error;
-use crate::codes;
 
 /// Refuses a synchronous volume without copies.
 pub(super) fn check_has_copy(volume: &VolumeRecord) -> Result<(), Refusal> {
     if volume.desired_copies > 0 || volume.options.replication.is_async() {
         return Ok(());
     }
-    Err(volume_error(codes::INVALID, &volume.name, reason!(SyncNeedsCopy, volume.name))
+    Err(volume_error(Code::Invalid, &volume.name, reason!(SyncNeedsCopy, volume.name))
         .hint(reason!(ChooseCopiesOrAsync)))
 }
 
@@ -71,7 +70,7 @@ impl State {
         let find = |is_async| volumes.iter().find(|it| is_copied(it) && it.options.replication.is_async() == is_async);
         let Some((synchronous, other)) = find(false).zip(find(true)) else { return Ok(()) };
         let message = reason!(MixedReplication, synchronous.name, other.name);
-        Err(volume_error(codes::INVALID, &other.name, message).hint(reason!(
+        Err(volume_error(Code::Invalid, &other.name, message).hint(reason!(
             MakeSynchronous,
             other.name,
             other.desired_copies

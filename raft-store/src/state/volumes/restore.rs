@@ -4,11 +4,10 @@
 //! to one of them cancels the restore. No writes are lost, since machines do not start during a restore.
 
 use fabric::model::{Desired, EpochOrigin, Name, VolumeCopy, VolumePrimary, VolumeRecord};
-use fabric::{Reason, Refusal, reason};
+use fabric::{Code, Reason, Refusal, reason};
 
 use super::super::State;
 use super::volume_error;
-use crate::codes;
 use crate::command::Outcome;
 
 /// From this feature level on, copies stay valid during a restore.
@@ -46,15 +45,15 @@ impl State {
         let snapshot = self.require_volume(tenant, from, None)?;
         let refuse = |code, message: Reason, hint: Reason| Err(volume_error(code, name, message).hint(hint));
         if snapshot.snapshot_of != Some(volume.id) {
-            return refuse(codes::INVALID, reason!(NotASnapshot, from, name), reason!(ListSnapshots));
+            return refuse(Code::Invalid, reason!(NotASnapshot, from, name), reason!(ListSnapshots));
         }
         if let Some(user) = self.users_of(volume).iter().find(|user| user.desired == Desired::Running) {
             let hint = reason!(StopMachineFirst, user.name);
-            return refuse(codes::IN_USE, reason!(VolumeInUse, user.name, name), hint);
+            return refuse(Code::InUse, reason!(VolumeInUse, user.name, name), hint);
         }
         let (primary, source) = (volume.primary, self.primary_for_clone(snapshot)?);
         let (Some(primary), Some(source)) = (primary.filter(|primary| primary.settled), source) else {
-            return refuse(codes::IN_USE, reason!(VolumeNotReady, name), reason!(TryAgainSoon));
+            return refuse(Code::InUse, reason!(VolumeNotReady, name), reason!(TryAgainSoon));
         };
         Ok((primary, source))
     }
@@ -69,7 +68,7 @@ impl State {
         if primary.node != source.node {
             let (one, other) = (self.name_of(primary.node), self.name_of(source.node));
             let message = reason!(SnapshotElsewhere, name, one, other);
-            return Err(volume_error(codes::IN_USE, name, message).hint(reason!(CloneSnapshot, from)));
+            return Err(volume_error(Code::InUse, name, message).hint(reason!(CloneSnapshot, from)));
         }
         let volume = self.require_volume(tenant, name, None)?;
         let primary = VolumePrimary { epoch: primary.epoch + 1, ..source };

@@ -7,12 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{EpochOrigin, Name, Retention, ScheduledSnapshot, VOLUME_SYNC_INTERVAL_MS, VolumeRecord};
-use fabric::{NodeId, Refusal, VolumeId, reason};
+use fabric::{Code, NodeId, Refusal, VolumeId, reason};
 
 use super::super::{State, truncate};
 use super::maintenance::outdated;
 use super::pending_source;
-use crate::codes;
 use crate::command::{Outcome, VolumeCommand};
 
 const PROBLEM_BYTES_MAX: usize = 500;
@@ -110,7 +109,7 @@ impl State {
         let mut candidates = (0..NAME_ATTEMPTS).filter_map(|seconds| member_names(&first(seconds), sources));
         let free =
             candidates.find(|names| names.iter().all(|name| self.volume_by_name(&volume.tenant, name).is_none()));
-        free.ok_or_else(|| Refusal::new(codes::EXISTS, reason!(VolumeExists, volume.tenant, first(0))))
+        free.ok_or_else(|| Refusal::new(Code::Exists, reason!(VolumeExists, volume.tenant, first(0))))
     }
 
     /// The entry's index makes the id unique.

@@ -1,11 +1,10 @@
 //! Moves the standby of another site to another node. Its volumes move together, since they share one checkpoint.
 
 use fabric::model::{Desired, EpochOrigin, MachineRecord, VolumePrimary, VolumeRecord};
-use fabric::{MachineId, NodeId, Refusal, VolumeId, reason};
+use fabric::{Code, MachineId, NodeId, Refusal, VolumeId, reason};
 
 use super::super::State;
 use super::volume_error;
-use crate::codes;
 use crate::command::{Outcome, Phase, PolicyKind, SiteGroup};
 
 impl State {
@@ -29,14 +28,14 @@ impl State {
         to: NodeId,
     ) -> Result<Vec<VolumeId>, Refusal> {
         let volume = self.volumes.get(&id).filter(|volume| !volume.deleted);
-        let volume = volume.ok_or_else(|| Refusal::new(codes::NOT_FOUND, reason!(VolumeDeleted, id.short())))?;
+        let volume = volume.ok_or_else(|| Refusal::new(Code::NotFound, reason!(VolumeDeleted, id.short())))?;
         let is_current = from != to && volume.primary.is_some_and(|it| (it.node, it.epoch) == (from, epoch));
         let Some(group) = self.standby_group(volume).filter(|_| is_current) else {
-            return Err(volume_error(codes::STALE_EPOCH, &volume.name, reason!(StaleVolumeEpoch, volume.name, epoch)));
+            return Err(volume_error(Code::StaleEpoch, &volume.name, reason!(StaleVolumeEpoch, volume.name, epoch)));
         };
         if group.ownership.phase != Phase::Standby || group.has_diverged {
             let message = reason!(VolumeNotReady, volume.name);
-            return Err(volume_error(codes::IN_USE, &volume.name, message).hint(reason!(ListStandbys)));
+            return Err(volume_error(Code::InUse, &volume.name, message).hint(reason!(ListStandbys)));
         }
         self.check_volume_node(&volume.tenant, to)?;
         self.check_site_waivers(&volume.tenant, group)?;
@@ -46,7 +45,7 @@ impl State {
             let mut placed = self.users_of(member).into_iter().filter(|user| user.placement.is_some());
             if let Some(user) = placed.find(|user| machines.iter().all(|machine| machine.id != user.id)) {
                 let message = reason!(VolumeAlsoUsed, user.name, member.name);
-                return Err(volume_error(codes::IN_USE, &member.name, message).hint(self.delete_hint(user)));
+                return Err(volume_error(Code::InUse, &member.name, message).hint(self.delete_hint(user)));
             }
         }
         Ok(volumes.iter().map(|member| member.id).collect())

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord, Name, Quota, Role, VolumeRecord};
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use raft_store::command::{Actor, Command, VolumeCommand};
@@ -50,7 +50,7 @@ pub struct ScriptedOperator {
 }
 
 fn no_effect() -> Refusal {
-    Refusal::new("conflict", "the step has no effect in the current state")
+    Refusal::new(Code::Conflict, "the step has no effect in the current state")
 }
 
 /// The database's machine, if this node owns it and is starting or running it.

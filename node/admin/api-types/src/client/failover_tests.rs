@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use fabric::Code;
 use parking_lot::Mutex;
 
 use super::body::Body;
@@ -12,7 +13,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
-use super::{Address, CONNECTION_LOST, Client};
+use super::{Address, Client};
 
 #[derive(Clone, Copy)]
 enum Reply {
@@ -88,7 +89,7 @@ async fn a_write_with_an_unknown_outcome_never_reaches_another_address() {
                 true => client.upgrade("/v1/exec", &()).await.map(drop),
                 false => client.send_only(Method::POST, "/v1/tenants", &()).await,
             };
-            assert_eq!(result.unwrap_err().refusal.code, CONNECTION_LOST);
+            assert_eq!(result.unwrap_err().refusal.code, Code::UnreachableConnectionLost);
             assert!(healthy.requests.lock().is_empty());
         }
     }

@@ -3,6 +3,7 @@
 use std::io;
 
 use super::body::Body;
+use fabric::Code;
 use hyper::client::conn::http1::SendRequest;
 use hyper::http::header::{HOST, PROXY_AUTHORIZATION};
 use hyper::http::{HeaderValue, Request, StatusCode, Uri};
@@ -36,7 +37,7 @@ impl Proxy {
         }
         // The value is not shown, since it may contain a password.
         let invalid = || {
-            Failure::new("invalid", "invalid HTTPS_PROXY: expected http[s]://[USER:PASSWORD@]HOST[:PORT]")
+            Failure::new(Code::Invalid, "invalid HTTPS_PROXY: expected http[s]://[USER:PASSWORD@]HOST[:PORT]")
                 .hint(format!("percent-encode the password, or bypass the proxy with NO_PROXY={}", target.host()))
         };
         let found = Matcher::builder().https(url).build_lossy().intercept(&Uri::from_static("https://target"));

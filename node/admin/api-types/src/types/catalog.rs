@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fabric::Code;
 use serde::{Deserialize, Serialize};
 
 use super::{DeploymentPlan, Operation};
@@ -127,7 +128,7 @@ impl CatalogRepository {
                 "invalid repository URL: expected https://HOST/PATH, http://HOST/PATH, ssh://HOST/PATH, USER@HOST:PATH \
                  or file:///PATH, in at most {URL_BYTES_MAX} bytes and without credentials"
             );
-            return Err(Failure::new(fabric::codes::INVALID, message)
+            return Err(Failure::new(Code::Invalid, message)
                 .hint("for a private repository, use an SSH key or a git credential helper"));
         }
         let is_branch = |name: &str| name.len() <= BRANCH_BYTES_MAX && is_word(name, "-._/+") && !name.contains("..");

@@ -570,6 +570,8 @@ pub struct LeaveCluster {
 
 #[cfg(test)]
 mod tests {
+    use fabric::Code;
+
     use super::*;
 
     fn voters(alive: &[bool]) -> Vec<Voter> {
@@ -595,7 +597,7 @@ mod tests {
             volumes: vec![VolumeMove { volume: "data".into(), to: Some("n3".into()), ..VolumeMove::default() }],
             created_ms: 1,
             updated_ms: 2,
-            error: Some(Problem::from(&Failure::new("capacity", "n2 is full"))),
+            error: Some(Problem::from(&Failure::new(Code::Capacity, "n2 is full"))),
         };
         assert_eq!(operation.clone().into_view().map(Operation::from), Some(operation.clone()));
         assert!(Operation { id: "x".into(), ..operation }.into_view().is_none());

@@ -1,6 +1,6 @@
 //! Errors as RFC 9457 problems.
 
-use fabric::Refusal;
+use fabric::{Code, Refusal};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Class, Failure};
@@ -49,7 +49,7 @@ fn json_field(field: &str) -> &str {
 fn hint_of(refusal: &Refusal) -> Option<String> {
     const FINALIZE: &str = "if the upgrade is held, make it irreversible with: smartnode node feature-level finalize";
     match &refusal.hint {
-        hint if refusal.code != fabric::codes::FEATURE_LEVEL => hint.clone(),
+        hint if refusal.code != Code::FeatureLevel => hint.clone(),
         Some(hint) if hint.contains(FINALIZE) => Some(hint.clone()),
         Some(hint) => Some(format!("{hint}; {FINALIZE}")),
         None => Some(FINALIZE.to_owned()),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fabric::Code;
 use fabric::model::{self, Limit};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -13,7 +14,7 @@ use crate::json::deserialize_value;
 /// Parses a name. Errors refer to `field`.
 pub fn parse_name(field: &str, text: &str) -> Result<model::Name, Failure> {
     text.parse().map_err(|error: model::NameError| {
-        fabric::Refusal::new("invalid", format!("{field}: {error}"))
+        fabric::Refusal::new(Code::Invalid, format!("{field}: {error}"))
             .field(field, text)
             .hint(lowercase_hint(text).unwrap_or_else(|| "choose another name".into()))
             .into()

@@ -476,10 +476,6 @@ impl CreateVolume {
     }
 }
 
-/// Error code returned by a restore while the snapshot is still being transferred to the volume's node. The client
-/// should retry.
-pub const SNAPSHOT_IN_TRANSIT: &str = "snapshot-in-transit";
-
 /// The expected result of deleting a volume now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DeletionForecast {

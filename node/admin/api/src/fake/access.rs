@@ -25,7 +25,7 @@ pub fn caller_for_token(token: &str, _: Option<IpAddr>) -> Result<Caller> {
         "node-token" => Rights::Node(NodeId([b'2'; 32])),
         _ => {
             let role = token.strip_suffix("-token").and_then(|role| role.parse::<AccessRole>().ok());
-            let role = role.ok_or_else(|| Failure::new("unauthenticated", "unknown token"))?;
+            let role = role.ok_or_else(|| Failure::new(Code::Unauthenticated, "unknown token"))?;
             let rights = if role.is_cluster_wide() { Rights::Operator } else { Rights::Tenant(name("acme")) };
             return Ok(Caller { role, token: Some(ROLE_TOKEN_ID), ..Caller::new(format!("token {role}"), rights) });
         }

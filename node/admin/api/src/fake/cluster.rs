@@ -36,7 +36,7 @@ impl ClusterBackend for Fake {
     }
     async fn confirm_quorum(&self) -> Result<()> {
         let is_cut_off = self.state.lock().unwrap().is_cut_off;
-        if is_cut_off { Err(Failure::new("no-quorum", "this node is cut off")) } else { Ok(()) }
+        if is_cut_off { Err(Failure::new(Code::NoQuorum, "this node is cut off")) } else { Ok(()) }
     }
     fn recent_leader_term(&self) -> Option<u64> {
         None
@@ -94,7 +94,7 @@ impl ClusterBackend for Fake {
         Ok(response)
     }
     async fn remove_node(&self, _: &Write, node: &str, force: bool) -> Result<crate::types::DataLoss> {
-        let refusal = Refusal::new(codes::IN_USE, format!("node {node} owns 2 machines"));
+        let refusal = Refusal::new(Code::InUse, format!("node {node} owns 2 machines"));
         if force { Ok(Default::default()) } else { Err(refusal.hint(format!("smartnode node drain {node}")).into()) }
     }
 }
@@ -163,6 +163,6 @@ impl RecoveryBackend for Fake {
         Ok(stream::empty().boxed())
     }
     async fn backup_schedule(&self) -> Result<VolumeBackups> {
-        Err(Failure::new(codes::NOT_FOUND, "no cluster backup schedule is configured"))
+        Err(Failure::new(Code::NotFound, "no cluster backup schedule is configured"))
     }
 }

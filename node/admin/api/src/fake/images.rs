@@ -57,9 +57,10 @@ impl ImageBackend for Fake {
         let reference = pull.reference.unwrap_or_default();
         let outcome = match pull.login.password.as_deref() {
             None | Some(PASSWORD) => (OperationState::Done, None),
-            Some(_) => {
-                (OperationState::Failed, Some(Refusal::new("denied", format!("invalid credentials for {reference}"))))
-            }
+            Some(_) => (
+                OperationState::Failed,
+                Some(Refusal::new(Code::Denied, format!("invalid credentials for {reference}"))),
+            ),
         };
         let view = OperationView { state: outcome.0, error: outcome.1, ..Self::operation_view("pull", &reference) };
         self.update_state(|state| {
@@ -104,6 +105,6 @@ impl ImageBackend for Fake {
         Ok(stream::iter([Ok(Bytes::from("an archive's ")), end]).boxed())
     }
     async fn delete_image(&self, _: &Write, _: &Name, image: &Name) -> Result<()> {
-        Err(Failure::new(codes::IN_USE, format!("image {image} is used by machine web")))
+        Err(Failure::new(Code::InUse, format!("image {image} is used by machine web")))
     }
 }

@@ -15,7 +15,7 @@ impl OperationBackend for Fake {
     }
     async fn monitor_service_change(&self, _: &Write, _: &ServiceView, _: &ServiceView) {}
     async fn cancel_operation(&self, _: &Write, id: OperationId) -> Result<OperationView> {
-        Err(Failure::new("conflict", format!("operation {id} can no longer be cancelled")))
+        Err(Failure::new(Code::Conflict, format!("operation {id} can no longer be cancelled")))
     }
 }
 

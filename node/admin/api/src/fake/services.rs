@@ -35,7 +35,7 @@ impl ServiceBackend for Fake {
     ) -> Result<ServiceView> {
         let mut state = self.state.lock().unwrap();
         if state.services.contains_key(service) {
-            return Err(Refusal::new(codes::EXISTS, format!("service {service} already exists")).into());
+            return Err(Refusal::new(Code::Exists, format!("service {service} already exists")).into());
         }
         state.revision += 1;
         let key = (tenant.clone(), service.clone());
@@ -73,10 +73,10 @@ impl ServiceBackend for Fake {
             ServiceChange::Stop { .. } => record.options.stopped = true,
             ServiceChange::Start => record.options.stopped = false,
             ServiceChange::RollBack(_) => {
-                return Err(Refusal::new(codes::NOT_FOUND, "the service has no previous version").into());
+                return Err(Refusal::new(Code::NotFound, "the service has no previous version").into());
             }
             ServiceChange::RotateToken => record.rotate_token(record.revision + 1, 1),
-            ServiceChange::Run => return Err(Refusal::new(codes::INVALID, "the service is not a job").into()),
+            ServiceChange::Run => return Err(Refusal::new(Code::Invalid, "the service is not a job").into()),
         }
         if !write.dry_run {
             self.update_state(|state| {

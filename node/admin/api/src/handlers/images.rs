@@ -233,11 +233,13 @@ async fn forward_chunks(body: &mut BodyDataStream, bytes_max: u64, sender: mpsc:
 
 #[cfg(test)]
 mod tests {
+    use fabric::Code;
+
     use super::*;
 
     #[test]
     fn missing_host_path_error_names_the_node() {
-        let failure = Failure::new("not-found", "\"/srv/app\" does not exist on this host");
+        let failure = Failure::new(Code::NotFound, "\"/srv/app\" does not exist on this host");
         let rewritten = with_node_name(
             failure.hint("specify absolute paths that exist on this node's host"),
             &"n2".parse().unwrap(),

@@ -1,5 +1,6 @@
 //! Services and jobs.
 
+use fabric::Code;
 use fabric::model::{self, ServiceChange, ServiceSpecUpdate};
 
 use super::*;
@@ -84,7 +85,7 @@ pub(crate) async fn inspect(
 fn pending_stop(Service { name, machines, stopped, .. }: &Service) -> Result<Option<String>> {
     use MachineState::{Exited, Failed, Pending, Stopped, Unknown};
     if !stopped {
-        return Err(Failure::new("conflict", format!("service {name} is not being stopped"))
+        return Err(Failure::new(Code::Conflict, format!("service {name} is not being stopped"))
             .hint(format!("smartnode service stop {name}")));
     }
     let down = machines.iter().filter(|it| matches!(it.state, Exited | Failed | Pending | Stopped)).count();
@@ -100,9 +101,9 @@ fn pending_stop(Service { name, machines, stopped, .. }: &Service) -> Result<Opt
 pub(crate) fn pending_reason(service: &Service) -> Result<Option<String>> {
     let Service { name, rollout, ready, wanted, waiting, .. } = service;
     let hint = format!("smartnode service inspect {name}");
-    let conflict = |message: String| Err(Failure::new("conflict", message).hint(hint.clone()));
+    let conflict = |message: String| Err(Failure::new(Code::Conflict, message).hint(hint.clone()));
     if service.stopped {
-        return Err(Failure::new("conflict", format!("service {name} is stopped"))
+        return Err(Failure::new(Code::Conflict, format!("service {name} is stopped"))
             .hint(format!("smartnode service start {name}")));
     }
     if service.spec.job.is_some() {

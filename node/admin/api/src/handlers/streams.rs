@@ -13,6 +13,7 @@ use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
+use fabric::Code;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
@@ -183,7 +184,9 @@ async fn logs_by_label(
     let machines = api.backends.machine.list_machines(read, &tenant, &query).await?;
     if machines.has_more {
         let message = format!("the {key} has more than {MERGED_LOG_MACHINES_MAX} machines");
-        return Err(Failure::new("limit", message).hint("read the log of each machine: smartnode machine logs NAME"));
+        return Err(
+            Failure::new(Code::Limit, message).hint("read the log of each machine: smartnode machine logs NAME")
+        );
     }
     let (mut logs, mut missing) = (Vec::new(), Vec::new());
     for view in machines.items {

@@ -5,7 +5,7 @@
 //! returned instead.
 
 use fabric::model::{self, Name};
-use fabric::{IdempotencyKey, NodeId, codes};
+use fabric::{Code, IdempotencyKey, NodeId};
 
 use crate::backend::{MachineView, Read, Result, Write};
 use crate::backends::Backends;
@@ -36,7 +36,7 @@ where
         });
         match attempt(read, Write { idempotency, ..write.clone() }).await {
             Err(failure)
-                if failure.refusal.code == codes::REVISION && write.if_revision.is_none() && tries < RETRIES_MAX =>
+                if failure.refusal.code == Code::Revision && write.if_revision.is_none() && tries < RETRIES_MAX =>
             {
                 tries += 1;
             }

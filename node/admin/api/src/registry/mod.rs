@@ -17,6 +17,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use fabric::Code;
 use futures_util::StreamExt;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
@@ -149,7 +150,7 @@ async fn authenticate(gate: &Gate, headers: &HeaderMap, repository: Option<&Repo
             .hint("ask an operator to check its certificate: smartnode certificate list"));
     }
     let needs_token = || {
-        Failure::new("unauthenticated", "the registry needs an API token as the password")
+        Failure::new(Code::Unauthenticated, "the registry needs an API token as the password")
             .hint("smartnode token create --api --role deployer")
     };
     let token = basic_password(headers).ok_or_else(needs_token)?;

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode};
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 use futures_util::stream::BoxStream;
 use serde_json::{Value, json};
 
@@ -145,13 +145,11 @@ impl From<Failure> for RegistryError {
             Class::NotFound => (StatusCode::NOT_FOUND, "NAME_UNKNOWN"),
             Class::Invalid => (StatusCode::BAD_REQUEST, "MANIFEST_INVALID"),
             Class::Busy => (StatusCode::TOO_MANY_REQUESTS, "TOOMANYREQUESTS"),
-            _ if [codes::QUOTA, codes::LIMIT, codes::IN_USE].contains(&refusal.code.as_str()) => {
-                (StatusCode::FORBIDDEN, "DENIED")
-            }
+            _ if [Code::Quota, Code::Limit, Code::InUse].contains(&refusal.code) => (StatusCode::FORBIDDEN, "DENIED"),
             _ => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
         };
         // The hints of the image store concern other commands.
-        let hint = refusal.hint.as_ref().filter(|_| refusal.code != "image");
+        let hint = refusal.hint.as_ref().filter(|_| refusal.code != Code::Image);
         let message = hint.map_or_else(|| refusal.message.clone(), |hint| format!("{}; hint: {hint}", refusal.message));
         RegistryError { status, code, message }
     }

@@ -1,7 +1,7 @@
 //! Image endpoints: archive import and export, and registry logins.
 
 use axum::http::Method;
-use fabric::codes;
+use fabric::Code;
 use futures_util::stream;
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ async fn archive_may_exceed_the_body_limit() {
     assert_eq!((image.name.as_str(), image.size_bytes), ("app", 4 + (100 << 16)));
     // The client receives the error even when a large upload is rejected.
     let error = server.root_client().upload::<Image>(ARCHIVES, archive("bad", 100)).await.unwrap_err();
-    assert_eq!((error.class, error.refusal.code.as_str()), (Class::Invalid, codes::INVALID), "{error}");
+    assert_eq!((error.class, &error.refusal.code), (Class::Invalid, &Code::Invalid), "{error}");
     for wrong in ["?name=A+b", "?colour=red"] {
         let failure =
             server.root_client().upload::<Image>(&format!("{ARCHIVES}{wrong}"), archive("", 0)).await.unwrap_err();
@@ -89,5 +89,5 @@ async fn an_image_is_pulled_with_a_login_and_found_by_its_reference() {
     assert_eq!(checked.update_available, Some(true));
     let unknown = json!({"reference": "x", "token": "x"});
     let failure = root.send::<_, Value>(Method::POST, &path, &unknown).await.unwrap_err();
-    assert_eq!(failure.refusal.code, "unknown-field");
+    assert_eq!(failure.refusal.code, Code::UnknownField);
 }

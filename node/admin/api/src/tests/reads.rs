@@ -1,7 +1,7 @@
 //! Reads: lists, pagination, every failure class, and long polling.
 
 use axum::http::Method;
-use fabric::codes;
+use fabric::Code;
 use fabric::model::MachineState;
 use serde_json::{Value, json};
 
@@ -17,14 +17,14 @@ async fn failures_map_to_problem_status_and_exit_code() {
     let server = TestServer::new().await;
     server.fake.add_machine("web");
     let failures = [
-        (codes::NOT_FOUND, 404, 3),
-        (codes::DENIED, 403, 4),
-        (codes::EXISTS, 409, 5),
-        (codes::IN_USE, 409, 5),
-        (codes::CAPACITY, 409, 5),
-        (codes::QUOTA, 409, 5),
-        (codes::REVISION, 412, 5),
-        (codes::INVALID, 422, 1),
+        (Code::NotFound, 404, 3),
+        (Code::Denied, 403, 4),
+        (Code::Exists, 409, 5),
+        (Code::InUse, 409, 5),
+        (Code::Capacity, 409, 5),
+        (Code::Quota, 409, 5),
+        (Code::Revision, 412, 5),
+        (Code::Invalid, 422, 1),
         ("timeout", 504, 6),
         ("no-leader", 503, 7),
         ("unreachable", 503, 7),
@@ -209,7 +209,7 @@ async fn request_can_wait_for_an_operation_to_finish() {
 async fn readyz_reports_why_the_node_is_not_ready() {
     let server = TestServer::new().await;
     assert_eq!(server.tcp_client(None).get_text("/readyz").await.unwrap(), "ready\n");
-    server.fake.fail_next(Failure::new("not-ready", "waiting for a leader"));
+    server.fake.fail_next(Failure::new(Code::NotReady, "waiting for a leader"));
     let failure = server.tcp_client(None).get_text("/readyz").await.unwrap_err();
     assert_eq!((failure.class.http_status(), failure.refusal.message.as_str()), (503, "waiting for a leader"));
 }

@@ -1,5 +1,6 @@
 //! Events, logs, exec, console, copy, forward.
 
+use fabric::Code;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -40,7 +41,7 @@ async fn events_resume_from_a_cursor() {
     let Err(other) = server.tcp_client(Some(TENANT_TOKEN)).get_stream("/v1/events?tenant=other", None).await else {
         panic!("foreign")
     };
-    assert_eq!(other.refusal.code, "not-found");
+    assert_eq!(other.refusal.code, Code::NotFound);
     server.fake.update_state(|state| state.access.created_ms = 8);
     let own =
         collect_cursors(server.tcp_client(Some(TENANT_TOKEN)).get_stream("/v1/events", None).await.unwrap()).await;

@@ -1,7 +1,7 @@
 //! Writing: bodies, revisions, idempotency keys, dry runs.
 
 use axum::http::Method;
-use fabric::codes;
+use fabric::Code;
 use serde_json::{Value, json};
 
 use crate::failure::{Class, Failure};
@@ -62,7 +62,7 @@ async fn network_is_created_read_and_given_firewall_rules() {
     ];
     for (body, field) in cases {
         let (_, _, problem) = post(&server, path, "", &body.to_string()).await;
-        assert_eq!((&problem["code"], &problem["field"]), (&json!(codes::INVALID), &json!(field)), "{body}");
+        assert_eq!((&problem["code"], &problem["field"]), (&json!(Code::Invalid), &json!(field)), "{body}");
     }
     let attached =
         json!({"name": "web", "spec": {"image": "http", "networks": [{"network": "lan", "addresses": ["10.0.0.7"]}]}});
@@ -77,25 +77,25 @@ async fn invalid_body_error_names_the_field() {
     let cases = [
         (json!({"name": "web", "spec": {"image": "i", "colour": "red"}}), "colour", "unknown-field"),
         (json!({"name": "web", "spec": {"image": "i"}, "colour": 1}), "colour", "unknown-field"),
-        (json!({"name": "web", "spec": {}}), "image", codes::INVALID),
-        (json!({"name": "Web!", "spec": {"image": "i"}}), "name", codes::INVALID),
-        (json!({"name": long, "spec": {"image": "i"}}), "name", codes::INVALID),
-        (json!({"name": "web", "spec": {"image": "i", "memory_bytes": 1}}), "memory_bytes", codes::INVALID),
-        (json!({"name": "web", "spec": {"image": "i", "cpu_millis": 0}}), "cpu_millis", codes::INVALID),
-        (json!({"name": "web", "spec": {"image": "i", "command": vec!["x"; 300]}}), "command", codes::INVALID),
-        (json!({"name": "web", "spec": {"image": "i", "labels": {"a b": "c"}}}), "labels", codes::INVALID),
-        (json!({"name": "web", "spec": {"image": "i", "node": "n9"}}), "node", codes::NOT_FOUND),
-        (json!({"name": "web", "desired": "deleted", "spec": {"image": "i"}}), "desired", codes::INVALID),
+        (json!({"name": "web", "spec": {}}), "image", Code::Invalid),
+        (json!({"name": "Web!", "spec": {"image": "i"}}), "name", Code::Invalid),
+        (json!({"name": long, "spec": {"image": "i"}}), "name", Code::Invalid),
+        (json!({"name": "web", "spec": {"image": "i", "memory_bytes": 1}}), "memory_bytes", Code::Invalid),
+        (json!({"name": "web", "spec": {"image": "i", "cpu_millis": 0}}), "cpu_millis", Code::Invalid),
+        (json!({"name": "web", "spec": {"image": "i", "command": vec!["x"; 300]}}), "command", Code::Invalid),
+        (json!({"name": "web", "spec": {"image": "i", "labels": {"a b": "c"}}}), "labels", Code::Invalid),
+        (json!({"name": "web", "spec": {"image": "i", "node": "n9"}}), "node", Code::NotFound),
+        (json!({"name": "web", "desired": "deleted", "spec": {"image": "i"}}), "desired", Code::Invalid),
     ];
     for (body, field, code) in cases {
         let (status, _, problem) = post(&server, MACHINES, "", &body.to_string()).await;
         assert_eq!(problem["field"], field, "{body} gave {problem}");
-        assert_eq!((problem["code"].as_str(), status), (Some(code), if code == codes::NOT_FOUND { 404 } else { 422 }));
+        assert_eq!((problem["code"].as_str(), status), (Some(code), if code == Code::NotFound { 404 } else { 422 }));
         assert!(problem["detail"].as_str().unwrap().len() < 400);
     }
     for broken in ["{", "[]", "\u{0}", "{\"name\": 1}"] {
         let (status, _, problem) = post(&server, MACHINES, "", broken).await;
-        assert_eq!((status, problem["code"].as_str()), (422, Some(codes::INVALID)), "{broken}");
+        assert_eq!((status, problem["code"].as_str()), (422, Some(Code::Invalid)), "{broken}");
     }
     assert!(server.fake.state.lock().unwrap().machines.is_empty());
 }
@@ -109,7 +109,7 @@ async fn repeated_idempotency_key_does_not_repeat_the_write() {
     assert_eq!((first, second, &created["id"]), (201, 201, &same["id"]));
     let (other, _, problem) =
         post(&server, MACHINES, "Idempotency-Key: abd\r\n", &create_body("web").to_string()).await;
-    assert_eq!((other, problem["code"].as_str()), (409, Some(codes::EXISTS)));
+    assert_eq!((other, problem["code"].as_str()), (409, Some(Code::Exists)));
     // Keys are scoped to the path.
     post(&server, &format!("{MACHINES}/web/stop"), key, "").await;
     let keys: Vec<_> = server.fake.state.lock().unwrap().writes.iter().map(|write| write.idempotency).collect();
@@ -129,7 +129,7 @@ async fn a_write_against_an_old_revision_is_refused() {
     let path = format!("{MACHINES}/web/stop");
     assert_eq!(post(&server, &path, "If-Match: \"1\"\r\n", "").await.0, 200);
     let (status, _, problem) = post(&server, &path, "If-Match: \"1\"\r\n", "").await;
-    assert_eq!((status, problem["code"].as_str()), (412, Some(codes::REVISION)));
+    assert_eq!((status, problem["code"].as_str()), (412, Some(Code::Revision)));
     assert_eq!(post(&server, &path, "If-Match: *\r\n", "").await.0, 200);
     assert_eq!(post(&server, &path, "If-Match: W/\"x\"\r\n", "").await.0, 422);
 }

@@ -1,6 +1,6 @@
 //! Submits app changes to the cluster.
 
-use fabric::codes;
+use fabric::Code;
 use smartnode_api_types::ops::Call;
 use smartnode_api_types::types::{DeploymentPlan, Operation};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -14,7 +14,7 @@ const USAGE_FIELDS: [&str; 7] = ["engine", "instances", "key", "name", "parts", 
 fn to_error(error: OperationError) -> CliError {
     match error {
         OperationError::Failed(failure)
-            if failure.refusal.code == codes::INVALID
+            if failure.refusal.code == Code::Invalid
                 && USAGE_FIELDS.contains(&failure.refusal.field.as_deref().unwrap_or_default()) =>
         {
             CliError { exit: Exit::Usage, ..failure.into() }

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use fabric::Code;
 use fabric::model::{Domain, Name};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
@@ -222,7 +223,7 @@ async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) 
     let new_flag = flags.into_iter().find_map(|(flag, is_used)| is_used.then_some(flag));
     let probe = PutApp { wait: true, ..PutApp::default() };
     let plan = crate::deployment::fetch_plan(session, ops::PutApp::at(session.tenant(), name).body(&probe)).await;
-    if plan.is_err_and(|failure| failure.refusal.code == "unknown-field") {
+    if plan.is_err_and(|failure| failure.refusal.code == Code::UnknownField) {
         if let Some(flag) = new_flag {
             return Err(CliError::new(Exit::Conflict, format!("{flag} requires smartnode 0.6 on every node"))
                 .hint("smartnode node list"));

@@ -6,7 +6,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use fabric::{codes, human};
+use fabric::{Code, human};
 use serde_json::json;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::limits::API_BULK_TIMEOUT;
@@ -149,7 +149,7 @@ pub(crate) fn default_architecture(engines: &AppEngines) -> &str {
 /// The tenant's engines. Fails with [`Exit::Conflict`] if the cluster is too old for Workers projects.
 pub(crate) async fn fetch(session: &mut Session) -> Result<AppEngines> {
     match session.client.call(ops::ListAppEngines::at(session.tenant())).await {
-        Err(failure) if ["no-such-path", codes::FEATURE_LEVEL].contains(&failure.refusal.code.as_str()) => {
+        Err(failure) if [Code::NoSuchPath, Code::FeatureLevel].contains(&failure.refusal.code) => {
             Err(CliError::new(Exit::Conflict, "workerd requires all nodes to run smartnode 0.5 or later")
                 .hint("find the nodes to upgrade: smartnode node list"))
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use fabric::model::SECRET_BYTES_MAX;
-use fabric::{codes, human};
+use fabric::{Code, human};
 use serde_json::Value;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{APP_SECRETS_MAX, App, SetSecret, UpdateAppSecrets};
@@ -80,12 +80,12 @@ fn is_current_project(app: &str) -> bool {
 async fn stage(session: &mut Session, app: &str, change: &UpdateAppSecrets) -> Result<Vec<String>> {
     let call = ops::StageAppSecrets::at(session.tenant(), app).dry_run(session.global.dry_run).body(change);
     match session.client.call(call).await {
-        Err(failure) if failure.refusal.code == "no-such-path" => Err(CliError::new(
+        Err(failure) if failure.refusal.code == Code::NoSuchPath => Err(CliError::new(
             Exit::Conflict,
             "secrets before the first deployment require smartnode 0.6 on every node",
         )
         .hint("smartnode node list")),
-        Err(failure) if failure.refusal.code == codes::INVALID => Err(CliError { exit: Exit::Usage, ..failure.into() }),
+        Err(failure) if failure.refusal.code == Code::Invalid => Err(CliError { exit: Exit::Usage, ..failure.into() }),
         staged => Ok(staged?.names),
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fabric::model::{KV_SOCKET, Name};
-use fabric::{HostDirectory, KernelClock, KernelEntropy, Refusal, codes, random_bytes};
+use fabric::{Code, HostDirectory, KernelClock, KernelEntropy, Refusal, random_bytes};
 use smartnode_kv::http::{KvHandler, serve};
 use smartnode_kv::namespace::store_name;
 use smartnode_kv::{Account, Replica};
@@ -76,7 +76,7 @@ impl LocalStore {
 
     /// The id of a binding's store in the replica.
     pub(crate) fn store_id(binding: &str) -> Result<Name, Refusal> {
-        let app = STORE_NAME.parse::<Name>().map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let app = STORE_NAME.parse::<Name>().map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         store_name(&app, binding)
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::codes;
+use fabric::Code;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{App, AppBinding, AppEngine, AppEngines, PutApp, SetSecret};
@@ -294,7 +294,9 @@ impl Builder<'_> {
         probe.settings.remove_env.push("PROBE".to_owned());
         let call = ops::PutApp::at(self.session.tenant(), self.name).body(&probe);
         match crate::deployment::fetch_plan(self.session, call).await {
-            Err(failure) if failure.refusal.code == "unknown-field" || failure.refusal.code == codes::FEATURE_LEVEL => {
+            Err(failure)
+                if failure.refusal.code == Code::UnknownField || failure.refusal.code == Code::FeatureLevel =>
+            {
                 Ok(true)
             }
             Err(failure) if matches!(failure.class, Class::Timeout | Class::Unreachable) => Err(failure.into()),

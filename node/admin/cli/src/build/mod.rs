@@ -8,7 +8,7 @@ mod ignore;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use fabric::{Refusal, codes, reason};
+use fabric::{Code, Refusal, reason};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{BuildImage, BuildLimits};
@@ -94,7 +94,7 @@ pub(crate) async fn check_allowed(session: &Session) -> Result<()> {
     if session.client.duplicate().call(ops::GetTenant::at(tenant).linearizable()).await?.item.policy.allow_builds {
         return Ok(());
     }
-    let refusal = Refusal::new(codes::DENIED, reason!(BuildsNotAllowed, tenant)).hint(reason!(RequestBuilds, tenant));
+    let refusal = Refusal::new(Code::Denied, reason!(BuildsNotAllowed, tenant)).hint(reason!(RequestBuilds, tenant));
     Err(Failure::from(refusal).into())
 }
 

@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 
 use clap::Args;
+use fabric::Code;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{DeploymentPlan, DownProject, GitKind};
@@ -91,7 +92,7 @@ async fn delete_services(session: &mut Session, project: &str, services: &[Strin
         names.push(project_service(session, project, name).await?);
     }
     if session.client.call(ops::GetProject::at(session.tenant(), project).linearizable()).await?.item.locked {
-        return Err(Failure::new("conflict", format!("project {project} is locked"))
+        return Err(Failure::new(Code::Conflict, format!("project {project} is locked"))
             .hint(format!("smartnode projects unlock {project}"))
             .into());
     }

@@ -1,6 +1,7 @@
 //! The subcommands of `projects`.
 
 use clap::{Args, Subcommand};
+use fabric::Code;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{LifecycleAction, OperationState, ProjectLock};
@@ -109,7 +110,7 @@ async fn follow_revert(session: &mut Session, name: &str) -> Result<()> {
     };
     let monitor = session.client.call(ops::GetOperation::at(&id)).await?;
     match deployment::wait(session, monitor, &status_command).await {
-        Err(OperationError::Failed(failure)) if failure.refusal.code == fabric::codes::CANCELLED => Ok(()),
+        Err(OperationError::Failed(failure)) if failure.refusal.code == Code::Cancelled => Ok(()),
         result => Ok(result.map(drop)?),
     }
 }
@@ -118,7 +119,7 @@ async fn cancel(session: &mut Session, name: ProjectName) -> Result<()> {
     let name = name.resolve(session)?;
     let project = session.client.call(ops::GetProject::at(session.tenant(), &name).linearizable()).await?.item;
     let Some(operation) = project.operation.filter(|operation| operation.state == OperationState::Running) else {
-        let failure = Failure::new("conflict", format!("project {name} has no running deployment"));
+        let failure = Failure::new(Code::Conflict, format!("project {name} has no running deployment"));
         return Err(failure.hint(format!("to leave the latest version: smartnode up -p {name} --rollback")).into());
     };
     session.write(ops::CancelOperation::at(&operation.id)).await?;

@@ -1,6 +1,7 @@
 //! `logs`: the output of one machine, or the merged output of a project's machines.
 
 use clap::{ArgGroup, Args};
+use fabric::Code;
 use serde_json::Value;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::{self, Accepts, Call, SearchLogsQuery};
@@ -165,7 +166,7 @@ async fn access_log(session: &mut Session, mut args: LogsArgs) -> Result<()> {
 
 async fn search_access_log(session: &mut Session, call: Call<ops::SearchAccessLog>) -> Result<LogMatches> {
     match session.client.call(call).await {
-        Err(failure) if failure.refusal.code == "no-such-path" => {
+        Err(failure) if failure.refusal.code == Code::NoSuchPath => {
             Err(CliError::new(Exit::Conflict, "the access log requires smartnode 0.6 on the node that serves the API")
                 .hint("smartnode node list"))
         }

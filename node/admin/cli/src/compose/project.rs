@@ -1,6 +1,7 @@
 //! Loads a command's project and locates its objects in the cluster.
 
 use clap::Args;
+use fabric::Code;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Machine, MachineSpec, ProjectSource};
 use smartnode_compose::bundle::FileBundle;
@@ -150,7 +151,7 @@ pub(crate) fn locate_failure(project: &Project, failure: Failure) -> CliError {
     let Some(pointer) = field.strip_prefix('/') else { return failure.into() };
     let keys: Vec<String> = pointer.split('/').map(|key| key.replace("~1", "/").replace("~0", "~")).collect();
     // A secret without a value is an error in the file, although only the cluster can detect it.
-    let is_file_error = pointer.starts_with("secrets/") && failure.refusal.code == fabric::codes::INVALID;
+    let is_file_error = pointer.starts_with("secrets/") && failure.refusal.code == Code::Invalid;
     let error = CliError::from(failure);
     with_location(
         project,

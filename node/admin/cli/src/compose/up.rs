@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
-use fabric::codes;
+use fabric::Code;
 use fabric::human::count;
 use serde::Serialize;
 use smartnode_api_types::failure::Failure;
@@ -322,7 +322,7 @@ async fn execute_with_confirmation<B: Serialize>(
     let status_command = format!("smartnode projects {name}");
     let mut result = deployment::execute(session, call.clone().body(&body), &status_command).await;
     if let Err(OperationError::Failed(Failure { refusal, .. })) = &result
-        && refusal.code == codes::LOSS
+        && refusal.code == Code::Loss
     {
         session.info(&refusal.message);
         session.confirm(&format!(
@@ -354,7 +354,7 @@ async fn dry_run(
         request.options.assume_built = request.images.len() < plan.builds.len();
         match deployment::fetch_plan(session, ops::PutProject::at(session.tenant(), &project.name).body(&request)).await
         {
-            Err(failure) if request.options.assume_built && failure.refusal.code == "unknown-field" => {
+            Err(failure) if request.options.assume_built && failure.refusal.code == Code::UnknownField => {
                 session.info(
                     "warning: skipped the remaining checks: on nodes older than version 0.5, these checks require \
                      the images to be built first",

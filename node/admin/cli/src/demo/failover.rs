@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use fabric::Code;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::*;
 use smartnode_lab::external_client::{self, ExternalClient};
@@ -263,7 +264,7 @@ async fn move_machine(
         let started = Instant::now();
         match cluster.client(from).call(ops::MoveMachine::at(TENANT, MACHINE).body(&request)).await {
             // A node that has just returned can be suspected again for a moment.
-            Err(failure) if failure.refusal.code == "no-node" => None,
+            Err(failure) if failure.refusal.code == Code::NoNode => None,
             result => Some(result.map(|operation| (started, operation))),
         }
     };

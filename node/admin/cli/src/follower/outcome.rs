@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::{Backoff, codes};
+use fabric::{Backoff, Code};
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::types::{
     App, Commit, GIT_MESSAGE_BYTES_MAX, GitBranchStatus, GitState, Operation, OperationState, Project, VersionState,
@@ -43,7 +43,7 @@ impl Cause {
         if is(Exit::Failed)
             || is(Exit::Usage)
             || (is(Exit::Timeout) && build_ended_with("timeout"))
-            || (is(Exit::Conflict) && build_ended_with(codes::CANCELLED))
+            || (is(Exit::Conflict) && build_ended_with(Code::Cancelled))
         {
             Cause::Commit
         } else if code.is_none() || is(Exit::Unreachable) {

@@ -1,5 +1,6 @@
 //! Reads and prints git sources and commits.
 
+use fabric::Code;
 use fabric::human;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
@@ -15,8 +16,8 @@ pub(crate) const REPLACED_MESSAGE: &str = "replaced by a rollback or a manual de
 
 /// Replaces the error of a node that has no git sources.
 pub(super) fn explain_old_node(failure: Failure) -> CliError {
-    match failure.refusal.code.as_str() {
-        "no-such-path" => {
+    match failure.refusal.code {
+        Code::NoSuchPath => {
             CliError::new(Exit::Conflict, "git sources require smartnode 0.6 on every node").hint("smartnode node list")
         }
         _ => failure.into(),

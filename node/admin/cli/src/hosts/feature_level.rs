@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use fabric::Code;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Node, Role, Status, UpgradeImpact};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -89,7 +90,7 @@ async fn set_held(session: &mut Session, is_held: bool) -> Result<()> {
         false => session.client.call_only(ops::ReleaseFeatureLevel::at().dry_run(dry_run)).await,
     };
     match written {
-        Err(failure) if failure.refusal.code == "no-such-path" => {
+        Err(failure) if failure.refusal.code == Code::NoSuchPath => {
             let for_ms = if is_held { MUTE_MS } else { 0 };
             let body = ops::MuteAlarms { what: HOLD_MUTE.into(), for_ms, why: "holds the feature level".into() };
             session.client.call_only(ops::MuteAlerts::at().body(&body).dry_run(dry_run)).await?;

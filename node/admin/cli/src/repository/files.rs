@@ -5,6 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use clap::Args;
+use fabric::Code;
 use fabric::human;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
@@ -74,7 +75,7 @@ impl CopyFilesArgs {
 }
 
 fn explain_old_node(failure: Failure) -> CliError {
-    if failure.refusal.code != "no-such-path" {
+    if failure.refusal.code != Code::NoSuchPath {
         return failure.into();
     }
     CliError::new(Exit::Conflict, "this command requires smartnode 0.6 or later on the node")

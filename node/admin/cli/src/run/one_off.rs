@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use clap::Args;
+use fabric::Code;
 use fabric::model::{SERVICE_LABEL, VolumeMount};
 use serde_json::{Value, json};
 use smartnode_api_types::client::Client;
@@ -82,8 +83,8 @@ pub(crate) async fn run(
 }
 
 fn explain_old_node(failure: Failure) -> Failure {
-    match failure.refusal.code.as_str() {
-        "no-such-path" => Failure::denied("before version 0.6, one-off commands require the member role")
+    match failure.refusal.code {
+        Code::NoSuchPath => Failure::denied("before version 0.6, one-off commands require the member role")
             .hint("upgrade the node, or use a token with the member role"),
         _ => failure,
     }

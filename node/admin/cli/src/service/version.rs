@@ -1,5 +1,6 @@
 //! The project version that an update of one of its services creates.
 
+use fabric::Code;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Operation, Service};
 use smartnode_project::PROJECT_LABEL;
@@ -26,7 +27,7 @@ pub(super) async fn report(session: &mut Session, monitor: Operation) -> Result<
     }
     match deployment::wait(session, monitor, &status_command).await {
         // Scripts update several services of a project at once, and each update supersedes the previous monitor.
-        Err(OperationError::Failed(failure)) if failure.refusal.code == fabric::codes::CANCELLED => {
+        Err(OperationError::Failed(failure)) if failure.refusal.code == Code::Cancelled => {
             session.info(&format!("{subject} is unverified: {failure}; see `{status_command}`"));
             Ok(())
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use fabric::codes;
+use fabric::Code;
 use smartnode_api_types::ops::content::Json;
 use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Added to the default timeout, since each site may have to receive images.
 const ROLLOUT_TIMEOUT_MS: u64 = 30 * 60_000;
 /// Errors of a check with which the rollout would fail too.
-const FINAL_CHECK_CODES: [&str; 3] = [codes::EXISTS, codes::IN_USE, codes::FEATURE_LEVEL];
+const FINAL_CHECK_CODES: [Code; 3] = [Code::Exists, Code::InUse, Code::FeatureLevel];
 
 #[derive(Debug, Default, Args)]
 pub struct SitesArgs {
@@ -165,7 +165,7 @@ impl Rollout {
         let request = PutSiteDeployment { check, ..self.request.clone() };
         let checked = session.client.duplicate().call(self.put.clone().dry_run(true).body(&request)).await;
         match checked {
-            Err(failure) if FINAL_CHECK_CODES.contains(&failure.refusal.code.as_str()) => Err(failure.into()),
+            Err(failure) if FINAL_CHECK_CODES.contains(&failure.refusal.code) => Err(failure.into()),
             // Older nodes lack the check, and a token may allow only the update. The rollout then reports a collision.
             _ => Ok(()),
         }

@@ -1,9 +1,10 @@
 //! `volume delete`, `snapshot delete` and `snapshot restore`. Each first prints which data would be lost, even with
 //! `--yes` or `--dry-run`.
 
+use fabric::Code;
 use fabric::human;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{RestoreVolume, SNAPSHOT_IN_TRANSIT, Volume};
+use smartnode_api_types::types::{RestoreVolume, Volume};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::Instant;
 
@@ -111,7 +112,7 @@ async fn retry_restore(session: &mut Session, volume: &str, body: &RestoreVolume
     let started = Instant::now();
     loop {
         match session.client.call(ops::RestoreVolume::at(session.tenant(), volume).body(body)).await {
-            Err(failure) if failure.refusal.code == SNAPSHOT_IN_TRANSIT => {
+            Err(failure) if failure.refusal.code == Code::SnapshotInTransit => {
                 if started.elapsed() >= session.global.timeout {
                     return Err(CliError { exit: Exit::Timeout, ..failure.into() });
                 }

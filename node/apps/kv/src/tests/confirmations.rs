@@ -1,7 +1,6 @@
 //! When a write is acknowledged.
 
 use super::*;
-use crate::NOT_READY;
 use crate::limits::SMALL_VALUE_BYTES_MAX;
 
 fn put_request(bytes: usize) -> KvRequestV1 {
@@ -18,7 +17,7 @@ async fn cut_off_replica_serves_reads_and_refuses_writes() {
     sync_all(&all).await;
     net.cut_off(3);
     for request in [put_request(1), put_request(SMALL_VALUE_BYTES_MAX + 1), KvRequestV1::Delete { key: "key".into() }] {
-        assert_eq!(all[2].handle(STORE, request).await.unwrap_err().code, NOT_READY);
+        assert_eq!(all[2].handle(STORE, request).await.unwrap_err().code, Code::NotReady);
     }
     assert_eq!(get(&all[2], "key").await.as_deref(), Some("old"));
     put(&all[0], "other", "new", None).await;
@@ -36,7 +35,7 @@ async fn write_fails_if_a_live_peer_does_not_confirm_it() {
     *net.lone_leader.lock() = Some(NodeId([1; 32]));
     net.drops_large.store(true, Ordering::Relaxed);
     let result = all[0].handle(STORE, put_request(SMALL_VALUE_BYTES_MAX + 1)).await;
-    assert_eq!(result.unwrap_err().code, NOT_READY);
+    assert_eq!(result.unwrap_err().code, Code::NotReady);
 }
 
 #[tokio::test]
@@ -46,10 +45,10 @@ async fn one_replica_suffices_if_a_quorum_confirms_that_the_others_are_down() {
     let all = [1, 2].map(|node| net.add(node, data.path()));
     net.advance(1_000);
     net.cut_off(2);
-    assert_eq!(all[0].handle(STORE, put_request(1)).await.unwrap_err().code, NOT_READY);
+    assert_eq!(all[0].handle(STORE, put_request(1)).await.unwrap_err().code, Code::NotReady);
     *net.lone_leader.lock() = Some(NodeId([1; 32]));
     put(&all[0], "key", "alone", None).await;
-    assert_eq!(all[1].handle(STORE, put_request(1)).await.unwrap_err().code, NOT_READY);
+    assert_eq!(all[1].handle(STORE, put_request(1)).await.unwrap_err().code, Code::NotReady);
     net.heal();
     sync_all(&all).await;
     assert_eq!(get(&all[1], "key").await.as_deref(), Some("alone"));
@@ -67,11 +66,11 @@ async fn catching_up_fails_if_unreachable_replicas_may_have_a_write() {
     net.heal();
     net.cut_off(2);
     net.cut_off(3);
-    assert_eq!(all[0].catch_up(STORE).await.unwrap_err().code, NOT_READY);
+    assert_eq!(all[0].catch_up(STORE).await.unwrap_err().code, Code::NotReady);
     net.heal();
     net.cut_off(2);
     assert_eq!(all[0].catch_up(STORE).await, Ok(()));
     assert_eq!(get(&all[0], "key").await.as_deref(), Some("new"));
     net.allow_local_writes();
-    assert_eq!(all[0].catch_up(STORE).await.unwrap_err().code, NOT_READY);
+    assert_eq!(all[0].catch_up(STORE).await.unwrap_err().code, Code::NotReady);
 }

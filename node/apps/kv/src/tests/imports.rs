@@ -1,6 +1,5 @@
 //! Imports, which set all of their keys or none.
 
-use fabric::codes;
 use tokio::io::AsyncWriteExt;
 
 use super::*;
@@ -89,12 +88,12 @@ async fn an_import_beyond_a_limit_changes_nothing() {
     {
         fill(&all[0], store, TENANT_BYTES_MAX / 2 - (1 << 20)).await;
         let refusal = all[0].import(STORE, &input[..], false).await.unwrap_err();
-        assert!(refusal.code == codes::LIMIT && refusal.message.contains(expected), "{refusal}");
+        assert!(refusal.code == Code::Limit && refusal.message.contains(expected), "{refusal}");
         assert!(!has_staging(&all[0]));
         assert_unchanged(&all).await;
     }
     net.is_held.store(true, Ordering::Relaxed);
-    assert_eq!(all[1].import(STORE, &input[..], false).await.unwrap_err().code, codes::FEATURE_LEVEL);
+    assert_eq!(all[1].import(STORE, &input[..], false).await.unwrap_err().code, Code::FeatureLevel);
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Values above the size of an ordinary message.
 
-use fabric::{BoxFuture, codes, wire};
+use fabric::{BoxFuture, wire};
 
 use super::*;
 use crate::limits::{SMALL_VALUE_BYTES_MAX, VALUE_BYTES_MAX};
@@ -51,7 +51,7 @@ async fn the_largest_value_is_pushed_and_synced_in_both_directions() {
     }
     let refused = all[2].handle_up_to(APP, KvRequestV1::Get { key: "first".into() }, second.len()).await;
     assert_eq!(bytes_to_reserve(&refused.unwrap_err()), Some(VALUE_BYTES_MAX));
-    assert_eq!(write(&all[0], "over", &vec![0; VALUE_BYTES_MAX + 1]).await.unwrap_err().code, "too-large");
+    assert_eq!(write(&all[0], "over", &vec![0; VALUE_BYTES_MAX + 1]).await.unwrap_err().code, Code::TooLarge);
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn a_failed_transfer_keeps_the_old_value_and_delays_no_small_one() {
 
     let mut truncated = all[0].load_large(APP, "a").unwrap().encode_large();
     truncated.drain(..1);
-    assert_eq!(all[1].serve_large(PUSH_LARGE, truncated).await.unwrap_err().code, "garbled");
+    assert_eq!(all[1].serve_large(PUSH_LARGE, truncated).await.unwrap_err().code, Code::Garbled);
     net.drops_large.store(false, Ordering::Relaxed);
     sync_all(&all).await;
     assert!(stored(&all[1], APP, "a") == Some(new) && all[1].is_complete());
@@ -108,7 +108,7 @@ async fn large_values_wait_for_the_feature_level() {
     net.is_held.store(true, Ordering::Relaxed);
     write(&replica, "a", &large(1, SMALL_VALUE_BYTES_MAX)).await.unwrap();
     let refusal = write(&replica, "a", &large(1, SMALL_VALUE_BYTES_MAX + 1)).await.unwrap_err();
-    assert!(refusal.code == "too-large" && refusal.hint.unwrap().contains("feature level 6"));
+    assert!(refusal.code == Code::TooLarge && refusal.hint.unwrap().contains("feature level 6"));
     assert_eq!(replica.store_bytes_max(), 1 << 30);
 }
 
@@ -157,7 +157,7 @@ async fn sites_merge_large_values_once_both_accept_them() {
         Box::pin(async move { there.serve_site(APP, kind, body).await })
     };
     other_net.is_held.store(true, Ordering::Relaxed);
-    assert_eq!(here.merge_with_site(APP, &call).await.unwrap_err().code, codes::FEATURE_LEVEL);
+    assert_eq!(here.merge_with_site(APP, &call).await.unwrap_err().code, Code::FeatureLevel);
     assert!(stored(&there, APP, "small").is_some() && sent.load(Ordering::Relaxed) < 10_000);
     other_net.is_held.store(false, Ordering::Relaxed);
     here.merge_with_site(APP, &call).await.unwrap();

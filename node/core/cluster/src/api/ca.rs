@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use fabric::model::{MachineRecord, Name};
-use fabric::{CaKey, Digest, NodeId, Trust};
+use fabric::{CaKey, Code, Digest, NodeId, Trust};
 use raft_store::command::{Ca, CaCommand, PolicyKey};
 use raft_store::state::{CaRecord, State};
 use smartnode_api::handler::*;
@@ -80,7 +80,7 @@ impl Requests {
     fn describe_ca(&self) -> Result<CaStatus> {
         let state = self.cluster().ledger().read(State::clone);
         let (fingerprint, current) = state.current_ca().ok_or_else(|| {
-            Failure::new("not-ready", "this node has no ledger replica").hint("run the command on a voter")
+            Failure::new(Code::NotReady, "this node has no ledger replica").hint("run the command on a voter")
         })?;
         let previous = state.previous_ca();
         let cas: Vec<_> = previous.iter().map(|(_, ca)| *ca).chain([current]).map(|ca| ca.cert_der.clone()).collect();
@@ -126,7 +126,8 @@ impl Requests {
                  without a quorum",
             voters.len()
         );
-        Err(Failure::new("conflict", message).hint("wait until the voters have the new CA: smartnode ca rotate --wait"))
+        Err(Failure::new(Code::Conflict, message)
+            .hint("wait until the voters have the new CA: smartnode ca rotate --wait"))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use raft_store::codes;
+use fabric::Code;
 use raft_store::policies::level_hold;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::{Result, Write};
@@ -27,7 +27,7 @@ impl Requests {
     async fn release_level(self: Arc<Self>, write: Write) -> Result<StatusCode> {
         require_operator(&write.caller)?;
         match self.set_policy(&write, level_hold::release()).await {
-            Err(failure) if failure.refusal.code != codes::NOT_FOUND => return Err(failure),
+            Err(failure) if failure.refusal.code != Code::NotFound => return Err(failure),
             _ => {}
         }
         let cluster = self.cluster();

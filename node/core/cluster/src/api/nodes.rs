@@ -5,8 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::limits::WRITE_TIMEOUT;
 use fabric::model::{Name, NodeRecord, Role};
-use fabric::{Digest, JoinToken, NodeId, Refusal, TokenId, random_bytes, retry};
-use raft_store::codes;
+use fabric::{Code, Digest, JoinToken, NodeId, Refusal, TokenId, random_bytes, retry};
 use raft_store::command::{Command, NodePatch, Outcome, RoleCommand, RoleStep};
 use raft_store::state::{State, TokenRecord};
 use smartnode_api_types::backend::*;
@@ -35,7 +34,7 @@ impl Requests {
     pub fn newest_ca(&self) -> Result<Digest> {
         let newest = |state: &State| state.cas.iter().max_by_key(|(_, ca)| ca.revision).map(|(digest, _)| *digest);
         let newest = self.cluster().ledger().read(newest);
-        newest.ok_or_else(|| Failure::new("not-ready", "this node has not received the cluster CA yet"))
+        newest.ok_or_else(|| Failure::new(Code::NotReady, "this node has not received the cluster CA yet"))
     }
 
     /// Addresses for a join command: this node and up to two other live voters. Workers cannot admit nodes.
@@ -82,7 +81,7 @@ impl Requests {
             removed = self.remove_when_demoted(write, node, force) => removed,
         };
         if let (Err(failure), Some(handover)) = (&removed, handover)
-            && failure.refusal.code != "timeout"
+            && failure.refusal.code != Code::Timeout
         {
             handover.removal_refused();
         }
@@ -113,14 +112,14 @@ impl Requests {
         let command = Command::RemoveNode { node, tombstone, force, expected_revision: write.if_revision };
         let deadline = Instant::now() + if node == self.cluster().me() { SUCCESSOR_TIMEOUT } else { WRITE_TIMEOUT };
         let delay = |failure: &Failure, _| {
-            (failure.refusal.code == codes::VOTES && Instant::now() < deadline).then_some(REMOVE_RETRY_DELAY)
+            (failure.refusal.code == Code::Votes && Instant::now() < deadline).then_some(REMOVE_RETRY_DELAY)
         };
         match retry(|| self.write(write, command.clone()), delay).await {
-            Err(mut failure) if failure.refusal.code == codes::LAST_VOTER => {
+            Err(mut failure) if failure.refusal.code == Code::LastVoter => {
                 failure.refusal.hint = Some(LAST_VOTER_HINT.to_owned());
                 Err(failure)
             }
-            Err(failure) if [codes::IN_USE, codes::LAST_COPY].contains(&failure.refusal.code.as_str()) => {
+            Err(failure) if [Code::InUse, Code::LastCopy].contains(&failure.refusal.code) => {
                 Err(failure.hint(self.drain_hint(node)))
             }
             removed => removed.map(drop),
@@ -254,7 +253,7 @@ impl ClusterBackend for Requests {
 /// idempotent retry must not create a second token.
 pub fn token_already_issued() -> Refusal {
     Refusal::new(
-        codes::EXISTS,
+        Code::Exists,
         "an earlier attempt of this request already created a token, and its secret cannot be shown again",
     )
     .hint("retry with a new idempotency key, and revoke the unused token (see `smartnode token list`)")
@@ -272,5 +271,5 @@ fn token_view(token: &TokenRecord) -> Token {
 
 /// The error for an action that requires root on this node.
 pub fn local_root_only(action: &str) -> Refusal {
-    Refusal::new("denied", format!("{action} requires root on this node"))
+    Refusal::new(Code::Denied, format!("{action} requires root on this node"))
 }

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use futures_util::future::join_all;
-use raft_store::codes;
 use raft_store::limits::feature_level_of;
 use smartnode_api_types::types::DataLoss;
 use tokio::time::timeout;
@@ -46,7 +45,7 @@ fn check_no_user_data(stores: &[StoreLoss]) -> Result<(), Refusal> {
     let verb = if copies.iter().all(|copy| copy.is_certain) { "has" } else { "may have" };
     let names: Vec<String> = copies.iter().map(|copy| copy.description.clone()).collect();
     let message = format!("this is the last node and {verb} the only copy of {}", DataLoss::summarize(&names));
-    Err(Refusal::new(codes::LAST_COPY, message)
+    Err(Refusal::new(Code::LastCopy, message)
         .hint("join another node first, or back up what you need and discard the data with `smartnode leave --force`"))
 }
 
@@ -99,7 +98,7 @@ impl Cluster {
             (false, true) => format!("start and upgrade {name} and then run `smartnode leave` there"),
         };
         let hint = format!("{remedy}, or add --force to discard the data");
-        Err(Refusal::new(codes::LAST_COPY, message).hint(hint))
+        Err(Refusal::new(Code::LastCopy, message).hint(hint))
     }
 
     /// The most that a removal would lose, or the data that it would hand over.
@@ -126,7 +125,7 @@ impl Cluster {
         } else {
             timeout(if force { FORCED_REMOTE_TIMEOUT } else { REMOTE_TIMEOUT }, work).await.unwrap_or_else(|_| {
                 let hint = format!("run `smartnode node drain {name} --wait`, then try again");
-                Some(HandedOver::failed(Refusal::new("timeout", "the transfer has not finished").hint(hint)))
+                Some(HandedOver::failed(Refusal::new(Code::Timeout, "the transfer has not finished").hint(hint)))
             })
         };
         let Some(result) = result else {
@@ -143,7 +142,7 @@ impl Cluster {
         }
         let mut loss = self.check_data_loss(node, force).await?;
         // A store that fails with this code has named its last copies.
-        let unnamed = result.failures.iter().filter(|failure| failure.cause.code != codes::LAST_COPY);
+        let unnamed = result.failures.iter().filter(|failure| failure.cause.code != Code::LastCopy);
         loss.possibly_lost.extend(unnamed.map(|failure| format!("recent changes to {}", failure.store)));
         Ok((Some(result), loss))
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{NewEvent, NodeId, Refusal, RpcKind, RpcRouter};
+use fabric::{Code, NewEvent, NodeId, Refusal, RpcKind, RpcRouter};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use smartnode_api_types::types::DataLoss;
@@ -26,7 +26,10 @@ const NOTICE_TTL: Duration = Duration::from_secs(60);
 fn parse_notice(body: Vec<u8>) -> Result<String, Refusal> {
     let text = Some(body).filter(|it| it.len() <= NOTICE_BYTES_MAX).and_then(|it| String::from_utf8(it).ok());
     text.filter(|it| !it.contains(char::is_control)).ok_or_else(|| {
-        Refusal::new("garbled", format!("invalid loss notice: expected one line of at most {NOTICE_BYTES_MAX} bytes"))
+        Refusal::new(
+            Code::Garbled,
+            format!("invalid loss notice: expected one line of at most {NOTICE_BYTES_MAX} bytes"),
+        )
     })
 }
 

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::Role;
-use fabric::{NodeId, Refusal, RpcKind};
+use fabric::{Code, NodeId, Refusal, RpcKind};
 use futures_util::future::{BoxFuture, join_all};
-use raft_store::codes;
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,7 +37,7 @@ impl StoreFailureV1 {
     pub(crate) fn to_refusal(&self, node: &str) -> Refusal {
         let message = format!("failed to copy the {} of {node} to another node: {}", self.store, self.cause.message);
         let hint = "check that another voter is up and has free disk space (`smartnode status`), then try again";
-        Refusal::new(codes::LAST_COPY, message).hint(self.cause.hint.as_deref().unwrap_or(hint))
+        Refusal::new(Code::LastCopy, message).hint(self.cause.hint.as_deref().unwrap_or(hint))
     }
 }
 
@@ -132,7 +131,7 @@ async fn run_pass(node: &dyn DepartingNode, departure: Departure, is_final: bool
     if is_final {
         let staying = node.successors().await.unwrap_or_default();
         if !handover.successors.iter().all(|successor| staying.contains(successor)) {
-            let cause = Refusal::new("not-ready", "another node left or failed during the transfer");
+            let cause = Refusal::new(Code::NotReady, "another node left or failed during the transfer");
             failures.push(StoreFailureV1::of_all_stores(cause));
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
-use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, records, wire};
+use fabric::{Code, ConnectionClass, NodeId, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout};
@@ -105,7 +105,7 @@ impl Cluster {
         let header = wire::encode(&request);
         let mut stream = self.open_stream(node, ConnectionClass::Bulk, HANDOVER_STREAM, header, CALL_TIMEOUT).await?;
         let Ok(Some(frame)) = read_frame(&mut stream).await else {
-            return Err(Refusal::new("unreachable", "the connection was lost"));
+            return Err(Refusal::new(Code::Unreachable, "the connection was lost"));
         };
         let HandoverResponseV1 { failures } = decode_message(&frame)?;
         Ok(HandedOver { failures, removal: None, _stream: Some(Box::new(stream)) })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use fabric::{Disk, NodeId, Refusal, Rpc, codes, run_blocking};
+use fabric::{Code, Disk, NodeId, Refusal, Rpc, run_blocking};
 use parking_lot::{Mutex, MutexGuard};
 use raft_store::ledger::RaftGroup;
 use tokio::sync::{Notify, watch};
@@ -71,12 +71,12 @@ pub(super) fn check_sizes(entries: &[StoreEntry]) -> Result<(), Refusal> {
         return Ok(());
     }
     let expected = format!("a key of 1-{KEY_BYTES_MAX} bytes and a value of at most {STORE_VALUE_BYTES_MAX} bytes");
-    Err(Refusal::new(codes::LIMIT, format!("invalid entry for {STORE_FILE}: expected {expected}")))
+    Err(Refusal::new(Code::Limit, format!("invalid entry for {STORE_FILE}: expected {expected}")))
 }
 
 fn storage_error(error: io::Error) -> Refusal {
     tracing::warn!(%error, "failed to access {STORE_FILE}");
-    Refusal::new("not-ready", format!("failed to access {STORE_FILE}: {error}"))
+    Refusal::new(Code::NotReady, format!("failed to access {STORE_FILE}: {error}"))
         .hint("check the node's disk: smartnode doctor")
 }
 

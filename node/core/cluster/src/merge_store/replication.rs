@@ -7,7 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fabric::{BoxFuture, NodeId, Refusal, RpcKind, codes, records, wire};
+use fabric::{BoxFuture, Code, NodeId, Refusal, RpcKind, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::time::{sleep, sleep_until, timeout};
@@ -75,7 +75,7 @@ enum Direction {
 }
 
 fn unexpected_message() -> Refusal {
-    Refusal::new(codes::INVALID, "unexpected merge store message")
+    Refusal::new(Code::Invalid, "unexpected merge store message")
 }
 
 /// Reads the entries under a prefix from one replica, page by page.
@@ -125,7 +125,7 @@ impl MergeStore {
         Box::pin(async move {
             let keys: Vec<String> = match request {
                 Message::Scan { .. } | Message::Sync | Message::Put(_) if !self.is_replica() => {
-                    return Err(Refusal::new("not-ready", "this node is not a voter or standby"));
+                    return Err(Refusal::new(Code::NotReady, "this node is not a voter or standby"));
                 }
                 Message::ListChanges { incarnation, after } => {
                     let after = if incarnation == self.0.incarnation { after } else { 0 };
@@ -270,12 +270,13 @@ impl MergeStore {
             }
             sleep(TICK / 10).await;
         }
-        Err(Refusal::new("unreachable", "no other voter is available"))
+        Err(Refusal::new(Code::Unreachable, "no other voter is available"))
     }
 
     /// Sends a request to this node if it is a replica, and otherwise to the first replica that serves it.
     async fn call_any(&self, request: Message) -> Result<(NodeId, Message), Refusal> {
-        let mut error = Refusal::new("unreachable", "no voter is available").hint("check the voters: smartnode status");
+        let mut error =
+            Refusal::new(Code::Unreachable, "no voter is available").hint("check the voters: smartnode status");
         for node in if self.is_replica() { vec![self.0.env.me()] } else { self.live_peers() } {
             match self.call(node, request.clone()).await {
                 Ok(response) => return Ok((node, response)),

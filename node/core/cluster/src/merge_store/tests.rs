@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{Disk, NodeId};
+use fabric::{Code, Disk, NodeId};
 
 use super::log::SLACK_BYTES;
 use super::*;
@@ -139,7 +139,7 @@ fn overwritten_deleted_and_expired_entries_free_their_space() {
 async fn the_largest_value_replicates_and_a_larger_one_is_rejected() {
     let network = StoreNetwork::with_voters(&[0, 1]);
     let (store, sized) = (network.store(0), |bytes: usize| [StoreEntry::new("z".into(), 1, vec![7; bytes])]);
-    assert_eq!(store.put(&sized(STORE_VALUE_BYTES_MAX + 1)).unwrap_err().code, "limit");
+    assert_eq!(store.put(&sized(STORE_VALUE_BYTES_MAX + 1)).unwrap_err().code, Code::Limit);
     store.put(&sized(STORE_VALUE_BYTES_MAX)).unwrap();
     store.flush().await;
     assert_eq!(network.store(1).version("z"), Some(1));

@@ -2,7 +2,7 @@
 //! or cancel it through any node.
 
 use fabric::limits::CALL_TIMEOUT;
-use fabric::{NodeId, OperationId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, NodeId, OperationId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::{OperationState, OperationView};
 use smartnode_api_types::failure::Failure;
@@ -57,7 +57,7 @@ fn find_local(
     let view = operations.get(id).ok_or_else(|| not_found(id))?;
     if cancel {
         if view.state != OperationState::Running {
-            return Err(Refusal::new("conflict", format!("the operation has already finished ({})", view.phase)));
+            return Err(Refusal::new(Code::Conflict, format!("the operation has already finished ({})", view.phase)));
         }
         operations.cancel(id);
     }
@@ -121,11 +121,11 @@ mod tests {
         find_local(&operations, OperationRequestV1 { id, cancel: true }).unwrap();
         assert!(progress.cancelled.is_cancelled());
         progress.succeed();
-        assert_eq!(find_local(&operations, OperationRequestV1 { id, cancel: true }).unwrap_err().code, "conflict");
+        assert_eq!(find_local(&operations, OperationRequestV1 { id, cancel: true }).unwrap_err().code, Code::Conflict);
         let other = OperationId([9; 16]);
         assert_eq!(
             find_local(&operations, OperationRequestV1 { id: other, cancel: false }).unwrap_err().code,
-            "not-found"
+            Code::NotFound
         );
     }
 }

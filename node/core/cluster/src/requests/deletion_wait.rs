@@ -109,11 +109,13 @@ pub(super) fn with_blocker_hint(refusal: Refusal, blocker: Option<Name>) -> Refu
 
 #[cfg(test)]
 mod tests {
+    use fabric::Code;
+
     use super::*;
 
     #[test]
     fn hint_names_the_machine_being_deleted() {
-        let refused = || Refusal::new("exists", "port 8099 is taken").hint("choose another port");
+        let refused = || Refusal::new(Code::Exists, "port 8099 is taken").hint("choose another port");
         let hint = with_blocker_hint(refused(), "pa".parse().ok()).hint.unwrap();
         assert!(hint.starts_with("machine pa is still being deleted") && hint.contains("machine inspect pa"), "{hint}");
         assert_eq!(with_blocker_hint(refused(), None), refused());

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use fabric::model::AccessRole;
-use fabric::{MachineId, NodeId, Refusal, RpcKind, StreamRequest, codes};
+use fabric::{Code, MachineId, NodeId, Refusal, RpcKind, StreamRequest};
 use raft_store::command::Command;
 use raft_store::state::Topic;
 use smartnode_api::PeerApi;
@@ -75,7 +75,7 @@ pub(super) async fn serve(starting: Starting<Requests>, request: StreamRequest) 
     let prepared = require_started(&starting).and_then(|requests| {
         let machine = <[u8; 16]>::try_from(&request.header[..]).ok().map(MachineId);
         let machine = machine.filter(|machine| requests.follower_caller(*machine, node).is_some());
-        let machine = machine.ok_or_else(|| Refusal::new(codes::DENIED, "the machine follows no git source"))?;
+        let machine = machine.ok_or_else(|| Refusal::new(Code::Denied, "the machine follows no git source"))?;
         Ok((requests.peer_api()?, machine, requests))
     });
     if let Some((stream, (api, machine, requests))) = accept_or_refuse(request, prepared).await {

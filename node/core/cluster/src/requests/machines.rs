@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fabric::model::{Desired, MachineRecord, Name};
-use fabric::{Digest, NodeId};
+use fabric::{Code, Digest, NodeId};
 use raft_store::command::Outcome;
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -21,7 +21,7 @@ impl Requests {
         let record = self.machine_record(tenant, name)?;
         let Some(placement) = record.placement else {
             let reason = record.wait_message().unwrap_or_else(|| "not scheduled yet".into());
-            return Err(Failure::new("not-placed", format!("machine {name} is not running: {reason}"))
+            return Err(Failure::new(Code::NotPlaced, format!("machine {name} is not running: {reason}"))
                 .hint(format!("smartnode machine inspect {name}")));
         };
         Ok((record, placement.node))

@@ -9,7 +9,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::model::{AccessRoleV1, Name, Role};
 use fabric::{
-    ConnectionClass, NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, TokenId, records, wire,
+    Code, ConnectionClass, NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, TokenId, records,
+    wire,
 };
 use raft_store::ledger::LedgerRole;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -155,7 +156,7 @@ impl Requests {
     /// This node's admin port, if it can serve the clients of other nodes.
     pub(super) fn peer_api(&self) -> Result<Arc<dyn PeerApi>, Refusal> {
         let api = self.admin_port.get().and_then(Weak::upgrade).filter(|_| !self.is_worker() && self.has_keys());
-        api.ok_or_else(|| Refusal::new("not-ready", "this node does not serve the clients of other nodes"))
+        api.ok_or_else(|| Refusal::new(Code::NotReady, "this node does not serve the clients of other nodes"))
     }
 }
 
@@ -171,7 +172,7 @@ impl Relay for Requests {
 
     async fn check_serving(&self) -> Result<(), Failure> {
         let not_ready = |message: &str| {
-            Err(Failure::new("not-ready", message).hint("to check only this node's daemon, use /readyz?local=true"))
+            Err(Failure::new(Code::NotReady, message).hint("to check only this node's daemon, use /readyz?local=true"))
         };
         if self.is_worker() {
             return not_ready("this node is a worker or witness and does not accept API tokens on this connection");
@@ -236,7 +237,7 @@ async fn serve_passed(starting: Starting<Requests>, request: StreamRequest) {
     let prepared = require_started(&starting).and_then(|requests| {
         let api = requests.peer_api()?;
         if !api.accepts_remote_clients() {
-            return Err(Refusal::new("denied", "this node's admin port accepts only local clients"));
+            return Err(Refusal::new(Code::Denied, "this node's admin port accepts only local clients"));
         }
         Ok((api, decode_message::<PassedConnectionV1>(&request.header)?))
     });

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fabric::Code;
 use fabric::model::{Bound, MachineRecord, Name};
 use raft_store::command::{Command, MachineAccess, TenantPolicyCommand};
 use smartnode_api_types::backend::{Caller, LimitScope, Result, Rights};
@@ -16,7 +17,7 @@ const REQUESTS_PER_WRITE: u64 = 10;
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn rate_exceeded(kind: &str, per_second: u64) -> Failure {
-    Failure::new("busy", format!("too many {kind}s: the tenant's `requests` limit allows {per_second} per second"))
+    Failure::new(Code::Busy, format!("too many {kind}s: the tenant's `requests` limit allows {per_second} per second"))
         .hint("retry in a few seconds")
 }
 

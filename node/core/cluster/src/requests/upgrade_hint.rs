@@ -1,7 +1,6 @@
 //! Adds a hint to refusals that would not occur once all nodes run this version.
 
-use fabric::Refusal;
-use raft_store::codes;
+use fabric::{Code, Refusal};
 use raft_store::command::Envelope;
 use raft_store::limits::FEATURE_LEVEL;
 use raft_store::state::State;
@@ -11,8 +10,7 @@ use super::deletion_wait::would_succeed;
 /// Whether an upgrade could resolve a refusal at all. Only then is it worth cloning the state to find out.
 pub(super) fn can_help(state: &State, refusal: &Refusal) -> bool {
     // Level 0 means unknown, as on a worker.
-    (1..FEATURE_LEVEL).contains(&state.settings.feature_level)
-        && (refusal.code != codes::FEATURE_LEVEL || is_held(state))
+    (1..FEATURE_LEVEL).contains(&state.settings.feature_level) && (refusal.code != Code::FeatureLevel || is_held(state))
 }
 
 /// Whether the upgrade waits for `finalize`.
@@ -26,7 +24,7 @@ pub(super) fn with_upgrade_hint(refusal: Refusal, mut state: State, envelope: En
     if !can_help(&state, &refusal) {
         return refusal;
     }
-    if refusal.code == codes::FEATURE_LEVEL {
+    if refusal.code == Code::FeatureLevel {
         let message =
             format!("this request is unavailable while feature level {} is held", state.settings.feature_level);
         return Refusal { message, hint: None, ..refusal };

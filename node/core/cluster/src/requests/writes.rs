@@ -1,7 +1,7 @@
 //! Ledger writes on behalf of clients, including dry runs and replays.
 
 use fabric::model::AccessRole;
-use fabric::{Digest, Refusal};
+use fabric::{Code, Digest, Refusal};
 use futures_util::future::BoxFuture;
 use raft_store::audit_text::ClientSubject;
 use raft_store::command::{
@@ -125,7 +125,7 @@ impl Requests {
 /// If a command lacks its image, the refusal that it would still get after a pull. A dry run pulls nothing, so it
 /// reports a missing image only if all other checks pass.
 fn refusal_after_pull(state: &State, envelope: &Envelope, refusal: &Refusal) -> Option<Refusal> {
-    if refusal.code != raft_store::codes::NOT_FOUND || refusal.field.as_deref() != Some("image") {
+    if refusal.code != Code::NotFound || refusal.field.as_deref() != Some("image") {
         return None;
     }
     let tenant = match &envelope.command {

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use fabric::limits::{PLACE_BATCH_MAX, SWEEP_INTERVAL};
 use fabric::model::{MachineRecord, RaftRole};
-use fabric::{BoxFuture, MachineId, NodeId};
+use fabric::{BoxFuture, Code, MachineId, NodeId};
 use futures_util::future;
-use raft_store::codes;
 use raft_store::command::{Command, Outcome};
 use raft_store::state::Topic;
 use tokio::time::Instant;
@@ -48,7 +47,7 @@ impl Scheduler {
             }
             // The cluster's feature level does not support this command yet, so a retry would not help. The record
             // stays until the node returns or is removed.
-            Err(refusal) if refusal.code == codes::FEATURE_LEVEL => false,
+            Err(refusal) if refusal.code == Code::FeatureLevel => false,
             Err(refusal) => {
                 tracing::debug!(machine = %machine.short(), reason = %refusal, "failed to delete a machine whose node is down; retrying");
                 true

@@ -4,9 +4,8 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use fabric::model::MachineRecord;
-use fabric::{MachineId, NodeId, reason};
+use fabric::{Code, MachineId, NodeId, reason};
 use futures_util::future::{BoxFuture, join_all};
-use raft_store::codes;
 use raft_store::command::{Command, Outcome, PlaceItem, PlaceResult};
 use raft_store::lease::LeaseVerdict;
 use tokio::time::timeout;
@@ -212,7 +211,7 @@ async fn propose_takeover(
         Ok(_) => Progress::default(),
         Err(error) => {
             tracing::debug!(machine = %record.name, reason = %error, "failed to reschedule a machine; retrying");
-            Progress::retry(if error.code == codes::LEASE_UNKNOWN { LEASE_RETRY_DELAY } else { RETRY_DELAY })
+            Progress::retry(if error.code == Code::LeaseUnknown { LEASE_RETRY_DELAY } else { RETRY_DELAY })
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Delivery does not wait for this. Events from a partition are copied once they reach a leader.
 
-use fabric::{IdempotencyKey, Refusal, codes, wire};
+use fabric::{Code, IdempotencyKey, Refusal, wire};
 use smartnode_cluster::StoreEntry;
 
 use crate::handle::Telemetry;
@@ -27,7 +27,7 @@ pub(super) async fn record(telemetry: &Telemetry, cursor: &mut QueueCursor) -> R
             // A successor with an older cursor sends the same key.
             let key = IdempotencyKey(((u128::from(item.id.writer) << 64) | u128::from(item.id.number)).to_le_bytes());
             match cluster.propose_once(Some(key), event.to_command()).await {
-                Err(refusal) if refusal.code != codes::INVALID => return Err(refusal),
+                Err(refusal) if refusal.code != Code::Invalid => return Err(refusal),
                 _ => {}
             }
         }

@@ -1,7 +1,7 @@
 //! The alert for a project or an app whose latest release failed.
 
+use fabric::Code;
 use fabric::render_reason;
-use raft_store::codes;
 use raft_store::command::DeploymentKind;
 use raft_store::state::{DeploymentRecord, DeploymentRequest, MONITOR_KIND};
 use smartnode_api_types::types::AlertKind;
@@ -18,7 +18,7 @@ fn last_conclusive(requests: &[DeploymentRequest]) -> Option<&DeploymentRequest>
         let is_monitored =
             requests.get(at + 1).is_some_and(|next| next.kind == MONITOR_KIND && next.version == request.version);
         let is_conclusive = match &request.result.as_ref()?.error {
-            Some(error) => is_release && error.code != codes::CANCELLED,
+            Some(error) => is_release && error.code != Code::Cancelled,
             None => {
                 ((is_release || request.kind == "deploy") && !is_monitored)
                     || matches!(request.kind.as_str(), "down" | "rollback" | "delete")

@@ -18,10 +18,9 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
 
-use fabric::{Event, EventId, NodeId, render_reason};
+use fabric::{Code, Event, EventId, NodeId, render_reason};
 use raft_store::audit_text::{AuditResult, DedicationTarget, ServiceEvent};
-use raft_store::codes;
-use raft_store::state::{AuditEntry, DISK_AWAY};
+use raft_store::state::AuditEntry;
 use smartnode_api_types::backend::EventView;
 
 /// The position up to which a client has received all events.
@@ -253,8 +252,8 @@ fn describe_entry<'a>(
 pub(crate) fn from_audit(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<EventView> {
     let result = AuditResult::parse(&entry.result);
     let is_waiting = match entry.verb.as_str() {
-        "place" => [codes::CAPACITY, codes::NO_NODE].contains(&result.code),
-        "takeover" => result.code == DISK_AWAY,
+        "place" => [Code::Capacity, Code::NoNode].contains(&result.code),
+        "takeover" => result.code == Code::DiskAway,
         _ => false,
     };
     if !result.is_ok() && !is_waiting {
@@ -342,9 +341,9 @@ mod tests {
 
     #[test]
     fn unplaceable_machine_produces_an_event() {
-        let waiting = AuditEntry { result: codes::CAPACITY.into(), ..sample_entry() };
+        let waiting = AuditEntry { result: Code::Capacity, ..sample_entry() };
         assert_eq!(from_audit(&waiting, |_| String::new()).unwrap().kind, "machine-waiting");
-        let late = AuditEntry { result: codes::STALE_EPOCH.into(), ..sample_entry() };
+        let late = AuditEntry { result: Code::StaleEpoch, ..sample_entry() };
         assert_eq!(from_audit(&late, |_| String::new()), None);
     }
 
@@ -358,8 +357,8 @@ mod tests {
         assert_eq!(kind, "machine-without-disk");
         assert_eq!(message, "web started on n3 without its disk, which is on n2");
         assert_eq!(event("ok").unwrap().0, "machine-taken-over", "the machine had no disk yet");
-        assert_eq!(event(DISK_AWAY).unwrap().0, "machine-waiting");
-        assert_eq!(event(codes::LEASE_HELD), None);
+        assert_eq!(event(Code::DiskAway).unwrap().0, "machine-waiting");
+        assert_eq!(event(Code::LeaseHeld), None);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::{Event, EventId, Events, ExpiredCursor, Refusal};
+use fabric::{Code, Event, EventId, Events, ExpiredCursor, Refusal};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_store::ledger::{LedgerRole, Watcher};
 use raft_store::state::{State, Topic};
@@ -257,7 +257,7 @@ fn read_audit(state: &State, cursor: Cursor) -> Result<(Vec<(u64, EventView)>, u
 }
 
 fn expired_cursor(cursor: Cursor, oldest: Cursor, reason: &str) -> Failure {
-    let refusal = Refusal::new("expired-cursor", format!("event cursor {cursor} has expired: {reason}"));
+    let refusal = Refusal::new(Code::ExpiredCursor, format!("event cursor {cursor} has expired: {reason}"));
     refusal
         .field("since", cursor)
         .hint(format!("resume from the oldest available cursor, {oldest}, or omit the cursor"))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::Name;
-use fabric::{Digest, NodeId, Peer, Refusal, RpcKind, RpcRouter, codes, records, wire};
+use fabric::{Code, Digest, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use raft_store::state::{Ineligible, Purpose};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -50,7 +50,7 @@ pub enum LogCopyMessageV1 {
 records!(LogCopyMessageV1 = (881, 1));
 
 fn unexpected_message() -> Refusal {
-    Refusal::new(codes::INVALID, "unexpected log replication message")
+    Refusal::new(Code::Invalid, "unexpected log replication message")
 }
 
 /// The nodes that may store a tenant's logs: voters, then standbys. The order is hashed per tenant to spread the load.
@@ -66,7 +66,7 @@ pub(super) fn storage_nodes(cluster: &Cluster, tenant: &Name) -> Vec<NodeId> {
 /// Refuses to retain a tenant's logs on a node that is dedicated to another tenant.
 pub(super) fn check_eligible(telemetry: &Telemetry, node: NodeId, tenant: &Name) -> Result<(), Refusal> {
     match telemetry.cluster.ledger().read(|state| state.check_eligibility(node, tenant, Purpose::Storage)) {
-        Err(why @ Ineligible::OtherTenant) => Err(Refusal::new(codes::NO_NODE, format!("the node {why}"))),
+        Err(why @ Ineligible::OtherTenant) => Err(Refusal::new(Code::NoNode, format!("the node {why}"))),
         _ => Ok(()),
     }
 }
@@ -83,7 +83,7 @@ pub(super) fn copy_targets(telemetry: &Telemetry, tenant_dir: &str) -> Vec<NodeI
 pub(super) fn writable_store(telemetry: &Telemetry) -> Result<Arc<LogStore>, Refusal> {
     telemetry.cluster.data_stores().check_unsealed()?;
     if telemetry.agent.disk_space().full {
-        return Err(Refusal::new("not-ready", format!("the disk of node {} is full", telemetry.cluster.name())));
+        return Err(Refusal::new(Code::NotReady, format!("the disk of node {} is full", telemetry.cluster.name())));
     }
     log_store(telemetry)
 }
@@ -97,7 +97,7 @@ async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Resu
     let (telemetry, request) = (require_started(&starting)?, decode_message::<Message>(&body)?);
     let find_tenant = |tenant_dir: &str| {
         let tenant = telemetry.cluster.ledger().read(|state| tenant_of(state, tenant_dir));
-        tenant.ok_or_else(|| Refusal::new("not-ready", "this node has no record of the tenant"))
+        tenant.ok_or_else(|| Refusal::new(Code::NotReady, "this node has no record of the tenant"))
     };
     let response = match request {
         Message::Write { tenant_dir, part } => {
@@ -170,7 +170,7 @@ pub(super) async fn send_segment(
         let request = Message::Write { tenant_dir: tenant_dir.to_owned(), part: part.map_err(storage_error)? };
         offset = match call(&telemetry.cluster, node, request).await? {
             Message::Written { next_offset } if next_offset == end || may_rewind => next_offset,
-            _ => return Err(Refusal::new("not-ready", "a log segment expired while it was copied")),
+            _ => return Err(Refusal::new(Code::NotReady, "a log segment expired while it was copied")),
         };
         may_rewind = false;
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use fabric::model::{Name, Role};
-use fabric::{NodeId, Refusal, wire};
+use fabric::{Code, NodeId, Refusal, wire};
 use raft_store::command::Topic;
 use raft_store::policies::sinks::SinkRecord;
 use raft_store::state::State;
@@ -68,11 +68,11 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<NodeId> {
 
 pub(crate) fn log_store(telemetry: &Telemetry) -> Result<Arc<LogStore>, Refusal> {
     let store = telemetry.logs.store.get().filter(|_| telemetry.cluster.role() == Role::Voter);
-    store.cloned().ok_or_else(|| Refusal::new("not-ready", "this node does not store logs"))
+    store.cloned().ok_or_else(|| Refusal::new(Code::NotReady, "this node does not store logs"))
 }
 
 pub(super) fn storage_error(error: std::io::Error) -> Refusal {
-    Refusal::new("not-ready", format!("failed to access the stored logs: {error}"))
+    Refusal::new(Code::NotReady, format!("failed to access the stored logs: {error}"))
 }
 
 /// The name of a sink's cursor file.

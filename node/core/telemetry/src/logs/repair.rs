@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use futures_util::future::join_all;
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{Cluster, Departure, Handover, LastCopy, liveness, sleep_or_shutdown};
@@ -210,7 +210,7 @@ pub(crate) async fn hand_over(telemetry: &Telemetry, handover: &Handover) -> Res
         let Replicator { catalog, pending, counted, .. } = replicator;
         if pending.iter().any(|it| catalog.copies(it, &counted) == 0 && !catalog.is_expired(it.id)) {
             let reason = error.map_or_else(|| "no other node can store them".to_owned(), |error| error.message);
-            let refusal = Refusal::new("not-ready", format!("failed to copy the logs of tenant {tenant}: {reason}"));
+            let refusal = Refusal::new(Code::NotReady, format!("failed to copy the logs of tenant {tenant}: {reason}"));
             result = Err(refusal.hint("add a voter that has free disk space and is not dedicated to another tenant"));
         }
     }

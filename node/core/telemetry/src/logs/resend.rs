@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{NodeId, Refusal, wire};
+use fabric::{Code, NodeId, Refusal, wire};
 use smartnode_storage::logs::Segment;
 use smartnode_storage::stream::blocking;
 
@@ -20,7 +20,8 @@ const SEGMENT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn hand_over(telemetry: &Telemetry, successors: &[NodeId]) -> Result<(), Refusal> {
     for tenant_dir in local_dirs(telemetry).await? {
         let Some(tenant) = telemetry.cluster.ledger().read(|state| tenant_of(state, &tenant_dir)) else { continue };
-        let mut result = Err(Refusal::new("not-ready", format!("no other node can store the logs of tenant {tenant}")));
+        let mut result =
+            Err(Refusal::new(Code::NotReady, format!("no other node can store the logs of tenant {tenant}")));
         for node in successors {
             if result.is_err() {
                 result = resend(telemetry, *node, &tenant, &tenant_dir).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter, sleep_or_shutdown};
@@ -62,7 +62,7 @@ async fn serve_retain(
 
 async fn serve_search(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     require_voter(peer)?;
-    let query = fabric::extension::decode(&body).map_err(|error| Refusal::new("garbled", error.to_string()))?;
+    let query = fabric::extension::decode(&body).map_err(|error| Refusal::new(Code::Garbled, error.to_string()))?;
     Ok(wire::encode(&search(&*require_started(&starting)?, query).await?))
 }
 
@@ -75,7 +75,7 @@ pub(super) async fn store_lines(
 ) -> Result<(), Refusal> {
     let (store, cluster) = (writable_store(telemetry)?, &telemetry.cluster);
     if kind == STORE_LOGS && !cluster.has_handovers() {
-        return Err(Refusal::new("not-ready", "this node has not reached feature level 6"));
+        return Err(Refusal::new(Code::NotReady, "this node has not reached feature level 6"));
     }
     let directory = telemetry.cluster.ledger().read(|state| {
         let is_owned_by = |chunk: &LogChunkV1, node: NodeId| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, Role, SERVICE_LABEL};
-use fabric::{MachineId, NewEvent, Refusal, codes, wire};
+use fabric::{Code, MachineId, NewEvent, Refusal, wire};
 use smartnode_cluster::sleep_or_shutdown;
 use smartnode_runtime::log::{Line, Selection};
 use smartnode_storage::logs::{LogChunkV1, RetainedLineV1};
@@ -120,7 +120,7 @@ async fn deliver(telemetry: &Telemetry, mut request: RetainLogsRequestV1) -> boo
             refused => refused,
         };
         copies += usize::from(result.is_ok());
-        ineligible += usize::from(result.is_err_and(|refusal| refusal.code == codes::NO_NODE));
+        ineligible += usize::from(result.is_err_and(|refusal| refusal.code == Code::NoNode));
         if copies == receivers {
             break;
         }
@@ -185,8 +185,8 @@ pub(crate) async fn flush_machine(telemetry: &Telemetry, machine: MachineId) {
 /// Ships the unsent lines of all local machines before this node is removed.
 pub(crate) async fn flush_all(telemetry: &Telemetry) -> Result<(), Refusal> {
     let listed = telemetry.runtime.list().await;
-    let machines =
-        listed.map_err(|error| Refusal::new("not-ready", format!("failed to list this node's machines: {error}")))?;
+    let machines = listed
+        .map_err(|error| Refusal::new(Code::NotReady, format!("failed to list this node's machines: {error}")))?;
     for machine in machines {
         send_outbox(telemetry).await;
         queue_new_lines(telemetry, machine.id, true).await;
@@ -195,7 +195,7 @@ pub(crate) async fn flush_all(telemetry: &Telemetry) -> Result<(), Refusal> {
     if telemetry.logs.outbox().chunks.is_empty() {
         return Ok(());
     }
-    Err(Refusal::new("not-ready", "no voter accepted the last log lines of this node's machines"))
+    Err(Refusal::new(Code::NotReady, "no voter accepted the last log lines of this node's machines"))
 }
 
 /// Sends lines until the node stops.

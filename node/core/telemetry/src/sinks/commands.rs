@@ -4,6 +4,7 @@
 use std::sync::Weak;
 
 use async_trait::async_trait;
+use fabric::Code;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use smartnode_api_types::backend::{AuthBackend, Method, Result};
@@ -26,10 +27,13 @@ struct Request {
 impl Telemetry {
     async fn execute_command(&self, id: Option<&str>, request: std::result::Result<Vec<u8>, u64>) -> Result<Value> {
         let request = request.map_err(|bytes| {
-            Failure::new("invalid", format!("command of {bytes} bytes exceeds the limit of {API_BODY_BYTES_MAX} bytes"))
+            Failure::new(
+                Code::Invalid,
+                format!("command of {bytes} bytes exceeds the limit of {API_BODY_BYTES_MAX} bytes"),
+            )
         })?;
         fabric::json::check_memory(&request, API_JSON_ALLOWANCE_BYTES)
-            .map_err(|error| Failure::new("too-large", format!("command: {error}")))?;
+            .map_err(|error| Failure::new(Code::TooLarge, format!("command: {error}")))?;
         let parsed = serde_json::from_slice(&request).ok();
         let Request { token, method, path, body } = parsed
             .ok_or_else(|| Failure::invalid("command", "...", "JSON with token, method, path and an optional body"))?;
@@ -37,7 +41,7 @@ impl Telemetry {
             method.to_uppercase().parse().map_err(|_| Failure::invalid("method", &method, "an HTTP method"))?;
         let caller = self.tenancy.authenticate(&token, None).await?;
         let api = self.api.get().and_then(Weak::upgrade);
-        let api = api.ok_or_else(|| Failure::new("not-ready", "this node is stopping"))?;
+        let api = api.ok_or_else(|| Failure::new(Code::NotReady, "this node is stopping"))?;
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let response =
             tokio::time::timeout(API_REQUEST_TIMEOUT, api.request(&caller, method, &path, body.into(), id)).await;

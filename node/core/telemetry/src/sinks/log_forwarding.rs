@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Name, RaftRole};
-use fabric::{Digest, NodeId, Refusal, human};
+use fabric::{Code, Digest, NodeId, Refusal, human};
 use raft_store::policies::sinks::SinkRecord;
 use smartnode_storage::logs::{LogStore, Segment, SegmentId};
 use smartnode_storage::stream::blocking;
@@ -185,7 +185,7 @@ impl Forwarder {
         let (message, now_ms) = (format!("lost {lines}: no node has a copy"), cluster.ledger().now_ms());
         self.send(&[log_gap(&self.record, Digest::of(message.as_bytes()).to_string(), now_ms, message.clone())]).await;
         if cluster.ledger().raft_role() != RaftRole::Leader {
-            return Err(Refusal::new("not-ready", "the next leader counts the lost lines"));
+            return Err(Refusal::new(Code::NotReady, "the next leader counts the lost lines"));
         }
         let count: u64 = unsent.iter().map(|it| lines_after(it.segment.extent, it.remaining)).sum();
         self.progress.send_modify(|progress| progress.add_drops(count, &message));

@@ -14,7 +14,7 @@ mod tests;
 use std::sync::{Arc, Weak};
 
 use fabric::model::Name;
-use fabric::{NodeId, Refusal, random_bytes};
+use fabric::{Code, NodeId, Refusal, random_bytes};
 use raft_store::command::{self, PolicyKey};
 use raft_store::policies::sinks::{self, SinkRecord};
 use raft_store::policies::{level_hold, mutes};
@@ -131,7 +131,7 @@ fn status_view(state: &State, outbox: &View, record: &SinkRecord) -> Sink {
 
 /// The error omits the value, since an address may contain a password.
 fn invalid_sink(field: &str, message: &str) -> Failure {
-    Refusal::new("invalid", message).field(field, "...").into()
+    Refusal::new(Code::Invalid, message).field(field, "...").into()
 }
 
 /// Validates that a sink's options are compatible.
@@ -187,13 +187,14 @@ fn is_in_scope(state: &State, tenant: Option<&Name>, scope: Option<&Name>) -> bo
 
 impl Telemetry {
     fn check_tls_options(&self, address: &Address) -> Result<()> {
-        let invalid = |rule| Refusal::new("invalid", format!("invalid sink address: {rule}")).field("address", "...");
+        let invalid =
+            |rule| Refusal::new(Code::Invalid, format!("invalid sink address: {rule}")).field("address", "...");
         // Reject the TLS options until all nodes support them: a leader on an older version would silently ignore them.
         if address.check_tls_options().map_err(invalid)?
             && self.cluster.ledger().read(|state| state.settings.feature_level) < SINK_STORE_LEVEL
         {
             let message = "tls= and fingerprint= require version 0.5 on all nodes";
-            return Err(Failure::new(fabric::codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+            return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
         }
         Ok(())
     }
@@ -229,7 +230,7 @@ impl Telemetry {
         self.requests.prepare_read(&read).await?;
         tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
         let unavailable =
-            || Failure::new("not-ready", "no voter returned the status of sinks").hint("smartnode status");
+            || Failure::new(Code::NotReady, "no voter returned the status of sinks").hint("smartnode status");
         let outbox = outbox_reads::summary(&self).await.ok_or_else(unavailable)?;
         let key = |sink: &Sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name);
         let mut all: Vec<(String, Sink)> = self.cluster.ledger().read(|state| {
@@ -370,7 +371,7 @@ impl Telemetry {
         let alert = alert.ok_or_else(|| Failure::not_found("alert", key).hint("smartnode alert list"))?;
         if !alert.can_acknowledge(&state) {
             let message = format!("cannot acknowledge alert {key}: the problem is ongoing");
-            return Err(Failure::new("conflict", message).hint(format!("smartnode alert mute {key}")));
+            return Err(Failure::new(Code::Conflict, message).hint(format!("smartnode alert mute {key}")));
         }
         if let Some(command) = alert.loss_acknowledgement(&state) {
             return self.requests.write(&write, command).await.map(|_| StatusCode::NO_CONTENT);
@@ -399,8 +400,11 @@ impl Telemetry {
             return Err(Failure::invalid("for_ms", for_ms, "at most 30 days"));
         }
         if for_ms == 0 && tenant.is_none() && target == level_hold::MUTE_NAME {
-            return Err(Failure::new("conflict", format!("{target} holds the feature level and cannot be unmuted"))
-                .hint("smartnode node feature-level finalize"));
+            return Err(Failure::new(
+                Code::Conflict,
+                format!("{target} holds the feature level and cannot be unmuted"),
+            )
+            .hint("smartnode node feature-level finalize"));
         }
         let mute = (for_ms > 0).then(|| mutes::Mute { until_ms: self.cluster.ledger().now_ms() + for_ms, reason });
         self.requests.set_policy(&write, mutes::set(tenant.as_ref(), &target, mute)).await?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{BoxFuture, Refusal};
+use fabric::{BoxFuture, Code, Refusal};
 use raft_store::command::{PolicyKey, Topic};
 use raft_store::policies::sinks::{SinkRecord, hand_over};
 use raft_store::state::State;
@@ -188,7 +188,7 @@ async fn maintain_outbox(telemetry: &Telemetry, duty: Duty, tasks: &SinkTasks) -
     if duty == Duty::Leader && state.needs_sink_handover() {
         outbox.import(&state)?;
         if !cluster.merge_store().flush().await {
-            return Err(Refusal::new("not-ready", "a majority of voters has not stored the backlog of sinks yet"));
+            return Err(Refusal::new(Code::NotReady, "a majority of voters has not stored the backlog of sinks yet"));
         }
         cluster.submit(hand_over(state.settings.index)).await?;
     }

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::Role;
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, wire};
 use parking_lot::Mutex;
-use raft_store::codes;
 use raft_store::policies::access_logs::set_holder;
 use raft_store::state::State;
 use smartnode_cluster::{
@@ -120,7 +119,7 @@ impl DataStore for AccessLogs {
         let searched = cluster.ledger().read(State::access_log_nodes);
         let mut successors = handover.successors.clone();
         successors.sort_by_key(|node| !searched.contains(node));
-        let mut failure = Refusal::new(codes::LAST_COPY, "no other node with the voter role is up");
+        let mut failure = Refusal::new(Code::LastCopy, "no other node with the voter role is up");
         for to in successors {
             if let Err(refusal) = send_new_lines(cluster, files.clone(), to, &self.sent).await {
                 failure = refusal;
@@ -146,7 +145,7 @@ async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Resu
     let part: AccessLogPartV1 = decode_message(&body)?;
     let files = match transferable_files(cluster) {
         Some(files) if cluster.role() == Role::Voter => files,
-        _ => return Err(Refusal::new("not-ready", "this node does not accept access logs")),
+        _ => return Err(Refusal::new(Code::NotReady, "this node does not accept access logs")),
     };
     let sender = peer.id;
     let now_us = cluster.now_ms().saturating_mul(1_000);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::Liveness;
@@ -71,7 +71,7 @@ async fn respond(telemetry: &Telemetry, request: TrafficRequestV1) -> Result<Tra
         TrafficRequestV1::Retention(tenants) => {
             // Never delete based on a stale or partial replica.
             if !members(&telemetry.cluster).contains(&telemetry.cluster.me()) || ledger.linearizable().await.is_err() {
-                return Err(Refusal::new("not-ready", "the ledger replica is not current"));
+                return Err(Refusal::new(Code::NotReady, "the ledger replica is not current"));
             }
             TrafficResponseV1::Retention(ledger.read(|state| tenants.iter().map(|it| retention(state, it)).collect()))
         }

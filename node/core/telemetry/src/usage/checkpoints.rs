@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fabric::{NodeId, Peer, Refusal, RpcKind, codes};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind};
 use futures_util::future::join_all;
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{Starting, decode_message, liveness, require_started, require_voter};
@@ -43,7 +43,7 @@ pub(super) async fn serve_request(starting: Starting<Telemetry>, peer: Peer) -> 
     let telemetry = require_started(&starting)?;
     match telemetry.wait_for_checkpoint().await {
         true => Ok(Vec::new()),
-        false => Err(Refusal::new("not-ready", "failed to store this node's latest usage")),
+        false => Err(Refusal::new(Code::NotReady, "failed to store this node's latest usage")),
     }
 }
 
@@ -58,7 +58,7 @@ impl Telemetry {
         let checkpoint = self.meter().checkpoint(index);
         let body = encode_value(&checkpoint)?;
         if !self.save_meter() {
-            return Err(Refusal::new("not-ready", "failed to save usage"));
+            return Err(Refusal::new(Code::NotReady, "failed to save usage"));
         }
         if replica == self.cluster.me() {
             self.accept_checkpoint(replica, &checkpoint)?;
@@ -84,7 +84,7 @@ impl Telemetry {
             match self.send_checkpoint(replica).await {
                 Ok(()) => return true,
                 // Another replica would reject it too. Reports mark the usage as pending.
-                Err(error) if error.code == codes::INVALID => {
+                Err(error) if error.code == Code::Invalid => {
                     tracing::warn!(%error, "a usage checkpoint was rejected");
                     return false;
                 }

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use fabric::Code;
 use fabric::model::{format_month, month_of};
 use fabric::random_bytes;
 use raft_store::policies::billing;
@@ -55,7 +56,7 @@ impl Telemetry {
             self.cluster.ledger().read(|state| (accounts::account_of(state, tenant), state.prices_in(month).is_some()));
         if !has_prices {
             let message = format!("cannot add a credit: {} has no price list", format_month(month));
-            return Err(Failure::new("conflict", message).hint("set prices first: smartnode price set"));
+            return Err(Failure::new(Code::Conflict, message).hint("set prices first: smartnode price set"));
         }
         let AddCredit { credit_micros, reason } = request;
         // A retry gets the same id, also after the ledger has forgotten its key.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use fabric::model::{HOUR_MS, Name, month_of};
-use fabric::{NodeId, Refusal, RpcKind, codes, records, wire};
+use fabric::{Code, NodeId, Refusal, RpcKind, records, wire};
 use raft_store::state::{
     BillKeyV1, BillLineV1, STORE_LEVEL, State, USAGE_BATCH_MAX, billing_month, check_usage_records,
 };
@@ -72,13 +72,13 @@ pub(super) struct Intake<'a> {
 }
 
 fn not_ready(message: &str) -> Refusal {
-    Refusal::new("not-ready", message)
+    Refusal::new(Code::NotReady, message)
 }
 
 /// Encodes a checkpoint or one of its entries.
 pub(super) fn encode_value<T: wire::Record>(value: &T) -> Result<Vec<u8>, Refusal> {
     if wire::encoded_len(value) > STORE_VALUE_BYTES_MAX {
-        return Err(Refusal::new(codes::LIMIT, "too many unreported usage records for a checkpoint"));
+        return Err(Refusal::new(Code::Limit, "too many unreported usage records for a checkpoint"));
     }
     Ok(wire::encode(value))
 }
@@ -102,7 +102,7 @@ impl Intake<'_> {
                 self.store_totals(&totals)?;
                 Ok(UsageMessageV1::Stored { has_majority: self.store.flush().await })
             }
-            _ => Err(Refusal::new(codes::INVALID, "unexpected usage message")),
+            _ => Err(Refusal::new(Code::Invalid, "unexpected usage message")),
         }
     }
 
@@ -136,7 +136,7 @@ impl Intake<'_> {
     fn accounts_of(&self, tenants: &[String]) -> Result<Vec<String>, Refusal> {
         let to_account = |tenant: &String| Some(accounts::account_of(self.state, &tenant.parse::<Name>().ok()?));
         let all: Option<Vec<String>> = tenants.iter().take(GAP_TENANTS_MAX).map(to_account).collect();
-        all.ok_or_else(|| Refusal::new(codes::INVALID, "invalid tenant in a usage checkpoint"))
+        all.ok_or_else(|| Refusal::new(Code::Invalid, "invalid tenant in a usage checkpoint"))
     }
 
     /// Stores a checkpoint, with one entry for each month that it concerns. The entries replicate in the background.
@@ -183,13 +183,13 @@ impl Intake<'_> {
         };
         let is_month = totals.month < 1_000_000 && (1..=12).contains(&(totals.month % 100));
         if !is_month || !totals.lines.iter().all(is_valid) || wire::encoded_len(totals) > STORE_VALUE_BYTES_MAX {
-            return Err(Refusal::new(codes::INVALID, "invalid usage totals"));
+            return Err(Refusal::new(Code::Invalid, "invalid usage totals"));
         }
         let entry = stored::to_entry(&self.sender.to_string(), totals);
         let is_new = self.store.version(&entry.key).is_none();
         if is_new && self.keys_of_sender(self.store.list(stored::PREFIX)).len() >= ENTRIES_PER_NODE_MAX {
             let message = format!("the node has reached the limit of {ENTRIES_PER_NODE_MAX} monthly usage totals");
-            return Err(Refusal::new(codes::LIMIT, message).hint("remove the node and join it again"));
+            return Err(Refusal::new(Code::Limit, message).hint("remove the node and join it again"));
         }
         self.store.put(&[entry])?;
         if is_new {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{Amounts, BilledKind, Desired, MachineState, Meter, RaftRole, UsageRecord};
-use fabric::{MachineId, NodeId, Refusal, wire};
+use fabric::{Code, MachineId, NodeId, Refusal, wire};
 use parking_lot::MutexGuard;
 use raft_store::policies::billing;
 use raft_store::state::State;
@@ -79,7 +79,7 @@ impl Telemetry {
             Some(())
         };
         timeout(CLOSE_TIMEOUT, close).await.ok().flatten().ok_or_else(|| {
-            Refusal::new("not-ready", "failed to store this node's last usage records on a majority of voters")
+            Refusal::new(Code::NotReady, "failed to store this node's last usage records on a majority of voters")
                 .hint("check the voters and this node's disk: smartnode doctor")
         })
     }
@@ -178,7 +178,7 @@ impl Telemetry {
                 return;
             }
             match cluster.submit(billing::report_usage(batch, records)).await {
-                Err(refusal) if refusal.code != fabric::codes::INVALID => return,
+                Err(refusal) if refusal.code != Code::Invalid => return,
                 _ => drop(self.meter().closed.pop_front()),
             }
         }
@@ -190,15 +190,15 @@ impl Telemetry {
             // The totals hide the open records of all earlier checkpoints, so the replica needs a newer one first.
             if self.uses_checkpoints()
                 && let Err(error) = self.send_checkpoint(replica).await
-                && error.code != fabric::codes::LIMIT
-                && error.code != fabric::codes::INVALID
+                && error.code != Code::Limit
+                && error.code != Code::Invalid
             {
                 tracing::debug!(%error, "failed to store a usage checkpoint; retrying");
                 continue;
             }
             match reporter.report(self, replica, saved).await {
                 Ok(()) => return,
-                Err(error) if error.code == fabric::codes::LIMIT => tracing::warn!(%error, "failed to report usage"),
+                Err(error) if error.code == Code::Limit => tracing::warn!(%error, "failed to report usage"),
                 Err(error) => tracing::debug!(%error, "failed to report usage; retrying"),
             }
         }
@@ -218,7 +218,7 @@ impl Telemetry {
 
     pub(super) fn accept_checkpoint(&self, sender: NodeId, checkpoint: &UsageCheckpointV1) -> Result<(), Refusal> {
         if !self.uses_checkpoints() {
-            return Err(Refusal::new("not-ready", "the feature level does not include usage checkpoints"));
+            return Err(Refusal::new(Code::NotReady, "the feature level does not include usage checkpoints"));
         }
         let (applied, state) = self.cluster.ledger().read_at(|index, state| (index, state.clone()));
         let enqueue = |_: u64, _: &UsageBatchV1| -> Result<(), Refusal> { Ok(()) };

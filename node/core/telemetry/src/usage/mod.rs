@@ -25,7 +25,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fabric::model::{Amounts, HOUR_MS, Meter, RaftRole, month_of, parse_month};
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use raft_store::policies::{billing, update_status};
 use raft_store::state::State;
@@ -208,7 +208,7 @@ impl Telemetry {
         bill.limit_lines();
         if bill.resource_count() > RESOURCES_MAX {
             return Err(Failure::new(
-                "limit",
+                Code::Limit,
                 format!("the usage report would list more than the limit of {RESOURCES_MAX} resources"),
             )
             .hint("request one tenant at a time with --tenant"));
@@ -254,14 +254,14 @@ impl Telemetry {
             state.budgets().next().is_some() && state.latest_prices().is_some_and(|list| list.currency != *currency)
         });
         if changes_currency {
-            return Err(Failure::new("in-use", "cannot change the currency while budgets exist")
+            return Err(Failure::new(Code::InUse, "cannot change the currency while budgets exist")
                 .hint("delete the budgets first; to list them: smartnode usage"));
         }
         let credit =
             self.cluster.ledger().read(|state| state.credit_blocking_currency(month, currency).map(str::to_owned));
         if let Some(id) = credit {
             let message = format!("cannot change the currency of a month that has credits, such as {id}");
-            return Err(Failure::new("in-use", message)
+            return Err(Failure::new(Code::InUse, message)
                 .hint(format!("start the prices in a later month with --from, or run: smartnode credit delete {id}")));
         }
         let prices = billing::Prices { currency: currency.clone(), micros };
@@ -283,7 +283,7 @@ impl Telemetry {
         }
         self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
         if self.cluster.ledger().read(|state| state.latest_prices().is_none()) {
-            return Err(Failure::new("conflict", "cannot set a budget: the cluster has no price list")
+            return Err(Failure::new(Code::Conflict, "cannot set a budget: the cluster has no price list")
                 .hint("an operator must first run: smartnode price set"));
         }
         self.requests.set_policy(&write, billing::set_budget(tenant, Some(budget))).await?;

@@ -6,7 +6,7 @@
 //! 3. The node sends its totals, and keeps the batches until a majority of voters has stored them.
 
 use async_trait::async_trait;
-use fabric::{NodeId, Refusal, codes};
+use fabric::{Code, NodeId, Refusal};
 use parking_lot::MutexGuard;
 
 use super::intake::UsageMessageV1;
@@ -42,7 +42,7 @@ impl Reporter {
                     env.locked_meter().count(&batch, keys, billed, pool_bytes as usize);
                 }
                 Ok(_) => return Err(Refusal::internal("unexpected response to a usage batch")),
-                Err(error) if error.code == codes::INVALID => tracing::warn!(%error, "dropped a usage batch"),
+                Err(error) if error.code == Code::Invalid => tracing::warn!(%error, "dropped a usage batch"),
                 Err(refusal) => return Err(refusal),
             }
             self.offered = batch.0;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::model::{Amounts, BilledKind, HOUR_MS, Quota, UsageRecord, add_amounts, month_of};
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use parking_lot::{Mutex, MutexGuard};
 use raft_store::command::{Actor, Command, Envelope};
 use raft_store::policies::billing;
@@ -63,7 +63,7 @@ impl ReportingEnv for Link<'_> {
         let response = self.0.serve(self.1.number, replica.0[0], request, self.0.now_ms).await;
         let mut calls = self.0.calls.lock();
         *calls += 1;
-        if calls.is_multiple_of(self.0.lose_every) { Err(Refusal::new("timeout", "lost")) } else { response }
+        if calls.is_multiple_of(self.0.lose_every) { Err(Refusal::new(Code::Timeout, "lost")) } else { response }
     }
 }
 

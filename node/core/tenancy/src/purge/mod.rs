@@ -7,8 +7,8 @@ mod plan;
 
 use std::time::Duration;
 
+use fabric::Code;
 use fabric::model::{Name, TenantRecord};
-use raft_store::codes;
 use raft_store::command::Command;
 use smartnode_api_types::backend::{OperationView, Result, Rights, Write};
 use smartnode_api_types::failure::{Class, Failure};
@@ -36,7 +36,7 @@ pub(crate) async fn start(requests: &Requests, write: &Write, name: &Name) -> Re
     let actor = requests.actor(&write.caller)?;
     let last_step = Command::DeleteTenant { name: name.clone(), expected_revision: write.if_revision };
     if let Err(failure) = requests.dry_run_command(actor.clone(), last_step)
-        && failure.refusal.code != codes::IN_USE
+        && failure.refusal.code != Code::InUse
     {
         return Err(failure);
     }
@@ -111,14 +111,14 @@ impl Purge {
             Step::Wait { tenant, machine } => {
                 let phase = format!("waiting for the node of machine {tenant}/{machine} to remove it");
                 self.progress.set_phase(&phase, Stage::Storage.permille());
-                return Err(Failure::new(codes::IN_USE, format!("stopped {phase}")));
+                return Err(Failure::new(Code::InUse, format!("stopped {phase}")));
             }
         };
         self.progress.set_phase(stage.phase(), stage.permille());
         let mut result = Ok(false);
         for command in commands {
             if self.progress.cancelled.is_cancelled() {
-                return Err(Failure::new("cancelled", "the deletion was cancelled"));
+                return Err(Failure::new(Code::Cancelled, "the deletion was cancelled"));
             }
             let now_ms = ledger.now_ms();
             if !ledger.read(|state| is_still_valid(state, &self.write.caller, now_ms)) {
@@ -140,7 +140,7 @@ impl Purge {
                     self.last_deletion = Instant::now();
                 }
                 // A later command may remove the obstacle, such as an unfinished clone of a volume.
-                Err(failure) if failure.refusal.code == codes::IN_USE => result = Err(failure),
+                Err(failure) if failure.refusal.code == Code::InUse => result = Err(failure),
                 Err(failure) => return Err(failure),
             }
         }

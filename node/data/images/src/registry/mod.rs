@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::Role;
-use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest};
+use fabric::{Code, ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest};
 use smartnode_api::LocalServer;
 use smartnode_api::handler::Body;
 use smartnode_api::registry::{Action, RegistryBackend, RegistryError, Reply, Repository};
@@ -51,7 +51,10 @@ impl ImageService {
     /// which then takes the ingress's own connection through [`Self::accept_registry_client`].
     pub async fn connect_registry(&self) -> Result<Option<Duplex>, Refusal> {
         if self.cluster.role() != Role::Voter {
-            return Err(Refusal::new("denied", "a worker must not see API tokens, so it does not serve the registry"));
+            return Err(Refusal::new(
+                Code::Denied,
+                "a worker must not see API tokens, so it does not serve the registry",
+            ));
         }
         let node = self.registry_node();
         if node == self.cluster.me() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fabric::model::{Name, node_architecture};
-use fabric::{Digest, Refusal, codes, human};
+use fabric::{Code, Digest, Refusal, human};
 use raft_store::command::{Actor, Command, ImageAction};
 use raft_store::state::State;
 use smartnode_api::handler::{Body, StatusCode};
@@ -98,7 +98,7 @@ impl ImageService {
             }
             Version::Tag(tag) => {
                 let address =
-                    self.registry_address().ok_or_else(|| Refusal::new(codes::DENIED, "the registry is disabled"))?;
+                    self.registry_address().ok_or_else(|| Refusal::new(Code::Denied, "the registry is disabled"))?;
                 let reference = format!("{address}/{repository}:{tag}").parse::<Reference>();
                 Some(reference.map_err(|error| RegistryError::invalid("NAME_INVALID", error.to_string()))?)
             }
@@ -113,7 +113,7 @@ impl ImageService {
         self.replicate(pushed.bundle.digest).await?;
         self.cluster.ledger().linearizable().await.map_err(Refusal::from)?;
         if self.owner(repository) != owner {
-            return Err(Refusal::new(codes::NOT_FOUND, "the tenant was deleted during the push").into());
+            return Err(Refusal::new(Code::NotFound, "the tenant was deleted during the push").into());
         }
         let register_bundle = catalog::register_bundle(repository, &pushed.manifest, &pushed.bundle);
         let tag = match reference {
@@ -166,7 +166,7 @@ impl ImageService {
                 Err(refusal) => cause = refusal.message,
             }
         }
-        Err(Refusal::new("unreachable", format!("failed to copy the image to a second node: {cause}")))
+        Err(Refusal::new(Code::Unreachable, format!("failed to copy the image to a second node: {cause}")))
     }
 
     async fn register(&self, actor: &Actor, command: Command) -> Result<(), Refusal> {
@@ -300,13 +300,13 @@ impl ImageService {
         let images = self.convert(&pushed, request.platform.clone()).await?;
         if images.is_empty() {
             let message = format!("{reference} has no container image for this cluster's nodes");
-            return Err(Refusal::new(codes::INVALID, message).hint("push an image for linux/amd64 or linux/arm64"));
+            return Err(Refusal::new(Code::Invalid, message).hint("push an image for linux/amd64 or linux/arm64"));
         }
         // Writing the tag's own image must not undo a push.
         self.cluster.ledger().linearizable().await?;
         if self.resolve_pushed(reference)? != pushed.manifest {
             return Err(
-                Refusal::new(codes::REVISION, format!("{reference} was pushed during the pull")).hint("try again")
+                Refusal::new(Code::Revision, format!("{reference} was pushed during the pull")).hint("try again")
             );
         }
         self.put_tag(actor, &pushed, self.plan_tag(&pushed, (name.clone(), reference), &images).await?, &images).await
@@ -314,6 +314,6 @@ impl ImageService {
 }
 
 fn not_pushed(reference: &Reference) -> Refusal {
-    Refusal::new(codes::NOT_FOUND, format!("{reference} not found in the cluster's registry"))
+    Refusal::new(Code::NotFound, format!("{reference} not found in the cluster's registry"))
         .hint("push the image first")
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use fabric::{Digest, NodeId};
+use fabric::{Code, Digest, NodeId};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::mpsc;
@@ -43,7 +43,7 @@ impl PeerError {
     /// Whether the peer gave a definite response, so that a retry would not help.
     pub fn is_final(&self) -> bool {
         match self {
-            PeerError::Stream(StreamError::Refused(refusal)) => refusal.code != BUSY,
+            PeerError::Stream(StreamError::Refused(refusal)) => refusal.code != Code::Busy,
             PeerError::Stream(_) => false,
             PeerError::WrongImage | PeerError::Image(_) | PeerError::Chunk(_) => true,
         }

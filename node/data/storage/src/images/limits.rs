@@ -34,8 +34,6 @@ pub const LIBRARIES_MAX: usize = 1_024;
 pub const LIBRARY_CACHE_BYTES_MAX: u64 = 16 << 20;
 /// New chunks are flushed to disk together once they reach this total size.
 pub const COMMIT_BYTES: usize = 32 << 20;
-/// Error code of a node that is already serving the maximum number of images.
-pub const BUSY: &str = "busy";
 /// Maximum chunks requested in one message.
 pub const REQUEST_CHUNKS_MAX: usize = 256;
 /// Bytes requested in one message; bounded so that several peers share the work.

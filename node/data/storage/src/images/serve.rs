@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fabric::wire::WireError;
-use fabric::{Digest, Refusal};
+use fabric::{Code, Digest, Refusal};
 use futures_util::{StreamExt, stream as futures};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
@@ -44,17 +44,17 @@ impl Server {
         if withheld.contains(&request.digest) {
             return refuse(
                 writer,
-                Refusal::new("denied", "a worker can fetch this image only for a machine assigned to it"),
+                Refusal::new(Code::Denied, "a worker can fetch this image only for a machine assigned to it"),
             )
             .await;
         }
         let Ok(_slot) = self.slots.try_acquire() else {
-            return refuse(writer, Refusal::new(BUSY, "too many concurrent image transfers on this node")).await;
+            return refuse(writer, Refusal::new(Code::Busy, "too many concurrent image transfers on this node")).await;
         };
         let store = self.store.clone();
         match blocking(move || store.read_record(&request.digest)).await? {
             Ok(record) => stream::write_frame(writer, &record).await?,
-            Err(error) => return refuse(writer, Refusal::new("image-not-here", error.to_string())).await,
+            Err(error) => return refuse(writer, Refusal::new(Code::ImageNotHere, error.to_string())).await,
         }
         stream::flush(writer).await?;
         while let Some(frame) = read_frame(reader, IDLE_TIMEOUT * 3).await? {

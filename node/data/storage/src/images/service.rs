@@ -38,7 +38,7 @@ mod errors;
 mod pushed;
 
 pub use self::blobs::{Blob, BlobWriter};
-pub use self::errors::{DISK_FULL, PLATFORM_FIELD};
+pub use self::errors::PLATFORM_FIELD;
 use self::errors::{exchange_error, image_error, import_error, pack_error, unavailable};
 pub use self::pushed::Bundle;
 pub use super::Progress;

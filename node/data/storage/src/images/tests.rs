@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use fabric::limits::CHUNK_BYTES;
-use fabric::{Digest, NodeId};
+use fabric::{Code, Digest, NodeId};
 use parking_lot::Mutex;
 
 use super::dependencies::{forget_section_table, parse_elf};
@@ -104,7 +104,7 @@ fn shebang_pulls_in_only_executable_files() {
 fn node_data_is_rejected_through_any_path() {
     let (host, (_dir, store)) = (fake_host(), temp_store());
     let root = host.path();
-    let record = fabric::wire::encode(&fabric::Refusal::new("any", "record"));
+    let record = fabric::wire::encode(&fabric::Refusal::new(Code::from("any"), "record"));
     for node in ["var/lib/own", "srv/other"] {
         fs::create_dir_all(root.join(node).join("machines/m")).unwrap();
         fs::write(root.join(node).join("node.key"), &record).unwrap();

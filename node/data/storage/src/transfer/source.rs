@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{Clock, Digest, MachineId, MoveId};
+use fabric::{Clock, Code, Digest, MachineId, MoveId};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -46,7 +46,7 @@ pub enum SendError {
 impl SendError {
     /// Whether the destination lacks space for the layer: another try would not help.
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, SendError::Stream(StreamError::Refused(refusal)) if refusal.code == "disk-full")
+        matches!(self, SendError::Stream(StreamError::Refused(refusal)) if refusal.code == Code::DiskFull)
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use fabric::limits::CHUNK_BYTES;
-use fabric::{KernelClock, MachineId, MoveId};
+use fabric::{Code, KernelClock, MachineId, MoveId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::messages::*;
@@ -301,7 +301,7 @@ async fn a_hostile_manifest_is_refused_before_it_touches_anything() {
     let end = LayerEndV1 { pass: 1, last: true, digest: layer.digest() };
     stream::write_record(&mut writer, &end).await.unwrap();
     let error = stream::read_record::<MissingBlocksV1>(&mut reader, stream::IDLE_TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, stream::StreamError::Refused(refusal) if refusal.code == "layer-refused"));
+    assert!(matches!(error, stream::StreamError::Refused(refusal) if refusal.code == Code::LayerRefused));
     assert!(matches!(receiver.await.unwrap(), Err(ReceiveError::Layer(LayerError::Path(_)))));
     assert!(!outside.exists());
 }

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 use smartnode_sync_volumes::server::store_of;
 
 use super::VolumeError;
@@ -47,19 +47,19 @@ fn validate_blocking(path: &str, node_paths: &[PathBuf]) -> Result<String, Refus
     let refuse = |code: &str, message: String| Err(Refusal::new(code, message).field("host_path", path));
     let folder = match Path::new(path).canonicalize() {
         Ok(folder) if folder.is_dir() => folder,
-        Ok(_) => return refuse(codes::INVALID, format!("{path} is not a directory")),
-        Err(error) => return refuse(codes::NOT_FOUND, format!("failed to open {path}: {error}")),
+        Ok(_) => return refuse(Code::Invalid, format!("{path} is not a directory")),
+        Err(error) => return refuse(Code::NotFound, format!("failed to open {path}: {error}")),
     };
     let protected: Vec<PathBuf> =
         PROTECTED.iter().map(Path::new).chain(node_paths.iter().map(PathBuf::as_path)).map(resolve).collect();
     if let Some(exposed) = exposed_path(&folder, &protected) {
         let message = format!("{path} exposes {}, which would let machines take over the host", exposed.display());
-        return refuse(codes::INVALID, message)
+        return refuse(Code::Invalid, message)
             .map_err(|refusal| refusal.hint("use a directory that contains only application data"));
     }
     match folder.into_os_string().into_string() {
         Ok(folder) => Ok(folder),
-        Err(_) => refuse(codes::INVALID, format!("path {path} is not valid UTF-8")),
+        Err(_) => refuse(Code::Invalid, format!("path {path} is not valid UTF-8")),
     }
 }
 
@@ -140,13 +140,13 @@ mod tests {
         let node_paths = [base.join("node"), base.join("sockets/admin.sock")];
         assert_eq!(validate(&path_of("link/films"), &node_paths).await, Ok(path_of("media/films")));
         for (path, code) in [
-            ("/", codes::INVALID),
-            ("/proc/self", codes::INVALID),
-            ("/etc", codes::INVALID),
-            (&*path_of("settings"), codes::INVALID),
-            (&*path_of("hidden/volumes"), codes::INVALID),
-            (&*path_of(""), codes::INVALID),
-            (&*path_of("none"), codes::NOT_FOUND),
+            ("/", Code::Invalid),
+            ("/proc/self", Code::Invalid),
+            ("/etc", Code::Invalid),
+            (&*path_of("settings"), Code::Invalid),
+            (&*path_of("hidden/volumes"), Code::Invalid),
+            (&*path_of(""), Code::Invalid),
+            (&*path_of("none"), Code::NotFound),
         ] {
             assert_eq!(validate(path, &node_paths).await.unwrap_err().code, code, "{path}");
         }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use fabric::{NodeId, Refusal, VolumeId, wire};
+use fabric::{Code, NodeId, Refusal, VolumeId, wire};
 
 use super::VolumeError;
 use super::messages::{CommitAckV1, CommitV1, DecideV1, PrepareV1, PreparedV1, Stamp};
@@ -89,7 +89,7 @@ impl SetSync<'_> {
 /// The reason given for a copy that is not updated because the copy of another member failed.
 pub fn member_failed_error() -> Refusal {
     Refusal::new(
-        "volume",
+        Code::Volume,
         "this copy was not updated because copying another volume in the same placement group failed",
     )
 }

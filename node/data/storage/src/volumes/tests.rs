@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use fabric::VolumeId;
 use fabric::model::EpochOrigin;
+use fabric::{Code, VolumeId};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use tokio::time::timeout;
@@ -77,7 +77,7 @@ async fn assert_full_copy_fails(primary: &HostVolumes, other: &HostVolumes) {
     let mut space = |_: u64| -> Option<u64> { Some(0) };
     let (result, received) = tokio::join!(sending, other.receive(VOLUME, far, &mut space));
     assert!(matches!(received, Err(VolumeError::NoSpace)), "{received:?}");
-    assert_eq!(result.failed[&COPY].code, "disk-full", "{result:?}");
+    assert_eq!(result.failed[&COPY].code, Code::DiskFull, "{result:?}");
     assert!(other.list_local().await.unwrap().is_empty());
 }
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use fabric::model::{EpochOrigin, VolumeRecord};
-use fabric::{NodeId, Refusal, VolumeId, codes};
+use fabric::{Code, NodeId, Refusal, VolumeId};
 use tokio::sync::Notify;
 
 use super::{
@@ -139,7 +139,7 @@ pub trait VolumeLifecycle: VolumeInventory {
     /// # Errors
     /// When the folder does not exist, or would expose the host to machines.
     async fn resolve_folder(&self, path: &str) -> Result<String, Refusal> {
-        Err(Refusal::new(codes::NOT_FOUND, format!("cannot use {path}: this node does not support host directories")))
+        Err(Refusal::new(Code::NotFound, format!("cannot use {path}: this node does not support host directories")))
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Desired, EpochOrigin, MachineRecord, Role, VolumePrimary, VolumeRecord};
-use fabric::{MachineId, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
+use fabric::{Code, MachineId, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::mounted_volumes;
 use smartnode_api_types::types::ByteProgress;
@@ -37,7 +37,7 @@ async fn serve(starting: Starting<VolumeManager>, body: Vec<u8>) -> Result<Vec<u
     let manager = require_started(&starting)?;
     let VerificationRequestV1 { volume } = decode_message(&body)?;
     if manager.cluster.role() != Role::Voter || manager.cluster.ledger().linearizable().await.is_err() {
-        return Err(Refusal::new("not-ready", "this node has no current ledger replica"));
+        return Err(Refusal::new(Code::NotReady, "this node has no current ledger replica"));
     }
     Ok(wire::encode(&VerificationResponseV1 { is_verifying: query_group(&manager, volume).await }))
 }

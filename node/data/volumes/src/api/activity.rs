@@ -1,12 +1,12 @@
 //! Adds a primary's tasks, write limit and scrub times to the view of its volume.
 
-use fabric::NodeId;
+use fabric::{Code, NodeId};
 use smartnode_api_types::types::{Volume, VolumeTask, VolumeTaskKind};
 use smartnode_cluster::{ByteProgressV1, Cluster};
 
 use crate::activity::throttles::write_limit;
 use crate::activity::{ActivityV1, TaskKindV1};
-use crate::copy_lag::{BUSY, CopyStatus};
+use crate::copy_lag::CopyStatus;
 
 fn task_view(cluster: &Cluster, kind: TaskKindV1, progress: ByteProgressV1) -> VolumeTask {
     let (kind, node) = match kind {
@@ -32,7 +32,7 @@ pub(super) fn add_activity(cluster: &Cluster, view: &mut Volume, activity: &Acti
         let lag = tracked.iter().find(|it| is_own(it.node)).and_then(|it| it.lag.as_ref());
         copy.scrubbed_ms = Some(scrubbed.map_or(0, |(_, at_ms)| *at_ms));
         // The throttle explains this lag, and bounds it.
-        if activity.throttle.is_some() && lag.is_some_and(|lag| lag.code == BUSY) && copy.as_of_ms >= oldest_ms {
+        if activity.throttle.is_some() && lag.is_some_and(|lag| lag.code == Code::Busy) && copy.as_of_ms >= oldest_ms {
             copy.problem = None;
         }
     }

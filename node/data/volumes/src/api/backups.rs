@@ -7,8 +7,7 @@
 use std::sync::{Arc, Weak};
 
 use fabric::model::{BackupPlan, Name, Retention, VolumeRecord, check_volume};
-use fabric::{Refusal, VolumeId, random_bytes};
-use raft_store::codes;
+use fabric::{Code, Refusal, VolumeId, random_bytes};
 use raft_store::command::{Command, GroupAction, RestoreRetained, VolumeCommand};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
@@ -126,7 +125,7 @@ impl VolumeManager {
         volumes.receive(id, from, &mut reserve).await?;
         let local = volumes.list_local().await?;
         if local.get(&id).is_none_or(|local| local.stamp.is_none()) {
-            return Err(Refusal::new(codes::INVALID, "the upload is incomplete; the volume was not created"));
+            return Err(Refusal::new(Code::Invalid, "the upload is incomplete; the volume was not created"));
         }
         Ok(volumes.promote_clone(id, 1).await?)
     }
@@ -173,7 +172,7 @@ impl VolumeManager {
         self.cluster.ledger().read(|state| state.check_not_external(&volume))?;
         if volume.primary.is_none_or(|primary| !primary.settled) {
             let text = format!("volume {name} has no data yet");
-            return Err(Refusal::new("conflict", text).hint("start a machine that uses it").into());
+            return Err(Refusal::new(Code::Conflict, text).hint("start a machine that uses it").into());
         }
         // Validate before starting the operation, so that a dry run also reports invalid keys.
         backup::parse_write_key(&params.place)?;
@@ -319,7 +318,7 @@ impl VolumeManager {
         let runs_machines = |node: &fabric::model::NodeRecord| node.capacity.memory_bytes > 0;
         if !self.cluster.ledger().read(|state| state.nodes.get(&me).is_some_and(runs_machines)) {
             let message = format!("{} cannot store volumes because it does not run machines", self.cluster.name());
-            return Err(Refusal::new("conflict", message).hint("connect to another node with --admin").into());
+            return Err(Refusal::new(Code::Conflict, message).hint("connect to another node with --admin").into());
         }
         let id = VolumeId(random_bytes(&*self.cluster.seams().entropy));
         let import = VolumeCommand::Import {

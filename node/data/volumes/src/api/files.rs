@@ -2,9 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
-use fabric::Refusal;
 use fabric::model::Name;
-use raft_store::codes;
+use fabric::{Code, Refusal};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -52,7 +51,7 @@ impl VolumeManager {
     ) -> Result<Duplex> {
         let CopyVolumeFiles { path, follow, backup: id, .. } = files;
         let not_found = || {
-            Failure::new(codes::NOT_FOUND, "the backup does not exist")
+            Failure::new(Code::NotFound, "the backup does not exist")
                 .hint(format!("smartnode volume list-backups {name}"))
         };
         let slot = CopySlot::acquire(tenant)?;

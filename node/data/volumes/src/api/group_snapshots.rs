@@ -1,8 +1,7 @@
 //! Turns requests for group snapshots into ledger commands.
 
 use fabric::model::{Name, VolumeRecord};
-use fabric::{VolumeId, random_bytes};
-use raft_store::codes;
+use fabric::{Code, VolumeId, random_bytes};
 use raft_store::command::{GroupAction, GroupCommand, VolumeCommand};
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -50,7 +49,7 @@ impl VolumeManager {
         match (group, members) {
             (Some(true), _) => Ok(group_command(tenant, name, GroupAction::Restore { from, expected_revision })),
             (None, Some(count @ 2..)) => {
-                Err(Failure::new(codes::INVALID, format!("{from} is part of a group snapshot of {count} volumes"))
+                Err(Failure::new(Code::Invalid, format!("{from} is part of a group snapshot of {count} volumes"))
                     .hint("add --group to restore all of them, or --group=false to restore only this one"))
             }
             _ => Ok(VolumeCommand::Restore { tenant: tenant.clone(), name: name.clone(), from, expected_revision }),

@@ -8,9 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, VOLUME_SYNC_INTERVAL_MS, VolumeRecord, round_volume_size};
-use fabric::{NodeId, Refusal, Rpc, VolumeId, random_bytes, wire};
+use fabric::{Code, NodeId, Refusal, Rpc, VolumeId, random_bytes, wire};
 use futures_util::future::join_all;
-use raft_store::codes;
 use raft_store::command::{Command, RestoreRetained, UNDELETE_LEVEL, Undelete, VolumeCommand};
 use raft_store::state::State;
 use smartnode_agent::{Orphan, QUARANTINE};
@@ -185,7 +184,7 @@ impl VolumeManager {
             .map_or_else(|| smartnode_cluster::DEFAULT_TENANT.parse().ok(), |(tenant, _)| Some(tenant.clone()));
         let (Some(tenant), Some(name)) = (tenant, to.cloned().or_else(|| owner.map(|(_, name)| name))) else {
             let message = "a volume name is required, because the volume that this data came from is unknown";
-            return Err(Failure::new(codes::NOT_FOUND, message)
+            return Err(Failure::new(Code::NotFound, message)
                 .hint(format!("smartnode volume retained restore {} --to NAME", found.id())));
         };
         let existing = self.cluster.ledger().read(|state| state.volume_by_name(&tenant, &name).map(|volume| volume.id));
@@ -193,7 +192,7 @@ impl VolumeManager {
             // An existing volume is overwritten only if the data came from it and no name was given.
             Some(id) if to.is_some() || id != retained.volume => {
                 let message = format!("volume {name} already exists in tenant {tenant}");
-                Err(Failure::new(codes::EXISTS, message)
+                Err(Failure::new(Code::Exists, message)
                     .hint(format!("choose a new name: smartnode volume retained restore {} --to NAME", found.id())))
             }
             _ => Ok((tenant, name)),
@@ -307,7 +306,7 @@ async fn restore(
     }
     let listed = manager.query_retained(request.node).await;
     if listed.is_some_and(|all| all.iter().all(|it| it.retention.id != request.retained_id)) {
-        return Err(Refusal::new(codes::NOT_FOUND, "the retained data was moved or deleted during the restore")
+        return Err(Refusal::new(Code::NotFound, "the retained data was moved or deleted during the restore")
             .hint("smartnode volume retained list"));
     }
     progress.set_phase("swapping volume data", 800);
@@ -320,7 +319,7 @@ async fn restore(
     volume_move::wait_settled(cluster, &volume).await?;
     if lookup().and_then(|volume| volume.primary).is_some_and(|primary| primary.node != request.node) {
         let message = format!("volume {} moved during the restore and may have its previous content", request.name);
-        return Err(Refusal::new(codes::STALE_EPOCH, message).hint("smartnode volume retained list"));
+        return Err(Refusal::new(Code::StaleEpoch, message).hint("smartnode volume retained list"));
     }
     for note in cluster.ledger().read(|state| origin.restore_notes(state, &volume)) {
         progress.add_note(note);
@@ -412,7 +411,7 @@ impl RetainedBackend for VolumeManager {
         }
         if write.dry_run {
             if !directory.join("volumes").is_dir() {
-                return Err(Failure::new("conflict", format!("{} has no volumes directory", directory.display())));
+                return Err(Failure::new(Code::Conflict, format!("{} has no volumes directory", directory.display())));
             }
             return Ok(0);
         }
@@ -451,10 +450,10 @@ impl VolumeManager {
         if let Some(user) = user {
             let text =
                 format!("volume {name} is in use by machine {user} and can only be moved together with that machine");
-            return Err(Failure::new(codes::IN_USE, text).hint(format!("smartnode machine move {user}")));
+            return Err(Failure::new(Code::InUse, text).hint(format!("smartnode machine move {user}")));
         }
         let Some(primary) = volume.primary else {
-            return Err(Failure::new(codes::NOT_PLACED, format!("volume {name} is not on a node yet"))
+            return Err(Failure::new(Code::NotPlaced, format!("volume {name} is not on a node yet"))
                 .hint("start a machine that uses the volume; the volume is then created on that machine's node"));
         };
         let to = match to {
@@ -465,7 +464,7 @@ impl VolumeManager {
             self.cluster.ledger().read(|state| state.check_volume_node(tenant, to))?;
         }
         let Some(guard) = self.replication.try_begin_move(volume.id, MoveRole::Requester) else {
-            return Err(Failure::new(fabric::codes::MOVING, format!("volume {name} is already being moved"))
+            return Err(Failure::new(Code::Moving, format!("volume {name} is already being moved"))
                 .hint("wait for that move to end, then try again"));
         };
         let manager = self.shared();

@@ -4,8 +4,7 @@
 use std::sync::Arc;
 
 use fabric::model::{Name, VolumeRecord};
-use fabric::{Refusal, VolumeId, random_bytes};
-use raft_store::codes;
+use fabric::{Code, Refusal, VolumeId, random_bytes};
 use raft_store::command::{Command, ConfigureVolume, RestoreRetained, VolumeCommand};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
@@ -34,15 +33,15 @@ impl RestoreStep {
 }
 
 pub(super) fn no_schedule(name: &Name) -> Failure {
-    Failure::new("conflict", format!("volume {name} has no backup schedule"))
+    Failure::new(Code::Conflict, format!("volume {name} has no backup schedule"))
         .hint(format!("an operator can set one: smartnode volume backup {name} --to TARGET --every 1d"))
 }
 
 /// Fails unless the key decrypts the backups in `target`.
 pub(super) fn parse_backup_key(text: &str, target: &BackupTarget) -> Result<BackupKey> {
-    let key = text.parse::<BackupKey>().map_err(|error| Failure::new(codes::INVALID, error.to_string()))?;
+    let key = text.parse::<BackupKey>().map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
     if *key.write_key() != backup::parse_write_key(target)? {
-        return Err(Failure::new(codes::INVALID, "the backups are encrypted with a different key"));
+        return Err(Failure::new(Code::Invalid, "the backups are encrypted with a different key"));
     }
     Ok(key)
 }
@@ -82,7 +81,7 @@ impl VolumeManager {
             None => Ok(()),
             Some(view) => {
                 let message = format!("a backup or restore of volume {} is in progress", view.subject);
-                Err(Failure::new(codes::IN_USE, message).hint("try again after it finishes"))
+                Err(Failure::new(Code::InUse, message).hint("try again after it finishes"))
             }
         }
     }
@@ -99,7 +98,7 @@ impl VolumeManager {
         let key = backup::parse_write_key(target)?;
         let repository = Repository::open(&store, &volume.id.to_string(), &key, &env).await.map_err(Refusal::from)?;
         if repository.is_none() && volume.backup.as_ref().is_some_and(|plan| plan.last_ms.is_some()) {
-            return Err(Failure::new("conflict", format!("the backups of volume {} are missing", volume.name))
+            return Err(Failure::new(Code::Conflict, format!("the backups of volume {} are missing", volume.name))
                 .hint("ask an operator to check that the backup target is available on all voters"));
         }
         Ok(repository)
@@ -126,7 +125,7 @@ impl VolumeManager {
         params: &RestoreBackup,
     ) -> Result<Vec<RestoreStep>> {
         let not_found = || {
-            Failure::new(codes::NOT_FOUND, "the backup does not exist or is incomplete")
+            Failure::new(Code::NotFound, "the backup does not exist or is incomplete")
                 .hint(format!("smartnode volume list-backups {}", volume.name))
         };
         let own = self.open_repository(volume, target).await?.ok_or_else(not_found)?;
@@ -155,7 +154,9 @@ impl VolumeManager {
             };
             let id = VolumeId(random_bytes(&*self.cluster.seams().entropy));
             if params.to.is_some() && self.volume_named(&volume.tenant, &name).is_some() {
-                return Err(Failure::new("conflict", format!("volume {name} already exists")).hint("choose a new name"));
+                return Err(
+                    Failure::new(Code::Conflict, format!("volume {name} already exists")).hint("choose a new name")
+                );
             }
             let request = RestoreRetained {
                 tenant: volume.tenant.clone(),
@@ -188,11 +189,11 @@ impl VolumeManager {
         }
         self.cluster.ledger().linearizable().await?;
         if self.cluster.ledger().read(|state| state.settings.feature_level) < STAGING_LEVEL {
-            return Err(Failure::new(codes::FEATURE_LEVEL, "this restore needs version 0.5 on all nodes"));
+            return Err(Failure::new(Code::FeatureLevel, "this restore needs version 0.5 on all nodes"));
         }
         let (volume, BackUpVolume { place, .. }) = self.scheduled_request(tenant, name).await?;
         if write.if_revision.is_some_and(|revision| revision != volume.revision) {
-            return Err(Failure::new(codes::REVISION, format!("volume {name} has changed")));
+            return Err(Failure::new(Code::Revision, format!("volume {name} has changed")));
         }
         let key = parse_backup_key(&params.key, &place)?;
         let steps = self.plan_restore(&volume, &place, &params).await?;
@@ -274,7 +275,7 @@ impl VolumeManager {
             volume_move::wait_settled(&self.cluster, &volume).await?;
             if self.volume_named(tenant, name).and_then(|it| it.primary).is_none_or(|it| it.node != *node) {
                 let message = format!("volume {name} moved during the restore and may have its previous content");
-                return Err(Failure::new(codes::STALE_EPOCH, message).hint("restore the backup again"));
+                return Err(Failure::new(Code::StaleEpoch, message).hint("restore the backup again"));
             }
             progress.add_note(format!("volume {name} restored"));
         }

@@ -4,12 +4,11 @@
 use std::time::Duration;
 
 use fabric::model::{Name, SNAPSHOT_HOLD_MS, VolumeRecord};
-use fabric::{IdempotencyKey, NodeId};
+use fabric::{Code, IdempotencyKey, NodeId};
 use raft_store::command::MaintenanceCommand;
 use smartnode_api_types::backend::{Liveness, OperationState, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::API_WAIT_MAX;
-use smartnode_api_types::types::SNAPSHOT_IN_TRANSIT;
 use smartnode_cluster::{IdempotentRequest, liveness};
 
 use crate::activity::operations::with_move_progress;
@@ -33,7 +32,7 @@ impl VolumeManager {
         let report = self.probe_for_restore(source.node, &snapshot).await?;
         if snapshot.damage().is_some() || report.is_none_or(|it| it.epoch == 0) {
             let message = format!("cannot restore snapshot {from}: its data is damaged or missing");
-            return Err(Failure::new("damaged", message).hint("choose another snapshot: smartnode snapshot list"));
+            return Err(Failure::new(Code::Damaged, message).hint("choose another snapshot: smartnode snapshot list"));
         }
         if source.node == target.node {
             return Ok(false);
@@ -70,7 +69,7 @@ impl VolumeManager {
         }
         let message =
             format!("cannot restore snapshot {}: {} is unreachable", snapshot.name, self.cluster.node_name(node));
-        Err(Failure::new("volume", message)
+        Err(Failure::new(Code::Volume, message)
             .hint("the volume and its copies are unchanged; retry when the node is back"))
     }
 
@@ -94,7 +93,9 @@ impl VolumeManager {
         let _ = tokio::time::timeout(API_WAIT_MAX, wait).await;
         let Some(operation) = finished() else {
             let message = format!("snapshot {} is still being moved to the volume's node", snapshot.name);
-            return Err(Failure::new(SNAPSHOT_IN_TRANSIT, message).hint("the volume is unchanged; repeat the restore"));
+            return Err(
+                Failure::new(Code::SnapshotInTransit, message).hint("the volume is unchanged; repeat the restore")
+            );
         };
         if let Some(error) = operation.error {
             return Err(error.into());

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use fabric::model::VolumeRecord;
-use fabric::{NodeId, Refusal, VolumeId, random_bytes};
+use fabric::{Code, NodeId, Refusal, VolumeId, random_bytes};
 use futures_util::future::join_all;
 use raft_store::state::State;
 use smartnode_cluster::Progress;
@@ -36,7 +36,7 @@ pub(super) async fn unless_cancelled<T>(
 ) -> Result<T, Refusal> {
     tokio::select! {
         biased;
-        () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the backup was cancelled")),
+        () = progress.cancelled.cancelled() => Err(Refusal::new(Code::Cancelled, "the backup was cancelled")),
         done = work => Ok(done?),
     }
 }
@@ -185,7 +185,7 @@ impl Export<'_> {
                 return Ok(());
             }
             if !syncs.iter().all(|result| result.lagging.contains_key(&self.copy)) {
-                return Err(refused(Refusal::new("volume", "the copy was interrupted")));
+                return Err(refused(Refusal::new(Code::Volume, "the copy was interrupted")));
             }
             for capture in captures {
                 let uploaded = self.progress.cancelled.run_until_cancelled(capture.upload_if_large(&|_, _| ())).await;
@@ -193,7 +193,7 @@ impl Export<'_> {
             }
             tokio::time::sleep(sets::max_pause(&syncs) * sets::RUN_TO_PAUSE_RATIO).await;
         }
-        Err(refused(Refusal::new("cancelled", "copying of the volumes was cancelled")))
+        Err(refused(Refusal::new(Code::Cancelled, "copying of the volumes was cancelled")))
     }
 
     /// False once any primary has changed, since a restore or move may have replaced only some of the volumes.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::{Component, Path};
 use std::time::Duration;
 
-use fabric::{NodeId, Peer, Refusal, RpcKind};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind};
 use smartnode_cluster::{Cluster, require_voter};
 
 /// Looks up the file servers of directories. The request is a JSON list of paths, and the response has an address or
@@ -42,7 +42,7 @@ fn local_servers(directories: &[String]) -> Vec<Option<IpAddr>> {
 pub(crate) async fn serve(peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     require_voter(peer)?;
     let directories: Vec<String> =
-        serde_json::from_slice(&body).map_err(|error| Refusal::new("garbled", error.to_string()))?;
+        serde_json::from_slice(&body).map_err(|error| Refusal::new(Code::Garbled, error.to_string()))?;
     serde_json::to_vec(&local_servers(&directories)).map_err(|error| Refusal::internal(error.to_string()))
 }
 

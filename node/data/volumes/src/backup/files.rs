@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, VolumePrimary, VolumeRecord};
-use fabric::{ConnectionClass, Refusal, RpcKind, StreamRequest, VolumeId, wire};
+use fabric::{Code, ConnectionClass, Refusal, RpcKind, StreamRequest, VolumeId, wire};
 use parking_lot::Mutex;
 use smartnode_api_types::backend::Duplex;
 use smartnode_api_types::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
@@ -46,7 +46,7 @@ impl CopySlot {
         if running.len() >= COPIES_MAX || running.iter().filter(|it| *it == tenant).count() >= TENANT_COPIES_MAX {
             let message =
                 format!("too many file copies: the limit is {TENANT_COPIES_MAX} per tenant, and {COPIES_MAX} in all");
-            return Err(Refusal::new("busy", message).hint("try again after another copy finishes"));
+            return Err(Refusal::new(Code::Busy, message).hint("try again after another copy finishes"));
         }
         running.push(tenant.clone());
         Ok(CopySlot(tenant.clone()))
@@ -137,7 +137,7 @@ fn readable_primary(cluster: &Cluster, id: VolumeId) -> Option<VolumePrimary> {
 }
 
 fn not_ready() -> Refusal {
-    Refusal::new("conflict", "the snapshot is incomplete, lost or moving").hint("smartnode snapshot list")
+    Refusal::new(Code::Conflict, "the snapshot is incomplete, lost or moving").hint("smartnode snapshot list")
 }
 
 async fn open_local(manager: &VolumeManager, id: VolumeId, request: CopyVolumeFiles) -> Result<FileCopy, Refusal> {
@@ -149,10 +149,10 @@ async fn open_local(manager: &VolumeManager, id: VolumeId, request: CopyVolumeFi
     };
     let slot = CopySlot::acquire(&tenant)?;
     if let Some(damage) = manager.store.damage(id).await {
-        return Err(Refusal::new("damaged", format!("the snapshot is damaged: {}", damage.reason)));
+        return Err(Refusal::new(Code::Damaged, format!("the snapshot is damaged: {}", damage.reason)));
     }
     let opened = blocking(move || ImageFile::open(&image)).await.flatten();
-    let device = opened.map_err(|error| Refusal::new("volume", format!("failed to open the snapshot: {error}")))?;
+    let device = opened.map_err(|error| Refusal::new(Code::Volume, format!("failed to open the snapshot: {error}")))?;
     let CopyVolumeFiles { path, follow, .. } = request;
     Ok(FileCopy { slot, device: Box::new(device), path, follow, snapshot: Some((id, primary)) })
 }
@@ -181,7 +181,7 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
         let manager = require_started(&starting)?;
         let BackupRequestV1 { volume, json } = decode_message(&request.header)?;
         let files: CopyVolumeFiles =
-            serde_json::from_slice(&json).map_err(|error| Refusal::new("garbled", error.to_string()))?;
+            serde_json::from_slice(&json).map_err(|error| Refusal::new(Code::Garbled, error.to_string()))?;
         // The sender may have seen the snapshot become ready before this node.
         if readable_primary(&manager.cluster, volume).is_none() {
             manager.cluster.ledger().linearizable().await?;

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord, VolumeRecord};
-use fabric::{MachineId, Refusal};
+use fabric::{Code, MachineId, Refusal};
 use smartnode_runtime::ExecStream;
 use smartnode_runtime::session::{ExecSpec, Request};
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -55,7 +55,7 @@ impl Hooks {
                     "invalid --{field} command: expected an executable with at most {ARGUMENTS_MAX} arguments and \
                      {COMMAND_BYTES_MAX} bytes"
                 );
-                return Err(Refusal::new("invalid", message).field(field, bytes));
+                return Err(Refusal::new(Code::Invalid, message).field(field, bytes));
             }
         }
         Ok(())
@@ -76,7 +76,7 @@ impl Hooks {
         let Some(machine) = machine else { return Ok((work.await?, None)) };
         let prepared = tokio::select! {
             biased;
-            () = cancelled.cancelled() => Err(Refusal::new("cancelled", "the backup was cancelled")),
+            () = cancelled.cancelled() => Err(Refusal::new(Code::Cancelled, "the backup was cancelled")),
             hook_result = run_hook(manager, machine, &self.before) => {
                 hook_result.map_err(|error| hook_error("backup aborted because the --before command", &error))
             }
@@ -112,7 +112,7 @@ enum HookError {
 }
 
 fn hook_error(prefix: &str, error: &HookError) -> Refusal {
-    Refusal::new("command-failed", format!("{prefix} {error}"))
+    Refusal::new(Code::CommandFailed, format!("{prefix} {error}"))
 }
 
 /// The local machine that writes to a volume and is meant to run; the first by name if there are several.

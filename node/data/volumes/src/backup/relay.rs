@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use fabric::human::with_causes;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Role, VolumeRecord};
-use fabric::{ConnectionClass, Refusal, RpcKind, Stream, StreamRequest, VolumeId, random_bytes, wire};
+use fabric::{Code, ConnectionClass, Refusal, RpcKind, Stream, StreamRequest, VolumeId, random_bytes, wire};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::types::BackupTarget;
 use smartnode_cluster::{Cluster, Starting, accept_or_refuse, decode_message, require_started};
@@ -133,10 +133,10 @@ impl Grant {
 pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequest) {
     let prepare = || {
         let BackupRequestV1 { volume: id, json } = decode_message(&request.header)?;
-        let wanted = serde_json::from_slice(&json).map_err(|error| Refusal::new("garbled", error.to_string()))?;
+        let wanted = serde_json::from_slice(&json).map_err(|error| Refusal::new(Code::Garbled, error.to_string()))?;
         let grant = require_started(&starting)?.backup_relays.0.lock().get(&id).cloned();
         let grant = grant.filter(|grant| grant.worker == request.peer.id && grant.scope.allows(&wanted));
-        let denied = || Refusal::new("denied", "the backup has ended, or does not include this object");
+        let denied = || Refusal::new(Code::Denied, "the backup has ended, or does not include this object");
         Ok::<_, Refusal>((grant.ok_or_else(denied)?, wanted))
     };
     let prepared = prepare();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::VolumeRecord;
-use fabric::{ConnectionClass, Peer, Refusal, RpcKind, Stream, StreamRequest, VolumeId, records, wire};
+use fabric::{Code, ConnectionClass, Peer, Refusal, RpcKind, Stream, StreamRequest, VolumeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup_format::targets::StoredBackup;
@@ -22,8 +22,6 @@ pub(crate) const BACKUP: RpcKind = 366;
 /// Checks a backup directory on a volume's primary. The body is a [`BackupRequestV1`] whose JSON is the path.
 pub(crate) const CHECK_DIRECTORY: RpcKind = 968;
 
-/// The code of a failure that followed a complete part of a unit backup.
-pub(super) const UNIT_WARNING: &str = "backup-warning";
 /// The field of a request's JSON that holds a [`UnitRequest`].
 const UNIT_FIELD: &str = "unit";
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +49,7 @@ records!(BackupRequestV1 = (494, 1), BackupProgressV1 = (495, 1));
 fn to_result(created: Result<StoredBackup, Refusal>, unit: Option<&UnitRequest>) -> Result<(), Refusal> {
     match created?.warning {
         None => Ok(()),
-        Some(error) if unit.is_some() => Err(Refusal::new(UNIT_WARNING, error.message)),
+        Some(error) if unit.is_some() => Err(Refusal::new(Code::BackupWarning, error.message)),
         Some(error) => {
             let message = format!("backup created, but a later step failed: {}", error.message);
             Err(Refusal { message, ..error })
@@ -88,7 +86,7 @@ pub(crate) async fn check_target(
     let json = serde_json::to_vec(&target.to).map_err(|error| Refusal::internal(error.to_string()))?;
     let body = wire::encode(&BackupRequestV1 { volume: volume.id, json });
     match cluster.call(primary, CHECK_DIRECTORY, body, CALL_TIMEOUT).await {
-        Err(refusal) if refusal.code == "invalid" => Err(refusal),
+        Err(refusal) if refusal.code == Code::Invalid => Err(refusal),
         _ => Ok(()),
     }
 }
@@ -101,7 +99,7 @@ pub(crate) async fn serve_check(
 ) -> Result<Vec<u8>, Refusal> {
     require_voter(peer)?;
     let BackupRequestV1 { json, .. } = decode_message(&body)?;
-    let to = serde_json::from_slice(&json).map_err(|error| Refusal::new("garbled", error.to_string()))?;
+    let to = serde_json::from_slice(&json).map_err(|error| Refusal::new(Code::Garbled, error.to_string()))?;
     check_backup_target(&require_started(&starting)?.cluster, &BackupTarget { to, ..BackupTarget::default() })?;
     Ok(Vec::new())
 }
@@ -136,7 +134,7 @@ pub(super) async fn forward(
     tokio::select! {
         biased;
         // Dropping the stream makes the primary cancel the backup.
-        () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the backup was cancelled")),
+        () = progress.cancelled.cancelled() => Err(Refusal::new(Code::Cancelled, "the backup was cancelled")),
         followed = relay_progress(&mut stream, progress) => followed.map_err(|refusal| manager.cluster.with_node_names(refusal)),
     }
 }
@@ -154,8 +152,11 @@ async fn relay_progress(stream: &mut Stream, progress: &Progress) -> Result<(), 
             Some(Some(refusal)) => return Err(refusal),
         }
     }
-    Err(Refusal::new("unreachable", "lost the connection to the volume's node; the backup may not have been created")
-        .hint("smartnode volume backups list"))
+    Err(Refusal::new(
+        Code::Unreachable,
+        "lost the connection to the volume's node; the backup may not have been created",
+    )
+    .hint("smartnode volume backups list"))
 }
 
 /// Serves [`BACKUP`] on the volume's primary.
@@ -164,13 +165,13 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
         require_voter(request.peer)?;
         let manager = require_started(&starting)?;
         let BackupRequestV1 { volume, json } = decode_message(&request.header)?;
-        let unknown = |error: serde_json::Error| Refusal::new("garbled", error.to_string());
+        let unknown = |error: serde_json::Error| Refusal::new(Code::Garbled, error.to_string());
         let params = decode_request(&json)
             .map_err(unknown)
             .map_err(|refusal| refusal.hint("check that all nodes run the same version: smartnode node list"))?;
         let found = manager.cluster.ledger().read(|state| state.volumes.get(&volume).cloned());
         let found = found
-            .ok_or_else(|| Refusal::new("not-ready", "this node has not received the volume's configuration yet"))?;
+            .ok_or_else(|| Refusal::new(Code::NotReady, "this node has not received the volume's configuration yet"))?;
         let progress = manager.requests.operations().begin("backup", Some(found.tenant), found.name.as_str())?;
         Ok::<_, Refusal>((manager, volume, params, progress))
     };

@@ -4,7 +4,7 @@
 //! requests them from such a node when a backup is due, and stores nothing.
 
 use fabric::model::{BackupPlan, Retention, VolumeRecord};
-use fabric::{Entropy, Peer, Refusal, RpcKind, VolumeId, records, wire};
+use fabric::{Code, Entropy, Peer, Refusal, RpcKind, VolumeId, records, wire};
 use raft_store::state::encryption::BACKUPS_CONTEXT;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::BackupTarget;
@@ -102,7 +102,7 @@ pub(crate) fn seal(
     };
     let json = serde_json::to_vec(&sealed).map_err(|error| Refusal::internal(error.to_string()))?;
     let key = encryption_keys(cluster).into_iter().next().ok_or_else(|| {
-        Refusal::new("denied", "this node does not have the encryption key for credentials")
+        Refusal::new(Code::Denied, "this node does not have the encryption key for credentials")
             .hint("run the command on a voter (see `smartnode status`)")
     })?;
     Ok(seal::seal(&key, label, json, entropy))
@@ -117,7 +117,7 @@ fn decrypt_locally(cluster: &Cluster, label: &str, plan: &BackupPlan) -> Result<
     let opened = keys.iter().find_map(|key| seal::open(key, label, plan.sealed.clone()));
     opened.map(Some).ok_or_else(|| {
         Refusal::new(
-            "backup",
+            Code::Backup,
             "the backup schedule's credentials were encrypted with a key that the cluster no longer has",
         )
         .hint("recreate the backup schedule with --to, --every and --replace")
@@ -125,7 +125,8 @@ fn decrypt_locally(cluster: &Cluster, label: &str, plan: &BackupPlan) -> Result<
 }
 
 fn parse(json: &[u8]) -> Result<ScheduleSecrets, Refusal> {
-    let unknown = |_| Refusal::new("backup", "the backup schedule was created by an incompatible smartnode version");
+    let unknown =
+        |_| Refusal::new(Code::Backup, "the backup schedule was created by an incompatible smartnode version");
     Ok(match serde_json::from_slice(json).map_err(unknown)? {
         StoredSecrets::Periodic { target, hooks, images, no_images, periods } => {
             ScheduleSecrets { target, hooks, images, no_images, periods }
@@ -138,7 +139,7 @@ fn parse(json: &[u8]) -> Result<ScheduleSecrets, Refusal> {
 }
 
 fn plan_of(volume: &VolumeRecord) -> Result<&BackupPlan, Refusal> {
-    let none = || Refusal::new("conflict", format!("volume {} has no backup schedule", volume.name));
+    let none = || Refusal::new(Code::Conflict, format!("volume {} has no backup schedule", volume.name));
     volume.backup.as_deref().ok_or_else(none)
 }
 
@@ -165,19 +166,19 @@ pub(crate) fn local_periods(cluster: &Cluster, volume: &VolumeRecord) -> Option<
 /// Decrypts the secrets of the cluster backup schedule. Fails on a node without the CA key.
 pub fn load_cluster_backup_secrets(cluster: &Cluster, plan: &BackupPlan) -> Result<ScheduleSecrets, Refusal> {
     let json = decrypt_locally(cluster, &cluster.id().to_string(), plan)?;
-    parse(&json.ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?)
+    parse(&json.ok_or_else(|| Refusal::new(Code::NotReady, "this node has no CA key"))?)
 }
 
 /// Serves [`FETCH_SECRETS`], only to the volume's primary.
 pub(crate) async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let manager = require_started(&starting)?;
     let TargetRequestV1 { volume } = decode_message(&body)?;
-    let not_ready = |message: &str| Refusal::new("not-ready", message);
+    let not_ready = |message: &str| Refusal::new(Code::NotReady, message);
     let volume = manager.cluster.ledger().read(|state| state.volumes.get(&volume).cloned());
     let volume = volume.ok_or_else(|| not_ready("this node has not received the volume's configuration yet"))?;
     if volume.primary.is_none_or(|primary| primary.node != peer.id) {
         return Err(Refusal::new(
-            "denied",
+            Code::Denied,
             "only the volume's primary node may read the settings of its backup target",
         ));
     }

@@ -1,7 +1,7 @@
 //! Selects the volumes that a backup reads.
 
 use fabric::model::{EpochOrigin, VolumeRecord};
-use fabric::{Refusal, VolumeId};
+use fabric::{Code, Refusal, VolumeId};
 use raft_store::state::State;
 use serde::{Deserialize, Serialize};
 use smartnode_storage::repository::UnitLink;
@@ -23,7 +23,7 @@ impl UnitRequest {
     pub(super) fn sources(&self, state: &State) -> Result<Vec<VolumeRecord>, Refusal> {
         let found = self.volumes.iter().map(|id| state.volumes.get(id).filter(|volume| !volume.deleted));
         let volumes: Option<Vec<&VolumeRecord>> = found.collect();
-        let volumes = volumes.ok_or_else(|| Refusal::new("conflict", "a volume was deleted during the backup"))?;
+        let volumes = volumes.ok_or_else(|| Refusal::new(Code::Conflict, "a volume was deleted during the backup"))?;
         state.check_group_snapshot(&volumes)?;
         Ok(volumes.into_iter().cloned().collect())
     }

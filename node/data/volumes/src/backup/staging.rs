@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use fabric::limits::CALL_TIMEOUT;
-use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, Stream, StreamRequest, VolumeId, wire};
+use fabric::{Code, ConnectionClass, NodeId, Refusal, RpcKind, Stream, StreamRequest, VolumeId, wire};
 use smartnode_api_types::backend::Archive;
 use smartnode_cluster::{
     Progress, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
@@ -41,7 +41,7 @@ pub(crate) async fn stage(
         progress.cancelled.run_until_cancelled(repository.send(key, backup, &mut writer, &report)).await
     };
     match tokio::join!(sending, deliver(manager, node, id, Box::new(reader))) {
-        (None, _) => Err(Refusal::new("cancelled", "the restore was cancelled")),
+        (None, _) => Err(Refusal::new(Code::Cancelled, "the restore was cancelled")),
         (Some(Err(error)), stored) if stored.is_ok() || !matches!(error, RepoError::Stream(_)) => Err(error.into()),
         (_, stored) => stored,
     }
@@ -68,7 +68,7 @@ async fn deliver(manager: &VolumeManager, node: NodeId, id: VolumeId, mut conten
     let _ = tokio::io::copy(&mut content, &mut stream).await;
     let _ = stream.shutdown().await;
     let Ok(Some(frame)) = read_frame(&mut stream).await else {
-        return Err(Refusal::new("unreachable", "lost the connection to the volume's node"));
+        return Err(Refusal::new(Code::Unreachable, "lost the connection to the volume's node"));
     };
     let BackupProgressV1 { outcome, .. } = decode_message(&frame)?;
     outcome.flatten().map_or(Ok(()), Err)
@@ -92,7 +92,7 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
         let manager = require_started(&starting)?;
         let TargetRequestV1 { volume } = decode_message(&request.header)?;
         if manager.cluster.ledger().read(|state| state.volumes.get(&volume).is_some()) {
-            return Err(Refusal::new("conflict", "a volume with this id already exists"));
+            return Err(Refusal::new(Code::Conflict, "a volume with this id already exists"));
         }
         Ok::<_, Refusal>((manager, volume))
     };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fabric::model::VolumeRecord;
-use fabric::{NodeId, Refusal, VolumeId, random_bytes};
+use fabric::{Code, NodeId, Refusal, VolumeId, random_bytes};
 use raft_store::state::State;
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_cluster::Progress;
@@ -52,7 +52,7 @@ impl VolumeManager {
         };
         match remote::forward(self, &sources[0], (&request, Some(&unit)), progress).await {
             Ok(()) => Ok(None),
-            Err(refusal) if refusal.code == remote::UNIT_WARNING => Ok(Some(refusal.message)),
+            Err(refusal) if refusal.code == Code::BackupWarning => Ok(Some(refusal.message)),
             Err(refusal) => Err(refusal),
         }
     }

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::NodeId;
 use fabric::limits::LEASE_TTL;
 use fabric::model::{MaxLoss, VolumeRecord};
+use fabric::{Code, NodeId};
 use smartnode_storage::volumes::LagLimit;
 
-use crate::copy_lag::{BUSY, CopyStatus, DISK_FULL, SLOW};
+use crate::copy_lag::CopyStatus;
 
 /// A shorter allowance would throttle ordinary bursts.
 const ALLOWANCE_MIN: Duration = Duration::from_secs(6);
@@ -43,7 +43,7 @@ pub(super) fn lag_limit(
         limit.allowance = limit.allowance.min(allowance.max(ALLOWANCE_MIN));
         let has_failed = |node: NodeId| {
             let lag = tracked.iter().find(|copy| copy.node == node).and_then(|copy| copy.lag.as_ref());
-            !moving_to.contains(&node) && lag.is_some_and(|lag| ![BUSY, SLOW].contains(&lag.code.as_str()))
+            !moving_to.contains(&node) && lag.is_some_and(|lag| ![Code::Busy, Code::Slow].contains(&lag.code))
         };
         let nodes = volume.copies.iter().map(|copy| copy.node).filter(|node| is_up(*node) && !has_failed(*node));
         limit.copies.extend(nodes.map(|node| (volume.id, node)));
@@ -58,14 +58,16 @@ pub(super) fn node_to_rebuild(members: &[(VolumeRecord, Vec<CopyStatus>)], now_m
         let is_listed = |node: NodeId| volume.copies.iter().any(|listed| listed.node == node);
         // A copy with another kind of lag may be in the middle of its own rebuild.
         let is_spare = |other: &CopyStatus| {
-            other.node != node && is_listed(other.node) && other.lag.as_ref().is_none_or(|lag| lag.code == DISK_FULL)
+            other.node != node
+                && is_listed(other.node)
+                && other.lag.as_ref().is_none_or(|lag| lag.code == Code::DiskFull)
         };
         !is_listed(node) || tracked.iter().any(is_spare)
     };
     let stuck = members.iter().flat_map(|(volume, tracked)| {
         let max_ms = max_age_ms(volume).max(default_max_age_ms(volume)).unwrap_or(0);
         tracked.iter().filter(move |copy| {
-            copy.lag.as_ref().is_some_and(|lag| lag.code == DISK_FULL)
+            copy.lag.as_ref().is_some_and(|lag| lag.code == Code::DiskFull)
                 && copy.at_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) > max_ms)
                 && members.iter().all(|member| has_spare(member, copy.node))
         })
@@ -97,8 +99,9 @@ mod tests {
 
     #[test]
     fn only_responding_copies_slow_a_writer() {
-        let limit =
-            lag_limit(&[member([Some(BUSY), Some("unreachable"), None])], &BTreeSet::new(), |node| node != NODES[2]);
+        let limit = lag_limit(&[member([Some(Code::Busy), Some("unreachable"), None])], &BTreeSet::new(), |node| {
+            node != NODES[2]
+        });
         assert_eq!(limit, LagLimit { copies: vec![(VolumeId([7; 16]), NODES[0])], allowance: Duration::from_secs(44) });
     }
 
@@ -110,12 +113,15 @@ mod tests {
 
     #[test]
     fn last_complete_copy_keeps_its_checkpoint() {
-        assert_eq!(node_to_rebuild(&[member([Some(DISK_FULL), Some(BUSY), Some("node-down")])], u64::MAX), None);
+        assert_eq!(
+            node_to_rebuild(&[member([Some(Code::DiskFull), Some(Code::Busy), Some("node-down")])], u64::MAX),
+            None
+        );
     }
 
     #[test]
     fn only_copy_of_another_member_keeps_its_checkpoint() {
-        let (data, mut wal) = (member([Some(DISK_FULL), None, None]), member([None; 3]));
+        let (data, mut wal) = (member([Some(Code::DiskFull), None, None]), member([None; 3]));
         wal.0.copies.truncate(1);
         assert_eq!(node_to_rebuild(&[data, wal], u64::MAX), None);
     }
@@ -129,7 +135,7 @@ mod tests {
 
     #[test]
     fn one_full_node_gives_up_a_checkpoint_that_is_too_old() {
-        let members = [member([None, Some(DISK_FULL), Some(DISK_FULL)])];
+        let members = [member([None, Some(Code::DiskFull), Some(Code::DiskFull)])];
         assert_eq!((node_to_rebuild(&members, 61_000), node_to_rebuild(&members, 61_001)), (None, Some(NODES[1])));
     }
 }

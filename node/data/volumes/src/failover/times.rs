@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::limits::LEASE_TTL;
 use fabric::model::VolumeRecord;
-use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
+use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
 use futures_util::future::join_all;
 use raft_store::lease::LeaseVerdict;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -51,7 +51,7 @@ async fn serve_confirm(starting: Starting<VolumeManager>, peer: Peer, body: Vec<
     let manager = require_started(&starting)?;
     let ConfirmSyncV1 { syncs, duration_ms } = decode_message(&body)?;
     if syncs.len() > SET_VOLUMES_MAX {
-        return Err(Refusal::new("limit", format!("a sync has at most {SET_VOLUMES_MAX} volumes")));
+        return Err(Refusal::new(Code::Limit, format!("a sync has at most {SET_VOLUMES_MAX} volumes")));
     }
     for sync in syncs {
         let primary = manager.cluster.ledger().read(|state| state.volumes.get(&sync.volume)?.primary);

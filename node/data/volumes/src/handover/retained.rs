@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fabric::model::{Name, Role};
-use fabric::{ConnectionClass, NodeId, Peer, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
+use fabric::{Code, ConnectionClass, NodeId, Peer, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
 use futures_util::future::join_all;
-use raft_store::codes;
 use raft_store::state::Purpose;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{
@@ -103,7 +102,7 @@ pub(super) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
     let prepared = require_started(&starting).and_then(|manager| {
         manager.cluster.data_stores().check_unsealed()?;
         if manager.retained_move_lock.try_lock().is_err() {
-            return Err(Refusal::new("not-ready", "this node is handing over its data"));
+            return Err(Refusal::new(Code::NotReady, "this node is handing over its data"));
         }
         Ok((manager, decode_message::<RetainedTransferV1>(&request.header)?))
     });
@@ -135,7 +134,7 @@ async fn move_to(manager: &VolumeManager, content: &RetainedContent, to: NodeId)
 async fn move_local(manager: &VolumeManager, request: RetainedMoveV1) -> Result<(), Refusal> {
     let _sending = manager.retained_move_lock.lock().await;
     let content = manager.store.list_retained().await?.into_iter().find(|it| it.retention.id == request.retained);
-    let content = content.ok_or_else(|| Refusal::new(codes::NOT_FOUND, "the retained data was moved or deleted"))?;
+    let content = content.ok_or_else(|| Refusal::new(Code::NotFound, "the retained data was moved or deleted"))?;
     move_to(manager, &content, request.to).await
 }
 
@@ -170,7 +169,7 @@ pub(crate) async fn request_move(
 async fn move_one(manager: &VolumeManager, content: &RetainedContent, is_removal: bool) -> Result<(), Refusal> {
     let (cluster, tenant) = (&manager.cluster, content.identity.as_ref().map(|it| it.tenant.clone()));
     if !cluster.ledger().read(is_enabled) {
-        return Err(Refusal::new(codes::FEATURE_LEVEL, "some nodes run an earlier version"));
+        return Err(Refusal::new(Code::FeatureLevel, "some nodes run an earlier version"));
     }
     let request = RetainedTargetsRequestV1 { volume: content.volume, tenant, is_removal };
     let targets = if cluster.role() == Role::Worker {
@@ -184,9 +183,7 @@ async fn move_one(manager: &VolumeManager, content: &RetainedContent, is_removal
         failed.get_or_insert(Refusal { message: format!("{}: {}", cluster.node_name(to), refusal.message), ..refusal });
     }
     // A drained node keeps data that has nowhere to go.
-    failed
-        .or_else(|| is_removal.then(|| Refusal::new(codes::NO_NODE, "no other node can store it")))
-        .map_or(Ok(()), Err)
+    failed.or_else(|| is_removal.then(|| Refusal::new(Code::NoNode, "no other node can store it"))).map_or(Ok(()), Err)
 }
 
 /// Moves as much retained data as possible, and returns the first failure.
@@ -198,7 +195,7 @@ pub(crate) async fn hand_over(manager: &VolumeManager, departure: Departure) -> 
     let _sending = manager.retained_move_lock.lock().await;
     let mut result = retain_orphans(manager).await;
     if ledger.read(|state| state.volumes_on(me).any(|it| it.deleted && it.primary.is_some_and(|at| at.node == me))) {
-        result = Err(Refusal::new("not-ready", "a deleted volume has not been retained yet"));
+        result = Err(Refusal::new(Code::NotReady, "a deleted volume has not been retained yet"));
     }
     for content in manager.store.list_retained().await? {
         let id = content.retention.id;
@@ -212,7 +209,7 @@ pub(crate) async fn hand_over(manager: &VolumeManager, departure: Departure) -> 
                 id = id.short()
             );
             let message = format!("{}: {}", describe(&content), cause.message);
-            result = result.and(Err(Refusal::new(codes::LAST_COPY, message).hint(hint)));
+            result = result.and(Err(Refusal::new(Code::LastCopy, message).hint(hint)));
         }
     }
     result

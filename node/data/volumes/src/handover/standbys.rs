@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
-use raft_store::codes;
+use fabric::{Code, ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -73,7 +72,7 @@ pub(super) async fn serve_volumes(starting: Starting<VolumeManager>, body: Vec<u
 /// A sync calls this after marking the volume as incoming, so that either it or a move sees the other.
 pub(crate) fn check_not_moving(manager: &VolumeManager, volume: VolumeId) -> Result<(), Refusal> {
     match manager.replication.outgoing_to(volume) {
-        Some(_) => Err(Refusal::new(codes::MOVING, "the standby is moving to another node")),
+        Some(_) => Err(Refusal::new(Code::Moving, "the standby is moving to another node")),
         None => Ok(()),
     }
 }
@@ -92,7 +91,7 @@ async fn wait_not_incoming(manager: &VolumeManager, volumes: &[VolumeId]) -> Res
     let deadline = Instant::now() + INCOMING_TIMEOUT;
     while manager.replication.incoming().iter().any(|id| volumes.contains(id)) {
         if Instant::now() > deadline {
-            return Err(Refusal::new(codes::IN_USE, "another transfer of the standby is still running"));
+            return Err(Refusal::new(Code::InUse, "another transfer of the standby is still running"));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -129,7 +128,7 @@ pub(crate) async fn move_local(manager: &Arc<VolumeManager>, request: StandbyMov
             sleep(POLL_INTERVAL).await;
         }
     });
-    result.await.unwrap_or_else(|_| Err(Refusal::new("not-ready", "this node is stopping")))
+    result.await.unwrap_or_else(|_| Err(Refusal::new(Code::NotReady, "this node is stopping")))
 }
 
 /// Serves [`RECEIVE_STANDBY`].
@@ -143,7 +142,7 @@ pub(super) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
         let to = manager.cluster.me();
         let volumes = check_move(&manager.cluster, StandbyMoveV1 { volume, epoch, from, to }).await?;
         if complete.len() > volumes.len() || !complete.iter().all(|id| volumes.contains(id)) {
-            return Err(Refusal::new(codes::STALE_EPOCH, "the standby's volumes have changed"));
+            return Err(Refusal::new(Code::StaleEpoch, "the standby's volumes have changed"));
         }
         let incoming: Vec<_> = volumes.iter().map(|id| manager.replication.mark_incoming(*id)).collect();
         for id in volumes {

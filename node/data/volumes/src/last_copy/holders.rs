@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::NodeId;
 use fabric::model::{Role, VolumeRecord};
-use raft_store::codes;
+use fabric::{Code, NodeId};
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, LastCopy};
 
@@ -74,7 +73,7 @@ pub(super) async fn find_stranded(cluster: &Cluster, node: NodeId) -> Option<Str
     for volume in &volumes {
         let holding = cluster.ledger().read(|state| Holding::of(state, volume, &nodes, cluster.role()));
         let Some(holding) = holding else { continue };
-        if find_targets(cluster, volume, node).await.is_err_and(|refusal| refusal.code == codes::NO_NODE) {
+        if find_targets(cluster, volume, node).await.is_err_and(|refusal| refusal.code == Code::NoNode) {
             let staying = cluster.staying_nodes(Vec::from_iter(holding.others.clone())).await;
             if let Some(copy) = holding.last_copy(&staying, |other| cluster.node_name(other)) {
                 return Some(copy.description);

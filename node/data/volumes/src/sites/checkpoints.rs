@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{VolumeRecord, VolumeSiteRole};
-use fabric::{NewEvent, NodeId, Refusal, VolumeId, wire};
+use fabric::{Code, NewEvent, NodeId, Refusal, VolumeId, wire};
 use raft_store::command::{Command, RestoreRetained, VolumeCommand};
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_storage::space::usable_bytes;
@@ -109,7 +109,7 @@ impl VolumeManager {
         let stamps = self.store.duplicate_checkpoints(&retentions, nonce, has_space).await;
         let stamp = stamps.and_then(|stamps| stamps.first().copied().ok_or(VolumeError::NotRetained));
         Ok(stamp.map_err(|error| match error {
-            VolumeError::NotRetained => Refusal::new(fabric::codes::NOT_FOUND, "the checkpoint no longer exists"),
+            VolumeError::NotRetained => Refusal::new(Code::NotFound, "the checkpoint no longer exists"),
             error => Refusal::from(error),
         })?)
     }
@@ -124,7 +124,7 @@ impl VolumeManager {
         }
         self.cluster.wait_for_index(index).await;
         let volume = self.cluster.ledger().read(|state| state.volumes.get(&id).cloned());
-        let volume = volume.ok_or_else(|| Refusal::new(fabric::codes::NOT_FOUND, "the new volume was deleted"))?;
+        let volume = volume.ok_or_else(|| Refusal::new(Code::NotFound, "the new volume was deleted"))?;
         Ok(wait_settled(&self.cluster, &volume).await?)
     }
 

@@ -3,8 +3,7 @@
 //! A cold start of the site restarts this daemon too, so one confirmation per volume lasts until it exits.
 
 use fabric::model::VolumeRecord;
-use fabric::{BoxFuture, Refusal, VolumeId};
-use smartnode_agent::VOLUME_POPULATING;
+use fabric::{BoxFuture, Code, Refusal, VolumeId};
 
 use crate::manager::VolumeManager;
 
@@ -16,8 +15,7 @@ impl VolumeManager {
             return Ok(());
         }
         // With this code, the wait does not count as a failed start.
-        let waiting =
-            || Refusal::new(VOLUME_POPULATING, format!("waiting for site {} to confirm the primary", site.name));
+        let waiting = || Refusal::new(Code::Filling, format!("waiting for site {} to confirm the primary", site.name));
         let confirm = self.start_gate.get().ok_or_else(waiting)?;
         if let Err(cause) = confirm(volume.id).await {
             tracing::info!(volume = %volume.name, reason = %cause, "delayed a start until the standby's site responds");

@@ -4,10 +4,9 @@
 //! first attaches the volume, then reads the ledger. So no start escapes both the check and the count.
 
 use fabric::model::{MAX_LOSS_LEVEL, VolumeRecord};
-use fabric::{Refusal, VolumeId};
+use fabric::{Code, Refusal, VolumeId};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_agent::VOLUME_POPULATING;
 use smartnode_cluster::Cluster;
 
 /// Identifies a period between two uses of a volume.
@@ -41,7 +40,7 @@ impl DetachedV1 {
 /// Aborts a start that a stop has overtaken. Call this after attaching the volume.
 pub(crate) fn check_in_use(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
     match cluster.ledger().read(|state| DetachedV1::current(state, volume.id)) {
-        Some(_) => Err(Refusal::new(VOLUME_POPULATING, format!("no running machine uses volume {}", volume.name))),
+        Some(_) => Err(Refusal::new(Code::Filling, format!("no running machine uses volume {}", volume.name))),
         None => Ok(()),
     }
 }

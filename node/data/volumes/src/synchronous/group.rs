@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::StoreId;
-use fabric::{MachineId, NewEvent, NodeId, Refusal, VolumeId};
+use fabric::{Code, MachineId, NewEvent, NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use raft_store::command::SyncCommand;
 use raft_store::state::{State, Topic};
@@ -196,7 +196,7 @@ async fn start_failure(manager: &Arc<VolumeManager>, member: &Member, error: Vol
             ServerState::Starting
         }
         VolumeError::InUse => {
-            ServerState::Failed(Refusal::new("in-use", "mounted without replication; restart its machines"))
+            ServerState::Failed(Refusal::new(Code::InUse, "mounted without replication; restart its machines"))
         }
         VolumeError::WrongEpoch { .. } => ServerState::Missing,
         VolumeError::Damaged(_) => ServerState::Damaged,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use fabric::model::VolumeRecord;
-use fabric::{Refusal, VolumeId};
+use fabric::{Code, Refusal, VolumeId};
 use raft_store::command::{ModeSwitch, SyncCommand};
 use raft_store::state::{State, Topic};
 use smartnode_cluster::wait_for_topics;
@@ -106,7 +106,7 @@ pub(super) async fn switch(
         let index = manager.cluster.propose(command.into()).await?.index;
         // The local replica decides how the volumes are mounted.
         if !manager.cluster.wait_for_index(index).await {
-            return Err(Refusal::new("not-ready", "this node is stopping"));
+            return Err(Refusal::new(Code::NotReady, "this node is stopping"));
         }
     }
     for volume in &volumes {

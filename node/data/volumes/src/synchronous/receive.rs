@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{SyncState, VolumeRecord};
-use fabric::{NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records};
+use fabric::{Code, NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, accept_or_refuse, decode_message, require_started, wait_for_ledger};
@@ -11,7 +11,6 @@ use smartnode_storage::space::usable_bytes;
 use tokio::time::{sleep, timeout};
 
 use super::{checked_store, store};
-use crate::copy_lag::DISK_FULL;
 use crate::lookup::served_by;
 use crate::manager::VolumeManager;
 use crate::retained::{self, LEFT_BEHIND};
@@ -43,7 +42,7 @@ fn find_volume(state: &State, request: BlockStreamRequestV1, (primary, me): (Nod
 
 fn check_space(manager: &VolumeManager) -> Result<(), Refusal> {
     match manager.agent.host().disk().is_some_and(|disk| usable_bytes(disk) == 0) {
-        true => Err(Refusal::new(DISK_FULL, "the disk is full")),
+        true => Err(Refusal::new(Code::DiskFull, "the disk is full")),
         false => Ok(()),
     }
 }
@@ -80,7 +79,7 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
         let volume = cluster.ledger().read(|state| find_volume(state, params, nodes).cloned());
         let found = volume.and_then(|volume| Some((volume.current_sync()?.clone(), volume)));
         let (sync, volume) =
-            found.ok_or_else(|| Refusal::new("not-home", "this node has no copy of the volume yet"))?;
+            found.ok_or_else(|| Refusal::new(Code::NotHome, "this node has no copy of the volume yet"))?;
         retain_lost_writes(&manager, &volume, &sync).await?;
         Ok::<_, Refusal>((manager, params, sync))
     };
@@ -112,7 +111,7 @@ async fn watch(manager: &VolumeManager, request: BlockStreamRequestV1, primary: 
             let store = sync.store_of(me).filter(|_| !is_marked && sync.is_in_sync(me));
             Some(store.map(|store| (store, sync.epoch, retained::identity_of(volume))))
         });
-        let admitted = found.ok_or_else(|| Refusal::new("not-home", "the sender no longer has a copy here"))?;
+        let admitted = found.ok_or_else(|| Refusal::new(Code::NotHome, "the sender no longer has a copy here"))?;
         if let Some((id, epoch, identity)) = admitted {
             store(manager)?.mark_complete(request.volume, id, new_stamp(manager, epoch)).await?;
             manager.store.save_identity(request.volume, identity).await?;

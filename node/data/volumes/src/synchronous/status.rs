@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use fabric::model::VolumeRecord;
-use fabric::{NewEvent, NodeId, Refusal};
+use fabric::{Code, NewEvent, NodeId, Refusal};
 use smartnode_sync_volumes::{CopyReport, Progress};
 
 use super::Member;
-use crate::copy_lag::{BUSY, CopyStatus, describe_problem};
+use crate::copy_lag::{CopyStatus, describe_problem};
 use crate::manager::VolumeManager;
 use crate::server_states::ServerState;
 
 /// Why a copy is not current. `link_error` is from the last attempt to reach it.
 fn copy_problem(copy: &CopyReport, link_error: Option<&Refusal>) -> Option<Refusal> {
-    let reported = copy.problem.as_ref().map(|problem| Refusal::new("volume", problem.as_str()));
+    let reported = copy.problem.as_ref().map(|problem| Refusal::new(Code::Volume, problem.as_str()));
     match copy.progress {
         Progress::Current | Progress::CaughtUp { .. } => None,
         Progress::Copying { remaining_bytes: 1.. } if reported.is_none() => None,
@@ -35,7 +35,7 @@ pub(super) fn publish(
         let at_ms = if sync.is_in_sync(node) { Some(now_ms) } else { sync.dropped_ms.get(&node).copied() };
         let behind_bytes = if let Progress::Copying { remaining_bytes } = copy.progress { remaining_bytes } else { 0 };
         let catching_up =
-            || Refusal::new(BUSY, format!("the copy on {} is catching up", manager.cluster.node_name(node)));
+            || Refusal::new(Code::Busy, format!("the copy on {} is catching up", manager.cluster.node_name(node)));
         let problem =
             copy_problem(copy, errors.get(&node)).or_else(|| sync.dropped_ms.get(&node).map(|_| catching_up()));
         copies.push((CopyStatus { at_ms, behind_bytes, ..CopyStatus::new(node) }, problem));

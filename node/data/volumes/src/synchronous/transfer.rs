@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::VolumeRecord;
-use fabric::{Digest, NodeId, Refusal, VolumeId};
+use fabric::{Code, Digest, NodeId, Refusal, VolumeId};
 use futures_util::future::{join_all, try_join_all};
 use smartnode_storage::stream::StreamError;
 use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
@@ -13,7 +13,7 @@ use smartnode_sync_volumes::Progress;
 use tokio::time::{Instant, sleep};
 
 use super::store;
-use crate::copy_lag::{DISK_FULL, describe_problem};
+use crate::copy_lag::describe_problem;
 use crate::lookup::served_by;
 use crate::manager::VolumeManager;
 use crate::sets::members_on_node;
@@ -57,7 +57,7 @@ impl SyncTransfer {
                 served_by(volume, cluster.me()).map(|sync| (volume.name.clone(), sync.epoch, sync.is_in_sync(self.to)))
             });
             let (name, epoch, is_in_sync) =
-                found.ok_or_else(|| Refusal::new("volume", "a volume changed during its transfer"))?;
+                found.ok_or_else(|| Refusal::new(Code::Volume, "a volume changed during its transfer"))?;
             let report = manager.servers.report(id, epoch).unwrap_or_default();
             if is_in_sync && report.copies.get(&self.to).is_some_and(|copy| copy.progress == Progress::Current) {
                 return Ok(());
@@ -66,12 +66,12 @@ impl SyncTransfer {
                 (least_bytes, progressed_at) = (bytes, Instant::now());
             }
             let tracked = manager.replication.copies_of(id).all.into_iter().find(|copy| copy.node == self.to);
-            let is_full = tracked.iter().flat_map(|copy| &copy.lag).any(|lag| lag.code == DISK_FULL);
+            let is_full = tracked.iter().flat_map(|copy| &copy.lag).any(|lag| lag.code == Code::DiskFull);
             let is_member = report.copies.contains_key(&self.to);
             if (is_full && is_member) || progressed_at.elapsed() >= STALL_TIMEOUT {
                 let problem = tracked.and_then(|copy| describe_problem(&copy, |node| cluster.node_name(node)));
                 let problem = problem.unwrap_or_else(|| "the destination makes no progress".to_owned());
-                let code = if is_full { DISK_FULL } else { "volume" };
+                let code = if is_full { Code::DiskFull } else { "volume" };
                 return Err(Refusal::new(code, format!("failed to copy volume {name}: {problem}")));
             }
             sleep(POLL_INTERVAL).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::VolumePrimary;
-use fabric::{ConnectionClass, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
+use fabric::{Code, ConnectionClass, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{
     Progress, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
@@ -59,11 +59,11 @@ pub(crate) async fn run_on_primary(
                 TrimProgressV1::Failed(refusal) => return Err(refusal),
             }
         }
-        Err(Refusal::new("unreachable", "lost the connection to the volume's node during the trim"))
+        Err(Refusal::new(Code::Unreachable, "lost the connection to the volume's node during the trim"))
     };
     tokio::select! {
         biased;
-        () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the trim was cancelled")),
+        () = progress.cancelled.cancelled() => Err(Refusal::new(Code::Cancelled, "the trim was cancelled")),
         result = trimming => result,
     }
 }

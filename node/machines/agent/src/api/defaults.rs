@@ -2,7 +2,7 @@
 //! and the policy for node failures.
 
 use fabric::model::{MachineRecord, MachineSpec, Name, OnLoss, Restart, ServiceRecord};
-use fabric::{Digest, MachineId, NodeId};
+use fabric::{Code, Digest, MachineId, NodeId};
 use raft_store::policies::units::DRILL_LABEL;
 use smartnode_api_types::backend::{Liveness, Result, SITE_SUBJECT_PREFIX, Write};
 use smartnode_api_types::failure::Failure;
@@ -56,7 +56,7 @@ fn data_on_disk_error(name: &Name, mount: &str) -> Failure {
     let path = mount_path(mount);
     let message =
         format!("{name} has no volume at {path}, and the update would replace its files there with a new volume");
-    Failure::new(fabric::codes::LOSS, message).hint(format!(
+    Failure::new(Code::Loss, message).hint(format!(
         "save the data with `smartnode machine cp -a MACHINE:{path}/. DIR`, repeat the update with `-v '{mount}'`, and \
          copy the data back"
     ))
@@ -69,7 +69,7 @@ pub(super) fn check_disk_stays(machine: &MachineRecord, spec: &MachineSpec) -> R
         return Ok(());
     }
     let message = format!("cannot mount a volume at / in machine {}: its files would be lost", machine.name);
-    Err(Failure::new(fabric::codes::LOSS, message)
+    Err(Failure::new(Code::Loss, message)
         .hint("create another machine with that volume, and copy the files with `smartnode machine cp`"))
 }
 

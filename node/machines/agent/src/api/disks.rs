@@ -7,9 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Desired, MachineRecord, Name};
-use fabric::{NodeId, Rpc, wire};
+use fabric::{Code, NodeId, Rpc, wire};
 use futures_util::future::join_all;
-use raft_store::codes;
 use raft_store::command::Command;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
@@ -130,11 +129,11 @@ impl Agent {
         });
         match (found, to, &disk.launch) {
             (Some(record), ..) if record.desired == Desired::Deleted => {
-                Err(Failure::new(codes::DELETED, format!("machine {} is being deleted", record.name)))
+                Err(Failure::new(Code::Deleted, format!("machine {} is being deleted", record.name)))
             }
             (Some(record), ..) if record.spec.options.root_disk().is_some() => {
                 let message = format!("cannot replace the disk of machine {}: the disk is a volume", record.name);
-                Err(Failure::new(codes::IN_USE, message)
+                Err(Failure::new(Code::InUse, message)
                     .hint("pass --to NAME to restore the disk to a machine that was created without --copies"))
             }
             (Some(record), ..) => Ok(record),
@@ -142,7 +141,7 @@ impl Agent {
             (None, None, Some((tenant, name, image))) => {
                 let restore = format!("smartnode disk restore {} --to {name}", disk.id);
                 let is_recreated = self.cluster.ledger().read(|state| state.machine_by_name(tenant, name).is_some());
-                Err(Failure::new(codes::NOT_FOUND, format!("this disk belonged to machine {name}, which was deleted"))
+                Err(Failure::new(Code::NotFound, format!("this disk belonged to machine {name}, which was deleted"))
                     .hint(match is_recreated {
                         true => format!("restore the disk to the new machine {name} with `{restore}`"),
                         false => format!(
@@ -153,7 +152,7 @@ impl Agent {
             }
             (None, None, None) => {
                 let message = "the disk's machine was deleted, and its saved configuration (launch record) is damaged";
-                Err(Failure::new(codes::NOT_FOUND, message)
+                Err(Failure::new(Code::NotFound, message)
                     .hint("copy the files from quarantine/ in the node's data directory"))
             }
         }

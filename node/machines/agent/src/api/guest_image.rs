@@ -2,8 +2,8 @@
 //!
 //! An image is copied to the boot volume once, at the first start. Later starts boot that volume.
 
+use fabric::Code;
 use fabric::model::{MachineSpec, VolumeMount};
-use raft_store::codes;
 use smartnode_api_types::failure::Failure;
 
 /// Rejects an image change if the VM keeps its boot volume. `noun` is "machine" or "service".
@@ -15,7 +15,7 @@ pub fn check_new_image(noun: &str, name: &str, before: &MachineSpec, after: &Mac
     let message = format!("cannot change the image: {noun} {name} boots from existing volume {}", disk.source);
     let keep = if noun == "machine" { "to change only the CD, add --keep-disk; " } else { "" };
     let image = &after.image;
-    Err(Failure::new(codes::IN_USE, message).hint(format!(
+    Err(Failure::new(Code::InUse, message).hint(format!(
         "{keep}to boot the image from a new volume: smartnode {noun} update {name} --image {image} --set 'volumes={volumes:?}'"
     )))
 }

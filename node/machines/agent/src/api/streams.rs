@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{MachineRecord, Name};
-use fabric::{ConnectionClass, codes, wire};
+use fabric::{Code, ConnectionClass, wire};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_store::command::MachineAccess;
 use smartnode_api_types::backend::*;
@@ -31,15 +31,15 @@ fn explain_failure(failure: impl Into<Failure>, machine: &MachineRecord) -> Fail
     let (mut failure, name) = (failure.into(), &machine.name);
     let refusal = &mut failure.refusal;
     refusal.message = refusal.message.replace(&machine.id.short(), name.as_str());
-    let verb = match refusal.code.as_str() {
+    let verb = match refusal.code {
         // The machine is in the ledger, so "not found" means that its node has not created it yet.
-        codes::NOT_FOUND => {
+        Code::NotFound => {
             let message = format!("machine {name} has not started yet: preparing the image and disk");
-            return Failure::new("not-started", message).hint(format!("smartnode machine start {name} --wait"));
+            return Failure::new(Code::NotStarted, message).hint(format!("smartnode machine start {name} --wait"));
         }
-        codes::OUTDATED => "restart",
-        "state" if refusal.message.contains(LEGACY_OUTDATED_PHRASE) => "restart",
-        "state" => "start",
+        Code::Outdated => "restart",
+        Code::State if refusal.message.contains(LEGACY_OUTDATED_PHRASE) => "restart",
+        Code::State => "start",
         _ => return failure,
     };
     failure.hint(format!("smartnode machine {verb} {name} --wait"))
@@ -166,9 +166,13 @@ mod tests {
         assert!(unknown.refusal.message.contains("has not started yet"), "{unknown}");
         let restart = Some(format!("smartnode machine restart {} --wait", machine.name));
         let outdated = explain_failure(RuntimeError::Outdated { id: machine.id, what: "console" }, &machine);
-        assert_eq!((outdated.refusal.code.as_str(), &outdated.refusal.hint), (codes::OUTDATED, &restart));
+        assert_eq!((&outdated.refusal.code, &outdated.refusal.hint), (&Code::Outdated, &restart));
         let message = "machine 1 is running since before this node was upgraded: restart it to get a console";
-        assert_eq!(explain_failure(Refusal::new("state", message), &machine).refusal.hint, restart, "of version 0.3");
+        assert_eq!(
+            explain_failure(Refusal::new(Code::State, message), &machine).refusal.hint,
+            restart,
+            "of version 0.3"
+        );
         let unsupported = explain_failure(RuntimeError::Unsupported("no".into()), &machine);
         assert_eq!(unsupported.refusal.hint, None);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Name, Role, ServiceRecord};
-use fabric::{MachineId, NodeId, Peer, Refusal, Rpc, RpcKind, RpcRouter, records, wire};
+use fabric::{Code, MachineId, NodeId, Peer, Refusal, Rpc, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter, sleep_or_shutdown};
@@ -158,7 +158,7 @@ async fn serve_query(starting: Starting<Agent>, peer: Peer, body: Vec<u8>) -> Re
     let agent = require_started(&starting)?;
     if agent.cluster.role() != Role::Voter {
         // With this code, the caller tries the next voter.
-        return Err(Refusal::new("not-ready", "a witness has no response counts"));
+        return Err(Refusal::new(Code::NotReady, "a witness has no response counts"));
     }
     Ok(wire::encode(&answer(&agent, &query)))
 }

@@ -4,17 +4,16 @@ use std::time::Duration;
 
 use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{Desired, MachineRecord};
-use fabric::{Backoff, IdempotencyKey, MachineId, MissingRequirement, MoveId, Refusal, random_bytes};
+use fabric::{Backoff, Code, IdempotencyKey, MachineId, MissingRequirement, MoveId, Refusal, random_bytes};
 use raft_store::command::{Actor, Command, Outcome};
 use smartnode_cluster::{Cluster, LEDGER_RETRY_DELAY};
 use smartnode_runtime::RuntimeError;
 
-use super::launch::{START_IN_DOUBT, is_premature, launch, prepare};
+use super::launch::{is_premature, launch, prepare};
 use super::stop::stop_machine;
 use crate::agent::Agent;
 use crate::garbage_collection::driver::quarantine_time;
 use crate::locks::{MachineGuard, WriteOutcome, classify_write};
-use crate::mounts::VOLUME_LOST;
 use crate::move_markers::MarkerV1;
 use crate::reconcile::waivers::WaiverStep;
 use crate::reconcile::{Action, effective_limits};
@@ -260,7 +259,7 @@ async fn start(agent: &Agent, lock: &MachineGuard, record: &MachineRecord, epoch
     match launch(agent, record, epoch).await {
         Ok(()) => Ok(()),
         Err(failure) if is_premature(&failure) => Err(failure),
-        Err(failure) if failure.code == START_IN_DOUBT => {
+        Err(failure) if failure.code == Code::StartInDoubt => {
             agent.runtime.persist(record.id).await?;
             Err(report_failure(agent, lock, (record, epoch), failure, true).await)
         }
@@ -307,7 +306,7 @@ async fn report_failure(
     // If a volume is lost during a move, the source node has no usable copy either. Keep the machine here until it
     // fails over to another copy.
     let has_moved = record.placement.is_some_and(|placement| raft_store::state::unsettled_move(&placement).is_some());
-    let fails_over = has_moved && failure.code == VOLUME_LOST;
+    let fails_over = has_moved && failure.code == Code::VolumeLost;
     let stays_here = stays_here || (fails_over && agent.runtime.persist(record.id).await.is_ok());
     if !stays_here && let Err(refusal) = agent.lease.drop_waiver(record.id).await {
         return refusal;

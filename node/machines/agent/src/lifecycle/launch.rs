@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use fabric::Refusal;
 use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{MachineRecord, MachineSpec};
+use fabric::{Code, Refusal};
 use futures_util::future::BoxFuture;
 use raft_store::command::{Actor, Command};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
@@ -17,8 +17,7 @@ use tokio::io::BufReader;
 use crate::agent::Agent;
 use crate::guests;
 use crate::health_gate;
-use crate::hooks::STOPPING;
-use crate::mounts::{VOLUME_POPULATING, mounted_volumes};
+use crate::mounts::mounted_volumes;
 use crate::reconcile::{LocalMachine, can_resume, effective_limits, local_machine};
 use crate::sessions::logs;
 
@@ -26,21 +25,15 @@ use crate::sessions::logs;
 const UPGRADE_HELD_VARIABLE: &str = "APP_VAR_SMARTNODE_UPGRADE_HELD";
 /// Time between SIGTERM and SIGKILL.
 pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Failure code when this node has no valid lease for the start. Does not count as a machine failure.
-const NO_LEASE: &str = "unleased";
-/// Failure code when the ledger has not recorded the start. Does not count as a machine failure.
-const UNANNOUNCED: &str = "unannounced";
-/// Failure code of a start during which the machine may have written data. The machine must stay on this node.
-pub(crate) const START_IN_DOUBT: &str = "start-in-doubt";
 
 /// Whether the start failed only because the lease, the ledger or volume content is not available yet, or the daemon is
 /// stopping. These do not count as machine failures.
 pub(crate) fn is_premature(failure: &Refusal) -> bool {
-    [NO_LEASE, UNANNOUNCED, VOLUME_POPULATING, STOPPING].contains(&failure.code.as_str())
+    [Code::Unleased, Code::Unannounced, Code::Filling, Code::AgentStopping].contains(&failure.code)
 }
 
 fn no_lease_error() -> Refusal {
-    Refusal::new(NO_LEASE, "the lease of this node expired before the machine could start")
+    Refusal::new(Code::Unleased, "the lease of this node expired before the machine could start")
 }
 
 /// Records the start in the ledger if older data could otherwise replace the machine's first writes, and returns whether
@@ -53,9 +46,10 @@ async fn announce_start(cluster: &Cluster, record: &MachineRecord, epoch: u64) -
     let starting = Command::Starting { machine: record.id, epoch };
     match cluster.ledger().write(Actor::system(cluster.me()), None, starting).await {
         Ok(_) => Ok(true),
-        Err(error) => {
-            Err(Refusal::new(UNANNOUNCED, format!("failed to record the start: {}", Refusal::from(error).message)))
-        }
+        Err(error) => Err(Refusal::new(
+            Code::Unannounced,
+            format!("failed to record the start: {}", Refusal::from(error).message),
+        )),
     }
 }
 
@@ -85,7 +79,7 @@ pub(crate) async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) ->
         && let Some(reason) = gate(record).await
     {
         // With this code, the wait does not count as a failed start.
-        return Err(Refusal::new(VOLUME_POPULATING, reason));
+        return Err(Refusal::new(Code::Filling, reason));
     }
     let mut launch = prepare(agent, record, epoch).await?;
     launch.secrets = smartnode_secrets::decrypt_for_machine(&agent.cluster, record).await?;
@@ -111,7 +105,7 @@ pub(crate) async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) ->
         Err(error) => {
             let stays = is_announced && is_in_doubt(agent, record, &error).await;
             let failure = Refusal::from(error);
-            Err(if stays { Refusal::new(START_IN_DOUBT, failure.message) } else { failure })
+            Err(if stays { Refusal::new(Code::StartInDoubt, failure.message) } else { failure })
         }
         Ok(()) => Ok(()),
     }
@@ -140,7 +134,7 @@ async fn resume_guest(agent: &Agent, record: &MachineRecord, epoch: u64, guest: 
             && used.any(|(mount, volume)| !mount.read_only && volume.options.outside.is_some())
         {
             return Err(Refusal::new(
-                "volume",
+                Code::Volume,
                 "cannot resume the guest: an external volume may have been modified from the other node",
             ));
         }
@@ -161,12 +155,12 @@ async fn resume_guest(agent: &Agent, record: &MachineRecord, epoch: u64, guest: 
         let response = protocol::read_line(&mut BufReader::new(monitor), STOP_GRACE_PERIOD).await;
         match response {
             Ok(line) if line == protocol::DONE => Ok(()),
-            Ok(error) => Err(Refusal::new("start", format!("failed to resume the guest: {error}"))),
-            Err(error) => Err(Refusal::new(START_IN_DOUBT, format!("failed to resume the guest: {error}"))),
+            Ok(error) => Err(Refusal::new(Code::Start, format!("failed to resume the guest: {error}"))),
+            Err(error) => Err(Refusal::new(Code::StartInDoubt, format!("failed to resume the guest: {error}"))),
         }
     };
     match tokio::join!(biased; resuming, logs::import(agent, record)).0 {
-        Err(failure) if failure.code == START_IN_DOUBT => {
+        Err(failure) if failure.code == Code::StartInDoubt => {
             if let Err(error) = runtime.stop(record.id, Duration::ZERO).await {
                 tracing::warn!(machine = %record.name, %error, "failed to stop a guest that did not resume");
             }
@@ -178,7 +172,7 @@ async fn resume_guest(agent: &Agent, record: &MachineRecord, epoch: u64, guest: 
         }
         Err(failure) if !is_premature(&failure) => {
             runtime.stop(record.id, Duration::ZERO).await?;
-            Err(Refusal::new(NO_LEASE, failure.message))
+            Err(Refusal::new(Code::Unleased, failure.message))
         }
         result => result,
     }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::MachineRecord;
-use fabric::{MachineId, NewEvent, NodeId};
+use fabric::{Code, MachineId, NewEvent, NodeId};
 use raft_store::state::{State, Topic};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -285,7 +285,7 @@ impl Reconciler {
                 Err(failure) => {
                     // A resize fails if the new cap is below current memory use. The machine's status already shows
                     // that, so skip the warning.
-                    if !matches!(action, Action::Resize(_)) || failure.code != "state" {
+                    if !matches!(action, Action::Resize(_)) || failure.code != Code::State {
                         tracing::warn!(machine = %machine.short(), ?action, reason = %failure, "failed to reconcile a machine; retrying");
                     }
                     ActionResult::Failed(machine, revision)

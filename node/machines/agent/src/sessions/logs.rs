@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord};
-use fabric::{ConnectionClass, MachineId, NodeId, Peer, Refusal, RpcKind, Stream, StreamRequest, records, wire};
+use fabric::{Code, ConnectionClass, MachineId, NodeId, Peer, Refusal, RpcKind, Stream, StreamRequest, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::LogLine;
@@ -125,7 +125,8 @@ impl Source {
             Source::Local(chunks) => return Ok(chunks.recv().await),
             Source::Remote { stream, legacy } => (stream, legacy),
         };
-        let gone = |error| Refusal::new("unreachable", format!("lost the connection to the machine's node: {error}"));
+        let gone =
+            |error| Refusal::new(Code::Unreachable, format!("lost the connection to the machine's node: {error}"));
         let Some(frame) = read_frame(stream).await.map_err(gone)? else { return Ok(None) };
         let garbled = |error: wire::WireError| Refusal::internal(error.to_string());
         let Some(selection) = legacy else { return wire::decode(&frame).map(Some).map_err(garbled) };
@@ -168,7 +169,7 @@ impl LogFollower {
         selection: Selection,
     ) -> Result<Self, Refusal> {
         let source = match Source::open(agent, owner, machine, selection, OPEN_TIMEOUT).await {
-            Err(refusal) if selection.follow && refusal.code == "not-found" => None,
+            Err(refusal) if selection.follow && refusal.code == Code::NotFound => None,
             opened => Some(opened?),
         };
         Ok(LogFollower { agent: agent.shared(), machine, selection, owner, source, last_position: None, lines: vec![] })

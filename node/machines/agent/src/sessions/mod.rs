@@ -13,7 +13,7 @@ use std::time::Duration;
 use fabric::limits::STREAMS_OPEN_MAX;
 use fabric::model::Name;
 use fabric::{
-    CallError, ConnectionClass, MachineId, NodeId, Refusal, RpcKind, Share, Shares, Stream, StreamRequest,
+    CallError, Code, ConnectionClass, MachineId, NodeId, Refusal, RpcKind, Share, Shares, Stream, StreamRequest,
     StreamRouter, records, wire,
 };
 use rkyv::{Archive, Deserialize, Serialize};
@@ -132,7 +132,7 @@ pub(crate) fn acquire_share(
     let share = request.shares.try_acquire(&tenant).ok_or_else(|| {
         let message = "too many open streams to the machine's node";
         Refusal::new(
-            "busy",
+            Code::Busy,
             format!(
                 "{message}: the limit is {STREAMS_OPEN_MAX} for all tenants together, and one tenant may use at most \
                  half of the streams not used by other tenants"
@@ -150,7 +150,7 @@ fn acquire_permits(tenant: Option<Name>, machine: MachineId, request: &Request) 
     let session = SESSIONS.try_acquire(&tenant).ok_or_else(|| {
         let message = "too many exec, console and file copy sessions on the machine's node";
         Refusal::new(
-            "busy",
+            Code::Busy,
             format!(
                 "{message}: all tenants share {SESSIONS_MAX} session slots, and one tenant may use at most half of the \
              slots that other tenants are not using"
@@ -162,7 +162,7 @@ fn acquire_permits(tenant: Option<Name>, machine: MachineId, request: &Request) 
         return Ok((session, None));
     }
     let console = CONSOLES.try_acquire(&machine).ok_or_else(|| {
-        Refusal::new("busy", format!("the machine has reached the limit of {CONSOLES_MAX} open consoles"))
+        Refusal::new(Code::Busy, format!("the machine has reached the limit of {CONSOLES_MAX} open consoles"))
             .hint("detach from a console (Ctrl-P Ctrl-Q), or run `smartnode machine logs --follow NAME`")
     })?;
     Ok((session, Some(console)))
@@ -180,7 +180,8 @@ async fn lock_if_stopped(agent: &Agent, machine: MachineId) -> Result<Option<Mac
     }
     let lock = agent.locks.wait_for_move_lock(machine, LOCK_TIMEOUT).await;
     let lock = lock.ok_or_else(|| {
-        Refusal::new("conflict", "the machine is busy starting, moving or copying files").hint("try again in a moment")
+        Refusal::new(Code::Conflict, "the machine is busy starting, moving or copying files")
+            .hint("try again in a moment")
     })?;
     // The machine may have started before the lock was taken.
     Ok((!is_up().await?).then_some(lock))
@@ -232,14 +233,14 @@ pub(crate) async fn open(
 
 /// Whether the peer does not support this kind of request.
 fn is_unsupported(error: &CallError) -> bool {
-    matches!(error, CallError::Refused(refusal) if refusal.code == "unknown-request")
+    matches!(error, CallError::Refused(refusal) if refusal.code == Code::UnknownRequest)
 }
 
 fn outdated_node_error(owner: &str) -> Refusal {
     let message = format!(
         "node {owner} needs smartnode 0.3 or later for terminals, consoles, file copies, --user, --workdir and --env"
     );
-    Refusal::new("unsupported", message).hint("upgrade that node, or move the machine to an upgraded one")
+    Refusal::new(Code::Unsupported, message).hint("upgrade that node, or move the machine to an upgraded one")
 }
 
 /// Converts a legacy request: a command without terminal, user, directory or variables.
@@ -257,8 +258,8 @@ mod tests {
         let Request::Exec(exec) = from_legacy(header) else { panic!("a program") };
         assert!(exec.is_legacy_compatible() && exec.stdin);
         assert!(!session::ExecSpec { user: "web".into(), ..exec.clone() }.is_legacy_compatible());
-        let unknown = CallError::Refused(Refusal::new("unknown-request", "this node knows no stream of kind 356"));
-        assert!(is_unsupported(&unknown) && !is_unsupported(&CallError::Refused(Refusal::new("busy", "full"))));
+        let unknown = CallError::Refused(Refusal::new(Code::UnknownRequest, "this node knows no stream of kind 356"));
+        assert!(is_unsupported(&unknown) && !is_unsupported(&CallError::Refused(Refusal::new(Code::Busy, "full"))));
     }
 
     #[test]
@@ -275,7 +276,7 @@ mod tests {
             std::iter::from_fn(|| acquire_permits(loud.clone(), machine(1), &exec).ok()).collect();
         assert_eq!(consoles.len() + execs.len(), SESSIONS_MAX / 2);
         assert!(acquire_permits(quiet, machine(2), &Request::Console).is_ok());
-        assert_eq!(acquire_permits(loud, machine(2), &exec).unwrap_err().code, "busy");
+        assert_eq!(acquire_permits(loud, machine(2), &exec).unwrap_err().code, Code::Busy);
     }
 
     #[test]

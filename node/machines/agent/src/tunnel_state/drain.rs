@@ -6,7 +6,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use fabric::{ConnectionClass, NodeId, Refusal};
+use fabric::{Code, ConnectionClass, NodeId, Refusal};
 use futures_util::future::join_all;
 use smartnode_cluster::Cluster;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -14,7 +14,6 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::protocol::STOPPING_STREAM;
-use crate::hooks::STOPPING;
 
 /// How long requests from other nodes may take when the daemon stops.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,7 +28,11 @@ impl Phase {
     fn admit(&self) -> Result<TaskTrackerToken, Refusal> {
         // The token comes first, so that a concurrent drain either waits for the stream or refuses it.
         let token = self.streams.token();
-        if self.streams.is_closed() { Err(Refusal::new(STOPPING, "the node is stopping")) } else { Ok(token) }
+        if self.streams.is_closed() {
+            Err(Refusal::new(Code::AgentStopping, "the node is stopping"))
+        } else {
+            Ok(token)
+        }
     }
 
     async fn run(&self) {

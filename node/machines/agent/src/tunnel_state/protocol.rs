@@ -1,6 +1,6 @@
 //! Streams that release 0.6 added. All use the connection for published ports, so they share its relay.
 
-use fabric::{MachineId, RpcKind, records};
+use fabric::{Code, MachineId, RpcKind, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A connection of an ingress, which closes it when idle after a [`STOPPING_STREAM`].
@@ -13,9 +13,9 @@ pub(crate) const STOPPING_STREAM: RpcKind = 992;
 pub(crate) const TCP_CERTIFICATE_STREAM: RpcKind = 993;
 
 /// The refusal code for a probe of an unhealthy machine.
-pub(crate) const UNHEALTHY: &str = "state";
+pub(crate) const UNHEALTHY: Code = Code::State;
 /// The refusal code of earlier releases for these streams.
-pub(crate) const UNSUPPORTED: &str = "unknown-request";
+pub(crate) const UNSUPPORTED: Code = Code::UnknownRequest;
 
 /// A connection from an ingress to a machine.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::limits::HANDSHAKE_TIMEOUT;
-use fabric::{CallError, ConnectionClass, NodeId, wire};
+use fabric::{CallError, Code, ConnectionClass, NodeId, wire};
 use parking_lot::Mutex;
 use smartnode_cluster::{Cluster, sleep_or_shutdown};
 use tokio::sync::watch;
 
 use super::protocol::{PROBE_STREAM, ProbeRequestV1};
-use crate::hooks::STOPPING;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -58,7 +57,7 @@ impl Reachability {
             let has_responded =
                 match cluster.transport().open_stream(node, class, PROBE_STREAM, header, HANDSHAKE_TIMEOUT).await {
                     Ok(_) => true,
-                    Err(CallError::Refused(refusal)) => refusal.code != STOPPING,
+                    Err(CallError::Refused(refusal)) => refusal.code != Code::AgentStopping,
                     Err(_) => false,
                 };
             // The routing tables already exclude a node that is down.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use fabric::model::PortKind;
-use fabric::{CallError, ConnectionClass, MachineId, NodeId, Refusal, RpcKind, Stream, wire};
+use fabric::{CallError, Code, ConnectionClass, MachineId, NodeId, Refusal, RpcKind, Stream, wire};
 use smartnode_cluster::{
     CLIENT_ADDRESS_LEVEL, CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, ConnectRequestV1, ConnectRequestV2,
     DATAGRAMS_STREAM, STATUS_RPC, StatusRequestV1, decode_status_response,
@@ -26,8 +26,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 impl Agent {
     /// Converts the failure to open a tunnel, so that the proxy recognizes a closed port and a stopping daemon.
     pub fn tunnel_error(refusal: Refusal) -> std::io::Error {
-        let kind = match refusal.code.as_str() {
-            "port-closed" => std::io::ErrorKind::ConnectionRefused,
+        let kind = match refusal.code {
+            Code::PortClosed => std::io::ErrorKind::ConnectionRefused,
             crate::hooks::STOPPING => std::io::ErrorKind::ResourceBusy,
             _ => std::io::ErrorKind::Other,
         };
@@ -102,7 +102,8 @@ impl Agent {
         }
         let request = wire::encode(&StatusRequestV1 { machines: vec![machine] });
         let response = self.cluster.call(node, STATUS_RPC, request, CONNECT_TIMEOUT).await?;
-        let statuses = decode_status_response(&response).map_err(|error| Refusal::new("garbled", error.to_string()))?;
+        let statuses =
+            decode_status_response(&response).map_err(|error| Refusal::new(Code::Garbled, error.to_string()))?;
         Ok(statuses.iter().any(is_serving))
     }
 }

@@ -3,9 +3,8 @@
 
 use std::sync::{Arc, Weak};
 
-use fabric::NodeId;
 use fabric::model::NodeRecord;
-use raft_store::codes;
+use fabric::{Code, NodeId};
 use raft_store::command::{Command, LabelPatch, NodePatch};
 use raft_store::state::NODE_LOCKS_LEVEL;
 use smartnode_api::handler::*;
@@ -55,7 +54,7 @@ impl Migrator {
         // Below this feature level, the ledger would apply the change but not lock the setting.
         if ledger.read(|state| state.settings.feature_level) < NODE_LOCKS_LEVEL {
             return Err(Failure::new(
-                codes::FEATURE_LEVEL,
+                Code::FeatureLevel,
                 "cannot lock node settings: some nodes run an earlier version",
             )
             .hint("upgrade them first: `smartnode node list` shows versions"));

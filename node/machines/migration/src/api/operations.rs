@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{Desired, MachineRecord, Name, Role};
-use fabric::{IdempotencyKey, NodeId, Refusal};
-use raft_store::codes;
+use fabric::{Code, IdempotencyKey, NodeId, Refusal};
 use raft_store::command::{Command, NodePatch};
 use raft_store::state::KeyedMoveStatus;
 use smartnode_api_types::backend::*;
@@ -96,11 +95,14 @@ impl Migrator {
     fn check_graceful(&self, caller: &Caller, record: &MachineRecord) -> TaskResult<()> {
         // The causes of a wait include the capacity of nodes.
         if caller.rights != Rights::Operator {
-            return Err(Refusal::new("denied", "only operators can request a graceful move"));
+            return Err(Refusal::new(Code::Denied, "only operators can request a graceful move"));
         }
         if self.cluster.ledger().read(|state| budget::is_protected(state, record)) {
-            return Err(Refusal::new("conflict", format!("moving {} would disrupt its service or job", record.name))
-                .hint(format!("smartnode --tenant {} machine move {}", record.tenant, record.name)));
+            return Err(Refusal::new(
+                Code::Conflict,
+                format!("moving {} would disrupt its service or job", record.name),
+            )
+            .hint(format!("smartnode --tenant {} machine move {}", record.tenant, record.name)));
         }
         Ok(())
     }
@@ -213,7 +215,7 @@ impl Migrator {
     ) -> Result<()> {
         let policy = if params.force { Policy::forced(Some(0), None) } else { Policy::default() };
         match drain::drain(&self.to_arc(), self.cluster.me(), drain_index, policy, progress).await {
-            Err(refusal) if params.force && refusal.code != "cancelled" => {
+            Err(refusal) if params.force && refusal.code != Code::Cancelled => {
                 tracing::warn!(reason = %refusal, "failed to drain the node; leaving anyway because of --force");
             }
             drained => drained?,
@@ -352,7 +354,7 @@ impl MigrationBackend for Migrator {
     async fn balance(&self, write: &Write) -> Result<OperationView> {
         if self.cluster.role() == Role::Worker {
             let message = "a worker cannot rebalance the cluster";
-            return Err(Refusal::new("denied", message).hint("run the command on a voter").into());
+            return Err(Refusal::new(Code::Denied, message).hint("run the command on a voter").into());
         }
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &["balance"]));
         let previous = self.requests.operations().find_by_request(request)?;
@@ -460,7 +462,7 @@ impl MigrationBackend for Migrator {
         if moving.is_none() {
             let on = self.cluster.node_name(owner);
             let message = format!("machine {name} is on {on} and is not being moved");
-            return Err(Refusal::new(codes::NO_MOVE, message).hint(format!("smartnode machine inspect {name}")).into());
+            return Err(Refusal::new(Code::NoMove, message).hint(format!("smartnode machine inspect {name}")).into());
         }
         let outcome = self.requests.write(write, command).await?;
         Ok(self.agent.view_after_write(&outcome, record).await)
@@ -486,7 +488,7 @@ impl Move {
             }
             Move::Existing(key) => match idempotency::await_outcome(&migrator.cluster, record, key, progress).await {
                 Some(result) => result,
-                None => Err(Refusal::new("unreachable", "failed to read the result of the move from the ledger")),
+                None => Err(Refusal::new(Code::Unreachable, "failed to read the result of the move from the ledger")),
             },
         }
     }
@@ -497,7 +499,7 @@ fn check_revision(expected: Option<u64>, actual: u64) -> TaskResult<()> {
     match expected.filter(|expected| *expected != actual) {
         None => Ok(()),
         Some(revision) => Err(Refusal::new(
-            codes::REVISION,
+            Code::Revision,
             format!("the resource was modified: expected revision {revision}, found {actual}"),
         )
         .field("revision", revision)
@@ -512,7 +514,7 @@ fn pinned_refusal(machine: &MachineRecord, others: usize, node: &Name) -> Refusa
         0 => format!("machine {tenant}/{name} is"),
         others => format!("machine {tenant}/{name} and {others} more are"),
     };
-    Refusal::new(codes::PINNED, format!("{subject} pinned to {node}; nothing was changed")).hint(format!(
+    Refusal::new(Code::Pinned, format!("{subject} pinned to {node}; nothing was changed")).hint(format!(
         "unpin the machine with `smartnode --tenant {tenant} machine update {name} --node none`, delete it, or leave anyway with \
          `smartnode leave --force`"
     ))
@@ -535,7 +537,7 @@ mod tests {
     fn failed_drain_hint_mentions_the_cordon() {
         let hint = |refusal| with_uncordon_hint(&"n1".parse().unwrap(), refusal).hint.unwrap();
         let cordon = "n1 stays cordoned until you run `smartnode node uncordon n1`";
-        assert_eq!(hint(Refusal::new("no-node", "no room").hint("make room")), format!("make room; {cordon}"));
-        assert_eq!(hint(Refusal::new("no-node", "no room")), cordon);
+        assert_eq!(hint(Refusal::new(Code::NoNode, "no room").hint("make room")), format!("make room; {cordon}"));
+        assert_eq!(hint(Refusal::new(Code::NoNode, "no room")), cordon);
     }
 }

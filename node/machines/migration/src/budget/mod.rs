@@ -16,7 +16,7 @@ use fabric::model::{
     Desired, EVICTION_TTL_MS, MachineRecord, MachineSpec, MachineState, MachineStatus, ONE_SHOT_LABEL, ReplicaEviction,
     Restart, RolloutState, ServiceRecord, UpdateOrder,
 };
-use fabric::{MachineId, NodeId, OperationId, Refusal, human, records};
+use fabric::{Code, MachineId, NodeId, OperationId, Refusal, human, records};
 use raft_store::command::ServiceStep;
 use raft_store::limits::EVICTION_LEVEL;
 use raft_store::state::State;
@@ -263,7 +263,7 @@ impl Facts<'_> {
         let is_serving = self.leaving().any(|machine| self.may_be_ready(machine));
         let to = match self.destination {
             Ok(to) => *to,
-            Err(refusal) if is_serving && !force && self.request.to.is_none() && refusal.code == "no-node" => {
+            Err(refusal) if is_serving && !force && self.request.to.is_none() && refusal.code == Code::NoNode => {
                 return self.blocked(&format!("has no destination: {}", refusal.message));
             }
             Err(refusal) => return self.release(Failed(refusal.message.clone())),

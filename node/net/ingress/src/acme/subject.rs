@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{Name, is_wildcard};
-use fabric::{Refusal, codes, random_bytes};
+use fabric::{Code, Refusal, random_bytes};
 use netvirt::dns::txt::has_cname;
 use raft_store::command::{CertificateCommand, Command, IngressCommand};
 use raft_store::feed::IngressView;
@@ -50,7 +50,7 @@ impl Subject<'_> {
         let (thumbprint, timeout_ms) = (thumbprint.to_owned(), timeout.as_millis() as u64);
         let result = self.submit(cluster, CertificateCommand::Order { thumbprint, timeout_ms }, revision).await;
         if let Err(refusal) = &result
-            && refusal.code == codes::LIMIT
+            && refusal.code == Code::Limit
         {
             // Record the failure, so that the tenant sees the reason and all nodes back off.
             let (reason, back_off_ms) = (refusal.message.clone(), LIMIT_RETRY_DELAY.as_millis() as u64);

@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use fabric::NodeId;
 use fabric::model::{AccessRole, INTERNAL_DOMAIN, Name, NetworkRecord};
+use fabric::{Code, NodeId};
 use netvirt::vpn::public_key;
 use raft_store::audit_text::ClientSubject;
 use raft_store::command;
@@ -132,7 +132,7 @@ impl Network {
         }
         let found = self.cluster.ledger().read(show);
         found.ok_or_else(|| {
-            Failure::new("not-ready", format!("{name} was saved but has not been replicated to this node yet"))
+            Failure::new(Code::NotReady, format!("{name} was saved but has not been replicated to this node yet"))
         })
     }
 }
@@ -182,7 +182,7 @@ impl Network {
             Failure::invalid("public_key", &new.public_key, "32 bytes in base64, as printed by `wg pubkey`")
         })?;
         if self.cluster.ledger().read(|state| private_key(state, None).is_none()) {
-            return Err(Failure::new("not-ready", "VPN keys are unavailable: this node has no ledger replica")
+            return Err(Failure::new(Code::NotReady, "VPN keys are unavailable: this node has no ledger replica")
                 .hint("run the command on a voter"));
         }
         let (network, addresses) = (parse_name("network", &new.network)?, parse_addresses(&new.addresses)?);

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::DEFAULT_NETWORK;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
@@ -84,7 +84,7 @@ impl Hosting {
                 patch_service(job, &name, machine_patch(&old, &new)).await
             }
             None if is_name_taken(job, app).await? => {
-                Err(Failure::new(codes::EXISTS, format!("service {name} exists, and is not part of app {app}")))
+                Err(Failure::new(Code::Exists, format!("service {name} exists, and is not part of app {app}")))
             }
             None => {
                 stores::retain(job, app, &stores::latest(job, app).await?.unwrap_or_default()).await?;

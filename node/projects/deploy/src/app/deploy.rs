@@ -3,7 +3,7 @@
 use fabric::model::{
     AUTOMATIC_NETWORK_LABEL, AUTOMATIC_PORT_LABEL, DEFAULT_NETWORK, KV_SOCKET, NODE_SOCKETS_DIR, normalize_route,
 };
-use fabric::{Digest, Refusal, codes, human};
+use fabric::{Code, Digest, Refusal, human};
 use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -75,7 +75,7 @@ pub(crate) struct Deploy {
 }
 
 fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
-    Refusal::new(codes::INVALID, message).field(field, value).hint(hint).into()
+    Refusal::new(Code::Invalid, message).field(field, value).hint(hint).into()
 }
 
 /// Rejects an app that could not run.
@@ -101,7 +101,7 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, info: Op
     let bytes: usize = modules.values().map(String::len).sum();
     if bytes > MODULES_BYTES_MAX {
         let message = format!("total module size of {} exceeds the limit of 8 MiB", human::bytes(bytes as u64));
-        return Err(Failure::new("too-large", message).hint("store data in env.KV or env.DB"));
+        return Err(Failure::new(Code::TooLarge, message).hint("store data in env.KV or env.DB"));
     }
     // The request is stored before it runs, and an invalid route may contain a plain password.
     settings.domains.iter().try_for_each(|text| normalize_route(text).map(drop))?;
@@ -139,13 +139,13 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, info: Op
 
 fn check_new_settings(settings: &AppSettings, feature_level: u32) -> Result<()> {
     if feature_level < RELEASE_LEVEL && settings.replication.is_some() {
-        return Err(Failure::new(codes::FEATURE_LEVEL, "--replication requires smartnode 0.6 on every node")
+        return Err(Failure::new(Code::FeatureLevel, "--replication requires smartnode 0.6 on every node")
             .hint("smartnode node list"));
     }
     let unbind = settings.unbind.as_deref().unwrap_or_default();
     if feature_level < RELEASE_LEVEL && (settings.private_stores.is_some() || !unbind.is_empty()) {
         let message = "--unbind and --private-stores require smartnode 0.6 on every node";
-        return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+        return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
     }
     if unbind.len() > UNBIND_MAX || unbind.iter().any(|name| name.len() > UNBIND_BYTES_MAX) {
         let expected = format!("at most {UNBIND_MAX} names of up to {UNBIND_BYTES_MAX} bytes");
@@ -155,7 +155,7 @@ fn check_new_settings(settings: &AppSettings, feature_level: u32) -> Result<()> 
         return Err(Failure::invalid("clear", unknown, APP_CLEARABLE_SETTINGS.join(", ")));
     }
     if feature_level < REMOVAL_LEVEL && !(settings.clear.is_empty() && settings.remove_env.is_empty()) {
-        return Err(Failure::new(codes::FEATURE_LEVEL, "removing an app's settings needs version 0.6 on all nodes")
+        return Err(Failure::new(Code::FeatureLevel, "removing an app's settings needs version 0.6 on all nodes")
             .hint("smartnode node upgrade"));
     }
     Ok(())
@@ -621,7 +621,7 @@ async fn prune_versions(job: &DeployJob<'_>, app: &Service, good_version: Option
     for version in old.iter().filter(|version| !is_running(version.number) && Some(version.number) != good_version) {
         match job.context.delete_image(&image_name(&app.name, version.number)).await {
             // A finished run of a schedule still has the image. A later deployment deletes it.
-            Err(failure) if failure.refusal.code == codes::IN_USE => {}
+            Err(failure) if failure.refusal.code == Code::InUse => {}
             result => result?,
         }
     }

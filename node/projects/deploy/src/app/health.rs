@@ -1,6 +1,6 @@
 //! The health checks of apps.
 
-use fabric::{codes, model};
+use fabric::{Code, model};
 use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -40,7 +40,7 @@ pub(super) fn validate(settings: &AppSettings, feature_level: u32) -> Result<()>
         return Err(Failure::invalid("health_path", path, expected));
     }
     if feature_level < RELEASE_LEVEL {
-        return Err(Failure::new(codes::FEATURE_LEVEL, "--health-path requires smartnode 0.6 on every node")
+        return Err(Failure::new(Code::FeatureLevel, "--health-path requires smartnode 0.6 on every node")
             .hint("smartnode node list"));
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Decides which process serves the stores on an app's volume: its one instance, or a companion service.
 
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -46,7 +46,7 @@ fn needs_companion(instances: Option<AppInstances>, is_preferred: bool, obstacle
     match (instances.filter(|range| (range.min, range.max) != (1, 1)), obstacle) {
         (Some(range), Some(reason)) => {
             let message = format!("an app with a database is limited to one instance if it {reason}");
-            Err(Refusal::new(codes::INVALID, message).field("instances", range.max).hint("omit --instances").into())
+            Err(Refusal::new(Code::Invalid, message).field("instances", range.max).hint("omit --instances").into())
         }
         (range, _) => Ok(range.is_some() || (is_preferred && obstacle.is_none())),
     }
@@ -71,7 +71,7 @@ async fn check_dependants(
     if is_lenient {
         return Ok(Some(format!("warning: {message}")));
     }
-    Err(Failure::new("conflict", message).hint("pass --engine workerd"))
+    Err(Failure::new(Code::Conflict, message).hint("pass --engine workerd"))
 }
 
 /// Sets `settings.db` for an app that keeps its volume. Returns `None` if no other process can use its stores.

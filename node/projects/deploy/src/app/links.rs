@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use fabric::Code;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_LABEL, AppBinding, app_stores_service};
@@ -166,7 +167,7 @@ pub(crate) fn check_queues(app: &str, info: &WorkerInfo, peers: &[Peer]) -> Resu
         let consumers: Vec<&str> = consumers.map(|peer| peer.name.as_str()).collect();
         if let [first, second, ..] = consumers[..] {
             let message = format!("apps {first} and {second} both consume queue {queue}, which can have one consumer");
-            return Err(Failure::new("conflict", message).hint("remove queues.consumers from one of them"));
+            return Err(Failure::new(Code::Conflict, message).hint("remove queues.consumers from one of them"));
         }
         if consumers.is_empty() {
             notes.push(format!("no app consumes queue {queue} yet, so its messages stay on the volume of {home}"));

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::codes;
+use fabric::Code;
 use raft_store::limits::RELEASE_LEVEL;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::{RawValue, to_raw_value};
@@ -41,7 +41,7 @@ pub(crate) struct Manifest {
 
 fn malformed(reason: impl std::fmt::Display) -> Failure {
     let message = format!("invalid manifest: {reason}");
-    fabric::Refusal::new(codes::INVALID, message).field("manifest", "").into()
+    fabric::Refusal::new(Code::Invalid, message).field("manifest", "").into()
 }
 
 fn parse_field<T: DeserializeOwned + Default>(fields: &BTreeMap<String, Box<RawValue>>, name: &str) -> Result<T> {
@@ -56,7 +56,7 @@ impl Manifest {
     pub(crate) fn parse(text: &[u8]) -> Result<Self> {
         if text.len() > APP_MANIFEST_BYTES_MAX {
             let size = fabric::human::bytes(text.len() as u64);
-            let failure = Failure::new("too-large", format!("manifest size of {size} exceeds the limit of 8 MiB"));
+            let failure = Failure::new(Code::TooLarge, format!("manifest size of {size} exceeds the limit of 8 MiB"));
             return Err(failure.hint("list unneeded assets in .assetsignore"));
         }
         let fields = serde_json::from_slice(text).map_err(malformed)?;
@@ -186,7 +186,7 @@ impl Manifest {
             |it: &AppBinding| feature_level < RELEASE_LEVEL && KINDS_NEW_IN_0_6.contains(&it.kind.as_str());
         let Some(AppBinding { name, kind, .. }) = self.bindings().into_iter().find(is_too_new) else { return Ok(()) };
         let message = format!("the {kind} binding {name} requires smartnode 0.6 on every node");
-        Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"))
+        Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"))
     }
 
     /// Sets the time that version metadata reports.
@@ -257,7 +257,7 @@ mod tests {
         let with = |kind: &str| parse(&json!({ "bindings": { "B": { "type": kind } } }));
         assert!(with("kv").check_level(RELEASE_LEVEL - 1).is_ok());
         for kind in KINDS_NEW_IN_0_6 {
-            assert_eq!(with(kind).check_level(RELEASE_LEVEL - 1).unwrap_err().refusal.code, codes::FEATURE_LEVEL);
+            assert_eq!(with(kind).check_level(RELEASE_LEVEL - 1).unwrap_err().refusal.code, Code::FeatureLevel);
             assert!(with(kind).check_level(RELEASE_LEVEL).is_ok());
         }
     }
@@ -265,8 +265,11 @@ mod tests {
     #[test]
     fn malformed_and_oversized_manifests_are_rejected() {
         for text in ["", "[]", r#"{"bindings":[]}"#, r#"{"is_static":1}"#] {
-            assert_eq!(Manifest::parse(text.as_bytes()).err().unwrap().refusal.code, "invalid", "{text}");
+            assert_eq!(Manifest::parse(text.as_bytes()).err().unwrap().refusal.code, Code::Invalid, "{text}");
         }
-        assert_eq!(Manifest::parse(&vec![b' '; APP_MANIFEST_BYTES_MAX + 1]).err().unwrap().refusal.code, "too-large");
+        assert_eq!(
+            Manifest::parse(&vec![b' '; APP_MANIFEST_BYTES_MAX + 1]).err().unwrap().refusal.code,
+            Code::TooLarge
+        );
     }
 }

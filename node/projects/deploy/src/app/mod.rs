@@ -32,6 +32,7 @@ mod version;
 mod view;
 mod worker;
 
+use fabric::Code;
 use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::DeploymentRequest as StoredRequest;
 use serde::{Deserialize, Serialize};
@@ -168,7 +169,7 @@ fn check_monitoring(job: &DeployJob<'_>, stable_ms: Option<u64>) -> Result<bool>
     check_period(stable_ms)?;
     if stable_ms.is_some() && !can_monitor {
         let message = "--stable-for requires smartnode 0.6 on every node";
-        return Err(Failure::new(fabric::codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+        return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
     }
     Ok(can_monitor)
 }
@@ -180,7 +181,7 @@ fn rollback_target(app: &Service, to: Option<u32>, numbers: &[u32]) -> Result<u3
         let available: Vec<String> = numbers.iter().map(ToString::to_string).collect();
         let message =
             format!("version not found for app {} (available: {}; current: {current})", app.name, available.join(", "));
-        Failure::new(fabric::codes::NOT_FOUND, message)
+        Failure::new(Code::NotFound, message)
     })
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{AUTOMATIC_PORT_LABEL, CurrentAccess};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use serde::{Deserialize, Serialize};
@@ -111,9 +111,9 @@ impl Pending {
         let was_restored =
             |app: Service| app.rollout.state == RolloutState::RolledBack && app.version() == self.version;
         if result.is_err() && find_app(job, name).await?.is_some_and(was_restored) {
-            return Err(Failure::new(codes::CANCELLED, "a later update of the app's service failed"));
+            return Err(Failure::new(Code::Cancelled, "a later update of the app's service failed"));
         }
-        if result.as_ref().is_err_and(|failure| failure.refusal.code == codes::FAILED)
+        if result.as_ref().is_err_and(|failure| failure.refusal.code == Code::Failed)
             && let Some(good) = &self.good
             && let Err(failure) = self.revert(job, name, good).await
         {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{self, RouteOptions, SERVICE_LABEL};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_api_types::backend::Result;
@@ -145,7 +145,7 @@ pub(crate) async fn check_supported(job: &DeployJob<'_>, app: &Service, info: Op
         None => "the current version does not serve its stores to a preview".to_owned(),
     };
     let message = format!("app {} has a database and can run only one version at a time: {reason}", app.name);
-    Err(Failure::new("conflict", message)
+    Err(Failure::new(Code::Conflict, message)
         .hint("test the version with `smartnode app dev`, or deploy it under another --name with --private-stores"))
 }
 
@@ -169,7 +169,7 @@ fn plan_shares(parts: &[AppTrafficShare], current: u32) -> Option<(u32, Vec<(u32
 fn try_plan_shares(app: &Service, parts: &[AppTrafficShare]) -> Result<(u32, Vec<(u32, Share)>)> {
     plan_shares(parts, app.version()).ok_or_else(|| {
         let message = "traffic shares must total 100% and list each version only once";
-        let refusal = fabric::Refusal::new(codes::INVALID, message).field("parts", parts.len());
+        let refusal = fabric::Refusal::new(Code::Invalid, message).field("parts", parts.len());
         refusal.hint(format!("smartnode app traffic {} {}=100", app.name, app.version())).into()
     })
 }
@@ -185,14 +185,14 @@ pub(crate) async fn check_split(
     let (main, _) = try_plan_shares(app, parts)?;
     if let Some(missing) = parts.iter().find(|part| !versions.contains(&part.version)) {
         let message = format!("version {} of app {name} not found", missing.version);
-        return Err(Failure::new(codes::NOT_FOUND, message).hint(format!("smartnode app inspect {name}")));
+        return Err(Failure::new(Code::NotFound, message).hint(format!("smartnode app inspect {name}")));
     }
     for part in parts.iter().filter(|part| part.version != main) {
         machine_for(job, app, part.version).await?;
     }
     if parts.len() > 1 && app.spec.machine.domains.is_empty() {
         let message = format!("traffic splitting requires a domain, but app {name} has none");
-        return Err(Failure::new("conflict", message).hint("smartnode app deploy --domain HOST"));
+        return Err(Failure::new(Code::Conflict, message).hint("smartnode app deploy --domain HOST"));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{self, PortGrant};
 use serde::Serialize;
 use serde_json::Value;
@@ -92,7 +92,7 @@ pub(crate) async fn create_service(
             Err(failure) if !is_port_fixed && failure.refusal.field.as_deref() == Some("publish") => failure,
             result => return result,
         };
-        let is_denied = failure.refusal.code == codes::DENIED;
+        let is_denied = failure.refusal.code == Code::Denied;
         let failure = first_denial.take().filter(|_| is_denied).unwrap_or(failure);
         match request.spec.machine.publish.first_mut() {
             Some(port) if tries < PORT_RETRIES_MAX && port.host_port < u16::MAX => port.host_port += 1,
@@ -118,7 +118,7 @@ pub(crate) async fn find_free_port(job: &DeployJob<'_>) -> Result<u16> {
         tenant.policy.ports.iter().filter_map(|ports| ports.parse::<PortGrant>().ok()).filter(|it| it.ip.is_none());
     let free =
         granted.flat_map(|ports| ports.first..=ports.last).chain(APP_PORT..=u16::MAX).find(|port| !used.contains(port));
-    free.ok_or_else(|| Failure::new("conflict", "no free port available").hint("specify a port with --port PORT"))
+    free.ok_or_else(|| Failure::new(Code::Conflict, "no free port available").hint("specify a port with --port PORT"))
 }
 
 /// Changes fields of a service's spec.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::SecretRef;
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -61,7 +61,7 @@ pub(crate) async fn set(
 ) -> Result<Option<u64>> {
     let name = &app.name;
     let Some(value) = value else {
-        let missing = Failure::new(codes::NOT_FOUND, format!("secret {key} not found in app {name}"));
+        let missing = Failure::new(Code::NotFound, format!("secret {key} not found in app {name}"));
         let missing = missing.hint(format!("smartnode app secrets list {name}"));
         return if names_by_key(&app.spec.machine).contains_key(key) { Ok(None) } else { Err(missing) };
     };
@@ -74,7 +74,7 @@ fn check_key(key: &str) -> Result<()> {
         return Ok(());
     }
     let message = format!("invalid secret name {key:?}: expected letters, digits and _");
-    Err(Refusal::new(codes::INVALID, message).field("key", key).into())
+    Err(Refusal::new(Code::Invalid, message).field("key", key).into())
 }
 
 /// Validates a change to the `current` keys of an app. Returns the keys that it would then have.
@@ -86,7 +86,7 @@ pub(super) async fn check_update(
 ) -> Result<BTreeSet<String>> {
     if job.context.feature_level() < RELEASE_LEVEL {
         let message = "secrets from a file, or before the first deployment, require smartnode 0.6 on every node";
-        return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+        return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
     }
     let kept: BTreeSet<String> = current.filter(|key| !delete.contains(key)).chain(set.keys().cloned()).collect();
     if kept.len() > APP_SECRETS_MAX {

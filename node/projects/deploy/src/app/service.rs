@@ -1,6 +1,6 @@
 //! An app in the cluster: its service, and its versions, each of which is an image.
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::Domain;
 use serde::Deserialize;
 use smartnode_api_types::backend::Result;
@@ -97,7 +97,7 @@ pub(crate) fn parse_version(app: &str, image: &str) -> Option<u32> {
 pub(crate) async fn find_app(job: &DeployJob<'_>, name: &str) -> Result<Option<Service>> {
     match job.find::<Service>(name).await? {
         Some(service) if !service.is_app() => {
-            Err(Failure::new(codes::EXISTS, format!("service {name} already exists and is not an app"))
+            Err(Failure::new(Code::Exists, format!("service {name} already exists and is not an app"))
                 .hint("choose another --name"))
         }
         found => Ok(found),

@@ -3,7 +3,7 @@
 //! Each value is the tenant secret that the app will mount. The ledger also records its key, which the secret's name
 //! does not preserve, until a version has it.
 
-use fabric::codes;
+use fabric::Code;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Secret, UpdateAppSecrets};
@@ -31,7 +31,7 @@ pub(crate) async fn update(
     dry_run: bool,
 ) -> Result<Vec<String>> {
     if find_app(job, app).await?.is_some() {
-        let failure = Failure::new(codes::EXISTS, format!("app {app} is already deployed"));
+        let failure = Failure::new(Code::Exists, format!("app {app} is already deployed"));
         return Err(failure.hint(format!("smartnode app secrets set {app} KEY")));
     }
     let keys = secrets::check_update(job, app, versions(job, app).await?.into_keys(), change).await?;

@@ -56,6 +56,7 @@ mod tests {
     use std::future::ready;
     use std::time::Duration;
 
+    use fabric::Code;
     use smartnode_api_types::failure::Failure;
 
     use super::*;
@@ -75,7 +76,7 @@ mod tests {
     #[tokio::test]
     async fn timeout_does_not_mean_that_the_engine_is_absent() {
         let timed_out = first_present(|_| ready(Err(Failure::timeout("the image", Duration::from_secs(1))))).await;
-        assert_eq!(timed_out.unwrap_err().refusal.code, "timeout");
+        assert_eq!(timed_out.unwrap_err().refusal.code, Code::Timeout);
         assert_eq!(first_present(|_| ready(Ok(false))).await.unwrap(), None);
         assert_eq!(first_present(|path| ready(Ok(path == binary_path("bun")))).await.unwrap(), Some("bun"));
     }

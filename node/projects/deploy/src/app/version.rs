@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::Digest;
+use fabric::{Code, Digest};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -88,7 +88,7 @@ impl WorkerInfo {
     pub(crate) fn to_variable(&self) -> Result<(String, String)> {
         let text = serde_json::to_string(self).unwrap_or_default();
         if text.len() > VARIABLE_BYTES_MAX {
-            return Err(Failure::new("too-large", "the names of the app's bindings exceed the limit of 30 KiB"));
+            return Err(Failure::new(Code::TooLarge, "the names of the app's bindings exceed the limit of 30 KiB"));
         }
         Ok((VARIABLE.to_owned(), text))
     }
@@ -187,7 +187,7 @@ pub(crate) async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32)
     let info = read(job, &app.name, number).await?.map(|(_, info)| info);
     if let Some(reason) = volume_reason(info.as_ref()).filter(|_| home::has_companion(app)) {
         let message = format!("version {number} of app {} {reason}, so it needs the volume in its instance", app.name);
-        return Err(Failure::new("conflict", message).hint("first run: smartnode app deploy --instances 1"));
+        return Err(Failure::new(Code::Conflict, message).hint("first run: smartnode app deploy --instances 1"));
     }
     let record = info.as_ref().map(WorkerInfo::record).unwrap_or_default();
     machine.kv_links = copies::own_record(record, Some(app)).kv_links(&app.name);
@@ -203,7 +203,9 @@ pub(crate) async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32)
     links::check_scope(job, current(job, app).await.as_ref(), &info)?;
     if info.needs_volume && !database::has_volume(app) {
         let message = format!("version {number} of app {} stores data on a volume, which the app lacks", app.name);
-        return Err(Failure::new("conflict", message).hint("deploy that version's source again: smartnode app deploy"));
+        return Err(
+            Failure::new(Code::Conflict, message).hint("deploy that version's source again: smartnode app deploy")
+        );
     }
     if info.workerd.is_some() {
         let needed = machine_memory(&limits_of(&machine.command), true);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -89,7 +89,7 @@ fn find_workerd(
 ) -> Result<Option<(Digest, String)>> {
     let running = current.and_then(|(image, info)| Some((*image, info.workerd.clone()?)));
     let installed = || job.context.active_engine().map(|engine| (engine.image, engine.version));
-    let missing = || Failure::new(codes::NOT_FOUND, "workerd is not installed").hint("smartnode app engine install");
+    let missing = || Failure::new(Code::NotFound, "workerd is not installed").hint("smartnode app engine install");
     match selection {
         Selection::InstalledWorkerd => installed().or(running).map(Some).ok_or_else(missing),
         Selection::Unchanged => Ok(running),
@@ -102,7 +102,7 @@ fn check_engine(info: &WorkerInfo) -> Result<()> {
     let mut databases = info.bindings.iter().filter(|it| info.workerd.is_none() && Kind::of(it) == Some(Kind::D1));
     let Some((binding, home)) = databases.find_map(|it| Some((&it.name, it.app.as_ref()?))) else { return Ok(()) };
     let message = format!("env.{binding} is a database of app {home}, which only workerd can reach");
-    Err(Failure::new("conflict", message).hint("pass --engine workerd, or --private-stores for an empty database"))
+    Err(Failure::new(Code::Conflict, message).hint("pass --engine workerd, or --private-stores for an empty database"))
 }
 
 /// The path of a file in the directory of the packed modules.
@@ -165,7 +165,9 @@ impl Source {
     async fn kept(job: &DeployJob<'_>, target: &Target<'_>, image: Digest, info: &WorkerInfo) -> Result<Self> {
         if info.is_static {
             let message = format!("app {} is a static site, which runs no code", target.name);
-            return Err(Failure::new("conflict", message).hint("deploy it from its directory: smartnode app deploy"));
+            return Err(
+                Failure::new(Code::Conflict, message).hint("deploy it from its directory: smartnode app deploy")
+            );
         }
         let file = BorrowedFile { image, path: beside(target.modules, MANIFEST_FILE) };
         let mut manifest = Manifest::parse(&job.context.read_image_file(&file).await?)?;
@@ -197,7 +199,7 @@ impl Worker {
         request.settings.engine.take_if(|_| selection != Selection::Uploaded);
         let source = match (request.worker.take(), &current, selection) {
             (Some(_), _, Selection::Uploaded) => {
-                return Err(Failure::new(codes::INVALID, "a manifest requires quickjs or the installed workerd"));
+                return Err(Failure::new(Code::Invalid, "a manifest requires quickjs or the installed workerd"));
             }
             (Some(worker), ..) => Source::uploaded(worker, request)?,
             (None, Some((image, info)), Selection::Unchanged | Selection::InstalledWorkerd) => {
@@ -206,7 +208,7 @@ impl Worker {
                 Source::kept(job, target, *image, info).await?
             }
             (None, None, Selection::InstalledWorkerd) => {
-                let failure = Failure::new(codes::INVALID, "the installed workerd requires a manifest");
+                let failure = Failure::new(Code::Invalid, "the installed workerd requires a manifest");
                 return Err(failure.hint("set compatibility_date in worker.manifest"));
             }
             (None, ..) => {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord, Name, VOLUME_BYTES_DEFAULT};
-use fabric::{MachineId, OperationId, codes};
+use fabric::{Code, MachineId, OperationId};
 use raft_store::command::Command;
 use raft_store::state::Topic;
 use smartnode_api::handler::{ApiState, ResourcePath, StatusCode};
@@ -64,7 +64,7 @@ impl Deployer {
         for _ in 0..FAILED_POLLS_MAX {
             match find_operation(&self.cluster, self.requests.operations(), operation, false).await {
                 Ok(view) => return view.state == OperationState::Running,
-                Err(refusal) if refusal.code == codes::NOT_FOUND => return false,
+                Err(refusal) if refusal.code == Code::NotFound => return false,
                 Err(_) => sleep(POLL_INTERVAL).await,
             }
         }
@@ -84,9 +84,7 @@ impl Deployer {
         let machine =
             machine.filter(|it| operation_of(it).is_some()).ok_or_else(|| Failure::not_found("builder", &name))?;
         if machine.desired == Desired::Running {
-            return Err(
-                Failure::new(codes::IN_USE, format!("builder {name} is running")).hint("cancel its build first")
-            );
+            return Err(Failure::new(Code::InUse, format!("builder {name} is running")).hint("cancel its build first"));
         }
         let (machine, desired, expected_revision) = (machine.id, Desired::Deleted, write.if_revision);
         self.requests
@@ -151,8 +149,8 @@ impl Build<'_> {
             };
             match created.await {
                 // Another build was faster.
-                Err(failure) if failure.refusal.code == codes::EXISTS => sleep(POLL_INTERVAL).await,
-                Err(failure) if failure.refusal.code == codes::IN_USE && self.machine().is_some() => {}
+                Err(failure) if failure.refusal.code == Code::Exists => sleep(POLL_INTERVAL).await,
+                Err(failure) if failure.refusal.code == Code::InUse && self.machine().is_some() => {}
                 result => return result,
             }
         }
@@ -161,7 +159,7 @@ impl Build<'_> {
     async fn remove_if_idle(&self, machine: &MachineRecord) -> Result<()> {
         let name = &machine.name;
         let Some(operation) = operation_of(machine) else {
-            return Err(Failure::new(codes::EXISTS, format!("machine {name} has the name of this build's builder"))
+            return Err(Failure::new(Code::Exists, format!("machine {name} has the name of this build's builder"))
                 .hint(format!("smartnode machine delete {name}")));
         };
         if self.deployer.is_on_dead_node(machine) {

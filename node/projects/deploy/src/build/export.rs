@@ -1,6 +1,6 @@
 //! Moves the built image from the builder into the cluster.
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::ImageRecord;
 use smartnode_api_types::backend::{Read, Result, Write};
 use smartnode_api_types::failure::Class;
@@ -24,7 +24,7 @@ impl Build<'_> {
         // If this fails, the next build treats this one as unfinished.
         let flush = async { self.start("the cache flush", plan::flush_command()).await?.wait().await };
         match tokio::join!(direct, flush).0 {
-            Err(failure) if failure.class == Class::Invalid || failure.refusal.code == codes::FAILED => {
+            Err(failure) if failure.class == Class::Invalid || failure.refusal.code == Code::Failed => {
                 self.progress.add_note(format!("exporting with buildah push: {}", failure.refusal.message));
                 self.import(self.start("buildah push", plan::push_command(&plan.reference)).await?, &previous).await
             }

@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fabric::model::{AccessRole, Desired, Name};
-use fabric::{codes, human};
+use fabric::{Code, human};
 use smartnode_api::handler::*;
 use smartnode_api_types::LAST_LINES_MARKER;
 use smartnode_api_types::backend::*;
@@ -121,7 +121,7 @@ impl Build<'_> {
         let outcome = timeout(self.plan.timeout, self.run_steps()).await.map_err(|_| self.timed_out())?;
         outcome.map_err(|mut failure| {
             // A lost or drained node is the better explanation.
-            if failure.refusal.code == "unreachable" || !self.is_builder_deleted() {
+            if failure.refusal.code == Code::Unreachable || !self.is_builder_deleted() {
                 return failure;
             }
             failure.refusal.message = format!("{}: builder {} was deleted", self.summary(), self.plan.builder);
@@ -136,17 +136,17 @@ impl Build<'_> {
 
     fn timed_out(&self) -> Failure {
         let (limit, phase) = (human::duration(self.plan.timeout), self.progress.view().phase);
-        Failure::new("timeout", format!("the build exceeded its time limit of {limit} (phase: {phase})"))
+        Failure::new(Code::Timeout, format!("the build exceeded its time limit of {limit} (phase: {phase})"))
     }
 
     /// Returns once the build must not continue. `caller` has the role with which the build was requested.
     async fn interruption(&self, caller: &Caller) -> Failure {
         loop {
             if timeout(POLL_INTERVAL, self.progress.cancelled.cancelled()).await.is_ok() {
-                return Failure::new(codes::CANCELLED, "the build was cancelled");
+                return Failure::new(Code::Cancelled, "the build was cancelled");
             }
             if !self.deployer.auth.is_valid(caller).await {
-                return Failure::new("unauthenticated", "the token that started this build is no longer valid");
+                return Failure::new(Code::Unauthenticated, "the token that started this build is no longer valid");
             }
             if let Err(refusal) = self.deployer.cluster.ledger().read(|state| state.check_builds(self.tenant)) {
                 return refusal.into();
@@ -201,7 +201,7 @@ impl Build<'_> {
         if self.is_drained() {
             return Failure::unreachable("a drain of the builder's node has ended the build").hint("repeat the build");
         }
-        if failure.refusal.code == codes::FAILED {
+        if failure.refusal.code == Code::Failed {
             let limits = self.plan.describe_limits(self.cache().map_or(0, |cache| cache.size_bytes));
             failure.refusal.message = format!("{summary} with {limits}: {}", failure.refusal.message);
         }

@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use fabric::codes;
+use fabric::Code;
 use futures_util::{StreamExt, stream};
 use smartnode_api_types::backend::{Archive, Duplex, Result};
 use smartnode_api_types::failure::Failure;
@@ -42,7 +42,7 @@ impl Session {
             }
         };
         let message = format!("{} {cause}: {}", self.step, String::from_utf8_lossy(&self.stderr).trim());
-        Err(Failure::new(codes::FAILED, message.trim_end_matches([':', ' '])))
+        Err(Failure::new(Code::Failed, message.trim_end_matches([':', ' '])))
     }
 
     pub(super) async fn wait(mut self) -> Result<()> {

@@ -5,7 +5,7 @@ mod draft;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use fabric::codes;
+use fabric::Code;
 use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::state::State;
 use smartnode_api::handler::*;
@@ -32,7 +32,7 @@ pub(crate) fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
 }
 
 fn name_taken(kind: &str, name: &str) -> Failure {
-    Failure::new(codes::EXISTS, format!("{kind} {name} already exists"))
+    Failure::new(Code::Exists, format!("{kind} {name} already exists"))
         .hint(format!("choose another project name, or delete the {kind} first"))
 }
 

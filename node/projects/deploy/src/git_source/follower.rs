@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{
     self, ADMIN_SOCKET, DEFAULT_NETWORK, Domain, NODE_SOCKETS_DIR, Name, ServiceChange, ServiceSpecUpdate,
 };
@@ -97,7 +97,7 @@ impl Deployer {
             .read(|state| (state.service(tenant, service).is_some(), state.follower_service(tenant, name).is_some()));
         if exists && !is_own {
             return Err(Failure::new(
-                codes::EXISTS,
+                Code::Exists,
                 format!("service {service} has the name of this source's follower"),
             )
             .hint("choose another name for the project or app"));

@@ -10,7 +10,7 @@ mod sockets;
 
 use std::sync::{Arc, Weak};
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{Name, parse_host};
 use raft_store::policies::git_sources::{self as stored, GIT_SOURCE_LEVEL, GitSourceAction, change_source};
 use raft_store::state::State;
@@ -64,7 +64,7 @@ fn view(state: &State, tenant: &Name, name: &str, source: &stored::GitSource) ->
 /// The follower is a member, so it can route only the tenant's own domains, even if an operator sets the source.
 fn check_supported(state: &State, tenant: &Name, settings: &GitSettings) -> Result<()> {
     if state.settings.feature_level < GIT_SOURCE_LEVEL {
-        return Err(Failure::new(codes::FEATURE_LEVEL, "git sources require smartnode 0.6 on every node")
+        return Err(Failure::new(Code::FeatureLevel, "git sources require smartnode 0.6 on every node")
             .hint("smartnode node list"));
     }
     let hosts = settings.domain.iter().map(|it| &it.host).chain(settings.previews.iter().map(|it| &it.domain));
@@ -207,11 +207,11 @@ mod tests {
             let checked = check_supported(state, &tenant, &serde_json::from_value(settings).unwrap());
             checked.err().map(|failure| failure.refusal.code).unwrap_or_default()
         };
-        assert_eq!(code(&state, json!({})), codes::FEATURE_LEVEL);
+        assert_eq!(code(&state, json!({})), Code::FeatureLevel);
         state.settings.feature_level = GIT_SOURCE_LEVEL;
         assert_eq!(code(&state, json!({})), "");
-        assert_eq!(code(&state, json!({ "domain": { "host": "shop.example" } })), codes::UNPROVEN);
-        assert_eq!(code(&state, json!({ "previews": { "domain": "preview.example" } })), codes::UNPROVEN);
+        assert_eq!(code(&state, json!({ "domain": { "host": "shop.example" } })), Code::Unproven);
+        assert_eq!(code(&state, json!({ "previews": { "domain": "preview.example" } })), Code::Unproven);
     }
 
     #[test]
@@ -219,7 +219,7 @@ mod tests {
         let (state, tenant) = (State::default(), "acme".parse::<Name>().unwrap());
         let follower = Caller::follower(&tenant, "shop");
         assert_eq!(follower.git_source(), Some((&tenant, "shop")));
-        assert_eq!(check_follower(&state, &follower).unwrap_err().refusal.code, codes::DENIED);
+        assert_eq!(check_follower(&state, &follower).unwrap_err().refusal.code, Code::Denied);
         assert!(check_follower(&state, &Caller::new("member acme/git", Rights::Tenant(tenant.clone()))).is_ok());
         assert!(problem(&state, &tenant, "shop").unwrap().starts_with("service git-shop was deleted"));
     }

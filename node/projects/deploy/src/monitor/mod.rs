@@ -7,7 +7,7 @@ mod watch;
 
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
@@ -59,7 +59,7 @@ pub(crate) fn check_period(stable_ms: Option<u64>) -> Result<()> {
 
 /// The error of a request whose earlier executor had started to revert it.
 pub(crate) fn interrupted_failure() -> Failure {
-    Failure::new(codes::FAILED, "a service failed during the deployment").hint("smartnode events")
+    Failure::new(Code::Failed, "a service failed during the deployment").hint("smartnode events")
 }
 
 /// The error rates of the services whose update has finished. Until then, the service's own controller decides.
@@ -154,14 +154,16 @@ impl Monitor {
             let verdict = watch.observe(&services, std::mem::replace(&mut polled, Instant::now()).elapsed());
             match watch.with_error_rates(verdict, &error_rates) {
                 verdict if services.is_empty() || (verdict == Verdict::Stable && self.services.iter().any(is_gone)) => {
-                    return Err(Failure::new(codes::CANCELLED, "a monitored service was stopped or deleted"));
+                    return Err(Failure::new(Code::Cancelled, "a monitored service was stopped or deleted"));
                 }
                 Verdict::Stable => break,
                 Verdict::Pending(phase) => job.context.set_phase(&phase),
                 Verdict::TimedOut { service, reason } => {
                     report_kept(job, &self.undo).await;
                     let message = format!("{} timed out waiting for service {reason}", self.subject);
-                    return Err(Failure::new("timeout", message).hint(format!("smartnode service inspect {service}")));
+                    return Err(
+                        Failure::new(Code::Timeout, message).hint(format!("smartnode service inspect {service}"))
+                    );
                 }
                 Verdict::Failed { service, machine, reason } => {
                     if let Some(machine) = machine {
@@ -170,7 +172,7 @@ impl Monitor {
                     if self.services.iter().any(|it| it.name == service && it.reverts) {
                         self.revert(job).await;
                     }
-                    let failure = Failure::new(codes::FAILED, format!("{} failed: {reason}", self.subject));
+                    let failure = Failure::new(Code::Failed, format!("{} failed: {reason}", self.subject));
                     return Err(output.add_to(failure.hint(format!("smartnode service inspect {service}"))));
                 }
             }

@@ -1,7 +1,7 @@
 //! The chunks and images of a deployment.
 
 use async_trait::async_trait;
-use fabric::Digest;
+use fabric::{Code, Digest};
 use raft_store::command::{Command, ImageAction, ImageCommand, ImageContent};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
@@ -128,7 +128,10 @@ impl DeployImages for NodeDeployContext<'_> {
         let mut content = Vec::new();
         if let ImageKindV1::File { size, chunks } = self.stored_file(file).await?.kind {
             if size > API_BULK_BYTES_MAX as u64 {
-                return Err(Failure::new("too-large", format!("file {} in the app's image is too large", file.path)));
+                return Err(Failure::new(
+                    Code::TooLarge,
+                    format!("file {} in the app's image is too large", file.path),
+                ));
             }
             for chunk in chunks {
                 content.extend(self.deployer.images.store().read_chunk(chunk).await?);

@@ -1,6 +1,7 @@
 //! The versions of projects and services in the ledger.
 
 use async_trait::async_trait;
+use fabric::Code;
 use raft_store::command::{Command, DeployAction, DeployCommand, DeploymentKey, DeploymentKind, FencingToken};
 use raft_store::state::ProjectVersion;
 use smartnode_agent::ErrorRate;
@@ -24,7 +25,7 @@ impl DeployVersions for NodeDeployContext<'_> {
         let mut requests = record.iter().flat_map(|record| &record.requests);
         if self.caller.fence.as_ref().is_some_and(|fence| requests.all(|request| request.id != fence.operation_id)) {
             // This ends the attempt, and a supervisor resumes the deployment.
-            return Err(Failure::new("not-ready", "this node's ledger replica does not have the deployment yet"));
+            return Err(Failure::new(Code::NotReady, "this node's ledger replica does not have the deployment yet"));
         }
         Ok(record.map(|record| record.versions.clone()).unwrap_or_default())
     }

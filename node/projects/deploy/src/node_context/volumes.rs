@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use fabric::model::{EpochOrigin, VolumeRecord};
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use futures_util::{Stream, StreamExt, stream};
 use raft_store::command::OriginChange;
 use smartnode_agent::COPY_SOURCE_MISSING;
@@ -127,7 +127,7 @@ impl DeployVolumes for NodeDeployContext<'_> {
 
     async fn scan_files(&self, machine: &str, path: &str, mut scan: ArchiveScan<'_>) -> Result<Manifest> {
         let failed = |cause: &str| {
-            Failure::new(codes::FAILED, format!("failed to read {path} in machine {machine}: {cause}"))
+            Failure::new(Code::Failed, format!("failed to read {path} in machine {machine}: {cause}"))
                 .hint("retry the command, or skip the check for changed files with `smartnode up --overwrite`")
         };
         let query = CopyFiles { path: path.to_owned(), ..CopyFiles::default() };

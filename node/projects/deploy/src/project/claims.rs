@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fabric::Code;
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -38,7 +39,7 @@ pub(crate) async fn load(
             }
             let compose = match job.find::<Project>(&other).await {
                 // A label that was set by hand need not be a valid project name.
-                Err(failure) if failure.refusal.code == fabric::codes::INVALID => None,
+                Err(failure) if failure.refusal.code == Code::Invalid => None,
                 found => found?.and_then(|found| found.compose),
             };
             claims.extend(
@@ -114,7 +115,7 @@ pub(crate) fn check_collisions(
                 ". To share the data, use `external: true` and `name: {name}`. To start from a copy, {how_to_separate}"
             );
         }
-        return Err(with_location(&["volumes", name], "", Failure::new("conflict", collision).hint(hint)));
+        return Err(with_location(&["volumes", name], "", Failure::new(Code::Conflict, collision).hint(hint)));
     }
     Ok(notes)
 }

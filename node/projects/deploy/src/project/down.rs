@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::SERVICE_LABEL;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -139,9 +139,7 @@ impl Down {
         for (volume, sources) in &self.claims {
             match job.context.set_claim(volume, name, sources).await {
                 // A tenant that has exhausted its quota must still be able to delete a project.
-                Err(failure)
-                    if matches!(failure.refusal.code.as_str(), codes::QUOTA | codes::LIMIT | codes::NOT_FOUND) =>
-                {
+                Err(failure) if matches!(failure.refusal.code, Code::Quota | Code::Limit | Code::NotFound) => {
                     job.note(format!("failed to record the owner of volume {volume}: {failure}"));
                 }
                 result => result?,

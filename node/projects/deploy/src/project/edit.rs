@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::codes;
+use fabric::Code;
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -65,7 +65,7 @@ pub(super) fn check_placeholders(source: &ProjectSource, name: &str, stored: &Pr
     if probe == *source || load(&probe, name)?.stored_source()? == load(source, name)?.stored_source()? {
         return Ok(());
     }
-    Err(Failure::new(codes::INVALID, "the compose file uses the stored value of a secret outside of `secrets`")
+    Err(Failure::new(Code::Invalid, "the compose file uses the stored value of a secret outside of `secrets`")
         .hint("provide the secret's file or variable again"))
 }
 
@@ -102,6 +102,6 @@ mod tests {
 
     #[test]
     fn a_secret_placeholder_is_never_mounted() {
-        assert_eq!(edit(&FILE.replace("./a:", "./key:")).unwrap_err().refusal.code, codes::INVALID);
+        assert_eq!(edit(&FILE.replace("./a:", "./key:")).unwrap_err().refusal.code, Code::Invalid);
     }
 }

@@ -8,7 +8,7 @@ mod conflicts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{Constraint, IDLE_FLAG, SERVICE_LABEL, VolumeMount, node_architecture};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_api_types::HIDDEN;
@@ -144,7 +144,7 @@ impl VolumeFiller<'_> {
             let message = format!(
                 "volume {name} requires a full upload of {folder}, but the request contains only changed files"
             );
-            return Err(Failure::new("conflict", message).hint("retry the command"));
+            return Err(Failure::new(Code::Conflict, message).hint("retry the command"));
         }
         if upload.chunks.is_empty() && upload.removed.is_empty() {
             return if is_new || !upload.fingerprints.is_empty() {
@@ -356,7 +356,7 @@ impl VolumeFiller<'_> {
             // Query again, since the previous volume may have just been placed.
             match self.job.find::<Volume>(mount_source(mount)).await {
                 Ok(Some(Volume { node: Some(node), .. })) if node != HIDDEN => return Ok(Some(node.to_string())),
-                Err(failure) if failure.refusal.code != codes::INVALID => return Err(failure),
+                Err(failure) if failure.refusal.code != Code::Invalid => return Err(failure),
                 _ => {}
             }
         }

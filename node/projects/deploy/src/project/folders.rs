@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{VOLUME_BYTES_DEFAULT, folder_image_name};
-use fabric::{Digest, codes, human};
+use fabric::{Code, Digest, human};
 use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::ProjectVersion;
 use smartnode_api_types::backend::Result;
@@ -187,7 +187,7 @@ impl Selector<'_> {
         if sent.is_some_and(|sent| sent.partial) {
             let message =
                 format!("{} requires a full upload, but the request contains only changed files", folder.source);
-            return Err(Failure::new("conflict", message).hint("retry the command"));
+            return Err(Failure::new(Code::Conflict, message).hint("retry the command"));
         }
         if let Some(sent) = sent.filter(|sent| !sent.chunks.is_empty()) {
             let checksum = sent.checksum.clone().unwrap_or_default();
@@ -234,7 +234,7 @@ impl Selector<'_> {
             if plan.folders.iter().any(|new| new.empty && !new.content && covers(new) && lacks_files(new)) {
                 let message = format!("directory {source} now needs a volume, but the request lacks its files");
                 return Err(
-                    Failure::new("conflict", message).hint("run `smartnode up` on a host that has the directory")
+                    Failure::new(Code::Conflict, message).hint("run `smartnode up` on a host that has the directory")
                 );
             }
         }
@@ -284,11 +284,10 @@ impl Mounter<'_> {
                 Ok(image.digest)
             }
             None if self.uploads.is_none() && !self.is_rollback => Ok(pending_digest()),
-            None => Err(Failure::new(
-                codes::NOT_FOUND,
-                format!("the files of {source} in that version are no longer stored"),
-            )
-            .hint("run `smartnode up` on a host that has the directory")),
+            None => {
+                Err(Failure::new(Code::NotFound, format!("the files of {source} in that version are no longer stored"))
+                    .hint("run `smartnode up` on a host that has the directory"))
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::node_architecture;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -141,7 +141,7 @@ impl ImageResolver<'_> {
             if cache.iter().all(|(cached, _)| *cached != key) {
                 let is_built = plan.builds.iter().any(|build| build.service == service.key);
                 let resolved = match self.resolve(job, &key.0, key.1).await {
-                    Err(failure) if is_built && self.assume_built && failure.refusal.code == codes::NOT_FOUND => {
+                    Err(failure) if is_built && self.assume_built && failure.refusal.code == Code::NotFound => {
                         Ok((None, false))
                     }
                     resolved => resolved,
@@ -184,7 +184,7 @@ pub(super) fn constrain_platforms(services: &mut [Service], architectures: &[Str
 }
 
 fn with_build_hint(failure: Failure, image: &str) -> Failure {
-    match failure.refusal.code == codes::NOT_FOUND {
+    match failure.refusal.code == Code::NotFound {
         true => failure.hint(format!("build the image with `smartnode up`, or import it as {image}")),
         false => failure,
     }

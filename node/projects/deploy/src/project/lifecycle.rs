@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use raft_store::limits::SERVICE_LIFECYCLE_LEVEL;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
@@ -57,7 +57,7 @@ impl Lifecycle {
     ) -> Result<(Self, DeploymentPlan)> {
         if job.context.feature_level() < SERVICE_LIFECYCLE_LEVEL {
             let message = format!("cannot {} a project until every node runs smartnode 0.5", action.verb());
-            return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+            return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
         }
         let mut services: Vec<ExistingService> = job.list(Some(&label_selector(name))).await?;
         services.retain(|service| service.is_composed() && service.spec["job"].is_null());
@@ -66,7 +66,7 @@ impl Lifecycle {
         }
         services.retain(|service| action != LifecycleAction::Restart || !service.stopped);
         if services.is_empty() {
-            return Err(Failure::new("conflict", format!("project {name} is stopped"))
+            return Err(Failure::new(Code::Conflict, format!("project {name} is stopped"))
                 .hint(format!("smartnode projects start {name}")));
         }
         let mut plan = DeploymentPlan::default();
@@ -185,7 +185,7 @@ impl Lifecycle {
             match is_condition_met(&service, Some(&service.rollout), until) {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
-                Err(why) => return Err(Failure::new(codes::FAILED, why.to_string()).hint(hint)),
+                Err(why) => return Err(Failure::new(Code::Failed, why.to_string()).hint(hint)),
             }
             let progress = describe_progress(
                 name,
@@ -195,7 +195,7 @@ impl Lifecycle {
                 service.waiting.as_deref(),
             );
             if Instant::now() >= deadline {
-                return Err(Failure::new("timeout", format!("timed out waiting for service {progress}")).hint(hint));
+                return Err(Failure::new(Code::Timeout, format!("timed out waiting for service {progress}")).hint(hint));
             }
             job.context.set_phase(&progress);
             sleep(POLL_INTERVAL).await;

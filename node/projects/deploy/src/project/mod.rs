@@ -36,6 +36,7 @@ pub(crate) mod view;
 
 use std::collections::BTreeMap;
 
+use fabric::Code;
 use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::{DeploymentRecord, ProjectVersion};
 use smartnode_api_types::backend::Result;
@@ -82,7 +83,7 @@ pub(crate) async fn prepare(
             return prepare_lifecycle(job, name, record, action, extends_waits).await;
         }
         ProjectChange::Down(_) if record.is_some_and(DeploymentRecord::is_locked) => {
-            return Err(Failure::new("conflict", format!("project {name} is locked"))
+            return Err(Failure::new(Code::Conflict, format!("project {name} is locked"))
                 .hint(format!("smartnode projects unlock {name}")));
         }
         ProjectChange::Down(request) => return prepare_down(job, name, versions, request).await,
@@ -188,7 +189,7 @@ async fn prepare_rollback(
     let found = versions.iter().zip(history.0).find(|(version, _)| Some(version.number) == target);
     let (found, release) = found.ok_or_else(|| match to {
         Some(to) => version_not_found(name, record, to),
-        None => Failure::new(fabric::codes::NOT_FOUND, format!("project {name} has no earlier successful version"))
+        None => Failure::new(Code::NotFound, format!("project {name} has no earlier successful version"))
             .hint(format!("smartnode projects {name}")),
     })?;
     let mut spec: ProjectSpec = unpack(&found.spec)?;
@@ -258,7 +259,7 @@ async fn prepare_down(
         for kind in [Kind::Service, Kind::Machine] {
             let exists = match job.exists(kind, name).await {
                 // Unlike those names, a project name may contain underscores.
-                Err(failure) if failure.refusal.code == fabric::codes::INVALID => false,
+                Err(failure) if failure.refusal.code == Code::Invalid => false,
                 exists => exists?,
             };
             if exists {

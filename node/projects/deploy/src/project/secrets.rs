@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::codes;
+use fabric::Code;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{PlannedAction, PlannedChange, Secret, SetSecret};
@@ -182,7 +182,7 @@ impl Comparison<'_> {
 fn no_value_error(secret: &plan::Secret) -> Failure {
     let name = &secret.name;
     let Some(cause) = &secret.missing else { return Failure::not_found("secret", name) };
-    Failure::new(codes::INVALID, format!("secret {name} is not stored in the cluster, and {cause}"))
+    Failure::new(Code::Invalid, format!("secret {name} is not stored in the cluster, and {cause}"))
         .hint(format!("provide the value, or store it with `smartnode secret set {name} FILE`"))
 }
 

@@ -5,7 +5,7 @@ mod waits;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{NO_DOWNGRADE_LABEL, ONE_SHOT_LABEL};
 use raft_store::state::registry::FOLLOW_TAG_LABEL;
 use serde_json::{Map, Value};
@@ -567,7 +567,7 @@ fn describe_changes(mut fields: Vec<String>, patch: &Value, images: Option<(Pinn
 
 fn image_gone(service: &Service) -> Failure {
     let message = format!("the image that service {} ran in that version is no longer stored", service.name);
-    Failure::new(codes::NOT_FOUND, message).hint("roll back to a later version, or build or pull that image again")
+    Failure::new(Code::NotFound, message).hint("roll back to a later version, or build or pull that image again")
 }
 
 /// Adds the compose file location to an error. Most API fields have the same name there.

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::VolumeMount;
 use raft_store::state::DeploymentRecord;
 use smartnode_api_types::backend::Result;
@@ -156,7 +156,7 @@ pub(super) fn check_not_restored(job: &DeployJob<'_>, record: &DeploymentRecord,
             let message = format!(
                 "volume {name} was restored to before version {version}, and {migration} would migrate it again"
             );
-            return Err(Failure::new("conflict", message).hint(format!(
+            return Err(Failure::new(Code::Conflict, message).hint(format!(
                 "return to the earlier version with `smartnode up -p {project} --rollback`, or migrate with `smartnode up`"
             )));
         }
@@ -185,7 +185,7 @@ async fn wait_for_snapshot(job: &DeployJob<'_>, name: &str) -> Result<Volume> {
         let snapshot = job.current_volume(name).await?;
         let problem = snapshot.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
         if snapshot.lost {
-            let failure = Failure::new(codes::FAILED, format!("snapshot {name} is lost{problem}"));
+            let failure = Failure::new(Code::Failed, format!("snapshot {name} is lost{problem}"));
             return Err(failure.hint(format!("smartnode volume inspect {name}")));
         }
         if snapshot.ready {

@@ -6,7 +6,7 @@ use std::fmt::{self, Write};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use fabric::codes;
+use fabric::Code;
 use fabric::human::count;
 use fabric::model::normalize_route;
 use serde::{Deserialize, Serialize};
@@ -85,7 +85,7 @@ pub(crate) struct LoadedProject {
 
 /// Converts a compose error to an API failure.
 pub(crate) fn compose_error(problem: ComposeError) -> Failure {
-    let code = if problem.is_too_large { "too-large" } else { codes::INVALID };
+    let code = if problem.is_too_large { "too-large" } else { Code::Invalid };
     let failure = Failure::new(code, problem.to_string());
     problem.hint.into_iter().fold(failure, Failure::hint)
 }
@@ -110,7 +110,7 @@ pub(crate) fn check_supported(plan: &Plan) -> Result<()> {
         count(plan.errors().count(), "unsupported setting"),
         unsupported.join("; ")
     );
-    Err(Failure::new(codes::INVALID, message))
+    Err(Failure::new(Code::Invalid, message))
 }
 
 /// Rejects invalid routes before the project is stored, since they may contain a plain password.
@@ -162,7 +162,7 @@ pub(super) fn check_paths(source: &ProjectSource) -> Result<()> {
             let limits = format!("the limit of {PATH_BYTES_MAX} bytes or {PATH_DEPTH_MAX} components");
             let message =
                 format!("a file path is too long or too deep ({bytes} bytes, {depth} components): it exceeds {limits}");
-            return Err(Failure::new("too-large", message).hint("use shorter paths"));
+            return Err(Failure::new(Code::TooLarge, message).hint("use shorter paths"));
         }
         total_bytes += source.directory.len() + bytes;
     }
@@ -335,7 +335,10 @@ secrets: { db: { file: db.key }, api: { environment: API }, shown: { file: shown
         ] {
             let failure =
                 load(&serde_json::from_value(source).unwrap(), "shop").and_then(|it| it.stored_source()).unwrap_err();
-            assert!(failure.refusal.code == "too-large" && failure.refusal.message.contains(expected), "{failure:?}");
+            assert!(
+                failure.refusal.code == Code::TooLarge && failure.refusal.message.contains(expected),
+                "{failure:?}"
+            );
         }
     }
 
@@ -343,7 +346,7 @@ secrets: { db: { file: db.key }, api: { environment: API }, shown: { file: shown
     fn oversized_or_invalid_source_reports_the_cause() {
         let load_error =
             |compose: String| load(&ProjectSource { compose: compose.into(), ..source() }, "shop").err().unwrap();
-        assert_eq!(load_error(format!("# {}", "x".repeat(10 << 20))).refusal.code, "too-large");
+        assert_eq!(load_error(format!("# {}", "x".repeat(10 << 20))).refusal.code, Code::TooLarge);
         let message = load_error("services:\n  web:\n    imgae: x\n".into()).refusal.message;
         assert!(message.contains("compose.yaml:3:5"), "{message}");
     }

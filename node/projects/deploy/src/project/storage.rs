@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fabric::Code;
 use fabric::human;
 use fabric::model::{InlineFile, round_volume_size};
 use raft_store::limits::{PROTECTION_LEVEL, SAFE_DEFAULTS_LEVEL};
@@ -111,7 +112,7 @@ fn check_former_volumes(service: &Service, planned: &[plan::Volume], existing: &
         "service {} would start without its volume {volume}, whose path neither the image nor the file declares",
         service.name
     );
-    Err(Failure::new(fabric::codes::INVALID, message).hint(format!(
+    Err(Failure::new(Code::Invalid, message).hint(format!(
         "to keep the data, add that path to the service's `volumes`; to discard it, run `smartnode volume delete \
          {volume}`"
     )))
@@ -343,7 +344,7 @@ pub(crate) fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<S
     for volume in &plan.volumes {
         if volume.external && !existing.contains_key(&volume.name) {
             // Fail now, since mounting a missing external volume would silently create an empty one.
-            let failure = Failure::new(fabric::codes::NOT_FOUND, format!("volume {} not found", volume.name));
+            let failure = Failure::new(Code::NotFound, format!("volume {} not found", volume.name));
             let failure = failure.hint(format!("smartnode volume create {}", volume.name));
             return Err(with_location(&["volumes", &volume.name], "", failure));
         }

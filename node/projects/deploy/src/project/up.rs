@@ -9,7 +9,7 @@ mod unattended;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::SERVICE_LABEL;
 use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
@@ -115,7 +115,7 @@ pub(crate) fn check_losses(losses: &[String], options: &UpOptions) -> Result<()>
         "data in {all} would be lost because a volume will be mounted there; save the data with \
          `smartnode machine cp -a {first}/. DIR` and copy it back after deploying"
     );
-    Err(fabric::Refusal::new(codes::LOSS, message)
+    Err(fabric::Refusal::new(Code::Loss, message)
         .field("accept_loss", all)
         .hint("set accept_loss to discard the data")
         .into())
@@ -154,7 +154,7 @@ impl Up {
         if has_new_option && job.context.feature_level() < RELEASE_LEVEL {
             let message = "--no-deps, --force-recreate, --overwrite, --scale, --snapshot and --stable-for require \
                            smartnode 0.6 on every node";
-            return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+            return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
         }
         Ok(Up { extends_waits: options.has_default_timeout, options, ..Up::default() })
     }
@@ -352,7 +352,7 @@ impl Up {
         }
         match reconciler.limit_note(&plan.services, if self.options.remove_orphans { orphans } else { &[] }) {
             Some(note) if self.options.wait => {
-                return Err(Failure::new(codes::QUOTA, note).hint("reduce the replicas, or ask for a higher quota"));
+                return Err(Failure::new(Code::Quota, note).hint("reduce the replicas, or ask for a higher quota"));
             }
             note => notes.extend(note),
         }
@@ -518,7 +518,7 @@ fn check_internal(network: &Network) -> Result<()> {
     if rules.last().is_some_and(|deny_egress| network.firewall.contains(deny_egress)) {
         return Ok(());
     }
-    let failure = Failure::new("conflict", format!("network {name} already exists and is not internal"));
+    let failure = Failure::new(Code::Conflict, format!("network {name} already exists and is not internal"));
     let hint = format!("smartnode network firewall {name} '{}'", rules.join("' '"));
     Err(with_location(&["networks", name, "internal"], "", failure.hint(hint)))
 }
@@ -526,7 +526,7 @@ fn check_internal(network: &Network) -> Result<()> {
 async fn create_network(job: &DeployJob<'_>, network: &plan::Network, dry_run: bool) -> Result<()> {
     let (name, keys) = (&network.name, ["networks", &network.name, "ipam", "config"]);
     if network.external {
-        let failure = Failure::new(codes::NOT_FOUND, format!("network {name} not found"));
+        let failure = Failure::new(Code::NotFound, format!("network {name} not found"));
         return Err(with_location(&keys, "", failure.hint(format!("smartnode network create {name}"))));
     }
     let (subnets, ipv6, mtu) = (network.subnets.clone(), network.ipv6, network.mtu);
@@ -541,7 +541,7 @@ async fn create_network(job: &DeployJob<'_>, network: &plan::Network, dry_run: b
         };
         let firewall = if network.internal { internal_firewall(&chosen) } else { vec![] };
         match job.create_network(&CreateNetwork { subnets: chosen, firewall, ..request.clone() }, false).await {
-            Err(failure) if failure.refusal.code == codes::OVERLAP && tries < SUBNET_RETRIES_MAX => tries += 1,
+            Err(failure) if failure.refusal.code == Code::Overlap && tries < SUBNET_RETRIES_MAX => tries += 1,
             result => break result.map(drop),
         }
     };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use fabric::Code;
 use raft_store::state::{DeploymentRecord, MONITOR_KIND, ProjectVersion as StoredVersion, VERSIONS_MAX};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -50,7 +51,7 @@ pub(super) fn version_not_found(name: &str, record: Option<&DeploymentRecord>, n
     let is_pruned = record.and_then(|it| it.versions.last()).is_some_and(|last| (1..last.number).contains(&number));
     let cause =
         if is_pruned { format!(": it was pruned, since at most {VERSIONS_MAX} are stored") } else { String::new() };
-    Failure::new(fabric::codes::NOT_FOUND, format!("version {number} of project {name} not found{cause}"))
+    Failure::new(Code::NotFound, format!("version {number} of project {name} not found{cause}"))
         .hint(format!("smartnode projects {name}"))
 }
 

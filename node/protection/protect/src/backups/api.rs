@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::Name;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::{OperationState, OperationView, Query, Read, Result, Rights, Write};
@@ -66,7 +66,7 @@ impl Protect {
         if write.caller.rights == Rights::Operator || running < TRANSFERS_PER_TENANT_MAX {
             return Ok(());
         }
-        Err(Failure::new(codes::IN_USE, format!("{running} backups or restores of tenant {tenant} are in progress"))
+        Err(Failure::new(Code::InUse, format!("{running} backups or restores of tenant {tenant} are in progress"))
             .hint("try again after one finishes"))
     }
 
@@ -80,7 +80,7 @@ impl Protect {
         self.cluster.ledger().linearizable().await?;
         let unit = self.resolve_unit(tenant, &path.1)?;
         let target = self.read(|state| state.effective_protection(&unit).backup).ok_or_else(|| {
-            Failure::new("conflict", format!("{unit} has no backup target"))
+            Failure::new(Code::Conflict, format!("{unit} has no backup target"))
                 .hint(format!("smartnode protect set {unit} --backup TARGET"))
         })?;
         self.connect_target(&self.open_target(tenant, &target)?.1)?;
@@ -117,7 +117,7 @@ impl Protect {
         let plan = Box::pin(self.plan_restore(&write.caller, tenant, &path.1, &body)).await?;
         self.check_transfer_limit(&write, tenant)?;
         if self.is_running(RESTORE_KIND, &plan.definition.unit) {
-            return Err(Failure::new(codes::IN_USE, format!("a restore of {} is in progress", plan.definition.unit)));
+            return Err(Failure::new(Code::InUse, format!("a restore of {} is in progress", plan.definition.unit)));
         }
         let (subject, notes) = (plan.definition.unit.to_string(), plan.notes.clone());
         let (protect, caller) = (self.clone(), write.caller.clone());

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::Name;
 use raft_store::policies::units::{Unit, UnitKind};
 use serde::de::IgnoredAny;
@@ -99,7 +99,7 @@ fn select(
     let units: BTreeSet<&str> = matching.iter().map(|index| candidates[*index].0.unit.as_str()).collect();
     if units.len() > 1 {
         let message = format!("several units named {unit} have backups: {}", Vec::from_iter(units).join(", "));
-        return Err(Failure::new(codes::INVALID, message).hint("name the unit as KIND/NAME"));
+        return Err(Failure::new(Code::Invalid, message).hint("name the unit as KIND/NAME"));
     }
     matching.sort_by_key(|index| (candidates[*index].1, &candidates[*index].0.id));
     let Some(&best) = matching.last() else {
@@ -108,11 +108,11 @@ fn select(
             (None, Some(_)) if !candidates.is_empty() => format!("{unit} has no backup from that time or earlier"),
             _ => format!("no backup of {unit} was found"),
         };
-        return Err(Failure::new(codes::NOT_FOUND, message).hint(list_hint));
+        return Err(Failure::new(Code::NotFound, message).hint(list_hint));
     };
     let origin = |index: usize| (&candidates[index].0.cluster, &candidates[index].0.lineage);
     if candidates[best].1.is_none() && matching.iter().any(|index| origin(*index) != origin(best)) {
-        return Err(Failure::new("conflict", format!("several other clusters or lineages have backups of {unit}"))
+        return Err(Failure::new(Code::Conflict, format!("several other clusters or lineages have backups of {unit}"))
             .hint(format!("choose one with --backup ID; list them with: {list_hint}")));
     }
     Ok(best)
@@ -121,7 +121,7 @@ fn select(
 fn incomplete(id: &str, error: RepoError) -> Failure {
     match error {
         RepoError::Missing(_) | RepoError::Damaged(_) => {
-            Failure::new("backup", format!("backup {id} is incomplete: {error}"))
+            Failure::new(Code::Backup, format!("backup {id} is incomplete: {error}"))
                 .hint("choose another with --backup ID; an operator can run `smartnode volume backups verify`")
         }
         error => repository_failure(error),
@@ -130,7 +130,7 @@ fn incomplete(id: &str, error: RepoError) -> Failure {
 
 fn parse_root(json: &[u8]) -> Result<Definition> {
     let unreadable = |reason: String| {
-        Failure::new("conflict", format!("failed to read the backup: {reason}"))
+        Failure::new(Code::Conflict, format!("failed to read the backup: {reason}"))
             .hint("upgrade smartnode to the version that created the backup, or later")
     };
     let Root { format, .. } =
@@ -159,11 +159,11 @@ impl Protect {
             }
         }
         match (search.key, names.is_empty()) {
-            (Some(_), true) => Err(Failure::new(codes::NOT_FOUND, "no backup target is defined for this tenant")
+            (Some(_), true) => Err(Failure::new(Code::NotFound, "no backup target is defined for this tenant")
                 .hint("an operator can define one: smartnode protect target set NAME --to TARGET --key FILE")),
             (Some(_), false) if targets.is_empty() => {
                 let names = Vec::from_iter(names.iter().map(Name::as_str)).join(", ");
-                Err(Failure::new(codes::INVALID, format!("the backups in {names} are encrypted with a different key"))
+                Err(Failure::new(Code::Invalid, format!("the backups in {names} are encrypted with a different key"))
                     .hint("pass the key file with which the backup target was defined"))
             }
             _ => Ok(targets),
@@ -239,7 +239,7 @@ impl Protect {
         if request.key.len() > KEY_BYTES_MAX {
             return Err(Failure::invalid("key", format!("{} bytes", request.key.len()), "the content of a key file"));
         }
-        let key = request.key.parse::<BackupKey>().map_err(|error| Failure::new(codes::INVALID, error.to_string()))?;
+        let key = request.key.parse::<BackupKey>().map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
         let (owner, target) = (owner.as_ref().unwrap_or(tenant), request.from.as_deref());
         let search = Search { tenant, owner, unit: Some(unit), target, key: Some(&key) };
         let Findings { mut backups, mut failures } = self.find_backups(caller, &search).await?;
@@ -266,7 +266,7 @@ fn in_target(name: &Name, mut failure: Failure, is_operator: bool) -> Failure {
     if is_operator {
         failure.refusal.message = format!("backup target {name}: {}", failure.refusal.message);
     } else {
-        failure = Failure::new("backup", format!("failed to read backup target {name}"));
+        failure = Failure::new(Code::Backup, format!("failed to read backup target {name}"));
     }
     failure.hint("ask an operator to check the target, or choose another with --from TARGET")
 }
@@ -349,7 +349,7 @@ mod tests {
         assert_eq!(choose(&backups, None, Some(2)), Ok(2));
         assert_eq!(choose(&backups, None, Some(1)), Ok(1));
         assert_eq!(choose(&backups, Some("4"), None), Ok(4));
-        assert_eq!(choose(&backups, None, Some(0)), Err(codes::NOT_FOUND.into()));
+        assert_eq!(choose(&backups, None, Some(0)), Err(Code::NotFound));
     }
 
     #[test]
@@ -358,6 +358,6 @@ mod tests {
         assert_eq!(choose(&clusters, None, None), Err("conflict".into()));
         assert_eq!(choose(&clusters, Some("1"), None), Ok(1));
         let kinds = [(1, "app/shop", "a", Some(0)), (2, "service/shop", "a", Some(0))];
-        assert_eq!(choose(&kinds, None, None), Err(codes::INVALID.into()));
+        assert_eq!(choose(&kinds, None, None), Err(Code::Invalid));
     }
 }

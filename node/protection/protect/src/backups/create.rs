@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Name, Retention};
-use fabric::{Digest, Refusal, VolumeId, codes, random_bytes};
+use fabric::{Code, Digest, Refusal, VolumeId, random_bytes};
 use raft_store::policies::units::{Unit, UnitKind};
 use raft_store::state::{MONITOR_KIND, State};
 use serde::{Deserialize, Serialize};
@@ -60,19 +60,21 @@ pub(super) fn running_deployment(state: &State, unit: &Unit) -> Option<String> {
 /// Fails unless the unit is in a state that is worth a backup.
 pub(super) fn check_can_back_up(state: &State, unit: &Unit) -> Result<()> {
     if state.is_unit_standby(unit) {
-        return Err(Failure::new("conflict", format!("{unit} is a standby")).hint("back it up at its primary's site"));
+        return Err(
+            Failure::new(Code::Conflict, format!("{unit} is a standby")).hint("back it up at its primary's site")
+        );
     }
     let members = state.unit_members(unit);
     if members.volumes.iter().any(|volume| volume.options.is_standby()) {
         let message = format!("{unit} has a volume whose primary is at another site");
-        return Err(Failure::new("conflict", message).hint("smartnode standby list"));
+        return Err(Failure::new(Code::Conflict, message).hint("smartnode standby list"));
     }
     if members.is_empty() {
-        return Err(Failure::new("conflict", format!("{unit} has no services, machines or volumes"))
+        return Err(Failure::new(Code::Conflict, format!("{unit} has no services, machines or volumes"))
             .hint(format!("its earlier backups stay: smartnode protect backups {unit}")));
     }
     match running_deployment(state, unit) {
-        Some(kind) => Err(Failure::new(codes::IN_USE, format!("{unit} is being changed by the operation {kind:?}"))
+        Some(kind) => Err(Failure::new(Code::InUse, format!("{unit} is being changed by the operation {kind:?}"))
             .hint("try again after it finishes")),
         None => Ok(()),
     }
@@ -112,7 +114,7 @@ impl Protect {
     ) -> Result<()> {
         let writing = Box::pin(self.write_backup(unit, target, may_replace, progress));
         let Some(result) = progress.cancelled.run_until_cancelled(writing).await else {
-            return Err(Failure::new(codes::CANCELLED, "the backup was cancelled"));
+            return Err(Failure::new(Code::Cancelled, "the backup was cancelled"));
         };
         let failure = match result {
             Ok((success, warnings)) => {
@@ -120,7 +122,7 @@ impl Protect {
                 if warnings.is_empty() {
                     return Ok(());
                 }
-                Failure::new("backup", format!("backup created, but a later step failed: {}", warnings.join("; ")))
+                Failure::new(Code::Backup, format!("backup created, but a later step failed: {}", warnings.join("; ")))
             }
             Err(failure) => failure,
         };
@@ -149,7 +151,7 @@ impl Protect {
         }
         if !may_be_empty && store.list_folders().await.map_err(|it| repository_failure(it.into()))?.is_empty() {
             return Err(Failure::new(
-                "backup",
+                Code::Backup,
                 "the backup target is empty; its disk or bucket may have been replaced",
             )
             .hint(format!("an operator can start again: smartnode protect backup {unit}")));
@@ -272,7 +274,7 @@ async fn lock_repository(
 async fn find_part(repository: Repository, link: &UnitLink) -> Result<UnitPart> {
     let (backups, _) = repository.list_backups().await.map_err(repository_failure)?;
     let Some(backup) = backups.into_iter().rfind(|backup| backup.part_of.as_ref() == Some(link)) else {
-        return Err(Failure::new("backup", "a volume's node wrote its backup, but the target does not list it")
+        return Err(Failure::new(Code::Backup, "a volume's node wrote its backup, but the target does not list it")
             .hint("mount a target directory on all nodes, from the same storage"));
     };
     let Backup { id, volume, made_ms, size_bytes, .. } = backup;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use raft_store::policies::units::UnitKind;
 use raft_store::state::State;
 use raft_store::state::registry::FOLLOW_TAG_LABEL;
@@ -196,7 +196,7 @@ impl Protect {
                     images.receive_variant_from_site(write, (tenant, digest), content, &mut pipe).await
                 };
                 match transfer(backup, &variant.record, receive).await {
-                    Err(failure) if failure.refusal.code == codes::EXISTS => {}
+                    Err(failure) if failure.refusal.code == Code::Exists => {}
                     added => added?,
                 }
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{self, Name, SERVICE_LABEL};
 use raft_store::policies::units::{Unit, UnitKind};
 use serde::Serialize;
@@ -318,7 +318,7 @@ impl Installer<'_> {
 
     pub(super) async fn wait_healthy(&self) -> Result<()> {
         let unhealthy = |failure: Failure| {
-            let code = if failure.class == Class::Timeout { "timeout" } else { codes::FAILED };
+            let code = if failure.class == Class::Timeout { "timeout" } else { Code::Failed };
             Failure::new(code, format!("{} is restored, but not healthy: {}", self.unit(), failure.refusal.message))
                 .hint("read its logs, or restore an earlier backup with --at TIME")
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use fabric::model::{EpochOrigin, VolumeRecord};
-use fabric::{Digest, OperationId, VolumeId, codes};
+use fabric::{Code, Digest, OperationId, VolumeId};
 use raft_store::policies::units::Unit;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{OperationState, Result};
@@ -115,7 +115,7 @@ impl Protect {
         let Some(id) = self.journal(unit).and_then(|journal| journal.operation) else { return Ok(()) };
         match find_operation(&self.cluster, self.parts.requests.operations(), id, false).await {
             Ok(view) if view.state == OperationState::Running => {
-                Err(Failure::new(codes::IN_USE, format!("a restore of {unit} is in progress"))
+                Err(Failure::new(Code::InUse, format!("a restore of {unit} is in progress"))
                     .hint("try again after it finishes"))
             }
             _ => Ok(()),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{self, MachineRecord, Name, VolumeMount, VolumeRecord};
-use fabric::{Digest, MachineId, NodeId, codes, human};
+use fabric::{Code, Digest, MachineId, NodeId, human};
 use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::Failure;
@@ -98,7 +98,7 @@ impl Protect {
             let (free, node) = (human::bytes(shortage.free_bytes), self.cluster.node_name(shortage.node));
             message += &format!(", {free} available on node {node}");
         }
-        Failure::new(codes::CAPACITY, message).hint("free up disk space or add a node, then repeat the command")
+        Failure::new(Code::Capacity, message).hint("free up disk space or add a node, then repeat the command")
     }
 
     /// Fails if the workloads or their data do not fit. Unless this `is_clone`, existing workloads and volumes keep their nodes.
@@ -142,7 +142,7 @@ impl Protect {
             }
             let ranked = rank_nodes(machine.id, &machine.spec, &inventory).map_err(|error| {
                 let cause = if caller.rights == Rights::Operator { format!(": {error}") } else { String::new() };
-                Failure::new(codes::CAPACITY, format!("no node can take {name} of {}{cause}", definition.unit))
+                Failure::new(Code::Capacity, format!("no node can take {name} of {}{cause}", definition.unit))
                     .hint("free some capacity or add a node, then repeat the command")
             })?;
             let with_bytes = |node: NodeId| {

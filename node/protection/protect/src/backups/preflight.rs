@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{self, KvLink, MachineOptions, Name, SecretRef, ServiceChange, ServiceSpecUpdate};
-use fabric::{Digest, MachineId, VolumeId, codes};
+use fabric::{Code, Digest, MachineId, VolumeId};
 use raft_store::command::{Actor, Command, Envelope, ImageAction, ImageCommand, ImageContent, ServiceCommand};
 use raft_store::policies::logins::require_login;
 use raft_store::policies::units::{Unit, UnitKind};
@@ -35,7 +35,7 @@ pub(super) enum Existing {
 }
 
 pub(super) fn taken(kind: &str, name: &str) -> Failure {
-    Failure::new(codes::EXISTS, format!("{kind} {name} already exists"))
+    Failure::new(Code::Exists, format!("{kind} {name} already exists"))
         .hint("delete it, or restore under a free name with --to NAME")
 }
 
@@ -77,7 +77,7 @@ fn check_volumes(state: &State, definition: &Definition, existing: Existing) -> 
     for name in &definition.external_volumes {
         if state.volume_by_name(tenant, &parse_name("volume", name)?).is_none() {
             let message = format!("{unit} mounts volume {name}, which is external or a snapshot and has no backup");
-            return Err(Failure::new(codes::NOT_FOUND, message).hint(format!("smartnode volume create {name}")));
+            return Err(Failure::new(Code::NotFound, message).hint(format!("smartnode volume create {name}")));
         }
     }
     let own: BTreeSet<VolumeId> = state.unit_members(unit).volumes.iter().map(|volume| volume.id).collect();
@@ -98,9 +98,7 @@ fn check_volumes(state: &State, definition: &Definition, existing: Existing) -> 
             state.users_of(volume).into_iter().filter(|it| state.unit_of_machine(it).as_ref() != Some(unit));
         if let Some(other) = others.find(|machine| machine.desired == model::Desired::Running) {
             let message = format!("machine {}, which is not part of {unit}, also uses volume {name}", other.name);
-            return Err(
-                Failure::new(codes::IN_USE, message).hint("stop it, or restore under a new name with --to NAME")
-            );
+            return Err(Failure::new(Code::InUse, message).hint("stop it, or restore under a new name with --to NAME"));
         }
     }
     Ok(())
@@ -110,12 +108,12 @@ fn check_volumes(state: &State, definition: &Definition, existing: Existing) -> 
 pub(super) fn check_names(state: &State, definition: &Definition, existing: Existing) -> Result<()> {
     let (unit, tenant) = (&definition.unit, &definition.unit.tenant);
     if state.is_unit_standby(unit) {
-        return Err(Failure::new("conflict", format!("{unit} is a standby at this site"))
+        return Err(Failure::new(Code::Conflict, format!("{unit} is a standby at this site"))
             .hint("restore it at its primary's site, or under a new name with --to NAME"));
     }
     let is_abandoned = |kind: &String| existing == Existing::Resume && ["restore", "import"].contains(&kind.as_str());
     if let Some(kind) = running_deployment(state, unit).filter(|kind| !is_abandoned(kind)) {
-        return Err(Failure::new(codes::IN_USE, format!("{unit} is being changed by the operation {kind:?}"))
+        return Err(Failure::new(Code::InUse, format!("{unit} is being changed by the operation {kind:?}"))
             .hint("try again after it finishes"));
     }
     if existing == Existing::Refuse {
@@ -144,9 +142,10 @@ pub(super) fn has_all_data(state: &State, backup: &OpenBackup, definition: &Defi
     let stored = definition.volumes.iter().filter(|volume| backup.parts.contains_key(&volume.id.to_string()));
     let (filled, empty): (Vec<&str>, Vec<&str>) = stored.map(|it| it.settings.name.as_str()).partition(is_filled);
     match (filled.first(), empty.first()) {
-        (Some(filled), Some(empty)) => {
-            Err(Failure::new("conflict", format!("volume {filled} of {unit} has data, but volume {empty} has none")))
-        }
+        (Some(filled), Some(empty)) => Err(Failure::new(
+            Code::Conflict,
+            format!("volume {filled} of {unit} has data, but volume {empty} has none"),
+        )),
         (filled, _) => Ok(filled.is_some()),
     }
 }
@@ -317,7 +316,7 @@ impl Rehearsal {
             let (tenant, name, subnets, mtu) = (tenant.clone(), new.name, new.subnets, new.mtu);
             // Dry runs offer the same free subnet to all networks.
             match self.apply(Command::CreateNetwork { tenant, name, subnets, mtu, firewall: Vec::new() }) {
-                Err(failure) if failure.refusal.code == codes::OVERLAP => {}
+                Err(failure) if failure.refusal.code == Code::Overlap => {}
                 created => created?,
             }
         }
@@ -367,7 +366,7 @@ impl Rehearsal {
         for command in commands {
             let is_update = matches!(&command, Command::Service { command, .. } if matches!(**command, ServiceCommand::Change { .. }));
             match self.apply(command) {
-                Err(failure) if is_update && !has_all_volumes && failure.refusal.code == codes::NO_NODE => {}
+                Err(failure) if is_update && !has_all_volumes && failure.refusal.code == Code::NoNode => {}
                 applied => applied?,
             }
         }

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fabric::Code;
 use fabric::model::{KvLink, SERVICE_LABEL, VolumeMount};
 use raft_store::command::{DeploymentKind, SITE_ORIGIN_LABEL};
 use raft_store::policies::protection::Protection;
@@ -164,7 +165,7 @@ fn check_names(renamed: &Definition, is_longer: bool) -> Result<()> {
     let secrets: BTreeSet<(&str, u64)> = renamed.secrets.iter().map(|it| (it.name.as_str(), it.version)).collect();
     let to = &renamed.unit.name;
     if BTreeSet::from_iter(&volumes).len() < volumes.len() || secrets.len() < renamed.secrets.len() {
-        return Err(Failure::new("conflict", format!("two volumes or secrets would have the same name in {to}"))
+        return Err(Failure::new(Code::Conflict, format!("two volumes or secrets would have the same name in {to}"))
             .hint("restore in place, or into another tenant"));
     }
     let workloads = renamed.workloads().map(|(name, _)| name);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{Desired, Name, VolumeRecord};
-use fabric::{Digest, codes, human};
+use fabric::{Code, Digest, human};
 use raft_store::command::RestoreRetained;
 use raft_store::policies::units::{Unit, UnitKind};
 use raft_store::state::State;
@@ -230,7 +230,7 @@ impl Protect {
         let mut failure = match result {
             Some(Ok(())) => return Ok(()),
             Some(Err(failure)) => failure,
-            None => Failure::new(codes::CANCELLED, "the restore was cancelled"),
+            None => Failure::new(Code::Cancelled, "the restore was cancelled"),
         };
         if self.is_half_restored(&plan.definition.unit) {
             failure.refusal.message += "; repeat the command to resume the restore";
@@ -360,7 +360,7 @@ impl Protect {
         if self.find_volume(&volume.tenant, volume.name.as_str()).is_some_and(|it| journal.has_filled(&it)) {
             return Ok(());
         }
-        Err(Failure::new(codes::IN_USE, format!("volume {} was used or moved during the restore", volume.name)))
+        Err(Failure::new(Code::InUse, format!("volume {} was used or moved during the restore", volume.name)))
     }
 
     /// Stops the unit, replaces its data and starts it.

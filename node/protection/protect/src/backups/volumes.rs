@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{Name, VolumeRecord};
-use fabric::{NodeId, VolumeId, codes, random_bytes};
+use fabric::{Code, NodeId, VolumeId, random_bytes};
 use raft_store::command::{Command, OriginChange, RestoreRetained, SetOrigin, VolumeCommand};
 use raft_store::policies::units::Unit;
 use smartnode_api_types::backend::{Caller, Result};
@@ -85,7 +85,7 @@ impl Protect {
         self.parts.volumes.wait_for_content(&volume).await?;
         if self.find_volume(&tenant, name.as_str()).and_then(|it| it.primary).is_none_or(|it| it.node != node) {
             let message = format!("volume {name} moved during the restore and may have its previous content");
-            return Err(Failure::new(codes::STALE_EPOCH, message).hint("repeat the command"));
+            return Err(Failure::new(Code::StaleEpoch, message).hint("repeat the command"));
         }
         Ok(())
     }
@@ -125,7 +125,7 @@ impl Protect {
         for (index, mut volume) in backup.definition.volumes.iter().cloned().enumerate() {
             let Some(name) = names.get(&volume.settings.name) else { continue };
             if self.find_volume(&backup.definition.unit.tenant, name.as_str()).is_some() {
-                return Err(Failure::new(codes::EXISTS, format!("volume {name} already exists")));
+                return Err(Failure::new(Code::Exists, format!("volume {name} already exists")));
             }
             volume.settings.name = name.to_string();
             let step = step_of(progress, index, backup.definition.volumes.len());

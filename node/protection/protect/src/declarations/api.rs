@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::Name;
 use raft_store::command::Command;
 use raft_store::policies::protection::{self, Protection};
@@ -123,7 +123,7 @@ fn member_name(state: &State, unit: &Unit, given: &str) -> Result<String> {
     let mut candidates = [Some(given), (unit.kind == UnitKind::Project).then_some(prefixed.as_str())].into_iter();
     let found = candidates.find_map(|candidate| candidate.filter(|it| names.contains(it)));
     found.map(str::to_owned).ok_or_else(|| {
-        Failure::new(codes::NOT_FOUND, format!("{unit} has no service {given}")).hint("smartnode service list")
+        Failure::new(Code::NotFound, format!("{unit} has no service {given}")).hint("smartnode service list")
     })
 }
 
@@ -150,7 +150,7 @@ impl Protect {
                 let target = self.read(|state| state.named_target(name)).ok_or_else(|| target_not_found(name))?;
                 if target.is_restricted {
                     return Err(Failure::new(
-                        codes::INVALID,
+                        Code::Invalid,
                         format!("backup target {name} is limited to some tenants"),
                     )
                     .hint(format!("allow all: smartnode protect target set {name} --tenants all")));
@@ -162,7 +162,7 @@ impl Protect {
             return Ok(());
         };
         let Some(tenant) = scope.tenant() else {
-            return Err(Failure::new(codes::INVALID, "the cluster's default cannot have a standby")
+            return Err(Failure::new(Code::Invalid, "the cluster's default cannot have a standby")
                 .hint(format!("sites grant access by tenant; run: smartnode protect default --standby-site {site}")));
         };
         if let Scope::Unit(unit) = scope {
@@ -200,14 +200,14 @@ impl Protect {
         let before = self.read(|state| scope.rules(state));
         if let Some(expected) = write.if_revision.filter(|expected| *expected != before.revision) {
             let message = format!("the protection has revision {}, not {expected}", before.revision);
-            return Err(Failure::new(codes::REVISION, message).hint("read it again, and retry"));
+            return Err(Failure::new(Code::Revision, message).hint("read it again, and retry"));
         }
         let mut after = Rules { own: change(&before)?, inherited: before.inherited.clone(), revision: before.revision };
         if after.own != before.own {
             if let Scope::Unit(unit) = &scope
                 && self.read(|state| state.is_unit_standby(unit))
             {
-                return Err(Failure::new("conflict", format!("{unit} is a standby at this site"))
+                return Err(Failure::new(Code::Conflict, format!("{unit} is a standby at this site"))
                     .hint("change its protection at the primary site"));
             }
             self.check_references(&write.caller, &scope, &before.own, &after.own)?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Name, Role, VolumeRecord};
-use fabric::{NodeId, VolumeId};
+use fabric::{Code, NodeId, VolumeId};
 use raft_store::command::{Command, MaintenanceCommand};
 use raft_store::policies::protection::CopyGoal;
 use raft_store::policies::units::Unit;
@@ -104,7 +104,7 @@ pub(super) fn quota_note(protect: &Protect, unit: &Unit, copies: u32) -> Option<
         expected_revision: None,
     };
     let refusal = requests.dry_run_command(actor, command.into()).err()?.refusal;
-    (refusal.code == raft_store::codes::QUOTA)
+    (refusal.code == Code::Quota)
         .then(|| format!("volume {name} gets its copies once the quota allows: {}", refusal.message))
 }
 

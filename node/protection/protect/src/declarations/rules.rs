@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::VOLUME_COPIES_MAX;
 use raft_store::policies::protection::{DrillRule, Protection, StandbyRule, stronger_mode};
 use smartnode_api_types::backend::Result;
@@ -41,7 +41,7 @@ pub(super) fn apply(mut own: Protection, inherited: &Protection, update: &Update
     apply_drill(&mut own, current.drill, update)?;
     if own.drill.is_some() && own.clone().inheriting(inherited).standby.is_none() {
         if has_drill_setting(update) || update.drill_every_ms.is_some() {
-            return Err(Failure::new(codes::INVALID, "a scheduled drill needs a standby")
+            return Err(Failure::new(Code::Invalid, "a scheduled drill needs a standby")
                 .hint("add --standby-site SITE; to try a backup, run: smartnode protect drill UNIT --source backup"));
         }
         own.drill = None;
@@ -55,7 +55,7 @@ fn apply_replication(own: &mut Protection, inherited: &Protection, update: &Upda
     let is_changed =
         update.replication.is_some() || update.copies.is_some() || update.inherit.contains(&ProtectionRuleKind::Copies);
     if is_changed && own.is_synchronous() && own.copies.or(inherited.copies).unwrap_or(0) == 0 {
-        return Err(Failure::new(codes::INVALID, "synchronous replication needs at least one copy")
+        return Err(Failure::new(Code::Invalid, "synchronous replication needs at least one copy")
             .hint("use --copies 1, or --replication async"));
     }
     Ok(())
@@ -70,7 +70,7 @@ fn apply_standby(own: &mut Protection, current: Option<StandbyRule>, update: &Up
             return Ok(());
         }
         (Some(RULE_OFF), _) | (None, None) => {
-            return Err(Failure::new(codes::INVALID, "a sync interval or waiting for the peer needs a standby")
+            return Err(Failure::new(Code::Invalid, "a sync interval or waiting for the peer needs a standby")
                 .hint("add --standby-site SITE"));
         }
         (Some(site), _) => parse_name("standby_site", site)?,
@@ -98,7 +98,7 @@ fn apply_drill(own: &mut Protection, current: Option<DrillRule>, update: &Update
             return Ok(());
         }
         (Some(0), _) | (None, None) => {
-            return Err(Failure::new(codes::INVALID, "a drill's command or service needs a schedule")
+            return Err(Failure::new(Code::Invalid, "a drill's command or service needs a schedule")
                 .hint("add --drill-every DURATION"));
         }
         (Some(every_ms), _) => every_ms,

@@ -1,7 +1,7 @@
 //! Lookups and API calls that all controllers and handlers of this package use.
 
 use fabric::model::Name;
-use fabric::{codes, random_bytes};
+use fabric::{Code, random_bytes};
 use raft_store::policies::protection::NamedTarget;
 use raft_store::policies::units::Unit;
 use raft_store::state::encryption::target_label;
@@ -24,17 +24,17 @@ fn select_unit(units: Vec<Unit>, text: &str, has_members: impl Fn(&Unit) -> bool
     }
     if matches.len() > 1 {
         let names: Vec<String> = matches.iter().map(Unit::to_string).collect();
-        return Err(Failure::new(codes::INVALID, format!("the name {text} is ambiguous"))
+        return Err(Failure::new(Code::Invalid, format!("the name {text} is ambiguous"))
             .hint(format!("use one of: {}", names.join(", "))));
     }
     matches.pop().ok_or_else(|| {
-        Failure::new(codes::NOT_FOUND, format!("no project, app, service or machine is named {text:?}"))
+        Failure::new(Code::NotFound, format!("no project, app, service or machine is named {text:?}"))
             .hint("list them with: smartnode protect status")
     })
 }
 
 pub(super) fn target_not_found(name: &Name) -> Failure {
-    Failure::new(codes::NOT_FOUND, format!("backup target {name} not found"))
+    Failure::new(Code::NotFound, format!("backup target {name} not found"))
         .hint("list the available targets with: smartnode protect target list")
 }
 
@@ -49,8 +49,8 @@ impl Protect {
                     Some(service) => state.unit_of_service(service),
                     None => state.unit_of_machine(state.machine_by_name(tenant, &name)?),
                 });
-                match owner.filter(|_| failure.refusal.code == codes::NOT_FOUND) {
-                    Some(owner) => Failure::new(codes::NOT_FOUND, format!("{text} is part of {owner}"))
+                match owner.filter(|_| failure.refusal.code == Code::NotFound) {
+                    Some(owner) => Failure::new(Code::NotFound, format!("{text} is part of {owner}"))
                         .hint(format!("use {owner}, which is protected as a whole")),
                     None => failure,
                 }
@@ -74,7 +74,7 @@ impl Protect {
     pub(crate) fn decrypt_target(&self, name: &Name, target: &NamedTarget) -> Result<BackupTarget> {
         let json = self.read(|state| decrypt_policy(state, &target_label(name.as_str()), &target.sealed))?;
         json.and_then(|json| serde_json::from_slice(&json).ok()).ok_or_else(|| {
-            Failure::new(codes::FAILED, format!("failed to decrypt the credentials of backup target {name}"))
+            Failure::new(Code::Failed, format!("failed to decrypt the credentials of backup target {name}"))
                 .hint(format!("an operator can set them again: smartnode protect target set {name} --to TARGET"))
         })
     }
@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(select("blog"), "app/blog");
         assert_eq!(select("project/blog"), "project/blog");
         assert_eq!(select("service/shop"), "service/shop");
-        assert_eq!(select("shop"), codes::INVALID);
-        assert_eq!(select("machine/blog"), codes::NOT_FOUND);
+        assert_eq!(select("shop"), Code::Invalid);
+        assert_eq!(select("machine/blog"), Code::NotFound);
     }
 }

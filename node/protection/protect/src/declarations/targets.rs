@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fabric::model::{BackupPlan, Name, Retention};
-use fabric::{Refusal, codes};
+use fabric::{Code, Refusal};
 use raft_store::policies::protection::{NamedTarget, if_revision, set_target, target_key};
 use raft_store::state::State;
 use raft_store::state::encryption::target_label;
@@ -90,12 +90,12 @@ async fn list(protect: Arc<Protect>, read: Read, query: Query) -> Result<Json<Li
 /// Replaces a secret key with the two values that are derived from it, so that no node stores the key.
 fn without_secret_key(mut place: BackupTarget) -> Result<BackupTarget> {
     if place.session_token.is_some() {
-        return Err(Failure::new(codes::INVALID, "scheduled backups cannot use temporary credentials")
+        return Err(Failure::new(Code::Invalid, "scheduled backups cannot use temporary credentials")
             .hint("use an access key without a session token"));
     }
     if place.recipient.is_empty() {
         let key = place.write_key.parse::<BackupKey>();
-        let key = key.map_err(|error| Failure::new(codes::INVALID, error.to_string()))?;
+        let key = key.map_err(|error| Failure::new(Code::Invalid, error.to_string()))?;
         (place.recipient, place.write_key) = key.write_key().parts();
     }
     Ok(place)
@@ -119,7 +119,7 @@ impl Protect {
         let store = store.map_err(Refusal::from)?;
         match tokio::time::timeout(PROBE_TIMEOUT, store.list_folders()).await {
             Ok(listed) => Ok(listed.map(drop).map_err(|error| Refusal::from(RepoError::from(error)))?),
-            Err(_) => Err(Failure::new("backup", format!("backup target {} did not respond", target.location))
+            Err(_) => Err(Failure::new(Code::Backup, format!("backup target {} did not respond", target.location))
                 .hint("check --endpoint, and that the nodes can reach it")),
         }
     }

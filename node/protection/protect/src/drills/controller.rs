@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{OperationId, codes};
+use fabric::{Code, OperationId};
 use raft_store::policies::drills::Drill;
 use raft_store::policies::protection::DrillRule;
 use raft_store::policies::units::Unit;
@@ -114,7 +114,7 @@ impl Protect {
         match self.start_drill(&write, unit, request).await {
             Ok(operation) => return Some(operation.id),
             // The drill that is already running provides the result.
-            Err(failure) if failure.refusal.code == codes::EXISTS => {}
+            Err(failure) if failure.refusal.code == Code::Exists => {}
             Err(failure) => self.record_outcome(unit, Activity::StandbyDrill, Err(failure.to_string())).await,
         }
         None

@@ -24,7 +24,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fabric::{OperationId, codes, random_bytes};
+use fabric::{Code, OperationId, random_bytes};
 use raft_store::policies::drills::{self, Drill, ID_DIGITS, ID_PREFIX};
 use raft_store::policies::units::Unit;
 use smartnode_api::handler::*;
@@ -56,7 +56,7 @@ pub(crate) fn routes(protect: &Weak<Protect>) -> Vec<Route> {
 
 /// Returns the drill's timeout.
 fn validate(request: &StartDrill) -> Result<Duration> {
-    let invalid = |message: &str, hint: &str| Err(Failure::new(codes::INVALID, message).hint(hint));
+    let invalid = |message: &str, hint: &str| Err(Failure::new(Code::Invalid, message).hint(hint));
     match (request.source, &request.key) {
         (DrillSource::Backup, None) => return invalid("a drill from a backup needs the backup key", "pass --key FILE"),
         (DrillSource::Standby, Some(_)) => return invalid("a drill from a standby needs no key", "omit --key"),
@@ -163,7 +163,7 @@ impl Protect {
     ) -> Result<Operation> {
         // Two sites that both consider themselves the primary would forward the request forever.
         if write.caller.subject.starts_with(SITE_SUBJECT_PREFIX) {
-            return Err(Failure::new("conflict", format!("this site does not have the standby of {unit}"))
+            return Err(Failure::new(Code::Conflict, format!("this site does not have the standby of {unit}"))
                 .hint("run the drill without --site"));
         }
         let call = ops::DrillUnit::at(unit.tenant.as_str(), &unit.to_string()).dry_run(write.dry_run).body(request);

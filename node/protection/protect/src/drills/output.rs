@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::Name;
 use smartnode_api_types::LAST_LINES_MARKER;
 use smartnode_api_types::backend::{Read, Result, StreamBackend};
@@ -60,7 +60,7 @@ impl Protect {
         command: &[String],
         progress: &Progress,
     ) -> Result<()> {
-        let failed = |message: String| Failure::new(codes::FAILED, message).hint("the clone started; check its data");
+        let failed = |message: String| Failure::new(Code::Failed, message).hint("the clone started; check its data");
         let Service { machines, spec, .. } = self.cloned_service(trial, service).await?;
         let machine = machines.first().ok_or_else(|| failed("the command's service has no machine".to_owned()))?;
         let (read, machine) = (Read { caller: trial.caller.clone(), linearizable: true }, &machine.name);

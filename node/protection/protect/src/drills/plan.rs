@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::limits::{LABEL_VALUE_BYTES_MAX, NAME_BYTES_MAX};
 use fabric::model::{KvLink, Name, ONE_SHOT_LABEL, VolumeMount};
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use raft_store::policies::drills::DrillResources;
 use raft_store::policies::units::DRILL_LABEL;
 use smartnode_api_types::backend::Result;
@@ -119,7 +119,7 @@ impl Plan {
         let mut plan = Plan { id: id.to_owned(), has_ipv6: original.has_ipv6, ..Plan::default() };
         let started: Vec<&Workload> = original.workloads.iter().filter(|it| it.runs_in_clone()).collect();
         if started.is_empty() {
-            return Err(Failure::new("conflict", "the unit has no running service or machine to try")
+            return Err(Failure::new(Code::Conflict, "the unit has no running service or machine to try")
                 .hint("a drill starts no jobs, and nothing that was stopped"));
         }
         for volume in &original.volumes {
@@ -182,7 +182,7 @@ impl Plan {
             if !self.volumes.contains_key(&volume) {
                 if !mount.is_per_replica() && !original.external_volumes.contains(&volume) {
                     let message = format!("volume {volume} of {} has no copy to start from", workload.name);
-                    return Err(Failure::new("conflict", message).hint("smartnode protect status"));
+                    return Err(Failure::new(Code::Conflict, message).hint("smartnode protect status"));
                 }
                 self.notes.insert(format!("volume {volume} has no copy, and starts empty"));
                 self.empty_volumes.insert(name.clone());
@@ -258,8 +258,8 @@ impl Plan {
         let found = self.services.iter().find(|it| it.original == name);
         found.or_else(|| self.services.iter().find(has_alias)).ok_or_else(|| {
             let failure = match wanted {
-                Some(name) => Failure::new(codes::NOT_FOUND, format!("the clone has no running service {name:?}")),
-                None => Failure::new(codes::INVALID, "the unit has several services, so the command needs one"),
+                Some(name) => Failure::new(Code::NotFound, format!("the clone has no running service {name:?}")),
+                None => Failure::new(Code::Invalid, "the unit has several services, so the command needs one"),
             };
             failure.hint(format!("pass --service with one of: {}", Vec::from_iter(names).join(", ")))
         })
@@ -351,7 +351,7 @@ mod tests {
         assert!(plan(vec![db.clone()], &[]).unwrap().command_service("shop", None).is_ok());
         let plan = plan(vec![workload("shop-web", json!({})), db], &[]).unwrap();
         assert_eq!(plan.command_service("shop", Some("db")).unwrap().original, "shop-db");
-        assert_eq!(plan.command_service("shop", None).unwrap_err().refusal.code, codes::INVALID);
-        assert_eq!(plan.command_service("shop", Some("x")).unwrap_err().refusal.code, codes::NOT_FOUND);
+        assert_eq!(plan.command_service("shop", None).unwrap_err().refusal.code, Code::Invalid);
+        assert_eq!(plan.command_service("shop", Some("x")).unwrap_err().refusal.code, Code::NotFound);
     }
 }

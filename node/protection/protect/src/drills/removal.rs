@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{Name, SERVICE_LABEL};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_store::policies::drills::{self, Drill};
@@ -65,7 +65,7 @@ impl Protect {
     pub(super) async fn is_drill_running(&self, drill: &Drill) -> bool {
         match find_operation(&self.cluster, self.parts.requests.operations(), drill.operation, false).await {
             Ok(operation) => operation.state == OperationState::Running,
-            Err(refusal) if refusal.code == codes::NOT_FOUND => false,
+            Err(refusal) if refusal.code == Code::NotFound => false,
             Err(_) => self.cluster.membership().active().contains_key(&drill.node),
         }
     }
@@ -79,7 +79,7 @@ impl Protect {
         });
         for drill in &earlier {
             if self.is_drill_running(drill).await {
-                return Err(Failure::new(codes::EXISTS, format!("a drill of {unit} is already running"))
+                return Err(Failure::new(Code::Exists, format!("a drill of {unit} is already running"))
                     .hint("wait until it has finished"));
             }
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use raft_store::policies::units::Unit;
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
@@ -84,9 +84,9 @@ impl Protect {
             Ok(Operation { state: OperationState::Done, .. }) => return Ok(()),
             Ok(Operation { state: OperationState::Cancelled, .. }) => return Err(cancelled()),
             Ok(Operation { error: Some(problem), .. }) => return Err(problem.into()),
-            Ok(_) => Failure::new(codes::FAILED, format!("the drill failed at site {site}")),
+            Ok(_) => Failure::new(Code::Failed, format!("the drill failed at site {site}")),
             Err(failure) if failure.class == Class::NotFound => {
-                Failure::new(codes::FAILED, format!("the drill was interrupted at site {site}"))
+                Failure::new(Code::Failed, format!("the drill was interrupted at site {site}"))
                     .hint("that site removes the clone by itself; repeat the drill")
             }
             Err(failure) => failure,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fabric::Code;
 use fabric::model::Name;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_store::policies::drills::is_clone_name;
@@ -45,7 +46,7 @@ impl StandbyState {
     /// A drill of the remaining services would prove nothing about the unit.
     fn lacks(&self, workload: &str) -> Failure {
         let cause = self.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
-        Failure::new("conflict", format!("the standby lacks {workload}{cause}")).hint("smartnode protect status")
+        Failure::new(Code::Conflict, format!("the standby lacks {workload}{cause}")).hint("smartnode protect status")
     }
 }
 
@@ -133,7 +134,7 @@ impl Protect {
         let mut groups = self.parts.sites.standbys(&unit.tenant).await;
         groups.retain(|group| group.machines.iter().any(|name| workloads.contains(name)));
         let Some(first) = groups.first() else {
-            return Err(Failure::new("conflict", format!("{unit} has no standby"))
+            return Err(Failure::new(Code::Conflict, format!("{unit} has no standby"))
                 .hint(format!("smartnode protect set {unit} --standby-site SITE")));
         };
         let (site, is_here) = (first.site.clone(), first.role == "standby");
@@ -192,7 +193,7 @@ impl Protect {
             });
             for service in plan.services.iter_mut().filter(|it| it.spec.machine.image == planned.as_str()) {
                 service.spec.machine.image = existing.clone().ok_or_else(|| {
-                    Failure::new("conflict", format!("the image of {} has no name at this site", service.original))
+                    Failure::new(Code::Conflict, format!("the image of {} has no name at this site", service.original))
                         .hint("deploy the unit again")
                 })?;
             }

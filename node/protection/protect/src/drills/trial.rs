@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{codes, human};
+use fabric::{Code, human};
 use raft_store::policies::drills::{self, Drill};
 use raft_store::policies::units::Unit;
 use smartnode_api_types::backend::{Caller, Result, Write};
@@ -36,7 +36,7 @@ pub(super) struct Trial {
 }
 
 pub(super) fn cancelled() -> Failure {
-    Failure::new(codes::CANCELLED, "the drill was cancelled")
+    Failure::new(Code::Cancelled, "the drill was cancelled")
 }
 
 /// Why a service is not healthy, and its machine.
@@ -70,7 +70,7 @@ impl Protect {
             Some(Ok(result)) => result,
             Some(Err(_)) => {
                 let (limit, phase) = (human::duration(trial.timeout), progress.view().phase);
-                Err(Failure::new("timeout", format!("timed out after {limit}: {phase}"))
+                Err(Failure::new(Code::Timeout, format!("timed out after {limit}: {phase}"))
                     .hint("if the clone only needs more time, raise --timeout"))
             }
         };
@@ -138,7 +138,7 @@ impl Protect {
             let subnets = self.call(&trial.caller, create().dry_run(true).body(&request)).await?.subnets;
             let private = CreateNetwork { firewall: internal_firewall(&subnets), subnets, ..request.clone() };
             match self.send(&trial.caller, create().body(&private)).await {
-                Err(failure) if failure.refusal.code == codes::OVERLAP && attempts < SUBNET_ATTEMPTS_MAX => {
+                Err(failure) if failure.refusal.code == Code::Overlap && attempts < SUBNET_ATTEMPTS_MAX => {
                     attempts += 1
                 }
                 result => return result.map(drop),
@@ -165,7 +165,7 @@ impl Protect {
                 let (reason, machine) = describe_wait(&clone.original, &service);
                 if service.machines.iter().any(|it| it.restarts.unwrap_or(0) >= RESTARTS_MAX) {
                     *unhealthy = machine;
-                    return Err(Failure::new(codes::FAILED, reason).hint("the notes of the drill have its log"));
+                    return Err(Failure::new(Code::Failed, reason).hint("the notes of the drill have its log"));
                 }
                 waiting.insert(clone.original.as_str());
                 first = first.or(Some((reason, machine)));

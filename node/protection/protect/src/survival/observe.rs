@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::NodeId;
 use fabric::model::{Name, Role};
+use fabric::{Code, NodeId};
 use raft_store::policies::units::{Members, Unit};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -33,7 +33,7 @@ impl Protect {
         }
         let status = cluster.ledger().status();
         if status.voters.is_empty() {
-            return Err(Failure::new("not-ready", "the list of voters is not available on this node yet"));
+            return Err(Failure::new(Code::NotReady, "the list of voters is not available on this node yet"));
         }
         let voters = [status.voters.as_slice(), status.witnesses.as_slice()].concat();
         let consensus = Consensus { voters, store_replicas: [status.voters, status.standbys].concat() };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{BackupPlan, RaftRole};
-use fabric::{BoxFuture, Refusal};
+use fabric::{BoxFuture, Code, Refusal};
 use futures_util::StreamExt;
 use raft_store::command::{Command, SettingCommand};
 use raft_store::state::Topic;
@@ -58,7 +58,7 @@ async fn run_due(backups: &ClusterBackups, plan: &BackupPlan) -> Result<(), Refu
         Ok(StoredBackup { created_ms, warning: rest }) => (Some(created_ms), rest),
         // The repository is locked: a client or a newer leader is writing to it. Retry later instead of recording a
         // failure.
-        Err(refusal) if refusal.code == "in-use" => return Err(refusal),
+        Err(refusal) if refusal.code == Code::InUse => return Err(refusal),
         Err(refusal) => (None, Some(refusal)),
     };
     if let Some(problem) = &problem {

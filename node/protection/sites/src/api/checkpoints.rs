@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Name, VOLUME_SYNC_INTERVAL_MS};
-use fabric::{NodeId, VolumeId, codes, human, random_bytes};
+use fabric::{Code, NodeId, VolumeId, human, random_bytes};
 use raft_store::command::{Command, Phase, RestoreRetained, SITE_SAFETY_LEVEL, VolumeCommand};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::{OperationState, Read, Result, Write};
@@ -32,7 +32,7 @@ struct History {
 }
 
 fn primary_error(group: &Group) -> Failure {
-    Failure::new("conflict", format!("this site is the primary of {}", group.key.name))
+    Failure::new(Code::Conflict, format!("this site is the primary of {}", group.key.name))
         .hint(format!("the current checkpoints are at the standby's site: add --site {}", group.site()))
 }
 
@@ -132,15 +132,15 @@ impl Sites {
     async fn read_history(&self, group: &Group) -> Result<History> {
         let name = &group.key.name;
         if !matches!(group.phase(), Phase::Standby | Phase::Primary) || group.record.has_diverged {
-            return Err(Failure::new(codes::MOVING, format!("the standby of {name} is changing its role"))
+            return Err(Failure::new(Code::Moving, format!("the standby of {name} is changing its role"))
                 .hint("smartnode standby list"));
         }
         let (node, local, level) =
             self.read(|state| (group.storage_node(state), group.local(state), state.settings.feature_level));
         if level < SITE_SAFETY_LEVEL {
-            return Err(Failure::new(codes::FEATURE_LEVEL, "checkpoints need version 0.6 on all nodes of this site"));
+            return Err(Failure::new(Code::FeatureLevel, "checkpoints need version 0.6 on all nodes of this site"));
         }
-        let node = node.ok_or_else(|| Failure::new("conflict", format!("the standby of {name} has no volumes")))?;
+        let node = node.ok_or_else(|| Failure::new(Code::Conflict, format!("the standby of {name} has no volumes")))?;
         // Read first, so that a sync in between makes the ages too high and not too low.
         let age_ms =
             self.standby_age(group).await.filter(|_| !group.phase().is_owner()).map(|age| age.as_millis() as u64);
@@ -158,7 +158,7 @@ impl Sites {
         });
         let (source, size_bytes) = source.ok_or_else(|| Failure::not_found("volume", &from))?;
         if is_taken {
-            return Err(Failure::new(codes::EXISTS, format!("volume {to} already exists in tenant {tenant}"))
+            return Err(Failure::new(Code::Exists, format!("volume {to} already exists in tenant {tenant}"))
                 .hint(format!("choose another name: --volume {from}=NAME")));
         }
         let new_id = || VolumeId(random_bytes(&*self.cluster.seams().entropy));
@@ -195,7 +195,7 @@ impl Sites {
         for (from, to) in names {
             let missing = || {
                 let what = id.map_or("no complete checkpoint".to_owned(), |id| format!("no checkpoint {id}"));
-                Failure::new(codes::NOT_FOUND, format!("volume {from} has {what}"))
+                Failure::new(Code::NotFound, format!("volume {from} has {what}"))
                     .hint(format!("smartnode standby checkpoints {name}"))
             };
             checkpoint = Some(history.find(&from, id).ok_or_else(missing)?);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fabric::Code;
 use fabric::model::{AccessRole, Domain, Name};
 use raft_store::command::{SiteAction, SiteTarget, TargetMode};
 use raft_store::policies::sites::{deployment_key, route_key};
@@ -133,7 +134,7 @@ fn apply_request(
         && alias != record.alias
         && record.targets.iter().any(|it| it.version.is_some() && it.error.is_none())
     {
-        return Err(Failure::new("conflict", "the export already has a name at other sites")
+        return Err(Failure::new(Code::Conflict, "the export already has a name at other sites")
             .hint(format!("remove it first: smartnode service unexport {}", deployment.name)));
     }
     // A repeated export repairs a proxy that was changed at its site.
@@ -215,8 +216,7 @@ impl Sites {
             exposed.chain(published.iter().map(|it| it.machine_port)).collect();
         match ports.len() {
             1..=EXPORT_PORTS_MAX => Ok(ports.into_iter().collect()),
-            _ => Err(Failure::new(fabric::codes::INVALID, format!("the ports of {name} are unknown"))
-                .hint("pass --port PORT")),
+            _ => Err(Failure::new(Code::Invalid, format!("the ports of {name} are unknown")).hint("pass --port PORT")),
         }
     }
 

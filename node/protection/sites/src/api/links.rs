@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fabric::limits::{TOKEN_TTL_MAX, WRITE_TIMEOUT};
 use fabric::model::{Name, Quota};
-use fabric::{Digest, SiteToken, TokenId, codes, random_bytes};
+use fabric::{Code, Digest, SiteToken, TokenId, random_bytes};
 use raft_store::command::{ClaimChange, Command, SITE_SAFETY_LEVEL, SiteAction, SiteGrant, SiteLink};
 use raft_store::policies::Stored;
 use raft_store::policies::sites::link_key;
@@ -23,7 +23,7 @@ use crate::access::{calling_site, grant_view, may_use, parse_grant};
 use crate::handle::Sites;
 use crate::links::claims::link_in_use;
 use crate::links::dial::first_to_connect;
-use crate::links::handshake::{ADDRESSES_MAX, LINK_REVOKED, usable_addresses, withdraw};
+use crate::links::handshake::{ADDRESSES_MAX, usable_addresses, withdraw};
 use crate::links::secrets::LinkSecrets;
 use crate::pipe::{self, within};
 use crate::protocol::{Description, LinkStatus, Redeem};
@@ -188,12 +188,14 @@ impl Sites {
         let greeted =
             first_to_connect(addresses, |address| self.dial_and_greet(address, (token.link, &token.secret), None, 0))
                 .await;
-        let (connection, mut pipe) = greeted.map_err(|failure| match failure.refusal.code.as_str() {
-            LINK_REVOKED => {
-                Failure::new(codes::TOKEN_WRONG, "the other site does not know this token: it was replaced or removed")
+        let (connection, mut pipe) = greeted.map_err(|failure| match failure.refusal.code {
+            Code::LinkRevoked => {
+                Failure::new(Code::TokenWrong, "the other site does not know this token: it was replaced or removed")
                     .hint(format!("ask for a new one: smartnode site invite {}", token.invitee))
             }
-            "unreachable" => failure.hint("allow UDP to that port, or pass the site's public address with --address"),
+            Code::Unreachable => {
+                failure.hint("allow UDP to that port, or pass the site's public address with --address")
+            }
             _ => failure,
         })?;
         pipe::send(&mut pipe, &request).await?;
@@ -214,20 +216,20 @@ impl Sites {
         check_site_name(name)?;
         require_ca_key(&self.cluster)?;
         let token: SiteToken = request.token.parse().map_err(|error| {
-            Failure::new(codes::INVALID, format!("{error}"))
+            Failure::new(Code::Invalid, format!("{error}"))
                 .hint("copy the whole output of smartnode site invite at the other site")
         })?;
         let (existing, revision) = self.current_link(write, name).await?;
         if existing.as_ref().is_some_and(|link| link.id != token.link && link.cluster.is_some()) {
             let message = format!("site {name} is already linked");
-            return Err(Failure::new(codes::EXISTS, message)
+            return Err(Failure::new(Code::Exists, message)
                 .hint(format!("choose another name, or run: smartnode site unlink {name}")));
         }
         if self
             .read(|state| state.site_links().any(|(_, link)| link.id == token.link && link.invite_expires_ms.is_some()))
         {
             return Err(
-                Failure::new(codes::INVALID, "this cluster issued the token").hint("run the command at the other site")
+                Failure::new(Code::Invalid, "this cluster issued the token").hint("run the command at the other site")
             );
         }
         let mut link = existing
@@ -235,7 +237,7 @@ impl Sites {
             .unwrap_or_else(|| self.new_link(token.link, token.invitee.clone()));
         // Derived, so that a retry presents the same key.
         let key = self.read(|state| derive_keys(state, KEY_CONTEXT, &token.secret)).into_iter().next();
-        let key = key.ok_or_else(|| Failure::new("not-ready", "this node does not have the CA key"))?;
+        let key = key.ok_or_else(|| Failure::new(Code::NotReady, "this node does not have the CA key"))?;
         let secrets = LinkSecrets { token: random_bytes(&*self.cluster.seams().entropy), key: Some(key) };
         link.sealed = self.read(|state| secrets.seal(state, name.as_str(), &*self.cluster.seams().entropy))?;
         link.addresses = Some(parse_addresses(&request.addresses)?)
@@ -359,7 +361,7 @@ impl Sites {
         let user = self.read(|state| state.site_groups().find(|it| it.value.site == *name).map(|it| it.key.clone()));
         if let Some((tenant, group)) = user.filter(|_| !force).and_then(|key| Some((key.tenant?, key.name))) {
             return Err(Failure::new(
-                codes::IN_USE,
+                Code::InUse,
                 format!("standby {group} of tenant {tenant} uses the link to {name}"),
             )
             .hint(format!(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{CHECKPOINT_INTERVAL_RANGE_MS, Name, OnLoss, Restart, STANDBY_CHECKPOINTS_MAX, StandbyOptions};
-use fabric::{MoveId, codes, human, random_bytes};
+use fabric::{Code, MoveId, human, random_bytes};
 use raft_store::command::{GroupAlert, Phase, SiteAction};
 use raft_store::policies::sites::group_key;
 use raft_store::state::{State, Topic};
@@ -52,7 +52,7 @@ fn check_disks_are_disposable(state: &State, tenant: &Name, workloads: &[Name]) 
         let is_task = machine.spec.restart == Restart::Never && !options.volumes.is_empty();
         if options.on_loss == OnLoss::Wait && options.root_disk().is_none() && !is_task {
             let name = &machine.name;
-            return Err(Failure::new("conflict", format!("{name} would start on an empty disk at the other site"))
+            return Err(Failure::new(Code::Conflict, format!("{name} would start on an empty disk at the other site"))
                 .hint(format!(
                     "only volumes move between sites; if its disk holds nothing of value: smartnode machine update \
                      {name} --on-loss restart"
@@ -95,7 +95,7 @@ fn requested_options(current: StandbyOptions, request: &PutStandby) -> Result<St
 }
 
 fn conflict(message: String) -> Failure {
-    Failure::new("conflict", message).hint("smartnode standby list")
+    Failure::new(Code::Conflict, message).hint("smartnode standby list")
 }
 
 /// Shows a job's events as the progress of an operation.
@@ -104,7 +104,7 @@ async fn follow(mut events: Pipe, progress: &Progress) -> Result<()> {
     loop {
         let event = tokio::select! {
             biased;
-            () = progress.cancelled.cancelled(), if may_cancel => return Err(Failure::new(codes::CANCELLED, "the operation was cancelled")),
+            () = progress.cancelled.cancelled(), if may_cancel => return Err(Failure::new(Code::Cancelled, "the operation was cancelled")),
             event = pipe::receive_result(&mut events) => event,
         };
         match event {
@@ -204,7 +204,7 @@ impl Sites {
                 if let Some(now) = sites.group(&group.key).ok().filter(|now| is_new && now.phase() == Phase::Primary)
                     && result
                         .as_ref()
-                        .is_err_and(|failure| !is_transient(failure) && failure.refusal.code != codes::MOVING)
+                        .is_err_and(|failure| !is_transient(failure) && failure.refusal.code != Code::Moving)
                 {
                     let _ = sites.remove_standby(&Write { idempotency: None, ..own_write }, &now, false).await;
                 }
@@ -365,7 +365,7 @@ impl Sites {
         let options = requested_options(current, &request)?;
         if options != current && !self.has_safety_level() {
             let message = "--wait-for-peer and checkpoints need version 0.6 on all nodes of this site";
-            return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("finish the upgrade, or omit these flags"));
+            return Err(Failure::new(Code::FeatureLevel, message).hint("finish the upgrade, or omit these flags"));
         }
         let current_ms = existing.map(|group| group.record.interval_ms).filter(|ms| *ms > 0);
         let interval_ms = request.every_ms.or(current_ms).unwrap_or(INTERVAL_DEFAULT_MS);
@@ -451,7 +451,7 @@ impl Sites {
                 .map_or_else(|missing| missing, |_| conflict(format!("{name} is already at this site")))),
             (Err(failure), ..) => Err(failure),
             (Ok(group), ..) if group.phase().is_transferring() => {
-                Err(Failure::new(codes::MOVING, format!("{name} is already moving between sites"))
+                Err(Failure::new(Code::Moving, format!("{name} is already moving between sites"))
                     .hint("smartnode standby list"))
             }
             (Ok(group), None | Some(true), _) if group.phase() == Phase::Standby => {

@@ -1,7 +1,7 @@
 //! What each site of a deployment should have. Pure.
 
-use fabric::Digest;
 use fabric::model::{Desired, Name, ServiceRecord};
+use fabric::{Code, Digest};
 use raft_store::command::{DeploymentKey, DeploymentKind, PolicyKey, SiteDeployment, SiteTarget, TargetMode};
 use raft_store::state::State;
 use smartnode_api_types::backend::Result;
@@ -159,7 +159,7 @@ impl Deployment {
     pub(crate) fn check_portable(&self, state: &State, is_overflow: bool) -> Result<()> {
         for service in self.services(state) {
             let refuse = |why: String, hint: &str| {
-                Err(Failure::new("conflict", format!("service {} cannot run at other sites: {why}", service.name))
+                Err(Failure::new(Code::Conflict, format!("service {} cannot run at other sites: {why}", service.name))
                     .hint(hint))
             };
             if is_overflow

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{Name, SecretRef, VolumeMount};
-use fabric::{Digest, Refusal, codes};
+use fabric::{Code, Digest, Refusal};
 use futures_util::future::join_all;
 use raft_store::command::{SITE_ORIGIN_LABEL, TargetMode};
 use raft_store::state::State;
@@ -33,7 +33,7 @@ fn check_count(count: usize) -> Result<()> {
 }
 
 pub(super) fn service_exists(name: &Name, origin: &str) -> Failure {
-    Failure::new(codes::EXISTS, format!("service {name} already exists, and site {origin} did not create it")).hint(
+    Failure::new(Code::Exists, format!("service {name} already exists, and site {origin} did not create it")).hint(
         format!(
             "give the service a name that is unused at both sites; to replace that service, run at its site: smartnode \
              service update {name} --label {SITE_ORIGIN_LABEL}={origin}"
@@ -88,7 +88,7 @@ pub(crate) fn check_needs(state: &State, granted: &Granted, needs: &ServiceNeeds
             refusals.extend(state.check_site_secret(&site, tenant, name).err());
         }
     }
-    refusals.into_iter().find(|it| it.code == codes::EXISTS).map_or(Ok(()), |refusal| Err(refusal.into()))
+    refusals.into_iter().find(|it| it.code == Code::Exists).map_or(Ok(()), |refusal| Err(refusal.into()))
 }
 
 impl Sites {
@@ -111,7 +111,7 @@ impl Sites {
         let results = join_all(checks).await;
         let has_folders = services.iter().any(|service| service.has_folders);
         for (site, result) in sites.into_iter().zip(&results) {
-            if has_folders && result.as_ref().is_err_and(|failure| failure.refusal.code == "unknown-request") {
+            if has_folders && result.as_ref().is_err_and(|failure| failure.refusal.code == Code::UnknownRequest) {
                 return Err(folders_unsupported(site));
             }
         }

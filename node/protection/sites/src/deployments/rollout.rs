@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{Name, Replication};
 use raft_store::command::{SITE_ORIGIN_LABEL as ORIGIN_LABEL, SiteTarget, TargetMode};
 use raft_store::policies::sites::SPARE_JOB_LABEL;
@@ -43,7 +43,7 @@ impl Remote<'_> {
         loop {
             match self.call(ops::CreateVolume::at(self.tenant.as_str()).partial_body(&create(copies, mode))).await {
                 // The site may have fewer nodes.
-                Err(failure) if failure.refusal.code == codes::CAPACITY && copies > 0 => copies -= 1,
+                Err(failure) if failure.refusal.code == Code::Capacity && copies > 0 => copies -= 1,
                 // The site may have no copy left, unsuitable hosts or version 0.5. Any other failure recurs.
                 Err(failure) if !mode.is_async() && !is_transient(&failure) => {
                     let (site, reason) = (self.site, &failure.refusal);
@@ -116,7 +116,7 @@ impl Remote<'_> {
                     let (what, reason) =
                         (if is_job { "complete" } else { "become ready" }, wait_reason(&failure.refusal.message));
                     return Err(Failure::new(
-                        codes::FAILED,
+                        Code::Failed,
                         format!("service {name} did not {what} within 10 min: {reason}"),
                     ));
                 }

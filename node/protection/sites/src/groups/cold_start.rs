@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::VolumeId;
+use fabric::{Code, VolumeId};
 use futures_util::future::join_all;
 use raft_store::command::{Phase, SiteAction};
 use raft_store::policies::sites::group_key;
@@ -28,7 +28,7 @@ fn has_stayed_up(uptimes: &[Duration], voter_count: usize, confirmed_ago: Durati
 }
 
 fn unconfirmed() -> Failure {
-    Failure::new("conflict", "this site is not the confirmed primary")
+    Failure::new(Code::Conflict, "this site is not the confirmed primary")
 }
 
 impl Sites {
@@ -37,7 +37,7 @@ impl Sites {
         self.parts.volumes.bind_start_gate(move |volume| {
             let sites = weak.upgrade();
             Box::pin(async move {
-                let sites = sites.ok_or_else(|| fabric::Refusal::new("not-ready", "this node is stopping"))?;
+                let sites = sites.ok_or_else(|| fabric::Refusal::new(Code::NotReady, "this node is stopping"))?;
                 sites.request_start(volume).await.map_err(|failure| *failure.refusal)
             })
         });

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fabric::Code;
 use fabric::human::duration;
 use smartnode_api_types::failure::Failure;
 
@@ -105,7 +106,7 @@ impl Forecast {
             Some(outage) => format!("estimated downtime of {} exceeds the limit of {limit}", duration(outage)),
             None => format!("writes outpace the link, so the downtime could exceed the limit of {limit}"),
         };
-        Failure::new("outage", message)
+        Failure::new(Code::Outage, message)
             .hint("increase --max-outage, or try again when the machine is writing less data")
     }
 }
@@ -150,7 +151,7 @@ mod tests {
     #[test]
     fn limit_below_the_handover_fails_at_once() {
         let failure = Forecast::new(Some(300 * MS), 100 * MS, None).unwrap_err();
-        assert_eq!(failure.refusal.code, "outage");
+        assert_eq!(failure.refusal.code, Code::Outage);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::Desired;
 use raft_store::command::{
     Command, GroupAlert, Ownership, Phase, PolicyKey, SITE_SAFETY_LEVEL, ServiceCommand, SiteAction, VolumeCommand,
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::record::{Group, is_unschedulable};
 use super::status::{Facts, diagnose};
-use super::sync::{SentSpecs, TWO_PRIMARIES};
+use super::sync::SentSpecs;
 use crate::grant::require_member;
 use crate::handle::Sites;
 use crate::jobs::{Job, JobKind};
@@ -107,7 +107,7 @@ impl Sites {
             Group::read(state, &group.key).is_ok_and(needs_task)
         })
         .await;
-        Failure::new("conflict", format!("another promotion of {} has taken over", group.key.name))
+        Failure::new(Code::Conflict, format!("another promotion of {} has taken over", group.key.name))
             .hint("smartnode standby list")
     }
 
@@ -119,7 +119,7 @@ impl Sites {
         exchanged: Option<(Ownership, Report)>,
     ) {
         let Ok(group) = self.group(key) else { return };
-        if let Some(error) = error.filter(|error| error.refusal.code == TWO_PRIMARIES) {
+        if let Some(error) = error.filter(|error| error.refusal.code == Code::TwoPrimaries) {
             return self.set_status(key, Some(error.refusal.message.clone()), GroupAlert::TwoPrimaries as u64).await;
         }
         let obstacle = match group.phase() {
@@ -271,7 +271,7 @@ impl Sites {
     async fn run_job(&self, group: &Group, job: &Job, memory: &mut Memory) -> Result<Event> {
         if group.phase() != Phase::Primary {
             let message = format!("this site is not the primary of {}", group.key.name);
-            return Err(Failure::new(codes::STALE_EPOCH, message).hint("smartnode standby list"));
+            return Err(Failure::new(Code::StaleEpoch, message).hint("smartnode standby list"));
         }
         if self.has_joining_volumes(group) {
             self.submit(&group.key, SiteAction::Extend).await?;
@@ -280,7 +280,7 @@ impl Sites {
         if !job.kind.is_transfer {
             tokio::select! {
                 biased;
-                () = job.events.closed() => return Err(Failure::new(codes::CANCELLED, "the sync was cancelled")),
+                () = job.events.closed() => return Err(Failure::new(Code::Cancelled, "the sync was cancelled")),
                 synced = self.sync_group(group, &mut memory.sent, Some(job)) => synced?,
             }
             memory.last_sync = Some(Instant::now());
@@ -299,7 +299,7 @@ impl Sites {
     pub(crate) async fn start_job(&self, group: &Group, kind: JobKind) -> Result<Pipe> {
         if kind.max_outage_ms.is_some() && self.read(|state| state.settings.feature_level < SITE_SAFETY_LEVEL) {
             return Err(Failure::new(
-                "conflict",
+                Code::Conflict,
                 "--max-outage between sites needs version 0.6 on all nodes of the primary's site",
             )
             .hint("finish the upgrade, or omit --max-outage"));
@@ -309,7 +309,7 @@ impl Sites {
             .ledger()
             .status()
             .leader
-            .ok_or_else(|| Failure::new("no-leader", "the cluster has no leader"))?;
+            .ok_or_else(|| Failure::new(Code::NoLeader, "the cluster has no leader"))?;
         self.open_node(leader, &NodeRequest::Job { group: group.reference.clone(), kind }).await.map(|((), pipe)| pipe)
     }
 
@@ -323,7 +323,7 @@ impl Sites {
                     None => sleep(Duration::from_millis(10)).await,
                 }
             };
-            let busy = |_| Failure::new(codes::MOVING, format!("{} is already being moved or synced", group.name));
+            let busy = |_| Failure::new(Code::Moving, format!("{} is already being moved or synced", group.name));
             mailbox.try_send(Job { kind, events }).map_err(busy)
         };
         let queued = within(TASK_START_TIMEOUT, "the leader", queue).await;

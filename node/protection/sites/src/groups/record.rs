@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{MachineRecord, Name, RolloutState};
-use fabric::{Digest, NodeId, codes};
+use fabric::{Code, Digest, NodeId};
 use raft_store::command::{Phase, PolicyKey, SITE_SAFETY_LEVEL, SiteGroup};
 use raft_store::state::State;
 use serde_json::Value;
@@ -183,7 +183,7 @@ impl Group {
 
 /// Whether a capacity check found that the machines do not fit, as opposed to a standby that is incomplete or moving.
 pub(crate) fn is_unschedulable(failure: &Failure) -> bool {
-    [codes::CAPACITY, codes::NO_NODE, codes::QUOTA].contains(&failure.refusal.code.as_str())
+    [Code::Capacity, Code::NoNode, Code::Quota].contains(&failure.refusal.code)
 }
 
 /// Reads the response to [`Group::running_path`].
@@ -263,7 +263,7 @@ impl Sites {
 
     pub(crate) fn check_not_lost(&self, group: &Group) -> Result<()> {
         let Some(volume) = self.lost_volume(group) else { return Ok(()) };
-        Err(Failure::new("conflict", format!("this site has no copy of volume {volume}"))
+        Err(Failure::new(Code::Conflict, format!("this site has no copy of volume {volume}"))
             .hint(group.promotion_hint(true)))
     }
 }

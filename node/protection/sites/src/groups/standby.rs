@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{MachineRecord, MachineSpec, MaxLoss, Name, StandbyOptions, VolumeRecord};
-use fabric::{Digest, MachineId, NodeId, VolumeId, codes, random_bytes};
+use fabric::{Code, Digest, MachineId, NodeId, VolumeId, random_bytes};
 use raft_store::command::{
     Command, Ownership, Phase, SITE_SAFETY_LEVEL, SiteAction, StandbyOffer, StandbySettings, StandbyVolume,
     VolumeCommand,
@@ -36,7 +36,7 @@ fn not_receiving(group: &Group) -> Failure {
     } else {
         "is not waiting for this primary"
     };
-    Failure::new(codes::STALE_EPOCH, format!("standby {} {state}", group.key.name)).hint("smartnode standby list")
+    Failure::new(Code::StaleEpoch, format!("standby {} {state}", group.key.name)).hint("smartnode standby list")
 }
 
 /// The standby may have further volumes: one that the primary has deleted stays while a stopped machine mounts it.
@@ -118,8 +118,8 @@ impl Sites {
         let key = (MachineId(reference.id.0), reference.tenant.clone(), reference.name.clone());
         let machine = MachineRecord::new(key, spec, Digest::default(), 0);
         let ranked = rank_nodes(machine.id, &machine.spec, &self.parts.scheduler.inventory(&machine));
-        let ranked = ranked.map_err(|error| Failure::new(codes::CAPACITY, error.reason().to_string()))?;
-        ranked.first().copied().ok_or_else(|| Failure::new(codes::CAPACITY, "no node can run the machines"))
+        let ranked = ranked.map_err(|error| Failure::new(Code::Capacity, error.reason().to_string()))?;
+        ranked.first().copied().ok_or_else(|| Failure::new(Code::Capacity, "no node can run the machines"))
     }
 
     /// Returns the machines that have left the group.
@@ -281,9 +281,8 @@ impl Sites {
                 return Ok(());
             }
             if tokio::time::Instant::now() >= deadline {
-                return Err(
-                    Failure::new("conflict", "the standby does not have the final checkpoint").hint("retry the move")
-                );
+                return Err(Failure::new(Code::Conflict, "the standby does not have the final checkpoint")
+                    .hint("retry the move"));
             }
             // A checkpoint is acknowledged before it is applied.
             tokio::time::sleep(Duration::from_millis(10)).await;

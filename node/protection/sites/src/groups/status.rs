@@ -108,6 +108,7 @@ fn problem(group: &SiteGroup, age: Option<Duration>, error: Option<&Failure>, no
 
 #[cfg(test)]
 mod tests {
+    use fabric::Code;
     use raft_store::command::Ownership;
 
     use super::*;
@@ -153,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_synced_standby_that_could_not_start_is_a_problem() {
-        let obstacle = Failure::new(fabric::codes::CAPACITY, "not enough memory");
+        let obstacle = Failure::new(Code::Capacity, "not enough memory");
         let alert = |interval_ms, age| {
             let sync = SyncStatus { age, ..SyncStatus::default() };
             let facts = Facts { sync, obstacle: Some(&obstacle), ..Facts::default() };

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::VolumeId;
 use fabric::model::StandbyOptions;
+use fabric::{Code, VolumeId};
 use futures_util::future::try_join_all;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -36,7 +36,7 @@ impl Sites {
                 .wait_for_index(index)
                 .await
                 .then_some(())
-                .ok_or_else(|| Failure::new("not-ready", "the node is stopping"))
+                .ok_or_else(|| Failure::new(Code::NotReady, "the node is stopping"))
         };
         within(CATCH_UP_TIMEOUT, "the node's copy of the ledger", applied).await
     }
@@ -117,7 +117,7 @@ impl Sites {
             Ok(SiteSync::Current(stamps)) => Ok(SendResult::Current(stamps.iter().map(|stamp| stamp.nonce).collect())),
             Ok(SiteSync::Behind(bytes)) => Ok(SendResult::Behind(bytes)),
             Ok(SiteSync::Earlier(age)) => Ok(SendResult::Earlier(age.as_millis() as u64)),
-            Err(refusal) if refusal.code == "disk-full" => Err(at_site(site, refusal.into())),
+            Err(refusal) if refusal.code == Code::DiskFull => Err(at_site(site, refusal.into())),
             Err(refusal) => Err(refusal.into()),
         }
     }

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{Digest, NodeId};
+use fabric::{Code, Digest, NodeId};
 use raft_store::command::{Phase, SiteAction};
 use serde_json::json;
 use smartnode_api_types::backend::Result;
@@ -22,7 +22,6 @@ use crate::pipe::{self, Pipe};
 use crate::protocol::{GroupRequest, NodeRequest, Report, SendCommand, SendResult};
 use crate::remote::{Remote, found, is_transient};
 
-pub(super) const TWO_PRIMARIES: &str = "two-primaries";
 /// A sync gives up after this many passes in a row that leave no less to send.
 const STALLED_PASSES_MAX: u32 = 5;
 /// From this feature level on, nodes can spool a checkpoint.
@@ -93,12 +92,15 @@ impl Sender {
 }
 
 pub(super) fn too_slow(group: &Group) -> Failure {
-    Failure::new("conflict", format!("{} writes faster than the link to {} can carry", group.key.name, group.site()))
-        .hint("raise the link's bandwidth limit: smartnode site list")
+    Failure::new(
+        Code::Conflict,
+        format!("{} writes faster than the link to {} can carry", group.key.name, group.site()),
+    )
+    .hint("raise the link's bandwidth limit: smartnode site list")
 }
 
 fn two_primaries(group: &Group, cause: &str) -> Failure {
-    Failure::new(TWO_PRIMARIES, format!("{} also has a primary at site {}: {cause}", group.key.name, group.site()))
+    Failure::new(Code::TwoPrimaries, format!("{} also has a primary at site {}: {cause}", group.key.name, group.site()))
 }
 
 impl Remote<'_> {
@@ -316,7 +318,7 @@ impl Sites {
     /// Keeps the data of an established standby current while a large image is sent.
     async fn sync_meanwhile(&self, group: &Group, refusal: Option<&Failure>) -> Infallible {
         let (start, interval) = (Instant::now(), Duration::from_millis(group.record.interval_ms));
-        let pending = Failure::new("conflict", "a new image is still being sent");
+        let pending = Failure::new(Code::Conflict, "a new image is still being sent");
         tokio::time::sleep(SPEC_HEAD_START).await;
         while !interval.is_zero() {
             if self.standby_age(group).await.is_none() {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use raft_store::command::{Phase, SiteAction};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;
@@ -28,7 +28,7 @@ const WAIVER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 fn cancelled() -> Failure {
-    Failure::new(codes::CANCELLED, "the move was cancelled")
+    Failure::new(Code::Cancelled, "the move was cancelled")
 }
 
 async fn timed_pass(sender: &mut Sender) -> Result<Pass> {
@@ -144,7 +144,7 @@ impl Sites {
             || self.read(|state| group.version(state)) != version
             || node_of(&group)? != node
         {
-            return Err(Failure::new("conflict", format!("{} was changed during the move", group.key.name))
+            return Err(Failure::new(Code::Conflict, format!("{} was changed during the move", group.key.name))
                 .hint("retry the move"));
         }
         if self.has_safety_level() {
@@ -207,12 +207,12 @@ impl Sites {
         within(START_TIMEOUT, "the machines", started).await.map_err(|failure| match failure.class {
             Class::Timeout => {
                 let message = format!("{name} now belongs to site {site}, but is not known to run there yet");
-                Failure::new("timeout", message).hint("smartnode standby list")
+                Failure::new(Code::Timeout, message).hint("smartnode standby list")
             }
             _ => {
                 let message =
                     format!("{name} now belongs to site {site}, but failed to start: {}", failure.refusal.message);
-                Failure::new(codes::FAILED, message).hint(format!("to move it back: smartnode standby promote {name}"))
+                Failure::new(Code::Failed, message).hint(format!("to move it back: smartnode standby promote {name}"))
             }
         })
     }

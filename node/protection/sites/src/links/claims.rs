@@ -1,5 +1,6 @@
 //! Keeps two copies of one cluster from sharing a link. [`LinkClaims`] has the rule.
 
+use fabric::Code;
 use raft_store::command::{ClaimChange, SITE_SAFETY_LEVEL, SiteAction};
 use raft_store::policies::sites::link_key;
 use raft_store::state::LinkClaims;
@@ -9,11 +10,8 @@ use smartnode_api_types::types::SiteState;
 
 use crate::handle::Sites;
 
-/// The other site has refused this cluster's claim.
-pub(crate) const LINK_IN_USE: &str = "link-in-use";
-
 pub(crate) fn link_in_use(site: &str) -> Failure {
-    Failure::new(LINK_IN_USE, format!("site {site} is linked to another copy of this cluster"))
+    Failure::new(Code::LinkInUse, format!("site {site} is linked to another copy of this cluster"))
         .hint(format!("to replace that copy, shut it down, then run: smartnode site resume {site}"))
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{Backoff, Digest, NodeId, random_bytes};
+use fabric::{Backoff, Code, Digest, NodeId, random_bytes};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raft_store::command::ClaimChange;
@@ -13,8 +13,6 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::SiteState;
 use tokio::time::{Instant, sleep};
 
-use super::claims::LINK_IN_USE;
-use super::handshake::{LINK_REVOKED, LINK_VERSION};
 use super::secrets::{LinkSecrets, terms};
 use crate::handle::Sites;
 use crate::link_table::OpenConnection;
@@ -34,9 +32,9 @@ const DESCRIPTION_TTL: Duration = Duration::from_secs(60);
 const REFUSED_CLAIM_TIMEOUT: Duration = Duration::from_secs(8);
 
 fn state_of(failure: &Failure) -> SiteState {
-    match failure.refusal.code.as_str() {
-        LINK_REVOKED => SiteState::Revoked,
-        LINK_VERSION => SiteState::Incompatible,
+    match failure.refusal.code {
+        Code::LinkRevoked => SiteState::Revoked,
+        Code::LinkVersion => SiteState::Incompatible,
         _ => SiteState::Unreachable,
     }
 }
@@ -58,8 +56,10 @@ pub(crate) async fn first_to_connect<T, F: Future<Output = Result<T>>>(
     while let Some(result) = attempts.next().await {
         match result {
             Ok(connected) => return Ok(connected),
-            Err(failure) if error.as_ref().is_none_or(|it| it.refusal.code == "unreachable") => error = Some(failure),
-            Err(failure) if failure.refusal.code == LINK_IN_USE => error = Some(failure),
+            Err(failure) if error.as_ref().is_none_or(|it| it.refusal.code == Code::Unreachable) => {
+                error = Some(failure)
+            }
+            Err(failure) if failure.refusal.code == Code::LinkInUse => error = Some(failure),
             Err(_) => {}
         }
     }
@@ -77,7 +77,7 @@ impl Sites {
         loop {
             let start = Instant::now();
             let result = self.run_session(&site).await;
-            let is_refused = result.as_ref().is_err_and(|failure| failure.refusal.code == LINK_IN_USE);
+            let is_refused = result.as_ref().is_err_and(|failure| failure.refusal.code == Code::LinkInUse);
             refused_since = is_refused.then(|| refused_since.unwrap_or(start));
             if refused_since.is_some_and(|since| start - since >= REFUSED_CLAIM_TIMEOUT) {
                 tracing::warn!(site, "pausing a link that another copy of this cluster uses");

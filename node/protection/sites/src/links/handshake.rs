@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::limits::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
-use fabric::{Digest, SiteConnection, TokenId, codes};
+use fabric::{Code, Digest, SiteConnection, TokenId};
 use raft_store::command::{PolicyKey, SiteAction, SiteGrant, SiteLink};
 use raft_store::policies::sites::link_key;
 use raft_store::state::State;
@@ -22,8 +22,6 @@ use crate::link_table::OpenConnection;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Description, Hello, Lane, Redeem, VERSIONS, Welcome};
 
-pub(crate) const LINK_REVOKED: &str = "link-revoked";
-pub(crate) const LINK_VERSION: &str = "link-version";
 pub(crate) const ADDRESSES_MAX: usize = 8;
 const HELLO_BYTES_MAX: usize = 1_024;
 /// How long a refused connection stays open, so that the peer receives the reason.
@@ -49,7 +47,7 @@ fn common_version((min, max): (u32, u32)) -> Result<u32> {
         VERSIONS.start(),
         VERSIONS.end()
     );
-    Err(Failure::new(LINK_VERSION, message).hint("upgrade the site with the older version"))
+    Err(Failure::new(Code::LinkVersion, message).hint("upgrade the site with the older version"))
 }
 
 /// The peer's addresses, unless they do not include one at which it was reached. They are then behind NAT.
@@ -153,7 +151,7 @@ impl Sites {
             pipe::decode(&within(HANDSHAKE_TIMEOUT, "a greeting", pipe::receive_bytes(pipe, HELLO_BYTES_MAX)).await?)?;
         let (version, binding) = (common_version(hello.versions)?, connection.binding().map_err(pipe::lost)?);
         smartnode_secrets::require_ca_key(&self.cluster)
-            .map_err(|_| Failure::new("not-ready", "the node at this address is not a voter"))?;
+            .map_err(|_| Failure::new(Code::NotReady, "the node at this address is not a voter"))?;
         let authenticate = |state: &State| {
             let (site, link) = state.site_links().find(|(_, link)| link.id == hello.link)?;
             let secrets = LinkSecrets::open(state, site, link).ok()?;
@@ -168,10 +166,10 @@ impl Sites {
             found = self.read(authenticate);
         }
         let (site, secret, terms) =
-            found.ok_or_else(|| Failure::new(LINK_REVOKED, "the other site has removed the link"))?;
+            found.ok_or_else(|| Failure::new(Code::LinkRevoked, "the other site has removed the link"))?;
         let claims = self.claims(&site);
         if hello.lane.is_some() && claims.is_paused {
-            return Err(Failure::new("not-ready", "the other site has paused the link"));
+            return Err(Failure::new(Code::NotReady, "the other site has paused the link"));
         }
         let is_claim_refused = hello.lane.is_some() && !self.admit_claim(&site, hello.claim_ms).await?;
         let own_proof = Digest(*proof(&secret, End::Acceptor, &binding).as_bytes());
@@ -202,8 +200,9 @@ impl Sites {
         self.cluster.ledger().linearizable().await?;
         let (entropy, now_ms) = (&*self.cluster.seams().entropy, self.cluster.ledger().now_ms());
         let (mut link, revision, secrets, sealed) = self.read(|state| {
-            let record =
-                state.stored_site_link(site).ok_or_else(|| Failure::new(LINK_REVOKED, "the invitation was removed"))?;
+            let record = state
+                .stored_site_link(site)
+                .ok_or_else(|| Failure::new(Code::LinkRevoked, "the invitation was removed"))?;
             let link = record.value;
             let sealed = LinkSecrets { token: *token, key: Some(request.key.0) }.seal(state, site, entropy)?;
             Ok::<_, Failure>((link.clone(), record.revision, LinkSecrets::open(state, site, link)?, sealed))
@@ -212,12 +211,12 @@ impl Sites {
         let hint = format!("ask for a new one: smartnode site invite {site}");
         match link.invite_expires_ms.filter(|_| secrets.token == *token) {
             None if is_repeat => {}
-            None => return Err(Failure::new(codes::TOKEN_USED_UP, "the site token has already been used").hint(hint)),
+            None => return Err(Failure::new(Code::TokenUsedUp, "the site token has already been used").hint(hint)),
             Some(at_ms) if at_ms <= now_ms => {
-                return Err(Failure::new(codes::TOKEN_EXPIRED, "the site token has expired").hint(hint));
+                return Err(Failure::new(Code::TokenExpired, "the site token has expired").hint(hint));
             }
             Some(_) if link.cluster.is_some_and(|cluster| cluster != description.cluster) => {
-                return Err(Failure::new(codes::EXISTS, format!("the name {site} belongs to another cluster there"))
+                return Err(Failure::new(Code::Exists, format!("the name {site} belongs to another cluster there"))
                     .hint(format!("an operator there can remove that link: smartnode site unlink {site}")));
             }
             Some(_) => {}
@@ -284,7 +283,7 @@ mod tests {
     fn sites_agree_on_the_newest_common_version_or_name_the_difference() {
         assert_eq!(common_version((1, 9)).unwrap(), *VERSIONS.end());
         for versions in [(8, 9), (0, 0), (1, 0)] {
-            assert_eq!(common_version(versions).unwrap_err().refusal.code, LINK_VERSION);
+            assert_eq!(common_version(versions).unwrap_err().refusal.code, Code::LinkVersion);
         }
     }
 }

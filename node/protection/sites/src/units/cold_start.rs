@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::MachineId;
 use fabric::model::{Desired, MachineRecord};
+use fabric::{Code, MachineId};
 use raft_store::command::Phase;
 use raft_store::state::State;
 use smartnode_api_types::backend::Result;
@@ -24,7 +24,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Starts are only delayed while a restarted voter reconnects, so that running services survive an upgrade.
 const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 const CLEARED_MAX: usize = 10_000;
-const UNCONFIRMED: &str = "conflict";
+const UNCONFIRMED: Code = Code::Conflict;
 
 pub(super) fn unconfirmed(shared: &SharedUnit) -> Failure {
     let (unit, site) = (&shared.unit, shared.site());

@@ -1,6 +1,6 @@
 //! Finds the workloads of a unit that cannot have a standby. Pure.
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{MachineSpec, Name, ServiceSpec, VolumeRecord};
 use raft_store::command::SiteUnit;
 use raft_store::policies::units::Unit;
@@ -82,7 +82,7 @@ pub(super) fn check_size(unit: &Unit, workload_count: usize) -> Result<()> {
         return Ok(());
     }
     let limit = SiteUnit::WORKLOADS_MAX;
-    Err(Failure::new(codes::LIMIT, format!("{unit} has {workload_count} services, and a standby can have {limit}"))
+    Err(Failure::new(Code::Limit, format!("{unit} has {workload_count} services, and a standby can have {limit}"))
         .hint("split it into several projects"))
 }
 
@@ -115,6 +115,6 @@ mod tests {
     fn a_unit_above_the_limit_is_refused() {
         let unit = Unit::new(&"acme".parse().unwrap(), UnitKind::Project, "shop");
         assert!(check_size(&unit, SiteUnit::WORKLOADS_MAX).is_ok());
-        assert_eq!(check_size(&unit, SiteUnit::WORKLOADS_MAX + 1).unwrap_err().refusal.code, codes::LIMIT);
+        assert_eq!(check_size(&unit, SiteUnit::WORKLOADS_MAX + 1).unwrap_err().refusal.code, Code::Limit);
     }
 }

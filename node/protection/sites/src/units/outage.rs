@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fabric::Code;
 use fabric::human::duration;
 use smartnode_api_types::failure::Failure;
 
@@ -45,7 +46,7 @@ impl Forecast {
             Some(outage) => format!("estimated downtime of {} for {unit} exceeds", duration(outage)),
             None => format!("writes outpace the link, so the downtime of {unit} could exceed"),
         };
-        Err(Failure::new("outage", format!("{message} the limit of {}", duration(limit)))
+        Err(Failure::new(Code::Outage, format!("{message} the limit of {}", duration(limit)))
             .hint("increase --max-outage, or try again when the services are writing less data"))
     }
 }

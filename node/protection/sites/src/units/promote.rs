@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{codes, human};
+use fabric::{Code, human};
 use futures_util::future::join_all;
 use raft_store::command::Phase;
 use raft_store::policies::units::Unit;
@@ -250,7 +250,7 @@ impl Sites {
         if !moved.is_empty() {
             message = format!("moved {}, but {message}", moved.join(", "));
         }
-        Err(Failure::new(codes::FAILED, message).hint("remove the cause, and repeat the command"))
+        Err(Failure::new(Code::Failed, message).hint("remove the cause, and repeat the command"))
     }
 
     async fn run_move(
@@ -295,11 +295,11 @@ impl Sites {
                 wait_reason(&failure.refusal.message)
             );
             match &shortfall {
-                Some(cause) => Failure::new(codes::FAILED, format!("{message}; its standby was incomplete: {cause}"))
+                Some(cause) => Failure::new(Code::Failed, format!("{message}; its standby was incomplete: {cause}"))
                     .hint(format!(
                         "deploy the missing parts here, or run: smartnode protect restore {name} --key FILE"
                     )),
-                None => Failure::new(codes::FAILED, message).hint(format!("to move it back: {back}")),
+                None => Failure::new(Code::Failed, message).hint(format!("to move it back: {back}")),
             }
         })?;
         if let Some(cause) = shortfall {
@@ -387,7 +387,7 @@ impl Sites {
         };
         let outage_ms = tokio::select! {
             biased;
-            () = cancelled => return Err(Failure::new(codes::CANCELLED, "the operation was cancelled")),
+            () = cancelled => return Err(Failure::new(Code::Cancelled, "the operation was cancelled")),
             done = wait_for_job(events, &show) => done,
         };
         let outage_ms = outage_ms.map_err(|failure| match is_transient(&failure) {

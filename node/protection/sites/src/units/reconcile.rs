@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use raft_store::command::{GroupAlert, Phase};
 use raft_store::policies::protection::StandbyRule;
 use raft_store::policies::sites::unit_key;
@@ -149,7 +149,7 @@ impl Sites {
             }
             return match (standby_problem((&name, shared.site()), &parts, peer.as_ref()), peer) {
                 (_, Err(failure)) if is_transient(&failure) && !parts.contains(&Phase::Primary) => Err(failure),
-                (Some(problem), _) if shared.phase() == Phase::Standby => Err(Failure::new("conflict", problem)),
+                (Some(problem), _) if shared.phase() == Phase::Standby => Err(Failure::new(Code::Conflict, problem)),
                 (_, peer) => peer.map(drop),
             };
         }
@@ -272,7 +272,7 @@ impl Sites {
     /// Starts a job on the leader, and returns the stream of its events.
     pub(super) async fn start_unit_job(&self, shared: &SharedUnit, kind: JobKind) -> Result<Pipe> {
         let leader = self.cluster.ledger().status().leader;
-        let leader = leader.ok_or_else(|| Failure::new("no-leader", "the cluster has no leader"))?;
+        let leader = leader.ok_or_else(|| Failure::new(Code::NoLeader, "the cluster has no leader"))?;
         self.open_node(leader, &NodeRequest::UnitJob { unit: shared.reference(), kind }).await.map(|((), pipe)| pipe)
     }
 
@@ -288,7 +288,7 @@ impl Sites {
                     None => sleep(Duration::from_millis(10)).await,
                 }
             };
-            let busy = |_| Failure::new(codes::MOVING, format!("{} is already moving between sites", reference.unit));
+            let busy = |_| Failure::new(Code::Moving, format!("{} is already moving between sites", reference.unit));
             mailbox.try_send(Job { kind, events }).map_err(busy)
         };
         let queued = within(TASK_START_TIMEOUT, "the leader", queue).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{Digest, Refusal};
+use fabric::{Code, Digest, Refusal};
 use raft_store::command::{Ownership, Phase, PolicyKey, SiteAction, SiteUnit};
 use raft_store::policies::protection::StandbyRule;
 use raft_store::policies::sites::{group_key, unit_key};
@@ -49,7 +49,7 @@ pub(super) fn describe(failure: &Failure) -> String {
 }
 
 pub(super) fn conflict(message: String) -> Failure {
-    Failure::new("conflict", message).hint("smartnode protect status")
+    Failure::new(Code::Conflict, message).hint("smartnode protect status")
 }
 
 /// Identifies the last restore of this cluster; 0 for none.
@@ -134,7 +134,7 @@ impl SharedUnit {
         }
         let (unit, site) = (&self.unit, self.site());
         let message = format!("{unit} is not synced, since this cluster was restored and its standby may be newer");
-        Err(Failure::new("conflict", message).hint(format!(
+        Err(Failure::new(Code::Conflict, message).hint(format!(
             "to use the standby: smartnode protect promote {unit} --force --site {site}; to replace it, omit --site"
         )))
     }

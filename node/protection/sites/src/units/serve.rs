@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{Name, SECRET_BYTES_MAX};
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use raft_store::command::{Command, OriginChange, Ownership, Phase, SetOrigin, SiteAction, SiteUnit, VolumeCommand};
 use raft_store::ownership::GENERATION_MAX;
 use raft_store::policies::protection::{self, Protection, StandbyRule};
@@ -47,7 +47,7 @@ fn check_name_is_free(state: &State, unit: &Unit, site: &str) -> Result<()> {
     if workloads.iter().all(|(name, _)| is_standby(name)) && !has_versions() && !is_declared {
         return Ok(());
     }
-    Err(Failure::new(codes::EXISTS, format!("{unit} already exists, and is not a standby of site {site}"))
+    Err(Failure::new(Code::Exists, format!("{unit} already exists, and is not a standby of site {site}"))
         .hint("rename or delete one of the two"))
 }
 
@@ -57,7 +57,7 @@ fn receiving(shared: Result<SharedUnit>, generation: u64) -> Result<SharedUnit> 
     if (shared.phase(), shared.generation()) == (Phase::Standby, generation) {
         return Ok(shared);
     }
-    Err(Failure::new(codes::STALE_EPOCH, format!("the standby of {} is not waiting for this primary", shared.unit)))
+    Err(Failure::new(Code::StaleEpoch, format!("the standby of {} is not waiting for this primary", shared.unit)))
 }
 
 /// The primary's rules, with the standby in the other direction.
@@ -127,7 +127,7 @@ impl Sites {
         offer: &UnitOffer,
     ) -> Result<SharedUnit> {
         if self.shared_unit(unit).is_ok() || offer.generation > GENERATION_MAX {
-            return Err(Failure::new(codes::EXISTS, format!("{unit} already has a standby for another primary"))
+            return Err(Failure::new(Code::Exists, format!("{unit} already has a standby for another primary"))
                 .hint(format!("if that primary is gone: smartnode protect unset {unit}")));
         }
         self.read(|state| check_name_is_free(state, unit, granted.site()))?;
@@ -241,7 +241,7 @@ impl Sites {
         if next != shared.record.ownership {
             match self.write(write, &shared.key, shared.with_ownership(next, self.cluster.ledger().now_ms())).await {
                 // This site's own request has changed the record first. The sender repeats the exchange if it must.
-                Err(failure) if failure.refusal.code == codes::REVISION => {}
+                Err(failure) if failure.refusal.code == Code::Revision => {}
                 written => written?,
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fabric::model::{Desired, MachineSpec, Name};
-use fabric::{BoxFuture, Refusal, RpcKind, codes};
+use fabric::{BoxFuture, Code, Refusal, RpcKind};
 use raft_store::command::{Ownership, Phase};
 use raft_store::policies::sites::deployment_key;
 use raft_store::state::State;
@@ -55,12 +55,12 @@ fn check_standby_store(state: &State, granted: &Granted, store: &Name, generatio
                 is_current |= (own.phase, own.generation) == (Phase::Standby, generation);
             }
             _ => {
-                return Err(Failure::new(codes::IN_USE, format!("key-value store {store} is in use by {name}"))
+                return Err(Failure::new(Code::InUse, format!("key-value store {store} is in use by {name}"))
                     .hint(format!("move or delete {name}")));
             }
         }
     }
-    let stale = || Failure::new(codes::STALE_EPOCH, format!("no standby of this primary uses key-value store {store}"));
+    let stale = || Failure::new(Code::StaleEpoch, format!("no standby of this primary uses key-value store {store}"));
     is_current.then_some(()).ok_or_else(stale)
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{Digest, MoveId, codes, random_bytes};
+use fabric::{Code, Digest, MoveId, random_bytes};
 use futures_util::future::join_all;
 use raft_store::command::{Phase, SiteAction, SiteUnit};
 use raft_store::policies::protection::StandbyRule;
@@ -56,7 +56,7 @@ impl Remote<'_> {
         let Service { mut spec, image_digest, .. } = self.read_local(get.clone()).await?;
         let existing = self.find(get).await?;
         if existing.is_some() && !replaceable.contains(name) {
-            return Err(Failure::new(codes::EXISTS, format!("site {} has its own service of this name", self.site))
+            return Err(Failure::new(Code::Exists, format!("site {} has its own service of this name", self.site))
                 .hint("rename or delete one of the two"));
         }
         let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
@@ -208,7 +208,7 @@ impl Sites {
         self.read(|state| shared.parts(state)).iter().try_for_each(|group| self.check_not_lost(group))?;
         check_size(&shared.unit, definition.grouped.len() + definition.services.len())?;
         let omitted = self.read(|state| obstacles(state, &shared.unit));
-        let mut refusals = Refusals(summary(&omitted).map(|text| Failure::new("conflict", text)));
+        let mut refusals = Refusals(summary(&omitted).map(|text| Failure::new(Code::Conflict, text)));
         let (remote, generation, mut grouped) = (shared.remote(self), shared.generation(), definition.grouped.clone());
         grouped.retain(|name| omitted.iter().all(|obstacle| obstacle.workload != *name));
         let offer = UnitOffer {

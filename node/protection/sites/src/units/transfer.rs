@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use futures_util::future::join_all;
 use raft_store::command::{Ownership, Phase, SiteAction};
 use raft_store::policies::units::Unit;
@@ -53,7 +53,7 @@ pub(super) async fn wait_for_job(mut events: Pipe, on_event: &(dyn Fn(Event) + S
 }
 
 fn cancelled() -> Failure {
-    Failure::new(codes::CANCELLED, "the promotion was cancelled")
+    Failure::new(Code::Cancelled, "the promotion was cancelled")
 }
 
 impl Sites {
@@ -326,7 +326,7 @@ impl Sites {
                 _ if Instant::now() < deadline => sleep(RETRY_DELAY).await,
                 _ => {
                     let message = format!("{unit} now belongs to site {}, which has not confirmed it", shared.site());
-                    return Err(Failure::new("timeout", message).hint("it starts there once the sites reconnect"));
+                    return Err(Failure::new(Code::Timeout, message).hint("it starts there once the sites reconnect"));
                 }
             }
         }

@@ -1,11 +1,10 @@
 //! One connection to a key-value store, in a cluster or of `app dev`.
 
-use fabric::Refusal;
+use fabric::{Code, Refusal};
 use smartnode_api_types::client::{Body, Client};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::StoredKey;
-use smartnode_kv::NOT_READY;
 use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -22,7 +21,7 @@ pub(super) enum Connection<'a> {
 }
 
 fn explain_local(refusal: Refusal) -> CliError {
-    match refusal.code == NOT_READY {
+    match refusal.code == Code::NotReady {
         true => CliError::from(refusal).hint("if app dev is running in this directory, stop it first"),
         false => refusal.into(),
     }

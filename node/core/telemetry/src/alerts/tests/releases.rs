@@ -1,5 +1,4 @@
-use fabric::{OperationId, Refusal};
-use raft_store::codes;
+use fabric::{Code, OperationId, Refusal};
 use raft_store::command::{DeploymentKey, DeploymentKind, DeploymentResult, Executor};
 use raft_store::state::{DeploymentRecord, DeploymentRequest};
 
@@ -29,7 +28,7 @@ fn project_alerts(history: &[(&str, Option<&'static str>)]) -> Vec<String> {
 
 #[test]
 fn failed_release_is_reported_until_a_deployment_succeeds() {
-    let (failed, cancelled) = (("up", Some("conflict")), ("up", Some(codes::CANCELLED)));
+    let (failed, cancelled) = (("up", Some("conflict")), ("up", Some(Code::Cancelled)));
     let expected =
         "project default/shop: deployment of version 2 failed: no luck -> smartnode --tenant default projects shop";
     assert_eq!(project_alerts(&[("up", None), failed, cancelled]), [expected]);

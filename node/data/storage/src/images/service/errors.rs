@@ -1,24 +1,21 @@
 //! Converts the errors of the image store to refusals with hints.
 
 use fabric::human::{self, with_causes};
-use fabric::{NodeCapacity, Refusal};
+use fabric::{Code, NodeCapacity, Refusal};
 
 use crate::images::exchange::ExchangeError;
 use crate::images::{FetchError, PackError, StoreError};
 use crate::oci::layer::LayerReadError;
 use crate::registry::{ImportError, RegistryError};
 
-/// Error code when the node lacks the disk space for an image.
-pub const DISK_FULL: &str = "disk-full";
-
 pub(super) fn image_error(error: &(dyn std::error::Error + 'static)) -> Refusal {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     if let Some(StoreError::NoSpace { needed, spare }) = causes.find_map(|error| error.downcast_ref()) {
         let (needed, spare) = (format!("the image ({})", human::bytes(*needed)), NodeCapacity::bytes(*spare));
-        return Refusal::new(DISK_FULL, fabric::reason!(NoSpaceOnNode, needed, spare).to_string())
+        return Refusal::new(Code::DiskFull, fabric::reason!(NoSpaceOnNode, needed, spare).to_string())
             .hint("delete unused images, volumes or machines on the node");
     }
-    Refusal::new("image", with_causes(error))
+    Refusal::new(Code::Image, with_causes(error))
         .hint("create an image from binaries on this host: smartnode image from-host NAME PATH...")
 }
 
@@ -114,7 +111,7 @@ pub(super) fn import_error(error: &ImportError) -> Refusal {
 pub(super) fn exchange_error(error: ExchangeError) -> Refusal {
     match error {
         ExchangeError::Stream(crate::stream::StreamError::Refused(refusal)) => refusal,
-        ExchangeError::Stream(error) => Refusal::new("unreachable", with_causes(&error)),
+        ExchangeError::Stream(error) => Refusal::new(Code::Unreachable, with_causes(&error)),
         ExchangeError::Store(error) => image_error(&error),
         error => image_error(&error),
     }

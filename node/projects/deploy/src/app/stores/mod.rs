@@ -7,7 +7,7 @@ mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::KV_LINKS_MAX;
 use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
@@ -130,7 +130,7 @@ impl Claim {
         others.retain(|other| other.revision > self.revision);
         let Some((store, other)) = plan::find_duplicate(&self.stores, &others) else { return Ok(()) };
         let message = format!("a deployment of app {other} created {} at the same time", store.describe());
-        Err(Failure::new("conflict", message).hint("deploy again when that deployment has finished"))
+        Err(Failure::new(Code::Conflict, message).hint("deploy again when that deployment has finished"))
     }
 }
 
@@ -220,7 +220,7 @@ impl Current<'_> {
         }
         let message = format!("the new version would leave the data of {subjects} unbound");
         let hint = format!("{advice}. To deploy without that data, pass --unbind {}", names.join(" --unbind "));
-        Err(Failure::new("conflict", message).hint(hint))
+        Err(Failure::new(Code::Conflict, message).hint(hint))
     }
 
     /// The running version's classes whose storage is not among `keys`.
@@ -296,7 +296,7 @@ impl Current<'_> {
         }
         if record.kv_links(self.name).len() > KV_LINKS_MAX {
             let message = format!("shared and renamed KV bindings exceed the limit of {KV_LINKS_MAX}");
-            return Err(Failure::new(codes::INVALID, message));
+            return Err(Failure::new(Code::Invalid, message));
         }
         let is_home = |app: &String| record.bound().any(|it| it.kind != Kind::Kv && it.home.as_ref() == Some(app));
         let keys = others.iter().filter(|it| is_home(&it.app)).filter_map(|it| Some((it.app.clone(), it.key.clone()?)));

@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use fabric::Code;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 
@@ -250,7 +251,7 @@ fn check_available(input: &Input<'_>, other: &Other, store: &Store, declared: &S
         (format!("is on the volume of app {home}, which is not deployed"), format!("deploy {home} first"))
     };
     let hint = format!("{hint}; to start with an empty {}, pass --private-stores", store.kind.noun());
-    Err(Failure::new("conflict", format!("{subject} {problem}")).hint(hint))
+    Err(Failure::new(Code::Conflict, format!("{subject} {problem}")).hint(hint))
 }
 
 /// Keeps two apps of one `project` from sharing their stores, since one of them is usually a test copy. Applies to the

@@ -8,9 +8,9 @@
 
 use std::collections::BTreeSet;
 
-use fabric::Digest;
 use fabric::human::count;
 use fabric::model::{InlineFile, SERVICE_LABEL};
+use fabric::{Code, Digest};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -73,7 +73,7 @@ fn conflict_failure(files: &[String]) -> Failure {
         count(files.len(), "file"),
         listed.join(", ")
     );
-    Failure::new("conflict", message).hint(
+    Failure::new(Code::Conflict, message).hint(
         "to keep a change, download the file with `smartnode machine cp` and deploy that; to replace the files, \
          repeat the command with --overwrite",
     )
@@ -151,7 +151,8 @@ impl VolumeFiller<'_> {
 
     async fn folder_conflicts(&self, volume: &plan::Volume, upload: &FolderUpload) -> Result<Vec<String>> {
         // The request's own fingerprints are optional, and may omit files.
-        let malformed = |error: std::io::Error| Failure::new("invalid", format!("invalid directory archive: {error}"));
+        let malformed =
+            |error: std::io::Error| Failure::new(Code::Invalid, format!("invalid directory archive: {error}"));
         let mut scan = ArchiveScan::new("", None);
         for chunk in &upload.chunks {
             scan.push(&self.job.context.read_chunks(&[*chunk]).await?).map_err(malformed)?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::{Backoff, codes};
+use fabric::{Backoff, Code};
 use smartnode_api_types::LAST_LINES_MARKER;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -61,8 +61,11 @@ impl ServiceReconciler<'_> {
                 deadline.extend_for_run(Instant::now());
             }
             if Instant::now() >= deadline.at {
-                return Err(Failure::new("timeout", format!("timed out waiting for an earlier run of service {name}"))
-                    .hint(format!("retry later, or abort that run: smartnode service stop {name}")));
+                return Err(Failure::new(
+                    Code::Timeout,
+                    format!("timed out waiting for an earlier run of service {name}"),
+                )
+                .hint(format!("retry later, or abort that run: smartnode service stop {name}")));
             }
             job.context.set_phase(&describe_run(name));
             sleep(POLL_INTERVAL_MAX).await;
@@ -91,7 +94,7 @@ impl ServiceReconciler<'_> {
                         job.switch_service(name, LifecycleAction::Stop, false).await?;
                         job.note(format!("service {name} stopped; the next `smartnode up` runs it again"));
                     }
-                    return Err(failed(&output, Failure::new(codes::FAILED, why.to_string()).hint(inspect_hint)));
+                    return Err(failed(&output, Failure::new(Code::Failed, why.to_string()).hint(inspect_hint)));
                 }
             };
             let progress =
@@ -131,7 +134,7 @@ impl ServiceReconciler<'_> {
             if Instant::now() >= deadline.at {
                 let hint = format!("run `{inspect_hint}`, or wait longer with --timeout 10m");
                 let message = format!("timed out waiting for service {message}");
-                return Err(failed(&output, Failure::new("timeout", message).hint(hint)));
+                return Err(failed(&output, Failure::new(Code::Timeout, message).hint(hint)));
             }
             job.context.set_phase(&message);
             sleep(backoff.advance()).await;

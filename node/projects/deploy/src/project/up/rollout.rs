@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::SERVICE_LABEL;
 use raft_store::state::DeploymentRecord;
 use serde_json::Value;
@@ -46,7 +46,8 @@ impl Up {
         self.replaces_healthy = unverified.filter(|_| !services.is_empty() && services.iter().all(is_healthy));
         self.previous = record.and_then(last_deployed).map(|version| version.number);
         let last = record.and_then(|record| record.requests.last()).filter(|last| last.version > 0);
-        if last.and_then(|last| last.failure()).is_some_and(|it| it.code == "timeout") && self.previous.take().is_some()
+        if last.and_then(|last| last.failure()).is_some_and(|it| it.code == Code::Timeout)
+            && self.previous.take().is_some()
         {
             let note = "the last deployment timed out; if this one fails, run `smartnode up --rollback` to undo both";
             self.notes.push(note.to_owned());
@@ -113,7 +114,7 @@ impl Up {
         detect_one_shots(&mut plan.services, &job.list(Some(&label_selector(name))).await?);
         adapt_plan(&mut plan, &Default::default(), &spec.secrets, job.context.feature_level());
         self.rollback(&self.deployed(&plan)).revert(job).await;
-        Err(Failure::new(codes::CANCELLED, "the deployment was cancelled"))
+        Err(Failure::new(Code::Cancelled, "the deployment was cancelled"))
     }
 
     /// Leaves out unchanged services that were already failing, since they would block every release.
@@ -233,9 +234,9 @@ impl Up {
         result: Result<()>,
     ) -> Result<()> {
         let Err(failure) = &result else { return result };
-        let is_final = match failure.refusal.code.as_str() {
-            "timeout" => job.inspect(&awaited.name).await.is_ok_and(|service| is_unschedulable(&service)),
-            code => [codes::FAILED, codes::QUOTA].contains(&code),
+        let is_final = match failure.refusal.code {
+            Code::Timeout => job.inspect(&awaited.name).await.is_ok_and(|service| is_unschedulable(&service)),
+            code => [Code::Failed, Code::Quota].contains(&code),
         };
         if self.restored.is_some() && !services.is_empty() {
             let names = Vec::from_iter(services.iter().map(|service| service.name.as_str())).join(", ");

@@ -1,6 +1,6 @@
 //! Finds the changes that a rollback cannot undo. A commit must not make them, since nobody reviews its plan.
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::VolumeMount;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -38,7 +38,7 @@ fn replacements<'a>(plan: &Plan, mounts: impl Iterator<Item = &'a str>, existing
 }
 
 fn refuse(project: &str, problem: &str, remedy: &str) -> Failure {
-    Failure::new(codes::INVALID, format!("{problem}; the running version is unchanged"))
+    Failure::new(Code::Invalid, format!("{problem}; the running version is unchanged"))
         .hint(format!("{remedy}, and then `smartnode git poll {project} --retry`"))
 }
 
