@@ -13,7 +13,7 @@ use bytes::Bytes;
 use fabric::limits::CHUNK_BYTES;
 use fabric::model::Role;
 use fabric::wire::{self, Record, WireError};
-use fabric::{CallError, Digest, NodeId, Peer, Refusal, Rpc, RpcKind};
+use fabric::{CallError, Code, Digest, NodeId, Peer, Refusal, Rpc, RpcKind};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, Stream};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -345,17 +345,17 @@ pub(crate) struct Server {
     incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
 }
 
-fn refusal(code: &str, error: impl ToString) -> Refusal {
+fn refusal(code: Code, error: impl ToString) -> Refusal {
     Refusal::new(code, error.to_string())
 }
 
 /// Refuses a peer that may not vote, or whose message names another node as its sender.
 fn check_sender(peer: Peer, claimed_id: NodeId) -> Result<(), Refusal> {
     if peer.role != Role::Voter {
-        return Err(refusal("denied", "a worker is not a Raft member"));
+        return Err(refusal(Code::Denied, "a worker is not a Raft member"));
     }
     if peer.id != claimed_id {
-        return Err(refusal("denied", format!("node {:?} sent a message on behalf of {claimed_id:?}", peer.id)));
+        return Err(refusal(Code::Denied, format!("node {:?} sent a message on behalf of {claimed_id:?}", peer.id)));
     }
     Ok(())
 }
@@ -368,7 +368,7 @@ impl Server {
     /// Rejects a leader that was replaced before this node erased its log.
     fn check_leader_term(&self, term: u64) -> Result<(), Refusal> {
         match term < self.floor.term {
-            true => Err(refusal("outdated", "the leader's term predates this node's demotion")),
+            true => Err(refusal(Code::Outdated, "the leader's term predates this node's demotion")),
             false => Ok(()),
         }
     }
@@ -386,7 +386,7 @@ impl Server {
     fn unseal(&self, peer: Peer, append: &mut AppendV1) -> Result<(), Refusal> {
         let is_witness = self.shared.is_worker();
         if (is_witness || peer.role != Role::Voter) && append.entries.iter().any(witness::is_plain) {
-            return Err(refusal("denied", "commands sent to or from a witness must be encrypted"));
+            return Err(refusal(Code::Denied, "commands sent to or from a witness must be encrypted"));
         }
         if is_witness || !append.entries.iter().any(witness::is_sealed) {
             return Ok(());
@@ -397,7 +397,7 @@ impl Server {
         };
         applied.into_iter().for_each(|applied| witness::skip_applied(append, applied.index));
         let opened = append.entries.iter_mut().try_for_each(|entry| keys.open(entry));
-        opened.ok_or_else(|| refusal("denied", "this node cannot decrypt the Raft log entries that it received"))
+        opened.ok_or_else(|| refusal(Code::Denied, "this node cannot decrypt the Raft log entries that it received"))
     }
 
     /// Converts an openraft error to a refusal. A fatal error also halts the ledger, since it may be a panic that is
@@ -406,17 +406,17 @@ impl Server {
         if let RaftError::Fatal(fatal) = &error {
             self.shared.halt.on_fatal(fatal);
         }
-        refusal("halted", error)
+        refusal(Code::Halted, error)
     }
 
     /// Handles an append. The result also reports whether `peer` was accepted as leader.
     pub(crate) async fn handle_append(&self, peer: Peer, body: &[u8]) -> Result<AppendResult, Refusal> {
-        let mut request: AppendV1 = wire::decode(body).map_err(|error| refusal("invalid", error))?;
+        let mut request: AppendV1 = wire::decode(body).map_err(|error| refusal(Code::Invalid, error))?;
         self.check_member(peer, request.vote.node)?;
         self.check_leader_term(request.vote.term)?;
         self.unseal(peer, &mut request)?;
         let committed = request.committed.filter(|id| id.term == request.vote.term).map(|id| id.index);
-        let request = AppendEntriesRequest::try_from(request).map_err(|error| refusal("invalid", error))?;
+        let request = AppendEntriesRequest::try_from(request).map_err(|error| refusal(Code::Invalid, error))?;
         let last = request.last_log_id();
         let result = self.raft.append_entries(request).await.map_err(|error| self.on_raft_error(error))?;
         let response = AppendResponseV1::new(result, last);
@@ -426,13 +426,13 @@ impl Server {
 
     /// Handles a vote or pre-vote request.
     pub(crate) async fn handle_vote(&self, peer: Peer, body: &[u8], is_pre_vote: bool) -> Result<Vec<u8>, Refusal> {
-        let request: VoteRequestV1 = wire::decode(body).map_err(|error| refusal("invalid", error))?;
+        let request: VoteRequestV1 = wire::decode(body).map_err(|error| refusal(Code::Invalid, error))?;
         self.check_member(peer, request.vote.node)?;
         if !has_log_of_epoch(request.vote.term, request.last.map(|last| last.term)) {
-            return Err(refusal("outdated", "the candidate's ledger predates the last quorum recovery"));
+            return Err(refusal(Code::Outdated, "the candidate's ledger predates the last quorum recovery"));
         }
         if request.last.map_or((0, 0), |last| (last.term, last.index)) < (self.floor.term, self.floor.index) {
-            return Err(refusal("outdated", "the candidate's ledger predates this node's demotion"));
+            return Err(refusal(Code::Outdated, "the candidate's ledger predates this node's demotion"));
         }
         let request = request.into_request(self.raft.server_metrics().borrow_watched().vote);
         let response = if is_pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
@@ -440,34 +440,34 @@ impl Server {
         if self.vote_deferred.load(Ordering::Relaxed) {
             // Do not reveal the new epoch's term before recovery has finished. If this node crashed first, candidates
             // that had adopted the term could never be elected, even if the lost nodes came back.
-            return Err(refusal("not-ready", "this node is waiting for quorum recovery to finish"));
+            return Err(refusal(Code::NotReady, "this node is waiting for quorum recovery to finish"));
         }
         Ok(wire::encode(&VoteResponseV1::from(response)))
     }
 
     /// Handles a leadership transfer, which makes its target start an election.
     pub(crate) async fn handle_transfer(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let request: TransferLeaderRequestV1 = wire::decode(body).map_err(|error| refusal("invalid", error))?;
+        let request: TransferLeaderRequestV1 = wire::decode(body).map_err(|error| refusal(Code::Invalid, error))?;
         self.check_member(peer, request.from.node)?;
         let response =
-            self.raft.handle_transfer_leader(request.into()).await.map_err(|error| refusal("halted", error))?;
+            self.raft.handle_transfer_leader(request.into()).await.map_err(|error| refusal(Code::Halted, error))?;
         Ok(wire::encode(&TransferLeaderResponseV1::from(response)))
     }
 
     /// Receives a part of a snapshot, and installs the snapshot when it is complete.
     pub(crate) async fn handle_snapshot_part(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let part: SnapshotPartV1 = wire::decode(body).map_err(|error| refusal("invalid", error))?;
+        let part: SnapshotPartV1 = wire::decode(body).map_err(|error| refusal(Code::Invalid, error))?;
         check_sender(peer, part.vote.node)?;
         self.check_leader_term(part.vote.term)?;
         let (next, complete) = self.receive_part(&part)?;
         let (vote, installed) = match complete {
             None => (part.vote, false),
             Some(snapshot) => {
-                let meta = part.meta.try_into().map_err(|error| refusal("invalid", error))?;
+                let meta = part.meta.try_into().map_err(|error| refusal(Code::Invalid, error))?;
                 let snapshot = Snapshot { meta, snapshot };
                 let vote = Vote::from(part.vote);
                 let response = self.raft.install_full_snapshot(vote, snapshot).await;
-                (VoteV1::from(&response.map_err(|error| refusal("halted", error))?.vote), true)
+                (VoteV1::from(&response.map_err(|error| refusal(Code::Halted, error))?.vote), true)
             }
         };
         Ok(wire::encode(&SnapshotPartResponseV1 { vote, next_offset: next, installed }))
@@ -476,14 +476,14 @@ impl Server {
     /// Adds a part. Returns the offset that is needed next, and the snapshot once it is complete.
     fn receive_part(&self, part: &SnapshotPartV1) -> Result<(u64, Option<SnapshotData>), Refusal> {
         if part.total_bytes > SNAPSHOT_BYTES_MAX {
-            return Err(refusal("invalid", format!("a snapshot of {} bytes is too large", part.total_bytes)));
+            return Err(refusal(Code::Invalid, format!("a snapshot of {} bytes is too large", part.total_bytes)));
         }
         let mut receiving = self.incoming_snapshot.lock();
         if receiving.as_ref().is_none_or(|current| current.digest != part.digest) {
             *receiving = Some(IncomingSnapshot { digest: part.digest, data: SnapshotData::default() });
         }
         let Some(current) = receiving.as_mut() else {
-            return Err(refusal("internal", "no snapshot transfer is in progress"));
+            return Err(refusal(Code::Internal, "no snapshot transfer is in progress"));
         };
         let received = current.data.len();
         if part.offset == received && !part.data.is_empty() && received + part.data.len() as u64 <= part.total_bytes {
@@ -498,7 +498,7 @@ impl Server {
         // An empty snapshot is complete at once.
         let Some(done) = receiving.take() else { return Ok((received, None)) };
         if done.data.digest() != part.digest {
-            return Err(refusal("invalid", "snapshot checksum mismatch"));
+            return Err(refusal(Code::Invalid, "snapshot checksum mismatch"));
         }
         Ok((received, Some(done.data)))
     }

@@ -111,7 +111,7 @@ pub(super) async fn read_or_reject(
         Ok(inbound) => return Some(inbound),
         Err(error) => error,
     };
-    let code = if matches!(error, InboundError::TooLarge(..)) { "request-too-large" } else { "request-garbled" };
+    let code = if matches!(error, InboundError::TooLarge(..)) { Code::RequestTooLarge } else { Code::RequestGarbled };
     let refusal = Refusal::new(code, format!("failed to read the request: {error}"));
     respond(send, Err(&refusal), RESPONSE_WRITE_TIMEOUT).await;
     let _ = recv.stop(close_reason::RESET_UNFINISHED);

@@ -200,13 +200,13 @@ pub(super) async fn write_response(send: &mut SendStream, response: Result<&[u8]
 
 /// Encodes an error within `REFUSAL_BYTES_MAX`. An oversized one keeps only its code.
 fn encode_error(refusal: &Refusal) -> Vec<u8> {
-    let texts = [Some(&refusal.code), Some(&refusal.message), refusal.field.as_ref(), refusal.value.as_ref()];
-    let bytes: usize = texts.into_iter().chain([refusal.hint.as_ref()]).flatten().map(String::len).sum();
+    let texts = [Some(&refusal.message), refusal.field.as_ref(), refusal.value.as_ref(), refusal.hint.as_ref()];
+    let bytes = refusal.code.as_str().len() + texts.into_iter().flatten().map(String::len).sum::<usize>();
     if bytes <= REFUSAL_BYTES_MAX / 2 {
         return wire::encode(refusal);
     }
-    let code: String = refusal.code.chars().take(64).collect();
-    wire::encode(&Refusal::new(&code, "the error message is too long to send"))
+    let code: String = refusal.code.as_str().chars().take(64).collect();
+    wire::encode(&Refusal::new(Code::from(code.as_str()), "the error message is too long to send"))
 }
 
 /// Sends a response and finishes the stream. Resets the stream if the peer does not read it in time.

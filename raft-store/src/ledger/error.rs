@@ -83,8 +83,8 @@ impl From<LedgerError> for Refusal {
                 .hint("writes need a majority of the voters; check them: smartnode status"),
             LedgerError::NoQuorum { sent, .. } => {
                 let (code, outcome) = match sent {
-                    true => ("timeout", "the request may still be applied when the voters return"),
-                    false => ("no-quorum", "nothing was changed"),
+                    true => (Code::Timeout, "the request may still be applied when the voters return"),
+                    false => (Code::NoQuorum, "nothing was changed"),
                 };
                 Refusal::new(code, error.to_string()).hint(format!(
                     "{outcome}; check the voters with `smartnode status`; if they are permanently lost: smartnode \
@@ -106,7 +106,7 @@ mod tests {
         let message =
             "writes have stopped: 2 of 4 voters are up and 3 are required; bring n3 or n4 back online".to_owned();
         for (sent, code, outcome) in
-            [(true, "timeout", "may still be applied"), (false, "no-quorum", "nothing was changed")]
+            [(true, Code::Timeout, "may still be applied"), (false, Code::NoQuorum, "nothing was changed")]
         {
             let error = LedgerError::NoQuorum { after: Duration::from_secs(10), message: message.clone(), sent };
             let refusal = Refusal::from(error);

@@ -40,7 +40,7 @@ fn result_code(result: &Result<Outcome, Refusal>) -> String {
         }
         Ok(_) => None,
     };
-    code.map_or_else(|| AuditResult::OK.into(), String::clone)
+    code.map_or_else(|| AuditResult::OK.into(), Code::to_string)
 }
 
 /// Hashes `key` with `scope`, so that equal keys in different scopes do not collide.

@@ -227,7 +227,7 @@ fn truncate_result(result: &DeploymentResult) -> DeploymentResult {
     let fits = |note: &&String| left.checked_sub(note.len() + 8).map(|rest| left = rest).is_some();
     let short = |text: &Option<String>| text.as_deref().map(|text| truncate(text, 1024));
     let error = result.error.as_ref().map(|error| Refusal {
-        code: truncate(&error.code, SUBJECT_BYTES_MAX),
+        code: Code::from(truncate(error.code.as_str(), SUBJECT_BYTES_MAX).as_str()),
         message: truncate(&error.message, NOTES_BYTES_MAX),
         field: short(&error.field),
         value: short(&error.value),

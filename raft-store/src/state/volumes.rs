@@ -774,6 +774,6 @@ impl State {
     }
 }
 
-fn volume_error(code: &str, name: &Name, message: Reason) -> Refusal {
+fn volume_error(code: Code, name: &Name, message: Reason) -> Refusal {
     Refusal::new(code, message).field("volume", name)
 }

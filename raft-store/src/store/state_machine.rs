@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use std::time::Duration;
 
 use fabric::wire::WireError;
-use fabric::{Clock, NodeId, extension};
+use fabric::{Clock, Code, NodeId, extension};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -45,7 +45,7 @@ pub struct AppliedEntry {
     /// The credential that was used.
     pub subject: String,
     /// The error code, if the command was rejected.
-    pub error_code: Option<String>,
+    pub error_code: Option<Code>,
 }
 
 /// The state, which openraft writes and the ledger's callers read.

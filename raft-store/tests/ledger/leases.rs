@@ -36,7 +36,7 @@ async fn lease_blocks_takeover_until_it_expires() {
 
     // While the owner is alive no takeover is possible, whichever node proposes it.
     let refused = cluster.write(successor, takeover(owner_number, successor_number)).await.unwrap_err();
-    assert!(matches!(refused, LedgerError::Refused(ref r) if r.code.starts_with("lease-")), "{refused}");
+    assert!(matches!(refused, LedgerError::Refused(ref r) if r.code.as_str().starts_with("lease-")), "{refused}");
 
     let started = tokio::time::Instant::now();
     cluster.kill(owner).await;
@@ -45,7 +45,7 @@ async fn lease_blocks_takeover_until_it_expires() {
         let actor = raft_store::command::Actor::system(ledger.node());
         match ledger.write(actor, None, takeover(owner_number, successor_number)).await {
             Ok(applied) => break applied.outcome,
-            Err(LedgerError::Refused(refusal)) => assert!(refusal.code.starts_with("lease-"), "{refusal}"),
+            Err(LedgerError::Refused(refusal)) => assert!(refusal.code.as_str().starts_with("lease-"), "{refusal}"),
             Err(error) => panic!("{error}"),
         }
         assert!(started.elapsed() < fabric::testing::scaled(LEASE_TTL * 3));

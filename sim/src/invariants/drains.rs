@@ -63,8 +63,8 @@ const DOCUMENTED_CODES: [Code; 6] = [
 
 /// Checks the error of a drain of a live node in a healthy cluster.
 pub fn check_error(node: &str, error: &Refusal) -> Option<String> {
-    let (code, message) = (error.code.as_str(), &error.message);
-    (!DOCUMENTED_CODES.contains(&code)).then(|| format!("I33: the drain of {node} failed with {code}: {message}"))
+    let Refusal { code, message, .. } = error;
+    (!DOCUMENTED_CODES.contains(code)).then(|| format!("I33: the drain of {node} failed with {code}: {message}"))
 }
 
 /// A drain or leave in progress.
@@ -145,9 +145,9 @@ mod tests {
 
     #[test]
     fn only_documented_errors_are_accepted() {
-        let check = |code: &'static str| check_error("h2", &Refusal::new(code, "cause"));
-        assert_eq!(check("no-node"), None);
-        assert_eq!(check("timeout").unwrap(), "I33: the drain of h2 failed with timeout: cause");
+        let check = |code: Code| check_error("h2", &Refusal::new(code, "cause"));
+        assert_eq!(check(Code::NoNode), None);
+        assert_eq!(check(Code::Timeout).unwrap(), "I33: the drain of h2 failed with timeout: cause");
     }
 
     #[test]

@@ -75,7 +75,7 @@ pub async fn run(boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
         };
         let write = Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false };
         let result = node.deployer().change_project(&write, (&service::tenant(), PROJECT), change, WAIT_TIMEOUT).await;
-        let outcome = result.map_or_else(|failure| failure.refusal.code.clone(), |_| "started".to_owned());
+        let outcome = result.map_or_else(|failure| failure.refusal.code.to_string(), |_| "started".to_owned());
         boot.recorder.event(format_args!("client update of project {PROJECT}: {outcome}"));
         // Pull an image that nothing uses, then prune while the deployment runs.
         let unused = PullImage { reference: Some("registry.test/unused".to_owned()), ..PullImage::default() };

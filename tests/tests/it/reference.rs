@@ -1,8 +1,8 @@
-//! Checks that the manual lists every event and metric in the sources, and no obsolete ones, and that its
-//! table of contents and links are complete.
+//! Checks that the manual lists every event and metric in the sources, and no obsolete ones, and that its table of
+//! contents and links are complete.
 //!
-//! Names are found by the surrounding source text, such as `gauge("` before a metric. A name that is
-//! constructed in another way is not found, and is wrongly reported as obsolete if the docs list it.
+//! Names are found by the surrounding source text, such as `gauge("` before a metric. A name that is constructed in
+//! another way is not found, and is wrongly reported as obsolete if the docs list it.
 #![expect(clippy::disallowed_methods, reason = "this test reads the sources")]
 
 use std::collections::{BTreeMap, BTreeSet};

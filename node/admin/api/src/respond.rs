@@ -70,7 +70,7 @@ impl IntoResponse for ApiError {
         let problem = Problem::from(&failure);
         let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = (status, Json(problem)).into_response();
-        response.extensions_mut().insert(ErrorCode(failure.refusal.code.clone()));
+        response.extensions_mut().insert(ErrorCode(failure.refusal.code.to_string()));
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
         if failure.class == Class::Unauthenticated {

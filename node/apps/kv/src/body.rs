@@ -148,6 +148,6 @@ mod tests {
         let declared = read_value(body(), &reservation, LARGE_TRANSFER_TIMEOUT).await;
         // Mapping the frames hides the length.
         let chunked = read_value(body().map_frame(|frame| frame), &reservation, LARGE_TRANSFER_TIMEOUT).await;
-        assert_eq!([declared, chunked].map(|read| read.unwrap_err().code), ["too-large", "too-large"]);
+        assert_eq!([declared, chunked].map(|read| read.unwrap_err().code), [Code::TooLarge, Code::TooLarge]);
     }
 }

@@ -361,15 +361,15 @@ mod tests {
     #[test]
     fn only_transient_join_errors_are_retried() {
         let peer = SocketAddr::from(([192, 0, 2, 1], 7420));
-        let refused = |code: &str| JoinError::Refused(Refusal::new(code, "no"));
+        let refused = |code: Code| JoinError::Refused(Refusal::new(code, "no"));
         let classify = |error: JoinError| (is_transient(&error), is_final(&error));
         for error in [
             JoinError::Unreachable { peer, cause: "no answer".into() },
             JoinError::NoResponse { peer, after: HEDGE_DELAY },
-            refused("not-ready"),
-            refused("no-leader"),
-            refused("no-quorum"),
-            refused("timeout"),
+            refused(Code::NotReady),
+            refused(Code::NoLeader),
+            refused(Code::NoQuorum),
+            refused(Code::Timeout),
         ] {
             let message = error.to_string();
             assert_eq!(classify(error), (true, false), "{message}");

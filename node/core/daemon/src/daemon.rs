@@ -671,8 +671,8 @@ fn identity_error(error: &dyn std::error::Error, identity: &IdentityError, data_
 fn bootstrap_error(error: &BootstrapError, data_dir: &Path) -> CliError {
     let refused = |refusal: &fabric::Refusal| {
         let failure = Failure::from(refusal.clone());
-        // An invalid token always counts as denied, whatever the class of the ledger's refusal.
-        let exit = if refusal.code.starts_with("token-") { Exit::Denied } else { failure.class.into() };
+        // An invalid token counts as denied even if only a newer version knows the code.
+        let exit = if refusal.code.as_str().starts_with("token-") { Exit::Denied } else { failure.class.into() };
         let hint = refusal
             .hint
             .clone()

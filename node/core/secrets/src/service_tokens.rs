@@ -72,21 +72,21 @@ mod tests {
         assert_eq!(verify_service_token(&state, &issued), Ok(key.clone()), "a newer CA changes nothing");
         let refused = |state: &State, token: &str| verify_service_token(state, token).unwrap_err().code;
         for other in ["", "default.web", "default.web.00", &issued.replace("web", "db"), &format!("{issued}0")] {
-            assert_eq!(refused(&state, other), "unauthenticated", "{other}");
+            assert_eq!(refused(&state, other), Code::Unauthenticated, "{other}");
         }
         web.created_ms += 1;
         state.services.insert(key.clone(), web.clone());
-        assert_eq!(refused(&state, &issued), "unauthenticated", "it was made again");
+        assert_eq!(refused(&state, &issued), Code::Unauthenticated, "it was made again");
         let issued = derive_token(&state, &web).unwrap();
         let released = format!("default/web/{}", web.created_ms);
         assert_eq!(mac(&[7; 32], &web), blake3::keyed_hash(&[7; 32], released.as_bytes()));
         web.rotate_token(9, 0);
         state.services.insert(key.clone(), web.clone());
-        assert_eq!(refused(&state, &issued), "unauthenticated", "rotated");
+        assert_eq!(refused(&state, &issued), Code::Unauthenticated, "rotated");
         let issued = derive_token(&state, &web).unwrap();
         assert_eq!(verify_service_token(&state, &issued), Ok(key.clone()));
         web.spec.machine.options.api = false;
         state.services.insert(key, web);
-        assert_eq!(refused(&state, &issued), "unauthenticated", "it wants none any more");
+        assert_eq!(refused(&state, &issued), Code::Unauthenticated, "it wants none any more");
     }
 }

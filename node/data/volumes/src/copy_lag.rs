@@ -20,8 +20,6 @@ const AVOID_LONG_MS: u64 = 86_400_000;
 /// A node is avoided after corrupting a volume's copy this many times.
 const CORRUPTIONS_MAX: u32 = 2;
 
-/// Lag codes for an unreachable node.
-const UNREACHABLE_CODES: [&str; 2] = ["unreachable", "timeout"];
 /// Occurs in the error of a sync whose stream broke, as after a restart of the peer. It has no code of its own.
 const INTERRUPTED: &str = "stream interrupted";
 
@@ -37,15 +35,15 @@ pub struct LagV1 {
     pub since_ms: u64,
     /// Time of the last attempt.
     pub last_ms: u64,
-    /// A stable code.
-    pub code: String,
+    pub code: Code,
     pub reason: String,
 }
 pub(crate) type Lag = LagV1;
 
-/// Whether the copy's node causes the lag, so that another node would do better.
-fn is_node_fault(code: &str) -> bool {
-    ![Code::NodeDown, Code::Busy, Code::Errors].contains(&code)
+/// Whether the copy's node causes the lag, so that another node would do better. `Busy` means that the volume's write
+/// rate is too high, and a node that was down is not avoided after it returns.
+fn is_node_fault(code: &Code) -> bool {
+    !matches!(code, Code::NodeDown | Code::Busy | Code::Errors)
 }
 
 impl LagV1 {
@@ -76,10 +74,10 @@ impl CopyStatusV2 {
         CopyStatus { node, at_ms: None, behind_bytes: 0, pause_us: 0, pause_bytes: 0, lag: None }
     }
 
-    fn set_lag(&mut self, code: &str, reason: &str, now_ms: u64) {
-        let same = self.lag.as_ref().filter(|lag| lag.is_node_fault() == is_node_fault(code));
+    fn set_lag(&mut self, code: Code, reason: &str, now_ms: u64) {
+        let same = self.lag.as_ref().filter(|lag| lag.is_node_fault() == is_node_fault(&code));
         let since_ms = same.map_or(now_ms, |lag| lag.since_ms);
-        self.lag = Some(Lag { since_ms, last_ms: now_ms, code: code.to_owned(), reason: reason.to_owned() });
+        self.lag = Some(Lag { since_ms, last_ms: now_ms, code, reason: reason.to_owned() });
     }
 
     /// Whether the copy should be replaced on another node.
@@ -123,7 +121,7 @@ impl CopyTracker {
 
     /// Records why a node could not join a sync.
     pub(crate) fn record_error(&mut self, node: NodeId, refusal: &Refusal, now_ms: u64) {
-        self.entry(node).set_lag(&refusal.code, &refusal.message, now_ms);
+        self.entry(node).set_lag(refusal.code.clone(), &refusal.message, now_ms);
     }
 
     /// Forgets the copies on other nodes, unless they are still being avoided.
@@ -142,7 +140,7 @@ impl CopyTracker {
         for (status, problem) in copies {
             let copy = self.entry(status.node);
             *copy = CopyStatus { lag: copy.lag.take().filter(|_| problem.is_some()), ..status };
-            problem.iter().for_each(|problem| copy.set_lag(&problem.code, &problem.message, now_ms));
+            problem.iter().for_each(|problem| copy.set_lag(problem.code.clone(), &problem.message, now_ms));
         }
     }
 
@@ -161,7 +159,7 @@ impl CopyTracker {
             let measured = behind.or(sync.failed_lag.get(node)).copied();
             copy.behind_bytes = measured.unwrap_or(copy.behind_bytes.saturating_add(sync.written_bytes));
             if let Some(refusal) = sync.failed.get(node) {
-                copy.set_lag(&refusal.code, &refusal.message, at_ms);
+                copy.set_lag(refusal.code.clone(), &refusal.message, at_ms);
             } else if sync.slow.contains(node) {
                 copy.set_lag(Code::Slow, "receiving data too slowly", at_ms);
             } else if behind.is_some() && copy.at_ms.is_some() {
@@ -289,7 +287,7 @@ pub(crate) fn describe_problem(copy: &CopyStatus, name_of: impl Fn(NodeId) -> St
     };
     Some(match lag.code {
         Code::DiskFull => format!("the disk of {name} is full"),
-        code if UNREACHABLE_CODES.contains(&code) => format!("{name} is not responding"),
+        Code::Unreachable | Code::Timeout => format!("{name} is not responding"),
         Code::Busy | Code::Errors => lag.reason.clone(),
         Code::NodeDown => format!("the copy's node {name} is down"),
         _ if lag.reason.contains(INTERRUPTED) => format!("{name} is catching up after an interrupted sync"),

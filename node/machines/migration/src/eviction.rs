@@ -307,8 +307,8 @@ pub(crate) fn combine_errors(summary: String, failed: Vec<(String, Refusal)>) ->
     }
     let message = format!("{summary}: {}", parts.join("; "));
     let first = failed.into_iter().next().map(|(_, refusal)| refusal);
-    let (code, hint) = first.map_or(("internal".into(), None), |refusal| (refusal.code, refusal.hint));
-    Refusal { hint, ..Refusal::new(&code, message) }
+    let (code, hint) = first.map_or((Code::Internal, None), |refusal| (refusal.code, refusal.hint));
+    Refusal { hint, ..Refusal::new(code, message) }
 }
 
 #[cfg(test)]
@@ -317,8 +317,8 @@ mod tests {
 
     #[test]
     fn interrupted_moves_are_retried_only_during_a_restart() {
-        for code in ["unreachable", "timeout", "not-ready", "transfer"] {
-            let refusal = Refusal::new(code, "cause");
+        for code in [Code::Unreachable, Code::Timeout, Code::NotReady, Code::Transfer] {
+            let refusal = Refusal::new(code.clone(), "cause");
             assert!(is_retryable(&refusal, true) && !is_retryable(&refusal, false), "{code}");
         }
         assert!(is_retryable(&Refusal::new(Code::Moving, "cause"), false));

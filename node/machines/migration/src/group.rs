@@ -48,7 +48,7 @@ fn is_shared_with_deleted(state: &State, record: &MachineRecord) -> bool {
 
 /// Fails with `code` if a restore or clone still has to populate a volume of the group on the machine's node. Such a
 /// volume has no content to send.
-pub(crate) fn check_populated(state: &State, record: &MachineRecord, code: &str) -> Result<(), Refusal> {
+pub(crate) fn check_populated(state: &State, record: &MachineRecord, code: Code) -> Result<(), Refusal> {
     let owner = record.placement.map(|placement| placement.node);
     let mut mounts = state.group_members(record).into_iter().flat_map(|machine| state.mounts_of(machine));
     let pending = mounts.find(|(_, volume)| {

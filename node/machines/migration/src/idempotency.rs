@@ -57,11 +57,11 @@ mod tests {
         let name = "m".parse().unwrap();
         let code = |found| move_result(found, &name).map_err(|failure| failure.code);
         assert_eq!(code(Some(KeyedMoveStatus::Done)), Ok(()));
-        assert_eq!(code(Some(KeyedMoveStatus::Aborted)), Err("aborted".into()));
+        assert_eq!(code(Some(KeyedMoveStatus::Aborted)), Err(Code::Aborted));
         let full = Refusal::new(Code::Capacity, "n2 is full");
         assert_eq!(code(Some(KeyedMoveStatus::Refused(full))), Err(Code::Capacity));
         // An unknown outcome is not reported as a rejection.
-        assert_eq!(code(Some(KeyedMoveStatus::Switched)), Err("timeout".into()));
-        assert_eq!(code(Some(KeyedMoveStatus::InProgress)), Err("not-ready".into()));
+        assert_eq!(code(Some(KeyedMoveStatus::Switched)), Err(Code::Timeout));
+        assert_eq!(code(Some(KeyedMoveStatus::InProgress)), Err(Code::NotReady));
     }
 }

@@ -26,7 +26,7 @@ const TURN: Duration = Duration::from_millis(10);
 
 #[derive(Serialize, Deserialize)]
 struct WireError {
-    code: String,
+    code: Code,
     message: String,
     hint: Option<String>,
 }
@@ -92,7 +92,7 @@ pub(crate) async fn reply<T: Serialize + Send>(pipe: &mut Pipe, result: Result<T
 
 pub(crate) async fn receive_result<T: DeserializeOwned>(pipe: &mut Pipe) -> Result<T> {
     receive::<std::result::Result<T, WireError>>(pipe).await?.map_err(|WireError { code, message, hint }| {
-        let failure = Failure::new(&truncate(&code), truncate(&message));
+        let failure = Failure::new(Code::from(truncate(code.as_str()).as_str()), truncate(&message));
         hint.iter().fold(failure, |failure, hint| failure.hint(truncate(hint)))
     })
 }

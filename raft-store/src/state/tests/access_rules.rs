@@ -41,7 +41,7 @@ fn step(world: &mut World, step: ServiceStep) {
 }
 
 /// The code of the refusal, if an operator's command is refused.
-fn refusal(world: &mut World, command: Command) -> Option<String> {
+fn refusal(world: &mut World, command: Command) -> Option<Code> {
     let operator = Actor { subject: "root".to_owned(), ..Actor::system(node_id(1)) };
     world.apply_as(operator, None, command).err().map(|refusal| refusal.code)
 }
@@ -83,13 +83,13 @@ fn protected_path_cannot_fall_to_a_public_route_of_another_workload() {
         world.ok(serve("web", routed(&[public])));
         world.ok(serve("admin", routed(&[ADMIN])));
         for command in [delete("admin"), change("admin", routed(&[]))] {
-            assert_eq!(refusal(&mut world, command).as_deref(), Some(Code::InUse), "{public}");
+            assert_eq!(refusal(&mut world, command), Some(Code::InUse), "{public}");
         }
         world.create(1, routed(&[ADMIN]));
         assert_eq!(refusal(&mut world, delete("admin")), None);
         let desired = Desired::Deleted;
         let last = Command::SetDesired { machine: machine_id(1), desired, exited_run: None, expected_revision: None };
-        assert_eq!(refusal(&mut world, last.clone()).as_deref(), Some(Code::InUse), "{public}");
+        assert_eq!(refusal(&mut world, last.clone()), Some(Code::InUse), "{public}");
         assert_eq!(refusal(&mut world, delete("web")), None);
         assert_eq!(refusal(&mut world, last), None);
     }
@@ -155,7 +155,7 @@ fn workload_behind_a_login_gets_no_public_host_from_level_7_on() {
         world.ok(serve("web", routed(&["a.h.example"])));
         world.ok(put_policy("default", "a.h.example", Policy::IngressLogin));
         let refused = refusal(&mut world, change("web", routed(&["b.h.example"])));
-        assert_eq!(refused.as_deref(), (level != 6).then_some(Code::InUse));
+        assert_eq!(refused, (level != 6).then_some(Code::InUse));
         world.ok(put_policy("default", "b.h.example", Policy::IngressLogin));
         assert_eq!(refusal(&mut world, change("web", routed(&["b.h.example"]))), None);
         assert_eq!(refusal(&mut world, change("web", routed(&["c.h.example allow=10.0.0.0/8"]))), None);
@@ -171,7 +171,7 @@ fn manual_rollback_does_not_leave_a_login_for_a_public_host() {
     world.ok(change("web", second));
     world.ok(put_policy("default", "a.h.example", Policy::IngressLogin));
     let rollback = || change_service("web", ServiceChange::RollBack(None));
-    assert_eq!(refusal(&mut world, rollback()).as_deref(), Some(Code::InUse));
+    assert_eq!(refusal(&mut world, rollback()), Some(Code::InUse));
     assert_eq!(web(&world).spec.machine.options.domains, [PUBLIC]);
     world.ok(put_policy("default", "public.h.example", Policy::IngressLogin));
     assert_eq!(refusal(&mut world, rollback()), None);

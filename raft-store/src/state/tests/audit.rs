@@ -110,7 +110,7 @@ fn audit_log_is_hash_chained() {
     }
     let last = audit.back().unwrap();
     assert_eq!(last.hash(), world.state.settings.audit_head);
-    assert_eq!((last.verb.as_str(), last.result.as_str()), ("remove-node", Code::NotFound));
+    assert_eq!((last.verb.as_str(), last.result.as_str()), ("remove-node", Code::NotFound.as_str()));
     assert_eq!(world.state.settings.audit_count, audit.len() as u64);
 }
 
@@ -126,7 +126,7 @@ fn audit_entry_names_a_deleted_object() {
     let default = Some(name("default"));
     assert_eq!(last[2], ("create-machine".into(), default.clone(), "web".into(), "ok".into()));
     assert_eq!(last[1], ("delete-machine".into(), default, "web".into(), "ok".into()));
-    assert_eq!(last[0].3, Code::NotFound);
+    assert_eq!(last[0].3, Code::NotFound.as_str());
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn only_one_ingress_node_orders_a_certificate_at_a_time() {
     };
     assert_eq!(world.err(deliver()), Code::TooEarly, "no order exists");
     world.ok_from(2, order());
-    assert_eq!([world.err_from(3, order()), world.err_from(3, fail())], [Code::TooEarly; 2]);
+    assert_eq!([world.err_from(3, order()), world.err_from(3, fail())], [Code::TooEarly, Code::TooEarly]);
     world.ok_from(2, fail());
     assert_eq!(world.err_from(3, order()), Code::TooEarly);
     world.at_ms += 5_000;

@@ -15,8 +15,8 @@ fn world() -> World {
     world
 }
 
-fn error_code_of(world: &mut World, command: Command) -> String {
-    world.apply_as(Actor::system(node_id(1)), None, command).err().map(|refusal| refusal.code).unwrap_or_default()
+fn error_code_of(world: &mut World, command: Command) -> Code {
+    world.apply_as(Actor::system(node_id(1)), None, command).unwrap_err().code
 }
 
 fn peers(world: &World, tenant: &str, network: &str) -> Vec<String> {

@@ -28,7 +28,10 @@ fn a_machine_that_waits_for_its_disk_stays_with_its_dead_node() {
     let refused = world.takeover(1, 2, &[3], 1).unwrap();
     assert!(matches!(refused, PlaceResult::Refused { refusal, .. } if refusal.code == Code::DiskAway));
     let waits = "waits for n2, which has its disk; to start it without: smartnode disk abandon m1";
-    assert_eq!((world.machine(1).wait_reason.as_deref(), last_audit_result(&world)), (Some(waits), Code::DiskAway));
+    assert_eq!(
+        (world.machine(1).wait_reason.as_deref(), last_audit_result(&world)),
+        (Some(waits), Code::DiskAway.as_str())
+    );
     assert!(world.state.waits_for_disk(world.machine(1)));
     assert_eq!(world.placement(1).node, node_id(2));
     world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 });

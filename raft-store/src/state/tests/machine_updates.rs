@@ -15,7 +15,7 @@ fn apply_update(world: &mut World, n: u8, change: impl FnOnce(&mut MachineUpdate
     world.apply(Command::UpdateMachine { machine: machine_id(n), update: Box::new(update), revision })
 }
 
-fn error_of(result: Result<Outcome, Refusal>) -> (String, String) {
+fn error_of(result: Result<Outcome, Refusal>) -> (Code, String) {
     let refusal = result.unwrap_err();
     (refusal.code, refusal.message)
 }
@@ -57,10 +57,7 @@ fn growth_is_limited_by_node_capacity_and_quota() {
     world.run(2, spec(5 * GIB), 2);
     let grow = |gib: u64| move |update: &mut MachineUpdate| update.spec.resources.memory_bytes = gib * GIB;
     let (code, text) = error_of(apply_update(&mut world, 1, grow(4)));
-    assert_eq!(
-        (&*code, &*text),
-        (Code::Capacity, "machine m1 needs 2 GiB more guaranteed, its node n2 has 1 GiB free")
-    );
+    assert_eq!((code, &*text), (Code::Capacity, "machine m1 needs 2 GiB more guaranteed, its node n2 has 1 GiB free"));
     apply_update(&mut world, 1, grow(3)).unwrap();
     assert_eq!(world.state.free_capacity(node_id(2)).memory_bytes, 0);
     apply_update(&mut world, 1, grow(1)).unwrap();
@@ -144,7 +141,7 @@ fn ports_and_pins_are_checked_as_for_a_new_machine() {
     apply_update(&mut world, 2, |update| update.spec.publish = vec![port]).unwrap();
     let pin = |n: u8| move |update: &mut MachineUpdate| update.spec.pinned = Some(node_id(n));
     let (code, text) = error_of(apply_update(&mut world, 1, pin(3)));
-    assert_eq!((&*code, &*text), (Code::Placed, "machine m1 is not on n3, to which it is to be pinned"));
+    assert_eq!((code, &*text), (Code::Placed, "machine m1 is not on n3, to which it is to be pinned"));
     apply_update(&mut world, 1, pin(2)).unwrap();
     assert_eq!(error_of(apply_update(&mut world, 1, |update| update.spec.resources.cpu_millis = 0)).0, Code::Invalid);
 }

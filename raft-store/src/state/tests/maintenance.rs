@@ -180,5 +180,5 @@ fn clones_inherit_all_settings_but_the_schedule() {
     world.ok(clone_of(name("data"), name("before"), 8, true));
     assert_eq!(world.err(configure_settings("before", None, keep_one_snapshot(false))), Code::Invalid);
     let too_small = configure_settings("new", Some(VolumeId([7; 16])), grow_up_to(GIB));
-    assert_eq!((too_small.needs_level(), world.err(too_small).as_str()), (6, Code::Invalid));
+    assert_eq!((too_small.needs_level(), world.err(too_small)), (6, Code::Invalid));
 }

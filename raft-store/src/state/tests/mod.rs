@@ -186,7 +186,7 @@ impl World {
             assert!(service.options.token_generation >= minimum, "{key:?} has a revoked token");
         }
         if let Err(refusal) = &result {
-            assert!(!refusal.code.is_empty() && !refusal.message.is_empty());
+            assert!(!refusal.code.as_str().is_empty() && !refusal.message.is_empty());
             assert!(!refusal.hint.iter().chain([&refusal.message]).any(|text| fabric::is_encoded_reason(text)));
             assert_eq!(without_history(&self.state), without_history(&before), "{refusal:?} changed the state");
         }
@@ -210,11 +210,11 @@ impl World {
     }
 
     /// Expects a rejection and returns its error code.
-    pub(crate) fn err(&mut self, command: Command) -> String {
+    pub(crate) fn err(&mut self, command: Command) -> Code {
         self.apply(command).unwrap_err().code
     }
 
-    pub(crate) fn err_from(&mut self, n: u8, command: Command) -> String {
+    pub(crate) fn err_from(&mut self, n: u8, command: Command) -> Code {
         self.apply_from(n, command).unwrap_err().code
     }
 

@@ -35,12 +35,12 @@ fn wrong_used_up_and_expired_tokens_have_distinct_errors() {
 fn invalid_node_records_are_rejected() {
     let mut world = World::new();
     type Corruption = fn(&mut NodeRecord);
-    let cases: [(&str, &str, Corruption); 6] = [
+    let cases: [(&str, Code, Corruption); 6] = [
         ("name", Code::Exists, |n| n.name = name("n2")),
         ("id", Code::Invalid, |n| n.id = node_id(9)),
         ("zone", Code::Invalid, |n| n.zone = "bad zone".into()),
         ("address", Code::Invalid, |n| n.address = "n5:7420".into()),
-        ("labels", "invalid", |n| drop(n.labels.insert("bad key".into(), String::new()))),
+        ("labels", Code::Invalid, |n| drop(n.labels.insert("bad key".into(), String::new()))),
         ("capacity", Code::Invalid, |n| n.capacity.memory_bytes = u64::MAX),
     ];
     for (field, code, corrupt) in cases {

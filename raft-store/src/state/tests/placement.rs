@@ -1,8 +1,8 @@
 use super::*;
 
-fn code_and_message(result: &PlaceResult) -> (&str, &str) {
+fn code_and_message(result: &PlaceResult) -> (Code, &str) {
     match result {
-        PlaceResult::Refused { refusal, .. } => (&refusal.code, &refusal.message),
+        PlaceResult::Refused { refusal, .. } => (refusal.code.clone(), &refusal.message),
         other => panic!("{other:?}"),
     }
 }

@@ -156,7 +156,7 @@ fn upgraded(mut world: World) -> World {
 }
 
 /// Applies a command that the other site sends on its own behalf, and returns the error code.
-fn from_site(world: &mut World, command: Command) -> Option<String> {
+fn from_site(world: &mut World, command: Command) -> Option<Code> {
     let actor = Actor { subject: "site ams".into(), ..Actor::system(node_id(1)) };
     world.apply_as(actor, None, command).err().map(|refusal| refusal.code)
 }
@@ -201,7 +201,7 @@ fn a_site_replaces_and_mounts_only_what_it_created() {
         assert_eq!(from_site(&mut deployed, command), None);
     }
     for command in take_resources() {
-        assert_eq!(from_site(&mut local, command.clone()).as_deref(), Some(Code::Exists));
+        assert_eq!(from_site(&mut local, command.clone()), Some(Code::Exists));
         assert_eq!(from_site(&mut deployed, command), None);
     }
 }
@@ -222,7 +222,7 @@ fn a_local_write_ends_an_origin() {
     world.ok(set_secret("default", "password", 0));
     world.ok(put_image("default", "app", 9));
     for command in take_resources() {
-        assert_eq!(from_site(&mut world, command).as_deref(), Some(Code::Exists));
+        assert_eq!(from_site(&mut world, command), Some(Code::Exists));
     }
 }
 
@@ -236,7 +236,7 @@ fn local_use_suspends_an_origin() {
     spec.machine.options.secrets.insert("/run/secrets/password".into(), "password".into());
     world.ok(service_command("own", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }))));
     for command in take_resources() {
-        assert_eq!(from_site(&mut world, command).as_deref(), Some(Code::InUse));
+        assert_eq!(from_site(&mut world, command), Some(Code::InUse));
     }
     world.ok(remove_service("own"));
     for command in take_resources() {
@@ -277,7 +277,7 @@ fn a_reused_name_does_not_inherit_an_origin() {
     assert_eq!(from_site(&mut world, new_volume("files", 2)), None);
     world.ok(remove_volume("files"));
     world.ok(new_volume("files", 3));
-    assert_eq!(from_site(&mut world, create_db("a", "files")).as_deref(), Some(Code::Exists));
+    assert_eq!(from_site(&mut world, create_db("a", "files")), Some(Code::Exists));
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn deployments_and_standbys_from_level_5_keep_their_resources() {
 #[test]
 fn the_image_of_a_group_follows_its_primary() {
     let mut world = upgraded(promoted());
-    assert_eq!(from_site(&mut world, put_image("default", "shell", 4)).as_deref(), Some(Code::Exists));
+    assert_eq!(from_site(&mut world, put_image("default", "shell", 4)), Some(Code::Exists));
     world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(3, Phase::Primary), is_fresh: false }));
     assert_eq!(from_site(&mut world, put_image("default", "shell", 4)), None);
 }

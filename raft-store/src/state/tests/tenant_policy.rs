@@ -65,7 +65,7 @@ fn token_publishes_only_granted_non_ingress_ports() {
     assert_eq!(apply_with_token(world, "a", create_in("a", 1, spec_with_port(None, 81))), "ok");
     assert_eq!(world.err(create_in("b", 2, spec_with_port(None, 82))), Code::Exists, "not even for an operator");
     world.ok(create_in("b", 2, spec_with_port(None, 2_000)));
-    assert_eq!([world.err(grant_ports("b", "1000")), world.err(grant_ports("a", "2000"))], ["in-use"; 2]);
+    assert_eq!([world.err(grant_ports("b", "1000")), world.err(grant_ports("a", "2000"))], [Code::InUse, Code::InUse]);
 }
 
 fn enable_ingress(world: &mut World) {
@@ -126,7 +126,7 @@ fn revoked_port_keeps_working_and_cannot_be_regranted() {
     );
     world.ok(grant_ports("a", ""));
     let lost = |world: &World| world.state.published_without_grant(&world.state.tenant_policy_of(&name("a"))).len();
-    assert_eq!((lost(world), world.err(grant_ports("b", "80-89")).as_str()), (1, "in-use"));
+    assert_eq!((lost(world), world.err(grant_ports("b", "80-89"))), (1, Code::InUse));
     let other = MachineSpec { command: vec!["/other".into()], ..spec_with_port(None, 81) };
     assert_eq!(apply_with_token(world, "a", change_web(ServiceChange::Spec(spec_update(other)))), "ok");
     assert_eq!(apply_with_token(world, "a", change_web(ServiceChange::Spec(spec_update(spec(GIB))))), "ok");

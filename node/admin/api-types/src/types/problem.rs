@@ -18,7 +18,8 @@ pub struct Problem {
     /// Human-readable message.
     pub detail: String,
     /// Stable error code in kebab-case.
-    pub code: String,
+    #[schema(value_type = String)]
+    pub code: Code,
     /// The field of the request that is at fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,

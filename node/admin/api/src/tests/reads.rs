@@ -25,13 +25,13 @@ async fn failures_map_to_problem_status_and_exit_code() {
         (Code::Quota, 409, 5),
         (Code::Revision, 412, 5),
         (Code::Invalid, 422, 1),
-        ("timeout", 504, 6),
-        ("no-leader", 503, 7),
-        ("unreachable", 503, 7),
-        ("internal", 500, 1),
+        (Code::Timeout, 504, 6),
+        (Code::NoLeader, 503, 7),
+        (Code::Unreachable, 503, 7),
+        (Code::Internal, 500, 1),
     ];
     for (code, status, exit) in failures {
-        server.fake.fail_next(Failure::new(code, "the words").hint("the next command"));
+        server.fake.fail_next(Failure::new(code.clone(), "the words").hint("the next command"));
         let path = format!("{MACHINES}/web");
         let request = format!(
             "GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {OPERATOR_TOKEN}\r\nConnection: close\r\n\r\n"
@@ -41,7 +41,7 @@ async fn failures_map_to_problem_status_and_exit_code() {
         assert!(response.contains("content-type: application/problem+json"), "{response}");
         let body = response.split("\r\n\r\n").nth(1).unwrap();
         let problem: Problem = serde_json::from_str(body).unwrap();
-        assert_eq!((problem.code.as_str(), problem.detail.as_str(), problem.status), (code, "the words", status));
+        assert_eq!((&problem.code, problem.detail.as_str(), problem.status), (&code, "the words", status));
         let failure = Failure::from(problem);
         assert_eq!(failure.class.exit_code(), exit, "{code}");
         assert_eq!(failure.refusal.hint.as_deref(), Some("the next command"));

@@ -62,7 +62,7 @@ async fn logs_stream_lines_and_report_a_lost_node() {
     assert_eq!(texts, ["stdout line 8", "stderr line 9"]);
     let mut lines = server.root_client().get_stream(&format!("{path}?follow=true&tail=0"), None).await.unwrap();
     let last: Problem = serde_json::from_slice(&lines.next().await.unwrap().unwrap()).unwrap();
-    assert_eq!((last.code.as_str(), lines.next().await.unwrap()), ("unreachable", None));
+    assert_eq!((last.code, lines.next().await.unwrap()), (Code::Unreachable, None));
     assert_eq!(last.detail, "node n1 is not responding");
     let Err(missing) = server.root_client().get_stream("/v1/tenants/acme/machines/none/logs", None).await else {
         panic!("none")

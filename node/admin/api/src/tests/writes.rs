@@ -75,8 +75,8 @@ async fn invalid_body_error_names_the_field() {
     let server = TestServer::new().await;
     let long = "x".repeat(64);
     let cases = [
-        (json!({"name": "web", "spec": {"image": "i", "colour": "red"}}), "colour", "unknown-field"),
-        (json!({"name": "web", "spec": {"image": "i"}, "colour": 1}), "colour", "unknown-field"),
+        (json!({"name": "web", "spec": {"image": "i", "colour": "red"}}), "colour", Code::UnknownField),
+        (json!({"name": "web", "spec": {"image": "i"}, "colour": 1}), "colour", Code::UnknownField),
         (json!({"name": "web", "spec": {}}), "image", Code::Invalid),
         (json!({"name": "Web!", "spec": {"image": "i"}}), "name", Code::Invalid),
         (json!({"name": long, "spec": {"image": "i"}}), "name", Code::Invalid),
@@ -90,12 +90,15 @@ async fn invalid_body_error_names_the_field() {
     for (body, field, code) in cases {
         let (status, _, problem) = post(&server, MACHINES, "", &body.to_string()).await;
         assert_eq!(problem["field"], field, "{body} gave {problem}");
-        assert_eq!((problem["code"].as_str(), status), (Some(code), if code == Code::NotFound { 404 } else { 422 }));
+        assert_eq!(
+            (problem["code"].as_str(), status),
+            (Some(code.as_str()), if code == Code::NotFound { 404 } else { 422 })
+        );
         assert!(problem["detail"].as_str().unwrap().len() < 400);
     }
     for broken in ["{", "[]", "\u{0}", "{\"name\": 1}"] {
         let (status, _, problem) = post(&server, MACHINES, "", broken).await;
-        assert_eq!((status, problem["code"].as_str()), (422, Some(Code::Invalid)), "{broken}");
+        assert_eq!((status, problem["code"].as_str()), (422, Some(Code::Invalid.as_str())), "{broken}");
     }
     assert!(server.fake.state.lock().unwrap().machines.is_empty());
 }
@@ -109,7 +112,7 @@ async fn repeated_idempotency_key_does_not_repeat_the_write() {
     assert_eq!((first, second, &created["id"]), (201, 201, &same["id"]));
     let (other, _, problem) =
         post(&server, MACHINES, "Idempotency-Key: abd\r\n", &create_body("web").to_string()).await;
-    assert_eq!((other, problem["code"].as_str()), (409, Some(Code::Exists)));
+    assert_eq!((other, problem["code"].as_str()), (409, Some(Code::Exists.as_str())));
     // Keys are scoped to the path.
     post(&server, &format!("{MACHINES}/web/stop"), key, "").await;
     let keys: Vec<_> = server.fake.state.lock().unwrap().writes.iter().map(|write| write.idempotency).collect();
@@ -129,7 +132,7 @@ async fn a_write_against_an_old_revision_is_refused() {
     let path = format!("{MACHINES}/web/stop");
     assert_eq!(post(&server, &path, "If-Match: \"1\"\r\n", "").await.0, 200);
     let (status, _, problem) = post(&server, &path, "If-Match: \"1\"\r\n", "").await;
-    assert_eq!((status, problem["code"].as_str()), (412, Some(Code::Revision)));
+    assert_eq!((status, problem["code"].as_str()), (412, Some(Code::Revision.as_str())));
     assert_eq!(post(&server, &path, "If-Match: *\r\n", "").await.0, 200);
     assert_eq!(post(&server, &path, "If-Match: W/\"x\"\r\n", "").await.0, 422);
 }

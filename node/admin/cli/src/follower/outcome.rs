@@ -36,13 +36,13 @@ impl Cause {
     /// Classifies the client's failure if it has created no version. `code` is `None` if a signal ended it.
     pub(super) fn of_exit(code: Option<i32>, status: &GitBranchStatus, operations: &[Operation]) -> Self {
         let is = |exit: Exit| code == Some(exit as i32);
-        let build_ended_with = |code: &str| {
+        let build_ended_with = |code: Code| {
             let mut builds = operations.iter().filter(|it| it.kind == "build" && it.updated_ms >= status.started_ms);
             builds.any(|build| build.error.as_ref().is_some_and(|problem| problem.code == code))
         };
         if is(Exit::Failed)
             || is(Exit::Usage)
-            || (is(Exit::Timeout) && build_ended_with("timeout"))
+            || (is(Exit::Timeout) && build_ended_with(Code::Timeout))
             || (is(Exit::Conflict) && build_ended_with(Code::Cancelled))
         {
             Cause::Commit

@@ -252,8 +252,8 @@ fn describe_entry<'a>(
 pub(crate) fn from_audit(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<EventView> {
     let result = AuditResult::parse(&entry.result);
     let is_waiting = match entry.verb.as_str() {
-        "place" => [Code::Capacity, Code::NoNode].contains(&result.code),
-        "takeover" => result.code == Code::DiskAway,
+        "place" => [Code::Capacity, Code::NoNode].contains(&Code::from(result.code)),
+        "takeover" => result.code == Code::DiskAway.as_str(),
         _ => false,
     };
     if !result.is_ok() && !is_waiting {
@@ -341,9 +341,9 @@ mod tests {
 
     #[test]
     fn unplaceable_machine_produces_an_event() {
-        let waiting = AuditEntry { result: Code::Capacity, ..sample_entry() };
+        let waiting = AuditEntry { result: Code::Capacity.to_string(), ..sample_entry() };
         assert_eq!(from_audit(&waiting, |_| String::new()).unwrap().kind, "machine-waiting");
-        let late = AuditEntry { result: Code::StaleEpoch, ..sample_entry() };
+        let late = AuditEntry { result: Code::StaleEpoch.to_string(), ..sample_entry() };
         assert_eq!(from_audit(&late, |_| String::new()), None);
     }
 
@@ -357,8 +357,8 @@ mod tests {
         assert_eq!(kind, "machine-without-disk");
         assert_eq!(message, "web started on n3 without its disk, which is on n2");
         assert_eq!(event("ok").unwrap().0, "machine-taken-over", "the machine had no disk yet");
-        assert_eq!(event(Code::DiskAway).unwrap().0, "machine-waiting");
-        assert_eq!(event(Code::LeaseHeld), None);
+        assert_eq!(event(Code::DiskAway.as_str()).unwrap().0, "machine-waiting");
+        assert_eq!(event(Code::LeaseHeld.as_str()), None);
     }
 
     #[test]

@@ -353,10 +353,10 @@ async fn a_replica_rejects_invalid_totals_and_batches_that_it_cannot_assign() {
         UsageMessageV1::Store(MonthTotalsV1 { month, lines, ..MonthTotalsV1::default() })
     };
     for (request, skew_ms, code) in [
-        (offer(9), 0, "not-ready"),
-        (offer(0), 40 * DAY_MS, "not-ready"),
-        (totals(202_611, "web"), 0, "invalid"),
-        (totals(202_612, "a\nb"), 0, "invalid"),
+        (offer(9), 0, Code::NotReady),
+        (offer(0), 40 * DAY_MS, Code::NotReady),
+        (totals(202_611, "web"), 0, Code::Invalid),
+        (totals(202_612, "a\nb"), 0, Code::Invalid),
     ] {
         assert_eq!(world.serve(4, 0, request, DECEMBER_MS + skew_ms).await.unwrap_err().code, code);
     }

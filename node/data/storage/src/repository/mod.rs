@@ -18,8 +18,8 @@
 
 use std::io;
 
-use fabric::Refusal;
 use fabric::human::with_causes;
+use fabric::{Code, Refusal};
 use thiserror::Error;
 
 use crate::stream::StreamError;
@@ -129,26 +129,26 @@ const PROTECTED_HINT: &str =
 impl From<RepoError> for Refusal {
     fn from(error: RepoError) -> Self {
         let (code, hint) = match &error {
-            RepoError::Store(StoreError::InvalidTarget(_)) => ("invalid", None),
-            RepoError::Store(StoreError::Denied { .. }) => ("denied", None),
-            RepoError::Store(StoreError::Protected { .. }) => ("denied", Some(PROTECTED_HINT)),
-            RepoError::Store(StoreError::Status { status: 404, .. }) => ("not-found", None),
+            RepoError::Store(StoreError::InvalidTarget(_)) => (Code::Invalid, None),
+            RepoError::Store(StoreError::Denied { .. }) => (Code::Denied, None),
+            RepoError::Store(StoreError::Protected { .. }) => (Code::Denied, Some(PROTECTED_HINT)),
+            RepoError::Store(StoreError::Status { status: 404, .. }) => (Code::NotFound, None),
             RepoError::Store(StoreError::Http { .. } | StoreError::Status { status: 408 | 429 | 500..=599, .. }) => {
-                ("unreachable", None)
+                (Code::Unreachable, None)
             }
-            RepoError::Store(StoreError::Io { .. } | StoreError::Tls(_)) => ("internal", None),
-            RepoError::WrongKey => ("denied", Some("specify the key file used to create the backups: --key PATH")),
+            RepoError::Store(StoreError::Io { .. } | StoreError::Tls(_)) => (Code::Internal, None),
+            RepoError::WrongKey => (Code::Denied, Some("specify the key file used to create the backups: --key PATH")),
             RepoError::NewerFormat(_) => {
-                ("conflict", Some("upgrade smartnode to the version that created the backups, or later"))
+                (Code::Conflict, Some("upgrade smartnode to the version that created the backups, or later"))
             }
-            RepoError::Damaged(_) | RepoError::Missing(_) => ("damaged", Some("smartnode volume backups verify")),
+            RepoError::Damaged(_) | RepoError::Missing(_) => (Code::Damaged, Some("smartnode volume backups verify")),
             RepoError::Locked(_) | RepoError::LockLost => {
-                ("in-use", Some("try again after the other operation finishes"))
+                (Code::InUse, Some("try again after the other operation finishes"))
             }
-            RepoError::BlocksDeleted => ("backup", Some("run the backup again to upload the missing blocks")),
-            RepoError::ReadBack(_) => ("backup", Some("check that the target supports range requests")),
-            RepoError::SpoolFull => ("disk-full", None),
-            _ => ("backup", None),
+            RepoError::BlocksDeleted => (Code::Backup, Some("run the backup again to upload the missing blocks")),
+            RepoError::ReadBack(_) => (Code::Backup, Some("check that the target supports range requests")),
+            RepoError::SpoolFull => (Code::DiskFull, None),
+            _ => (Code::Backup, None),
         };
         let refusal = Refusal::new(code, with_causes(&error));
         hint.into_iter().fold(refusal, |refusal, hint| refusal.hint(hint))

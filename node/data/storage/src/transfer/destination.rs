@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use fabric::wire::{self, Record, WireError};
-use fabric::{Digest, MachineId, MoveId, NodeCapacity, Refusal, human};
+use fabric::{Code, Digest, MachineId, MoveId, NodeCapacity, Refusal, human};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -79,14 +79,14 @@ pub async fn receive(
     let result = receive_passes(reader, writer, (root, id), &mut space, report).await;
     if let Err(error) = &result {
         let code = match error {
-            ReceiveError::NoSpace { .. } => "disk-full",
+            ReceiveError::NoSpace { .. } => Code::DiskFull,
             ReceiveError::Staging(StagingError::Io { source, .. })
                 if source.kind() == std::io::ErrorKind::StorageFull =>
             {
-                "disk-full"
+                Code::DiskFull
             }
-            ReceiveError::Layer(_) => "layer-refused",
-            _ => "transfer-failed",
+            ReceiveError::Layer(_) => Code::LayerRefused,
+            _ => Code::TransferFailed,
         };
         // Best effort: the stream itself may have failed.
         let _ = refuse(writer, Refusal::new(code, error_chain(error))).await;

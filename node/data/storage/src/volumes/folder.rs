@@ -44,7 +44,7 @@ fn exposed_path<'a>(folder: &Path, protected: &'a [PathBuf]) -> Option<&'a PathB
 }
 
 fn validate_blocking(path: &str, node_paths: &[PathBuf]) -> Result<String, Refusal> {
-    let refuse = |code: &str, message: String| Err(Refusal::new(code, message).field("host_path", path));
+    let refuse = |code: Code, message: String| Err(Refusal::new(code, message).field("host_path", path));
     let folder = match Path::new(path).canonicalize() {
         Ok(folder) if folder.is_dir() => folder,
         Ok(_) => return refuse(Code::Invalid, format!("{path} is not a directory")),

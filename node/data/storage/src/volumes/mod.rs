@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use fabric::human::with_causes;
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use smartnode_sync_volumes::StoreError;
 use thiserror::Error;
 
@@ -154,11 +154,11 @@ impl From<&VolumeError> for Refusal {
     fn from(error: &VolumeError) -> Self {
         let code = match error {
             VolumeError::Stream(StreamError::Refused(refusal)) => return refusal.clone(),
-            VolumeError::WrongEpoch { .. } | VolumeError::Damaged(_) => "damaged",
-            VolumeError::InUse | VolumeError::Preempted => "in-use",
-            VolumeError::NotRetained => "not-found",
-            error if error.is_disk_full() => "disk-full",
-            _ => "volume",
+            VolumeError::WrongEpoch { .. } | VolumeError::Damaged(_) => Code::Damaged,
+            VolumeError::InUse | VolumeError::Preempted => Code::InUse,
+            VolumeError::NotRetained => Code::NotFound,
+            error if error.is_disk_full() => Code::DiskFull,
+            _ => Code::Volume,
         };
         match fabric::MissingRequirement::find_in(error) {
             Some(missing) => Refusal::new(code, missing.reason()),

@@ -419,6 +419,7 @@ fn change_command(
 
 #[cfg(test)]
 mod tests {
+    use fabric::Code;
     use fabric::model::{EpochOrigin, VolumePrimary};
 
     use super::*;
@@ -459,7 +460,7 @@ mod tests {
         assert_eq!(summary([(node(2), report(Some(60), vec![]))].into()), [("2".to_owned(), Some(60), true)]);
 
         // The disk of n2 is full, and n2 has lost its copy since it was restarted.
-        let lag = Lag { since_ms: 70, last_ms: 90, code: "disk-full".into(), reason: String::new() };
+        let lag = Lag { since_ms: 70, last_ms: 90, code: Code::DiskFull, reason: String::new() };
         let full = CopyStatus { behind_bytes: 4096, lag: Some(lag), ..good };
         let lost = vec![VolumeStatus { epoch: 0, ..report(None, vec![])[0].clone() }];
         let reports =

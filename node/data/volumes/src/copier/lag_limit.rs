@@ -85,13 +85,13 @@ mod tests {
 
     const NODES: [NodeId; 3] = [NodeId([1; 32]), NodeId([2; 32]), NodeId([3; 32])];
 
-    fn member(codes: [Option<&str>; 3]) -> (VolumeRecord, Vec<CopyStatus>) {
+    fn member(codes: [Option<Code>; 3]) -> (VolumeRecord, Vec<CopyStatus>) {
         let key = (VolumeId([7; 16]), "default".parse().unwrap(), "data".parse().unwrap());
         let mut volume = VolumeRecord::new(key, 1 << 30, (3, 10_000), 0);
         volume.copies = NODES.map(|node| VolumeCopy { node, epoch: 1 }).to_vec();
-        let status = |(node, code): (NodeId, Option<&str>)| CopyStatus {
+        let status = |(node, code): (NodeId, Option<Code>)| CopyStatus {
             at_ms: Some(1_000),
-            lag: code.map(|code| Lag { since_ms: 0, last_ms: 0, code: code.to_owned(), reason: String::new() }),
+            lag: code.map(|code| Lag { since_ms: 0, last_ms: 0, code, reason: String::new() }),
             ..CopyStatus::new(node)
         };
         (volume, NODES.into_iter().zip(codes).map(status).collect())
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn only_responding_copies_slow_a_writer() {
-        let limit = lag_limit(&[member([Some(Code::Busy), Some("unreachable"), None])], &BTreeSet::new(), |node| {
+        let limit = lag_limit(&[member([Some(Code::Busy), Some(Code::Unreachable), None])], &BTreeSet::new(), |node| {
             node != NODES[2]
         });
         assert_eq!(limit, LagLimit { copies: vec![(VolumeId([7; 16]), NODES[0])], allowance: Duration::from_secs(44) });
@@ -107,28 +107,28 @@ mod tests {
 
     #[test]
     fn destination_of_a_move_slows_a_writer_despite_an_earlier_error() {
-        let limit = lag_limit(&[member([Some("volume"); 3])], &[NODES[1]].into(), |_| true);
+        let limit = lag_limit(&[member([const { Some(Code::Volume) }; 3])], &[NODES[1]].into(), |_| true);
         assert_eq!(limit.copies, [(VolumeId([7; 16]), NODES[1])]);
     }
 
     #[test]
     fn last_complete_copy_keeps_its_checkpoint() {
         assert_eq!(
-            node_to_rebuild(&[member([Some(Code::DiskFull), Some(Code::Busy), Some("node-down")])], u64::MAX),
+            node_to_rebuild(&[member([Some(Code::DiskFull), Some(Code::Busy), Some(Code::NodeDown)])], u64::MAX),
             None
         );
     }
 
     #[test]
     fn only_copy_of_another_member_keeps_its_checkpoint() {
-        let (data, mut wal) = (member([Some(Code::DiskFull), None, None]), member([None; 3]));
+        let (data, mut wal) = (member([Some(Code::DiskFull), None, None]), member([None, None, None]));
         wal.0.copies.truncate(1);
         assert_eq!(node_to_rebuild(&[data, wal], u64::MAX), None);
     }
 
     #[test]
     fn volume_can_opt_out() {
-        let (mut unthrottled, mut unbounded) = (member([None; 3]), member([None; 3]));
+        let (mut unthrottled, mut unbounded) = (member([None, None, None]), member([None, None, None]));
         (unthrottled.0.options.no_throttle, unbounded.0.options.max_loss) = (true, MaxLoss::Any);
         assert_eq!(lag_limit(&[unthrottled, unbounded], &BTreeSet::new(), |_| true).copies, []);
     }

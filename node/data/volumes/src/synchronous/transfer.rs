@@ -71,7 +71,7 @@ impl SyncTransfer {
             if (is_full && is_member) || progressed_at.elapsed() >= STALL_TIMEOUT {
                 let problem = tracked.and_then(|copy| describe_problem(&copy, |node| cluster.node_name(node)));
                 let problem = problem.unwrap_or_else(|| "the destination makes no progress".to_owned());
-                let code = if is_full { Code::DiskFull } else { "volume" };
+                let code = if is_full { Code::DiskFull } else { Code::Volume };
                 return Err(Refusal::new(code, format!("failed to copy volume {name}: {problem}")));
             }
             sleep(POLL_INTERVAL).await;

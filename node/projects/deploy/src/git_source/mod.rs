@@ -205,13 +205,13 @@ mod tests {
         let (mut state, tenant) = (State::default(), "acme".parse::<Name>().unwrap());
         let code = |state: &State, settings| {
             let checked = check_supported(state, &tenant, &serde_json::from_value(settings).unwrap());
-            checked.err().map(|failure| failure.refusal.code).unwrap_or_default()
+            checked.err().map(|failure| failure.refusal.code)
         };
-        assert_eq!(code(&state, json!({})), Code::FeatureLevel);
+        assert_eq!(code(&state, json!({})), Some(Code::FeatureLevel));
         state.settings.feature_level = GIT_SOURCE_LEVEL;
-        assert_eq!(code(&state, json!({})), "");
-        assert_eq!(code(&state, json!({ "domain": { "host": "shop.example" } })), Code::Unproven);
-        assert_eq!(code(&state, json!({ "previews": { "domain": "preview.example" } })), Code::Unproven);
+        assert_eq!(code(&state, json!({})), None);
+        assert_eq!(code(&state, json!({ "domain": { "host": "shop.example" } })), Some(Code::Unproven));
+        assert_eq!(code(&state, json!({ "previews": { "domain": "preview.example" } })), Some(Code::Unproven));
     }
 
     #[test]

@@ -85,7 +85,7 @@ pub(crate) struct LoadedProject {
 
 /// Converts a compose error to an API failure.
 pub(crate) fn compose_error(problem: ComposeError) -> Failure {
-    let code = if problem.is_too_large { "too-large" } else { Code::Invalid };
+    let code = if problem.is_too_large { Code::TooLarge } else { Code::Invalid };
     let failure = Failure::new(code, problem.to_string());
     problem.hint.into_iter().fold(failure, Failure::hint)
 }

@@ -324,7 +324,7 @@ mod tests {
         backups: &[(u64, &str, &str, Option<usize>)],
         id: Option<&str>,
         at_ms: Option<u64>,
-    ) -> std::result::Result<u64, String> {
+    ) -> std::result::Result<u64, Code> {
         let view = |(created_ms, unit, cluster, _): &(u64, &str, &str, Option<usize>)| UnitBackup {
             id: created_ms.to_string(),
             unit: (*unit).to_owned(),
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn an_ambiguous_choice_is_refused() {
         let clusters = [(1, "app/shop", "a", None), (2, "app/shop", "b", None)];
-        assert_eq!(choose(&clusters, None, None), Err("conflict".into()));
+        assert_eq!(choose(&clusters, None, None), Err(Code::Conflict));
         assert_eq!(choose(&clusters, Some("1"), None), Ok(1));
         let kinds = [(1, "app/shop", "a", Some(0)), (2, "service/shop", "a", Some(0))];
         assert_eq!(choose(&kinds, None, None), Err(Code::Invalid));

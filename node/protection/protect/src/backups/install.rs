@@ -318,7 +318,7 @@ impl Installer<'_> {
 
     pub(super) async fn wait_healthy(&self) -> Result<()> {
         let unhealthy = |failure: Failure| {
-            let code = if failure.class == Class::Timeout { "timeout" } else { Code::Failed };
+            let code = if failure.class == Class::Timeout { Code::Timeout } else { Code::Failed };
             Failure::new(code, format!("{} is restored, but not healthy: {}", self.unit(), failure.refusal.message))
                 .hint("read its logs, or restore an earlier backup with --at TIME")
         };

@@ -111,12 +111,12 @@ mod tests {
             .map(|text| Unit::parse(&tenant, text).unwrap());
         let select = |text: &str| match select_unit(units.to_vec(), text, |unit| *unit != units[3]) {
             Ok(unit) => unit.to_string(),
-            Err(failure) => failure.refusal.code.clone(),
+            Err(failure) => failure.refusal.code.to_string(),
         };
         assert_eq!(select("blog"), "app/blog");
         assert_eq!(select("project/blog"), "project/blog");
         assert_eq!(select("service/shop"), "service/shop");
-        assert_eq!(select("shop"), Code::Invalid);
-        assert_eq!(select("machine/blog"), Code::NotFound);
+        assert_eq!(select("shop"), Code::Invalid.as_str());
+        assert_eq!(select("machine/blog"), Code::NotFound.as_str());
     }
 }

@@ -17,7 +17,10 @@ fn project_alerts(history: &[(&str, Option<&'static str>)]) -> Vec<String> {
         completed_steps: BTreeSet::new(),
         started_ms: NOW,
         changed_ms: NOW,
-        result: Some(DeploymentResult { notes: vec![], error: code.map(|code| Refusal::new(code, "no luck\n  log")) }),
+        result: Some(DeploymentResult {
+            notes: vec![],
+            error: code.map(|code| Refusal::new(Code::from(code), "no luck\n  log")),
+        }),
     });
     let key = DeploymentKey { tenant: "default".parse().unwrap(), kind: DeploymentKind::Project, name: "shop".into() };
     let requests = requests.collect();
@@ -28,7 +31,7 @@ fn project_alerts(history: &[(&str, Option<&'static str>)]) -> Vec<String> {
 
 #[test]
 fn failed_release_is_reported_until_a_deployment_succeeds() {
-    let (failed, cancelled) = (("up", Some("conflict")), ("up", Some(Code::Cancelled)));
+    let (failed, cancelled) = (("up", Some("conflict")), ("up", Some("cancelled")));
     let expected =
         "project default/shop: deployment of version 2 failed: no luck -> smartnode --tenant default projects shop";
     assert_eq!(project_alerts(&[("up", None), failed, cancelled]), [expected]);

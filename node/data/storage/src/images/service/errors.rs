@@ -31,18 +31,20 @@ pub(super) fn pack_error(error: PackError) -> Refusal {
         Refusal::new(code, with_causes(&error)).field(PATHS_FIELD, path).hint(hint)
     };
     match &error {
-        PackError::Missing { path } => {
-            reject("not-found", path, &format!("specify absolute paths that exist on {}", human::HINT_HOST_PLACEHOLDER))
-        }
+        PackError::Missing { path } => reject(
+            Code::NotFound,
+            path,
+            &format!("specify absolute paths that exist on {}", human::HINT_HOST_PLACEHOLDER),
+        ),
         PackError::Path { path, .. } => {
-            reject("invalid", path, "specify absolute paths to binaries, files or directories")
+            reject(Code::Invalid, path, "specify absolute paths to binaries, files or directories")
         }
         PackError::NodeData { path, .. } => reject(
-            "denied",
+            Code::Denied,
             path,
             "choose paths that do not include a node's data directory; the image can be copied to any node or machine",
         ),
-        PackError::Manifest(_) => reject("invalid", "", "specify fewer or smaller directories"),
+        PackError::Manifest(_) => reject(Code::Invalid, "", "specify fewer or smaller directories"),
         PackError::Io { .. } | PackError::Library { .. } | PackError::Store(_) => image_error(&error),
     }
 }
@@ -58,23 +60,23 @@ fn is_plain_http_response(error: &RegistryError) -> bool {
 pub const PLATFORM_FIELD: &str = "platform";
 
 pub(super) fn import_error(error: &ImportError) -> Refusal {
-    let reject = |code: &str, hint: &str| Refusal::new(code, with_causes(error)).hint(hint);
+    let reject = |code: Code, hint: &str| Refusal::new(code, with_causes(error)).hint(hint);
     match error {
         ImportError::Registry(error) => match error {
-            RegistryError::Login { registry, .. } => reject("denied", &format!("smartnode image login {registry}")),
-            RegistryError::NotFound { .. } => reject("not-found", "check the image name: [REGISTRY/]NAME[:TAG]"),
+            RegistryError::Login { registry, .. } => reject(Code::Denied, &format!("smartnode image login {registry}")),
+            RegistryError::NotFound { .. } => reject(Code::NotFound, "check the image name: [REGISTRY/]NAME[:TAG]"),
             RegistryError::Address(_) => {
-                reject("invalid", "use the format [REGISTRY/]NAME[:TAG], for example nginx:1.27")
+                reject(Code::Invalid, "use the format [REGISTRY/]NAME[:TAG], for example nginx:1.27")
             }
-            RegistryError::Tls(_) => reject("internal", "install the ca-certificates package on this node's host"),
+            RegistryError::Tls(_) => reject(Code::Internal, "install the ca-certificates package on this node's host"),
             RegistryError::Status { status: 429, registry, .. } => {
-                reject("busy", &format!("log in for a higher rate limit: smartnode image login {registry}"))
+                reject(Code::Busy, &format!("log in for a higher rate limit: smartnode image login {registry}"))
             }
             RegistryError::Http(_) if is_plain_http_response(error) => {
-                reject("unreachable", "prefix the image name with http:// because the registry does not use TLS")
+                reject(Code::Unreachable, "prefix the image name with http:// because the registry does not use TLS")
             }
             _ => reject(
-                "unreachable",
+                Code::Unreachable,
                 "check that this node's host can reach the registry; for plain HTTP, prefix the image name with \
                  http://",
             ),
@@ -85,25 +87,25 @@ pub(super) fn import_error(error: &ImportError) -> Refusal {
                 Some(platform) => format!("if a node can run it, pull or import the image with --platform {platform}"),
                 None => "use an image for linux/amd64 or linux/arm64".to_owned(),
             };
-            reject("invalid", &hint).field(PLATFORM_FIELD, wanted)
+            reject(Code::Invalid, &hint).field(PLATFORM_FIELD, wanted)
         }
         ImportError::Disk(_) => reject(
-            "invalid",
+            Code::Invalid,
             "use a single qcow2, raw, VMDK, VHDX, VHD, VDI, OVA or ISO file; merge a multi-file disk with qemu-img \
              convert",
         ),
-        ImportError::Unsupported { hint, .. } => reject("invalid", hint),
-        ImportError::DiskImage(_) => reject("invalid", "download or copy the file again, and compare its checksum"),
-        ImportError::Selection(_) => reject("invalid", "use an image name from the archive"),
+        ImportError::Unsupported { hint, .. } => reject(Code::Invalid, hint),
+        ImportError::DiskImage(_) => reject(Code::Invalid, "download or copy the file again, and compare its checksum"),
+        ImportError::Selection(_) => reject(Code::Invalid, "use an image name from the archive"),
         ImportError::Store(_) | ImportError::Layer(LayerReadError::Store(_)) => {
-            reject("image", "check the node's free disk space: smartnode node list")
+            reject(Code::Image, "check the node's free disk space: smartnode node list")
         }
         ImportError::Layer(_)
         | ImportError::Flatten(_)
         | ImportError::DigestMismatch { .. }
         | ImportError::Document(_)
         | ImportError::Io(_) => {
-            reject("invalid", "rebuild the image or copy it again; it is corrupt or in an unsupported format")
+            reject(Code::Invalid, "rebuild the image or copy it again; it is corrupt or in an unsupported format")
         }
     }
 }

@@ -236,7 +236,8 @@ impl Up {
         let Err(failure) = &result else { return result };
         let is_final = match failure.refusal.code {
             Code::Timeout => job.inspect(&awaited.name).await.is_ok_and(|service| is_unschedulable(&service)),
-            code => [Code::Failed, Code::Quota].contains(&code),
+            Code::Failed | Code::Quota => true,
+            _ => false,
         };
         if self.restored.is_some() && !services.is_empty() {
             let names = Vec::from_iter(services.iter().map(|service| service.name.as_str())).join(", ");
