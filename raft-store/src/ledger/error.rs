@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::Refusal;
+use fabric::{Code, Refusal};
 use thiserror::Error;
 
 use crate::store::{HaltKind, HaltReason, StoreError};
@@ -79,19 +79,19 @@ impl From<LedgerError> for Refusal {
         match error {
             LedgerError::Refused(refusal) => refusal,
             LedgerError::Timeout { after } => Refusal::timeout("the ledger", after),
-            LedgerError::NoLeader { .. } => Refusal::new("no-leader", error.to_string())
+            LedgerError::NoLeader { .. } => Refusal::new(Code::NoLeader, error.to_string())
                 .hint("writes need a majority of the voters; check them: smartnode status"),
             LedgerError::NoQuorum { sent, .. } => {
                 let (code, outcome) = match sent {
-                    true => ("timeout", "the request may still be applied when the voters return"),
-                    false => ("no-quorum", "nothing was changed"),
+                    true => (Code::Timeout, "the request may still be applied when the voters return"),
+                    false => (Code::NoQuorum, "nothing was changed"),
                 };
                 Refusal::new(code, error.to_string()).hint(format!(
                     "{outcome}; check the voters with `smartnode status`; if they are permanently lost: smartnode \
                      recover --quorum-lost"
                 ))
             }
-            LedgerError::Halted { .. } => Refusal::new("not-ready", error.to_string())
+            LedgerError::Halted { .. } => Refusal::new(Code::NotReady, error.to_string())
                 .hint("check this node's log, and use another node in the meantime"),
         }
     }
@@ -106,11 +106,11 @@ mod tests {
         let message =
             "writes have stopped: 2 of 4 voters are up and 3 are required; bring n3 or n4 back online".to_owned();
         for (sent, code, outcome) in
-            [(true, "timeout", "may still be applied"), (false, "no-quorum", "nothing was changed")]
+            [(true, Code::Timeout, "may still be applied"), (false, Code::NoQuorum, "nothing was changed")]
         {
             let error = LedgerError::NoQuorum { after: Duration::from_secs(10), message: message.clone(), sent };
             let refusal = Refusal::from(error);
-            assert_eq!((refusal.code.as_str(), refusal.message), (code, format!("timed out after 10s: {message}")));
+            assert_eq!((&refusal.code, refusal.message), (&code, format!("timed out after 10s: {message}")));
             let hint = refusal.hint.unwrap();
             assert!(hint.contains(outcome) && hint.contains("recover --quorum-lost"), "{hint}");
         }

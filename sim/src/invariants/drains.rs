@@ -9,8 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{Desired, EVICTION_TTL_MS};
-use fabric::{MachineId, Refusal};
-use raft_store::codes;
+use fabric::{Code, MachineId, Refusal};
 use raft_store::state::State;
 
 use crate::ids::HostId;
@@ -49,23 +48,23 @@ pub fn due_steps(state: &State) -> Vec<MachineStep> {
 }
 
 /// The errors that need an operator, even in a healthy cluster.
-const DOCUMENTED_CODES: [&str; 6] = [
+const DOCUMENTED_CODES: [Code; 6] = [
     // No other node can take a machine or a volume (docs/reference/errors.md).
-    codes::NO_NODE,
-    codes::CAPACITY,
+    Code::NoNode,
+    Code::Capacity,
     // A machine is pinned (docs/operations/maintenance.md). The codes are for its volume and for the machine itself.
-    codes::PINNED,
-    "conflict",
+    Code::Pinned,
+    Code::Conflict,
     // The node has the only good copy of a damaged volume (docs/guides/volumes.md).
-    "damaged",
+    Code::Damaged,
     // A copy is missing or exceeds the maximum loss, or machines share a read-only volume (docs/guides/volumes.md).
-    codes::IN_USE,
+    Code::InUse,
 ];
 
 /// Checks the error of a drain of a live node in a healthy cluster.
 pub fn check_error(node: &str, error: &Refusal) -> Option<String> {
-    let (code, message) = (error.code.as_str(), &error.message);
-    (!DOCUMENTED_CODES.contains(&code)).then(|| format!("I33: the drain of {node} failed with {code}: {message}"))
+    let Refusal { code, message, .. } = error;
+    (!DOCUMENTED_CODES.contains(code)).then(|| format!("I33: the drain of {node} failed with {code}: {message}"))
 }
 
 /// A drain or leave in progress.
@@ -146,9 +145,9 @@ mod tests {
 
     #[test]
     fn only_documented_errors_are_accepted() {
-        let check = |code: &'static str| check_error("h2", &Refusal::new(code, "cause"));
-        assert_eq!(check("no-node"), None);
-        assert_eq!(check("timeout").unwrap(), "I33: the drain of h2 failed with timeout: cause");
+        let check = |code: Code| check_error("h2", &Refusal::new(code, "cause"));
+        assert_eq!(check(Code::NoNode), None);
+        assert_eq!(check(Code::Timeout).unwrap(), "I33: the drain of h2 failed with timeout: cause");
     }
 
     #[test]

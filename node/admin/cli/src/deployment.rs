@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use fabric::Code;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::limits::API_BULK_TIMEOUT;
 use smartnode_api_types::ops::{self, Accepts, Call, DryRun, JsonOperation};
@@ -81,9 +82,9 @@ pub(crate) async fn wait(
     match result.error.take() {
         Some(problem) => Err(OperationError::Failed(problem.into())),
         None if result.state == OperationState::Done => Ok(result),
-        None => {
-            Err(OperationError::Failed(Failure::new("conflict", "the deployment was cancelled").hint(status_command)))
-        }
+        None => Err(OperationError::Failed(
+            Failure::new(Code::Conflict, "the deployment was cancelled").hint(status_command),
+        )),
     }
 }
 

@@ -1,8 +1,8 @@
 //! API tokens with which services query their own state. They are derived from the CA key and the service, so no node
 //! stores them.
 
-use fabric::Refusal;
 use fabric::model::{Name, ServiceRecord};
+use fabric::{Code, Refusal};
 use raft_store::state::State;
 
 use crate::keys;
@@ -28,7 +28,7 @@ pub(crate) fn derive_token(state: &State, service: &ServiceRecord) -> Option<Str
 pub fn verify_service_token(state: &State, token: &str) -> Result<(Name, Name), Refusal> {
     let keys = keys::derive_keys(state, PURPOSE, &[]);
     if keys.is_empty() {
-        return Err(Refusal::new("unreachable", "no voter is available").hint("try again in a moment"));
+        return Err(Refusal::new(Code::Unreachable, "no voter is available").hint("try again in a moment"));
     }
     let verify = || {
         let mut parts = token.split('.');
@@ -38,7 +38,7 @@ pub fn verify_service_token(state: &State, token: &str) -> Result<(Name, Name), 
         keys.iter().any(|key| mac(key, service) == presented).then_some((tenant, name))
     };
     verify().ok_or_else(|| {
-        Refusal::new("unauthenticated", "invalid service token")
+        Refusal::new(Code::Unauthenticated, "invalid service token")
             .hint("use the token in /run/secrets/smartnode-token, available in services created with --api")
     })
 }
@@ -61,7 +61,7 @@ mod tests {
         assert_eq!(derive_token(&state, &web), None);
         assert_eq!(
             verify_service_token(&state, "default.web.00").unwrap_err().code,
-            "unreachable",
+            Code::Unreachable,
             "another node knows"
         );
         let ca = |n: u8| CaRecord { cert_der: vec![n], key_pkcs8: Some(vec![n; 40]), added_ms: 0, revision: n.into() };
@@ -72,21 +72,21 @@ mod tests {
         assert_eq!(verify_service_token(&state, &issued), Ok(key.clone()), "a newer CA changes nothing");
         let refused = |state: &State, token: &str| verify_service_token(state, token).unwrap_err().code;
         for other in ["", "default.web", "default.web.00", &issued.replace("web", "db"), &format!("{issued}0")] {
-            assert_eq!(refused(&state, other), "unauthenticated", "{other}");
+            assert_eq!(refused(&state, other), Code::Unauthenticated, "{other}");
         }
         web.created_ms += 1;
         state.services.insert(key.clone(), web.clone());
-        assert_eq!(refused(&state, &issued), "unauthenticated", "it was made again");
+        assert_eq!(refused(&state, &issued), Code::Unauthenticated, "it was made again");
         let issued = derive_token(&state, &web).unwrap();
         let released = format!("default/web/{}", web.created_ms);
         assert_eq!(mac(&[7; 32], &web), blake3::keyed_hash(&[7; 32], released.as_bytes()));
         web.rotate_token(9, 0);
         state.services.insert(key.clone(), web.clone());
-        assert_eq!(refused(&state, &issued), "unauthenticated", "rotated");
+        assert_eq!(refused(&state, &issued), Code::Unauthenticated, "rotated");
         let issued = derive_token(&state, &web).unwrap();
         assert_eq!(verify_service_token(&state, &issued), Ok(key.clone()));
         web.spec.machine.options.api = false;
         state.services.insert(key, web);
-        assert_eq!(refused(&state, &issued), "unauthenticated", "it wants none any more");
+        assert_eq!(refused(&state, &issued), Code::Unauthenticated, "it wants none any more");
     }
 }

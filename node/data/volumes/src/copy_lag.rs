@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::VolumeRecord;
-use fabric::{NodeId, Refusal, human};
+use fabric::{Code, NodeId, Refusal, human};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_volume_store::SyncResult;
@@ -20,18 +20,6 @@ const AVOID_LONG_MS: u64 = 86_400_000;
 /// A node is avoided after corrupting a volume's copy this many times.
 const CORRUPTIONS_MAX: u32 = 2;
 
-/// Lag codes for an unreachable node.
-const UNREACHABLE_CODES: [&str; 2] = ["unreachable", "timeout"];
-/// Lag code: the node receives data too slowly.
-pub(crate) const SLOW: &str = "slow";
-/// Lag code: the volume's write rate is too high, so no other node would do better.
-pub(crate) const BUSY: &str = "busy";
-/// Lag code: the copy is not updated because the volume's file system has errors.
-pub(crate) const ERRORS: &str = "errors";
-/// Lag code: the node is down. This does not cause the node to be avoided after it returns.
-pub(crate) const NODE_DOWN: &str = "node-down";
-/// Lag code: the node's disk is full.
-pub(crate) const DISK_FULL: &str = "disk-full";
 /// Occurs in the error of a sync whose stream broke, as after a restart of the peer. It has no code of its own.
 const INTERRUPTED: &str = "stream interrupted";
 
@@ -47,15 +35,15 @@ pub struct LagV1 {
     pub since_ms: u64,
     /// Time of the last attempt.
     pub last_ms: u64,
-    /// A stable code.
-    pub code: String,
+    pub code: Code,
     pub reason: String,
 }
 pub(crate) type Lag = LagV1;
 
-/// Whether the copy's node causes the lag, so that another node would do better.
-fn is_node_fault(code: &str) -> bool {
-    ![NODE_DOWN, BUSY, ERRORS].contains(&code)
+/// Whether the copy's node causes the lag, so that another node would do better. `Busy` means that the volume's write
+/// rate is too high, and a node that was down is not avoided after it returns.
+fn is_node_fault(code: &Code) -> bool {
+    !matches!(code, Code::NodeDown | Code::Busy | Code::Errors)
 }
 
 impl LagV1 {
@@ -86,16 +74,16 @@ impl CopyStatusV2 {
         CopyStatus { node, at_ms: None, behind_bytes: 0, pause_us: 0, pause_bytes: 0, lag: None }
     }
 
-    fn set_lag(&mut self, code: &str, reason: &str, now_ms: u64) {
-        let same = self.lag.as_ref().filter(|lag| lag.is_node_fault() == is_node_fault(code));
+    fn set_lag(&mut self, code: Code, reason: &str, now_ms: u64) {
+        let same = self.lag.as_ref().filter(|lag| lag.is_node_fault() == is_node_fault(&code));
         let since_ms = same.map_or(now_ms, |lag| lag.since_ms);
-        self.lag = Some(Lag { since_ms, last_ms: now_ms, code: code.to_owned(), reason: reason.to_owned() });
+        self.lag = Some(Lag { since_ms, last_ms: now_ms, code, reason: reason.to_owned() });
     }
 
     /// Whether the copy should be replaced on another node.
     fn is_unfit(&self, now_ms: u64, every_ms: u64) -> bool {
         let Some(lag) = self.lag.as_ref().filter(|lag| lag.is_node_fault()) else { return false };
-        let avoided_ms = if lag.code == SLOW { AVOID_LONG_MS } else { AVOID_MS };
+        let avoided_ms = if lag.code == Code::Slow { AVOID_LONG_MS } else { AVOID_MS };
         lag.last_ms.saturating_sub(lag.since_ms) >= lag_tolerance_ms(every_ms)
             && now_ms.saturating_sub(lag.last_ms) < avoided_ms
     }
@@ -133,7 +121,7 @@ impl CopyTracker {
 
     /// Records why a node could not join a sync.
     pub(crate) fn record_error(&mut self, node: NodeId, refusal: &Refusal, now_ms: u64) {
-        self.entry(node).set_lag(&refusal.code, &refusal.message, now_ms);
+        self.entry(node).set_lag(refusal.code.clone(), &refusal.message, now_ms);
     }
 
     /// Forgets the copies on other nodes, unless they are still being avoided.
@@ -152,7 +140,7 @@ impl CopyTracker {
         for (status, problem) in copies {
             let copy = self.entry(status.node);
             *copy = CopyStatus { lag: copy.lag.take().filter(|_| problem.is_some()), ..status };
-            problem.iter().for_each(|problem| copy.set_lag(&problem.code, &problem.message, now_ms));
+            problem.iter().for_each(|problem| copy.set_lag(problem.code.clone(), &problem.message, now_ms));
         }
     }
 
@@ -171,11 +159,11 @@ impl CopyTracker {
             let measured = behind.or(sync.failed_lag.get(node)).copied();
             copy.behind_bytes = measured.unwrap_or(copy.behind_bytes.saturating_add(sync.written_bytes));
             if let Some(refusal) = sync.failed.get(node) {
-                copy.set_lag(&refusal.code, &refusal.message, at_ms);
+                copy.set_lag(refusal.code.clone(), &refusal.message, at_ms);
             } else if sync.slow.contains(node) {
-                copy.set_lag(SLOW, "receiving data too slowly", at_ms);
+                copy.set_lag(Code::Slow, "receiving data too slowly", at_ms);
             } else if behind.is_some() && copy.at_ms.is_some() {
-                copy.set_lag(BUSY, "replication cannot keep up with writes to the volume", at_ms);
+                copy.set_lag(Code::Busy, "replication cannot keep up with writes to the volume", at_ms);
             } else if behind.is_some() {
                 copy.lag = None;
             }
@@ -195,7 +183,7 @@ impl CopyTracker {
 
     /// Whether a node's copy lags because it receives data too slowly.
     pub(crate) fn is_slow(&self, node: NodeId) -> bool {
-        self.all.iter().any(|copy| copy.node == node && copy.lag.as_ref().is_some_and(|lag| lag.code == SLOW))
+        self.all.iter().any(|copy| copy.node == node && copy.lag.as_ref().is_some_and(|lag| lag.code == Code::Slow))
     }
 
     /// The nodes to avoid if others are available.
@@ -238,7 +226,7 @@ pub(crate) fn find_shortfall(
     // A throttle holds such a copy within the maximum loss, and has its own warning.
     let is_bounded = |copy: &CopyStatus| {
         !volume.options.no_throttle
-            && copy.lag.as_ref().is_some_and(|lag| lag.code == BUSY)
+            && copy.lag.as_ref().is_some_and(|lag| lag.code == Code::Busy)
             && copy
                 .at_ms
                 .zip(volume.max_loss_ms())
@@ -297,11 +285,11 @@ pub(crate) fn describe_problem(copy: &CopyStatus, name_of: impl Fn(NodeId) -> St
             bytes => format!("the first sync to {name} has {} left to transfer", human::bytes(bytes)),
         });
     };
-    Some(match lag.code.as_str() {
-        DISK_FULL => format!("the disk of {name} is full"),
-        code if UNREACHABLE_CODES.contains(&code) => format!("{name} is not responding"),
-        BUSY | ERRORS => lag.reason.clone(),
-        NODE_DOWN => format!("the copy's node {name} is down"),
+    Some(match lag.code {
+        Code::DiskFull => format!("the disk of {name} is full"),
+        Code::Unreachable | Code::Timeout => format!("{name} is not responding"),
+        Code::Busy | Code::Errors => lag.reason.clone(),
+        Code::NodeDown => format!("the copy's node {name} is down"),
         _ if lag.reason.contains(INTERRUPTED) => format!("{name} is catching up after an interrupted sync"),
         _ => format!("{name}: {}", lag.reason),
     })
@@ -347,7 +335,7 @@ mod tests {
     }
 
     fn disk_full_result() -> SyncResult {
-        let refusal = Refusal::new(DISK_FULL, "the disk has no room for more of the volume");
+        let refusal = Refusal::new(Code::DiskFull, "the disk has no room for more of the volume");
         SyncResult { failed: [(NEAR, refusal)].into(), written_bytes: 4096, ..SyncResult::default() }
     }
 
@@ -447,7 +435,7 @@ mod tests {
             40_000,
             &SyncResult { lagging: [(NEAR, 3 << 20)].into(), ..SyncResult::default() },
         );
-        copies.record_error(FAR, &Refusal::new("timeout", "no answer"), 40_000);
+        copies.record_error(FAR, &Refusal::new(Code::Timeout, "no answer"), 40_000);
         assert_eq!(
             message(&copies, 41_000).unwrap(),
             "0 of 2 copies: the first sync to n2 has 3 MiB left to transfer; n3 is not responding"

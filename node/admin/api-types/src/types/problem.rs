@@ -1,6 +1,6 @@
 //! Errors as RFC 9457 problems.
 
-use fabric::Refusal;
+use fabric::{Code, Refusal};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Class, Failure};
@@ -19,7 +19,8 @@ pub struct Problem {
     /// Human-readable message.
     pub detail: String,
     /// Stable error code in kebab-case.
-    pub code: String,
+    #[schema(value_type = String)]
+    pub code: Code,
     /// The field of the request that is at fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
@@ -50,7 +51,7 @@ fn json_field(field: &str) -> &str {
 fn hint_of(refusal: &Refusal) -> Option<String> {
     const FINALIZE: &str = "if the upgrade is held, make it irreversible with: smartnode node feature-level finalize";
     match &refusal.hint {
-        hint if refusal.code != fabric::codes::FEATURE_LEVEL => hint.clone(),
+        hint if refusal.code != Code::FeatureLevel => hint.clone(),
         Some(hint) if hint.contains(FINALIZE) => Some(hint.clone()),
         Some(hint) => Some(format!("{hint}; {FINALIZE}")),
         None => Some(FINALIZE.to_owned()),

@@ -1,7 +1,7 @@
 //! Reads: lists, pagination, every failure class, and long polling.
 
 use axum::http::Method;
-use fabric::codes;
+use fabric::Code;
 use fabric::model::MachineState;
 use serde_json::{Value, json};
 
@@ -17,21 +17,21 @@ async fn failures_map_to_problem_status_and_exit_code() {
     let server = TestServer::new().await;
     server.fake.add_machine("web");
     let failures = [
-        (codes::NOT_FOUND, 404, 3),
-        (codes::DENIED, 403, 4),
-        (codes::EXISTS, 409, 5),
-        (codes::IN_USE, 409, 5),
-        (codes::CAPACITY, 409, 5),
-        (codes::QUOTA, 409, 5),
-        (codes::REVISION, 412, 5),
-        (codes::INVALID, 422, 1),
-        ("timeout", 504, 6),
-        ("no-leader", 503, 7),
-        ("unreachable", 503, 7),
-        ("internal", 500, 1),
+        (Code::NotFound, 404, 3),
+        (Code::Denied, 403, 4),
+        (Code::Exists, 409, 5),
+        (Code::InUse, 409, 5),
+        (Code::Capacity, 409, 5),
+        (Code::Quota, 409, 5),
+        (Code::Revision, 412, 5),
+        (Code::Invalid, 422, 1),
+        (Code::Timeout, 504, 6),
+        (Code::NoLeader, 503, 7),
+        (Code::Unreachable, 503, 7),
+        (Code::Internal, 500, 1),
     ];
     for (code, status, exit) in failures {
-        server.fake.fail_next(Failure::new(code, "the words").hint("the next command"));
+        server.fake.fail_next(Failure::new(code.clone(), "the words").hint("the next command"));
         let path = format!("{MACHINES}/web");
         let request = format!(
             "GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {OPERATOR_TOKEN}\r\nConnection: close\r\n\r\n"
@@ -41,7 +41,7 @@ async fn failures_map_to_problem_status_and_exit_code() {
         assert!(response.contains("content-type: application/problem+json"), "{response}");
         let body = response.split("\r\n\r\n").nth(1).unwrap();
         let problem: Problem = serde_json::from_str(body).unwrap();
-        assert_eq!((problem.code.as_str(), problem.detail.as_str(), problem.status), (code, "the words", status));
+        assert_eq!((&problem.code, problem.detail.as_str(), problem.status), (&code, "the words", status));
         let failure = Failure::from(problem);
         assert_eq!(failure.class.exit_code(), exit, "{code}");
         assert_eq!(failure.refusal.hint.as_deref(), Some("the next command"));
@@ -209,7 +209,7 @@ async fn request_can_wait_for_an_operation_to_finish() {
 async fn readyz_reports_why_the_node_is_not_ready() {
     let server = TestServer::new().await;
     assert_eq!(server.tcp_client(None).get_text("/readyz").await.unwrap(), "ready\n");
-    server.fake.fail_next(Failure::new("not-ready", "waiting for a leader"));
+    server.fake.fail_next(Failure::new(Code::NotReady, "waiting for a leader"));
     let failure = server.tcp_client(None).get_text("/readyz").await.unwrap_err();
     assert_eq!((failure.class.http_status(), failure.refusal.message.as_str()), (503, "waiting for a leader"));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use fabric::model::SECRET_BYTES_MAX;
-use fabric::{codes, human};
+use fabric::{Code, human};
 use serde_json::Value;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{APP_SECRETS_MAX, App, SetSecret, UpdateAppSecrets};

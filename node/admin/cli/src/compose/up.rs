@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
-use fabric::codes;
+use fabric::Code;
 use fabric::human::count;
 use serde::Serialize;
 use smartnode_api_types::failure::Failure;
@@ -319,7 +319,7 @@ async fn execute_with_confirmation<B: Serialize>(
     let status_command = format!("smartnode projects {name}");
     let mut result = deployment::execute(session, call.clone().body(&body), &status_command).await;
     if let Err(OperationError::Failed(Failure { refusal, .. })) = &result
-        && refusal.code == codes::LOSS
+        && refusal.code == Code::Loss
     {
         session.info(&refusal.message);
         session.confirm(&format!(

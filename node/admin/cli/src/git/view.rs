@@ -1,5 +1,6 @@
 //! Reads and prints git sources and commits.
 
+use fabric::Code;
 use fabric::human;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::model::{Amounts, BilledKind, HOUR_MS, Quota, UsageRecord, add_amounts, month_of};
-use fabric::{NodeId, Refusal};
+use fabric::{Code, NodeId, Refusal};
 use parking_lot::{Mutex, MutexGuard};
 use raft_store::command::{Actor, Command, Envelope};
 use raft_store::policies::billing;
@@ -63,7 +63,7 @@ impl ReportingEnv for Link<'_> {
         let response = self.0.serve(self.1.number, replica.0[0], request, self.0.now_ms).await;
         let mut calls = self.0.calls.lock();
         *calls += 1;
-        if calls.is_multiple_of(self.0.lose_every) { Err(Refusal::new("timeout", "lost")) } else { response }
+        if calls.is_multiple_of(self.0.lose_every) { Err(Refusal::new(Code::Timeout, "lost")) } else { response }
     }
 }
 
@@ -353,10 +353,10 @@ async fn a_replica_rejects_invalid_totals_and_batches_that_it_cannot_assign() {
         UsageMessageV1::Store(MonthTotalsV1 { month, lines, ..MonthTotalsV1::default() })
     };
     for (request, skew_ms, code) in [
-        (offer(9), 0, "not-ready"),
-        (offer(0), 40 * DAY_MS, "not-ready"),
-        (totals(202_611, "web"), 0, "invalid"),
-        (totals(202_612, "a\nb"), 0, "invalid"),
+        (offer(9), 0, Code::NotReady),
+        (offer(0), 40 * DAY_MS, Code::NotReady),
+        (totals(202_611, "web"), 0, Code::Invalid),
+        (totals(202_612, "a\nb"), 0, Code::Invalid),
     ] {
         assert_eq!(world.serve(4, 0, request, DECEMBER_MS + skew_ms).await.unwrap_err().code, code);
     }

@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{Clock, Digest, MachineId, MoveId};
 use smartnode_data_io::stream::{self, StreamError, blocking, read_record, write_block, write_record};
 use smartnode_data_io::tree::confined::ConfinedDir;
 use smartnode_data_io::tree::entry::{Layer, LayerKindV1, block_len, display_path};
 use smartnode_data_io::tree::scan::{self, ScanError, Scanner};
+use fabric::{Clock, Code, Digest, MachineId, MoveId};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -46,7 +46,7 @@ pub enum SendError {
 impl SendError {
     /// Whether the destination lacks space for the layer: another try would not help.
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, SendError::Stream(StreamError::Refused(refusal)) if refusal.code == "disk-full")
+        matches!(self, SendError::Stream(StreamError::Refused(refusal)) if refusal.code == Code::DiskFull)
     }
 }
 

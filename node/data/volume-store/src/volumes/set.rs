@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use fabric::{NodeId, Refusal, VolumeId, wire};
 use smartnode_data_io::stream::{Pipe, flush, read_record, write_frame};
+use fabric::{Code, NodeId, Refusal, VolumeId, wire};
 
 use super::VolumeError;
 use super::messages::{CommitAckV1, CommitV1, DecideV1, PrepareV1, PreparedV1, Stamp};
@@ -88,7 +88,7 @@ impl SetSync<'_> {
 /// The reason given for a copy that is not updated because the copy of another member failed.
 pub fn member_failed_error() -> Refusal {
     Refusal::new(
-        "volume",
+        Code::Volume,
         "this copy was not updated because copying another volume in the same placement group failed",
     )
 }
