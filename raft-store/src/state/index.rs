@@ -470,7 +470,7 @@ impl State {
             } else {
                 reason!(PortInUse, port, reason!(ForeignMachine))
             };
-            return Err(Refusal::new(codes::EXISTS, message)
+            return Err(Refusal::new(Code::Exists, message)
                 .field("publish", port)
                 .hint(reason!(ChoosePort, SERVICE_LABEL)));
         }

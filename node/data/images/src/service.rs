@@ -9,8 +9,7 @@ use fabric::{Code, Digest, Refusal};
 use raft_store::command::ImageContent;
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, DiskSpaceState, Host, Requests};
-use smartnode_image_store::images::service::{DISK_FULL, ImageDetails, Images, ReadyImage, RegistryPolicy};
-use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, RegistryPolicy};
+use smartnode_image_store::images::service::{ImageDetails, Images, ReadyImage, RegistryPolicy};
 use tokio::sync::watch;
 
 use crate::registry_state::Registry;

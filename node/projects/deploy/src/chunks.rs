@@ -15,7 +15,6 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
 use smartnode_data_io::stream::blocking;
-use smartnode_image_store::images::service::DISK_FULL;
 use smartnode_image_store::uploads::{self, Uploads};
 use tokio::time::Instant;
 use tokio_util::io::StreamReader;

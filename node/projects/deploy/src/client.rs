@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fabric::Code;
 use fabric::model::ServiceChange;
 use raft_store::command::ServiceCommand;
-use fabric::Code;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

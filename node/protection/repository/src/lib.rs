@@ -20,8 +20,8 @@
 use std::io;
 
 use fabric::human::with_causes;
-use smartnode_data_io::stream::StreamError;
 use fabric::{Code, Refusal};
+use smartnode_data_io::stream::StreamError;
 use thiserror::Error;
 
 mod archive;

@@ -19,7 +19,7 @@ pub struct Problem {
     /// Human-readable message.
     pub detail: String,
     /// Stable error code in kebab-case.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub code: Code,
     /// The field of the request that is at fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -3,7 +3,6 @@
 
 use std::path::Path;
 
-use fabric::Code;
 use fabric::model::{Domain, Name};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{

@@ -80,7 +80,7 @@ fn is_current_project(app: &str) -> bool {
 async fn stage(session: &mut Session, app: &str, change: &UpdateAppSecrets) -> Result<Vec<String>> {
     let call = ops::StageAppSecrets::at(session.tenant(), app).dry_run(session.global.dry_run).body(change);
     match session.client.call(call).await {
-        Err(failure) if failure.refusal.code == codes::INVALID => Err(CliError { exit: Exit::Usage, ..failure.into() }),
+        Err(failure) if failure.refusal.code == Code::Invalid => Err(CliError { exit: Exit::Usage, ..failure.into() }),
         staged => Ok(staged?.names),
     }
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::Code;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{App, AppBinding, AppEngine, AppEngines, SetSecret};
 use smartnode_js_engine::program::Program;

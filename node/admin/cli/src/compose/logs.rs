@@ -1,7 +1,6 @@
 //! `logs`: the output of one machine, or the merged output of a project's machines.
 
 use clap::{ArgGroup, Args};
-use fabric::Code;
 use serde_json::Value;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::{self, Accepts, Call, SearchLogsQuery};

@@ -1,6 +1,5 @@
 //! Reads and prints git sources and commits.
 
-use fabric::Code;
 use fabric::human;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{

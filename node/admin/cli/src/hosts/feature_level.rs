@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use fabric::Code;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Node, Status, UpgradeImpact};
 use smartnode_settings::error::{CliError, Exit, Result};

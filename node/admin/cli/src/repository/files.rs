@@ -5,7 +5,6 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use clap::Args;
-use fabric::Code;
 use fabric::human;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{CopyVolumeFiles, TimeArg};

@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use clap::Args;
-use fabric::Code;
 use fabric::model::{SERVICE_LABEL, VolumeMount};
 use serde_json::{Value, json};
 use smartnode_api_types::client::Client;

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use fabric::model::Name;
+use fabric::{Code, NodeId, Refusal, wire};
 use smartnode_data_io::stream::blocking;
 use smartnode_log_store::Segment;
-use fabric::{Code, NodeId, Refusal, wire};
 
 use super::inventory::{log_store, sinks_of, storage_error, tenant_of, with_cursors};
 use super::repair::local_dirs;

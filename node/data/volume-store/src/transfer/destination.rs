@@ -4,9 +4,9 @@
 use std::path::Path;
 
 use fabric::wire::{self, Record, WireError};
+use fabric::{Code, Digest, MachineId, MoveId, NodeCapacity, Refusal, human};
 use smartnode_data_io::stream::{self, IDLE_TIMEOUT, StreamError, blocking, read_block, read_frame, write_record};
 use smartnode_data_io::tree::entry::{Layer, LayerError, LayerKindV1, LayerPageV1, LimitCounter, block_len, check};
-use fabric::{Code, Digest, MachineId, MoveId, NodeCapacity, Refusal, human};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 

@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fabric::{Clock, Code, Digest, MachineId, MoveId};
 use smartnode_data_io::stream::{self, StreamError, blocking, read_record, write_block, write_record};
 use smartnode_data_io::tree::confined::ConfinedDir;
 use smartnode_data_io::tree::entry::{Layer, LayerKindV1, block_len, display_path};
 use smartnode_data_io::tree::scan::{self, ScanError, Scanner};
-use fabric::{Clock, Code, Digest, MachineId, MoveId};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;

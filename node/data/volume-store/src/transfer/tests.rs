@@ -7,11 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use fabric::limits::CHUNK_BYTES;
+use fabric::{Code, KernelClock, MachineId, MoveId};
 use smartnode_data_io::stream;
 use smartnode_data_io::tree::confined::ConfinedDir;
 use smartnode_data_io::tree::entry::*;
 use smartnode_data_io::tree::scan::{self, Scanner};
-use fabric::{Code, KernelClock, MachineId, MoveId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::messages::*;

@@ -4,8 +4,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use smartnode_data_io::stream::blocking;
 use fabric::{Code, Refusal};
+use smartnode_data_io::stream::blocking;
 use smartnode_sync_volumes::server::store_of;
 
 use super::VolumeError;

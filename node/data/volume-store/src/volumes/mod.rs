@@ -14,8 +14,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use fabric::human::with_causes;
-use smartnode_data_io::stream::StreamError;
 use fabric::{Code, NodeId, Refusal};
+use smartnode_data_io::stream::StreamError;
 use smartnode_sync_volumes::StoreError;
 use thiserror::Error;
 

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use smartnode_data_io::stream::{Pipe, flush, read_record, write_frame};
 use fabric::{Code, NodeId, Refusal, VolumeId, wire};
+use smartnode_data_io::stream::{Pipe, flush, read_record, write_frame};
 
 use super::VolumeError;
 use super::messages::{CommitAckV1, CommitV1, DecideV1, PrepareV1, PreparedV1, Stamp};

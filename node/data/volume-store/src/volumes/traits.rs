@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use fabric::model::{EpochOrigin, VolumeRecord};
+use fabric::{Code, NodeId, Refusal, VolumeId};
 use smartnode_data_io::space::SpaceCheck;
 use smartnode_data_io::stream::Pipe;
-use fabric::{Code, NodeId, Refusal, VolumeId};
 use tokio::sync::Notify;
 
 use super::{

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fabric::limits::LEASE_TTL;
 use fabric::model::{MaxLoss, VolumeRecord};
-use smartnode_volume_store::LagLimit;
 use fabric::{Code, NodeId};
+use smartnode_volume_store::LagLimit;
 
 use crate::copy_lag::CopyStatus;
 

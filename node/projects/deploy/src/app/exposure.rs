@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use fabric::codes;
+use fabric::Code;
 use fabric::model::{AUTOMATIC_NETWORK_LABEL, AUTOMATIC_PORT_LABEL, Domain, RouteOptions};
 use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use smartnode_api_types::backend::Result;
@@ -91,7 +91,7 @@ fn check_bypass(
             "warning: port {port} bypasses the access rules of app {name}; to close it, {remedy}"
         )));
     }
-    Err(Failure::new(codes::IN_USE, format!("port {port} would bypass the access rules of app {name}")).hint(remedy))
+    Err(Failure::new(Code::InUse, format!("port {port} would bypass the access rules of app {name}")).hint(remedy))
 }
 
 /// Applies [`check_bypass`] below [`SAFE_DEFAULTS_LEVEL`].

@@ -1,7 +1,7 @@
 //! Gives a tenant the images of a backup.
 
 use fabric::model::Name;
-use fabric::{Digest, codes};
+use fabric::{Code, Digest};
 use smartnode_api_types::backend::{Caller, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::parse_name;
@@ -64,7 +64,7 @@ impl Protect {
                     images.receive_variant_from_site(write, (tenant, digest), content, &mut pipe).await
                 };
                 match transfer(backup, &variant.record, receive).await {
-                    Err(failure) if failure.refusal.code == codes::EXISTS => {}
+                    Err(failure) if failure.refusal.code == Code::Exists => {}
                     added => added?,
                 }
             }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{Name, Role, VolumeRecord};
-use fabric::{Code, NodeId, VolumeId};
+use fabric::{NodeId, VolumeId};
 use raft_store::command::{Command, MaintenanceCommand};
 use raft_store::policies::protection::CopyGoal;
 use raft_store::state::{Purpose, State};

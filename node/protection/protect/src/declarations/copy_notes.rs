@@ -1,5 +1,6 @@
 //! Explains why a unit's volumes do not get the declared number of copies yet.
 
+use fabric::Code;
 use raft_store::command::MaintenanceCommand;
 use raft_store::policies::units::Unit;
 use raft_store::state::State;
@@ -31,7 +32,7 @@ pub(super) fn quota_note(protect: &Protect, unit: &Unit, copies: u32) -> Option<
         expected_revision: None,
     };
     let refusal = requests.dry_run_command(actor, command.into()).err()?.refusal;
-    if refusal.code != raft_store::codes::QUOTA {
+    if refusal.code != Code::Quota {
         return None;
     }
     Some(format!("volume {name} gets its copies once the quota allows: {}", refusal.message))

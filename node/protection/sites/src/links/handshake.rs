@@ -54,8 +54,11 @@ fn common_version((min, max): (u32, u32)) -> Result<u32> {
 /// also sends no tenant paths, so it could reach another tenant of the same name.
 fn require_claim(claim_ms: Option<u64>) -> Result<u64> {
     claim_ms.ok_or_else(|| {
-        Failure::new(LINK_VERSION, "one of the sites runs smartnode 0.5: a link requires 0.6 or later at both sites")
-            .hint("upgrade the site with the older version")
+        Failure::new(
+            Code::LinkVersion,
+            "one of the sites runs smartnode 0.5: a link requires 0.6 or later at both sites",
+        )
+        .hint("upgrade the site with the older version")
     })
 }
 
@@ -308,6 +311,6 @@ mod tests {
 
         json.as_object_mut().unwrap().retain(|field, _| field == "version" || field == "proof");
         let old: Welcome = serde_json::from_value(json).unwrap();
-        assert_eq!(require_claim(old.claim_ms).unwrap_err().refusal.code, LINK_VERSION);
+        assert_eq!(require_claim(old.claim_ms).unwrap_err().refusal.code, Code::LinkVersion);
     }
 }
