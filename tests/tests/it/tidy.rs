@@ -74,11 +74,23 @@ fn ignored_tests_state_their_requirement() {
     assert_no_errors(errors);
 }
 
-/// The directories in the package table of ARCHITECTURE.md, from the lowest layer up.
-fn documented_packages() -> Vec<String> {
+/// The directories of all packages, from the lowest layer up.
+fn layers() -> Vec<String> {
+    let rows = include_str!("dependencies.txt").lines().filter(|line| !line.starts_with('#'));
+    rows.map(|row| row.split_once(':').unwrap().0.to_owned()).collect()
+}
+
+/// The directories of the packages in the first table of ARCHITECTURE.md.
+fn packages_in_architecture() -> BTreeSet<String> {
     let page = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("/` |"));
-    rows.map(|(directory, _)| directory.to_owned()).collect()
+    let mut directories = BTreeSet::new();
+    for (folder, cells) in page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("/` |")) {
+        if root().join(folder).join("Cargo.toml").exists() {
+            directories.insert(folder.to_owned());
+        }
+        directories.extend(cells.split('`').skip(1).step_by(2).map(|name| format!("{folder}/{name}")));
+    }
+    directories
 }
 
 #[test]
@@ -86,20 +98,21 @@ fn architecture_lists_every_package() {
     let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let (members, _) = workspace.split_once("members = [").unwrap().1.split_once(']').unwrap();
     let members: BTreeSet<String> = members.split('"').skip(1).step_by(2).map(str::to_owned).collect();
-    assert_eq!(members, documented_packages().into_iter().collect());
+    assert_eq!(members, packages_in_architecture());
+    assert_eq!(members, layers().into_iter().collect());
 }
 
-/// A package may depend only on those before it in ARCHITECTURE.md. Its tests may use any.
+/// A package may depend only on those before it in `dependencies.txt`. Its tests may use any.
 #[test]
 fn packages_depend_in_one_direction() {
-    let directories = documented_packages();
+    let directories = layers();
     let mut errors = Vec::new();
     for (index, directory) in directories.iter().enumerate() {
         let manifest = fs::read_to_string(root().join(directory).join("Cargo.toml")).unwrap();
         for line in manifest.lines().take_while(|line| *line != "[dev-dependencies]") {
             let dependency = line.split(['.', ' ', '=']).next().unwrap_or_default().trim_start_matches("smartnode-");
             if directories[index..].iter().any(|later| later.rsplit('/').next() == Some(dependency)) {
-                errors.push(format!("{directory} depends on {dependency}, which follows it in ARCHITECTURE.md"));
+                errors.push(format!("{directory} depends on {dependency}, which follows it in dependencies.txt"));
             }
         }
     }
@@ -109,7 +122,7 @@ fn packages_depend_in_one_direction() {
 /// A new dependency between packages is a design decision, so it must be added to `dependencies.txt`.
 #[test]
 fn packages_have_only_the_listed_dependencies() {
-    let directories = documented_packages();
+    let directories = layers();
     let mut errors = Vec::new();
     for directory in &directories {
         let mut rows = include_str!("dependencies.txt").lines();
@@ -220,7 +233,7 @@ fn libraries_stay_inside_their_packages() {
 #[test]
 fn only_tests_enable_the_openapi_feature() {
     let mut errors = Vec::new();
-    for directory in documented_packages() {
+    for directory in layers() {
         let manifest = fs::read_to_string(root().join(&directory).join("Cargo.toml")).unwrap();
         for line in manifest.lines().take_while(|line| *line != "[dev-dependencies]") {
             let requires_utoipa = line.starts_with("utoipa") && !line.contains("optional = true");
