@@ -106,6 +106,7 @@ mod protect_status;
 mod proxies;
 mod published_ports;
 mod read_only_folders;
+mod recordings;
 mod recovery;
 mod reference;
 mod registry;
