@@ -39,7 +39,7 @@ pub(crate) async fn run_service(session: &mut Session, mut command: ServiceComma
         Delete { names, .. } if is_in_project(&session.global) && session.global.idempotency_key.is_none() => {
             names.iter_mut().collect()
         }
-        Delete { .. } | Create(_) | List(_) | Install(_) | Uninstall(_) => Vec::new(),
+        Delete { .. } | Create(_) | List(_) => Vec::new(),
     };
     for name in names {
         if let Some(service) = resolve(session, ops::GetService::at, name).await? {

@@ -39,7 +39,7 @@ fn damaged(volume: &VolumeRecord) -> Refusal {
 /// Checks that a volume can be trimmed, and returns its primary.
 pub(crate) fn check(state: &State, volume: &VolumeRecord) -> Result<VolumePrimary, Refusal> {
     let name = &volume.name;
-    let refuse = |code: &str, cause: &str, hint: &str| {
+    let refuse = |code: Code, cause: &str, hint: &str| {
         Err(Refusal::new(code, format!("cannot trim volume {name}: {cause}")).field("volume", name).hint(hint))
     };
     if state.settings.feature_level < VOLUME_MAINTENANCE_LEVEL {

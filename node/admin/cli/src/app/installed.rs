@@ -234,7 +234,7 @@ async fn ensure_shared_tenant(session: &mut Session) -> Result<()> {
 }
 
 async fn install(session: &mut Session, args: &InstallArgs) -> Result<()> {
-    let engines = fetch(session).await?;
+    let engines = session.client.call(ops::ListAppEngines::at(session.tenant())).await?;
     let architecture = args.arch.as_deref().unwrap_or_else(|| default_architecture(&engines));
     let (pinned, dry_run) = (Release::pinned(architecture)?, session.global.dry_run);
     let package = match &args.file {
@@ -269,7 +269,7 @@ pub(crate) async fn run(session: &mut Session, command: EngineCommand) -> Result
     match command {
         EngineCommand::Install(args) => install(session, &args).await,
         EngineCommand::List => {
-            let items = fetch(session).await?.items;
+            let items = session.client.call(ops::ListAppEngines::at(session.tenant())).await?.items;
             output::print_items(session.global.output, items)
         }
     }

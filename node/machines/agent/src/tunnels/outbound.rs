@@ -28,7 +28,7 @@ impl Agent {
     pub fn tunnel_error(refusal: Refusal) -> std::io::Error {
         let kind = match refusal.code {
             Code::PortClosed => std::io::ErrorKind::ConnectionRefused,
-            crate::hooks::STOPPING => std::io::ErrorKind::ResourceBusy,
+            Code::AgentStopping => std::io::ErrorKind::ResourceBusy,
             _ => std::io::ErrorKind::Other,
         };
         std::io::Error::new(kind, refusal)
