@@ -181,6 +181,13 @@ pub(crate) async fn find_destination(
 /// For this long after a start, healthy peers may still look unreachable.
 const DISCOVERY_TIME: Duration = Duration::from_secs(3);
 
+/// Gives a daemon that has just started time to learn the address of `node`, which may have joined while it was down.
+pub(crate) async fn wait_until_discovered(migrator: &Migrator, node: NodeId) {
+    while migrator.started.elapsed() < DISCOVERY_TIME && migrator.cluster.transport().address_of(node).is_none() {
+        tokio::time::sleep(DISCOVERY_TIME / 10).await;
+    }
+}
+
 async fn find_destination_local(migrator: &Migrator, machine: MachineId, node: NodeId) -> Result<NodeId, Refusal> {
     let cluster = &migrator.cluster;
     let record = cluster.ledger().read(|state| state.machines.get(&machine).cloned());

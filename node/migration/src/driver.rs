@@ -322,6 +322,7 @@ async fn move_from_here(
         return Err(Refusal::new("conflict", "the machine is no longer on this node")
             .hint("check the machine's node with `smartnode machine list`, then try again"));
     };
+    destination::wait_until_discovered(migrator, to).await;
     let (machines, locks) = group::lock_group(migrator, record).await?;
     prepare_source(migrator, &machines).await?;
     let (id, epoch) = (MoveId(random_bytes(&*migrator.cluster.seams().entropy)), placement.epoch);
