@@ -106,7 +106,9 @@ impl State {
         }
         let members = self.machines_in_move(placement.node, (machine, id));
         let stays = |other: &&&MachineRecord| other.spec.options.writes_to(None) && !members.contains(&other.id);
-        if let Some(other) = self.migration_group(record).machines().iter().find(stays) {
+        let group = self.migration_group(record);
+        let writer = group.machines().iter().find(stays).copied();
+        if let Some(other) = writer.or_else(|| self.reader_left_behind(&group, placement.node)) {
             let message = reason!(PeerNotMoving, other.name, record.name);
             return Err(Refusal::new(Code::NoMove, message).field("machine", &record.name).hint(reason!(TryAgain)));
         }

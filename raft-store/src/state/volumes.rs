@@ -181,6 +181,15 @@ impl State {
         Ok(())
     }
 
+    /// A machine that has started on `source` during the move of `group`, and would lose a volume that both only read.
+    pub(super) fn reader_left_behind(&self, group: &PlacementGroup<'_>, source: NodeId) -> Option<&MachineRecord> {
+        if !self.has_safe_defaults() {
+            return None;
+        }
+        let is_on_source = |volume: &&VolumeRecord| volume.primary.is_some_and(|it| it.node == source && !it.lost);
+        group.volumes().filter(is_on_source).find_map(|volume| self.blocking_machine(group, volume))
+    }
+
     /// A machine outside `group` that uses the volume and so prevents it from moving.
     fn blocking_machine(&self, group: &PlacementGroup<'_>, volume: &VolumeRecord) -> Option<&MachineRecord> {
         let ids = group.ids();

@@ -47,6 +47,23 @@ fn owners(world: &World, machines: [u8; 3]) -> [Option<NodeId>; 3] {
 }
 
 #[test]
+fn reader_that_starts_during_a_move_keeps_its_volume() {
+    let mut world = World::at_level(crate::limits::SAFE_DEFAULTS_LEVEL);
+    world.run(1, spec_with_mounts(&["up:/srv:ro"], 1), 2);
+    world.run(2, spec_with_mounts(&["up:/srv:ro"], 1), 2);
+    world.ok(set_desired(2, Desired::Stopped));
+    world.ok(move_begin(1, 1, 7, 3));
+    world.ok(set_desired(2, Desired::Running));
+    let refusal = world.apply_as(Actor::system(node_id(2)), None, move_switch(1, 1, 7)).unwrap_err();
+    assert_eq!(refusal.message, "machine m2 shares volumes with machine m1 but is not part of the move");
+    assert_eq!(volume_primary(&world).0, node_id(2));
+
+    world.ok(set_desired(2, Desired::Stopped));
+    world.ok_from(2, move_switch(1, 1, 7));
+    assert_eq!(volume_primary(&world).0, node_id(3));
+}
+
+#[test]
 fn volume_writers_wait_for_a_node_that_fits_all() {
     let mut world = World::new();
     world.ok(set_level(3));
