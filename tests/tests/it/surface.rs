@@ -122,8 +122,8 @@ fn released_routes_and_fields_stay_compatible() {
                 new.iter().filter(|(name, required)| **required && optional(name) && has_old_parent(name));
             lost.extend(newly_required.map(|(name, _)| format!("{route}: {part} {name} is required now")));
         }
-        let missing =
-            old["answer"].as_array().unwrap().iter().filter(|name| !response.contains_key(name.as_str().unwrap()));
+        let old_fields = old["answer"].as_array().unwrap().iter().map(|name| name.as_str().unwrap());
+        let missing = old_fields.filter(|name| !response.contains_key(*name));
         lost.extend(missing.map(|name| format!("{route}: response {name}")));
     }
     for removed in removed_fields() {

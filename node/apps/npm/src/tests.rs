@@ -50,7 +50,7 @@ fn tarball_folder_disables_downloads() {
 
 #[test]
 fn lockfiles_match_their_manifests_and_have_no_urls() {
-    for folder in ["../console", "../platform"].map(Path::new) {
+    for folder in ["../../admin/console", "../js-engine"].map(Path::new) {
         assert!(!fs::read_to_string(folder.join(LOCKFILE)).unwrap().contains("\"resolved\""), "{folder:?}");
         let manifest: serde_json::Value = fs::read_to_string(folder.join("package.json")).unwrap().parse().unwrap();
         let locked = lockfile::read(&folder.join(LOCKFILE)).unwrap().into_iter();

@@ -37,7 +37,7 @@ fn all_forms_of_a_help_request_show_the_same_page() {
     let page = |line: &str| argv::parse(&arguments(&format!("smartnode {line}"))).unwrap_err().to_string();
     for lines in [
         ["", "-h", "--help", "help"],
-        ["alert", "alert -h", "help alarm", "alert help"],
+        ["alert", "alert -h", "help alert", "alert help"],
         ["machine delete --help", "rm -h", "help rm", "--tenant acme machine help delete"],
     ] {
         for line in lines {
