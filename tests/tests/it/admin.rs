@@ -154,14 +154,14 @@ fn remote_admin_access_needs_tls_and_a_token() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn service_install_supports_json_output() {
+fn unit_install_supports_json_output() {
     let cluster = Cluster::with_hosts(1, "unit");
     let directory = cluster.path("units");
     std::fs::create_dir(&directory).expect("a directory");
     let unit = directory.join("smartnode.service");
     let run = |args: &[&str]| {
         let flags = ["--unit-dir", directory.to_str().unwrap(), "-o", "json"];
-        cluster.cli(0, &[&["service"], args, &flags].concat()).ok().json()
+        cluster.cli(0, &[&["unit"], args, &flags].concat()).ok().json()
     };
     let dry_run = run(&["install", "--dry-run"]);
     assert!(dry_run["done"] == false && dry_run["text"].as_str().unwrap().contains("ExecStart="), "{dry_run}");

@@ -37,7 +37,7 @@ fn leader_death_and_quorum_loss_are_each_alerted() {
     let secret = cluster.cli(1, &["sink", "create", "pager", &web.url("/hook?key=hidden")]).ok().stdout;
     cluster.cli(2, &["sink", "test", "pager"]).expect(0, &["test message delivered"]);
     let list = cluster.cli(0, &["sink", "list", "-o", "json"]).ok().stdout;
-    assert!(list.contains("alerts") && !list.contains("hidden") && !list.contains("whsec"), "{list}");
+    assert!(list.contains("alarms") && !list.contains("hidden") && !list.contains("whsec"), "{list}");
 
     let leader = cluster.leader(0);
     let (other, dead) = (cluster.other_than(&[leader]), format!("node n{}: down", leader + 1));
