@@ -41,6 +41,9 @@ pub const BACK_OFF_MAX: Duration = Duration::from_secs(3600);
 ///   leases; volumes grow and take snapshots on a schedule
 /// - 7: defaults keep writes, and publish only what was requested
 pub const FEATURE_LEVEL: u32 = 7;
+/// The floor: the lowest feature level at which a cluster runs, which is that of the previous release. Only the state
+/// machine, which replays old logs, and `smartnode-data-upgrade` handle lower levels.
+pub const MIN_LEVEL: u32 = FEATURE_LEVEL - 1;
 /// The feature level from which the safe defaults of version 0.7 apply, also to existing resources.
 pub const SAFE_DEFAULTS_LEVEL: u32 = 7;
 /// The feature level from which a service's draining machines do not delay their replacements.

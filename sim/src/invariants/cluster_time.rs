@@ -1,8 +1,7 @@
 //! Invariant I13: one wrong wall clock does not shift cluster time, and cluster time recovers once all clocks are
 //! correct.
 //!
-//! Source: docs/operations/troubleshooting.md. Neither rule applies to a cluster with a single voter, or below the
-//! feature level at which voters compare clocks.
+//! Source: docs/operations/troubleshooting.md. Neither rule applies to a cluster with a single voter.
 
 use std::collections::BTreeSet;
 

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use fabric::NodeId;
 use raft_store::feed::FeedView;
-use raft_store::limits::FEATURE_LEVEL;
 use raft_store::state::State;
 
 /// Older views are not compared.
@@ -22,8 +21,7 @@ pub struct FeedViews {
 
 impl FeedViews {
     pub fn record(&mut self, index: u64, state: &State) {
-        // Lower levels have no deltas, and their views omit fields.
-        if state.settings.feature_level == FEATURE_LEVEL {
+        if state.settings.feature_level != 0 {
             self.states.entry((state.settings.epoch, index)).or_insert_with(|| Box::new(state.clone()));
         }
         if self.states.len() > STATES_MAX {
@@ -51,7 +49,7 @@ mod tests {
     #[test]
     fn leftover_record_is_a_violation() {
         let (mut views, mut state, node) = (FeedViews::default(), State::default(), NodeId([1; 32]));
-        state.settings.feature_level = FEATURE_LEVEL;
+        state.settings.feature_level = raft_store::limits::MIN_LEVEL;
         views.record(7, &state);
         let mut view = FeedView::from_state(&state, node, (state.settings.epoch, 7), Vec::new());
         assert_eq!(views.check(node, &view), None);

@@ -1,10 +1,10 @@
 //! Invariant I40: a held feature level does not rise, and the ledger has no field that the previous release lacks.
 
-use raft_store::limits::FEATURE_LEVEL;
+use raft_store::limits::{FEATURE_LEVEL, MIN_LEVEL};
 use raft_store::state::State;
 
 /// The feature level of the previous release.
-pub const HELD_LEVEL: u32 = FEATURE_LEVEL - 1;
+pub const HELD_LEVEL: u32 = MIN_LEVEL;
 
 /// Checks a replica's state before the upgrade is finalized.
 pub fn check(state: &State) -> Option<String> {

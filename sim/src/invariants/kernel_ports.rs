@@ -45,8 +45,6 @@ fn check_port(state: &State, facts: &Facts<'_>, listen: ListenAddr, rule: Option
     if rule.turns != ready.len() {
         return Some(format!("I23: port {listen:?} has {} turns for {} ready machines", rule.turns, ready.len()));
     }
-    // A view that was fetched below feature level 5 has no owners.
-    facts.view.port_owners.first()?;
     let (charged, owner) = (&rule.limit.as_ref()?.owner, state.root_tenant(&ready.first()?.tenant));
     (charged != owner.as_str()).then(|| format!("I23: port {listen:?} of tenant {owner} uses the limit of {charged}"))
 }

@@ -18,19 +18,12 @@ pub struct OwnDisks {
     first_epochs: BTreeMap<MachineId, u64>,
     /// Machines whose disk an operator has abandoned, or was about to.
     abandoned: BTreeSet<MachineId>,
-    /// The epoch in which an upgrade made each machine wait. Disks up to that epoch come from earlier failovers.
-    waiting_since: BTreeMap<MachineId, u64>,
 }
 
 impl OwnDisks {
     /// Notes that an operator is about to let the machine continue without its disk.
     pub fn abandon(&mut self, machine: MachineId) {
         self.abandoned.insert(machine);
-    }
-
-    /// Notes that an upgrade has made the machine wait. Only the first call for a machine counts.
-    pub fn start_waiting(&mut self, machine: MachineId, epoch: u64) {
-        self.waiting_since.entry(machine).or_insert(epoch);
     }
 
     /// Returns the first violation among the running machines. `waits_for_disk` reads a machine's `--on-loss` setting
@@ -40,15 +33,12 @@ impl OwnDisks {
         running: &[(HostId, RunningMachine)],
         waits_for_disk: impl Fn(HostId, MachineId) -> bool,
     ) -> Option<String> {
-        let OwnDisks { first_epochs, abandoned, waiting_since } = self;
+        let OwnDisks { first_epochs, abandoned } = self;
         running.iter().find_map(|(host, machine)| {
             let RunningMachine { id, epoch, disk, .. } = *machine;
             let first_epoch = *first_epochs.entry(id).or_insert(disk.created_epoch);
-            let predates_waiting = waiting_since.get(&id).is_some_and(|since| disk.created_epoch <= *since);
-            let is_wrong_disk = disk.created_epoch != first_epoch
-                && !predates_waiting
-                && !abandoned.contains(&id)
-                && waits_for_disk(*host, id);
+            let is_wrong_disk =
+                disk.created_epoch != first_epoch && !abandoned.contains(&id) && waits_for_disk(*host, id);
             is_wrong_disk.then(|| {
                 let disk_epoch = disk.created_epoch;
                 format!(
@@ -78,9 +68,6 @@ mod tests {
         assert_eq!(disks.check(&on(3, 4, 4), |_, _| false), None);
         let found = disks.check(&on(3, 4, 4), |_, _| true).unwrap();
         assert!(found.contains("its disk from epoch 2, but runs on h3 (epoch 4) with a disk from epoch 4"), "{found}");
-        disks.start_waiting(machine, 4);
-        assert_eq!(disks.check(&on(3, 4, 4), |_, _| true), None, "it failed over before the upgrade");
-        assert!(disks.check(&on(1, 5, 5), |_, _| true).is_some());
         disks.abandon(machine);
         assert_eq!(disks.check(&on(1, 5, 5), |_, _| true), None);
     }

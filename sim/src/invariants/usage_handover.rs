@@ -8,6 +8,5 @@ use smartnode_daemon::Node;
 /// Checks a node that has just left.
 pub fn check(node: &Node) -> Option<String> {
     let (name, lost_ms) = (node.cluster().name(), node.telemetry().unreported_machine_ms());
-    let has_handovers = node.cluster().has_handovers();
-    (has_handovers && lost_ms > 0).then(|| format!("I36: {name} left with {lost_ms} machine-ms of unreported usage"))
+    (lost_ms > 0).then(|| format!("I36: {name} left with {lost_ms} machine-ms of unreported usage"))
 }

@@ -11,8 +11,6 @@ use crate::invariants::cluster_time::{ClusterTimeChecker, Sample};
 use crate::software::roster::Roster;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// The feature level from which voters compare their clocks.
-const REQUIRED_LEVEL: u32 = 5;
 /// Time that a node needs to learn cluster time after it starts or is elected.
 const WARM_UP_US: u64 = 3_000_000;
 
@@ -21,7 +19,7 @@ const WARM_UP_US: u64 = 3_000_000;
 pub struct ClockObserver(Arc<Mutex<ClusterTimeChecker>>);
 
 fn voters_compare_clocks(ledger: &Ledger) -> bool {
-    ledger.status().voters.len() > 1 && ledger.read(|state| state.settings.feature_level >= REQUIRED_LEVEL)
+    ledger.status().voters.len() > 1
 }
 
 impl ClockObserver {

@@ -9,7 +9,7 @@ use fabric::model::{
 use fabric::{Digest, NodeId};
 use raft_store::command::{Actor, Command, LabelPatch, NodePatch, ServiceCommand};
 use raft_store::ledger::Ledger;
-use raft_store::state::{NODE_LOCKS_LEVEL, State};
+use raft_store::state::State;
 
 use crate::actor::Boot;
 use crate::invariants::constraints::{LABEL, is_approved};
@@ -80,7 +80,7 @@ pub async fn run(boot: &Boot, ledger: &Ledger, budget: &Budget, roster: &Roster)
         tokio::time::sleep(INTERVAL).await;
         let (is_calm, is_leader) = (boot.recorder.world_us() >= boot.calm_us, ledger.status().leader == Some(me));
         let next = ledger.read(|state| {
-            let own = state.nodes.get(&me).filter(|_| state.settings.feature_level >= NODE_LOCKS_LEVEL)?;
+            let own = state.nodes.get(&me)?;
             if state.services.values().any(|service| service.options.surge.is_some()) {
                 roster.record_coverage("quota-surge");
             }

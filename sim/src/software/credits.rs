@@ -1,4 +1,4 @@
-//! All nodes add credits, also below the feature level that the ledger requires for them.
+//! All nodes add credits.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use fabric::Digest;
 use fabric::model::{MachineSpec, Name, Quota, Resources, ServiceChange, ServiceSpec, ServiceSpecUpdate, UpdatePolicy};
 use parking_lot::Mutex;
-use raft_store::command::{Actor, Command, ImageAction, ImageCommand, ImageContent, REGISTRY_LEVEL, ServiceCommand};
+use raft_store::command::{Actor, Command, ImageAction, ImageCommand, ImageContent, ServiceCommand};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
 use raft_store::state::registry::{FOLLOW_TAG_LABEL, MANIFEST_SCHEME};
@@ -123,8 +123,7 @@ impl Delivery {
             if boot.recorder.world_us() >= boot.calm_us {
                 return;
             }
-            let has_level = ledger.read(|state| state.settings.feature_level >= REGISTRY_LEVEL);
-            if !has_level || !is_full_replica(ledger) || !budget.try_spend() {
+            if !ledger.read(|state| state.is_initialized()) || !is_full_replica(ledger) || !budget.try_spend() {
                 continue;
             }
             while let Some(command) = ledger.read(setup_command) {

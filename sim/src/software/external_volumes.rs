@@ -7,8 +7,6 @@ use raft_store::command::{Command, MountVolume, VolumeCommand};
 use raft_store::state::State;
 
 const VOLUME_NAME: &str = "media";
-/// The feature level that external volumes require.
-const REQUIRED_LEVEL: u32 = 4;
 
 /// The command that creates a host-path volume, if none exists.
 pub fn create_command(state: &State) -> Option<Command> {
@@ -19,7 +17,7 @@ pub fn create_command(state: &State) -> Option<Command> {
         return None;
     }
     let mut without_volume = state.tenants.keys().filter(|tenant| state.volume_by_name(tenant, &name).is_none());
-    let tenant = without_volume.next().filter(|_| state.settings.feature_level >= REQUIRED_LEVEL)?.clone();
+    let tenant = without_volume.next()?.clone();
     let external = ExternalSource::HostPath { node: *state.nodes.keys().next()?, path: "/srv/media".to_owned() };
     let id = VolumeId(*Digest::of(tenant.as_str().as_bytes()).0.first_chunk()?);
     let command = MountVolume { id, tenant, name, external };

@@ -14,7 +14,7 @@ fn network() -> Name {
 
 pub(super) fn create_command(state: &State, tenant: &Name) -> Option<Command> {
     let subnets = vec![SUBNET.parse().ok()?];
-    (state.supports_lan_vms() && state.network_by_name(tenant, &network()).is_none())
+    (state.is_initialized() && state.network_by_name(tenant, &network()).is_none())
         .then(|| create_lan(tenant, &network(), "eth0".to_owned(), subnets, 1_500))
 }
 

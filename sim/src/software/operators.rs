@@ -43,7 +43,7 @@ use crate::scenario::MoveKill;
 use crate::software::budget::Budget;
 use crate::software::handles::NodeHandles;
 use crate::software::history::{is_full_replica, is_up_to_date};
-use crate::software::machine_options::{UnstatedPolicies, has_requested_options, options_for};
+use crate::software::machine_options::{has_requested_options, options_for};
 use crate::software::{database, external_volumes, guests, lan, move_kills, service, sharing, stationary};
 use crate::trace_events::MachineCreated;
 
@@ -110,7 +110,6 @@ struct OperatorsState {
     last_label: u64,
     /// Names of machines whose creation was refused. None of them may ever exist.
     refused_names: BTreeSet<Name>,
-    unstated: UnstatedPolicies,
     /// How often each situation in [`crate::coverage`] occurred.
     coverage: BTreeMap<String, u64>,
     /// Queue of scripted kills.
@@ -205,9 +204,7 @@ impl OperatorsState {
         let refused = ledger.read(find_refused);
         let altered = ledger.read(|state| {
             let mut machines = state.machines.values().filter(|record| is_operator_owned(record));
-            machines
-                .find(|record| !has_requested_options(state, record, &self.unstated))
-                .map(|record| record.name.clone())
+            machines.find(|record| !has_requested_options(record)).map(|record| record.name.clone())
         });
         let altered = altered.map(|name| format!("I2: the options of machine {name} changed unexpectedly"));
         let observed: Vec<_> = self.writes.machines().into_iter().map(observe).collect();
@@ -570,7 +567,6 @@ impl Operators {
             writes,
             service_machines,
             scanned_index: scanned,
-            unstated,
             ..
         } = &mut *inner;
         for (host, daemon) in &*daemons {
@@ -578,8 +574,6 @@ impl Operators {
                 if scanned.insert(*host, index) != Some(index) {
                     service_machines.extend(service::machines(state));
                     writers.update(state);
-                    let converted = state.machines.values().filter(|record| unstated.is_converted(state, record));
-                    converted.for_each(|record| disks.start_waiting(record.id, record.epoch));
                 }
             });
         }
@@ -702,8 +696,6 @@ impl Operators {
             return Request::Ledger(command);
         }
         let machine_name = name(&lan::machine_name(rng.random(), self.has_lan, |it| options_for(&name(it)).is_vm()));
-        let level = ledger.read(|state| state.settings.feature_level);
-        self.inner.lock().unstated.record_request(level, &machine_name);
         let publish = next_port(ledger, rng);
         let service =
             publish.filter(|_| rng.random_bool(SERVICE_LABEL_CHANCE)).map(|port| format!("s{}", port.host_port));

@@ -2,11 +2,12 @@
 //! tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use fabric::model::Role;
 use fabric::{JoinToken, NodeId};
 use parking_lot::Mutex;
+use raft_store::limits::MIN_LEVEL;
 use smartnode_settings::VERSION;
 
 use crate::ids::HostId;
@@ -47,8 +48,8 @@ struct HostRecords {
 
 /// A host is upgraded within this many restarts.
 const UPGRADE_WITHIN: u64 = 3;
-/// The release that supports only feature level 1.
-const FIRST_VERSION: &str = "0.1.0";
+/// The previous release, whose feature level is the floor.
+static FIRST_VERSION: LazyLock<String> = LazyLock::new(|| format!("0.{MIN_LEVEL}.0"));
 
 /// The records of all hosts. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -80,7 +81,7 @@ impl Roster {
         let before_upgrade =
             upgrade_seed.is_some_and(|offset| boots <= 1 + offset.wrapping_add(host.0) % UPGRADE_WITHIN);
         if before_upgrade && !records.upgraded.contains(&host) {
-            return FIRST_VERSION;
+            return FIRST_VERSION.as_str();
         }
         records.upgraded.insert(host);
         VERSION

@@ -13,7 +13,6 @@ use fabric::{Digest, MachineId, NodeId, VolumeId};
 use parking_lot::Mutex;
 use raft_store::command::{Actor, Command, MachineUpdate, ServiceCommand, VolumeCommand};
 use raft_store::ledger::Ledger;
-use raft_store::limits::LEASE_WAIVER_LEVEL;
 use raft_store::state::State;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -168,7 +167,7 @@ impl Workload {
         if now_us >= boot.calm_us {
             return unpin_from_full_node(state);
         }
-        if state.settings.feature_level < LEASE_WAIVER_LEVEL || state.nodes.len() < 2 {
+        if state.nodes.len() < 2 {
             return None;
         }
         if let Some(command) = self.deploy(state) {

@@ -14,9 +14,6 @@ use crate::ids::HostId;
 use crate::invariants::lost_writes::{LossReport, Version, WRITE_INTERVAL_MS, WriteLog};
 use crate::kernel::{FakeRuntime, RunningMachine};
 
-/// Below this feature level, the ledger neither bounds nor reports a loss.
-const REPORT_LEVEL: u32 = 6;
-
 #[derive(Debug, Default)]
 struct TrackedVolume {
     name: String,
@@ -61,13 +58,13 @@ impl Writes {
         rollbacks.any(|it| it.lost_ms.contains(&written_ms) && other_ms > *it.lost_ms.end())
     }
 
-    fn observe(&mut self, state: &State, volume: &VolumeRecord) {
+    fn observe(&mut self, volume: &VolumeRecord) {
         let Some(primary) = volume.primary else { return };
         let tracked = self.volumes.entry(volume.id).or_default();
         if std::mem::replace(&mut tracked.epoch, primary.epoch) != primary.epoch {
             tracked.name = format!("{}/{}", volume.tenant, volume.name);
             let is_restore = matches!(primary.origin, EpochOrigin::Volume(_));
-            if is_restore || state.settings.feature_level < REPORT_LEVEL {
+            if is_restore {
                 tracked.log.exempt_epochs.insert(primary.epoch.saturating_sub(1));
             }
         }
@@ -148,7 +145,7 @@ impl VolumeStore {
             writes.index = state.settings.index;
             listed.clear();
             for volume in state.volumes.values() {
-                writes.observe(state, volume);
+                writes.observe(volume);
                 let nodes = volume.copies.iter().map(|copy| copy.node).chain(volume.primary.map(|it| it.node));
                 listed.extend(nodes.map(|node| (volume.id, node)));
             }

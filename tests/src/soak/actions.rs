@@ -170,7 +170,7 @@ fn restore(world: &mut World, site: usize, host: &str) -> Option<CommandOutput> 
     if world.has_faults() || world.cli(site, NO_TENANT, "backup --to @repository --images").code != 0 {
         return None;
     }
-    // After an earlier restore, the repository has several lineages. Version 0.5 has none.
+    // After an earlier restore, the repository has several lineages.
     let lineages = world.get(site, "/v1/backup/lineage").unwrap_or_default();
     let lineage = array(&lineages["lineages"]).last().map(|it| format!(" --lineage {}", text(it))).unwrap_or_default();
     let at = claim_host(world, site, host)?;

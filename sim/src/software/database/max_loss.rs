@@ -1,6 +1,6 @@
 //! A tight maximum loss for the database, and an operator who accepts the failovers that it blocks.
 
-use fabric::model::{MAX_LOSS_LEVEL, MaxLoss};
+use fabric::model::MaxLoss;
 use raft_store::command::{Command, FailoverCommand};
 use raft_store::state::State;
 
@@ -13,8 +13,7 @@ const TIGHT: MaxLoss = MaxLoss::Millis(7_000);
 pub(super) fn tighten(state: &State) -> Option<Command> {
     let volume = commands::volumes(state).into_iter().next()?;
     let request = settings::unchanged(volume, Some(volume.revision));
-    let is_due =
-        state.settings.feature_level >= MAX_LOSS_LEVEL && volume.primary.is_none() && volume.options.max_loss != TIGHT;
+    let is_due = volume.primary.is_none() && volume.options.max_loss != TIGHT;
     is_due.then(|| FailoverCommand::Configure { request, max_loss: TIGHT }.into())
 }
 

@@ -34,8 +34,6 @@ use crate::software::history::is_full_replica;
 use crate::software::roster::Roster;
 use crate::volumes::{Deferral, VolumeStore};
 
-/// The feature level required to sync several volumes atomically.
-const REQUIRED_LEVEL: u32 = 5;
 const STEP_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between the starts of two episodes.
 const EPISODE_INTERVAL_US: std::ops::Range<u64> = 5_000_000..10_000_000;
@@ -124,7 +122,7 @@ impl Workload {
                 .or_else(|| max_loss::accept(state))
                 .or_else(|| commands::repair(state))
         };
-        if state.settings.feature_level < REQUIRED_LEVEL || state.settings.index < self.max_applied {
+        if !state.is_initialized() || state.settings.index < self.max_applied {
             return None;
         }
         if now_us + WIND_DOWN_US >= boot.calm_us {

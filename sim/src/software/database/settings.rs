@@ -1,8 +1,6 @@
 //! Commands that change the settings of the database's first volume.
 
-use fabric::model::{
-    SNAPSHOT_INTERVAL_RANGE_MS, SnapshotSettings, VOLUME_MAINTENANCE_LEVEL, VolumeRecord, VolumeSettings,
-};
+use fabric::model::{SNAPSHOT_INTERVAL_RANGE_MS, SnapshotSettings, VolumeRecord, VolumeSettings};
 use raft_store::command::{Command, ConfigureVolume, MaintenanceCommand};
 use raft_store::state::State;
 
@@ -27,8 +25,7 @@ pub(super) fn unchanged(volume: &VolumeRecord, expected_revision: Option<u64>) -
 
 fn configure(state: &State, settings: VolumeSettings) -> Option<Command> {
     let request = unchanged(commands::volumes(state).first()?, None);
-    let is_supported = state.settings.feature_level >= VOLUME_MAINTENANCE_LEVEL;
-    is_supported.then(|| MaintenanceCommand::Configure { request, settings }.into())
+    Some(MaintenanceCommand::Configure { request, settings }.into())
 }
 
 /// Also turns throttling off. That changes only the record, since no simulated writer is ever slowed.

@@ -3,7 +3,6 @@
 use fabric::model::{Desired, MachineSpec, Name, Quota, Resources};
 use fabric::{Digest, MachineId, VolumeId};
 use raft_store::command::{Command, VolumeCommand};
-use raft_store::limits::PROTECTION_LEVEL;
 use raft_store::state::State;
 
 /// Each tenant has an image, a volume and a machine of its own name. The first one is the parent, and has the quota.
@@ -58,10 +57,10 @@ fn create_next(state: &State, text: &str) -> Option<Command> {
 
 /// The command that creates the next missing resource.
 pub(super) fn next_command(state: &State) -> Option<Command> {
-    TENANTS
-        .into_iter()
-        .filter(|_| state.settings.feature_level >= PROTECTION_LEVEL)
-        .find_map(|tenant| create_next(state, tenant))
+    if !state.is_initialized() {
+        return None;
+    }
+    TENANTS.into_iter().find_map(|tenant| create_next(state, tenant))
 }
 
 /// Shortens the sync interval of a volume that a default has given copies, and leaves its count unstated.

@@ -58,7 +58,7 @@ fn read_logs(world: &World, site: usize) -> Entries {
     TENANTS.into_iter().flat_map(search).map(|line| (text(&line["text"]).to_owned(), 1)).collect()
 }
 
-pub(super) fn audit_entries(world: &World, site: usize) -> Vec<Value> {
+fn audit_entries(world: &World, site: usize) -> Vec<Value> {
     world.cli(site, NO_TENANT, "audit export").stdout.lines().filter_map(|line| line.parse().ok()).collect()
 }
 

@@ -6,10 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use fabric::testing::deadline;
-use raft_store::audit_text::CopyAge;
 
-use super::stores::audit_entries;
-use crate::sites::{AMS, FRA};
 use crate::soak::inventory::{Key, array, text};
 use crate::soak::monitor::{Content, Journal, now_ms};
 use crate::soak::oracle::{Failure, Oracle, Outcome, is_refusal};
@@ -84,20 +81,6 @@ impl Volumes {
                     let is_accepted = loss["accepted"] == true || volume["max_loss"] == "any";
                     self.losses.push(ReportedLoss { volume: key.clone(), period_ms, is_accepted });
                 }
-            }
-        }
-    }
-
-    /// Releases before 0.6 report a failover only in the audit log.
-    fn collect_audited_losses(&mut self, world: &World, site: usize) {
-        if world.inventory.at(site, "volume").all(|(_, volume)| volume["max_loss"].is_string()) {
-            return;
-        }
-        for entry in audit_entries(world, site) {
-            if let (Some(age), Some(at_ms)) = (CopyAge::find(text(&entry["result"])), entry["at_ms"].as_u64()) {
-                let volume = Key::new(site, text(&entry["tenant"]), "volume", text(&entry["about"]));
-                let period_ms = at_ms.saturating_sub(1_000 * age.seconds + SLACK_MS)..=at_ms + SLACK_MS;
-                self.losses.push(ReportedLoss { volume, period_ms, is_accepted: false });
             }
         }
     }
@@ -215,7 +198,6 @@ impl Oracle for Volumes {
         }
         world.refresh();
         self.collect_losses(world);
-        [FRA, AMS].into_iter().for_each(|site| self.collect_audited_losses(world, site));
         failures.extend(contents.iter().filter_map(|(key, content)| self.verify(world, key, content)));
         for loss in self.losses.iter_mut().filter(|loss| loss.is_accepted) {
             loss.period_ms = *loss.period_ms.start()..=now_ms().min(*loss.period_ms.end());
