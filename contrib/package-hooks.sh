@@ -19,6 +19,18 @@ reload_systemd() { ! has_systemd || systemctl --system daemon-reload >/dev/null 
 
 has_daemon() { [ -e "$data/lock" ] && ! flock --nonblock --shared "$data/lock" true; }
 
+# Fails if the installed version runs a cluster below the floor, which is MIN_LEVEL in raft-store/src/limits.rs.
+check_feature_level() {
+  min_level=6
+  has_daemon || return 0
+  level="$(env -i "$program" status -o json --data-dir "$data" 2>/dev/null |
+    sed -n 's/.*"feature_level": *\([1-9][0-9]*\).*/\1/p' | head -n 1)"
+  [ "${level:-$min_level}" -lt "$min_level" ] || return 0
+  echo "smartnode: the running cluster has feature level $level, but this version requires at least $min_level" >&2
+  echo "smartnode: upgrade one version at a time, and finalize each upgrade. Or stop all nodes before you install" >&2
+  return 1
+}
+
 # Usage: restart_daemon COMMAND... Machines keep running.
 restart_daemon() {
   rm -f "$removal_record"

@@ -5,7 +5,7 @@ Release: %{smartnode_release}
 Summary: Peer-to-peer cluster manager for containers and virtual machines
 License: MIT OR Apache-2.0
 Requires: ca-certificates, nftables
-Requires(post,preun,postun): coreutils, findutils, grep, sed, util-linux
+Requires(pre,post,preun,postun): coreutils, findutils, grep, sed, util-linux
 Recommends: e2fsprogs, iproute, kmod
 
 # The files are packed unchanged, and the result does not depend on the build host.
@@ -25,6 +25,12 @@ when a host fails, and connects them with encrypted networks.
 mkdir -p "%{buildroot}"
 cp -r "$SMARTNODE_FILES" "%{buildroot}/usr"
 mv "%{buildroot}/usr/share/zsh/vendor-completions" "%{buildroot}/usr/share/zsh/site-functions"
+
+%pre
+. contrib/package-hooks.sh
+[ "$1" -gt 1 ] || exit 0
+unit_runs_package 2>/dev/null || exit 0
+check_feature_level
 
 %post
 . contrib/package-hooks.sh

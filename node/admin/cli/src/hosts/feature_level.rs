@@ -11,8 +11,6 @@ use tokio::time::{Instant, sleep};
 use crate::lists::list_all;
 use crate::session::Session;
 
-/// The lowest level to which nodes can return.
-pub(super) const HOLD_LEVEL_MIN: u32 = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
@@ -41,6 +39,20 @@ pub(super) fn level_of(version: &str) -> Option<u32> {
 /// The oldest version that supports a feature level.
 pub(super) fn version_of(level: u32) -> String {
     format!("{}.{}", level / 1_000, level % 1_000)
+}
+
+/// Refuses a cluster below the previous release's level, which this version cannot run beside. Level 0 is unknown.
+pub(super) fn check_floor(level: u32) -> Result<()> {
+    let floor = level_of(env!("CARGO_PKG_VERSION")).expect("the package has a valid version") - 1;
+    if level == 0 || level >= floor {
+        return Ok(());
+    }
+    let message = format!("the cluster has feature level {level}, but this version requires at least {floor}");
+    Err(CliError::new(Exit::Conflict, message).hint(format!(
+        "nothing was changed; upgrade to {} with that version's CLI, and finalize that upgrade. Or stop all nodes, \
+         install this version on each, and start them again",
+        version_of(floor)
+    )))
 }
 
 /// Describes a held feature level, or one that is behind the node's version.
@@ -95,10 +107,6 @@ async fn current_status(session: &mut Session) -> Result<Status> {
 /// Holds the feature level that the cluster has in `status`.
 pub(super) async fn hold(session: &mut Session, status: &Status) -> Result<()> {
     let level = status.feature_level;
-    if level < HOLD_LEVEL_MIN {
-        return Err(CliError::new(Exit::Conflict, format!("cannot hold feature level {level}"))
-            .hint(format!("upgrade all nodes to {} first", version_of(HOLD_LEVEL_MIN))));
-    }
     set_held(session, true).await?;
     let held = current_status(session).await?.feature_level;
     if held != level {
@@ -160,6 +168,7 @@ pub(crate) async fn change_level(session: &mut Session, command: LevelCommand) -
     if let LevelCommand::Finalize { force } = command {
         return finalize(session, &status, force).await;
     }
+    check_floor(status.feature_level)?;
     hold(session, &status).await?;
     let (level, version) = (status.feature_level, version_of(status.feature_level));
     if session.global.dry_run {
@@ -177,5 +186,12 @@ mod tests {
         let versions = ["0.5.0", "0.6.0-1", "1.4.2", "", "v1.2", "4294968.0"];
         assert_eq!(versions.map(level_of), [Some(5), Some(6), Some(1004), None, None, None]);
         assert_eq!([5, 1004].map(version_of), ["0.5", "1.4"]);
+    }
+
+    #[test]
+    fn clusters_before_the_previous_release_are_refused() {
+        let current = level_of(env!("CARGO_PKG_VERSION")).unwrap();
+        let levels = [current - 2, current - 1, current];
+        assert_eq!(levels.map(|level| check_floor(level).is_ok()), [false, true, true]);
     }
 }

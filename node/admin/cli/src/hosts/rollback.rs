@@ -8,7 +8,7 @@ use clap::Args;
 use smartnode_api_types::types::{Alert, AlertKind, Node, Role, Status, VOTERS_ALERT};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::feature_level::{self, HOLD_LEVEL_MIN, level_of, version_of};
+use super::feature_level::{self, level_of, version_of};
 use super::ssh::{Input, Ssh};
 use crate::session::Session;
 
@@ -125,7 +125,7 @@ impl RollbackArgs {
             }
         }
         let is_held = status.role == Role::Voter && status.feature_level_held == Some(true);
-        let can_rise = (HOLD_LEVEL_MIN..level).contains(&status.feature_level);
+        let can_rise = status.feature_level < level;
         let should_hold = self.hold || (can_rise && !is_held && offer_hold(session, status)?);
         if should_hold {
             feature_level::hold(session, status).await?;

@@ -300,6 +300,7 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
     }
     extend_timeout(session, args.budget.options(true).job_timeout_ms);
     let status = session.client.call(ops::GetStatus::at()).await?;
+    super::feature_level::check_floor(status.feature_level)?;
     let all = list_all(session, ops::ListNodes::at().full_page()).await?.items;
     let hosts = plan_upgrade(all, &args, &status, session.is_local())?;
     check_cold_support(args.budget.cold, drain_versions(&status, &hosts))?;
