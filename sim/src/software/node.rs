@@ -445,6 +445,8 @@ impl Nodes {
             transfer_rate: if boot.seed.is_multiple_of(4) { 1 << 20 } else { 0 },
             uses_dnat: !boot.seed.is_multiple_of(7),
             snapshot_every,
+            force_upgrade: false,
+            waiting: Default::default(),
         };
         self.kv.discard_if_corrupted(boot, &self.roster)?;
         let node = Node::start(boot.seams.clone(), parts, config).await?;

@@ -49,6 +49,7 @@ mod doctor;
 mod drains;
 mod eligibility;
 mod exit_codes;
+mod floor;
 mod folders;
 mod formats;
 mod git_sources;

@@ -3,6 +3,7 @@
 
 mod backups;
 mod crashes;
+mod migration_mode;
 mod nodes;
 
 use std::fs;
@@ -68,13 +69,19 @@ fn shift_clocks(cluster: &mut Cluster, responses: &Value) {
     }
 }
 
-/// Starts each host from its unpacked data directory, long after its certificate expired.
-fn start_recorded_nodes(cluster: &mut Cluster, responses: &Value) {
+/// Gives each host its unpacked data directory, long after its certificate expired.
+fn use_recorded_directories(cluster: &mut Cluster, responses: &Value) {
     shift_clocks(cluster, responses);
     for at in 0..cluster.lab.hosts().len() {
         let name = format!("goldn{at}");
         cluster.lab.host_mut(at).data_dir = cluster.path(&name);
         cluster.lab.host_mut(at).name = name;
+    }
+}
+
+fn start_recorded_nodes(cluster: &mut Cluster, responses: &Value) {
+    use_recorded_directories(cluster, responses);
+    for at in 0..cluster.lab.hosts().len() {
         cluster.start(at);
     }
     cluster.wait_ready(0);

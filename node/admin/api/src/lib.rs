@@ -43,6 +43,7 @@ mod site_proxy;
 mod tests;
 mod time_budget;
 mod waiting;
+mod waiting_socket;
 
 use smartnode_api_types::{backend, client, failure, frames, json, limits, ops, redact, types};
 
@@ -52,3 +53,4 @@ pub use local_api::LocalServer;
 pub use port::{AdminPort, PortConfig, PortError};
 pub use relay::{PeerApi, Relay};
 pub use router::server_routes;
+pub use waiting_socket::WaitingSocket;

@@ -147,7 +147,7 @@ async fn bind_tcp(address: SocketAddr, tls: bool) -> Result<TcpListener, PortErr
 }
 
 /// Replaces a stale socket, but never one that a running daemon listens on.
-async fn bind_unix(path: &Path) -> Result<UnixListener, PortError> {
+pub(crate) async fn bind_unix(path: &Path) -> Result<UnixListener, PortError> {
     let socket_error = |source| PortError::Socket { path: path.to_owned(), source };
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         std::fs::create_dir_all(parent).map_err(socket_error)?;

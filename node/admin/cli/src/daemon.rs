@@ -114,6 +114,9 @@ pub struct StartArgs {
     /// HOST:PORT of another node; needed only if all nodes have changed address (repeatable)
     #[arg(long = "peer", value_name = "PEER", value_parser = units::parse_peer)]
     peers: Vec<String>,
+    /// Upgrade a stopped cluster of an older version even if its feature level is held or some voters are down
+    #[arg(long, conflicts_with = "systemd")]
+    force_upgrade: bool,
     #[command(flatten)]
     run: RunArgs,
 }
@@ -138,7 +141,7 @@ impl InitArgs {
 
 impl StartArgs {
     pub fn into_launch(self) -> DaemonLaunch {
-        self.run.into_launch(StartMode::Start { peers: self.peers })
+        self.run.into_launch(StartMode::Start { peers: self.peers, force_upgrade: self.force_upgrade })
     }
 }
 
@@ -184,7 +187,7 @@ pub(crate) fn run(global: &Global, run: DaemonLaunch, daemon: Daemon) -> Result<
     }
     raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(worker_threads()).enable_all().build()?;
-    let mode = if is_restarted() { StartMode::Start { peers: Vec::new() } } else { run.mode };
+    let mode = if is_restarted() { StartMode::Start { peers: Vec::new(), force_upgrade: false } } else { run.mode };
     runtime.block_on((daemon.run)(options, mode))
 }
 
@@ -473,7 +476,8 @@ mod tests {
         let global = Global::from_flags(&[]);
         let place = smartnode_settings::config::PathArgs { data_dir: Some(directory.path().into()), config: None };
         let options = NodeOptions::resolve(&place, smartnode_settings::config::NodeArgs::default()).unwrap();
-        let error = spawn_detached(&global, &options, &StartMode::Start { peers: vec![] }).unwrap_err();
+        let error =
+            spawn_detached(&global, &options, &StartMode::Start { peers: vec![], force_upgrade: false }).unwrap_err();
         assert_eq!(error.exit, Exit::Conflict, "{error}");
         assert!(!directory.path().join(LOG_FILE).exists(), "the daemon must not have started");
         drop(lock);
@@ -518,7 +522,7 @@ mod tests {
         assert_eq!(answered(false), AcmeDirectory::Inherited);
 
         let declined = NodeArgs { acme_directory: Some("off".to_owned()), ..ingress.clone() };
-        let start = StartMode::Start { peers: vec![] };
+        let start = StartMode::Start { peers: vec![], force_upgrade: false };
         for (flags, mode) in [(NodeArgs::default(), &init), (declined, &init), (ingress.clone(), &start)] {
             resolve_options(&global, flags, mode, || panic!("the user was asked")).unwrap();
         }

@@ -44,7 +44,7 @@ pub struct MemberOptions {
     /// Failure domain, or empty.
     pub zone: String,
     pub labels: Labels,
-    /// Initial feature level of a new cluster: `FEATURE_LEVEL`, or lower in the simulator.
+    /// Initial feature level of a new cluster: `FEATURE_LEVEL`, or `MIN_LEVEL` in the simulator.
     pub feature_level: u32,
 }
 

@@ -99,7 +99,7 @@ pub use status_details::{
 };
 pub use streams::{accept_or_refuse, read_frame};
 pub use volume_holders::volume_holders;
-pub use wiring::{register, tasks};
+pub use wiring::{connection_tasks, register, tasks};
 
 #[doc(hidden)]
 pub mod messages {

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use fabric::model::Labels;
-use fabric::{Credentials, Disk, IdentityError, KEY_FILE, NodeId, NodeKey, TransportError, Trust};
+use fabric::{Credentials, Disk, IdentityError, KEY_FILE, NodeId, NodeKey, Refusal, TransportError, Trust};
 use raft_store::ledger::StartError as LedgerStartError;
 use smartnode_settings::cluster_file::{ClusterFile, DataDirError};
 use thiserror::Error;
+use tokio::sync::watch;
 
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
@@ -30,6 +31,10 @@ pub struct NodeConfig {
     pub uses_dnat: bool,
     /// Ledger entries between snapshots, or `None` for the default. The simulator uses a small value.
     pub snapshot_every: Option<u64>,
+    /// Whether to upgrade a stopped cluster of an earlier release despite a hold, or Raft members that are down.
+    pub force_upgrade: bool,
+    /// Receives the reason for which the start waits, if it does.
+    pub waiting: watch::Sender<Option<Refusal>>,
 }
 
 /// Why a node does not start.
@@ -63,6 +68,13 @@ pub enum StartError {
         /// The other daemon's address.
         other: SocketAddr,
     },
+    #[error("file {file:?} has format {found}, which needs a newer version; upgrade smartnode")]
+    NewerFormat { file: &'static str, found: u32 },
+    /// The cluster is below the floor, and has not been stopped.
+    #[error("node {node} runs version {version}, which is too old for this version")]
+    OldNode { node: String, version: String },
+    #[error("peers report that this node was removed from the cluster")]
+    Removed,
     /// The port cannot be opened.
     #[error(transparent)]
     Transport(#[from] TransportError),

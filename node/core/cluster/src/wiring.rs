@@ -20,10 +20,12 @@ use crate::{
     operations, peers, tombstone_sync,
 };
 
+/// `member` is set before `cluster` in the migration mode. Its handlers must not depend on any other component.
 pub fn register(
     router: &mut RpcRouter,
     streams: &mut StreamRouter,
     cluster: &Starting<Cluster>,
+    member: &Starting<Cluster>,
     identity: &Starting<Identity>,
     requests: &Starting<Requests>,
 ) {
@@ -34,11 +36,11 @@ pub fn register(
     operations::listing::register(router, requests);
     operations::remote::register(router, requests);
     relay::register(router, streams, requests);
-    let handle = cluster.clone();
+    let handle = member.clone();
     router.on(TOMBSTONES_RPC, move |_, _| admission::serve_tombstones(handle.clone()));
     for (kind, issuer) in [(ISSUE_RPC, admission::Issuer::Oldest), (admission::ISSUE_NEWEST, admission::Issuer::Newest)]
     {
-        let handle = cluster.clone();
+        let handle = member.clone();
         router.on(kind, move |_, body| admission::serve_issue(handle.clone(), issuer, body));
     }
     let handle = cluster.clone();
@@ -50,6 +52,18 @@ pub fn register(
         let store = require_voter(peer).and_then(|()| require_started(&handle)).map(|it| it.merge_store().clone());
         async move { store?.serve(peer.id, body).await }
     });
+}
+
+/// The part of [`tasks`] that runs in the migration mode: it keeps this node connected to its peers.
+pub fn connection_tasks(identity: &Arc<Identity>, host: Arc<dyn Host>, file: ClusterFile) -> Vec<BoxFuture<()>> {
+    let cluster = &identity.cluster;
+    vec![
+        Box::pin(tombstone_sync::sync_tombstones(identity.clone())),
+        Box::pin(cert_renewal::renew_certificate(identity.clone())),
+        Box::pin(peers::persist_peers(cluster.clone(), cluster.seams().disk.clone(), file)),
+        Box::pin(nat_anchors::run(cluster.clone(), host)),
+        Box::pin(tracking::track_peers(cluster.clone())),
+    ]
 }
 
 /// Builds this package's background tasks. `dynamic_listen` is the listen address, and is set only if the advertised

@@ -7,6 +7,7 @@ mod heap;
 mod listen;
 mod power;
 mod restart;
+mod waiting;
 mod zero_capacity;
 
 use std::net::SocketAddr;
@@ -43,6 +44,7 @@ use smartnode_tenancy::{ADMIN_TOKEN_FILE, ensure_admin_token};
 use smartnode_volume_store::HostVolumes;
 use smartnode_volume_store::transfer::HostLayers;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 
 use self::power::Shutdown;
 use self::zero_capacity::ZeroCapacityHost;
@@ -126,6 +128,7 @@ async fn run_node(mut options: NodeOptions, start: StartMode) -> Result<(), CliE
         fabric::host_seams(&options.data_dir).map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
     let lock = retry_while_busy(|| lock_data_dir(&options.data_dir)).await?;
     let certificate = admin::load_certificate(&options)?;
+    let force_upgrade = matches!(start, StartMode::Start { force_upgrade: true, .. });
     let host = prepare(&seams, &mut options, start).await?;
 
     let me = smartnode_cluster::member_id(&*seams.disk).map_err(|error| start_error(&error, &options.data_dir))?;
@@ -143,10 +146,17 @@ async fn run_node(mut options: NodeOptions, start: StartMode) -> Result<(), CliE
         transfer_rate: options.transfer_rate,
         uses_dnat: options.traffic.uses_dnat,
         snapshot_every: None,
+        force_upgrade,
+        waiting: watch::Sender::new(None),
     };
+    let reasons = config.waiting.subscribe();
     // Otherwise the large and mostly unused buffers of Raft and QUIC would keep the pages that startup has freed.
     heap::trim();
-    let node = Node::start(seams, parts, config).await;
+    let node = tokio::select! {
+        biased;
+        node = Node::start(seams, parts, config) => node,
+        never = waiting::report(&options.admin_socket, reasons) => match never {},
+    };
     let node = node.map_err(|error| start_error(&error, &options.data_dir))?;
     if let Err(error) = node.identity.export_cas() {
         tracing::warn!(%error, "failed to write {CA_FILE} for remote clients");
@@ -407,7 +417,7 @@ async fn become_member(
     start: StartMode,
 ) -> Result<(), CliError> {
     match start {
-        StartMode::Start { peers } => {
+        StartMode::Start { peers, .. } => {
             let contacted = refresh_peers(seams, &resolve_peers(&peers).await?).await;
             contacted.map_err(|error| bootstrap_error(&error, &options.data_dir))
         }
@@ -619,7 +629,12 @@ fn start_error(error: &StartError, data_dir: &Path) -> CliError {
             CliError { is_disk_full: ledger.is_disk_full(), ..CliError::from_error(Exit::Failed, error) }
         }
         StartError::Dir(DataDirError::Damaged { .. }) => bad_data().hint(rejoin_hint(data_dir)),
-        StartError::Dir(DataDirError::Newer(_)) => bad_data(),
+        StartError::Dir(DataDirError::Newer(_)) | StartError::NewerFormat { .. } => bad_data(),
+        StartError::OldNode { .. } => CliError::from_error(Exit::Conflict, error).hint(
+            "stop all nodes, install this version on each, and start them again. To keep the cluster running, \
+             reinstall the earlier version here, and upgrade one version at a time",
+        ),
+        StartError::Removed => removed_error(&error.to_string(), data_dir),
         StartError::Missing { file: KEY_FILE } => bad_data().hint(rejoin_hint(data_dir)),
         StartError::Missing { .. } => bad_data().hint(RENEW_HINT),
         StartError::Identity(identity) => identity_error(error, identity, data_dir),
@@ -757,7 +772,8 @@ mod tests {
         assert_eq!(ClusterFile::load(&*seams.disk).unwrap(), Some(ClusterFile { removed: true, ..file }));
         let (peers, token) = (vec!["127.0.0.1:1".into()], "sn1-x".into());
         let join = StartMode::Join { peers, token, timeout: Duration::ZERO };
-        for start in [StartMode::Start { peers: vec![] }, StartMode::Init { default_copies: 0 }, join] {
+        let resume = StartMode::Start { peers: vec![], force_upgrade: false };
+        for start in [resume, StartMode::Init { default_copies: 0 }, join] {
             let error = run(options.clone(), start).await.expect_err("its membership is over");
             assert!(error.exit == Exit::Denied && error.cause.contains("was removed from the cluster"), "{error}");
             let hint = error.hint.unwrap();

@@ -33,6 +33,7 @@ const FILES: &[(&str, OnLeave)] = &[
     (smartnode_settings::cluster_file::CLUSTER_FILE, Cache),
     (smartnode_settings::cluster_file::HOST_FILE, Cache),
     (smartnode_tenancy::ADMIN_TOKEN_FILE, Cache),
+    (smartnode_data_upgrade::FORMAT_FILE, Cache),
     (RESERVE_FILE, Cache),
     (CA_FILE, Cache),
     (SOCKET_FILE, Cache),

@@ -36,8 +36,9 @@ use smartnode_agent::{Agent, MoveMarkers};
 use smartnode_api::{Backends, LocalServer};
 use smartnode_cluster::{
     AdvertisedAddress, CloneDetector, Cluster, ClusterParts, Identity, NodeConfig, Requests, StartError,
-    address_at_start, known_peers, load_trust,
+    address_at_start, connection_tasks, known_peers, load_trust,
 };
+use smartnode_data_upgrade::{DataFormat, needs_migration_mode, wait_for_floor, watch_level};
 use smartnode_migration::Migrator;
 use smartnode_settings::cluster_file::{self, ClusterFile, DataDirError};
 use tokio::sync::watch;
@@ -70,7 +71,7 @@ struct StoredState {
 struct TaskInputs {
     file: ClusterFile,
     declared: announce::DeclaredSettings,
-    credentials: Credentials,
+    identity: Arc<Identity>,
     reserved_ports: BTreeSet<u16>,
     /// The address on which the node listens, if its advertised address follows the host's.
     dynamic_listen: Option<SocketAddr>,
@@ -158,6 +159,7 @@ impl Node {
 
     async fn assemble(seams: Seams, parts: HostServices, config: NodeConfig) -> Result<Node, StartError> {
         let StoredState { mut file, credentials, trust, boot } = load_stored_state(&seams)?;
+        let format = DataFormat::open(&*seams.disk, !file.has_ledger)?;
         let me = credentials.id();
         let (peers, resolved) = (known_peers(&file), address_at_start(&seams, &config, &file, &*parts.host)?);
         let declared = announce::DeclaredSettings { zone: config.zone, labels: config.labels };
@@ -201,8 +203,22 @@ impl Node {
             events,
             seams,
         });
+        let identity = Identity::new(cluster.clone(), cluster.seams().disk.clone(), credentials);
+        if needs_migration_mode(cluster.ledger(), format) {
+            let _ = servers.member.set(Arc::new(cluster.clone()));
+            let host = parts.host.clone();
+            let mut tasks = JoinSet::from_iter(connection_tasks(&identity, host.clone(), file.clone()));
+            let outcome = wait_for_floor(&cluster, &*host, config.force_upgrade, &config.waiting).await;
+            tasks.shutdown().await;
+            if let Err(error) = outcome {
+                cluster.ledger().close().await;
+                cluster.transport().close().await;
+                return Err(error);
+            }
+        }
+        format.upgrade(&cluster).await;
         let (reserved_ports, dynamic_listen) = (config.reserved_ports, resolved.tracking_listen);
-        let inputs = TaskInputs { file, declared, credentials, reserved_ports, dynamic_listen };
+        let inputs = TaskInputs { file, declared, identity, reserved_ports, dynamic_listen };
         Ok(Self::run(Components::new(&cluster, parts, config.uses_dnat), &servers, inputs)?)
     }
 
@@ -217,7 +233,7 @@ impl Node {
         // machines.
         components.migrator.resume_pending_moves()?;
         agent.resume()?;
-        let identity = Identity::new(cluster.clone(), cluster.seams().disk.clone(), inputs.credentials);
+        let identity = inputs.identity;
         servers.set(&components, &identity);
 
         let mut tasks = components.tasks(inputs.reserved_ports);
@@ -230,6 +246,7 @@ impl Node {
         )));
         tasks.extend(smartnode_cluster::tasks(&identity, agent.host().clone(), inputs.file, inputs.dynamic_listen));
         tasks.push(Box::pin(wiring::notify_changes(agent.clone(), changes)));
+        tasks.push(Box::pin(watch_level(cluster.clone())));
         let (tasks, guard) = (JoinSet::from_iter(tasks), JoinSet::from_iter([agent.fencing_task()]));
         Ok(Node { components, api, identity, tasks, fencing_task: guard })
     }

@@ -30,6 +30,8 @@ use crate::components::Components;
 #[derive(Clone, Default)]
 pub(crate) struct ServerParts {
     pub cluster: Starting<Cluster>,
+    /// Set before the others in the migration mode, in which nodes renew their certificates.
+    pub member: Starting<Cluster>,
     identity: Starting<Identity>,
     requests: Starting<Requests>,
     secrets: Starting<Secrets>,
@@ -63,6 +65,7 @@ impl ServerParts {
         let _ = self.sites.set(components.sites.clone());
         let _ = self.telemetry.set(components.telemetry.clone());
         let _ = self.requests.set(components.requests.clone());
+        let _ = self.member.set(Arc::new(components.requests.cluster().clone()));
         let _ = self.cluster.set(Arc::new(components.requests.cluster().clone()));
     }
 }
@@ -171,7 +174,14 @@ pub(crate) fn build_handlers(
     let mut router = RpcRouter::default();
     let registration = Ledger::register(&mut router);
     let mut streams = StreamRouter::default();
-    smartnode_cluster::register(&mut router, &mut streams, &servers.cluster, &servers.identity, &servers.requests);
+    smartnode_cluster::register(
+        &mut router,
+        &mut streams,
+        &servers.cluster,
+        &servers.member,
+        &servers.identity,
+        &servers.requests,
+    );
     smartnode_secrets::register(&mut router, &mut streams, &servers.secrets);
     smartnode_images::register(&mut router, &mut streams, &servers.images);
     smartnode_agent::register(&mut router, &mut streams, &servers.agent);
@@ -185,7 +195,7 @@ pub(crate) fn build_handlers(
     smartnode_sites::register(&mut router, &mut streams, &servers.sites);
     smartnode_telemetry::register(&mut router, &mut streams, &servers.telemetry);
     let gossip_rx = fabric::register_gossip_handler(&mut streams);
-    let (admitting, renewing, sites) = (servers.cluster.clone(), servers.cluster.clone(), servers.sites.clone());
+    let (admitting, renewing, sites) = (servers.cluster.clone(), servers.member.clone(), servers.sites.clone());
     let handlers = TransportHandlers {
         router,
         streams,

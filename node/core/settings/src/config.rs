@@ -317,6 +317,8 @@ pub enum StartMode {
     Start {
         /// `host:port` of members to contact, in case all saved peer addresses are outdated.
         peers: Vec<String>,
+        /// Upgrade a stopped cluster of an earlier release despite a hold, or Raft members that are down.
+        force_upgrade: bool,
     },
 }
 
