@@ -248,18 +248,18 @@ impl Assembly {
         let length = frame::declared_length(inner)?;
         let gso = vnet.gso_layout(inner, length).filter(|_| vnet.is_valid(inner, length))?;
         let (head, payload) = inner.split_at(gso.header_bytes);
-        let locate = |step: usize| {
-            let starts = (payload.len()..gso.payload_bytes).step_by(step.max(1));
-            if payload.is_empty() || starts.len() + 1 != self.chunks.len() {
-                return None;
-            }
-            let ranges = starts.map(|start| start..(start + step).min(gso.payload_bytes));
-            let rest = ranges.zip(self.chunks[1..].iter().map(Option::as_deref));
-            let chunks: Vec<_> = std::iter::once((0..payload.len(), Some(payload))).chain(rest).collect();
-            chunks.iter().all(|(range, chunk)| chunk.is_none_or(|chunk| chunk.len() == range.len())).then_some(chunks)
-        };
-        // All chunks but the last have the size of the first. Release 0.4 may send equal payloads instead.
-        let chunks = locate(first.len()).or_else(|| locate(payload.len()))?;
+        // All chunks but the last have the size of the first.
+        let step = first.len();
+        let starts = (payload.len()..gso.payload_bytes).step_by(step);
+        if payload.is_empty() || starts.len() + 1 != self.chunks.len() {
+            return None;
+        }
+        let ranges = starts.map(|start| start..(start + step).min(gso.payload_bytes));
+        let rest = ranges.zip(self.chunks[1..].iter().map(Option::as_deref));
+        let chunks: Vec<_> = std::iter::once((0..payload.len(), Some(payload))).chain(rest).collect();
+        if chunks.iter().any(|(range, chunk)| chunk.is_some_and(|chunk| chunk.len() != range.len())) {
+            return None;
+        }
         let runs = chunks.chunk_by(|(_, one), (_, other)| one.is_some() == other.is_some());
         let part = |run: &[(Range<usize>, Option<&[u8]>)]| {
             let payload: Vec<&[u8]> = run.iter().filter_map(|(_, chunk)| *chunk).collect();

@@ -36,15 +36,6 @@ impl Task {
         peers
     }
 
-    fn accepts_notices(&self, node: &NodeId) -> bool {
-        self.state_cache.states().get(node).is_none_or(|state| notice::is_supported_by(&state.version))
-    }
-
-    pub(super) fn find_old_peers(&mut self) {
-        let are_all_new = self.state_cache.states().values().all(|state| notice::is_supported_by(&state.version));
-        self.has_old_peers = !are_all_new && !self.peers().iter().all(|node| self.accepts_notices(node));
-    }
-
     pub(super) fn knows_no_peer(&self) -> bool {
         self.last_versions.len() <= 1
     }
@@ -56,8 +47,7 @@ impl Task {
     /// Runs once per interval.
     pub(super) fn contact_peers(&self, handle: &ChitchatHandle, chitchat: &Chitchat) {
         let count = self.shared.pace().tick(self.last_versions.len());
-        // Old releases evict a node whose heartbeats stop, and only rounds carry heartbeats.
-        if self.has_old_peers || self.knows_no_peer() {
+        if self.knows_no_peer() {
             self.start_random_rounds(handle);
         } else if count > 0 {
             let message = Bytes::from(notice::encode_checksum(self.checksum(chitchat)));
@@ -79,7 +69,7 @@ impl Task {
         let shortened = base.and_then(|(base, _)| notice::encode_patch(&base, &update));
         let message = Bytes::from(shortened.unwrap_or_else(|| update.clone()));
         self.last_broadcast = Some((update, Instant::now()));
-        for (position, node) in self.peers().into_iter().filter(|node| self.accepts_notices(node)).enumerate() {
+        for (position, node) in self.peers().into_iter().enumerate() {
             let delay = self.shared.pace().broadcast_delay(position);
             self.shared.send(node, message.clone(), delay, None);
         }

@@ -151,7 +151,6 @@ impl Gossip {
             supplements: Supplements::default(),
             supplements_tx,
             last_versions: BTreeMap::new(),
-            has_old_peers: false,
             has_unsent_change: false,
             last_broadcast: None,
             entropy: seams.entropy.clone(),
@@ -227,8 +226,6 @@ struct Task {
     supplements_tx: watch::Sender<Arc<Supplements>>,
     /// The last chitchat version read for each (slot, generation).
     last_versions: BTreeMap<(Slot, u64), u64>,
-    /// Whether an active member runs a release without notices.
-    has_old_peers: bool,
     has_unsent_change: bool,
     /// The update that the next one may be a patch of, and when it was sent.
     last_broadcast: Option<(Vec<u8>, Instant)>,
@@ -421,7 +418,6 @@ impl Task {
         let keep = |node: &NodeId| *node == self.node || members.contains_key(node);
         changed |= self.state_cache.retain(keep);
         supplements_changed |= self.supplements.retain(keep);
-        self.find_old_peers();
         if changed {
             self.states_tx.send_replace(Arc::new(self.state_cache.states().clone()));
         }

@@ -6,7 +6,7 @@
 //! patch:    3, then an update as encoded by `patch`
 //! ```
 //!
-//! No chitchat message starts with these bytes. Releases before 0.5 reject them.
+//! No chitchat message starts with these bytes.
 
 use chitchat::{DeletionStatus, VersionedValue};
 
@@ -32,11 +32,6 @@ pub(super) enum Notice {
     Update { generation: u64, values: Values },
     /// Changes to the sender's previous update. A receiver that lacks that update starts a round.
     Patch(Vec<u8>),
-}
-
-/// Whether a node of this release accepts notices.
-pub(super) fn is_supported_by(version: &str) -> bool {
-    !matches!(version.as_bytes(), [b'0', b'.', b'0'..=b'4', b'.', ..])
 }
 
 pub(super) fn encode_checksum(checksum: u64) -> Vec<u8> {
@@ -117,10 +112,5 @@ mod tests {
         assert_eq!(decode(&with_byte(18, 255)).err(), Some(EnvelopeError::InvalidValue), "oversized");
         assert_eq!(decode(&update[..25]).err(), Some(EnvelopeError::Truncated));
         assert_eq!(decode(&[&update[..], &[0]].concat()).err(), Some(EnvelopeError::Trailing));
-    }
-
-    #[test]
-    fn notices_need_release_0_5() {
-        assert_eq!(["0.4.2", "0.5.0", "0.10.0", "1.0.0"].map(is_supported_by), [false, true, true, true]);
     }
 }

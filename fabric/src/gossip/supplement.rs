@@ -3,8 +3,7 @@
 //! It carries host pressure, host facts, unhealthy machines and volumes, and the running machines that are not ready.
 //! Services and published ports use the last list to prefer ready machines.
 //!
-//! Older nodes forward a supplement without decoding it. A node with nothing to report does not publish one. A node
-//! without conditions or host facts uses the V1 format, which every version reads.
+//! A node with nothing to report does not publish one. Each supplement uses the smallest format that holds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,9 +39,8 @@ pub struct Supplement {
     pub unready: BTreeSet<MachineId>,
     /// Host pressure stall information; `None` if the kernel does not provide it.
     pub pressure: Option<Pressure>,
-    /// Unhealthy machines and volumes. Nodes at feature level 3 cannot decode a supplement that sets this.
+    /// Unhealthy machines and volumes.
     pub condition: NodeCondition,
-    /// Nodes at feature level 3 cannot decode a supplement that sets this.
     pub host: HostFacts,
 }
 

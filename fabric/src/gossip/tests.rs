@@ -95,7 +95,7 @@ impl TestCluster {
         gossip
     }
 
-    /// Starts a member that runs only chitchat, as release 0.4 does, and publishes `text` as its state.
+    /// Starts a member that runs only chitchat, and publishes `text` as its state.
     async fn start_plain(&self, n: u8, text: &str) -> ChitchatHandle {
         let (link, incoming) = self.connect(n);
         let id = ChitchatId::new("", WALL_MS, Slot::of(key(n).id()).address());
@@ -259,22 +259,6 @@ async fn burst_of_changes_falls_back_to_rounds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn old_release_receives_heartbeats_and_changes_through_other_nodes() {
-    let fabric = TestCluster::new(&[1, 2, 3]);
-    fabric.hub.cuts.lock().push((key(2).id(), key(3).id()));
-    let old_state = NodeState { version: "0.4.0".into(), ..state(key(3).id(), 1) };
-    let old = fabric.start_plain(3, &statement::sign_and_encode(&key(3), &old_state).unwrap()).await;
-    let nodes = [1, 2].map(|n| fabric.start(n, 0));
-    tokio::time::sleep(100 * INTERVAL).await;
-    assert_eq!(old.with_chitchat(|chitchat| chitchat.live_nodes().count()).await, 3);
-    publish_load(&nodes, 2, 777);
-    tokio::time::sleep(2 * INTERVAL).await;
-    let id = ChitchatId::new("", WALL_MS, Slot::of(key(2).id()).address());
-    let text = old.with_chitchat(|chitchat| chitchat.node_state(&id).unwrap().get(KEY).unwrap().to_owned()).await;
-    assert_eq!(statement::decode_and_verify(key(2).id(), &text).unwrap().load_millis, 777);
-}
-
-#[tokio::test(start_paused = true)]
 async fn gossip_continues_after_a_dead_node_is_compacted_away() {
     let (fabric, nodes) = idle_cluster(3).await;
     let alive = fabric.members.borrow().clone();
@@ -378,11 +362,15 @@ async fn old_generations_do_not_grow_messages() {
         drop(gossip);
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    // An old release keeps the rounds running.
-    nodes[0].publish(NodeState { version: "0.4.0".into(), ..state(key(1).id(), 0) });
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    *fabric.hub.largest_message_bytes.lock() = 0;
-    tokio::time::sleep(Duration::from_secs(10)).await;
+    // A wrong checksum makes its receiver start a round.
+    let inbox = fabric.hub.inboxes.lock()[&key(2).id()].clone();
+    for second in 0..12 {
+        if second == 2 {
+            *fabric.hub.largest_message_bytes.lock() = 0;
+        }
+        inbox.send((key(1).id(), notice::encode_checksum(0).into())).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
     let largest = *fabric.hub.largest_message_bytes.lock();
     assert!((100..400).contains(&largest), "three nodes need no {largest} bytes");
 }

@@ -159,9 +159,9 @@ pub struct NodeCondition {
     pub clock_ahead_ms: Option<i64>,
     /// Certificate expiry, Unix milliseconds; `None` unless renewal is overdue.
     pub certificate_expiry_ms: Option<u64>,
-    /// Ingress ports on which the node fails to listen. Nodes below feature level 6 cannot decode these.
+    /// Ingress ports on which the node fails to listen.
     pub closed_ingress_ports: Vec<u16>,
-    /// The node fails to load the file of `--acme-config`. Nodes below feature level 6 cannot decode this.
+    /// The node fails to load the file of `--acme-config`.
     pub has_invalid_acme_config: bool,
 }
 

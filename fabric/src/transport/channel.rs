@@ -21,7 +21,7 @@ pub(super) const ID_BYTES: usize = 8;
 pub(super) type ChannelId = [u8; ID_BYTES];
 /// Start of every channel id. To QUIC, this is a long header with a version that no node speaks.
 const ID_PREFIX: [u8; 2] = [0xc0, 0x53];
-/// Messages start like keep-alives, so that release 0.4 ignores them.
+/// Messages start like keep-alives.
 const REQUEST: [u8; 2] = [0, 1];
 const RESPONSE: [u8; 2] = [0, 2];
 

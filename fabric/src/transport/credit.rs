@@ -5,11 +5,10 @@
 //! is always available, and borrows more from a pool while its reader keeps up.
 //!
 //! Each node sends its grants on one unidirectional stream, as pairs of little-endian `u64`: a stream id, and the total
-//! number of bytes that may be written to that stream. Writers are unlimited until the peer opens that stream, which
-//! release 0.4 never does.
+//! number of bytes that may be written to that stream.
 //!
 //! A pair whose stream id has [`RESET_FLAG`] set announces a reset after that number of bytes. QUIC's own reset would
-//! discard the data that is still unread. Release 0.5 ignores these pairs.
+//! discard the data that is still unread.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,7 +39,7 @@ const GROWTH_ROUND_TRIPS: u32 = 6;
 const UNREAD_BYTES_MAX: u64 = POOL_BYTES + 2 * PUBLISHED_STREAMS_MAX as u64 * BASE_BYTES;
 /// Only a peer that does not read its grants reaches this limit.
 const UNSENT_BYTES_MAX: usize = 4 << 20;
-/// A grant for no stream. Release 0.4 discards it as an oversized message.
+/// A grant for no stream. Version 0.6 limits its writers only once it has received a grant.
 const GREETING: [u8; 16] = [0xff; 16];
 
 /// QUIC stream ids have 62 bits.
@@ -103,7 +102,6 @@ struct Writer {
 
 #[derive(Debug, Default)]
 struct State {
-    peer_sends_grants: bool,
     /// Sorted by stream.
     writers: Vec<Writer>,
     borrowed: u64,
@@ -141,7 +139,7 @@ impl Credits {
         let _ = send.set_priority(1);
         loop {
             let grants = std::mem::take(&mut self.state.lock().unsent);
-            // This fails for a peer of release 0.4, whose grants are discarded.
+            // This fails only when the connection closes.
             let _ = send.write_all(&grants).await;
             tokio::select! {
                 biased;
@@ -152,7 +150,6 @@ impl Credits {
     }
 
     pub(super) async fn receive_grants(self: Arc<Self>, mut recv: RecvStream) {
-        self.state.lock().peer_sends_grants = true;
         // quinn announces freed space only in steps of an eighth of the window.
         self.connection.set_receive_window(VarInt::from_u32((UNREAD_BYTES_MAX / 7 * 8) as u32));
         let mut grant = [[0u8; 8]; 2];
@@ -250,8 +247,7 @@ impl WriteCredit {
     /// Returns the number of bytes that may be written. A closed stream is unlimited, so that the write fails.
     pub(super) fn poll_available(&mut self, cx: &mut Context<'_>, send: &SendStream) -> Poll<usize> {
         let mut state = self.credits.state.lock();
-        let is_limited = state.peer_sends_grants;
-        let Some(writer) = state.writer(self.stream).filter(|_| is_limited) else { return Poll::Ready(usize::MAX) };
+        let Some(writer) = state.writer(self.stream) else { return Poll::Ready(usize::MAX) };
         if writer.limit > self.written {
             return Poll::Ready(usize::try_from(writer.limit - self.written).unwrap_or(usize::MAX));
         }

@@ -6,7 +6,7 @@
 //! first, and the one that delivers a reply stays the relay. Relays are never chained.
 //!
 //! This tunnel encrypts each packet twice, so after the handshake the ends switch to a `channel` through the same relay.
-//! They stay in the tunnel if any of the three nodes runs release 0.4, or if the relay has no channel left.
+//! They stay in the tunnel if the relay has no channel left.
 //!
 //! Normally only tenant traffic is relayed, since membership already probes indirectly and Raft only needs a majority.
 //! For a node behind NAT, all connections can be relayed, through its anchors (the publicly reachable nodes that it

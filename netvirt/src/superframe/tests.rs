@@ -128,13 +128,12 @@ fn data_around_a_lost_chunk_is_delivered() {
 }
 
 #[test]
-fn segments_around_a_lost_chunk_of_release_0_4_are_delivered() {
+fn segments_around_lost_chunks_are_delivered_after_the_timeout() {
     for v6 in [false, true] {
         let payload: Vec<u8> = (0..10_000u32).map(|n| (n % 251) as u8).collect();
         let frame = gso_frame(v6, &payload, 1_000);
-        let (first, rest) = frame.split_at(frame.len() - 9_000);
-        let chunked = std::iter::once(first).chain(rest.chunks(1_000)).map(Bytes::copy_from_slice);
-        let chunked: Vec<_> = (0..10).map(|at| header(1, at, 10)).zip(chunked).collect();
+        let chunked = frame.chunks(1_000).map(Bytes::copy_from_slice);
+        let chunked: Vec<_> = (0..11).map(|at| header(1, at, 11)).zip(chunked).collect();
         let mut assembler = Assembler::default();
         let remaining = chunked.into_iter().enumerate().filter(|(at, _)| ![3, 8].contains(at)).map(|(_, chunk)| chunk);
         assert_eq!(push_all(&mut assembler, 5, remaining), []);
@@ -147,7 +146,7 @@ fn segments_around_a_lost_chunk_of_release_0_4_are_delivered() {
         let [Reassembled::Parts(_, parts)] = &out[..] else { panic!("no parts: {out:?}") };
         let head = frame.len() - payload.len();
         let delivered: Vec<&[u8]> = parts.iter().map(|part| &part[head..]).collect();
-        assert_eq!(delivered, [&payload[..3_000], &payload[4_000..8_000], &payload[9_000..]]);
+        assert_eq!(delivered, [&frame[head..3_000], &frame[4_000..8_000], &frame[9_000..]]);
         for part in parts {
             let (vnet, inner) = Vnet::parse(part).unwrap();
             assert!(vnet.is_valid(inner, inner.len()));
