@@ -37,12 +37,11 @@ pub use ingress::{
     RouteOptionsV1, route_options_text,
 };
 pub(crate) use ingress_table::{IngressDelta, IngressTable};
-pub(crate) use networks::DELTA_LEVEL;
 pub use networks::{Neighbour, NeighbourV1, NetworkExtras, NetworkExtrasV1, NetworkView};
 pub use overlay::{NetworkUpdate, OverlayCursor, OverlayUpdate};
 pub use port_cursor::PortCursor;
+use ports::IngressListenersV1;
 pub(crate) use ports::port_owners;
-use ports::{IngressListenersV1, PORT_OWNERS_LEVEL};
 pub use ports::{PortOwner, PortOwnerV1};
 pub(crate) use saved::{DELTAS_FILE, FILE, SavedDeltas};
 pub use services::{NetworkService, NetworkServiceV1};
@@ -301,11 +300,9 @@ impl FeedView {
             });
         }
         self.bounds.values().for_each(|bounds| out.extend(wire::encode(bounds)));
-        if self.feature_level >= PORT_OWNERS_LEVEL {
-            self.port_owners.iter().for_each(|owner| out.extend(wire::encode(owner)));
-            if !self.ingress_listeners.is_empty() {
-                out.extend(wire::encode(&IngressListenersV1(self.ingress_listeners.clone())));
-            }
+        self.port_owners.iter().for_each(|owner| out.extend(wire::encode(owner)));
+        if !self.ingress_listeners.is_empty() {
+            out.extend(wire::encode(&IngressListenersV1(self.ingress_listeners.clone())));
         }
         // The head format predates volumes, so it has no volume count.
         for volume in &self.volumes {

@@ -38,7 +38,8 @@ fn with_drift_margin(length: Duration) -> Duration {
     length + length * LEASE_SLACK_PERCENT / 100
 }
 
-/// The TTL of all leases in a cluster.
+/// The TTL of all leases in a cluster. A stopped cluster of an older release may have granted long leases, which its new
+/// leader must wait out.
 pub fn ttl_for(feature_level: u32, nodes: usize) -> Duration {
     if feature_level >= SHORT_LEASE_LEVEL && nodes <= SHORT_LEASE_NODES_MAX { SHORT_LEASE_TTL } else { LEASE_TTL }
 }

@@ -71,8 +71,6 @@ pub const INGRESS_PORTS_LEVEL: u32 = 6;
 pub const JOB_STOP_LEVEL: u32 = 5;
 /// The feature level from which planned moves respect the disruption budgets of services.
 pub const EVICTION_LEVEL: u32 = 5;
-/// The feature level from which the ingress view marks the routes of apps.
-pub(crate) const APP_ROUTE_LEVEL: u32 = 5;
 /// The feature level from which new routes connect from a non-loopback address.
 pub(crate) const ROUTE_SOURCE_LEVEL: u32 = 6;
 

@@ -6,8 +6,6 @@
 
 use std::time::Duration;
 
-/// The feature level from which voters agree on the time. Below it, the leader uses only its own clock.
-pub(crate) const TIME_LEVEL: u32 = 5;
 /// How far cluster time may be ahead of the voters' clocks before it is corrected.
 pub(crate) const TOLERANCE_MS: u64 = 2_000;
 /// Maximum difference between two clocks that are considered to agree.

@@ -8,6 +8,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::ca::{CA_ROTATION_LEVEL, CaCommand};
 use super::role::{ROLE_CHANGE_LEVEL, RoleCommand};
 
+/// The feature level that introduced corrections of cluster time.
+const TIME_LEVEL: u32 = 5;
 /// The feature level that introduced node architectures, image variants and registry mirrors.
 pub const IMAGE_VARIANTS_LEVEL: u32 = 6;
 /// The feature level that introduced the cluster's own registry.
@@ -153,7 +155,7 @@ impl SettingCommandV1 {
     pub fn needs_level(&self) -> u32 {
         match self {
             SettingCommandV1::BackUp { .. } | SettingCommandV1::BackedUp { .. } => 4,
-            SettingCommandV1::CorrectTime { .. } => crate::time::TIME_LEVEL,
+            SettingCommandV1::CorrectTime { .. } => TIME_LEVEL,
             SettingCommandV1::Ca(_) => CA_ROTATION_LEVEL,
             SettingCommandV1::Role(_) => ROLE_CHANGE_LEVEL,
             SettingCommandV1::Architecture(_) | SettingCommandV1::Variant(_) | SettingCommandV1::Mirror { .. } => {

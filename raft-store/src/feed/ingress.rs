@@ -70,7 +70,7 @@ pub fn route_options_text(text: &str) -> &str {
     text.split_once(ROUTE_SITES_SEPARATOR).map_or(text, |(options, _)| options)
 }
 
-/// Route options, stored once for the routes that have them. Requires feature level 5.
+/// Route options, stored once for the routes that have them.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RouteOptionsV1 {
     /// See [`RouteOptions`].
@@ -214,7 +214,6 @@ pub struct IngressView {
     pub accounts: Vec<AcmeAccount>,
     /// Hosts behind a login, sorted.
     pub logins: Vec<LoginV1>,
-    /// Requires feature level 5.
     pub acme_dns: Option<Box<AcmeDns>>,
 }
 
@@ -262,7 +261,7 @@ mod tests {
     use fabric::model::{MachineOptions, MachineSpec, Scaling, ServiceChange, ServiceSpec, ServiceSpecUpdate};
 
     use super::*;
-    use crate::command::{CertificateCommand, Command, ServiceCommand, ServiceStep};
+    use crate::command::{CertificateCommand, ServiceCommand, ServiceStep};
     use crate::snapshot::CaKeys;
     use crate::state::tests::*;
 
@@ -290,14 +289,15 @@ mod tests {
     }
 
     #[test]
-    fn routes_of_apps_are_marked_once_all_nodes_know_options() {
-        let mut world = World::at_level(4);
+    fn routes_of_apps_are_marked() {
+        let mut world = World::at_level(FEATURE_LEVEL - 1);
         let options = MachineOptions { domains: vec!["a.example".into()], engine: true, ..MachineOptions::default() };
         world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
-        let options = |world: &World| IngressView::from_state(&world.state, (1, 9), CaKeys::Without).options;
-        assert_eq!(options(&world), []);
-        world.ok(Command::SetFeatureLevel { level: 5 });
-        assert_eq!(options(&world), [RouteOptionsV1 { text: ROUTE_APP_PREFIX.into(), routes: vec![0] }]);
+        let view = IngressView::from_state(&world.state, (1, 9), CaKeys::Without);
+        assert_eq!(
+            view.options,
+            [RouteOptionsV1 { text: format!("{ROUTE_APP_PREFIX}source=network"), routes: vec![0] }]
+        );
     }
 
     #[test]

@@ -18,7 +18,6 @@ use super::ingress::{
 };
 use super::sorted::{patch, reduce};
 use crate::command::{AcmeAccount, PolicyKind};
-use crate::limits::{APP_ROUTE_LEVEL, RELEASE_LEVEL};
 use crate::snapshot::CaKeys;
 use crate::state::{CertificateRecord, State, Topic, changed_records};
 
@@ -100,9 +99,9 @@ fn route_groups<'a>(
             let machine = state.machines.get(&route.machine);
             state.add_route_sites((&route.tenant, &route.host), machine, owner, options);
             // Without a machine, the route may target the app at another site.
-            let template = owner.filter(|_| state.settings.feature_level >= RELEASE_LEVEL).map(|it| &it.spec.machine);
+            let template = owner.map(|it| &it.spec.machine);
             let is_app = machine.map(|it| &it.spec).or(template).is_some_and(|spec| spec.options.engine);
-            if state.settings.feature_level >= APP_ROUTE_LEVEL && is_app {
+            if is_app {
                 options.insert(0, ROUTE_APP_PREFIX);
             }
             for login in by_host.get(route.host.as_str()).into_iter().flatten() {

@@ -12,9 +12,6 @@ use super::services::{self, NetworkService, NetworkServicesV1};
 use crate::command::{FloatingAddressV1, PolicyKind};
 use crate::state::{PolicyRecord, State, network_labels};
 
-/// The feature level from which members send deltas.
-pub(crate) const DELTA_LEVEL: u32 = 5;
-
 /// A scheduled machine, as seen by its peers in a network.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NeighbourV1 {
@@ -61,7 +58,7 @@ pub struct NetworkView {
     pub network: NetworkRecord,
     /// VPN clients first, then machines in id order.
     pub neighbours: Vec<Neighbour>,
-    /// Number of VPN clients in `neighbours`. Always zero below feature level 5.
+    /// Number of VPN clients in `neighbours`.
     pub client_count: usize,
     /// Sorted by name.
     pub services: Vec<NetworkService>,
@@ -87,7 +84,7 @@ impl NetworkView {
         Self::with_routes(state, vni, &Self::without_routes)
     }
 
-    /// Finds a machine or VPN client. Requires feature level 5.
+    /// Finds a machine or VPN client.
     pub fn neighbour(&self, id: MachineId) -> Option<&Neighbour> {
         let (clients, machines) = self.neighbours.split_at_checked(self.client_count)?;
         let machine = machines.binary_search_by(|it| it.machine.cmp(&id)).ok().map(|at| &machines[at]);
@@ -150,7 +147,7 @@ impl NetworkView {
         let floating =
             state.floating_addresses_on(network).into_iter().map(|it| (it.key.name.clone(), it.value.clone()));
         NetworkView {
-            client_count: if state.settings.feature_level >= DELTA_LEVEL { clients.len() } else { 0 },
+            client_count: clients.len(),
             neighbours: clients,
             extras: NetworkExtras { lan: state.lan_of(network).map(str::to_owned), floating: floating.collect() },
             // Only the ledger assigns addresses. Its cursors would change the view with each unscheduled machine.

@@ -20,7 +20,7 @@ impl PortCursor {
         &self.view.published_ports
     }
 
-    /// The tenants that publish ports. Empty on a node without a replica below feature level 5.
+    /// The tenants that publish ports.
     pub fn owners(&self) -> &[PortOwner] {
         &self.view.port_owners
     }

@@ -6,9 +6,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::state::State;
 
-/// The feature level from which encoded views include these records. Older nodes reject unknown frames.
-pub(super) const PORT_OWNERS_LEVEL: u32 = 5;
-
 /// A tenant that publishes ports.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct PortOwnerV1 {

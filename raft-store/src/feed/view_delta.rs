@@ -114,7 +114,6 @@ impl ViewDelta {
         }
         let fields = FeedView::head(new, node, head.at, head.members.clone());
         delta.added.set_head(FeedView { witnesses: head.witnesses.clone(), ..fields });
-        delta.removed.feature_level = delta.added.feature_level;
         Some(delta)
     }
 

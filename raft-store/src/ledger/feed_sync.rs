@@ -2,8 +2,8 @@
 //! long-polls a Raft member for its view: the records that concern that spare. To serve reads, it can also fetch a copy
 //! of the whole state, without CA keys.
 //!
-//! A client receives the whole data once, and then deltas from its log position. Below feature level 5, it receives the
-//! whole data whenever that differs. Each response is a blob, identified by its digest and sent in pages.
+//! A client receives the whole data once, and then deltas from its log position. Each response is a blob, identified
+//! by its digest and sent in pages.
 
 mod fetch;
 mod history;
@@ -30,7 +30,7 @@ use crate::tuning::{
     FEED_WAIT, NOTIFY_PAUSE, NOTIFY_PAUSE_MAX, NOTIFY_PAUSE_PER_ENTRY, READ_TIMEOUT, RETRY_MAX, RETRY_MIN,
 };
 
-use fetch::{Download, Protocol, Query};
+use fetch::{Download, Query};
 pub use history::FeedStats;
 
 /// Requests to one member per refresh: a resumed download, a whole copy, and the delta after it.
@@ -113,7 +113,7 @@ impl Ledger {
         }
     }
 
-    /// The tenants that publish ports. Empty on a node without a replica below feature level 5.
+    /// The tenants that publish ports.
     pub(super) fn port_owners(&self) -> Vec<feed::PortOwner> {
         let (feed_view, is_worker) = (self.inner.view.borrow().clone(), self.inner.shared.is_worker());
         let machine = self.inner.shared.read();
@@ -214,24 +214,26 @@ impl Inner {
         progress.source = Some(target);
         let (started, mut accepts_delta) = (Instant::now(), true);
         for _ in 0..REFRESH_ROUNDS_MAX {
-            let uses_deltas = self.uses_deltas();
             let base = progress.staged.clone().or_else(|| self.replica.lock().clone());
-            let protocol = match uses_deltas {
-                true => Protocol::Delta { has_base: accepts_delta && base.is_some(), has_keys: false },
-                false => Protocol::Whole(base.as_ref().map(|copy| copy.digest)),
-            };
+            let has_base = accepts_delta && base.is_some();
             let known_at = base.as_ref().map_or((0, 0), |copy| copy.position);
-            let query = Query { subject: SubjectV1::State, known_at, protocol, min_index, wait: Duration::ZERO };
-            let Download { at, digest, requested_at, bytes, .. } =
-                self.fetch(target, query, &mut progress.partial).await?;
+            let query = Query {
+                subject: SubjectV1::State,
+                known_at,
+                has_base,
+                has_keys: false,
+                min_index,
+                wait: Duration::ZERO,
+            };
+            let Download { at, requested_at, bytes, .. } = self.fetch(target, query, &mut progress.partial).await?;
             let update = Update::parse(&bytes).ok()?;
             let decode = || feed::update_state(base.as_ref().map(|copy| &*copy.state), update).map(Arc::new);
             let state = if bytes.len() > CHUNK_BYTES { run_blocking(decode) } else { decode() };
             accepts_delta = state.is_some();
             let Some(state) = state else { continue };
             // A member reuses a whole copy for a while, so only the next delta makes it current.
-            let may_be_old = uses_deltas && matches!(update, Update::Whole(_));
-            progress.staged = Some(Arc::new(Replica { position: at, digest, fetched_at: requested_at, state }));
+            let may_be_old = matches!(update, Update::Whole(_));
+            progress.staged = Some(Arc::new(Replica { position: at, fetched_at: requested_at, state }));
             if !may_be_old && at.1 >= min_index && requested_at >= started {
                 *self.replica.lock() = progress.staged.take();
                 self.announce_index(at.1);

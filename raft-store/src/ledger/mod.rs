@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::model::Role;
-use fabric::{Clock, Digest, Disk, Entropy, Members, NodeId, Rpc, RpcRouter, Seams, random_bytes};
+use fabric::{Clock, Disk, Entropy, Members, NodeId, Rpc, RpcRouter, Seams, random_bytes};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::metrics::RaftServerMetrics;
@@ -175,7 +175,6 @@ struct Inner {
 /// A spare's copy of the state, without CA keys.
 struct Replica {
     position: (u64, u64),
-    digest: Digest,
     fetched_at: Instant,
     state: Arc<State>,
 }
@@ -437,12 +436,7 @@ impl Inner {
         }
         let previous = self.view_state().map(|copy| copy.state.clone()).unwrap_or_default();
         let state = view.to_state(&previous);
-        let copy = Replica {
-            position: view.at,
-            digest: Digest::default(),
-            fetched_at: Instant::now(),
-            state: Arc::new(state),
-        };
+        let copy = Replica { position: view.at, fetched_at: Instant::now(), state: Arc::new(state) };
         *self.view_state.lock() = Some(Arc::new(copy));
     }
 

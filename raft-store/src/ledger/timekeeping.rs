@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 use super::messages::{EmptyV1, TIME, TimeV1};
 use super::{Inner, Ledger};
 use crate::command::{Actor, Command, Envelope, SettingCommand};
-use crate::time::{ClockPoll, ClusterClock, StepFilter, TIME_LEVEL};
+use crate::time::{ClockPoll, ClusterClock, StepFilter};
 
 const LEADER_INTERVAL: Duration = Duration::from_secs(5);
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(15);
@@ -111,10 +111,12 @@ impl Inner {
         *self.clock_sync.synchronized.borrow()
     }
 
-    /// The cluster's feature level, from the local replica or the fetched view, whichever is higher.
-    pub(super) fn feature_level(&self) -> u32 {
+    /// Whether the voters agree on the time, which needs a ledger that accepts corrections. A new cluster's first entry,
+    /// and the entry that raises the level of a cluster from before version 0.5, get the leader's wall clock instead.
+    fn has_agreed_time(&self) -> bool {
         let applied = self.shared.read().state.settings.feature_level;
-        applied.max(self.view.borrow().feature_level)
+        let level = applied.max(self.view.borrow().feature_level);
+        level >= SettingCommand::CorrectTime { time_ms: 0 }.needs_level()
     }
 
     /// The clock, advanced to the last applied entry.
@@ -127,7 +129,7 @@ impl Inner {
 
     /// The stamp of the leader's next entry.
     pub(super) fn next_stamp(&self) -> u64 {
-        let follows_voters = self.is_synchronized() || self.feature_level() >= TIME_LEVEL;
+        let follows_voters = self.is_synchronized() || self.has_agreed_time();
         let wall_ms = if follows_voters { 0 } else { self.wall_ms() };
         self.cluster_clock().next_stamp(wall_ms, self.clock.boottime())
     }
@@ -135,7 +137,7 @@ impl Inner {
     /// After a cluster restart, waits for the first clock sync. Writes would otherwise be stamped with the time of the
     /// shutdown.
     pub(super) async fn wait_for_clock(&self) {
-        if !self.is_synchronized() && self.is_leader() && self.feature_level() >= TIME_LEVEL {
+        if !self.is_synchronized() && self.is_leader() && self.has_agreed_time() {
             self.clock_sync.poll_now.notify_one();
             let mut synchronized = self.clock_sync.synchronized.subscribe();
             let _ = timeout(FIRST_POLL_TIMEOUT, synchronized.wait_for(|done| *done)).await;
@@ -217,7 +219,7 @@ pub(super) async fn clock_sync_loop(inner: Weak<Inner>, clock_sync: Arc<ClockSyn
     loop {
         let was_leader = metrics.borrow_watched().state.is_leader();
         let Some(ledger) = inner.upgrade() else { return };
-        let interval = if ledger.feature_level() < TIME_LEVEL {
+        let interval = if !ledger.has_agreed_time() {
             None
         } else if ledger.is_leader() {
             ledger.sync_clock_with_voters(&mut filter).await.map(|()| LEADER_INTERVAL)

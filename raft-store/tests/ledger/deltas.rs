@@ -18,7 +18,7 @@ fn total(cluster: &Cluster, counter: fn(FeedStats) -> u64) -> u64 {
     cluster.hosts.iter().filter_map(|host| host.ledger.as_ref()).map(|ledger| counter(ledger.feed_stats())).sum()
 }
 
-/// Creates an image and a network, and waits until the host at `client` uses deltas.
+/// Creates an image and a network, and waits until the host at `client` has them.
 async fn prepare(cluster: &Cluster, client: usize) {
     let has_level = || (cluster.ledger(client).local_view().feature_level == FEATURE_LEVEL).then_some(());
     eventually("the feature level is raised", has_level).await;

@@ -7,25 +7,18 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::FULL_GROUP;
-use crate::feed::{DELTA_LEVEL, Frames};
+use crate::feed::Frames;
 use crate::ledger::Inner;
-use crate::ledger::messages::{DELTA_PAGE, DeltaRequestV1, PAGE, PageAgeV1, PageRequestV1, PageV1, SubjectV1};
-use crate::tuning::{PAGE_TIMEOUT, PARTITIONED_AFTER, REPLICA_BYTES_MAX};
+use crate::ledger::messages::{DELTA_PAGE, DeltaRequestV1, PageAgeV1, PageRequestV1, PageV1, SubjectV1};
+use crate::tuning::{PAGE_TIMEOUT, REPLICA_BYTES_MAX};
 
-/// How a request describes the client's data.
-#[derive(Clone, Copy)]
-pub(super) enum Protocol {
-    /// Release 0.4's protocol: the member sends the whole data unless it has this digest.
-    Whole(Option<Digest>),
-    /// See [`DeltaRequestV1`].
-    Delta { has_base: bool, has_keys: bool },
-}
-
+/// See [`DeltaRequestV1`].
 #[derive(Clone, Copy)]
 pub(super) struct Query {
     pub(super) subject: SubjectV1,
     pub(super) known_at: (u64, u64),
-    pub(super) protocol: Protocol,
+    pub(super) has_base: bool,
+    pub(super) has_keys: bool,
     pub(super) min_index: u64,
     pub(super) wait: Duration,
 }
@@ -59,10 +52,6 @@ impl Inner {
         std::future::pending().await
     }
 
-    pub(super) fn uses_deltas(&self) -> bool {
-        self.feature_level() >= DELTA_LEVEL
-    }
-
     /// The members to query for a read. The last one that responded comes early, since it has this node's position.
     pub(super) fn read_sources(&self, first: Option<NodeId>) -> Vec<NodeId> {
         let (last, mut sources) = (*self.feed.last_source.lock(), Vec::new());
@@ -94,25 +83,22 @@ impl Inner {
     }
 
     async fn fetch_pages(&self, source: NodeId, query: Query, partial: &mut Option<Download>) -> Option<()> {
-        let Query { subject, known_at, protocol, min_index, wait } = query;
-        let own_digest = if let Protocol::Whole(digest) = protocol { digest } else { None };
+        let Query { subject, known_at, has_base, has_keys, min_index, wait } = query;
         loop {
             let (known_digest, offset, wait_ms) = match partial.as_ref() {
                 Some(download) => (Some(download.digest), download.bytes.len() as u64, 0),
-                None => (own_digest, 0, wait.as_millis() as u64),
+                None => (None, 0, wait.as_millis() as u64),
             };
-            let request = PageRequestV1 { subject, known_at, known_digest, min_index, wait_ms, offset };
+            let page = PageRequestV1 { subject, known_at, known_digest, min_index, wait_ms, offset };
+            let request = DeltaRequestV1 { page, has_base, has_keys };
             let requested_at = Instant::now();
-            let page = self.fetch_page(source, request, protocol, wait + PAGE_TIMEOUT).await?;
+            let page = self.fetch_page(source, request, wait + PAGE_TIMEOUT).await?;
             let PageV1 { at, at_ms, digest, total_bytes, .. } = page;
             if at < known_at || total_bytes > REPLICA_BYTES_MAX {
                 return None;
             }
             if page.offset == 0 {
                 *partial = Some(Download { source, requested_at, at, at_ms, digest, bytes: Vec::new() });
-                if own_digest == Some(digest) {
-                    return Some(());
-                }
             }
             let download = partial.as_mut().filter(|it| it.digest == digest && it.bytes.len() as u64 == page.offset)?;
             download.bytes.extend_from_slice(&page.data);
@@ -123,37 +109,19 @@ impl Inner {
     }
 
     /// Fetches one page, and records its age for [`crate::ledger::Ledger::state_age`].
-    async fn fetch_page(
-        &self,
-        source: NodeId,
-        page: PageRequestV1,
-        protocol: Protocol,
-        timeout: Duration,
-    ) -> Option<PageV1> {
-        let (kind, body) = match protocol {
-            Protocol::Whole(_) => (PAGE, wire::encode(&page)),
-            Protocol::Delta { has_base, has_keys } => {
-                (DELTA_PAGE, wire::encode(&DeltaRequestV1 { page, has_base, has_keys }))
-            }
-        };
+    async fn fetch_page(&self, source: NodeId, request: DeltaRequestV1, timeout: Duration) -> Option<PageV1> {
+        let body = wire::encode(&request);
         let sent = Instant::now();
         let response = tokio::select! { biased;
-            response = self.rpc.call(source, kind, body, timeout) => response.ok()?,
+            response = self.rpc.call(source, DELTA_PAGE, body, timeout) => response.ok()?,
             // This node may get the failed member's machines, and must not wait for the long poll to time out.
             () = self.wait_for_failure(source) => return None,
         };
         let mut frames = Frames(&response);
         let page: PageV1 = wire::decode(frames.next()?.ok()?).ok()?;
-        let age = match frames.next() {
-            Some(frame) => {
-                let PageAgeV1 { held_ms, age_ms } = wire::decode(frame.ok()?).ok()?;
-                let transit = sent.elapsed().saturating_sub(Duration::from_millis(held_ms));
-                age_ms.map(|age_ms| Duration::from_millis(age_ms) + transit)
-            }
-            // No age was sent. Use the upper bound: a member rejects the request after `PARTITIONED_AFTER` without a
-            // leader.
-            None => Some(PARTITIONED_AFTER),
-        };
+        let PageAgeV1 { held_ms, age_ms } = wire::decode(frames.next()?.ok()?).ok()?;
+        let transit = sent.elapsed().saturating_sub(Duration::from_millis(held_ms));
+        let age = age_ms.map(|age_ms| Duration::from_millis(age_ms) + transit);
         if let Some(at) = age.and_then(|age| Instant::now().checked_sub(age)) {
             self.record_current(page.at.1, at);
         }

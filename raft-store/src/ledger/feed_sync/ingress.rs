@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::{Digest, NodeId};
+use fabric::NodeId;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
-use super::fetch::{Protocol, Query};
+use super::fetch::Query;
 use crate::feed::{Changes, Checkpoint, IngressDelta, IngressTable, IngressView, Update};
 use crate::ledger::messages::SubjectV1;
 use crate::ledger::{Inner, Ledger, LedgerRole};
@@ -110,20 +110,15 @@ impl Inner {
         let sources = self.feed_sources();
         let source: NodeId = *sources.get(cache.attempt % sources.len().max(1))?;
         let has_keys = cache.table.as_ref().is_some_and(|table| table.has_keys);
-        let protocol = match self.uses_deltas() {
-            true => Protocol::Delta { has_base: cache.table.is_some(), has_keys },
-            false => Protocol::Whole(Some(Digest::of(&cache.view.encode()))),
-        };
-        let query = Query { subject: SubjectV1::Ingress, known_at: cache.at, protocol, min_index, wait };
+        let has_base = cache.table.is_some();
+        let query = Query { subject: SubjectV1::Ingress, known_at: cache.at, has_base, has_keys, min_index, wait };
         let download = self.fetch(source, query, &mut None).await?;
         // After an invalid response there is no table, so the next one is whole.
         let table = cache.table.take();
-        match (protocol, Update::parse(&download.bytes).ok()?) {
-            (Protocol::Whole(digest), _) if digest == Some(download.digest) => {}
-            (Protocol::Whole(_), _) => cache.view = Arc::new(IngressView::decode(download.at, &download.bytes).ok()?),
-            (_, Update::Unchanged) => cache.table = table,
-            (_, Update::Whole(bytes)) => cache.set_table(IngressTable::decode(bytes).ok()?, download.at),
-            (_, Update::Delta { removed, added }) => {
+        match Update::parse(&download.bytes).ok()? {
+            Update::Unchanged => cache.table = table,
+            Update::Whole(bytes) => cache.set_table(IngressTable::decode(bytes).ok()?, download.at),
+            Update::Delta { removed, added } => {
                 let mut table = table?;
                 IngressDelta::decode(removed, added).ok()?.apply(&mut table);
                 cache.set_table(table, download.at);

@@ -153,7 +153,7 @@ impl Inner {
         Some(base.into())
     }
 
-    /// Serves [`crate::ledger::messages::PAGE`].
+    /// Serves [`crate::ledger::messages::PAGE`], which version 0.6 sends until it has learned the feature level.
     pub(in crate::ledger) async fn serve_page(&self, peer: Peer, body: &[u8]) -> Result<PageV1, Refusal> {
         let page: PageRequestV1 = wire::decode(body).map_err(|error| Refusal::new(Code::Invalid, error.to_string()))?;
         let request = Request { peer, page, accepts_deltas: false, has_base: false, received: Instant::now() };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use fabric::{Digest, NodeId};
 use tokio::time::Instant;
 
-use super::fetch::{Download, Protocol, Query};
+use super::fetch::{Download, Query};
 use crate::feed::{FeedView, SavedDeltas, Update, ViewChange, ViewDelta};
 use crate::ledger::messages::SubjectV1;
 use crate::ledger::{Inner, Replica};
@@ -28,8 +28,6 @@ pub(super) struct ViewLog {
     version: u64,
     /// The deltas that led to `version`, oldest first.
     recent: Vec<Arc<ViewChange>>,
-    /// The digest of the view, if it was received whole.
-    digest: Option<Digest>,
     /// The deltas since the whole view was saved; `None` if it has to be saved again.
     deltas: Option<SavedDeltas>,
     /// Time of the oldest change that is not on disk.
@@ -58,18 +56,12 @@ impl Inner {
 
     /// Polls the feed for a view of at least `min_index`. Returns the view's position, or `None` on failure.
     pub(super) async fn fetch_view(&self, source: NodeId, min_index: u64, wait: Duration) -> Option<(u64, u64)> {
-        let mut query =
-            Query { subject: SubjectV1::View, known_at: (0, 0), protocol: Protocol::Whole(None), min_index, wait };
         loop {
-            let uses_deltas = self.uses_deltas();
-            let version = {
+            let (version, query) = {
                 let log = self.feed.view_log.lock();
-                query.known_at = self.view.borrow().at;
-                query.protocol = match uses_deltas {
-                    true => Protocol::Delta { has_base: log.version > 0 && !log.needs_whole, has_keys: false },
-                    false => Protocol::Whole(log.digest),
-                };
-                log.version
+                let known_at = self.view.borrow().at;
+                let has_base = log.version > 0 && !log.needs_whole;
+                (log.version, Query { subject: SubjectV1::View, known_at, has_base, has_keys: false, min_index, wait })
             };
             let download = self.fetch(source, query, &mut None).await?;
             self.record_feed_contact();
@@ -125,8 +117,7 @@ impl Inner {
             log.record_save(view.save(&*self.disk, self.me))?;
         }
         drop(current);
-        *log =
-            ViewLog { version: log.version + 1, digest: Some(digest), deltas: log.deltas.take(), ..ViewLog::default() };
+        *log = ViewLog { version: log.version + 1, deltas: log.deltas.take(), ..ViewLog::default() };
         self.publish_view(true, Box::new(move |current: &mut FeedView| *current = view));
         Some(true)
     }
@@ -157,7 +148,7 @@ impl Inner {
             log.recent.remove(0);
         }
         log.recent.push(Arc::new(delta.describe(&view, me)));
-        (log.version, log.digest) = (log.version + 1, None);
+        log.version += 1;
         // A second reference would make the update copy the view.
         drop(view);
         self.publish_view(!is_routing_only, Box::new(move |view: &mut FeedView| delta.apply(view, me)));
