@@ -66,7 +66,7 @@ pub const RELEASE_LEVEL: u32 = 6;
 /// The feature level of protection declarations, named backup targets and drills.
 pub const PROTECTION_LEVEL: u32 = 6;
 /// The feature level from which operators cannot publish an ingress port by accident, and nodes gossip closed ones.
-pub const INGRESS_PORTS_LEVEL: u32 = 6;
+pub(crate) const INGRESS_PORTS_LEVEL: u32 = 6;
 /// The feature level from which a job's machine is stopped at its deadline instead of deleted.
 pub const JOB_STOP_LEVEL: u32 = 5;
 /// The feature level from which planned moves respect the disruption budgets of services.

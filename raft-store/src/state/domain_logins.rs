@@ -11,9 +11,6 @@ use super::domains::domain_hosts;
 use super::{PolicyRecord, State};
 use crate::command::{PolicyKey, PolicyKind};
 
-/// Below this feature level, some ingress nodes enforce only the requirements of the serving tenant itself.
-pub const INHERITED_LOGIN_LEVEL: u32 = 5;
-
 impl State {
     /// The tenants whose machines or services use a host name, directly or by a wildcard.
     pub fn tenants_serving(&self, host: &str) -> BTreeSet<Name> {

@@ -108,7 +108,6 @@ pub use connectivity::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIE
 pub use constraints::Mismatch;
 pub(crate) use delta::StateDelta;
 pub use deployments::*;
-pub use domain_logins::INHERITED_LOGIN_LEVEL;
 pub use domains::{DomainRecord, DomainRecordV1};
 pub use eligibility::{Ineligible, Purpose};
 pub use groups::PlacementGroup;
@@ -122,7 +121,6 @@ pub use placement::{may_have_run, move_id_for, reversible_move, unsettled_move};
 pub use policies::*;
 pub use records::*;
 pub use secrets::*;
-pub use sinks::SINK_STORE_LEVEL;
 pub use site_claims::LinkClaims;
 pub use site_groups::SITE_GROUP_VOLUMES_MAX;
 pub(crate) use sites::proxies::network_labels;
@@ -194,7 +192,7 @@ pub struct State {
     pub secrets: OrdMap<(Name, Name), Arc<SecretRecord>>,
     /// Key material for encrypting secrets, by key number. It is combined with the CA key.
     pub secret_keys: OrdMap<u64, SecretKey>,
-    /// Open alerts, below [`SINK_STORE_LEVEL`].
+    /// Open alerts, below feature level 5.
     pub alerts: OrdMap<AlertKey, AlertRecord>,
     /// Tenant members by (tenant, name).
     pub members: OrdMap<(Name, Name), MemberRecord>,

@@ -36,7 +36,7 @@ pub struct PolicyRecordV1 {
     /// The tenant whose token set the policy; `None` for an operator.
     pub set_by: Option<Name>,
     /// For a sink, the last delivered ledger index. For a budget, the percentage reached. See
-    /// [`PolicyStatus::watermark`]. From [`super::SINK_STORE_LEVEL`] on, a sink's value never changes.
+    /// [`PolicyStatus::watermark`]. From feature level 5 on, a sink's value never changes.
     pub watermark: u64,
     /// The current error, and when it began in Unix milliseconds.
     pub problem: Option<(String, u64)>,

@@ -13,14 +13,14 @@ use crate::command::PolicyKind;
 use crate::epochs::epoch_of;
 
 /// The feature level from which alerts and the progress of sinks are stored outside the ledger.
-pub const SINK_STORE_LEVEL: u32 = 5;
+pub(super) const SINK_STORE_LEVEL: u32 = 5;
 
 fn is_alert(entry: &AuditEntry) -> bool {
     matches!(entry.verb.as_str(), "begin-trouble" | "end-trouble")
 }
 
 impl State {
-    pub fn uses_sink_store(&self) -> bool {
+    pub(super) fn uses_sink_store(&self) -> bool {
         self.settings.feature_level >= SINK_STORE_LEVEL
     }
 

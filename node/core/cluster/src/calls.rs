@@ -39,8 +39,8 @@ impl Cluster {
         }
     }
 
-    /// Replaces short node IDs in an error message with node names. Such IDs come from nodes up to version 0.3, and
-    /// from components without ledger access, such as the image store.
+    /// Replaces short node IDs in an error message with node names. Such IDs come from components without ledger
+    /// access, such as the image store.
     pub fn with_node_names(&self, refusal: Refusal) -> Refusal {
         let message = self.ledger().read(|state| {
             let node = |short: &str| state.nodes.values().find(|node| node.id.short() == short);

@@ -233,7 +233,7 @@ impl CloneDetector {
     /// seen by that peer.
     async fn probe_via(&self, transport: &Transport, (peer, at): (NodeId, SocketAddr)) -> (ProbeResult, u64) {
         let response = transport.call_at(peer, at, PROBE, &wire::encode(&self.current()), PROBE_TIMEOUT).await;
-        // A peer that is starting or runs an older version cannot probe.
+        // A peer that is starting cannot probe.
         let Some(probe) = response.ok().and_then(|response| wire::decode::<ProbeResponseV1>(&response).ok()) else {
             return (ProbeResult::Unknown, 0);
         };

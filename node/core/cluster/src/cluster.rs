@@ -38,7 +38,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 pub const LEDGER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// From this feature level on, every node hands over its data on request.
-pub(crate) const HANDOVER_LEVEL: u32 = 6;
+const HANDOVER_LEVEL: u32 = 6;
 
 pub const GOSSIPED_IMAGES_MAX: usize = 64;
 

@@ -22,8 +22,6 @@ use crate::starting::{Starting, require_started};
 
 /// Requests the nodes that a voter presumes to be booting.
 pub(crate) const BOOTING_NODES: RpcKind = 392;
-/// The feature level from which voters serve [`BOOTING_NODES`].
-const BOOTING_NODES_LEVEL: u32 = 5;
 /// How long volume failover waits for a primary to boot after a cold start.
 pub const COLD_START_GRACE: Duration = Duration::from_secs(90);
 /// Poll interval and request timeout.
@@ -75,9 +73,6 @@ async fn track_booting_nodes(cluster: &Cluster) {
 }
 
 async fn query_voters(cluster: &Cluster) -> Vec<BootingNodesV1> {
-    if cluster.ledger().read(|state| state.settings.feature_level < BOOTING_NODES_LEVEL) {
-        return Vec::new();
-    }
     let active = cluster.membership().active();
     let mut voters = cluster.ledger().status().voters;
     voters.retain(|voter| active.contains_key(voter));

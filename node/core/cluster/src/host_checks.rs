@@ -11,7 +11,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::cluster::Cluster;
 use crate::host::Host;
 
-/// Sends a [`HostNeedV1`]. Version 0.5 refuses this request.
+/// Sends a [`HostNeedV1`].
 pub const HOST_CHECK_RPC: RpcKind = 1041;
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -231,7 +231,7 @@ mod tests {
     #[tokio::test]
     async fn host_check_fails_only_if_every_node_reports_a_lack() {
         let node = |number: u8| NodeId([number; 32]);
-        // Node 3 meets the requirement, is down, or runs 0.5.
+        // Node 3 meets the requirement, or is down.
         let query = |it: NodeId| std::future::ready((it != node(3)).then(|| format!("lack {}", it.0[0])));
         assert_eq!(missing_on_all(vec![node(1), node(2)], query).await, Some((node(1), "lack 1".to_owned())));
         assert_eq!(missing_on_all(vec![node(1), node(3), node(2)], query).await, None);

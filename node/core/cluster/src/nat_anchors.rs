@@ -14,8 +14,6 @@ use crate::host::Host;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The feature level from which anchors monitor their quiet nodes.
-const QUIET_LEVEL: u32 = 5;
 /// A quiet node keeps its connection to the leader open with one packet per this many polls.
 const POLLS_PER_KEEPALIVE: u64 = 5;
 
@@ -49,7 +47,7 @@ fn relayed_peers(cluster: &Cluster) -> Vec<(NodeId, NodeId)> {
 /// Selects the nodes that probe and gossip at a lower rate. They need a voting anchor, since only such a node can
 /// confirm their public address.
 fn quiet_nodes(cluster: &Cluster, behind_nat: &BTreeMap<NodeId, NatInfo>) -> QuietNodes {
-    if behind_nat.is_empty() || cluster.ledger().read(|state| state.settings.feature_level < QUIET_LEVEL) {
+    if behind_nat.is_empty() {
         return QuietNodes::default();
     }
     let (status, members) = (cluster.ledger().status(), cluster.membership().members().borrow().clone());

@@ -15,9 +15,6 @@ use super::rpc::{StatusRequestV1, StatusResponseV1};
 /// Metrics to read, by machine.
 pub type MetricsByMachine = BTreeMap<MachineId, Metric>;
 
-/// The feature level from which all nodes accept the extensions.
-const EXTENSIONS_LEVEL: u32 = 3;
-
 /// Extra data requested along with machine statuses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
@@ -50,8 +47,6 @@ fn encode_extension(fields: &impl serde::Serialize) -> Vec<u8> {
     wire::encode(&ExtensionV1 { fields: serde_json::to_vec(fields).expect("plain fields serialize to JSON") })
 }
 
-/// Encodes a status request. Needs no feature level check: extras are requested only for service machines, and every
-/// version that supports services accepts them.
 pub fn encode_status_request(machines: &[MachineId], extras: &StatusExtras) -> Vec<u8> {
     let mut request = wire::encode(&StatusRequestV1 { machines: machines.to_vec() });
     if *extras != StatusExtras::default() {
@@ -65,18 +60,14 @@ pub fn decode_status_request(request: &[u8]) -> Result<(Vec<MachineId>, StatusEx
     Ok((wire::decode::<StatusRequestV1>(base)?.machines, extras))
 }
 
-/// Encodes a status response for a cluster at this feature level.
-pub fn encode_status_response(mut statuses: Vec<MachineStatus>, feature_level: u32) -> Vec<u8> {
+pub fn encode_status_response(mut statuses: Vec<MachineStatus>) -> Vec<u8> {
     let extension =
         ResponseExtension { details: statuses.iter_mut().map(|status| std::mem::take(&mut status.details)).collect() };
     let mut response = wire::encode(&StatusResponseV1 { statuses });
-    if feature_level >= EXTENSIONS_LEVEL {
-        response.extend(encode_extension(&extension));
-    }
+    response.extend(encode_extension(&extension));
     response
 }
 
-/// Decodes a status response from a node of any version.
 pub fn decode_status_response(response: &[u8]) -> Result<Vec<MachineStatus>, WireError> {
     let (base, ResponseExtension { details }) = split_extension(response)?;
     let StatusResponseV1 { mut statuses } = wire::decode(base)?;
@@ -102,16 +93,14 @@ mod tests {
     use crate::fixtures;
 
     #[test]
-    fn details_are_sent_only_from_feature_level_3() {
+    fn response_carries_details_and_a_damaged_one_is_rejected() {
         let mut status = fixtures::status(MachineId([1; 16]), MachineState::Running);
         (status.details.ready, status.details.metric) =
             (Some(true), Some(Err(fabric::model::MetricUnavailable("it serves none".into()))));
         let statuses = [status.clone(), fixtures::status(MachineId([2; 16]), MachineState::Stopped)];
-        assert_eq!(decode_status_response(&encode_status_response(statuses.to_vec(), 3)).unwrap(), statuses);
-        let legacy = encode_status_response(statuses.to_vec(), 2);
-        assert_eq!(wire::decode::<StatusResponseV1>(&legacy).unwrap().statuses[0].details, StatusDetails::default());
-        assert_eq!(decode_status_response(&legacy).unwrap().len(), 2);
-        for damaged in [&legacy[..20], &legacy[..legacy.len() - 1], b""] {
+        let response = encode_status_response(statuses.to_vec());
+        assert_eq!(decode_status_response(&response).unwrap(), statuses);
+        for damaged in [&response[..20], &response[..response.len() - 1], b""] {
             assert!(decode_status_response(damaged).is_err());
         }
     }
@@ -128,11 +117,11 @@ mod tests {
             decode_status_request(&encode_status_request(&machines, &extras)),
             Ok((machines.to_vec(), extras.clone()))
         );
-        // The previous release only requests metrics.
+        // A request without leaving machines omits that field.
         let fields = serde_json::json!({ "metrics": extras.metrics });
-        let earlier = [&plain[..], &encode_extension(&fields)].concat();
+        let metrics_only = [&plain[..], &encode_extension(&fields)].concat();
         assert_eq!(
-            decode_status_request(&earlier),
+            decode_status_request(&metrics_only),
             Ok((machines.to_vec(), StatusExtras { leaving: BTreeSet::new(), ..extras }))
         );
         assert!(decode_status_request(&[&plain[..], b"more"].concat()).is_err());

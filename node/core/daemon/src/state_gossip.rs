@@ -12,7 +12,7 @@ use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, GOSSIPED_IMAGES_MAX, sleep_or_shutdown, unready_machines};
 use smartnode_data_io::space::usable_bytes;
 use smartnode_runtime::ObservedMachine;
-use smartnode_telemetry::{ALERTS_LEVEL, DowntimeTracker, Telemetry};
+use smartnode_telemetry::{DowntimeTracker, Telemetry};
 
 use self::usage::{POLLS_PER_SAMPLE, Sample};
 
@@ -51,11 +51,7 @@ pub(crate) async fn run(agent: Arc<Agent>, telemetry: Arc<Telemetry>) {
     }
 }
 
-/// The host facts to gossip. Empty until the cluster's feature level guarantees that all nodes can decode them.
 fn host_facts(cluster: &Cluster, agent: &Agent) -> HostFacts {
-    if cluster.ledger().read(|state| state.settings.feature_level < ALERTS_LEVEL) {
-        return HostFacts::default();
-    }
     let (kernel, is_reboot_due) = agent.host().kernel_status();
     let hypervisor = if let Poll::Ready(found) = agent.host().hypervisor() { found } else { None };
     HostFacts { kernel, is_reboot_due, nat: cluster.advertise().nat(), hypervisor }

@@ -608,7 +608,7 @@ mod tests {
             let (id, range) = origin.append("acme.1", &[chunk(1, times, "x")], SegmentId::legacy(7, NODE)).unwrap();
             origin.read_part("acme.1", id, range).unwrap()
         });
-        assert!(data[0].path().join("logs/acme.1/7").exists(), "release 0.5 reads this name");
+        assert!(data[0].path().join("logs/acme.1/7").exists(), "release 0.5 wrote this name");
         assert!(other.write_part("../acme.1", &first).is_err());
         assert_eq!(other.write_part("acme.1", &second).unwrap(), 0);
         other.write_part("acme.1", &SegmentPartV1 { bytes: vec![0; first.bytes.len()], ..first.clone() }).unwrap();

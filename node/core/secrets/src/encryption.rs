@@ -252,7 +252,7 @@ fn match_versions_local(cluster: &Cluster, request: &EncryptRequestV1) -> Result
     Ok(MatchingVersionsV1 { versions })
 }
 
-/// The stored versions of a secret that have a value. `None` if they cannot be compared, as on a voter of version 0.5.
+/// The stored versions of a secret that have a value. `None` if they cannot be compared.
 pub(crate) async fn matching_versions(cluster: &Cluster, request: &EncryptRequestV1) -> Option<Vec<u64>> {
     let response = match require_ca_key(cluster).is_ok() {
         true => match_versions_local(cluster, request),

@@ -83,9 +83,7 @@ fn only_archived(cluster: &Cluster, spans: &[SpanV1]) -> Vec<SpanV1> {
 }
 
 fn is_needed(telemetry: &Telemetry) -> bool {
-    telemetry.audit.is_some()
-        && telemetry.cluster.has_handovers()
-        && telemetry.cluster.ledger().read(State::audit_oldest) > 0
+    telemetry.audit.is_some() && telemetry.cluster.ledger().read(State::audit_oldest) > 0
 }
 
 async fn local_coverage(telemetry: &Telemetry) -> Result<Coverage, Refusal> {

@@ -27,8 +27,6 @@ use crate::state::denials::DenialLog;
 pub const FILE: &str = "denied.jsonl";
 /// Fetches a node's log of denied requests.
 pub(crate) const DENIALS: RpcKind = 399;
-/// The feature level from which all nodes serve [`DENIALS`].
-const DENIALS_LEVEL: u32 = 5;
 /// Stores the log of a node that is about to be removed. The body is a [`DenialsResponseV1`].
 const KEEP_DENIALS: RpcKind = 883;
 /// The merge store keeps a removed node's log under this prefix and the node's id, for [`KEEP_MS`].
@@ -131,7 +129,7 @@ impl Telemetry {
     /// Sends this node's log to the first of `successors` that accepts it.
     pub(crate) async fn hand_over_denials(&self, successors: &[NodeId]) -> std::result::Result<(), Refusal> {
         let entries = self.copy_denials();
-        if entries.is_empty() || !self.cluster.has_handovers() {
+        if entries.is_empty() {
             return Ok(());
         }
         let body = wire::encode(&DenialsResponseV1(encode(&entries)));
@@ -179,8 +177,7 @@ impl Telemetry {
         if node == self.cluster.me() {
             return Some(self.local_denials(request));
         }
-        let level = self.cluster.ledger().read(|state| state.settings.feature_level);
-        if level < DENIALS_LEVEL || liveness(&self.cluster, node).0 == Liveness::Down {
+        if liveness(&self.cluster, node).0 == Liveness::Down {
             return None;
         }
         decode_message(&self.cluster.call(node, DENIALS, wire::encode(request), QUERY_TIMEOUT).await.ok()?).ok()

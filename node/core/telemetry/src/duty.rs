@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use fabric::model::RaftRole;
-use raft_store::state::State;
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{Cluster, liveness};
 
@@ -22,9 +21,9 @@ pub(crate) enum Duty {
     Partition,
 }
 
-fn assigned_duty(cluster: &Cluster, uses_store: bool) -> Duty {
+fn assigned_duty(cluster: &Cluster) -> Duty {
     let (ledger, store) = (cluster.ledger(), cluster.merge_store());
-    if leaderless_for(cluster) <= PARTITION_TIMEOUT || !uses_store {
+    if leaderless_for(cluster) <= PARTITION_TIMEOUT {
         return if ledger.raft_role() == RaftRole::Leader { Duty::Leader } else { Duty::Off };
     }
     let first_alive = store
@@ -44,9 +43,8 @@ pub(crate) fn leaderless_for(cluster: &Cluster) -> Duration {
 impl Duty {
     /// This node's duty now. Before taking one up, the node fetches the previous sender's progress.
     pub(crate) async fn next(self, cluster: &Cluster) -> Duty {
-        let uses_store = cluster.ledger().read(State::uses_sink_store);
-        let duty = assigned_duty(cluster, uses_store);
-        if duty == self || duty == Duty::Off || !uses_store {
+        let duty = assigned_duty(cluster);
+        if duty == self || duty == Duty::Off {
             return duty;
         }
         cluster.merge_store().sync().await;

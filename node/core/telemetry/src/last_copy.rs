@@ -13,7 +13,7 @@ use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};
 use crate::audit_repair;
 use crate::handle::Telemetry;
 use crate::logs::inventory::{log_store, members};
-use crate::logs::{repair, resend, ship};
+use crate::logs::{repair, ship};
 use crate::traffic::handover::AccessLogs;
 
 struct Logs(Weak<Telemetry>);
@@ -54,10 +54,6 @@ impl DataStore for Logs {
         if log_store(&telemetry).is_err() || !members(&telemetry.cluster).iter().any(|node| nodes.contains(node)) {
             return Ok(Vec::new());
         }
-        if !telemetry.cluster.has_handovers() {
-            let description = "some stored logs and old audit entries";
-            return Ok(vec![LastCopy::possible(description)]);
-        }
         repair::last_copies(&telemetry, nodes).await
     }
 
@@ -66,11 +62,7 @@ impl DataStore for Logs {
         if handover.departure == Departure::Removal && telemetry.logs.store.get().is_some() {
             shipped = ship::flush_all(&telemetry).await;
         }
-        if telemetry.cluster.has_handovers() {
-            repair::hand_over(&telemetry, handover).await?;
-        } else if handover.departure != Departure::Drain {
-            resend::hand_over(&telemetry, &handover.successors).await?;
-        }
+        repair::hand_over(&telemetry, handover).await?;
         shipped
     }
 }

@@ -35,7 +35,7 @@ use smartnode_log_store::LogStore;
 use tokio::sync::{mpsc, watch};
 
 pub use self::alerts::cluster::resource_pressure;
-pub use self::alerts::local::{ALERTS_LEVEL, DowntimeTracker};
+pub use self::alerts::local::DowntimeTracker;
 pub use self::audit_archive::{DIRECTORY as AUDIT_DIRECTORY, FILES as AUDIT_FILES};
 pub use self::denials::FILE as DENIALS_FILE;
 pub use self::handle::{Telemetry, TelemetryParts};

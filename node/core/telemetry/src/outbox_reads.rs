@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use fabric::model::Role;
 use fabric::{Code, Peer, Refusal, RpcKind, RpcRouter, records, wire};
-use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{Cluster, Starting, decode_message, liveness, require_started, require_voter};
@@ -70,9 +69,7 @@ fn read_local(outbox: &Outbox, request: &OutboxRequestV1) -> OutboxResponseV1 {
 }
 
 pub(crate) fn is_remote(cluster: &Cluster) -> bool {
-    cluster.role() == Role::Voter
-        && !cluster.merge_store().is_replica()
-        && cluster.ledger().read(State::uses_sink_store)
+    cluster.role() == Role::Voter && !cluster.merge_store().is_replica()
 }
 
 async fn read_remote(cluster: &Cluster, request: &OutboxRequestV1) -> Option<OutboxResponseV1> {

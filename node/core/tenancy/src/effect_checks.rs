@@ -6,7 +6,7 @@ use fabric::model::{Attachment, Bound, MachineSpec, Name, Probe};
 use fabric::{Code, Refusal, reason};
 use raft_store::command::PolicyKey;
 use raft_store::policies::logins::{delete_login, require_login};
-use raft_store::state::{INHERITED_LOGIN_LEVEL, State};
+use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Result, Rights, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::IngressLogin;
@@ -31,8 +31,7 @@ fn wrong_tenant_error(state: &State, caller: &Caller, problem: &str, tenant: &Na
 }
 
 fn check_login(state: &State, caller: &Caller, tenant: &Name, host: &str) -> Result<()> {
-    let inherits = state.settings.feature_level >= INHERITED_LOGIN_LEVEL;
-    let covers = |other: &Name| other == tenant || (inherits && state.is_within(other, tenant));
+    let covers = |other: &Name| other == tenant || state.is_within(other, tenant);
     let serving_tenants = state.tenants_serving(host);
     if let Some(server) = serving_tenants.iter().find(|server| !covers(server)) {
         return Err(wrong_tenant_error(state, caller, &format!("domain {host} is served by"), server));
@@ -63,15 +62,6 @@ fn check_no_login(state: &State, caller: &Caller, tenant: &Name, host: &str) -> 
         }
         _ => Ok(()),
     }
-}
-
-/// Rejects a virtual machine on a LAN-attached network while some nodes could not start it.
-fn check_vm_networks(state: &State, tenant: &Name, spec: &MachineSpec) -> Result<()> {
-    let is_unsupported = spec.options.is_vm() && !state.supports_lan_vms();
-    let mut networks = spec.networks.iter().filter_map(|it| state.network_by_name(tenant, &it.network));
-    let Some(lan) = networks.find(|it| is_unsupported && state.lan_of(it).is_some()) else { return Ok(()) };
-    let message = format!("network {} is attached to a LAN, which virtual machines cannot join before 0.6", lan.name);
-    Err(Refusal::new(Code::FeatureLevel, message).field("networks", &lan.name).hint("upgrade all nodes").into())
 }
 
 /// Rejects a node's address on a LAN. Also rejects a missing address, which for a service the ledger would report only
@@ -173,7 +163,6 @@ impl Tenancy {
     /// Rejects a spec with a security setting that has no effect, unless the previous spec had the same setting.
     pub fn check_protections(&self, tenant: &Name, old: Option<&MachineSpec>, new: &MachineSpec) -> Result<()> {
         if old.is_none_or(|old| old.networks != new.networks) {
-            self.cluster.ledger().read(|state| check_vm_networks(state, tenant, new))?;
             self.cluster.ledger().read(|state| check_lan_addresses(state, tenant, old, new))?;
         }
         self.cluster.ledger().read(|state| check_guest_address(state, tenant, new))?;

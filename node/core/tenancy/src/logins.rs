@@ -20,7 +20,7 @@ use smartnode_api_types::types::{
 };
 use smartnode_secrets::encrypt_policy;
 
-use crate::grants::{CLIENT_SECRET_LABEL, LOGIN_LEVEL, matching_grants, registration, report_no_grant};
+use crate::grants::{CLIENT_SECRET_LABEL, matching_grants, registration, report_no_grant};
 use crate::handle::Tenancy;
 use crate::login_tokens::{CREATOR_PREFIX, login_grants, record_id, user_id};
 use crate::oidc::{self, LoginError, OidcUser, Registration};
@@ -89,11 +89,7 @@ impl Tenancy {
     async fn issue_login_token(&self, provider: &Provider, user: &OidcUser, tenant: Option<String>) -> Result<String> {
         let requested = tenant.map(|tenant| parse_name("tenant", &tenant)).transpose()?;
         let matching: Vec<&Grant> = matching_grants(provider, user).collect();
-        let mut grants = self.cluster.ledger().read(|state| login_grants(state, &matching, requested.as_ref()));
-        // An older node would revoke only one record of the login.
-        if self.cluster.ledger().read(|state| state.settings.feature_level < LOGIN_LEVEL) {
-            grants.truncate(1);
-        }
+        let grants = self.cluster.ledger().read(|state| login_grants(state, &matching, requested.as_ref()));
         if grants.is_empty() {
             return Err(Failure::denied(format!("login refused: {}", report_no_grant(user, requested.as_ref()))).hint(
                 "ask an operator to check these claims from the identity provider against the access grants \
@@ -256,9 +252,7 @@ impl Tenancy {
             let state = Some(oidc::state_param(&verifier));
             return Ok(Json(PendingLogin { url, state, verifier, redirect_rejected, ..PendingLogin::default() }));
         }
-        let uses_pkce = self.cluster.ledger().read(|state| state.settings.feature_level >= LOGIN_LEVEL);
-        let device =
-            self.oidc.begin_device(&client, uses_pkce.then_some(verifier.as_str())).await.map_err(login_failure)?;
+        let device = self.oidc.begin_device(&client, &verifier).await.map_err(login_failure)?;
         Ok(Json(PendingLogin {
             url: device.verification_uri_complete.unwrap_or(device.verification_uri),
             verifier: device.device_code,

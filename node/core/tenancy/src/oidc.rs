@@ -211,25 +211,20 @@ impl Oidc {
     ///
     /// # Errors
     /// Fails if the provider is unavailable or does not support the device flow.
-    pub(crate) async fn begin_device(
-        &self,
-        client: &Registration,
-        verifier: Option<&str>,
-    ) -> Result<DeviceLogin, LoginError> {
+    pub(crate) async fn begin_device(&self, client: &Registration, verifier: &str) -> Result<DeviceLogin, LoginError> {
         let unsupported = || LoginError::Refused("the provider does not support the device flow".to_owned());
         let url = self.discover(&client.issuer).await?.device_authorization_endpoint.ok_or_else(unsupported)?;
-        let challenge = verifier.map(|verifier| hash_verifier("", verifier));
-        let mut fields = vec![("scope", client.scopes.as_str())];
-        if let Some(challenge) = &challenge {
-            fields.extend([("code_challenge", challenge.as_str()), ("code_challenge_method", "S256")]);
-        }
+        let challenge = hash_verifier("", verifier);
+        let fields = [
+            ("scope", client.scopes.as_str()),
+            ("code_challenge", challenge.as_str()),
+            ("code_challenge_method", "S256"),
+        ];
         // Send the secret in the form. Dex ignores Basic authentication at this endpoint, and reports the missing
         // secret only after the user has logged in.
         let response = self.post(client, &url, ClientAuth::Form, &fields).await?;
         let mut login: DeviceLogin = serde_json::from_value(response).map_err(|_| unsupported())?;
-        if let Some(verifier) = verifier {
-            login.device_code += &format!("{PKCE_SEPARATOR}{verifier}");
-        }
+        login.device_code += &format!("{PKCE_SEPARATOR}{verifier}");
         Ok(login)
     }
 

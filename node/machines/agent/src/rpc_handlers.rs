@@ -39,7 +39,7 @@ pub(crate) async fn serve_status(starting: Starting<Agent>, peer: Peer, body: Ve
         extras = StatusExtras::default();
     }
     let statuses = local_statuses(&agent, &machines, &extras).await;
-    Ok(encode_status_response(statuses, agent.cluster.ledger().read(|state| state.settings.feature_level)))
+    Ok(encode_status_response(statuses))
 }
 
 /// Serves [`smartnode_cluster::HOST_CHECK_RPC`].

@@ -1,6 +1,7 @@
 use fabric::limits::AUDIT_ENTRIES_MAX;
 
 use super::*;
+use crate::state::sinks::SINK_STORE_LEVEL;
 
 fn world(level: u32) -> World {
     let mut world = World::at_level(level);

@@ -3,15 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::model::Role;
 use fabric::{Code, NodeId, Refusal};
 use futures_util::future::join_all;
-use raft_store::limits::feature_level_of;
 use smartnode_api_types::types::DataLoss;
 use tokio::time::timeout;
 
 use super::remote::{HandedOver, HandoverRequestV1};
-use crate::cluster::{Cluster, HANDOVER_LEVEL};
+use crate::cluster::Cluster;
 use crate::last_copy::LastCopy;
 
 /// How long a store may take to list its last copies.
@@ -89,13 +87,10 @@ impl Cluster {
         }
         let name = self.node_name(node);
         let message = format!("node {name} still has the only copy of {}", DataLoss::summarize(&loss.lost));
-        let level = self.gossip_states().get(&node).and_then(|state| feature_level_of(&state.version));
-        let is_old = level.is_some_and(|level| level < HANDOVER_LEVEL);
-        let remedy = match (self.membership().active().contains_key(&node), is_old) {
-            (true, false) => format!("run `smartnode leave` on {name}"),
-            (true, true) => format!("upgrade {name} first and then run `smartnode leave` there"),
-            (false, false) => format!("start {name} and run `smartnode leave` there"),
-            (false, true) => format!("start and upgrade {name} and then run `smartnode leave` there"),
+        let remedy = if self.membership().active().contains_key(&node) {
+            format!("run `smartnode leave` on {name}")
+        } else {
+            format!("start {name} and run `smartnode leave` there")
         };
         let hint = format!("{remedy}, or add --force to discard the data");
         Err(Refusal::new(Code::LastCopy, message).hint(hint))
@@ -129,9 +124,6 @@ impl Cluster {
             })
         };
         let Some(result) = result else {
-            if self.role() == Role::Voter {
-                self.merge_store().take_over(node).await;
-            }
             let loss = self.check_data_loss(node, force).await?;
             return Ok((None, loss));
         };

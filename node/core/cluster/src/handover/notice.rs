@@ -73,7 +73,7 @@ impl Cluster {
 
     /// Sends the loss that this node's removal will cause to the live nodes with the voter role.
     pub(crate) async fn announce_data_loss(&self, loss: &DataLoss) {
-        if loss.is_empty() || !self.has_handovers() {
+        if loss.is_empty() {
             return;
         }
         let mut message = loss.describe().join("; ");

@@ -59,13 +59,10 @@ async fn copy_store(store: &str, work: BoxFuture<'_, Result<(), Refusal>>, force
 }
 
 impl Cluster {
-    /// Those of `nodes` that respond and are not sealed, in order. Until all nodes have seals, those that are alive.
+    /// Those of `nodes` that respond and are not sealed, in order.
     pub async fn staying_nodes(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
         let alive = self.membership().active();
         nodes.retain(|node| *node == self.me() || alive.contains_key(node));
-        if !self.has_handovers() {
-            return nodes;
-        }
         let confirm = |node: NodeId| async move {
             if node == self.me() {
                 return (!self.data_stores().is_sealed()).then_some(node);
@@ -89,7 +86,7 @@ impl DepartingNode for Cluster {
 
     async fn successors(&self) -> Result<Vec<NodeId>, Refusal> {
         self.ledger().linearizable().await?;
-        let (group, has_seals) = (self.ledger().raft_group(), self.has_handovers());
+        let group = self.ledger().raft_group();
         // A worker has no records of other nodes, and knows only the Raft group.
         let members = [group.voters, group.standbys].concat();
         let nodes = self.ledger().read(|state| {
@@ -97,8 +94,7 @@ impl DepartingNode for Cluster {
             let spares = state.nodes.values().filter(|it| it.role == Role::Voter && !members.contains(&it.id));
             let mut nodes: Vec<NodeId> = members.iter().copied().chain(spares.map(|it| it.id)).collect();
             nodes.retain(|node| *node != self.me() && !state.tombstones.contains_key(node));
-            // Without seals, any draining node may be about to leave.
-            nodes.retain(|node| state.pending_role(*node).is_none() && (has_seals || !is_draining(node)));
+            nodes.retain(|node| state.pending_role(*node).is_none());
             nodes.sort_by_key(is_draining);
             nodes
         });

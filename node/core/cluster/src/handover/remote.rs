@@ -98,7 +98,7 @@ async fn serve(starting: Starting<Cluster>, request: StreamRequest) {
 
 impl Cluster {
     pub(super) fn can_hand_over(&self, node: NodeId) -> bool {
-        node == self.me() || (self.has_handovers() && self.membership().active().contains_key(&node))
+        node == self.me() || self.membership().active().contains_key(&node)
     }
 
     async fn request_handover(&self, node: NodeId, request: HandoverRequestV1) -> Result<HandedOver, Refusal> {
@@ -111,7 +111,7 @@ impl Cluster {
         Ok(HandedOver { failures, removal: None, _stream: Some(Box::new(stream)) })
     }
 
-    /// Returns `None` if the node is down, or may be too old for the request.
+    /// Returns `None` if the node is down.
     pub(super) async fn hand_over(&self, node: NodeId, request: HandoverRequestV1) -> Option<HandedOver> {
         if node == self.me() {
             return Some(request.run_locally(self).await);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use fabric::{Membership, NodeId, Refusal, Rpc, Transport};
 use raft_store::ledger::{Ledger, RaftGroup};
-use raft_store::state::STORE_LEVEL;
 use tokio::time::Instant;
 
 use super::replica::StoreEnv;
@@ -29,10 +28,6 @@ impl StoreEnv for NodeEnv {
 
     fn rpc(&self) -> &dyn Rpc {
         &self.transport
-    }
-
-    fn is_enabled(&self) -> bool {
-        self.ledger.read(|state| state.settings.feature_level) >= STORE_LEVEL
     }
 
     fn is_replica(&self) -> bool {

@@ -18,8 +18,6 @@ use super::log::{Log, STORE_FILE};
 pub(crate) trait StoreEnv: Send + Sync {
     fn me(&self) -> NodeId;
     fn rpc(&self) -> &dyn Rpc;
-    /// Whether the cluster's feature level includes the store.
-    fn is_enabled(&self) -> bool;
     fn is_replica(&self) -> bool;
     fn group(&self) -> RaftGroup;
     /// Fails while this node is about to depart.

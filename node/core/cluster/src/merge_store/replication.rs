@@ -245,14 +245,6 @@ impl MergeStore {
         self.is_majority(&self.transfer(Direction::Pull, self.live_peers(), PEER_TIMEOUT).await)
     }
 
-    /// Pulls from a node that is about to be removed and is too old to hand over its data.
-    pub(crate) async fn take_over(&self, leaving: NodeId) {
-        if self.0.env.is_enabled() && self.live_peers().contains(&leaving) {
-            self.transfer(Direction::Pull, vec![leaving], TRANSFER_TIMEOUT).await;
-            self.0.written.notify_one();
-        }
-    }
-
     /// Copies this node's data to the replicas among `successors`, or else to the first few. One must take it.
     pub(crate) async fn hand_over(&self, successors: &[NodeId]) -> Result<(), Refusal> {
         if self.sequence()? == 0 {
@@ -353,7 +345,7 @@ impl MergeStore {
     async fn run_anti_entropy(self) {
         let mut handed_over = 0;
         for tick in 0..=usize::MAX {
-            let is_replica = self.is_replica() && self.0.env.is_enabled();
+            let is_replica = self.is_replica();
             if is_replica {
                 self.exchange(tick).await;
             } else {

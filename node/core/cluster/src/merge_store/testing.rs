@@ -160,9 +160,6 @@ impl StoreEnv for TestEnv {
     fn rpc(&self) -> &dyn Rpc {
         self
     }
-    fn is_enabled(&self) -> bool {
-        true
-    }
     fn is_replica(&self) -> bool {
         self.network.0.lock().voters.contains(&self.node)
     }

@@ -1,6 +1,6 @@
 //! Carries the admin port's connections and requests from a worker, or a node outside Raft, to a voter.
 //!
-//! A voter of version 0.5 refuses both stream kinds. The node then serves the request itself, as far as it can.
+//! If no voter accepts the stream, the node serves the request itself, as far as it can.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};

@@ -89,15 +89,7 @@ pub(crate) fn candidate_nodes(machine: &MachineRecord, inventory: &Inventory) ->
         return ([source, owner].into_iter().filter(alive).collect(), None);
     }
     match placement::rank_nodes(machine.id, &machine.spec, inventory) {
-        Ok(mut candidates) => {
-            if machine.spec.options.history.failed_on.is_empty() {
-                // Below feature level 4 the ledger does not record where a machine failed, so rotate the candidates by
-                // the failure count instead.
-                let next = machine.failures as usize % candidates.len().max(1);
-                candidates.rotate_left(next);
-            }
-            (candidates, None)
-        }
+        Ok(candidates) => (candidates, None),
         Err(error) => (Vec::new(), Some(error)),
     }
 }

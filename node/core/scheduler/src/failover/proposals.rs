@@ -104,8 +104,7 @@ async fn build_place_item(
     }
     let reason = reason.map(|reason| {
         let mut message = reason.for_group(group.describe().as_deref()).reason();
-        let has_codes = state.settings.feature_level >= fabric::REASON_CODES_LEVEL;
-        if has_codes && pending_machine(machine, &combined.spec, inventory, &eligible).is_some() {
+        if pending_machine(machine, &combined.spec, inventory, &eligible).is_some() {
             message = reason!(Fragmented, message);
         }
         state.encode_reason(&locality.waiting_reason(record, &eligible).unwrap_or(message))

@@ -73,10 +73,13 @@ fn move_of_stopped_machine_is_aborted_when_owner_dies() {
 
 #[test]
 fn node_where_machine_failed_is_tried_last() {
-    let nodes: Inventory = (1..=3).map(|number| (NodeId([number; 32]), fixtures::candidate(number))).collect();
-    let machine = |failures| MachineRecord { failures, ..machine(1, None) };
-    let first: BTreeSet<_> = (0..3).map(|failures| candidate_nodes(&machine(failures), &nodes).0[0]).collect();
-    assert_eq!(first.len(), 3);
+    let mut nodes: Inventory = (1..=3).map(|number| (NodeId([number; 32]), fixtures::candidate(number))).collect();
+    let failing = machine(1, None);
+    for rank in 1..=3 {
+        let first = candidate_nodes(&failing, &nodes).0[0];
+        nodes.get_mut(&first).unwrap().failure_rank = rank;
+        assert_eq!(candidate_nodes(&failing, &nodes).0.last(), Some(&first));
+    }
 }
 
 #[test]

@@ -12,7 +12,6 @@ use smartnode_api_types::types::AlertSummary;
 use smartnode_cluster::{Cluster, liveness};
 
 use super::cluster::limit_minority_alerts;
-use super::local::ALERTS_LEVEL;
 use super::machines::should_run;
 use super::{AlertReport, NodeView, Observed, Quorum, evaluate};
 use crate::duty::{Duty, PARTITION_TIMEOUT, leaderless_for};
@@ -56,10 +55,7 @@ fn machines_to_poll(state: &State, nodes: &BTreeMap<NodeId, NodeView>) -> Vec<Ma
     let mut polled = Vec::new();
     for (node, view) in nodes.iter().filter(|(_, view)| matches!(view.liveness, Liveness::Alive | Liveness::Suspect)) {
         let NodeCondition { machines, omitted_machines, .. } = &view.condition;
-        // Below this feature level nodes report only how many machines have failed.
-        let has_failures = state.settings.feature_level < ALERTS_LEVEL
-            && view.gossiped.as_ref().is_some_and(|gossiped| gossiped.machine_counts[3] > 0);
-        let mut suspects: Vec<&MachineRecord> = match *omitted_machines > 0 || has_failures {
+        let mut suspects: Vec<&MachineRecord> = match *omitted_machines > 0 {
             true => state.machines_on(*node).collect(),
             false => machines.iter().filter_map(|id| state.machines.get(id)).collect(),
         };

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use fabric::model::{MachineRecord, MachineState, MachineStatus, NodeCondition};
 use fabric::{Credentials, Disk, MachineId, NodeKey};
-use raft_store::limits::INGRESS_PORTS_LEVEL;
 use raft_store::state::unsettled_move;
 use smartnode_cluster::clock_ahead_ms;
 use smartnode_runtime::ObservedMachine;
@@ -30,8 +29,6 @@ const SKEW_INTERVAL: Duration = Duration::from_secs(2);
 const SKEW_MAX_MS: i64 = 5_000;
 /// A certificate is reported once its renewal is overdue by this long.
 const RENEWAL_GRACE: Duration = Duration::from_secs(3_600);
-/// Minimum feature level at which all nodes understand gossiped node conditions and the ledger records alerts.
-pub const ALERTS_LEVEL: u32 = 4;
 
 /// Tracks how long local machines have been down. Only this node has that information.
 #[derive(Debug, Default)]
@@ -91,14 +88,7 @@ impl Telemetry {
 
     /// The node condition to gossip.
     pub fn gossiped_condition(&self) -> NodeCondition {
-        let level = self.cluster.ledger().read(|state| state.settings.feature_level);
-        let mut condition =
-            if level >= ALERTS_LEVEL { self.conditions.borrow().clone() } else { NodeCondition::default() };
-        if level < INGRESS_PORTS_LEVEL {
-            condition.closed_ingress_ports.clear();
-            condition.has_invalid_acme_config = false;
-        }
-        condition
+        self.conditions.borrow().clone()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Publishes events when alerts fire and resolve.
 //!
 //! Only the node on [`Duty`] publishes, so that each event appears once on each side of a partition. Events are stored
-//! in the outbox, or in the ledger below feature level 5, so that the next node does not repeat them.
+//! in the outbox, so that the next node does not repeat them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,6 @@ use smartnode_cluster::sleep_or_shutdown;
 
 use super::audit_trail;
 use super::collector::collect_for;
-use super::local::ALERTS_LEVEL;
 use super::transitions::Transitions;
 use crate::duty::{Duty, LEADER_TIMEOUT, leaderless_for};
 use crate::handle::Telemetry;
@@ -36,9 +35,8 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
             saved_timers = if duty == Duty::Off { Vec::new() } else { telemetry.outbox.alert_timers() };
             transitions = Transitions::resume(saved_timers.clone());
         }
-        let is_supported = cluster.ledger().read(|state| state.settings.feature_level >= ALERTS_LEVEL);
         // A node that has just started would report nodes that it has not contacted yet.
-        if duty == Duty::Off || !is_supported || !cluster.has_settled() {
+        if duty == Duty::Off || !cluster.has_settled() {
             follow_ledger(&telemetry);
         } else if let Err(refusal) = publish(&telemetry, &mut transitions, duty).await {
             tracing::debug!(reason = %refusal, "failed to record an alert; retrying");
@@ -53,7 +51,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
 /// Only the leader saves timers, because a minority observes too little to replace them.
 fn save_timers(telemetry: &Telemetry, transitions: &Transitions, saved: &mut Vec<AlertTimer>) {
     let (ledger, timers) = (telemetry.cluster.ledger(), transitions.timers());
-    if timers != *saved && ledger.read(State::uses_sink_store) {
+    if timers != *saved {
         match telemetry.outbox.save_alert_timers(&timers, ledger.stamp_ms()) {
             Ok(()) => *saved = timers,
             Err(refusal) => tracing::debug!(reason = %refusal, "failed to save alert timers; retrying"),
@@ -84,13 +82,8 @@ async fn publish(telemetry: &Telemetry, transitions: &mut Transitions, duty: Dut
             update.reason.push_str(&format!(" (reported by {}, which has no quorum)", cluster.name()));
         }
     }
-    if state.uses_sink_store() {
-        telemetry.outbox.append_alerts(&state, cluster.ledger().stamp_ms(), &|_| events.clone())?;
-    }
+    telemetry.outbox.append_alerts(&state, cluster.ledger().stamp_ms(), &|_| events.clone())?;
     for event in &events {
-        if !state.uses_sink_store() {
-            cluster.submit(event.to_command()).await?;
-        }
         transitions.committed(event, now.0);
     }
     Ok(())

@@ -2,7 +2,6 @@
 
 use fabric::model::Name;
 use raft_store::command::PolicyKey;
-use raft_store::limits::ALERT_NOTICE_LEVEL;
 use raft_store::state::State;
 use smartnode_api_types::types::AlertKind;
 
@@ -60,10 +59,7 @@ fn mutes<'a>(state: &'a State, alert: &Alert, now_ms: u64) -> Vec<(u64, Option<&
         // An unqualified name refers to a resource of the mute's own tenant.
         for name in names.into_iter().chain((tenant == alert.tenant.as_ref()).then_some(short.as_str())) {
             if let Some(mute) = state.mute(tenant, name).filter(|mute| mute.value.until_ms > now_ms) {
-                // Below this feature level, every recorded alert goes to all sinks, so a tenant's mute has to act like
-                // an operator's.
-                let has_audiences = state.settings.feature_level >= ALERT_NOTICE_LEVEL;
-                found.push((mute.value.until_ms, mute.set_by.filter(|_| has_audiences)));
+                found.push((mute.value.until_ms, mute.set_by));
             }
         }
     }

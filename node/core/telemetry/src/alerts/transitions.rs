@@ -226,7 +226,7 @@ impl Transitions {
                 if is_disputed || only_for.is_some() {
                     let event = resolution(open, alert.reason.clone());
                     events.push(AlertEvent { is_firing: true, muted_for, only_for, ..event });
-                } else if state.uses_sink_store() && muted_for == open.muted_for {
+                } else if muted_for == open.muted_for {
                     events.extend(self.due_to_repeat(open, alert, now_ms));
                 }
                 continue;

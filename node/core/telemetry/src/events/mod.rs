@@ -30,11 +30,11 @@ pub(crate) struct Cursor {
     pub epoch: u64,
     /// Index in the log.
     pub index: u64,
-    /// The highest number of an alert event. The text omits 0, so that nodes of version 0.4 accept it.
+    /// The highest number of an alert event. The text omits 0.
     pub alerts: u64,
     /// Position in one daemon's ring buffer.
     pub local: Option<EventId>,
-    /// The time of the newest event that nodes share. `None` while older nodes would reject it.
+    /// The time of the newest event that nodes share. `None` in a cursor that a client saved before version 0.6.
     pub peers_ms: Option<u64>,
 }
 

@@ -20,8 +20,6 @@ use crate::state::peer_events::PeerCache;
 
 /// Reads a node's local events.
 const PEER_EVENTS: RpcKind = 969;
-/// The feature level from which all nodes serve [`PEER_EVENTS`] and accept its part of a cursor.
-pub(super) const PEER_EVENTS_LEVEL: u32 = 6;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a poll, which limits the average rate of RPCs in a cluster of any size.
@@ -128,8 +126,7 @@ fn accept(state: &State, node: NodeId, response: PeerEventsResponseV1, now_ms: u
 }
 
 async fn fetch(cluster: &Cluster, node: NodeId, request: PeerEventsRequestV1) -> Option<PeerEventsResponseV1> {
-    let level = cluster.ledger().read(|state| state.settings.feature_level);
-    if level < PEER_EVENTS_LEVEL || liveness(cluster, node).0 == Liveness::Down {
+    if liveness(cluster, node).0 == Liveness::Down {
         return None;
     }
     decode_message(&cluster.call(node, PEER_EVENTS, wire::encode(&request), QUERY_TIMEOUT).await.ok()?).ok()

@@ -45,8 +45,7 @@ impl EventBackend for Telemetry {
         let alerts =
             AlertReader::open(cluster.clone(), self.outbox.clone(), requested.map(|it| it.alerts), recent).await;
         let peers = PeerReader::open(self, requested, recent).await;
-        let level = cluster.ledger().read(|state| state.settings.feature_level);
-        let peers_ms = (level >= peers::PEER_EVENTS_LEVEL).then_some(peers.start_ms);
+        let peers_ms = Some(peers.start_ms);
         let cursor = requested.map_or_else(
             || {
                 let (epoch, index) = cluster.ledger().read(|state| {

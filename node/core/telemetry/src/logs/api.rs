@@ -27,8 +27,6 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 const SIZE_RANGE: [u64; 2] = [4 << 20, 1 << 30];
 /// Minimum and maximum retention time.
 const AGE_RANGE_MS: [u64; 2] = [60_000, 366 * 24 * 3_600_000];
-/// The feature level from which all nodes accept a cursor in a query.
-const CURSOR_LEVEL: u32 = 5;
 /// Default and maximum number of lines in a response.
 const LINE_LIMITS: [u32; 2] = [1_000, 10_000];
 pub(crate) const TIME_RULE: &str = "a duration such as 3d, or a time such as 2026-01-31T12:00:00Z";
@@ -128,10 +126,8 @@ impl Telemetry {
         let (policy, now_ms) = (self.log_retention(read, tenant).await?, self.cluster.now_ms());
         let since_ms =
             params.since.map_or(0, |since| since.to_unix_ms(now_ms)).max(now_ms.saturating_sub(policy.for_ms));
-        let has_cursors = self.cluster.ledger().read(|state| state.settings.feature_level >= CURSOR_LEVEL);
         let parse = |text: &str| {
-            let invalid = || Failure::invalid("before", text, "the cursor from an earlier search");
-            parse_cursor(text).filter(|_| has_cursors).ok_or_else(invalid)
+            parse_cursor(text).ok_or_else(|| Failure::invalid("before", text, "the cursor from an earlier search"))
         };
         let before = params.before.as_deref().map(parse).transpose()?;
         let until_ms = params.until.map_or(u64::MAX, |until| until.to_unix_ms(now_ms));
@@ -158,7 +154,7 @@ impl Telemetry {
             found.lines.into_iter().for_each(|line| newest.add(line, query.limit));
         }
         let merged = newest.into_matches();
-        let next = merged.next_page().max(cutoff).filter(|_| has_cursors).map(|next| next.min(before.unwrap_or(next)));
+        let next = merged.next_page().max(cutoff).map(|next| next.min(before.unwrap_or(next)));
         let next = next.map(|(at_ms, machine, ordinal)| format!("{at_ms}-{machine}-{ordinal}"));
         let LogMatchesV1 { lines, more_before_ms } = merged;
         let lines = lines.into_iter().map(|(_, name, it)| LogMatch {

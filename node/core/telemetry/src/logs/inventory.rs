@@ -57,7 +57,7 @@ pub(crate) fn tenant_for_sink(state: &State, sink: &SinkRecord, tenant_dir: &str
     tenant_of(state, tenant_dir).filter(|tenant| sink.subscribes(&[Topic::Logs]) && is_in_scope(tenant))
 }
 
-pub(super) fn sinks_of(cluster: &Cluster, tenant_dir: &str) -> Vec<SinkRecord> {
+fn sinks_of(cluster: &Cluster, tenant_dir: &str) -> Vec<SinkRecord> {
     cluster.ledger().read(|state| state.sinks().filter(|it| tenant_for_sink(state, it, tenant_dir).is_some()).collect())
 }
 
@@ -115,11 +115,9 @@ pub(crate) async fn list_published(cluster: &Cluster) -> Result<Vec<(String, Nod
 /// The published inventories of a tenant.
 pub(crate) async fn load_catalog(cluster: &Cluster, tenant_dir: &str) -> Result<Catalog, Refusal> {
     let mut catalog = Catalog::default();
-    if cluster.has_handovers() {
-        for entry in cluster.merge_store().read(&format!("{PREFIX}{tenant_dir}/")).await? {
-            let node = parse_key(&entry.key).map(|(_, node)| node);
-            catalog.0.extend(node.zip(wire::decode::<Inventory>(&entry.value).ok()));
-        }
+    for entry in cluster.merge_store().read(&format!("{PREFIX}{tenant_dir}/")).await? {
+        let node = parse_key(&entry.key).map(|(_, node)| node);
+        catalog.0.extend(node.zip(wire::decode::<Inventory>(&entry.value).ok()));
     }
     Ok(catalog)
 }

@@ -10,6 +10,5 @@ pub(crate) mod api;
 pub(crate) mod copies;
 pub(crate) mod inventory;
 pub(crate) mod repair;
-pub(crate) mod resend;
 pub(crate) mod retention;
 pub(crate) mod ship;

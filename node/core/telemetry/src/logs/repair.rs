@@ -44,7 +44,7 @@ fn available_peers(cluster: &Cluster) -> Vec<NodeId> {
     nodes
 }
 
-pub(super) async fn local_dirs(telemetry: &Telemetry) -> Result<Vec<String>, Refusal> {
+async fn local_dirs(telemetry: &Telemetry) -> Result<Vec<String>, Refusal> {
     let Ok(store) = log_store(telemetry) else { return Ok(Vec::new()) };
     blocking(move || store.tenant_dirs()).await.flatten().map_err(storage_error)
 }
@@ -143,7 +143,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
     let (mut checked_at, mut last_peers) = (BTreeMap::<String, Instant>::new(), (Vec::new(), Vec::new()));
     let mut has_started = false;
     while cluster.role() == Role::Voter && sleep_or_shutdown(cluster, TICK).await {
-        if !cluster.has_handovers() || (store.is_replica() && !store.is_ready()) {
+        if store.is_replica() && !store.is_ready() {
             continue;
         }
         if !has_started

@@ -20,8 +20,6 @@ use crate::handle::Telemetry;
 
 /// Ships log lines to a voter, which copies them to a second one.
 pub(crate) const STORE_LOGS: RpcKind = 880;
-/// Ships log lines to each of two voters, below feature level 6.
-pub(crate) const RETAIN_LOGS: RpcKind = 378;
 /// Searches a node's retained logs.
 pub(crate) const SEARCH_LOGS: RpcKind = 379;
 /// Limit for all tenants' logs on a node, further capped at 5 % of the disk.
@@ -40,24 +38,17 @@ fn root_tenant(state: &State, tenant_dir: &str) -> Option<Name> {
     self_and_ancestors(state, &parse_tenant_dir(tenant_dir)?.0).last().cloned()
 }
 
-/// Serves [`STORE_LOGS`], [`RETAIN_LOGS`] and [`SEARCH_LOGS`].
+/// Serves [`STORE_LOGS`] and [`SEARCH_LOGS`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
-    for kind in [STORE_LOGS, RETAIN_LOGS] {
-        router.on_with(kind, starting, move |handle, peer, body| serve_retain(handle, kind, peer, body));
-    }
+    router.on_with(STORE_LOGS, starting, serve_store);
     router.on_with(SEARCH_LOGS, starting, serve_search);
 }
 
-async fn serve_retain(
-    starting: Starting<Telemetry>,
-    kind: RpcKind,
-    peer: Peer,
-    body: Vec<u8>,
-) -> Result<Vec<u8>, Refusal> {
+async fn serve_store(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let worker = require_voter(peer).is_err().then_some(peer.id);
     let (telemetry, request) = (require_started(&starting)?, decode_message::<RetainLogsRequestV1>(&body)?);
     check_eligible(&telemetry, telemetry.cluster.me(), &request.tenant)?;
-    store_lines(&telemetry, kind, worker, request).await.map(|()| Vec::new())
+    store_lines(&telemetry, worker, request).await.map(|()| Vec::new())
 }
 
 async fn serve_search(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
@@ -69,14 +60,10 @@ async fn serve_search(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) 
 /// Stores log lines. If the sender is a `worker`, lines from machines that it does not own are dropped.
 pub(super) async fn store_lines(
     telemetry: &Telemetry,
-    kind: RpcKind,
     worker: Option<NodeId>,
     mut request: RetainLogsRequestV1,
 ) -> Result<(), Refusal> {
     let (store, cluster) = (writable_store(telemetry)?, &telemetry.cluster);
-    if kind == STORE_LOGS && !cluster.has_handovers() {
-        return Err(Refusal::new(Code::NotReady, "this node has not reached feature level 6"));
-    }
     let directory = telemetry.cluster.ledger().read(|state| {
         let is_owned_by = |chunk: &LogChunkV1, node: NodeId| {
             let record =
@@ -95,11 +82,11 @@ pub(super) async fn store_lines(
     else {
         return Ok(());
     };
-    let new_id = if kind == STORE_LOGS { SegmentId::new } else { SegmentId::legacy };
-    let (next, task_dir) = (new_id(now_ms, cluster.me()), directory.clone());
+    let next = SegmentId::new(now_ms, cluster.me());
+    let task_dir = directory.clone();
     let added = blocking(move || store.append(&task_dir, &request.chunks, next)).await;
     let (id, range) = added.and_then(|added| added).map_err(|error| Refusal::internal(error.to_string()))?;
-    let is_copied = kind == STORE_LOGS && mirror(telemetry, &directory, id, range.clone()).await;
+    let is_copied = mirror(telemetry, &directory, id, range.clone()).await;
     if range.start == 0 {
         telemetry.logs.replication().grown.insert(directory);
     }

@@ -15,13 +15,10 @@ use tokio::time::timeout;
 
 use super::copies::{check_eligible, storage_nodes};
 use super::inventory::effective_retention;
-use super::retention::{RETAIN_LOGS, RetainLogsRequestV1, STORE_LOGS, store_lines};
+use super::retention::{RetainLogsRequestV1, STORE_LOGS, store_lines};
 use crate::handle::Telemetry;
-use crate::state::log_catalog::COPIES;
 use crate::state::logs::{LOGS_LOST, LogCursor};
 
-/// The feature level from which voters retain logs.
-const RETENTION_LEVEL: u32 = 4;
 const SHIP_INTERVAL: Duration = Duration::from_secs(2);
 /// After this many passes without output, a machine's log is read only once every `IDLE_PASSES` passes.
 const IDLE_PASSES: u32 = 5;
@@ -32,6 +29,8 @@ const OUTBOX_BYTES_MAX: usize = 8 << 20;
 const REQUEST_BYTES: usize = 512 << 10;
 /// Timeout for shipping a machine's last lines before its disk is removed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);
+/// Allows for the copy that the receiver makes.
+const STORE_TIMEOUT: Duration = CALL_TIMEOUT.saturating_mul(2);
 /// Name of the checkpoint with the timestamps of the last shipped lines.
 const CHECKPOINT: &str = "shipped";
 
@@ -42,10 +41,10 @@ fn chunk_bytes(chunk: &LogChunkV1) -> usize {
 fn new_cursor(telemetry: &Telemetry, machine: MachineId) -> Option<LogCursor> {
     let since_ms = telemetry.logs.outbox().sent.get(&machine.to_string()).map_or(0, |sent| sent.0);
     telemetry.cluster.ledger().read(|state| {
-        let record = state.machines.get(&machine).filter(|_| state.settings.feature_level >= RETENTION_LEVEL)?;
+        let record = state.machines.get(&machine)?;
         let service = record.spec.labels.get(SERVICE_LABEL).and_then(|name| name.parse().ok());
         let template =
-            LogChunkV1 { machine, name: record.name.clone(), service, forward_to_sinks: false, lines: Vec::new() };
+            LogChunkV1 { machine, name: record.name.clone(), service, forward_to_sinks: true, lines: Vec::new() };
         Some(LogCursor { tenant: record.tenant.clone(), template, after: None, last: (since_ms, 0), idle_passes: 0 })
     })
 }
@@ -101,36 +100,31 @@ async fn queue_new_lines(telemetry: &Telemetry, machine: MachineId, is_final: bo
     }
 }
 
-/// Sends lines to eligible nodes. Returns false if the delivery must be retried.
-async fn deliver(telemetry: &Telemetry, mut request: RetainLogsRequestV1) -> bool {
-    let (cluster, alive) = (&telemetry.cluster, telemetry.cluster.membership().active());
+/// Sends lines to the first eligible node that accepts them. Returns false if the delivery must be retried.
+async fn deliver(telemetry: &Telemetry, request: RetainLogsRequestV1) -> bool {
+    let cluster = &telemetry.cluster;
+    let alive = cluster.membership().active();
     let nodes = storage_nodes(cluster, &request.tenant);
-    let (kind, receivers, limit) = match cluster.has_handovers() {
-        true => (STORE_LOGS, 1, 2 * CALL_TIMEOUT),
-        false => (RETAIN_LOGS, COPIES, CALL_TIMEOUT),
-    };
-    let (mut copies, mut ineligible) = (0, 0);
+    let mut ineligible = 0;
     for &node in &nodes {
-        request.chunks.iter_mut().for_each(|chunk| chunk.forward_to_sinks = copies == 0);
         // The receiver checks again, since workers have no records of dedicated nodes.
         let result = match check_eligible(telemetry, node, &request.tenant) {
-            Ok(()) if node == cluster.me() => store_lines(telemetry, kind, None, request.clone()).await,
+            Ok(()) if node == cluster.me() => store_lines(telemetry, None, request.clone()).await,
             Ok(()) if !alive.contains_key(&node) => continue,
-            Ok(()) => cluster.call(node, kind, wire::encode(&request), limit).await.map(drop),
+            Ok(()) => cluster.call(node, STORE_LOGS, wire::encode(&request), STORE_TIMEOUT).await.map(drop),
             refused => refused,
         };
-        copies += usize::from(result.is_ok());
-        ineligible += usize::from(result.is_err_and(|refusal| refusal.code == Code::NoNode));
-        if copies == receivers {
-            break;
+        match result {
+            Ok(()) => return true,
+            Err(refusal) => ineligible += usize::from(refusal.code == Code::NoNode),
         }
     }
     if ineligible == 0 || ineligible < nodes.len() {
-        return copies > 0;
+        return false;
     }
     // Every candidate is dedicated to another tenant, and retrying would block the outbox. Store the lines here
     // instead, since this node already has the machine's log.
-    if let Err(refusal) = store_lines(telemetry, kind, None, request).await {
+    if let Err(refusal) = store_lines(telemetry, None, request).await {
         tracing::debug!(reason = %refusal, "failed to store logs on this node, which was the fallback because all voters are dedicated to other \
              tenants");
     }

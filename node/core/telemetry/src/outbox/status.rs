@@ -142,7 +142,7 @@ impl StatusTable {
         }
     }
 
-    /// Combines a sink's rows with its ledger record, which is all there is below feature level 5.
+    /// Combines a sink's rows with its ledger record, which has its start, and its status from before version 0.5.
     pub(crate) fn status(&self, state: &State, record: &SinkRecord) -> SinkStatus {
         let mut all = SinkStatus { error: record.problem.clone(), ..SinkStatus::default() };
         all.position.index = record.watermark;

@@ -11,8 +11,6 @@ use crate::transport::formats::Message;
 
 /// Reading from a queue stops once this many messages were read.
 const QUEUE_READ_MAX: u64 = 512;
-/// Maximum usage entries read from the ledger at once.
-const USAGE_ENTRIES_MAX: usize = 4;
 
 /// A point in one source.
 #[derive(Clone, Copy)]
@@ -78,18 +76,6 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads the usage records that the ledger queues below feature level 5.
-    fn read_ledger_usage(&mut self, cursor: u64) {
-        let recipient = self.recipient;
-        let queued = recipient.state.metering.undelivered.iter().filter(|closed| closed.index > cursor);
-        for (closed, count) in queued.zip(1..=USAGE_ENTRIES_MAX) {
-            self.add_entry(closed.index, recipient.usage_messages(&closed.records));
-            if count == USAGE_ENTRIES_MAX {
-                self.complete_to = self.complete_to.min(closed.index);
-            }
-        }
-    }
-
     /// Also passes over the items that the sink does not subscribe to, so that a later subscription starts with new
     /// ones.
     fn read_queue(
@@ -129,11 +115,7 @@ impl Reader<'_> {
 
 /// The next messages after `position`.
 pub(super) fn next_batch(recipient: &Recipient<'_>, outbox: &Outbox, view: &View, position: &Position) -> Batch {
-    let Recipient { state, record, .. } = recipient;
     let mut reader = Reader { recipient, steps: Vec::new(), complete_to: u64::MAX };
-    if !state.uses_sink_store() && record.subscribes(&[Topic::Usage]) {
-        reader.read_ledger_usage(position.index);
-    }
     reader.read_audit(outbox, position.index);
     let gap = view.alert_gap(position.alerts.highest_number());
     let read_alert = |item: &Item| {
@@ -149,7 +131,7 @@ pub(super) fn next_batch(recipient: &Recipient<'_>, outbox: &Outbox, view: &View
         &read_alert,
     );
     // After an upgrade, new records wait until the ledger has handed over the older ones.
-    if state.metering.undelivered.is_empty() {
+    if recipient.state.metering.undelivered.is_empty() {
         let read_usage = |item: &Item| {
             let messages = recipient.usage_messages(&outbox.read_usage(&view.usage, item));
             outbox.is_readable(&view.usage, item).then_some(messages)

@@ -18,7 +18,7 @@ use fabric::{Code, NodeId, Refusal, random_bytes};
 use raft_store::command::{self, PolicyKey};
 use raft_store::policies::sinks::{self, SinkRecord};
 use raft_store::policies::{level_hold, mutes};
-use raft_store::state::{SINK_STORE_LEVEL, State};
+use raft_store::state::State;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -100,10 +100,7 @@ pub fn sink_progress(state: &State, store: &MergeStore, record: &SinkRecord) -> 
     let outbox = Outbox::new(store.clone(), 0);
     let view = outbox.view();
     let position = view.statuses.status(state, record).position;
-    let has_queued_usage = match state.uses_sink_store() {
-        true => state.needs_sink_handover() || !position.usage.covers_all(&view.usage.end),
-        false => state.metering.undelivered.back().is_some_and(|last| last.index > position.index),
-    };
+    let has_queued_usage = state.needs_sink_handover() || !position.usage.covers_all(&view.usage.end);
     let events: Vec<_> = view.alerts.items.iter().filter_map(|item| outbox.read_alert(&view.alerts, item)).collect();
     let first_fork = first_fork(&events);
     let mut progress = SinkProgress { index: position.index, first_fork, has_queued_usage, ..SinkProgress::default() };
@@ -186,19 +183,6 @@ fn is_in_scope(state: &State, tenant: Option<&Name>, scope: Option<&Name>) -> bo
 }
 
 impl Telemetry {
-    fn check_tls_options(&self, address: &Address) -> Result<()> {
-        let invalid =
-            |rule| Refusal::new(Code::Invalid, format!("invalid sink address: {rule}")).field("address", "...");
-        // Reject the TLS options until all nodes support them: a leader on an older version would silently ignore them.
-        if address.check_tls_options().map_err(invalid)?
-            && self.cluster.ledger().read(|state| state.settings.feature_level) < SINK_STORE_LEVEL
-        {
-            let message = "tls= and fingerprint= require version 0.5 on all nodes";
-            return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
-        }
-        Ok(())
-    }
-
     async fn find_sink(&self, key: &PolicyKey) -> Option<Sink> {
         let outbox = outbox_reads::summary(self).await.unwrap_or_default();
         self.cluster.ledger().read(|state| Some(status_view(state, &outbox, &state.sink(key)?)))
@@ -258,7 +242,9 @@ impl Telemetry {
     pub async fn save_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name, params: PutSink) -> Result<Sink> {
         let address = Address::parse(&params.address, params.format.as_deref());
         let address = address.map_err(|rule| invalid_sink("address", &format!("invalid sink address: {rule}")))?;
-        self.check_tls_options(&address)?;
+        address.check_tls_options().map_err(|rule| {
+            Refusal::new(Code::Invalid, format!("invalid sink address: {rule}")).field("address", "...")
+        })?;
         let caller_is_tenant = matches!(write.caller.rights, Rights::Tenant(_));
         validate_sink(&params, address.format, tenant.is_some(), caller_is_tenant)?;
         if tenant.is_some_and(|tenant| caller_is_tenant && !self.sink_host_filter(tenant)(address.host())) {

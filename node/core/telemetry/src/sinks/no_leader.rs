@@ -117,10 +117,10 @@ fn observe(cluster: &Cluster, log: &OutageLog) {
     }
 }
 
-/// Returns whether all changes are in the store. Below feature level 5, they stay in memory.
-fn save(cluster: &Cluster, log: &OutageLog) -> bool {
+/// Returns whether all changes are in the store.
+fn save(log: &OutageLog) -> bool {
     let report = |refusal: &Refusal| tracing::debug!(reason = %refusal, "failed to save no-leader alerts; retrying");
-    cluster.ledger().read(State::uses_sink_store) && log.save().inspect_err(report).is_ok()
+    log.save().inspect_err(report).is_ok()
 }
 
 /// Records this node's outages, and the end of those of removed voters, until it stops.
@@ -130,7 +130,8 @@ async fn record_outages(cluster: &Cluster, log: &OutageLog) {
     while sleep_or_shutdown(cluster, POLL_INTERVAL).await {
         observe(cluster, log);
         down_voters.resolve_removed(cluster, log);
-        let (is_saved, mark) = (save(cluster, log), log.last_mark(&me));
+        let is_saved = save(log);
+        let mark = log.last_mark(&me);
         // A voter can be replaced while it is cut off.
         let is_spare = cluster.role() == Role::Voter && !cluster.merge_store().is_replica();
         if mark > forwarded && !is_open(mark) && is_spare && is_saved {
@@ -147,7 +148,7 @@ async fn record_outages(cluster: &Cluster, log: &OutageLog) {
 fn assigned_nodes(cluster: &Cluster, log: &OutageLog) -> Vec<String> {
     let (ledger, store, leaderless) = (cluster.ledger(), cluster.merge_store(), leaderless_for(cluster));
     // After a restart, first fetch the receipts that the leader has written.
-    let sends_own = store.is_ready() || leaderless > PARTITION_TIMEOUT || !ledger.read(State::uses_sink_store);
+    let sends_own = store.is_ready() || leaderless > PARTITION_TIMEOUT;
     let is_leader = ledger.raft_role() == RaftRole::Leader && leaderless <= LEADER_TIMEOUT;
     let mut nodes = log.nodes();
     nodes.retain(|node| {

@@ -1,11 +1,9 @@
-//! Saves the progress of sink tasks: positions, errors and dropped messages. It goes to the outbox, or to the ledger
-//! below feature level 5.
+//! Saves the progress of sink tasks in the outbox: positions, errors and dropped messages.
 
 use fabric::NodeId;
-use raft_store::command::{PolicyKey, PolicyStatus};
+use raft_store::command::PolicyKey;
 use raft_store::limits::REASON_BYTES_MAX;
 use raft_store::policies::sinks::SinkRecord;
-use raft_store::policies::update_status;
 use raft_store::state::State;
 use smartnode_cluster::StoreEntry;
 use tokio::sync::watch;
@@ -15,9 +13,6 @@ use crate::outbox::View;
 use crate::outbox::status::{Position, SinkError, StatusRow};
 use crate::outbox_reads;
 use crate::transport::Delivery;
-
-/// Maximum sinks whose progress is saved in one ledger entry.
-const BATCH_MAX: usize = 128;
 
 /// The origin of a task's messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,14 +55,6 @@ impl Progress {
     pub(crate) fn add_drops(&mut self, count: u64, reason: &str) {
         self.dropped += count;
         self.drop_reason = shorten(reason);
-    }
-
-    /// The cursor and error for the ledger, if they differ from those in `record`.
-    fn changed_status(&self, record: &SinkRecord) -> Option<PolicyStatus> {
-        let (watermark, problem) =
-            (self.position.index.max(record.watermark), self.error.clone().map(|(reason, _)| reason));
-        let has_changed = watermark > record.watermark || problem.as_ref() != record.problem.as_ref().map(|it| &it.0);
-        has_changed.then(|| PolicyStatus { key: record.key.clone(), revision: self.revision, watermark, problem })
     }
 }
 
@@ -136,19 +123,12 @@ pub(crate) async fn save(
         return Some(());
     }
     let state = cluster.ledger().read(State::clone);
-    if state.uses_sink_store() {
-        let _guard = telemetry.outbox.status_writer.lock().await;
-        let view = outbox_reads::summary(telemetry).await?;
-        let writer = RowWriter { state: &state, view: &view, node: cluster.me(), now_ms: cluster.ledger().now_ms() };
-        let entries: Vec<_> = current.iter().filter_map(|(record, _, it)| writer.entry(record, source, it)).collect();
-        if !entries.is_empty() {
-            cluster.merge_store().write(entries).await.ok()?;
-        }
-    } else if source == Source::Cluster {
-        let statuses: Vec<_> = current.iter().filter_map(|(record, _, it)| it.changed_status(record)).collect();
-        for batch in statuses.chunks(BATCH_MAX) {
-            cluster.submit(update_status(batch.to_vec())).await.ok()?;
-        }
+    let _guard = telemetry.outbox.status_writer.lock().await;
+    let view = outbox_reads::summary(telemetry).await?;
+    let writer = RowWriter { state: &state, view: &view, node: cluster.me(), now_ms: cluster.ledger().now_ms() };
+    let entries: Vec<_> = current.iter().filter_map(|(record, _, it)| writer.entry(record, source, it)).collect();
+    if !entries.is_empty() {
+        cluster.merge_store().write(entries).await.ok()?;
     }
     for (record, task, saved) in current {
         if saved.dropped > 0 {
@@ -156,7 +136,7 @@ pub(crate) async fn save(
         }
         task.send_modify(|progress| {
             progress.dropped -= saved.dropped;
-            progress.saved_error = state.uses_sink_store().then_some(saved.error);
+            progress.saved_error = Some(saved.error);
         });
     }
     Some(())

@@ -79,7 +79,7 @@ fn read_batch(telemetry: &Telemetry, record: &SinkRecord, position: &mut Positio
     let reader = record.key.tenant.clone().map(|tenant| Caller::new(String::new(), Rights::Tenant(tenant)));
     let redaction = reader.and_then(|reader| Redaction::for_caller(&*telemetry.tenancy, &reader));
     let (state, view) = (telemetry.cluster.ledger().read(State::clone), telemetry.outbox.view());
-    // Below feature level 5, the record changes with each saved cursor.
+    // The handover after an upgrade changes the record, but not its revision.
     let Some(record) = state.sink(&record.key).filter(|it| it.revision == record.revision) else {
         return Batch::default();
     };
@@ -222,8 +222,8 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
     while sleep_or_shutdown(cluster, POLL_INTERVAL).await {
         duty = duty.next(cluster).await;
         let sinks: Vec<_> = cluster.ledger().read(|state| state.sinks().collect());
-        let uses_outbox = duty != Duty::Off && cluster.ledger().read(State::uses_sink_store);
-        if backlog_task.is_some() != (uses_outbox && !sinks.is_empty()) {
+        let is_on_duty = duty != Duty::Off;
+        if backlog_task.is_some() != (is_on_duty && !sinks.is_empty()) {
             let start = || AbortOnDropHandle::new(tokio::spawn(keep_backlog(telemetry.clone())));
             backlog_task = backlog_task.is_none().then(start);
         }
@@ -246,7 +246,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
         progress::save(&telemetry, Source::Cluster, &cluster_tasks.progress()).await;
         progress::save(&telemetry, Source::Logs, &log_tasks.progress()).await;
         let inputs = Some((duty, *cluster.ledger().changed().borrow(), *cluster.merge_store().changed().borrow()));
-        if uses_outbox && maintained != inputs {
+        if is_on_duty && maintained != inputs {
             match maintain_outbox(&telemetry, duty, &cluster_tasks).await {
                 Ok(()) => maintained = inputs,
                 Err(refusal) => tracing::debug!(reason = %refusal, "failed to update the backlog of sinks; retrying"),

@@ -4,8 +4,9 @@ use fabric::limits::AUDIT_ENTRIES_MAX;
 use fabric::model::{BilledKind, UsageRecord};
 use fabric::{Digest, NodeId};
 use raft_store::command::{AlertKey, AlertUpdate, Policy, PolicyKey, PolicyKind, Sink, Topic};
+use raft_store::limits::FEATURE_LEVEL;
 use raft_store::policies::sinks::SinkRecord;
-use raft_store::state::{AlertRecord, AuditEntry, ClosedUsageV1, PolicyRecord, SINK_STORE_LEVEL, State};
+use raft_store::state::{AlertRecord, AuditEntry, ClosedUsageV1, PolicyRecord, State};
 use smartnode_cluster::{MergeStore, StoreEntry, StoreNetwork};
 
 use super::batch::next_batch;
@@ -48,7 +49,7 @@ fn usage(name: &str) -> UsageRecord {
 
 fn voters() -> (StoreNetwork, [Voter; 2]) {
     let (network, mut state) = (StoreNetwork::with_voters(&[1, 2]), State::default());
-    (state.settings.feature_level, state.settings.index) = (SINK_STORE_LEVEL, 1);
+    (state.settings.feature_level, state.settings.index) = (FEATURE_LEVEL - 1, 1);
     let policy = Policy::Sink(Sink {
         display_url: String::new(),
         sealed: Vec::new(),

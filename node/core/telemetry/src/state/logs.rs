@@ -89,8 +89,6 @@ pub(crate) struct Replication {
     pub grown: BTreeSet<String>,
     /// By tenant directory, the segments of other origins that this node forwards to sinks.
     pub adopted: BTreeMap<String, BTreeSet<SegmentId>>,
-    /// Below feature level 6, how far each segment has been handed over to each node.
-    pub resent: BTreeMap<(NodeId, String, SegmentId), Extent>,
     /// By the name of the cursor file.
     pub sinks: BTreeMap<String, SinkCursors>,
 }

@@ -37,7 +37,7 @@ const BACKWARD_JUMP_HOURS_MAX: u64 = 24;
 const GAP_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// A machine that started up to this long before a sample may be missing from that sample.
 const START_SLACK_MS: u64 = 10_000;
-/// The counter under this key is the host's uptime. Release 0.5 takes it for a machine that has left, and drops it.
+/// The counter under this key is the host's uptime.
 const HOST_KEY: [u8; 16] = [0xff; 16];
 /// How many replicated totals a node keeps. Late usage of another month starts new ones.
 const RETAINED_TOTALS: usize = 2;
@@ -206,7 +206,6 @@ impl UsageMeter {
                 self.header.counters.insert(machine.id.0, counters);
             }
             let is_uncertain = match ownership {
-                Ownership::Unchecked => false,
                 Ownership::Unknown => true,
                 Ownership::Known(_) => was_absent || self.coverage.holds(&machine.billable.source),
             };
@@ -326,12 +325,10 @@ impl UsageMeter {
         let mut bytes = wire::encode(&self.header);
         bytes.extend(open);
         self.closed.iter().for_each(|batch| bytes.extend(wire::encode(batch)));
-        // Release 0.4 cannot read these frames. They exist only from feature level 5 on.
         if self.progress != UsageProgressV1::default() {
             bytes.extend(wire::encode(&self.progress));
             self.totals.iter().for_each(|totals| bytes.extend(wire::encode(totals)));
         }
-        // Release 0.5 cannot read this frame. It exists only from feature level 6 on.
         if self.coverage != UsageCoverageV1::default() {
             bytes.extend(wire::encode(&self.coverage));
         }

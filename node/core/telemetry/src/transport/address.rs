@@ -186,17 +186,17 @@ impl Address {
         }
     }
 
-    /// Validates `tls=` and `fingerprint=` of a new sink, and returns whether either is set. [`Address::parse`] accepts
-    /// any values, because stored addresses may predate these options.
-    pub fn check_tls_options(&self) -> Result<bool, AddressError> {
+    /// Validates `tls=` and `fingerprint=` of a new sink. [`Address::parse`] accepts any values, because stored
+    /// addresses may predate these options.
+    pub fn check_tls_options(&self) -> Result<(), AddressError> {
         // The query of an HTTP URL is passed to the server, so it holds no sink options.
         if Format::HTTP.contains(&self.format) {
-            return Ok(false);
+            return Ok(());
         }
         let is_smtp = self.url.scheme() == "smtp";
         let is_sha256 = |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         match (self.query_values("tls").pop().as_deref(), self.fingerprint()) {
-            (None, None) => Ok(false),
+            (None, None) => Ok(()),
             (Some(_), _) if !is_smtp => Err(AddressError::TlsWithoutSmtp),
             (Some(mode), _) if !matches!(mode, "off" | "required") => Err(AddressError::TlsMode),
             (Some("off"), _) if self.starttls_mode() != StartTls::Off => Err(AddressError::TlsRequired),
@@ -204,7 +204,7 @@ impl Address {
             (_, Some(pinned)) if !is_sha256(&pinned) || self.query_values("fingerprint").len() > 1 => {
                 Err(AddressError::Fingerprint)
             }
-            _ => Ok(true),
+            _ => Ok(()),
         }
     }
 

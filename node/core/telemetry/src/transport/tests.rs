@@ -124,7 +124,7 @@ fn tls_options_that_would_have_no_effect_are_rejected() {
         Address::parse(&text, None).unwrap().check_tls_options()
     };
     for valid in ["smtp://h?tls=off", "smtp://u:p@h?PIN", "syslog+tls://h?PIN", "amqps://h?PIN"] {
-        assert_eq!(check(valid), Ok(true), "{valid}");
+        assert_eq!(check(valid), Ok(()), "{valid}");
     }
     for invalid in [
         "smtp://u:p@h?tls=off",
@@ -136,7 +136,7 @@ fn tls_options_that_would_have_no_effect_are_rejected() {
     ] {
         assert!(check(invalid).is_err(), "{invalid}");
     }
-    assert_eq!(check("https://h?tls=1"), Ok(false));
+    assert_eq!(check("https://h?tls=1"), Ok(()));
 }
 
 #[test]

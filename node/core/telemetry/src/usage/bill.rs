@@ -6,7 +6,7 @@ use fabric::model::{Amounts, Meter, Name, add_amounts, format_month};
 use fabric::{NodeId, Refusal, wire};
 use raft_store::command::PolicyStatus;
 use raft_store::policies::billing;
-use raft_store::state::{BillKey, BillLineV1, OVERFLOW_NAME, STORE_LEVEL, State, TENANT_LINES_MAX};
+use raft_store::state::{BillKey, BillLineV1, OVERFLOW_NAME, State, TENANT_LINES_MAX};
 use smartnode_api_types::types::{Budget, Credit, Prices, UsageGap, UsageLine, UsageReport, format_money};
 use smartnode_cluster::{MergeStore, StoreEntry};
 
@@ -120,27 +120,25 @@ impl<'a> Bill<'a> {
         unsent: &[(NodeId, UsageBatchV1)],
         now_ms: u64,
     ) -> Result<bool, Refusal> {
-        let (state, mut is_current, mut last_batches) = (self.state, true, BTreeMap::<String, u64>::new());
+        let state = self.state;
         state.metering.lines_in_month(self.month).for_each(|(key, amounts)| self.add(key.clone(), amounts));
-        if state.settings.feature_level >= STORE_LEVEL {
-            let mut reader = store.reader(&stored::month_prefix(self.month)).await?;
-            is_current = reader.is_current;
-            let responded: BTreeSet<String> = unsent.iter().map(|(node, _)| node.to_string()).collect();
-            while let Some(page) = reader.next_page().await? {
-                for entry in page {
-                    let writer = stored::parse_key(&entry.key).1;
-                    let last = last_batches.entry(writer.to_owned()).or_default();
-                    // A node's totals sort before its other entries.
-                    if !stored::is_totals(&entry.key) {
-                        if !responded.contains(writer) {
-                            self.add_checkpoint_entry(&entry, stored::in_ledger(state, writer).max(*last));
-                        }
-                        continue;
+        let mut last_batches = BTreeMap::<String, u64>::new();
+        let mut reader = store.reader(&stored::month_prefix(self.month)).await?;
+        let responded: BTreeSet<String> = unsent.iter().map(|(node, _)| node.to_string()).collect();
+        while let Some(page) = reader.next_page().await? {
+            for entry in page {
+                let writer = stored::parse_key(&entry.key).1;
+                let last = last_batches.entry(writer.to_owned()).or_default();
+                // A node's totals sort before its other entries.
+                if !stored::is_totals(&entry.key) {
+                    if !responded.contains(writer) {
+                        self.add_checkpoint_entry(&entry, stored::in_ledger(state, writer).max(*last));
                     }
-                    *last = entry.version.max(*last);
-                    for BillLineV1(key, amounts) in stored::lines_of(state, &entry) {
-                        self.add(accounts::billed_key(state, key), &amounts);
-                    }
+                    continue;
+                }
+                *last = entry.version.max(*last);
+                for BillLineV1(key, amounts) in stored::lines_of(state, &entry) {
+                    self.add(accounts::billed_key(state, key), &amounts);
                 }
             }
         }
@@ -150,7 +148,7 @@ impl<'a> Bill<'a> {
                 self.add(accounts::billed_key(state, accounts::stored_key(state, record, now_ms)), &record.amounts);
             }
         }
-        Ok(is_current)
+        Ok(reader.is_current)
     }
 
     /// Combines each tenant's resources beyond the limit, which each node applies only to its own totals.

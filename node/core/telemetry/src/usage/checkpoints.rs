@@ -22,8 +22,6 @@ pub(super) const STORE_CHECKPOINT: RpcKind = 1126;
 /// Makes the receiver store a checkpoint, unless its last one is current.
 pub(super) const REQUEST_CHECKPOINT: RpcKind = 1127;
 
-/// The feature level from which nodes send checkpoints and hold usage while their ledger is stale.
-const CHECKPOINT_LEVEL: u32 = 6;
 /// Checked after each sample, so every third periodic one is stored.
 const INTERVAL: Duration = Duration::from_secs(25);
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,10 +46,6 @@ pub(super) async fn serve_request(starting: Starting<Telemetry>, peer: Peer) -> 
 }
 
 impl Telemetry {
-    pub(super) fn uses_checkpoints(&self) -> bool {
-        self.cluster.ledger().read(|state| state.settings.feature_level) >= CHECKPOINT_LEVEL
-    }
-
     /// Saves the meter and sends a checkpoint to `replica`.
     pub(super) async fn send_checkpoint(&self, replica: NodeId) -> Result<(), Refusal> {
         let index = self.ledger_index();
@@ -146,7 +140,7 @@ pub(super) async fn run(telemetry: &Telemetry) {
         // A gap names the tenants of the last checkpoint, so a change of them does not wait.
         let is_due = has_gaps || tenants != sent_tenants || sent_at.is_none_or(|at| at.elapsed() >= INTERVAL);
         let now = Instant::now();
-        if is_new && (is_requested || is_due) && telemetry.uses_checkpoints() && telemetry.store_checkpoint().await {
+        if is_new && (is_requested || is_due) && telemetry.store_checkpoint().await {
             (sent_at, sent_tenants) = (Some(now), tenants);
         }
     }

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use fabric::model::{HOUR_MS, Name, month_of};
 use fabric::{Code, NodeId, Refusal, RpcKind, records, wire};
-use raft_store::state::{
-    BillKeyV1, BillLineV1, STORE_LEVEL, State, USAGE_BATCH_MAX, billing_month, check_usage_records,
-};
+use raft_store::state::{BillKeyV1, BillLineV1, State, USAGE_BATCH_MAX, billing_month, check_usage_records};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{MergeStore, STORE_VALUE_BYTES_MAX, StoreEntry, StoreKey};
 
@@ -85,7 +83,7 @@ pub(super) fn encode_value<T: wire::Record>(value: &T) -> Result<Vec<u8>, Refusa
 
 impl Intake<'_> {
     fn check_ready(&self) -> Result<(), Refusal> {
-        if self.state.settings.feature_level < STORE_LEVEL || !self.store.is_replica() {
+        if !self.store.is_replica() {
             return Err(not_ready("this node does not store usage"));
         }
         if month_of(self.confirmed_ms) != month_of(self.estimated_ms) {

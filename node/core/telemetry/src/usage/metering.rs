@@ -8,9 +8,8 @@ use async_trait::async_trait;
 use fabric::model::{Amounts, BilledKind, Desired, MachineState, Meter, RaftRole, UsageRecord};
 use fabric::{Code, MachineId, NodeId, Refusal, wire};
 use parking_lot::MutexGuard;
-use raft_store::policies::billing;
 use raft_store::state::State;
-use smartnode_cluster::{STORE_LEVEL, decode_message};
+use smartnode_cluster::decode_message;
 use smartnode_runtime::Meters;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -39,8 +38,6 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a departing node waits for voters to store its last records, and how often it checks.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Minimum feature level at which the ledger accepts usage.
-const USAGE_LEVEL: u32 = 4;
 
 /// The latest meter readings of the running machines.
 pub(crate) type Readings = watch::Receiver<BTreeMap<MachineId, Meters>>;
@@ -66,9 +63,6 @@ impl Telemetry {
 
     /// Takes a last sample, closes all records, and waits until a majority of voters has them.
     pub(crate) async fn close_usage(&self) -> Result<(), Refusal> {
-        if self.cluster.ledger().read(|state| state.settings.feature_level) < USAGE_LEVEL {
-            return Ok(());
-        }
         let close = async {
             let (respond, response) = oneshot::channel();
             self.usage_closer.get()?.send(respond).await.ok()?;
@@ -113,9 +107,6 @@ impl Telemetry {
 
     async fn ownership(&self, has_machines: bool) -> Ownership {
         let (cluster, ledger) = (&self.cluster, self.cluster.ledger());
-        if !self.uses_checkpoints() {
-            return Ownership::Unchecked;
-        }
         let has_usage = has_machines || !self.meter().is_idle();
         if !self.is_ledger_current(has_usage).await {
             return Ownership::Unknown;
@@ -166,21 +157,8 @@ impl Telemetry {
     /// Reports the closed batches up to `saved`.
     async fn send_usage(&self, reporter: &mut Reporter, saved: u64) {
         let (cluster, store) = (&self.cluster, self.cluster.merge_store());
-        loop {
-            let oldest = self.meter().closed.front().filter(|batch| batch.0 <= saved).cloned();
-            let Some(UsageBatchV1(batch, records)) = oldest else { return };
-            let level = cluster.ledger().read(|state| state.settings.feature_level);
-            if level >= STORE_LEVEL {
-                break;
-            }
-            // After a restart, the ledger replica can be older than the totals.
-            if level < USAGE_LEVEL || self.meter().progress.counted > 0 {
-                return;
-            }
-            match cluster.submit(billing::report_usage(batch, records)).await {
-                Err(refusal) if refusal.code != Code::Invalid => return,
-                _ => drop(self.meter().closed.pop_front()),
-            }
+        if self.meter().closed.front().is_none_or(|batch| batch.0 > saved) {
+            return;
         }
         let (mut replicas, leader) = (store.live_peers(), cluster.ledger().status().leader);
         replicas.extend(store.is_replica().then(|| cluster.me()));
@@ -188,8 +166,7 @@ impl Telemetry {
         replicas.sort_by_key(|node| (*node != cluster.me(), Some(*node) != leader));
         for replica in replicas {
             // The totals hide the open records of all earlier checkpoints, so the replica needs a newer one first.
-            if self.uses_checkpoints()
-                && let Err(error) = self.send_checkpoint(replica).await
+            if let Err(error) = self.send_checkpoint(replica).await
                 && error.code != Code::Limit
                 && error.code != Code::Invalid
             {
@@ -217,9 +194,6 @@ impl Telemetry {
     }
 
     pub(super) fn accept_checkpoint(&self, sender: NodeId, checkpoint: &UsageCheckpointV1) -> Result<(), Refusal> {
-        if !self.uses_checkpoints() {
-            return Err(Refusal::new(Code::NotReady, "the feature level does not include usage checkpoints"));
-        }
         let (applied, state) = self.cluster.ledger().read_at(|index, state| (index, state.clone()));
         let enqueue = |_: u64, _: &UsageBatchV1| -> Result<(), Refusal> { Ok(()) };
         self.intake(&state, applied, sender, &enqueue).store_checkpoint(checkpoint)

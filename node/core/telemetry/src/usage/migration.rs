@@ -10,7 +10,7 @@ use std::time::Duration;
 use fabric::model::{RaftRole, Role};
 use fabric::random_bytes;
 use raft_store::policies::billing;
-use raft_store::state::{STORE_LEVEL, State};
+use raft_store::state::State;
 use smartnode_cluster::sleep_or_shutdown;
 
 use super::stored;
@@ -22,14 +22,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 pub(crate) async fn run(telemetry: Arc<Telemetry>) {
     let (cluster, mut exported) = (&telemetry.cluster, None);
     let (ledger, store) = (cluster.ledger(), cluster.merge_store());
+    let needed_level = billing::release_usage(0).needs_level();
     while cluster.role() == Role::Voter && sleep_or_shutdown(cluster, POLL_INTERVAL).await {
+        // A replica that is still replaying the log of an older release may not have all lines yet.
+        if ledger.read(|state| state.settings.feature_level) < needed_level {
+            continue;
+        }
         // A partial view of the ledger has no audit entries, and never any lines.
-        let is_done = |state: &State| state.metering.lines.is_empty() && !state.audit.is_empty();
-        let (level, is_done) = ledger.read(|state| (state.settings.feature_level, is_done(state)));
-        if level >= STORE_LEVEL && is_done {
+        if ledger.read(|state| state.metering.lines.is_empty() && !state.audit.is_empty()) {
             break;
         }
-        if level < STORE_LEVEL || ledger.raft_role() != RaftRole::Leader {
+        if ledger.raft_role() != RaftRole::Leader {
             continue;
         }
         if exported.is_none() {

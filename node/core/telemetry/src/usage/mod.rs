@@ -24,7 +24,7 @@ mod volumes;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fabric::model::{Amounts, HOUR_MS, Meter, RaftRole, month_of, parse_month};
+use fabric::model::{Amounts, Meter, RaftRole, month_of, parse_month};
 use fabric::{Code, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use raft_store::policies::{billing, update_status};
@@ -186,21 +186,15 @@ impl Telemetry {
     ) -> Result<Json<UsageReport>> {
         let scope = api.tenant_scope(&read.caller, &params)?;
         let (tenant, month) = (scope.as_ref(), month_param(&params)?);
-        let (unsent, is_complete, silent) = if self.uses_checkpoints() {
-            let silent = self.request_checkpoints().await;
-            (Vec::new(), silent.is_empty(), silent)
-        } else {
-            let (unsent, is_complete) = self.unsent_usage().await;
-            (unsent, is_complete, Vec::new())
-        };
+        let silent = self.request_checkpoints().await;
         self.requests.prepare_read(&read).await?;
         tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
         let state = self.cluster.ledger().read(State::clone);
         let now_ms = self.cluster.ledger().now_ms();
         let mut bill = Bill::new(&state, month.unwrap_or_else(|| month_of(now_ms)), tenant);
         let store = self.cluster.merge_store();
-        let mut is_current = bill.load(store, &unsent, now_ms).await?;
-        if is_current && store.is_replica() && self.uses_checkpoints() {
+        let mut is_current = bill.load(store, &[], now_ms).await?;
+        if is_current && store.is_replica() {
             // A checkpoint that only this replica has would be lost with it.
             is_current = store.flush().await;
         }
@@ -213,18 +207,16 @@ impl Telemetry {
             )
             .hint("request one tenant at a time with --tenant"));
         }
-        let is_durable = is_current && store.is_replica() && self.uses_checkpoints();
+        let is_durable = is_current && store.is_replica();
         let provisional_since_ms = (!is_durable).then(|| self.provisional_since_ms(&state, now_ms));
-        Ok(Json(UsageReport { partial: !(is_complete && is_current), provisional_since_ms, ..bill.report() }))
+        Ok(Json(UsageReport { partial: !(silent.is_empty() && is_current), provisional_since_ms, ..bill.report() }))
     }
 
     /// The time from which a majority of voters may lack the usage that this node can read.
     fn provisional_since_ms(&self, state: &State, now_ms: u64) -> u64 {
         let age_ms = self.cluster.ledger().state_age().map(|age| age.as_millis() as u64);
         let current_ms = age_ms.map_or(state.now_ms(), |age_ms| now_ms.saturating_sub(age_ms));
-        let stored_ms = current_ms.saturating_sub(LOSS_MS_MAX);
-        // Without checkpoints, only its node has a record until the hour ends.
-        if self.uses_checkpoints() { stored_ms } else { stored_ms - stored_ms % HOUR_MS }
+        current_ms.saturating_sub(LOSS_MS_MAX)
     }
 
     async fn set_prices(

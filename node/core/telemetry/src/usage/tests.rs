@@ -8,8 +8,9 @@ use fabric::model::{Amounts, BilledKind, HOUR_MS, Quota, UsageRecord, add_amount
 use fabric::{Code, NodeId, Refusal};
 use parking_lot::{Mutex, MutexGuard};
 use raft_store::command::{Actor, Command, Envelope};
+use raft_store::limits::FEATURE_LEVEL;
 use raft_store::policies::billing;
-use raft_store::state::{BillKey, BillLineV1, EntryContext, STORE_LEVEL, State, USAGE_MONTHS_MAX};
+use raft_store::state::{BillKey, BillLineV1, EntryContext, State, USAGE_MONTHS_MAX};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use smartnode_api_types::types::UsageReport;
@@ -78,8 +79,11 @@ impl Node {
 
     fn sample(&self, machines: &[Machine], now_ms: u64, elapsed_ms: Option<u64>) {
         let local = machines.iter().filter(|it| it.node == usize::from(self.number));
-        let running = local.map(|it| it.running_for(elapsed_ms.unwrap_or(0))).collect();
-        self.meter.lock().add_sample(Sample { running, ..machines[0].sample(now_ms, elapsed_ms) }, |_| false);
+        let running: Vec<_> = local.map(|it| it.running_for(elapsed_ms.unwrap_or(0))).collect();
+        let ownership = Ownership::Known(running.iter().map(|it| it.billable.source.clone()).collect());
+        self.meter
+            .lock()
+            .add_sample(Sample { running, ownership, ..machines[0].sample(now_ms, elapsed_ms) }, |_| false);
     }
 }
 
@@ -91,9 +95,9 @@ fn batch(number: u64, tenant: &str, at_ms: u64) -> UsageBatchV1 {
 }
 
 impl World {
-    fn new(level: u32) -> Self {
+    fn new() -> Self {
         let (mut state, network) = (ledger(), StoreNetwork::with_voters(&[0, 1, 2]));
-        state.settings.feature_level = level;
+        state.settings.feature_level = FEATURE_LEVEL - 1;
         state.nodes.get_mut(&NodeId([1; 32])).unwrap().role = fabric::model::Role::Voter;
         World { state, network, now_ms: DECEMBER_MS, queued: Mutex::default(), lose_every: 0, calls: Mutex::default() }
     }
@@ -199,7 +203,7 @@ fn actual(machines: &[Machine]) -> BTreeMap<String, Amounts> {
 #[tokio::test]
 async fn month_of_billing_matches_actual_usage_despite_faults() {
     const STEP_MS: u64 = 4 * HOUR_MS;
-    let (mut rng, mut world) = (StdRng::seed_from_u64(44), World { lose_every: 11, ..World::new(STORE_LEVEL) });
+    let (mut rng, mut world) = (StdRng::seed_from_u64(44), World { lose_every: 11, ..World::new() });
     let mut machines: Vec<Machine> = (0..200).map(|number| machine(number, DECEMBER_MS)).collect();
     let nodes = [0, 1, 2, 3, 4].map(|number| Node { number, ..Node::default() });
     let (mut reporters, mut voters, mut minority_reports) = (<[Reporter; 5]>::default(), [0, 1, 2], 0);
@@ -252,7 +256,7 @@ async fn month_of_billing_matches_actual_usage_despite_faults() {
 
 #[tokio::test]
 async fn a_worker_that_returns_after_a_month_is_billed_in_full_from_a_bounded_file() {
-    let (mut world, node) = (World::new(STORE_LEVEL), Node::default());
+    let (mut world, node) = (World::new(), Node::default());
     let mut machines: Vec<Machine> = (0..100).map(|number| machine(5 * number, DECEMBER_MS)).collect();
     node.sample(&machines, DECEMBER_MS, None);
     for _ in 0..31 * 24 {
@@ -274,14 +278,15 @@ async fn a_worker_that_returns_after_a_month_is_billed_in_full_from_a_bounded_fi
 
 #[tokio::test]
 async fn lines_of_release_0_4_count_once_at_every_step_of_their_migration() {
-    let (mut world, node) = (World::new(STORE_LEVEL - 1), Node::default());
+    let (mut world, node) = (World::new(), Node::default());
+    world.state.settings.feature_level = 4;
     world.create_tenant("shop", Some("acme"));
     world.create_tenant("old", None);
     for (number, tenant) in [(1, "old"), (2, "shop")] {
         apply_batch(&mut world.state, 0, batch(number, tenant, world.now_ms), world.now_ms);
     }
     world.delete_tenant("old");
-    world.state.settings.feature_level = STORE_LEVEL;
+    world.state.settings.feature_level = FEATURE_LEVEL - 1;
     // The node has missed the ledger's response.
     world.send(&node, batch(2, "shop", world.now_ms)).await;
     assert!(node.meter.lock().is_idle() && world.queued.lock().is_empty());
@@ -301,7 +306,7 @@ async fn lines_of_release_0_4_count_once_at_every_step_of_their_migration() {
 
 #[tokio::test]
 async fn a_recreated_tenant_inherits_no_usage() {
-    let (mut world, node) = (World::new(STORE_LEVEL), Node::default());
+    let (mut world, node) = (World::new(), Node::default());
     world.create_tenant("top", None);
     for (number, parent) in [(1, "acme"), (2, "top")] {
         world.create_tenant("shop", Some(parent));
@@ -317,7 +322,7 @@ async fn a_recreated_tenant_inherits_no_usage() {
 
 #[tokio::test]
 async fn a_lost_or_rolled_back_file_does_not_replace_stored_totals() {
-    let (world, node) = (World::new(STORE_LEVEL), Node::default());
+    let (world, node) = (World::new(), Node::default());
     world.send(&node, batch(1, "acme", DECEMBER_MS)).await;
     let old = node.meter.lock().clone();
     for (number, meter) in [(2, old.clone()), (3, old), (4, UsageMeter::default())] {
@@ -329,7 +334,7 @@ async fn a_lost_or_rolled_back_file_does_not_replace_stored_totals() {
 
 #[tokio::test]
 async fn wrong_clocks_neither_hide_usage_nor_delete_months() {
-    let (mut world, node) = (World::new(STORE_LEVEL), Node::default());
+    let (mut world, node) = (World::new(), Node::default());
     world.send(&node, batch(1, "acme", 0)).await;
     world.send(&node, batch(2, "acme", u64::MAX)).await;
     assert_eq!(world.summary().await, ["acme web 2"]);
@@ -346,7 +351,7 @@ async fn wrong_clocks_neither_hide_usage_nor_delete_months() {
 
 #[tokio::test]
 async fn a_replica_rejects_invalid_totals_and_batches_that_it_cannot_assign() {
-    let world = World::new(STORE_LEVEL);
+    let world = World::new();
     let offer = |index: u64| UsageMessageV1::Offer { batch: batch(1, "acme", DECEMBER_MS), previous: 0, index };
     let totals = |month: u32, name: &str| {
         let lines = vec![BillLineV1(line_key("acme@0", name), [1; 9])];
@@ -374,7 +379,7 @@ fn gaps(report: &UsageReport) -> Vec<(&str, u64, u64)> {
 
 #[tokio::test]
 async fn stored_bill_equals_real_time_across_an_hour_and_survives_its_node() {
-    let (mut world, node, machine) = (World::new(6), Node { number: 3, ..Node::default() }, machine(1, 0));
+    let (mut world, node, machine) = (World::new(), Node { number: 3, ..Node::default() }, machine(1, 0));
     for step in 1..=400 {
         world.step(&node, &machine, owning(&machine)).await;
         assert_eq!(world.stored_report().await.1, 10 * step);
@@ -391,7 +396,7 @@ async fn stored_bill_equals_real_time_across_an_hour_and_survives_its_node() {
 #[tokio::test]
 async fn usage_of_a_cut_off_node_is_billed_only_if_it_still_owns_the_machine() {
     for is_superseded in [false, true] {
-        let (mut world, node, machine) = (World::new(6), Node::default(), machine(1, 0));
+        let (mut world, node, machine) = (World::new(), Node::default(), machine(1, 0));
         world.step(&node, &machine, owning(&machine)).await;
         for _ in 0..400 {
             world.step(&node, &machine, Ownership::Unknown).await;
@@ -417,7 +422,7 @@ async fn usage_of_a_cut_off_node_is_billed_only_if_it_still_owns_the_machine() {
 
 #[tokio::test]
 async fn unusual_name_does_not_block_the_nodes_other_usage() {
-    let (mut world, node, mut machine) = (World::new(6), Node::default(), machine(1, 0));
+    let (mut world, node, mut machine) = (World::new(), Node::default(), machine(1, 0));
     machine.running.billable.name = format!("a b\u{e9}{}", "c".repeat(400));
     world.step(&node, &machine, owning(&machine)).await;
     let (report, _) = world.stored_report().await;
@@ -426,7 +431,7 @@ async fn unusual_name_does_not_block_the_nodes_other_usage() {
 
 #[tokio::test]
 async fn power_failure_marks_a_gap_but_a_daemon_restart_does_not() {
-    let (mut world, node, machine) = (World::new(6), Node::default(), machine(1, 0));
+    let (mut world, node, machine) = (World::new(), Node::default(), machine(1, 0));
     world.step(&node, &machine, owning(&machine)).await;
     for (running, expected) in [(vec![machine.running_for(100_000)], vec![]), (vec![], vec![("node-lost", 110, 170)])] {
         world.now_ms += 100_000;
@@ -440,7 +445,7 @@ async fn power_failure_marks_a_gap_but_a_daemon_restart_does_not() {
 
 #[tokio::test]
 async fn sinks_receive_the_checkpoint_of_a_removed_node_once() {
-    let (mut world, node, machine) = (World::new(6), Node { number: 3, ..Node::default() }, machine(1, 0));
+    let (mut world, node, machine) = (World::new(), Node { number: 3, ..Node::default() }, machine(1, 0));
     for _ in 0..400 {
         world.step(&node, &machine, owning(&machine)).await;
     }
@@ -464,7 +469,7 @@ async fn sinks_receive_the_checkpoint_of_a_removed_node_once() {
 
 #[tokio::test]
 async fn credit_lowers_spending_and_outlasts_its_tenant() {
-    let (mut world, node) = (World::new(6), Node::default());
+    let (mut world, node) = (World::new(), Node::default());
     world.create_tenant("shop", Some("acme"));
     let shop = "shop".parse().unwrap();
     world.apply(billing::set_prices(202_612, billing::Prices { currency: "EUR".into(), micros: [HOUR_MS; 9] }));

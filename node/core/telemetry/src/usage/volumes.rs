@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fabric::model::{Amounts, BilledKind, Meter, Name, VolumeRecord, folder_of_image};
-use raft_store::state::{STORE_LEVEL, State};
+use raft_store::state::State;
 use smartnode_cluster::{MergeStore, StoreEntry};
 use tokio::time::Instant;
 
@@ -19,8 +19,6 @@ use crate::state::usage::{Billable, mib_ms};
 const MARKER: &str = "metering/volumes";
 /// The name of a tenant's key-value stores in reports. No volume can have it.
 const KV_NAME: &str = "(key-value)";
-/// Without the marker, a longer gap between samples is not billed, since another node may have been the leader.
-const SAMPLE_GAP_MAX: Duration = Duration::from_secs(15);
 
 /// The volumes whose data a member of the cluster has.
 fn stored_volumes(state: &State) -> impl Iterator<Item = &VolumeRecord> {
@@ -106,9 +104,6 @@ impl VolumeMeter {
             return Vec::new();
         };
         let latest = Period { state, length, kv_bytes: BTreeMap::new() };
-        if latest.state.settings.feature_level < STORE_LEVEL {
-            return if is_leader && length < SAMPLE_GAP_MAX { vec![latest] } else { Vec::new() };
-        }
         let may_bill = is_leader && store.sync().await;
         let marker = store.version(MARKER);
         if marker != self.marker {
@@ -143,8 +138,8 @@ mod tests {
     impl Voters {
         /// Runs for an hour in which `leaders` claim to lead. Returns how many seconds have not been billed so far.
         async fn run_hour(&mut self, leaders: &[u8]) -> u64 {
-            let (mut state, end) = (Box::<State>::default(), Instant::now() + Duration::from_secs(3_600));
-            state.settings.feature_level = STORE_LEVEL;
+            let state = Box::<State>::default();
+            let end = Instant::now() + Duration::from_secs(3_600);
             while Instant::now() < end {
                 for (meter, node) in self.meters.iter_mut().zip(1_u8..) {
                     let store = self.network.store(node);

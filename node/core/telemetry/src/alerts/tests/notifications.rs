@@ -35,7 +35,6 @@ impl Leader {
     /// Node `n1` has failed twice, with a change of leader in between, and is still down.
     fn with_flapping_node() -> Self {
         let mut leader = Leader::new();
-        leader.ledger.settings.feature_level = raft_store::state::SINK_STORE_LEVEL;
         assert_eq!(leader.run_with(Liveness::Down, 30), "+node-down");
         assert_eq!(leader.run_with(Liveness::Alive, 30), "-healthy again");
         leader.replace();

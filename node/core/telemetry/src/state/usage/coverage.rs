@@ -25,10 +25,8 @@ const HELD_RECORDS_MAX: usize = 8_000;
 /// Which machines a node may bill.
 #[derive(Debug, Clone, Default)]
 pub(crate) enum Ownership {
-    /// The feature level allows no held usage, so every machine is billed.
-    #[default]
-    Unchecked,
     /// The node's ledger is stale.
+    #[default]
     Unknown,
     /// The sources of the machines that are placed on this node and are not deleted. A source includes the placement's
     /// epoch, since a machine may have run elsewhere and returned.
@@ -51,7 +49,7 @@ pub struct UsageGapV1 {
     pub tenants: Vec<String>,
 }
 
-/// A frame of the usage file from feature level 6 on.
+/// A frame of the usage file. Files from before version 0.6 lack it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UsageCoverageV1 {
     /// Increases with each change of the usage. Based on the time, so that it also does if the file is lost.
@@ -150,18 +148,13 @@ impl UsageMeter {
         was_absent: bool,
         has_left: &dyn Fn(&UsageRecord) -> bool,
     ) -> bool {
-        let owned = match ownership {
-            Ownership::Unchecked => return false,
-            Ownership::Unknown => None,
-            Ownership::Known(owned) => Some(owned),
-        };
         let tenants = tenants_of(self.open.values().chain(&self.coverage.held));
         self.coverage.set_tenants(tenants, now_ms);
         let sampled_ms = std::mem::replace(&mut self.coverage.sampled_ms, now_ms);
         if self.coverage.confirmed_ms == 0 {
             self.coverage.confirmed_ms = now_ms;
         }
-        let Some(owned) = owned else { return false };
+        let Ownership::Known(owned) = ownership else { return false };
         let confirmed_ms = std::mem::replace(&mut self.coverage.confirmed_ms, now_ms);
         let (billable, mut superseded): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.coverage.held).into_iter().partition(|record| owned.contains(&record.source));

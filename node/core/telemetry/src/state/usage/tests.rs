@@ -52,7 +52,7 @@ impl Machine {
             running: vec![self.running_for(elapsed_ms.unwrap_or(0))],
             supervised: BTreeSet::from([self.running.id]),
             other_usage: Vec::new(),
-            ownership: Ownership::Unchecked,
+            ownership: Ownership::Known(BTreeSet::from([self.running.billable.source.clone()])),
         }
     }
 }
