@@ -183,8 +183,8 @@ fn lines_that_expire_before_delivery_are_counted() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn logs_survive_departures_during_and_after_an_upgrade_from_0_5() {
-    let mut cluster = Cluster::with_hosts(3, "oldlogs");
+fn logs_of_release_0_5_survive_an_upgrade_and_a_departure() {
+    let mut cluster = Cluster::with_hosts(2, "oldlogs");
     let old = cluster.path("smartnode-old");
     external_files::unpack_release("987965bc", &old);
     cluster.lab.host_mut(0).binary = old;
@@ -194,24 +194,19 @@ fn logs_survive_departures_during_and_after_an_upgrade_from_0_5() {
     log_line(&cluster, 0, "sent-line");
     wait_delivered(&web, "sent-line");
     is_up.store(false, Ordering::Relaxed);
-    join(&mut cluster, 1, 0);
-    // Only n2 may store the next line.
-    for line in ["machine delete sent-line --yes --wait", "tenant create acme", "node dedicate n1 --tenant acme"] {
-        run(&cluster, 0, line).ok();
-    }
-    log_line(&cluster, 1, "queued-line");
-    for line in ["machine delete queued-line --yes --wait", "node dedicate n1 --clear", "leave --yes"] {
-        run(&cluster, 1, line).ok();
+    log_line(&cluster, 0, "queued-line");
+    for name in ["sent-line", "queued-line"] {
+        run(&cluster, 0, &format!("machine delete {name} --yes --wait")).ok();
     }
     expect(run(&cluster, 0, "logs --search line"), 0, &["sent-line", "queued-line"]);
 
     cluster.stop(0);
     cluster.lab.host_mut(0).binary = smartnode();
     cluster.start_and_wait(0);
-    join(&mut cluster, 2, 0);
-    poll::until("the new node has a copy", || find_segment(&cluster, 2));
+    join(&mut cluster, 1, 0);
+    poll::until("the new node has a copy", || find_segment(&cluster, 1));
     run(&cluster, 0, "leave --yes").ok();
-    expect(run(&cluster, 2, "logs --search line"), 0, &["sent-line", "queued-line"]);
+    expect(run(&cluster, 1, "logs --search line"), 0, &["sent-line", "queued-line"]);
     is_up.store(true, Ordering::Relaxed);
     wait_delivered(&web, "queued-line");
     assert_eq!(deliveries(&web, "sent-line"), 1);

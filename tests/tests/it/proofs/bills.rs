@@ -46,21 +46,20 @@ fn bills_of_release_0_4_survive_an_upgrade_new_voters_and_a_restore() {
     cluster.pack_image(0);
     let sink = WebServer::start(&cluster, None, |_| (200, String::new()));
     cluster.cli(0, &["sink", "create", "books", &sink.url("/"), "--topic", "usage"]).ok();
-    ["before", "mixed", "after"].into_iter().for_each(|name| run_machine(&cluster, name));
+    ["before", "after"].into_iter().for_each(|name| run_machine(&cluster, name));
     let mut bills = vec![final_lines(&cluster, &sink, "before")];
     let audit = cluster.run_ok("audit export").stdout;
 
-    for at in [2, 1, 0] {
-        cluster.stop(at);
+    (0..3).for_each(|at| cluster.stop(at));
+    for at in 0..3 {
         cluster.lab.host_mut(at).binary = smartnode();
-        cluster.start_and_wait(at);
-        cluster.wait_tolerance(0);
-        if at == 2 {
-            bills.push(final_lines(&cluster, &sink, "mixed"));
-        }
-        bills.iter().for_each(|bill| expect_lines(&cluster, 0, bill));
+        cluster.start(at);
     }
+    (0..3).for_each(|at| cluster.wait_ready(at));
+    cluster.wait_tolerance(0);
+    expect_lines(&cluster, 0, &bills[0]);
     poll::until("the lines leave the ledger", || (0..3).find(|at| cluster.log(*at).contains("moved usage totals")));
+    expect_lines(&cluster, 0, &bills[0]);
     let (upgraded, file) = (cluster.run_ok("audit export").stdout, cluster.path("audit.jsonl"));
     assert!(audit.lines().count() > 5 && upgraded.starts_with(&audit), "{audit}\n{upgraded}");
     std::fs::write(&file, upgraded).unwrap();

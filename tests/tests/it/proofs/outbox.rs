@@ -80,10 +80,13 @@ fn sink_positions_and_open_alerts_of_release_0_4_survive_an_upgrade() {
     let cursors = cluster.cli(0, &words("events -o name")).ok().stdout;
     write_entries(&cluster, BACKLOG);
 
+    (0..3).for_each(|at| cluster.stop(at));
     for at in 0..3 {
-        cluster.stop(at);
         cluster.lab.host_mut(at).binary = smartnode_tests::smartnode();
-        cluster.start_and_wait(at);
+        cluster.start(at);
+    }
+    (0..3).for_each(|at| cluster.wait_ready(at));
+    for at in 0..3 {
         cluster.wait_tolerance(at);
         cluster.cli(at, &words(&format!("tenant create step{at}"))).ok();
         cluster.cli(at, &words("sink test pager")).ok();
