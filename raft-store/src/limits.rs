@@ -69,13 +69,11 @@ pub const RELEASE_LEVEL: u32 = 6;
 /// The feature level of protection declarations, named backup targets and drills.
 pub const PROTECTION_LEVEL: u32 = 6;
 /// The feature level from which operators cannot publish an ingress port by accident, and nodes gossip closed ones.
-pub const INGRESS_PORTS_LEVEL: u32 = 6;
+pub(crate) const INGRESS_PORTS_LEVEL: u32 = 6;
 /// The feature level from which a job's machine is stopped at its deadline instead of deleted.
 pub const JOB_STOP_LEVEL: u32 = 5;
 /// The feature level from which planned moves respect the disruption budgets of services.
 pub const EVICTION_LEVEL: u32 = 5;
-/// The feature level from which the ingress view marks the routes of apps.
-pub(crate) const APP_ROUTE_LEVEL: u32 = 5;
 /// The feature level from which new routes connect from a non-loopback address.
 pub(crate) const ROUTE_SOURCE_LEVEL: u32 = 6;
 
