@@ -48,7 +48,7 @@ pub const BACKGROUND_DRAIN_LEVEL: u32 = 4;
 /// The feature level from which service tokens have generations.
 pub const TOKEN_ROTATION_LEVEL: u32 = 5;
 /// The feature level from which services can be stopped and restarted, and stops can be forced.
-pub const SERVICE_LIFECYCLE_LEVEL: u32 = 5;
+pub(crate) const SERVICE_LIFECYCLE_LEVEL: u32 = 5;
 /// The feature level from which a tenant that reuses a deleted tenant's name does not receive that tenant's cached
 /// responses or late events.
 pub const NAME_REUSE_LEVEL: u32 = 5;

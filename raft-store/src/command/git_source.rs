@@ -3,7 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The feature level from which the ledger accepts git sources.
-pub const GIT_SOURCE_LEVEL: u32 = 6;
+pub(super) const GIT_SOURCE_LEVEL: u32 = 6;
 
 /// Identifies the machine spec and image that may act for a source.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]

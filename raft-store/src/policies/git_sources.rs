@@ -7,7 +7,7 @@ use fabric::{MachineId, NodeId};
 
 use super::{put_or_delete, wrap};
 use crate::command::{Command, Policy, PolicyCommand, PolicyKey, PolicyKind, ServiceCommand};
-pub use crate::command::{GIT_SOURCE_LEVEL, GitSourceActionV1 as GitSourceAction, GitSourceV1 as GitSource};
+pub use crate::command::{GitSourceActionV1 as GitSourceAction, GitSourceV1 as GitSource};
 use crate::state::{PolicyRecord, State};
 
 fn key(tenant: &Name, name: &str) -> PolicyKey {

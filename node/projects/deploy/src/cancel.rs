@@ -2,7 +2,6 @@
 
 use fabric::OperationId;
 use raft_store::command::DeployAction;
-use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::{DeploymentRecord, MONITOR_KIND, State};
 use smartnode_api_types::backend::{OperationView, Result, Write};
 use smartnode_api_types::limits::DEPLOY_TIMEOUT;
@@ -18,9 +17,7 @@ impl Deployer {
         let find = |state: &State| state.deployment_request(id).map(|(record, _)| record.clone());
         let Some(record) = self.cluster.ledger().read(find) else { return Ok(None) };
         self.requests.write(write, deploy_command(&record.key, DeployAction::Cancel { request: id })).await?;
-        let can_revert = !write.dry_run
-            && write.caller.services.is_empty()
-            && self.cluster.ledger().read(|state| state.settings.feature_level >= RELEASE_LEVEL);
+        let can_revert = !write.dry_run && write.caller.services.is_empty();
         if let Some(DeploymentRequest::Up(up)) =
             record.running().filter(|it| can_revert && it.id == id).and_then(DeploymentRequest::decode)
             && let Some(current) = self.cluster.ledger().read(find).filter(|it| it.revision == record.revision)

@@ -201,9 +201,6 @@ impl Deployer {
         if node == self.cluster.me() {
             return self.chunks_missing_locally(tenant, chunks.to_vec()).await.map_err(|it| *it.refusal);
         }
-        if !self.cluster.has_handovers() {
-            return Ok(chunks.to_vec());
-        }
         let mut missing = Vec::new();
         for batch in chunks.chunks(LISTED_CHUNKS_MAX) {
             let request = wire::encode(&ChunkListV1 { tenant: tenant.clone(), chunks: batch.to_vec() });

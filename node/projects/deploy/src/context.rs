@@ -15,12 +15,6 @@ use smartnode_project::manifest::Manifest;
 
 use crate::archive_scan::ArchiveScan;
 
-/// The feature level that introduced deployments stored in the ledger, per-machine volumes, custom hostnames, and the
-/// built-in app engine.
-pub(crate) const DEPLOY_LEVEL: u32 = 4;
-/// The feature level that introduced Workers manifests and installed engines.
-pub(crate) const WORKERS_LEVEL: u32 = 5;
-
 /// A file of an image, with its content as uploaded chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ImageFile {
@@ -134,16 +128,9 @@ pub(crate) trait DeployImages: Send + Sync {
     async fn store_chunks(&self, content: Vec<u8>) -> Result<Vec<Digest>>;
     /// Reads content written by [`DeployImages::store_chunks`].
     async fn read_chunks(&self, chunks: &[Digest]) -> Result<Vec<u8>>;
-    /// Creates an image from files and variables. `with_binary` adds the node's binary instead of the variables, and
-    /// returns its path.
-    async fn pack_image(
-        &self,
-        image: &str,
-        files: &[ImageFile],
-        env: Vec<(String, String)>,
-        with_binary: bool,
-    ) -> Result<Option<String>>;
-    /// Creates an image whose engine counts once towards the tenant's limit. Requires [`WORKERS_LEVEL`].
+    /// Creates an image from files and variables.
+    async fn pack_image(&self, image: &str, files: &[ImageFile], env: Vec<(String, String)>) -> Result<()>;
+    /// Creates an image whose engine counts once towards the tenant's limit.
     async fn pack_app_image(&self, image: &str, content: &AppImage) -> Result<()>;
     /// Creates an image from the uploaded tar archive of a folder.
     async fn pack_folder(&self, image: &str, archive: &[Digest]) -> Result<()>;

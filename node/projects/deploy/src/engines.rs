@@ -13,7 +13,7 @@ use smartnode_api_types::types::{
     AppEngines, InstallAppEngine, InstalledAppEngine, SHARED_ENGINES_TENANT, parse_chunks,
 };
 
-use crate::context::{ActiveEngine, AppImage, DeployImages, ImageFile, WORKERS_LEVEL};
+use crate::context::{ActiveEngine, AppImage, DeployImages, ImageFile};
 use crate::deployer::Deployer;
 
 pub(crate) const WORKERD: &str = "workerd";
@@ -64,14 +64,6 @@ pub(crate) fn active(state: &State, tenant: &Name) -> Option<ActiveEngine> {
     Some(ActiveEngine { image: image.digest, version })
 }
 
-pub(crate) fn require_level(feature_level: u32) -> Result<()> {
-    if feature_level >= WORKERS_LEVEL {
-        return Ok(());
-    }
-    let message = "Workers projects and installed engines require all nodes to run smartnode 0.5 or later";
-    Err(Failure::new(Code::FeatureLevel, message).hint("find the nodes to upgrade: smartnode node list"))
-}
-
 /// The other variants of an installed engine, or of an app version that has one.
 pub(crate) fn other_variants(state: &State, tenant: &Name, image: Digest) -> Vec<ImageVariant> {
     let engine = installed(state, tenant).into_iter().find(|(engine, _)| engine.digest == image);
@@ -110,7 +102,6 @@ impl Deployer {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let ledger = self.cluster.ledger();
-        require_level(ledger.read(|state| state.settings.feature_level))?;
         let mut items = Vec::new();
         for (image, version) in ledger.read(|state| installed(state, tenant)) {
             let variants = self.images.variants_of(&image.tenant, image.digest);

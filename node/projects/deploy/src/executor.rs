@@ -26,7 +26,6 @@ use smartnode_scheduler::{rescheduler_of, reschedulers};
 use tokio::time::sleep;
 
 use crate::client::{DeployJob, is_transient};
-use crate::context::DEPLOY_LEVEL;
 use crate::deployer::Deployer;
 use crate::encoding::{pack, unpack};
 use crate::node_context::NodeDeployContext;
@@ -69,9 +68,7 @@ impl Task {
 /// Everything that an executor needs to run a deployment.
 struct Execution {
     key: DeploymentKey,
-    /// `None` if the cluster's feature level is too low to store deployments in the ledger. The deployment then cannot
-    /// be resumed if this node fails.
-    fence: Option<FencingToken>,
+    fence: FencingToken,
     task: Vec<u8>,
     spec: Vec<u8>,
     completed_steps: BTreeSet<String>,
@@ -109,28 +106,25 @@ impl Deployer {
         let id = self.deployment_operation_id(write, &key).unwrap_or_else(|| self.requests.operations().new_id());
         // Register the operation first: the supervisor polls for it as soon as the ledger has the deployment.
         let progress = self.requests.operations().begin_with_id(id, kind, key.tenant.clone(), &key.name)?;
-        let is_durable = self.cluster.ledger().read(|state| state.settings.feature_level >= DEPLOY_LEVEL);
-        if is_durable {
-            let is_new =
-                existing.is_none_or(|existing| existing.versions.last().is_none_or(|last| last.number != version));
-            let content = [&task[..], if is_new { &spec } else { &[] }].concat();
-            let (bytes, task_bytes) = (content.len() as u32, task.len() as u32);
-            let (revision, rest) =
-                (existing.map_or(0, |existing| existing.revision), self.stage_payload(write, &key, id, content).await?);
-            let new = NewDeploymentRequest {
-                id,
-                kind: kind.to_owned(),
-                version,
-                is_removal: removes,
-                content_tail: rest,
-                content_bytes: bytes,
-                task_bytes,
-                revision,
-            };
-            self.requests
-                .write(&Write { idempotency: None, ..write.clone() }, deploy_command(&key, DeployAction::Begin(new)))
-                .await?;
-        }
+        let is_new = existing.is_none_or(|existing| existing.versions.last().is_none_or(|last| last.number != version));
+        let content = [&task[..], if is_new { &spec } else { &[] }].concat();
+        let bytes = content.len() as u32;
+        let task_bytes = task.len() as u32;
+        let revision = existing.map_or(0, |existing| existing.revision);
+        let rest = self.stage_payload(write, &key, id, content).await?;
+        let new = NewDeploymentRequest {
+            id,
+            kind: kind.to_owned(),
+            version,
+            is_removal: removes,
+            content_tail: rest,
+            content_bytes: bytes,
+            task_bytes,
+            revision,
+        };
+        self.requests
+            .write(&Write { idempotency: None, ..write.clone() }, deploy_command(&key, DeployAction::Begin(new)))
+            .await?;
         if let Some(note) = existing.and_then(superseded_note) {
             progress.add_note(note);
         }
@@ -138,7 +132,7 @@ impl Deployer {
             OperationView { version: Some(version).filter(|version| *version > 0 && !removes), ..progress.view() };
         let run = Execution {
             key,
-            fence: is_durable.then_some(FencingToken { request: id, number: 1 }),
+            fence: FencingToken { request: id, number: 1 },
             task,
             spec,
             completed_steps: BTreeSet::new(),
@@ -197,28 +191,27 @@ impl Deployer {
             () = self.cluster.shutdown().cancelled() => return None,
             outcome = self.execute_fenced(&run, &progress) => outcome,
         };
-        if let Some(fence) = run.fence {
-            if outcome.as_ref().is_err_and(is_transient) {
-                return None;
-            }
-            let (mut notes, mut bytes) = (progress.view().notes, 0);
-            notes.retain(|note| {
-                bytes += note.len();
-                bytes <= NOTES_BYTES_MAX
-            });
-            // If the next write is lost, the supervisor reruns the deployment, which skips the completed steps.
-            if let Ok(Some(task)) = outcome {
-                let monitor = self.start_monitor(run.key, fence, notes, task).await;
-                progress.finish(Ok(()));
-                return monitor;
-            }
-            let result = DeploymentResult { notes, error: outcome.clone().err().map(|failure| *failure.refusal) };
-            let end = self.write_as_system(deploy_command(&run.key, DeployAction::End { token: fence, result })).await;
-            // After a takeover, the ledger refuses this write too, and the new executor reports the result. If it
-            // accepts the write, it refused the step itself, and would refuse it again in a rerun.
-            if end.is_err() && outcome.as_ref().is_err_and(|failure| failure.refusal.code == Code::OrderOver) {
-                return None;
-            }
+        if outcome.as_ref().is_err_and(is_transient) {
+            return None;
+        }
+        let mut notes = progress.view().notes;
+        let mut bytes = 0;
+        notes.retain(|note| {
+            bytes += note.len();
+            bytes <= NOTES_BYTES_MAX
+        });
+        // If the next write is lost, the supervisor reruns the deployment, which skips the completed steps.
+        if let Ok(Some(task)) = outcome {
+            let monitor = self.start_monitor(run.key, run.fence, notes, task).await;
+            progress.finish(Ok(()));
+            return monitor;
+        }
+        let result = DeploymentResult { notes, error: outcome.clone().err().map(|failure| *failure.refusal) };
+        let end = self.write_as_system(deploy_command(&run.key, DeployAction::End { token: run.fence, result })).await;
+        // After a takeover, the ledger refuses this write too, and the new executor reports the result. If it
+        // accepts the write, it refused the step itself, and would refuse it again in a rerun.
+        if end.is_err() && outcome.as_ref().is_err_and(|failure| failure.refusal.code == Code::OrderOver) {
+            return None;
         }
         progress.finish(outcome.map(drop).map_err(|failure| *failure.refusal));
         None
@@ -236,9 +229,9 @@ impl Deployer {
         let progress = self.requests.operations().begin_with_id(id, MONITOR_KIND, key.tenant.clone(), &key.name);
         let action = DeployAction::Monitor { token, notes, id, task: task.clone() };
         self.write_as_system(deploy_command(&key, action)).await.ok()?;
-        let (fence, spec) = (Some(FencingToken { request: id, number: 1 }), Vec::new());
+        let fence = FencingToken { request: id, number: 1 };
         Some((
-            Execution { key, fence, task, spec, completed_steps: BTreeSet::new(), logins: BTreeMap::new() },
+            Execution { key, fence, task, spec: Vec::new(), completed_steps: BTreeSet::new(), logins: BTreeMap::new() },
             progress.ok()?,
         ))
     }
@@ -246,30 +239,27 @@ impl Deployer {
     /// Executes a deployment for as long as this node holds the fencing token and the caller stays authorized. Returns
     /// the packed task of its monitor, if it needs one.
     async fn execute_fenced(&self, run: &Execution, progress: &Progress) -> Result<Option<Vec<u8>>> {
-        if let Some(fence) = run.fence {
-            self.wait_for_record(fence.request).await;
-        }
+        self.wait_for_record(run.fence.request).await;
         let task: Task = unpack(&run.task)?;
         let caller = task.caller()?;
-        let fence = run.fence.map(|token| smartnode_api_types::backend::Fence {
+        let fence = Some(smartnode_api_types::backend::Fence {
             tenant: run.key.tenant.clone(),
             is_app: run.key.kind == raft_store::command::DeploymentKind::App,
             name: run.key.name.clone(),
-            operation_id: token.request,
-            fencing_token: token.number,
+            operation_id: run.fence.request,
+            fencing_token: run.fence.number,
         });
         let fenced = Caller { fence, ..caller.clone() };
         let ctx = NodeDeployContext::new(self, &fenced, &run.key.tenant, Some((progress, &run.completed_steps)))?;
         let job = DeployJob { context: &ctx, timeout: Duration::from_millis(task.timeout_ms) };
         let aborted = async {
             while self.auth.is_valid(&caller).await {
-                let is_superseded = |fence: FencingToken| {
-                    let record = self.cluster.ledger().read(|state| {
-                        state.deployment_request(fence.request).map(|(record, _)| record.accepts_token(fence))
-                    });
-                    record == Some(false)
-                };
-                if run.fence.is_some_and(is_superseded) {
+                let is_superseded = self.cluster.ledger().read(|state| {
+                    state
+                        .deployment_request(run.fence.request)
+                        .is_some_and(|(record, _)| !record.accepts_token(run.fence))
+                });
+                if is_superseded {
                     return Failure::new(Code::OrderOver, "another node took over the deployment");
                 }
                 if progress.cancelled.is_cancelled() {
@@ -355,7 +345,7 @@ impl Deployer {
             let version = record.versions.iter().find(|version| version.number == request.version);
             let spec = version.map(|version| version.spec.clone()).unwrap_or_default();
             let (task, steps) = (request.task.clone(), request.completed_steps.clone());
-            Some(Execution { key, fence: Some(fence), task, spec, completed_steps: steps, logins: BTreeMap::new() })
+            Some(Execution { key, fence, task, spec, completed_steps: steps, logins: BTreeMap::new() })
         });
         if let Some(run) = run {
             tracing::info!(name: "order-taken-over", operation = %request.id.short(), "took over a deployment from an unavailable node");

@@ -37,9 +37,7 @@ pub(crate) async fn maintain(deployer: Arc<Deployer>) {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             for (key, chunks) in deployer.needed_chunks() {
-                // Older nodes would receive all chunks again in each pass.
-                let peers =
-                    if deployer.cluster.has_handovers() { deployer.chunk_peers(&key.tenant) } else { Vec::new() };
+                let peers = deployer.chunk_peers(&key.tenant);
                 // This also restarts their retention.
                 if let Err(error) = deployer.copy_chunks(&key.tenant, chunks, &peers).await {
                     tracing::debug!(%error, "failed to replicate the uploads of a deployment");
@@ -106,7 +104,7 @@ impl DataStore for Deployer {
             remaining.retain(|node| !nodes.contains(node));
             if !self.missing_on_all(&tenant, chunks, &remaining).await.is_empty() {
                 let description = format!("the uploads of deployment {tenant}/{name}");
-                found.push(LastCopy { description, is_certain: self.cluster.has_handovers() });
+                found.push(LastCopy { description, is_certain: true });
             }
         }
         Ok(found)

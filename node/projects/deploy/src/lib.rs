@@ -20,7 +20,6 @@ mod cancel;
 mod catalog;
 mod chunks;
 mod client;
-mod commit;
 mod context;
 mod deployer;
 mod encoding;
@@ -46,7 +45,7 @@ use std::sync::Arc;
 use fabric::BoxFuture;
 
 pub use api::routes;
-pub use app::{COPY_FLAG as APP_COPY_FLAG, feature_of_0_6 as app_feature_of_0_6, secret_name as app_secret_name};
+pub use app::{COPY_FLAG as APP_COPY_FLAG, secret_name as app_secret_name};
 pub use chunks::register;
 pub use deployer::Deployer;
 pub use imports::DeploymentHold;

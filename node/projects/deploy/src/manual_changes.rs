@@ -3,7 +3,6 @@
 use fabric::Code;
 use fabric::model::{ServiceRecord, ServiceSpec};
 use raft_store::command::{DeploymentKey, DeploymentKind};
-use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::{MONITOR_KIND, State};
 use smartnode_api_types::backend::{Read, Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -49,9 +48,7 @@ impl Deployer {
         let Some(key) = project_key(before).filter(|_| !self.is_standby(before)) else { return };
         let has_new_image = (pull || spec.machine.image != before.spec.machine.image)
             && self.requests.image_digest(&before.tenant, &spec.machine.image) != before.image;
-        let record = self.cluster.ledger().read(|state| {
-            state.deployments.get(&key).filter(|_| state.settings.feature_level >= RELEASE_LEVEL).cloned()
-        });
+        let record = self.cluster.ledger().read(|state| state.deployments.get(&key).cloned());
         if let Some(record) = record.filter(|_| has_new_image || spec.machine != before.spec.machine) {
             apply_file_rules(&record, before, spec, has_new_image);
         }
@@ -71,7 +68,7 @@ impl Deployer {
         let [old, new] = [before, after].map(|view| to_json(&Service::from(view.clone()).spec.machine));
         let write = Write { idempotency: None, if_revision: None, ..write.clone() };
         let read = |state: &State| {
-            let record = state.deployments.get(&key).filter(|_| state.settings.feature_level >= RELEASE_LEVEL)?;
+            let record = state.deployments.get(&key)?;
             let services = state.services_of(&key.tenant).filter(|service| project_of(service) == Some(&key.name));
             // A new request would cancel a running deployment halfway. A token that is limited to some services must
             // not take over the monitor of others.

@@ -11,10 +11,6 @@ use smartnode_api_types::types;
 use smartnode_compose::files::join;
 use smartnode_compose::plan::{Plan, Volume};
 
-/// The first feature level at which the ledger records each volume's origin (see [`Claims`]) and machines can mount
-/// subpaths.
-pub const ORIGIN_LEVEL: u32 = 5;
-
 /// Records what a cluster volume was created for: for each project, the Compose volume names or folders that it stores.
 pub type Claims = BTreeMap<String, BTreeSet<String>>;
 
@@ -38,8 +34,6 @@ pub struct Layout<'a> {
     pub claims: &'a BTreeMap<String, Claims>,
     /// The volumes that the project's services mount now.
     pub in_use: &'a BTreeSet<String>,
-    /// The cluster's feature level.
-    pub feature_level: u32,
 }
 
 /// The path of `inner` relative to `outer`; none if it is outside.
@@ -50,8 +44,7 @@ pub fn relative_path<'a>(inner: &'a str, outer: &str) -> Option<&'a str> {
 /// Applies the layout that a project gets in an empty cluster.
 pub fn nest_folders(plan: &mut Plan) {
     let (full_plan, volumes, claims) = (&plan.clone(), &BTreeMap::new(), &BTreeMap::new());
-    Layout { full_plan, directory: "/", volumes, claims, in_use: &BTreeSet::new(), feature_level: ORIGIN_LEVEL }
-        .apply(plan);
+    Layout { full_plan, directory: "/", volumes, claims, in_use: &BTreeSet::new() }.apply(plan);
 }
 
 impl Layout<'_> {
@@ -93,7 +86,7 @@ impl Layout<'_> {
         for planned in std::mem::take(&mut plan.volumes) {
             let mut volume =
                 self.full_plan.volumes.iter().find(|it| it.name == planned.name).cloned().unwrap_or(planned);
-            if let Some(folder) = volume.folder.clone().filter(|_| self.feature_level >= ORIGIN_LEVEL)
+            if let Some(folder) = volume.folder.clone()
                 && let Some(storage) = self.backing_volume(&folder).filter(|storage| storage.name != volume.name)
             {
                 let subpath = relative_path(&folder, storage.folder.as_deref().unwrap_or_default()).unwrap_or_default();

@@ -12,7 +12,7 @@ mod source;
 
 pub use content::{ReadOnlyFolder, mount_as_content, mounts_folder};
 pub use image_volumes::image_volume_mounts;
-pub use layout::{Claims, Layout, ORIGIN_LEVEL, is_folder, mount_source, nest_folders, relative_path};
+pub use layout::{Claims, Layout, is_folder, mount_source, nest_folders, relative_path};
 pub use source::source_of;
 
 /// The entry of a source's `files` that holds the compose file as written. Version 0.4 ignores unreferenced files, but

@@ -9,21 +9,18 @@ use fabric::model::MachineOptions;
 use fabric::{Code, Digest, Refusal, wire};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use raft_store::limits::FEATURE_LEVEL;
 use raft_store::snapshot::{CaKeys, to_records};
 use raft_store::state::State;
 use smartnode_api_types::failure::Failure;
 use smartnode_backup_format::{BackupChunk, BackupEnd, BackupEntriesV1, BackupEntryV1, BackupHeader, BackupStores};
-use smartnode_cluster::{MergeStore, Requests, STORE_LEVEL, StoreEntry};
+use smartnode_cluster::{MergeStore, Requests, StoreEntry};
 use smartnode_images::{ImageService, referenced_images};
 use smartnode_kv::Replica;
 use tokio::sync::mpsc;
 
 /// Frames that are buffered for a slow client.
 const FRAMES_BUFFERED: usize = 4;
-/// Feature level of the first version that could read backups.
-const BACKUP_LEVEL: u32 = 3;
-/// Feature level of the first version that could read backups with key-value stores.
-const KV_BACKUP_LEVEL: u32 = 4;
 
 /// Creates cluster backups and serves the recovery API.
 pub struct ClusterBackups {
@@ -91,8 +88,8 @@ pub(crate) async fn create(
         return Err(refusal.hint("run the command on a voter (see `smartnode status`)").into());
     }
     let kv = has_stores(&state, kv).then(|| kv.clone());
-    let min_level = if kv.is_some() { KV_BACKUP_LEVEL } else { BACKUP_LEVEL };
-    let level = state.settings.feature_level.max(min_level);
+    // A restarted node's replica can still show an earlier level.
+    let level = state.settings.feature_level.max(FEATURE_LEVEL - 1);
     let header = BackupHeader {
         cluster: cluster.id(),
         readable_by: format!("{}.{}.0", level / 1_000, level % 1_000),
@@ -155,9 +152,8 @@ async fn write_backup(
         }
     }
     let mut problems = Vec::new();
-    if state.settings.feature_level >= STORE_LEVEL {
-        let failure = put_entries(&mut out, merge_store).await.err();
-        problems.extend(failure.map(|refusal| format!("failed to read bills and sink queues: {refusal}")));
+    if let Err(refusal) = put_entries(&mut out, merge_store).await {
+        problems.push(format!("failed to read bills and sink queues: {refusal}"));
     }
     if let Some(kv) = &kv {
         problems.extend(put_stores(&mut out, kv).await?.err().map(|refusal| refusal.message));

@@ -12,7 +12,6 @@ use crate::protocol::Event;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct JobKind {
     pub is_transfer: bool,
-    /// Nodes of version 0.5 ignore this.
     pub max_outage_ms: Option<u64>,
 }
 

@@ -106,7 +106,7 @@ pub(crate) struct VolumeOffer {
     pub size_bytes: u64,
     pub copies: u32,
     pub interval_ms: u64,
-    /// As in the admin API. Sites below feature level 6 send none.
+    /// As in the admin API.
     pub max_loss: Option<String>,
     #[serde(default, skip_serializing_if = "fabric::model::Replication::is_async")]
     pub replication: fabric::model::Replication,
@@ -226,7 +226,7 @@ pub(crate) enum Request {
         reference: String,
         digest: Digest,
     },
-    /// Returns the receiver's feature level.
+    /// Returns the receiver's feature level. Only sites of version 0.6 send it.
     FeatureLevel {
         tenant: Name,
     },
@@ -460,11 +460,11 @@ pub(crate) struct Checkpoint {
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum SendCommand {
     Sync,
-    /// Syncs until the standby has a new checkpoint, even if writes outpace the link. Needs feature level 6.
+    /// Syncs until the standby has a new checkpoint, even if writes outpace the link.
     Checkpoint,
     Verify,
     PrepareStop,
-    /// Like `Finish`, without the sync. Needs feature level 6.
+    /// Like `Finish`, without the sync.
     AwaitStop {
         index: u64,
     },

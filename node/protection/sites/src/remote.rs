@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use fabric::model::{FolderMount, Name, SecretRef};
 use fabric::{Code, Digest};
-use raft_store::limits::RELEASE_LEVEL;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use smartnode_api_types::backend::{Caller, Result, Rights};
@@ -14,7 +13,7 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::content::JsonContent;
 use smartnode_api_types::ops::{self, Accepts, Any, Call};
 use smartnode_api_types::types::{
-    ImageArchitectures, IngressLogin, MachineSpec, SetIngressLogin, SetSecret, is_app_command, parse_name,
+    ImageArchitectures, IngressLogin, MachineSpec, SetIngressLogin, SetSecret, parse_name,
 };
 use smartnode_data_io::stream::{IDLE_TIMEOUT, StreamError, check_not_refused, read_frame};
 
@@ -118,7 +117,6 @@ impl Remote<'_> {
         image: Digest,
         existing: Option<&Value>,
     ) -> Result<()> {
-        self.check_app(spec, image).await?;
         // Before the routes exist, since that site's ingress serves them too.
         for host in self.sites.read(|state| state.site_logins(self.tenant, &spec.domains)) {
             let login = SetIngressLogin { login: IngressLogin::Members };
@@ -148,23 +146,6 @@ impl Remote<'_> {
         }
         spec.node = None;
         Ok(())
-    }
-
-    /// Refuses an app that the site would accept, although its nodes cannot serve the app's bindings.
-    async fn check_app(&self, spec: &MachineSpec, image: Digest) -> Result<()> {
-        if !is_app_command(&spec.command) {
-            return Ok(());
-        }
-        let (sites, site) = (self.sites, self.site);
-        let level: u32 = sites.call(site, &Request::FeatureLevel { tenant: self.tenant.clone() }).await?;
-        if level >= RELEASE_LEVEL {
-            return Ok(());
-        }
-        let manifest = sites.parts.images.store().manifest(image, sites.cluster.image_sources(image)).await?;
-        let variables = manifest.map(|manifest| manifest.env).unwrap_or_default();
-        let Some(feature) = smartnode_deploy::app_feature_of_0_6(&spec.command, &variables) else { return Ok(()) };
-        Err(Failure::new(Code::FeatureLevel, format!("site {site} needs version 0.6 on all nodes for {feature}"))
-            .hint("upgrade that site"))
     }
 
     /// Sends the images of the folders that the site's `current` spec lacks. Any name for them serves.
@@ -245,7 +226,6 @@ impl Remote<'_> {
         if remote.is_none() {
             remote = self.find(self.at(ops::GetImage::at, name)).await?;
         }
-        // A site below feature level 6 has no variants.
         let remote = remote.and_then(|it| serde_json::from_value(it["architectures"].clone()).ok());
         let Some(ImageArchitectures { available, missing, runnable }) = remote else { return Ok(()) };
         if !runnable && missing.keys().all(|it| variants.digest_for(it).is_none()) {

@@ -4,7 +4,6 @@ use fabric::model::{
     AUTOMATIC_NETWORK_LABEL, AUTOMATIC_PORT_LABEL, DEFAULT_NETWORK, KV_SOCKET, NODE_SOCKETS_DIR, normalize_route,
 };
 use fabric::{Code, Digest, Refusal, human};
-use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
@@ -28,8 +27,7 @@ use super::{
     copies, database, exposure, health, hosting, links, previews, schedules, scope, secrets, staged, stores, version,
 };
 use crate::client::{DeployJob, Kind, to_json};
-use crate::commit::check_commit;
-use crate::context::{DEPLOY_LEVEL, ImageFile, WORKERS_LEVEL};
+use crate::context::ImageFile;
 use crate::route_changes::{warn_missing_auth, warn_removed_rules, warn_replaced_by_port};
 
 const DEFAULT_INSTANCES_MAX: u32 = 10;
@@ -42,8 +40,6 @@ const RETAINED_VERSIONS: usize = 10;
 /// The limits on the bindings of a wrangler file.
 const UNBIND_MAX: usize = 1000;
 const UNBIND_BYTES_MAX: usize = 255;
-/// From this feature level on, every node can resume a deployment that removes settings.
-const REMOVAL_LEVEL: u32 = 6;
 /// workerd lets requests and `waitUntil` work finish for 30 s.
 const WORKERD_STOP_TIMEOUT_MS: u64 = 32_000;
 /// The engine's limit on the total size of all modules.
@@ -137,26 +133,14 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, info: Op
     Ok(())
 }
 
-fn check_new_settings(settings: &AppSettings, feature_level: u32) -> Result<()> {
-    if feature_level < RELEASE_LEVEL && settings.replication.is_some() {
-        return Err(Failure::new(Code::FeatureLevel, "--replication requires smartnode 0.6 on every node")
-            .hint("smartnode node list"));
-    }
+fn check_removals(settings: &AppSettings) -> Result<()> {
     let unbind = settings.unbind.as_deref().unwrap_or_default();
-    if feature_level < RELEASE_LEVEL && (settings.private_stores.is_some() || !unbind.is_empty()) {
-        let message = "--unbind and --private-stores require smartnode 0.6 on every node";
-        return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
-    }
     if unbind.len() > UNBIND_MAX || unbind.iter().any(|name| name.len() > UNBIND_BYTES_MAX) {
         let expected = format!("at most {UNBIND_MAX} names of up to {UNBIND_BYTES_MAX} bytes");
         return Err(Failure::invalid("unbind", unbind.len(), expected));
     }
     if let Some(unknown) = settings.clear.iter().find(|it| !APP_CLEARABLE_SETTINGS.contains(&it.as_str())) {
         return Err(Failure::invalid("clear", unknown, APP_CLEARABLE_SETTINGS.join(", ")));
-    }
-    if feature_level < REMOVAL_LEVEL && !(settings.clear.is_empty() && settings.remove_env.is_empty()) {
-        return Err(Failure::new(Code::FeatureLevel, "removing an app's settings needs version 0.6 on all nodes")
-            .hint("smartnode node upgrade"));
     }
     Ok(())
 }
@@ -191,9 +175,11 @@ impl Deploy {
     ) -> Result<(Self, bool)> {
         let level = job.context.feature_level();
         let refuses_port = exposure::take_port_refusal(&mut request.settings) && !request.preview;
-        check_new_settings(&request.settings, level)?;
-        check_commit(job, request.commit.as_ref())?;
-        health::validate(&request.settings, job.context.feature_level())?;
+        check_removals(&request.settings)?;
+        if let Some(commit) = &request.commit {
+            commit.check()?;
+        }
+        health::validate(&request.settings)?;
         let before = if request.preview { Some(require_app(job, name).await?) } else { find_app(job, name).await? };
         if before.is_none() {
             let hint = "the first deployment of an app requires the role member";
@@ -298,10 +284,9 @@ impl Deploy {
         let (before, image) = (find_app(job, name).await?, image_name(name, self.number));
         let modules = modules_path(name, before.as_ref());
         self.notes().iter().for_each(|note| job.note(note));
-        let binary = match job.context.has_written("put-image", &image) {
-            true => None,
-            false => self.pack(job, &image, &modules).await?,
-        };
+        if !job.context.has_written("put-image", &image) {
+            self.pack(job, &image, &modules).await?;
+        }
         let result = async {
             if let Some(worker) = self.worker.as_ref().filter(|_| !is_rollout_started(job, name)) {
                 worker.claim.confirm(job, name).await?;
@@ -309,7 +294,7 @@ impl Deploy {
             match before.as_ref().filter(|_| self.preview) {
                 Some(app) => previews::deploy_preview(job, app, self.number, None, Share { from: 0, to: 0 }).await,
                 None => {
-                    let command = self.command(binary, modules, before.as_ref());
+                    let command = self.command(modules, before.as_ref());
                     self.replace_version(job, name, command, before.as_ref()).await
                 }
             }
@@ -358,26 +343,25 @@ impl Deploy {
         prune_versions(job, &app, good_version).await
     }
 
-    /// Creates the version's image. Returns the path of the smartnode binary in it, if it needs one.
-    async fn pack(&self, job: &DeployJob<'_>, image: &str, modules: &str) -> Result<Option<String>> {
+    /// Creates the version's image.
+    async fn pack(&self, job: &DeployJob<'_>, image: &str, modules: &str) -> Result<()> {
         let modules = ImageFile { path: modules.to_owned(), mode: 0o644, chunks: self.code.clone() };
         let env = Vec::from_iter(self.commit.as_ref().map(version::commit_variable));
         if let Some(worker) = &self.worker {
             let mut content = worker.image(modules)?;
             content.env.extend(env);
-            return job.context.pack_app_image(image, &content).await.map(|()| None);
+            return job.context.pack_app_image(image, &content).await;
         }
         let mut files = vec![modules];
         if let Some(engine) = &self.settings.engine {
             let path = uploaded::binary_path(&engine.name);
             files.push(ImageFile { path, mode: 0o755, chunks: parse_chunks(&engine.chunks)? });
         }
-        job.context.pack_image(image, &files, env, job.context.feature_level() < DEPLOY_LEVEL).await
+        job.context.pack_image(image, &files, env).await
     }
 
-    /// Builds the app's command line. `binary` is the path of a smartnode binary inside the image, needed only while
-    /// some nodes lack the built-in engine.
-    fn command(&self, binary: Option<String>, modules: String, before: Option<&Service>) -> Vec<String> {
+    /// Builds the app's command line.
+    fn command(&self, modules: String, before: Option<&Service>) -> Vec<String> {
         let AppLimits { cpu_ms, memory_bytes, run_ms, body_bytes, subrequests } =
             self.settings.limits.unwrap_or_default();
         let flags = format!(
@@ -386,10 +370,10 @@ impl Deploy {
             secrets::MOUNT_DIR
         );
         let engine = self.settings.engine.iter().flat_map(|engine| uploaded::flags(&engine.name));
-        let first = binary.into_iter().chain(["app-server".to_owned(), "--packed".to_owned(), modules]);
+        let first = ["app-server".to_owned(), "--packed".to_owned(), modules];
         let is_copy = before.is_some_and(copies::is_copy) && self.settings.private_stores != Some(false);
         let flags = flags.split(' ').chain(is_copy.then_some(copies::COPY_FLAG));
-        first.chain(flags.map(str::to_owned)).chain(engine).collect()
+        first.into_iter().chain(flags.map(str::to_owned)).chain(engine).collect()
     }
 
     /// The instance range, or `None` if it is unchanged.
@@ -542,15 +526,12 @@ impl Deploy {
             None if !exists && domains.is_empty() && !self.settings.clears("port") => Some(find_free_port(job).await?),
             port => *port,
         };
-        let memory = version::machine_memory(
-            &limits.unwrap_or_default(),
-            self.worker_is(|worker| worker.info.workerd.is_some()),
-        );
+        let has_workerd = self.worker_is(|worker| worker.info.workerd.is_some());
+        let memory = version::machine_memory(&limits.unwrap_or_default(), has_workerd);
         let key = self.hosting.as_ref().map(|hosting| (APP_STORES_KEY_VARIABLE.to_owned(), hosting.key.clone()));
-        let has_grace = job.context.feature_level() >= RELEASE_LEVEL && self.worker_is(|it| it.info.workerd.is_some());
         Ok(MachineSpec {
             command,
-            engine: job.context.feature_level() >= DEPLOY_LEVEL,
+            engine: true,
             env: env
                 .iter()
                 .map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value.clone()))
@@ -564,13 +545,8 @@ impl Deploy {
             volumes: (*db && !self.has_companion()).then(|| database::mount_entry(name)).into_iter().collect(),
             kv: name.to_owned(),
             kv_links: self.worker.iter().flat_map(|worker| worker.info.record().kv_links(name)).collect(),
-            stop_timeout_ms: has_grace.then_some(WORKERD_STOP_TIMEOUT_MS),
-            // The ingress of older nodes would wait for the check when it wakes the app.
-            health: if job.context.feature_level() >= WORKERS_LEVEL {
-                health::requested(&self.settings).unwrap_or_else(health::start_check)
-            } else {
-                Default::default()
-            },
+            stop_timeout_ms: has_workerd.then_some(WORKERD_STOP_TIMEOUT_MS),
+            health: health::requested(&self.settings).unwrap_or_else(health::start_check),
             ..MachineSpec::with_image(image_name(name, self.number))
         })
     }

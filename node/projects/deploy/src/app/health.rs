@@ -1,7 +1,6 @@
 //! The health checks of apps.
 
-use fabric::{Code, model};
-use raft_store::limits::RELEASE_LEVEL;
+use fabric::model;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_PORT, AppSettings, HealthCheck};
@@ -33,15 +32,11 @@ pub(super) fn requested(settings: &AppSettings) -> Option<HealthCheck> {
     settings.health_path.as_deref().map(request_check).or_else(|| settings.clears("health_path").then(start_check))
 }
 
-pub(super) fn validate(settings: &AppSettings, feature_level: u32) -> Result<()> {
+pub(super) fn validate(settings: &AppSettings) -> Result<()> {
     let Some(path) = &settings.health_path else { return Ok(()) };
     if path.len() > PATH_BYTES_MAX || model::HealthCheck::from(request_check(path)).probe().is_err() {
         let expected = format!("a path such as /healthz, without spaces and of at most {PATH_BYTES_MAX} bytes");
         return Err(Failure::invalid("health_path", path, expected));
-    }
-    if feature_level < RELEASE_LEVEL {
-        return Err(Failure::new(Code::FeatureLevel, "--health-path requires smartnode 0.6 on every node")
-            .hint("smartnode node list"));
     }
     Ok(())
 }
@@ -53,10 +48,9 @@ mod tests {
     #[test]
     fn path_cannot_alter_the_request_line() {
         let with_path = |path: &str| AppSettings { health_path: Some(path.to_owned()), ..AppSettings::default() };
-        assert!(validate(&with_path("/up?full=1"), RELEASE_LEVEL).is_ok());
-        assert!(validate(&with_path("/up"), RELEASE_LEVEL - 1).is_err());
+        assert!(validate(&with_path("/up?full=1")).is_ok());
         for path in ["", "up", "/a b", "/\r\nHost:x", &"/".repeat(PATH_BYTES_MAX + 1)] {
-            assert!(validate(&with_path(path), RELEASE_LEVEL).is_err(), "{path:?}");
+            assert!(validate(&with_path(path)).is_err(), "{path:?}");
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Decides which process serves the stores on an app's volume: its one instance, or a companion service.
 
 use fabric::{Code, Refusal};
-use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{AppInstances, AppSettings, app_stores_service};
@@ -79,11 +78,9 @@ pub(super) async fn choose(
     if !settings.db {
         return Ok(None);
     }
-    let has_level = job.context.feature_level() >= RELEASE_LEVEL;
     let keeps_network = !settings.clears("networks") && before.is_none_or(|app| !app.spec.machine.networks.is_empty());
     let taken = format!("cannot have the service name {}", app_stores_service(name));
     let obstacle = match version::volume_reason(info) {
-        None if !has_level => Some("runs in a cluster with nodes before smartnode 0.6"),
         None if settings.networks.is_empty() && !keeps_network => Some("has no network"),
         None if companion::is_name_taken(job, name).await? => Some(taken.as_str()),
         reason => reason,
@@ -97,7 +94,7 @@ pub(super) async fn choose(
         _ => before.is_none_or(home::has_companion) && info.is_some_and(has_only_incoming_queues),
     };
     let has_companion = needs_companion(settings.instances, is_preferred, obstacle)?;
-    match incoming.filter(|_| has_level) {
+    match incoming {
         Some(queue) if !has_companion => notes.push(links::queue_outage_note(name, &queue, obstacle)),
         Some(queue) if existing.is_none() => {
             let service = app_stores_service(name);
@@ -109,7 +106,7 @@ pub(super) async fn choose(
     if key.is_some() {
         check_dependants(job, name, info).await?;
     }
-    Ok(has_level.then(|| Hosting {
+    Ok(Some(Hosting {
         key: key.unwrap_or_else(|| job.context.random_key()),
         has_companion,
         follows_miniflare: worker.is_some_and(|worker| worker.marks_volume),

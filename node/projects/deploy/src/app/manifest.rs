@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::Code;
-use raft_store::limits::RELEASE_LEVEL;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
@@ -21,7 +20,6 @@ pub(crate) const QUEUE: &str = "queue";
 pub(crate) const QUEUE_CONSUMER: &str = "queue-consumer";
 pub(crate) const SERVICE: &str = "service";
 const VERSION_METADATA: &str = "version-metadata";
-pub(super) const KINDS_NEW_IN_0_6: [&str; 3] = [VERSION_METADATA, "rate-limit", "hyperdrive"];
 /// Maximum size of a field that is parsed.
 const FIELD_BYTES_MAX: usize = 1 << 20;
 
@@ -105,11 +103,10 @@ impl Manifest {
     }
 
     /// One store for each binding and consumer. `variables` can place a bucket on S3.
-    pub(crate) fn declared_stores(&self, variables: &BTreeSet<String>, with_ids: bool) -> Vec<Store> {
+    pub(crate) fn declared_stores(&self, variables: &BTreeSet<String>) -> Vec<Store> {
         let declare = |binding: &AppBinding| {
             let mut store = Store::of(binding)?;
-            if let Some(identity) = self.store_ids.get(&binding.name).filter(|_| with_ids && store.kind != Kind::Queue)
-            {
+            if let Some(identity) = self.store_ids.get(&binding.name).filter(|_| store.kind != Kind::Queue) {
                 store.identity = identity.clone();
             }
             store.is_on_s3 = store.kind == Kind::R2 && variables.contains(&format!("R2_{}_S3_URL", binding.name));
@@ -179,15 +176,6 @@ impl Manifest {
         self.fields.extend(to_raw_value(&true).ok().filter(|_| follows).map(|raw| (name.to_owned(), raw)));
     }
 
-    /// Fails if a node may be too old to serve a binding.
-    pub(crate) fn check_level(&self, feature_level: u32) -> Result<()> {
-        let is_too_new =
-            |it: &AppBinding| feature_level < RELEASE_LEVEL && KINDS_NEW_IN_0_6.contains(&it.kind.as_str());
-        let Some(AppBinding { name, kind, .. }) = self.bindings().into_iter().find(is_too_new) else { return Ok(()) };
-        let message = format!("the {kind} binding {name} requires smartnode 0.6 on every node");
-        Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"))
-    }
-
     /// Sets the time that version metadata reports.
     pub(crate) fn set_created(&mut self, now_ms: u64) {
         for fields in self.bindings.values_mut() {
@@ -249,16 +237,6 @@ mod tests {
         let queue = json!({ "type": "queue", "queue": "jobs", "later": 1, "consumer_app": "worker" });
         let written: Value = serde_json::from_slice(&manifest.into_bytes()).unwrap();
         assert_eq!(written, json!({ "bindings": { "Q": queue }, "later": [1] }));
-    }
-
-    #[test]
-    fn new_bindings_wait_for_the_feature_level() {
-        let with = |kind: &str| parse(&json!({ "bindings": { "B": { "type": kind } } }));
-        assert!(with("kv").check_level(RELEASE_LEVEL - 1).is_ok());
-        for kind in KINDS_NEW_IN_0_6 {
-            assert_eq!(with(kind).check_level(RELEASE_LEVEL - 1).unwrap_err().refusal.code, Code::FeatureLevel);
-            assert!(with(kind).check_level(RELEASE_LEVEL).is_ok());
-        }
     }
 
     #[test]

@@ -33,7 +33,6 @@ mod view;
 mod worker;
 
 use fabric::Code;
-use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::DeploymentRequest as StoredRequest;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
@@ -49,7 +48,6 @@ pub use self::secrets::secret_name;
 pub(crate) use self::service::parse_version;
 use self::service::{Service, image_name, require_app, versions};
 pub(crate) use self::stores::record_owner;
-pub use self::version::feature_of_0_6;
 pub(crate) use self::view::{inspect, list};
 use crate::client::DeployJob;
 use crate::monitor::check_period;
@@ -100,13 +98,13 @@ pub(crate) async fn prepare(
     let (kind, version, change) = match change {
         AppChange::Deploy(request) => {
             let (stable_ms, wait, is_preview) = (request.stable_ms, request.wait, request.preview);
-            let can_monitor = check_monitoring(job, stable_ms)?;
+            check_period(stable_ms)?;
             let reserved_version = running.and_then(|it| u32::try_from(it.version).ok()).unwrap_or(0);
             let (deploy, exists) = Deploy::prepare(job, name, *request, reserved_version, dry_run).await?;
             changes[0].action = if exists { PlannedAction::Update } else { PlannedAction::Create };
             changes.insert(0, PlannedChange::new(PlannedAction::Create, "image", image_name(name, deploy.number)));
             notes = deploy.notes();
-            if can_monitor && !is_preview {
+            if !is_preview {
                 pending = Some(Pending::new(job, name, deploy.number, stable_ms, pending).await?);
                 waits = wait;
             }
@@ -161,17 +159,6 @@ pub(crate) async fn prepare(
 
 async fn version_numbers(job: &DeployJob<'_>, name: &str) -> Result<Vec<u32>> {
     Ok(versions(job, name).await?.iter().map(|it| it.number).collect())
-}
-
-/// Validates the stability period, and returns whether the cluster can monitor a version.
-fn check_monitoring(job: &DeployJob<'_>, stable_ms: Option<u64>) -> Result<bool> {
-    let can_monitor = job.context.feature_level() >= RELEASE_LEVEL;
-    check_period(stable_ms)?;
-    if stable_ms.is_some() && !can_monitor {
-        let message = "--stable-for requires smartnode 0.6 on every node";
-        return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
-    }
-    Ok(can_monitor)
 }
 
 fn rollback_target(app: &Service, to: Option<u32>, numbers: &[u32]) -> Result<u32> {

@@ -100,7 +100,11 @@ impl Pending {
 
     /// Reports that the result is pending. Returns `false` if the app no longer runs this version.
     pub(super) async fn postpone(&self, job: &DeployJob<'_>, name: &str) -> Result<bool> {
-        Ok(require_app(job, name).await?.version() == self.version && self.monitor(name).postpone(job).is_some())
+        if require_app(job, name).await?.version() != self.version {
+            return Ok(false);
+        }
+        self.monitor(name).report_pending(job);
+        Ok(true)
     }
 
     /// Waits for the result. Safe to rerun after an interruption.

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::SecretRef;
 use fabric::{Code, Refusal};
-use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{APP_SECRETS_MAX, MachineSpec, SetSecret, UpdateAppSecrets};
@@ -84,10 +83,6 @@ pub(super) async fn check_update(
     current: impl Iterator<Item = String>,
     UpdateAppSecrets { set, delete }: &UpdateAppSecrets,
 ) -> Result<BTreeSet<String>> {
-    if job.context.feature_level() < RELEASE_LEVEL {
-        let message = "secrets from a file, or before the first deployment, require smartnode 0.6 on every node";
-        return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
-    }
     let kept: BTreeSet<String> = current.filter(|key| !delete.contains(key)).chain(set.keys().cloned()).collect();
     if kept.len() > APP_SECRETS_MAX {
         return Err(Failure::invalid("secrets", kept.len(), format!("at most {APP_SECRETS_MAX} in the app")));

@@ -10,7 +10,6 @@ use smartnode_api_types::types::{
 };
 
 use crate::client::{DeployJob, Kind, Resource};
-use crate::context::DEPLOY_LEVEL;
 
 /// The fields of a service that apps need.
 #[derive(Debug, Clone, Deserialize)]
@@ -65,10 +64,10 @@ impl Service {
     }
 
     /// Builds the app's machine spec for version `number`. An app deployed before smartnode 0.4 runs an engine from its
-    /// image, and is switched to the node's built-in engine once the feature level allows it.
-    pub(crate) fn with_version(&self, number: u32, feature_level: u32) -> MachineSpec {
+    /// image, and is switched to the node's built-in engine.
+    pub(crate) fn with_version(&self, number: u32) -> MachineSpec {
         let mut machine = MachineSpec { image: image_name(&self.name, number), ..self.spec.machine.clone() };
-        if !machine.engine && feature_level >= DEPLOY_LEVEL && !machine.command.is_empty() {
+        if !machine.engine && !machine.command.is_empty() {
             machine.engine = true;
             machine.command.remove(0);
         }
@@ -149,9 +148,8 @@ mod tests {
             "wanted": 1, "ready": 1, "created_ms": 1,
         });
         let mut app: Service = serde_json::from_value(app).unwrap();
-        assert_eq!(app.with_version(2, DEPLOY_LEVEL - 1).command.len(), 2, "some nodes have no engine yet");
-        app.spec.machine = app.with_version(2, DEPLOY_LEVEL);
+        app.spec.machine = app.with_version(2);
         assert_eq!((app.version(), app.spec.machine.engine), (2, true));
-        assert_eq!(app.with_version(1, DEPLOY_LEVEL).command, ["app-server"]);
+        assert_eq!(app.with_version(1).command, ["app-server"]);
     }
 }

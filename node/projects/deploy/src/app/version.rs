@@ -9,7 +9,6 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{AppBinding, AppLimits, Commit, MachineSpec};
 
-use super::manifest::KINDS_NEW_IN_0_6;
 use super::object_keys::ObjectKeys;
 use super::service::{Service, image_name};
 use super::store_record::{Kind, Record};
@@ -126,30 +125,6 @@ fn parse_commit(variables: &[(String, String)]) -> Option<Commit> {
     commit.check().is_ok().then_some(commit)
 }
 
-/// A feature of an app's machine that smartnode 0.5 lacks. That version would fail to start it, or give it empty stores.
-pub fn feature_of_0_6(command: &[String], image_variables: &[(String, String)]) -> Option<String> {
-    let has_flag = |flag: &str| command.iter().any(|word| word == flag);
-    if has_flag(home::HOME_FLAG) || has_flag(home::SERVE_FLAG) {
-        return Some("stores in a separate service".to_owned());
-    }
-    if has_flag(copies::COPY_FLAG) {
-        return Some("a restored copy".to_owned());
-    }
-    let is_new = |binding: &AppBinding| match Kind::of(binding) {
-        Some(Kind::D1) => binding.app.is_some() || binding.store.is_some(),
-        Some(Kind::R2) => binding.app.is_some(),
-        Some(Kind::Queue) => binding.app.is_some() && binding.kind == super::manifest::QUEUE_CONSUMER,
-        Some(Kind::Kv) => false,
-        None => KINDS_NEW_IN_0_6.contains(&binding.kind.as_str()),
-    };
-    let binding = parse(image_variables)?.bindings.into_iter().find(is_new)?;
-    Some(match Kind::of(&binding) {
-        Some(kind) if binding.app.is_some() => format!("the shared {} {}", kind.noun(), binding.name),
-        Some(kind) => format!("the renamed {} {}", kind.noun(), binding.name),
-        None => format!("the {} binding {}", binding.kind, binding.name),
-    })
-}
-
 /// The description of an app's current version, if it has a manifest and its image is available.
 pub(crate) async fn current(job: &DeployJob<'_>, app: &Service) -> Option<WorkerInfo> {
     Some(read(job, &app.name, app.version()).await.ok()??.1)
@@ -183,7 +158,7 @@ pub(crate) fn limits_of(command: &[String]) -> AppLimits {
 
 /// The app's machine spec for another version. Fails if the version would lack its volume.
 pub(crate) async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32) -> Result<MachineSpec> {
-    let mut machine = app.with_version(number, job.context.feature_level());
+    let mut machine = app.with_version(number);
     let info = read(job, &app.name, number).await?.map(|(_, info)| info);
     if let Some(reason) = volume_reason(info.as_ref()).filter(|_| home::has_companion(app)) {
         let message = format!("version {number} of app {} {reason}, so it needs the volume in its instance", app.name);
@@ -223,24 +198,6 @@ mod tests {
         let command = ["app-server", "--cpu-time=50ms", "--memory=1024", "--subrequests=7"].map(str::to_owned);
         let expected = AppLimits { cpu_ms: 50, memory_bytes: 1024, subrequests: 7, ..AppLimits::default() };
         assert_eq!(limits_of(&command), expected);
-    }
-
-    #[test]
-    fn shared_and_renamed_stores_need_0_6() {
-        let feature = |kind: &str, app: Option<&str>, store: Option<&str>| {
-            let (app, store) = (app.map(str::to_owned), store.map(str::to_owned));
-            let binding = AppBinding { name: "B".into(), kind: kind.into(), app, store, ..AppBinding::default() };
-            let info = WorkerInfo { bindings: vec![binding], ..WorkerInfo::default() };
-            feature_of_0_6(&[], &[info.to_variable().unwrap()]).unwrap_or_default()
-        };
-        assert_eq!(feature("d1", Some("api"), None), "the shared database B");
-        assert_eq!(feature("d1", None, Some("DB")), "the renamed database B");
-        assert_eq!(feature("r2", Some("api"), Some("files")), "the shared bucket B");
-        assert_eq!(feature("queue-consumer", Some("api"), None), "the shared queue B");
-        assert_eq!(feature("hyperdrive", None, None), "the hyperdrive binding B");
-        let old = [feature("d1", None, None), feature("r2", None, Some("files")), feature("queue", Some("api"), None)];
-        assert_eq!(old, ["", "", ""]);
-        assert!(feature_of_0_6(&[home::HOME_FLAG.to_owned()], &[]).is_some());
     }
 
     #[test]

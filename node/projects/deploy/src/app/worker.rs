@@ -6,7 +6,7 @@ use fabric::{Code, Digest};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{APP_VARIABLE_PREFIX, AppEngine, AppLimits, AppWorker, PutApp, parse_chunks};
+use smartnode_api_types::types::{APP_VARIABLE_PREFIX, AppEngine, AppWorker, PutApp, parse_chunks};
 
 use super::manifest::Manifest;
 use super::service::Service;
@@ -16,15 +16,13 @@ use super::version::{self, WorkerInfo};
 use super::{copies, database, links, schedules, secrets};
 use crate::client::DeployJob;
 use crate::context::{AppImage, BorrowedFile, ImageFile};
-use crate::engines::{self, WORKERD, WORKERD_PATH};
+use crate::engines::{WORKERD, WORKERD_PATH};
 
 pub(crate) const QUICKJS: &str = "quickjs";
 const MANIFEST_FILE: &str = "worker.json";
 const BLOBS_FILE: &str = "worker.bin";
 /// Enough for 2 GiB in the smallest chunks that the CLI sends.
 const FILE_CHUNKS_MAX: usize = 8_192;
-/// From this feature level on, every node can give bindings Miniflare's behaviour.
-const MINIFLARE_LEVEL: u32 = 6;
 /// Follows `smartnode_js_engine::compatibility`.
 const COMPATIBILITY_VARIABLE: &str = "SMARTNODE_COMPATIBILITY";
 
@@ -202,8 +200,6 @@ impl Worker {
             }
             (Some(worker), ..) => Source::uploaded(worker, request)?,
             (None, Some((image, info)), Selection::Unchanged | Selection::InstalledWorkerd) => {
-                // Clients before version 0.6 send the defaults in place of omitted limits.
-                request.settings.limits.take_if(|limits| *limits == AppLimits::default());
                 Source::kept(job, target, *image, info).await?
             }
             (None, None, Selection::InstalledWorkerd) => {
@@ -216,7 +212,6 @@ impl Worker {
                 return Ok(None);
             }
         };
-        engines::require_level(job.context.feature_level())?;
         let worker = Worker::plan(job, target, request, source, selection, current).await?;
         request.settings.db |= worker.info.needs_volume;
         Ok(Some(worker))
@@ -230,7 +225,6 @@ impl Worker {
         selection: Selection,
         current: Option<(Digest, WorkerInfo)>,
     ) -> Result<Self> {
-        manifest.check_level(job.context.feature_level())?;
         manifest.set_created(job.context.now_ms());
         let engine = if manifest.is_static { None } else { find_workerd(job, selection, current.as_ref())? };
         let (engine, workerd) = engine.unzip();
@@ -239,8 +233,7 @@ impl Worker {
             || WorkerInfo { renamed_classes: database::retained_keys(job, target.name), ..WorkerInfo::default() };
         let before = current.clone().unwrap_or_else(deleted);
         let renamed_classes = manifest.keep_object_keys(&before.renamed_classes);
-        let has_level = job.context.feature_level() >= MINIFLARE_LEVEL;
-        let follows_miniflare = before.follows_miniflare || (target.before.is_none() && has_level && project.is_some());
+        let follows_miniflare = before.follows_miniflare || (target.before.is_none() && project.is_some());
         // Without a wrangler file, an app cannot declare `env.KV`.
         let applies_miniflare = follows_miniflare && project.is_some();
         manifest.set_follows_miniflare(applies_miniflare);
@@ -260,7 +253,7 @@ impl Worker {
             renamed_classes,
             follows_miniflare,
             classes: manifest.class_keys().into_keys().collect(),
-            stores: has_level.then_some(record),
+            stores: Some(record),
         };
         info.to_variable()?;
         links::check_scope(job, current.as_ref(), &info)?;

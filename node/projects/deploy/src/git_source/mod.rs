@@ -10,9 +10,8 @@ mod sockets;
 
 use std::sync::{Arc, Weak};
 
-use fabric::Code;
 use fabric::model::{Name, parse_host};
-use raft_store::policies::git_sources::{self as stored, GIT_SOURCE_LEVEL, GitSourceAction, change_source};
+use raft_store::policies::git_sources::{self as stored, GitSourceAction, change_source};
 use raft_store::state::State;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::{Caller, Query, Read, Result, Write};
@@ -62,11 +61,7 @@ fn view(state: &State, tenant: &Name, name: &str, source: &stored::GitSource) ->
 }
 
 /// The follower is a member, so it can route only the tenant's own domains, even if an operator sets the source.
-fn check_supported(state: &State, tenant: &Name, settings: &GitSettings) -> Result<()> {
-    if state.settings.feature_level < GIT_SOURCE_LEVEL {
-        return Err(Failure::new(Code::FeatureLevel, "git sources require smartnode 0.6 on every node")
-            .hint("smartnode node list"));
-    }
+fn check_domains(state: &State, tenant: &Name, settings: &GitSettings) -> Result<()> {
     let hosts = settings.domain.iter().map(|it| &it.host).chain(settings.previews.iter().map(|it| &it.domain));
     for host in hosts.filter_map(|host| parse_host(host)) {
         state.check_domain_owner(tenant, &host, true)?;
@@ -132,7 +127,7 @@ impl Deployer {
         check_period(settings.stable_ms)?;
         self.read_latest(&write).await?;
         self.requests.check_tenant(tenant)?;
-        self.cluster.ledger().read(|state| check_supported(state, tenant, &settings))?;
+        self.cluster.ledger().read(|state| check_domains(state, tenant, &settings))?;
         let before = self.find_git_source(tenant, name);
         let moved = before.as_ref().filter(|before| before.settings.url != settings.url);
         let status =
@@ -195,20 +190,20 @@ impl Deployer {
 
 #[cfg(test)]
 mod tests {
+    use fabric::Code;
     use serde_json::json;
     use smartnode_api_types::backend::Rights;
 
     use super::*;
 
     #[test]
-    fn source_needs_level_6_and_the_tenants_own_domains() {
+    fn source_needs_the_tenants_own_domains() {
         let (mut state, tenant) = (State::default(), "acme".parse::<Name>().unwrap());
         let code = |state: &State, settings| {
-            let checked = check_supported(state, &tenant, &serde_json::from_value(settings).unwrap());
+            let checked = check_domains(state, &tenant, &serde_json::from_value(settings).unwrap());
             checked.err().map(|failure| failure.refusal.code)
         };
-        assert_eq!(code(&state, json!({})), Some(Code::FeatureLevel));
-        state.settings.feature_level = GIT_SOURCE_LEVEL;
+        state.settings.feature_level = raft_store::limits::FEATURE_LEVEL - 1;
         assert_eq!(code(&state, json!({})), None);
         assert_eq!(code(&state, json!({ "domain": { "host": "shop.example" } })), Some(Code::Unproven));
         assert_eq!(code(&state, json!({ "previews": { "domain": "preview.example" } })), Some(Code::Unproven));

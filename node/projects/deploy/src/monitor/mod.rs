@@ -8,7 +8,6 @@ mod watch;
 use std::time::Duration;
 
 use fabric::Code;
-use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -102,15 +101,10 @@ impl Monitor {
         }
     }
 
-    /// Reports that the result is pending. Returns `None` if the cluster cannot monitor in the background.
-    pub(crate) fn postpone(self, job: &DeployJob<'_>) -> Option<Self> {
-        if job.context.feature_level() < RELEASE_LEVEL {
-            job.note(format!("{}; monitoring it requires smartnode 0.6 on every node", self.describe("deployed")));
-            return None;
-        }
+    /// Reports that the result is pending.
+    pub(crate) fn report_pending(&self, job: &DeployJob<'_>) {
         let (state, period) = (self.describe("pending"), fabric::human::duration(self.period()));
         job.note(format!("{state}; it succeeds after {period} of health, and a failure raises an alert"));
-        Some(self)
     }
 
     pub(crate) async fn run(&self, job: &DeployJob<'_>) -> Result<()> {

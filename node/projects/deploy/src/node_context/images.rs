@@ -48,13 +48,7 @@ impl DeployImages for NodeDeployContext<'_> {
         Ok(content)
     }
 
-    async fn pack_image(
-        &self,
-        image: &str,
-        files: &[ImageFile],
-        env: Vec<(String, String)>,
-        with_binary: bool,
-    ) -> Result<Option<String>> {
+    async fn pack_image(&self, image: &str, files: &[ImageFile], env: Vec<(String, String)>) -> Result<()> {
         // The only executable upload is an engine.
         let engine = files.iter().find(|file| file.mode & 0o111 != 0).and_then(|file| file.chunks.first().copied());
         if let Some(chunk) = engine
@@ -62,13 +56,10 @@ impl DeployImages for NodeDeployContext<'_> {
         {
             self.deployer.check_engine_architecture(found)?;
         }
-        let (uploads, store) = (self.uploaded_files(files).await?, self.deployer.images.store());
-        let packed = match with_binary {
-            true => store.pack_uploads(uploads, true).await?,
-            false => store.pack_files(PackOptions { uploads, env, ..PackOptions::default() }).await?,
-        };
-        self.register_image(image, &packed).await?;
-        Ok(packed.manifest.command.into_iter().next())
+        let uploads = self.uploaded_files(files).await?;
+        let options = PackOptions { uploads, env, ..PackOptions::default() };
+        let packed = self.deployer.images.store().pack_files(options).await?;
+        self.register_image(image, &packed).await
     }
 
     async fn pack_app_image(&self, image: &str, app: &AppImage) -> Result<()> {

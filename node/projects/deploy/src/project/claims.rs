@@ -13,7 +13,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Desired, Machine, Project};
 use smartnode_compose::plan::names::sanitize;
 use smartnode_compose::plan::{self, Plan};
-use smartnode_project::{Claims, ORIGIN_LEVEL, PROJECT_LABEL, is_folder, mount_source};
+use smartnode_project::{Claims, PROJECT_LABEL, is_folder, mount_source};
 
 use super::spec::with_location;
 use super::storage::Volumes;
@@ -123,9 +123,7 @@ pub(crate) fn check_collisions(
 /// Records the project's claims on those of its volumes that exist.
 pub(crate) async fn record(job: &DeployJob<'_>, plan: &Plan) -> Result<()> {
     let all = job.context.volume_claims();
-    for volume in
-        plan.volumes.iter().filter(|volume| !volume.sources.is_empty() && job.context.feature_level() >= ORIGIN_LEVEL)
-    {
+    for volume in plan.volumes.iter().filter(|volume| !volume.sources.is_empty()) {
         let Some(claims) = all.get(&volume.name) else { continue };
         if !volume.external && claims.get(&plan.project) != Some(&volume.sources) {
             job.context.set_claim(&volume.name, &plan.project, &volume.sources).await?;

@@ -10,7 +10,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{DeploymentPlan, Machine, Network, PlannedAction, PlannedChange};
 use smartnode_compose::plan::names::sanitize;
 use smartnode_compose::plan::{Plan, Secret};
-use smartnode_project::{COMPOSED_LABEL, Claims, Layout, ORIGIN_LEVEL, PROJECT_LABEL};
+use smartnode_project::{COMPOSED_LABEL, Claims, Layout, PROJECT_LABEL};
 
 use super::fill::HELPER_SUFFIX;
 use super::{claims, storage};
@@ -53,7 +53,7 @@ impl Down {
         let services = services_of(job, name).await?;
         job.context.check_deletions(&deletion_order(&services))?;
         let in_use = &storage::mounted_volumes(&services);
-        let (existing, level) = (storage::list_volumes(job).await?, job.context.feature_level());
+        let existing = storage::list_volumes(job).await?;
         if let Some(plan) = &mut planned {
             Layout {
                 full_plan: &plan.clone(),
@@ -61,7 +61,6 @@ impl Down {
                 volumes: &existing,
                 claims: &job.context.volume_claims(),
                 in_use,
-                feature_level: level,
             }
             .apply(plan);
         }
@@ -95,7 +94,9 @@ impl Down {
         let service_names = services.iter().map(|service| service.name.clone()).collect();
         down.notes = lost_source_notes(job, service_names).await;
         down.keep_shared(name, &claims);
-        if let Some(plan) = planned.filter(|_| !with_volumes && level >= ORIGIN_LEVEL) {
+        if let Some(plan) = planned
+            && !with_volumes
+        {
             down.claim_mounted(plan, in_use, &claims);
         }
         let deleted = services.iter().map(|service| (Kind::Service, &service.name)).chain(down.other_resources());

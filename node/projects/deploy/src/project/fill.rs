@@ -20,7 +20,7 @@ use smartnode_api_types::types::{
 };
 use smartnode_compose::plan::{self, Plan, Service};
 use smartnode_project::manifest::{self, Manifest};
-use smartnode_project::{ORIGIN_LEVEL, PROJECT_LABEL, mount_source};
+use smartnode_project::{PROJECT_LABEL, mount_source};
 
 use super::file_stores::store_of;
 use super::images::Images;
@@ -90,7 +90,7 @@ impl VolumeFiller<'_> {
                 volume: name.clone(),
                 volume_id: existing.map(|existing| existing.id.clone()),
                 empty: self.needs_fill(name),
-                tracked: self.job.context.feature_level() >= ORIGIN_LEVEL,
+                tracked: true,
                 checks_conflicts: self.job.context.feature_level() >= SAFE_DEFAULTS_LEVEL,
                 copied: self
                     .manifest(name)
@@ -188,9 +188,6 @@ impl VolumeFiller<'_> {
     /// Updates the volume's manifest after a copy.
     async fn update_manifest(&self, volume: &plan::Volume, upload: &FolderUpload, is_new: bool) -> Result<()> {
         let (name, context, prefix) = (&volume.name, self.job.context, manifest::path_prefix(&volume.subpath));
-        if context.feature_level() < ORIGIN_LEVEL {
-            return Ok(());
-        }
         let mut files = self.manifest(name).filter(|_| !is_new).unwrap_or_default();
         if !upload.fingerprints.is_empty() {
             let copied: Manifest = unpack(&context.read_chunks(&upload.fingerprints).await?)?;
@@ -335,7 +332,7 @@ impl VolumeFiller<'_> {
     /// fully populated.
     async fn supply_sleep(&self, helper: &str) -> Result<bool> {
         let job = &self.job;
-        // This host's `sleep` is far smaller than a node's binary, and also works on older nodes, but needs this CPU.
+        // This host's `sleep` is far smaller than a node's binary, but needs this CPU.
         if job.context.architectures().iter().any(|name| name != node_architecture(std::env::consts::ARCH)) {
             job.set_engine_command(helper, IDLE_FLAG).await?;
         } else if job.context.pack_sleep_image(helper).await.is_ok() {

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::model::{VOLUME_BYTES_DEFAULT, folder_image_name};
 use fabric::{Code, Digest, human};
-use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::ProjectVersion;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -104,8 +103,7 @@ impl Selector<'_> {
 
     pub(super) async fn select(&self) -> Result<Selection> {
         let (job, project, mut selection) = (&self.job, &self.loaded.project, Selection::default());
-        let feature_level = job.context.feature_level();
-        if feature_level < RELEASE_LEVEL || project.services().all(|(_, it)| it.get("volumes").is_none()) {
+        if project.services().all(|(_, it)| it.get("volumes").is_none()) {
             return Ok(selection);
         }
         let full_plan = &plan::plan(&self.loaded.bundle, project).map_err(compose_error)?;
@@ -113,7 +111,7 @@ impl Selector<'_> {
         let names: BTreeSet<String> = full_plan.volumes.iter().map(|volume| volume.name.clone()).collect();
         let claims = &claims::load(job, &full_plan.project, volumes, &names).await?;
         let in_use = &storage::mounted_volumes(self.services);
-        let layout = Layout { full_plan, directory: &project.folder, volumes, claims, in_use, feature_level };
+        let layout = Layout { full_plan, directory: &project.folder, volumes, claims, in_use };
         let (folders, earlier) = (layout.read_only_folders(), self.earlier_specs());
         for folder in &folders {
             let was_content = earlier.first().is_some_and(|spec| spec.folders.contains_key(&folder.source));
@@ -161,7 +159,6 @@ impl Selector<'_> {
                 path: folder.path.clone(),
                 volume: folder.name.clone(),
                 volume_id: None,
-                // With these two, a client of version 0.5 uploads all files.
                 empty: true,
                 tracked: true,
                 checks_conflicts: false,
@@ -300,8 +297,7 @@ mod tests {
     fn read_only(services: &str, existing: &[&str]) -> Vec<ReadOnlyFolder> {
         let (full_plan, volumes) = (&plan_of(&format!("services: {services}")), &volumes_named(existing));
         let (claims, in_use) = (&BTreeMap::new(), &BTreeSet::new());
-        Layout { full_plan, directory: "/shop", volumes, claims, in_use, feature_level: RELEASE_LEVEL }
-            .read_only_folders()
+        Layout { full_plan, directory: "/shop", volumes, claims, in_use }.read_only_folders()
     }
 
     #[test]

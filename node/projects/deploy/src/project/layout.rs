@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use fabric::model::VolumeMount;
 use smartnode_api_types::types::Machine;
 use smartnode_compose::plan::{Plan, Volume};
-use smartnode_project::{ORIGIN_LEVEL, relative_path};
+use smartnode_project::relative_path;
 
 /// Finds a machine that mounts the volume's root, and returns `MACHINE:PATH`.
 fn find_root_mount(machines: &[Machine], volume: &str, must_write: bool) -> Option<String> {
@@ -17,7 +17,7 @@ fn find_root_mount(machines: &[Machine], volume: &str, must_write: bool) -> Opti
 }
 
 /// Explains each folder whose data is split across volumes, and how to merge them without losing files.
-pub(crate) fn split_folder_notes(plan: &Plan, machines: &[Machine], level: u32) -> Vec<String> {
+pub(crate) fn split_folder_notes(plan: &Plan, machines: &[Machine]) -> Vec<String> {
     let folders = plan.volumes.iter().filter(|volume| !volume.is_scratch());
     let mut folders: Vec<(&String, &Volume)> =
         folders.filter_map(|it| Some((it.folder.as_ref().or(it.filled_from.as_ref())?, it))).collect();
@@ -32,8 +32,6 @@ pub(crate) fn split_folder_notes(plan: &Plan, machines: &[Machine], level: u32) 
         let switch = format!("`smartnode down`, `smartnode volume delete {from}` and `smartnode up`");
         let advice = if inner.folder.is_none() || outer.folder.is_none() {
             "To share the data, mount the directories directly instead of through driver_opts".to_owned()
-        } else if level < ORIGIN_LEVEL && !subpath.is_empty() {
-            "The volumes can be merged once all nodes are upgraded".to_owned()
         } else {
             let rest = match find_root_mount(machines, into, true) {
                 Some(root) => format!(
@@ -60,7 +58,7 @@ mod tests {
     use super::super::storage::tests::{plan_of, volumes_named};
     use super::*;
 
-    fn plan_with_layout(mounts: &str, existing: &[&str], claimed: &[(&str, &str)], level: u32) -> Plan {
+    fn plan_with_layout(mounts: &str, existing: &[&str], claimed: &[(&str, &str)]) -> Plan {
         let full_plan = plan_of(&format!("services: {{a: {{image: x, volumes: [{mounts}]}}}}"));
         let claim = |source: &str| Claims::from([("shop".to_owned(), [source.to_owned()].into())]);
         let claims = &claimed.iter().map(|(name, source)| ((*name).to_owned(), claim(source))).collect();
@@ -71,7 +69,6 @@ mod tests {
             volumes: &volumes_named(existing),
             claims,
             in_use: &BTreeSet::new(),
-            feature_level: level,
         }
         .apply(&mut plan);
         plan
@@ -81,49 +78,37 @@ mod tests {
 
     #[test]
     fn a_nested_folder_is_a_subpath_of_the_outer_volume() {
-        let plan = plan_with_layout(NESTED, &[], &[], 5);
+        let plan = plan_with_layout(NESTED, &[], &[]);
         assert_eq!(
             plan.services[0].machine.volumes,
             ["shop-data:/d", "shop-data:/b:ro:subpath=a/b", "shop-database:/db"]
         );
-        assert_eq!((plan.volumes.len(), split_folder_notes(&plan, &[], 5).len()), (2, 0));
+        assert_eq!((plan.volumes.len(), split_folder_notes(&plan, &[]).len()), (2, 0));
         assert_eq!(
-            plan_with_layout("'/tmp:/tmp', '/tmp/site:/site'", &[], &[], 5).volumes.len(),
+            plan_with_layout("'/tmp:/tmp', '/tmp/site:/site'", &[], &[]).volumes.len(),
             2,
             "/tmp is never copied"
         );
-        let sized = plan_with_layout(
-            "'./a:/a', {type: bind, source: ./a/b, target: /b, x-size: 64m, x-copies: 1}",
-            &[],
-            &[],
-            5,
-        );
+        let sized =
+            plan_with_layout("'./a:/a', {type: bind, source: ./a/b, target: /b, x-size: 64m, x-copies: 1}", &[], &[]);
         assert_eq!((sized.volumes[0].wanted.size_bytes, sized.volumes[0].wanted.copies), (None, Some(1)));
     }
 
     #[test]
     fn a_volume_of_another_project_does_not_split_a_folder() {
-        let mut plan = plan_with_layout(NESTED, &[], &[], 4);
+        let mut plan = plan_of(&format!("services: {{a: {{image: x, volumes: [{NESTED}]}}}}"));
         let claim = Claims::from([("shop-data".to_owned(), ["./a/b".to_owned()].into())]);
         let (volumes, claims) = (&volumes_named(&["shop-data-a-b"]), &[("shop-data-a-b".to_owned(), claim)].into());
-        Layout {
-            full_plan: &plan.clone(),
-            directory: "/shop",
-            volumes,
-            claims,
-            in_use: &BTreeSet::new(),
-            feature_level: 5,
-        }
-        .apply(&mut plan);
+        Layout { full_plan: &plan.clone(), directory: "/shop", volumes, claims, in_use: &BTreeSet::new() }
+            .apply(&mut plan);
         assert_eq!(plan.services[0].machine.volumes[1], "shop-data:/b:ro:subpath=a/b");
     }
 
     #[test]
     fn split_volumes_keep_their_data_and_are_explained() {
-        let plan = plan_with_layout(NESTED, &["shop-data", "shop-data-a-b"], &[], 5);
+        let plan = plan_with_layout(NESTED, &["shop-data", "shop-data-a-b"], &[]);
         assert_eq!(plan.services[0].machine.volumes[1], "shop-data-a-b:/b:ro");
-        assert!(split_folder_notes(&plan, &[], 5)[0].contains("first save the files of shop-data-a-b"));
-        assert!(split_folder_notes(&plan_with_layout(NESTED, &[], &[], 4), &[], 4)[0].contains("upgraded"));
+        assert!(split_folder_notes(&plan, &[])[0].contains("first save the files of shop-data-a-b"));
     }
 
     #[test]
@@ -135,13 +120,13 @@ mod tests {
             &all_volumes,
             &volumes_named(&["shop-a-from-up", "shop-b-from-up"]),
         );
-        let note = &split_folder_notes(&plan, &[], 5)[0];
+        let note = &split_folder_notes(&plan, &[])[0];
         assert!(note.find("first save").unwrap() < note.find("volume delete shop-b-from-up").unwrap(), "{note}");
     }
 
     #[test]
     fn a_folder_keeps_its_data_when_the_outer_mount_is_removed() {
-        let plan = plan_with_layout("'./data/a:/a', './data/a/b:/b'", &["shop-data"], &[("shop-data", "./data")], 5);
+        let plan = plan_with_layout("'./data/a:/a', './data/a/b:/b'", &["shop-data"], &[("shop-data", "./data")]);
         assert_eq!(plan.services[0].machine.volumes, ["shop-data:/a:subpath=a", "shop-data:/b:subpath=a/b"]);
         let copied: Vec<_> = plan.volumes.iter().map(|it| (it.folder.as_deref(), it.subpath.as_str())).collect();
         assert_eq!(copied, [(Some("/shop/data/a"), "a")]);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::Code;
-use raft_store::limits::SERVICE_LIFECYCLE_LEVEL;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -55,10 +54,6 @@ impl Lifecycle {
         planned: &[Service],
         is_rolled_back: bool,
     ) -> Result<(Self, DeploymentPlan)> {
-        if job.context.feature_level() < SERVICE_LIFECYCLE_LEVEL {
-            let message = format!("cannot {} a project until every node runs smartnode 0.5", action.verb());
-            return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
-        }
         let mut services: Vec<ExistingService> = job.list(Some(&label_selector(name))).await?;
         services.retain(|service| service.is_composed() && service.spec["job"].is_null());
         if services.is_empty() {
@@ -143,7 +138,7 @@ impl Lifecycle {
                 monitor.revert(job).await;
                 Err(failure)
             }
-            (result, monitor) => result.map(|()| monitor.and_then(|monitor| monitor.postpone(job))),
+            (result, monitor) => result.map(|()| monitor.inspect(|monitor| monitor.report_pending(job))),
         }
     }
 

@@ -37,7 +37,6 @@ pub(crate) mod view;
 use std::collections::BTreeMap;
 
 use fabric::Code;
-use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::{DeploymentRecord, ProjectVersion};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -61,7 +60,6 @@ pub(crate) use self::up::Up;
 use self::up::{check_losses, label_selector};
 use self::view::{unverified_version, version_not_found};
 use crate::client::{DeployJob, Kind};
-use crate::commit::check_commit;
 use crate::encoding::{pack, unpack};
 use crate::existing_service::ExistingService;
 use crate::request::{DeploymentRequest, PreparedDeployment, running_monitor};
@@ -105,7 +103,9 @@ async fn prepare_up(
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
     let PutProject { mut source, base, images, logins, mut options } = request;
-    check_commit(job, options.commit.as_ref())?;
+    if let Some(commit) = &options.commit {
+        commit.check()?;
+    }
     let versions = versions_of(record);
     let find =
         |number| versions.iter().find(|it| it.number == number).ok_or_else(|| version_not_found(name, record, number));
@@ -125,7 +125,7 @@ async fn prepare_up(
         edit::inherit_images(&mut spec.images, &spec.source.compose, base);
         edit::inherit_secrets(&mut planned);
     }
-    let mut up = Up::new(job, options)?;
+    let mut up = Up::new(options)?;
     let services: Vec<ExistingService> = job.list(Some(&label_selector(name))).await?;
     up.record_start(job, &services, record);
     take_over(&mut up, record, &services);
@@ -148,9 +148,6 @@ async fn prepare_up(
     selection.inline.extend(inline);
     plan.folders.extend(selection.planned);
     plan.notes.extend(selection.notes);
-    // Clear this option, since version 0.4 nodes reject a stored request that has it. The deletions are already listed
-    // in `inline`.
-    up.options.sync_delete = false;
     if !dry_run {
         check_losses(&plan.losses, &up.options)?;
         up.folders = uploads::store(job, source, &loaded.bundle, selection.inline).await?;
@@ -210,7 +207,7 @@ async fn prepare_rollback(
     // Pull only missing images by default: pulling a tag again would fetch the newest image instead of the one being
     // restored.
     options.pull = options.pull.or(Some(ImagePullPolicy::Missing));
-    let mut up = Up::new(job, options)?;
+    let mut up = Up::new(options)?;
     if release.resolved.is_none() {
         notes.push(format!(
             "warning: version {} has no image digests; using the current image of each name",
@@ -269,7 +266,7 @@ async fn prepare_down(
             }
         }
     }
-    let retained = versions.last().filter(|_| !purges && job.context.feature_level() >= RELEASE_LEVEL);
+    let retained = if purges { None } else { versions.last() };
     let version = retained.map_or(0, |last| last.number);
     Ok(PreparedDeployment { version, ..PreparedDeployment::new("down", DeploymentRequest::Down(down), plan) })
 }

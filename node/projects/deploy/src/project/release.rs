@@ -1,7 +1,6 @@
 //! Records the images of the version that a deployment runs, and finds its URLs.
 
 use fabric::model::Domain;
-use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_compose::plan::Service;
 
@@ -16,9 +15,7 @@ pub(super) async fn record(
     running: &[ExistingService],
     mut resolved: Resolved,
 ) -> Result<Option<u64>> {
-    let Some(last) = history.0.last().filter(|_| job.context.feature_level() >= RELEASE_LEVEL) else {
-        return Ok(history.0.last().map(|last| last.number));
-    };
+    let Some(last) = history.0.last() else { return Ok(None) };
     let is_new_version = match &last.resolved {
         Some(stored) => {
             resolved.contradicts(&stored.images)

@@ -26,7 +26,6 @@ use super::spec::with_location;
 use super::steps::{CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, desired_service, service_patch};
 use super::update_rules;
 use crate::client::{DeployJob, ServiceWrite, not_found_as_none};
-use crate::context::DEPLOY_LEVEL;
 use crate::existing_service::ExistingService;
 use crate::route_changes::{keep_current_rules, warn_removed_rules};
 
@@ -124,13 +123,7 @@ impl<'a> ServiceReconciler<'a> {
 
     fn desired_spec(&self, service: &Service) -> Result<DesiredService> {
         let image = self.images.get(&service.key).map_or(&service.machine.image, |image| &image.name);
-        let mut desired = desired_service(service, image).map_err(|error| Failure::internal(error.to_string()))?;
-        if let Some(spec) = desired.spec.as_object_mut().filter(|_| self.job.context.feature_level() < DEPLOY_LEVEL) {
-            // Nodes of version 0.3 do not support these fields.
-            spec.remove(CHECKSUM_FIELD);
-            spec.get_mut("update").and_then(Value::as_object_mut).map(|update| update.remove("ignore_health"));
-        }
-        Ok(desired)
+        desired_service(service, image).map_err(|error| Failure::internal(error.to_string()))
     }
 
     /// The patch that applies the file's changes to a service.
@@ -283,8 +276,7 @@ impl<'a> ServiceReconciler<'a> {
     /// Whether the service's last update was rolled back. A resume request then resolves the rollback alert without
     /// changing any machine.
     fn has_rollback_alert(&self, service: &Service) -> bool {
-        self.job.context.feature_level() >= raft_store::limits::ALERT_NOTICE_LEVEL
-            && self.existing_service(service).is_some_and(|it| it.rollout.state == RolloutState::RolledBack)
+        self.existing_service(service).is_some_and(|it| it.rollout.state == RolloutState::RolledBack)
     }
 
     /// Validates a service with a dry run.
@@ -430,9 +422,7 @@ impl<'a> ServiceReconciler<'a> {
             return Ok(());
         };
         let (existing, image) = (self.existing_service(service), self.target_image(service)?);
-        if let ServiceWrite::Create { spec, .. } | ServiceWrite::Update { spec, .. } = &mut request
-            && self.job.context.feature_level() >= DEPLOY_LEVEL
-        {
+        if let ServiceWrite::Create { spec, .. } | ServiceWrite::Update { spec, .. } = &mut request {
             let good = self.job.context.last_good_template(name);
             let has_new_image = good.zip(image.as_ref()).is_some_and(|(good, new)| good.image_digest != new.digest);
             update_rules::apply(spec, existing.map_or(&Value::Null, |it| &it.spec), service, has_new_image);

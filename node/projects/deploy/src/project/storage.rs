@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::Code;
 use fabric::human;
 use fabric::model::{InlineFile, round_volume_size};
-use raft_store::limits::{PROTECTION_LEVEL, SAFE_DEFAULTS_LEVEL};
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use raft_store::state::ProjectVersion;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -23,7 +23,6 @@ use super::spec::with_location;
 use super::steps::{desired_service, service_patch};
 use super::view::planned_services;
 use crate::client::DeployJob;
-use crate::context::DEPLOY_LEVEL;
 use crate::existing_service::ExistingService;
 
 /// The volumes of the tenant, by name.
@@ -199,12 +198,6 @@ pub(crate) fn resolve(
             check_former_volumes(service, all_volumes, existing)?;
         }
     }
-    if level < DEPLOY_LEVEL
-        && plan.services.iter().any(|service| service.machine.volumes.iter().any(|mount| is_per_machine(mount)))
-    {
-        report.notes.push("anonymous volumes are not preserved across updates until all nodes are upgraded".into());
-        plan.services.iter_mut().for_each(|service| service.machine.volumes.retain(|mount| !is_per_machine(mount)));
-    }
     for service in &mut plan.services {
         let (Some(deployed), Some(image)) = (deployed(service), images.get(&service.key)) else { continue };
         let paths = protect_disk_data(service, deployed, (&image.name, &image.digest));
@@ -278,7 +271,7 @@ async fn decline_default_copies(job: &DeployJob<'_>, plan: &Plan, existing: &Vol
     let is_open = |it: &Volume| it.stated_copies.is_none() && it.host_path.is_none() && it.nfs.is_none();
     let names: Vec<String> = declining.flat_map(|volume| volume_names(volume, plan)).collect();
     for name in names {
-        if job.context.feature_level() < PROTECTION_LEVEL || !existing.get(&name).is_some_and(is_open) {
+        if !existing.get(&name).is_some_and(is_open) {
             continue;
         }
         match job.update_volume(&name, &UpdateVolume { copies: Some(0), ..UpdateVolume::default() }).await {

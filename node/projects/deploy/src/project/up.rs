@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use fabric::Code;
 use fabric::model::SERVICE_LABEL;
-use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -37,7 +36,7 @@ use super::update_rules::detect_one_shots;
 use super::uploads::FolderUpload;
 use super::{claims, file_stores, legacy_fields, release, snapshots};
 use crate::client::DeployJob;
-use crate::context::{DEPLOY_LEVEL, GoodTemplate};
+use crate::context::GoodTemplate;
 use crate::existing_service::ExistingService;
 use crate::monitor::{self, Monitor, Scale};
 use crate::route_changes::login_hosts;
@@ -53,7 +52,7 @@ pub(crate) struct Up {
     pub(super) folders: BTreeMap<String, FolderUpload>,
     /// Notes from planning.
     pub(super) notes: Vec<String>,
-    /// See [`UpOptions::has_default_timeout`]. Stored here, since version 0.4 rejects unknown options.
+    /// See [`UpOptions::has_default_timeout`].
     #[serde(default)]
     extends_waits: bool,
     /// For a rollback, the version to restore.
@@ -121,17 +120,12 @@ pub(crate) fn check_losses(losses: &[String], options: &UpOptions) -> Result<()>
         .into())
 }
 
-/// Removes options that have no effect or that some nodes do not support yet. Pins secret versions, so that a new value
-/// updates the services that use it.
-fn adapt_plan(plan: &mut Plan, images: &Images, secrets: &BTreeMap<String, u64>, level: u32) -> Option<String> {
-    let mut note = None;
+/// Removes options that have no effect. Pins secret versions, so that a new value updates the services that use it.
+fn adapt_plan(plan: &mut Plan, images: &Images, secrets: &BTreeMap<String, u64>) {
     for service in &mut plan.services {
         // Unsetting a variable has an effect only if the image defines it, so drop the others.
         if let Some(config) = images.get(&service.key).and_then(|image| image.config.as_ref()) {
             service.machine.unset_env.retain(|name| config.env.contains_key(name));
-        }
-        if level < DEPLOY_LEVEL && !std::mem::take(&mut service.machine.hostname).is_empty() {
-            note = Some("`hostname` requires smartnode 0.4 on every node; deploy again after upgrading".into());
         }
         for used in service.machine.secrets.values_mut() {
             if let Some(version) = secrets.get(used.as_str()) {
@@ -139,23 +133,11 @@ fn adapt_plan(plan: &mut Plan, images: &Images, secrets: &BTreeMap<String, u64>,
             }
         }
     }
-    note
 }
 
 impl Up {
-    pub(super) fn new(job: &DeployJob<'_>, options: UpOptions) -> Result<Self> {
-        let has_new_option = options.no_deps
-            || options.force_recreate
-            || options.overwrite
-            || !options.scale.is_empty()
-            || options.snapshot
-            || options.stable_ms.is_some();
+    pub(super) fn new(options: UpOptions) -> Result<Self> {
         monitor::check_period(options.stable_ms)?;
-        if has_new_option && job.context.feature_level() < RELEASE_LEVEL {
-            let message = "--no-deps, --force-recreate, --overwrite, --scale, --snapshot and --stable-for require \
-                           smartnode 0.6 on every node";
-            return Err(Failure::new(Code::FeatureLevel, message).hint("smartnode node list"));
-        }
         Ok(Up { extends_waits: options.has_default_timeout, options, ..Up::default() })
     }
 
@@ -249,24 +231,17 @@ impl Up {
         let login_hosts = if self.restored.is_some() { login_hosts(job).await? } else { BTreeSet::new() };
         let volumes = storage::list_volumes(job).await?;
         super::images::constrain_platforms(&mut plan.services, &job.context.architectures());
-        let note = adapt_plan(&mut plan, &images, &spec.secrets, level);
+        adapt_plan(&mut plan, &images, &spec.secrets);
         let planned = full_plan.volumes.iter().map(|volume| volume.name.clone()).collect();
         let claims = claims::load(job, name, &volumes, &planned).await?;
         let in_use = &storage::mounted_volumes(&before);
-        Layout {
-            full_plan: &full_plan,
-            directory: &loaded.project.folder,
-            volumes: &volumes,
-            claims: &claims,
-            in_use,
-            feature_level: level,
-        }
-        .apply(&mut plan);
+        Layout { full_plan: &full_plan, directory: &loaded.project.folder, volumes: &volumes, claims: &claims, in_use }
+            .apply(&mut plan);
         let versions = job.context.project_versions(name)?;
         let mut report = storage::resolve(&mut plan, &full_plan.volumes, &volumes, &images, &before, &versions, level)?;
-        report.notes.extend(note.into_iter().chain(claims::check_collisions(&plan, &volumes, &claims, in_use)?));
+        report.notes.extend(claims::check_collisions(&plan, &volumes, &claims, in_use)?);
         report.notes.extend(file_stores::add(&mut plan, &volumes, level));
-        report.notes.extend(split_folder_notes(&plan, &machines, level));
+        report.notes.extend(split_folder_notes(&plan, &machines));
         let ports = |machine: &Machine| {
             let service = machine.spec.labels.get(SERVICE_LABEL).cloned().unwrap_or_default();
             machine.spec.publish.iter().map(|port| (service.clone(), port.host_port)).collect::<Vec<_>>()
@@ -478,7 +453,8 @@ impl Up {
         }
         self.remove_unused(job, plan, &retained).await?;
         if !waits {
-            return Ok(monitor.postpone(job));
+            monitor.report_pending(job);
+            return Ok(Some(monitor));
         }
         monitor.report_live(job);
         Ok(None)

@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::NodeId;
-use fabric::model::{
-    Desired, ExternalSource, MAX_LOSS_LEVEL, MachineRecord, Name, OnLoss, Restart, ServiceRecord, VolumeRecord,
-};
+use fabric::model::{Desired, ExternalSource, MachineRecord, Name, OnLoss, Restart, ServiceRecord, VolumeRecord};
 use smartnode_api_types::types::FailureImpact;
 use smartnode_kv::limits::{PUSH_TIMEOUT, SYNC_INTERVAL};
 use smartnode_scheduler::{Obstacle, Outage};
@@ -191,9 +189,8 @@ impl<'a> Exposure<'a> {
         if !remaining.any(|node| facts.cluster.forecast.is_copy_recent(volume, node)) {
             return Some(remedies.beyond_max_loss(Finding::new(FailureImpact::Manual, subject, ""), volume));
         }
-        let bound_ms = volume.max_loss_ms().filter(|_| facts.state().settings.feature_level >= MAX_LOSS_LEVEL);
         let (copy, bound_ms) = match &volume.options.sync {
-            None => ("a copy", bound_ms),
+            None => ("a copy", volume.max_loss_ms()),
             Some(sync) if volume.copies.iter().all(|copy| sync.is_in_sync(copy.node)) => ("an in-sync copy", Some(0)),
             Some(_) => ("a copy whose loss was accepted", None),
         };

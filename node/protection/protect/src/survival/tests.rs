@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::model::{
-    BackupPlan, Capacity, CopySet, CopyState, ExternalSource, Fallback, LeaseWaiver, MAX_LOSS_LEVEL, MachineRecord,
-    MaxLoss, NodeRecord, OnLoss, Replication, Role, SERVICE_LABEL, StoreId, SyncState, VolumeRecord,
+    BackupPlan, Capacity, CopySet, CopyState, ExternalSource, Fallback, LeaseWaiver, MachineRecord, MaxLoss,
+    NodeRecord, OnLoss, Replication, Role, SERVICE_LABEL, StoreId, SyncState, VolumeRecord,
 };
 use fabric::{NodeId, VolumeId};
 use raft_store::command::{Policy, PolicyKey, PolicyStatus};
@@ -55,7 +55,7 @@ struct Scene {
 impl Scene {
     fn new() -> Self {
         let (mut state, all) = (State::default(), vec![N1, N2, N3]);
-        state.settings.feature_level = MAX_LOSS_LEVEL;
+        state.settings.feature_level = raft_store::limits::FEATURE_LEVEL - 1;
         for id in all.iter().copied() {
             let node = NodeRecord::new((id, id.0), format!("n{}", id.0[0]).parse().unwrap(), Role::Voter);
             let capacity = Capacity { cpu_millis: 64_000, memory_bytes: 8 * GIB, disk_bytes: 100 * GIB };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fabric::model::{Name, VOLUME_SYNC_INTERVAL_MS};
 use fabric::{Code, NodeId, VolumeId, human, random_bytes};
-use raft_store::command::{Command, Phase, RestoreRetained, SITE_SAFETY_LEVEL, VolumeCommand};
+use raft_store::command::{Command, Phase, RestoreRetained, VolumeCommand};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::{OperationState, Read, Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -135,11 +135,7 @@ impl Sites {
             return Err(Failure::new(Code::Moving, format!("the standby of {name} is changing its role"))
                 .hint("smartnode standby list"));
         }
-        let (node, local, level) =
-            self.read(|state| (group.storage_node(state), group.local(state), state.settings.feature_level));
-        if level < SITE_SAFETY_LEVEL {
-            return Err(Failure::new(Code::FeatureLevel, "checkpoints need version 0.6 on all nodes of this site"));
-        }
+        let (node, local) = self.read(|state| (group.storage_node(state), group.local(state)));
         let node = node.ok_or_else(|| Failure::new(Code::Conflict, format!("the standby of {name} has no volumes")))?;
         // Read first, so that a sync in between makes the ages too high and not too low.
         let age_ms =

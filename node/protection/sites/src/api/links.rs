@@ -6,7 +6,7 @@ use std::time::Duration;
 use fabric::limits::{TOKEN_TTL_MAX, WRITE_TIMEOUT};
 use fabric::model::{Name, Quota};
 use fabric::{Code, Digest, SiteToken, TokenId, random_bytes};
-use raft_store::command::{ClaimChange, Command, SITE_SAFETY_LEVEL, SiteAction, SiteGrant, SiteLink};
+use raft_store::command::{ClaimChange, Command, SiteAction, SiteGrant, SiteLink};
 use raft_store::policies::Stored;
 use raft_store::policies::sites::link_key;
 use raft_store::state::State;
@@ -15,9 +15,8 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
     ALL_SITES, InviteSite, LOCAL_SITE, LinkSite, Site, SiteInvitation, SiteState, UpdateSite,
 };
-use smartnode_cluster::wait_for_ledger;
 use smartnode_secrets::{derive_keys, require_ca_key};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::access::{calling_site, grant_view, may_use, parse_grant};
 use crate::handle::Sites;
@@ -338,9 +337,6 @@ impl Sites {
 
     /// Returns once the link has connected, or the other site turns out to be unreachable.
     async fn resume_link(&self, write: &Write, name: &Name) -> Result<Site> {
-        // A cluster from an older backup raises its level just after it starts.
-        let has_level = |state: &State| state.settings.feature_level >= SITE_SAFETY_LEVEL;
-        let _ = timeout(CONNECT_WAIT, wait_for_ledger(&self.cluster, has_level)).await;
         let write = Write { idempotency: None, if_revision: None, ..write.clone() };
         self.write(&write, &link_key(name.as_str()), SiteAction::Claim(ClaimChange::Resume)).await?;
         let deadline = Instant::now() + RESUME_WAIT;

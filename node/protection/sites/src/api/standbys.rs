@@ -363,10 +363,6 @@ impl Sites {
         let existing = self.group_to_join(tenant, name);
         let current = existing.as_ref().map(|group| self.options_of(group)).unwrap_or_default();
         let options = requested_options(current, &request)?;
-        if options != current && !self.has_safety_level() {
-            let message = "--wait-for-peer and checkpoints need version 0.6 on all nodes of this site";
-            return Err(Failure::new(Code::FeatureLevel, message).hint("finish the upgrade, or omit these flags"));
-        }
         let current_ms = existing.map(|group| group.record.interval_ms).filter(|ms| *ms > 0);
         let interval_ms = request.every_ms.or(current_ms).unwrap_or(INTERVAL_DEFAULT_MS);
         if !INTERVAL_RANGE_MS.contains(&interval_ms) {
@@ -407,7 +403,7 @@ impl Sites {
         obstacle.filter(is_unschedulable).map_or(Ok(()), Err)
     }
 
-    /// Checks that the other site has a node for machines that it has no standby of. One of version 0.5 cannot tell.
+    /// Checks that the other site has a node for machines that it has no standby of.
     async fn rehearse_first_move(&self, tenant: &Name, name: &Name, site: &str) -> Result<()> {
         let request = self.read(|state| {
             let name = state.workload_name(tenant, name);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fabric::NodeId;
-use raft_store::command::{SITE_SAFETY_LEVEL, SiteAction};
+use raft_store::command::SiteAction;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 
@@ -49,15 +49,12 @@ impl Sites {
     }
 
     fn diverged_step(&self, group: &Group, node: NodeId) -> Step {
-        let (is_member, level, holders) = self.read(|state| {
+        let (is_member, holders) = self.read(|state| {
             let volumes = state.site_volumes(group.tenant(), &group.record).into_iter();
             let holders = volumes.map(|volume| (state.nodes_with_good_copy(volume), volume.dropped_copies().collect()));
             let holders: Vec<(BTreeSet<NodeId>, BTreeSet<NodeId>)> = holders.collect();
-            (state.nodes.contains_key(&node), state.settings.feature_level, holders)
+            (state.nodes.contains_key(&node), holders)
         });
-        if level < SITE_SAFETY_LEVEL {
-            return if is_member { Step::Retain } else { Step::Skip };
-        }
         // A dropped synchronous copy lacks writes, so it counts only if no other copy is left.
         let usable = |(mut nodes, dropped): (BTreeSet<NodeId>, BTreeSet<NodeId>)| {
             nodes.retain(|holder| self.is_alive(*holder));

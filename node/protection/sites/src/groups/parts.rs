@@ -158,7 +158,7 @@ impl Sites {
     /// The part of a group that a forced promotion can start. `None` if it has no complete checkpoint.
     pub(crate) async fn promotable_part(&self, group: &Group) -> Result<Option<Group>> {
         let checkpoints = self.checkpoints(group).await?;
-        if group.phase() != Phase::Standby || !self.has_safety_level() {
+        if group.phase() != Phase::Standby {
             return Ok((!checkpoints.contains(&None)).then(|| group.clone()));
         }
         let has_synced = self.standby_age(group).await.is_some();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use fabric::Code;
 use fabric::model::Desired;
 use raft_store::command::{
-    Command, GroupAlert, Ownership, Phase, PolicyKey, SITE_SAFETY_LEVEL, ServiceCommand, SiteAction, VolumeCommand,
+    Command, GroupAlert, Ownership, Phase, PolicyKey, ServiceCommand, SiteAction, VolumeCommand,
 };
 use raft_store::policies::sites::group_key;
 use raft_store::state::{State, Topic};
@@ -296,13 +296,6 @@ impl Sites {
 
     /// Starts a job on the leader, and returns the stream of its events.
     pub(crate) async fn start_job(&self, group: &Group, kind: JobKind) -> Result<Pipe> {
-        if kind.max_outage_ms.is_some() && self.read(|state| state.settings.feature_level < SITE_SAFETY_LEVEL) {
-            return Err(Failure::new(
-                Code::Conflict,
-                "--max-outage between sites needs version 0.6 on all nodes of the primary's site",
-            )
-            .hint("finish the upgrade, or omit --max-outage"));
-        }
         let leader = self
             .cluster
             .ledger()

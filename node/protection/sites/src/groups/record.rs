@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::model::{MachineRecord, Name, RolloutState};
 use fabric::{Code, Digest, NodeId};
-use raft_store::command::{Phase, PolicyKey, SITE_SAFETY_LEVEL, SiteGroup};
+use raft_store::command::{Phase, PolicyKey, SiteGroup};
 use raft_store::state::State;
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
@@ -101,7 +101,7 @@ impl Group {
             size_bytes: volume.size_bytes,
             copies: volume.desired_copies,
             interval_ms: volume.interval_ms,
-            max_loss: (state.settings.feature_level >= SITE_SAFETY_LEVEL).then(|| volume.options.max_loss.to_string()),
+            max_loss: Some(volume.options.max_loss.to_string()),
             replication: volume.options.replication,
         });
         Offer {

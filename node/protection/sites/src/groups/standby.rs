@@ -5,8 +5,7 @@ use std::time::Duration;
 use fabric::model::{MachineRecord, MachineSpec, MaxLoss, Name, StandbyOptions, VolumeRecord};
 use fabric::{Code, Digest, MachineId, NodeId, VolumeId, random_bytes};
 use raft_store::command::{
-    Command, Ownership, Phase, SITE_SAFETY_LEVEL, SiteAction, StandbyOffer, StandbySettings, StandbyVolume,
-    VolumeCommand,
+    Command, Ownership, Phase, SiteAction, StandbyOffer, StandbySettings, StandbyVolume, VolumeCommand,
 };
 use raft_store::policies::sites::group_key;
 use raft_store::state::Topic;
@@ -79,7 +78,7 @@ impl Sites {
             GroupRequest::RetainCheckpoints => {
                 let group = group?;
                 let (node, local) = self.read(|state| (group.storage_node(state), group.local(state)));
-                let node = node.filter(|_| group.phase() == Phase::Standby && self.has_safety_level());
+                let node = if group.phase() == Phase::Standby { node } else { None };
                 let request = NodeRequest::RetainCheckpoints(local);
                 Continuation::Splice(
                     self.open_node::<()>(node.ok_or_else(|| not_receiving(&group))?, &request).await?.1,
@@ -163,18 +162,12 @@ impl Sites {
         let (records, key) = (records.chain(kept).collect(), group_key(&reference.tenant, &reference.name));
         let offer = StandbyOffer { id, site, generation, machines, running, volumes: records, interval_ms, node };
         self.write(write, &key, SiteAction::Offer(offer)).await?;
-        if self.has_safety_level() {
-            self.set_options(write, &self.group(&key)?, options).await?;
-        }
+        self.set_options(write, &self.group(&key)?, options).await?;
         self.record_offered_modes(&self.group(&key)?, &volumes).await;
         for volume in volumes {
             self.configure_volume(write, reference, volume).await?;
         }
         Ok(removed)
-    }
-
-    pub(crate) fn has_safety_level(&self) -> bool {
-        self.read(|state| state.settings.feature_level >= SITE_SAFETY_LEVEL)
     }
 
     /// Writes nothing if the options are unchanged, or the group has no volume to store them with.
@@ -209,7 +202,7 @@ impl Sites {
         let (own, tenant, mut kept) = (group.record.ownership, group.tenant(), Vec::new());
         let is_current =
             (own.phase, own.generation) == (Phase::Standby, offer.generation) && !group.record.has_diverged;
-        if !is_current || !self.has_safety_level() {
+        if !is_current {
             return Ok(kept);
         }
         let withdrawn: Vec<(VolumeRecord, bool)> = self.read(|state| {
@@ -237,7 +230,7 @@ impl Sites {
         let Some(max_loss) = max_loss.as_deref().and_then(MaxLoss::parse) else { return Ok(()) };
         let is_changed = self.read(|state| {
             let current = state.volume_by_name(&group.tenant, &name).map(|it| (it.interval_ms, it.options.max_loss));
-            state.settings.feature_level >= SITE_SAFETY_LEVEL && current != Some((interval_ms, max_loss))
+            current != Some((interval_ms, max_loss))
         });
         if !is_changed {
             return Ok(());
@@ -304,7 +297,7 @@ impl Sites {
         let volume = local.volumes.iter().find(|(_, other)| other == name).map(|(id, _)| *id);
         let (node, volume) = node.zip(volume).ok_or_else(|| Failure::not_found("volume", name))?;
         // The copy for a move keeps no earlier checkpoints.
-        let options = (group.record.interval_ms > 0 && self.has_safety_level()).then(|| self.options_of(group));
+        let options = (group.record.interval_ms > 0).then(|| self.options_of(group));
         let opened =
             self.open_node(node, &NodeRequest::Receive { index: local.index, volume, ancestry, options }).await;
         opened.map(|((), pipe)| pipe).map_err(|failure| match self.is_alive(node) {

@@ -24,8 +24,6 @@ use crate::remote::{Remote, found, is_transient};
 
 /// A sync gives up after this many passes in a row that leave no less to send.
 const STALLED_PASSES_MAX: u32 = 5;
-/// From this feature level on, nodes can spool a checkpoint.
-const SPOOL_LEVEL: u32 = 6;
 const SPEC_PASSES_MAX: u32 = 3;
 const SPEC_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Specs without a new image are sent within this time, and need no sync alongside.
@@ -266,7 +264,7 @@ impl Sites {
     /// Returns the time of the standby's new checkpoint; `None` if writes outpace the link and cannot be spooled.
     pub(super) async fn sync_volumes(&self, sender: &mut Sender, job: Option<&Job>) -> Result<Option<Instant>> {
         match sender.catch_up(job).await? {
-            None if self.read(|state| state.settings.feature_level >= SPOOL_LEVEL) => sender.reach_checkpoint().await,
+            None => sender.reach_checkpoint().await,
             start => Ok(start),
         }
     }

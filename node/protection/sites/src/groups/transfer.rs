@@ -147,9 +147,7 @@ impl Sites {
             return Err(Failure::new(Code::Conflict, format!("{} was changed during the move", group.key.name))
                 .hint("retry the move"));
         }
-        if self.has_safety_level() {
-            sender.run(SendCommand::AwaitStop { index }).await?;
-        }
+        sender.run(SendCommand::AwaitStop { index }).await?;
         let stop_took = start.elapsed();
         let nonces = loop {
             if let SendResult::Current(nonces) = sender.run(SendCommand::Finish { index }).await? {

@@ -1,7 +1,7 @@
 //! Keeps two copies of one cluster from sharing a link. [`LinkClaims`] has the rule.
 
 use fabric::Code;
-use raft_store::command::{ClaimChange, SITE_SAFETY_LEVEL, SiteAction};
+use raft_store::command::{ClaimChange, SiteAction};
 use raft_store::policies::sites::link_key;
 use raft_store::state::LinkClaims;
 use smartnode_api_types::backend::Result;
@@ -42,8 +42,7 @@ impl Sites {
 
     /// Whether an authenticated peer may connect. Stores its claim if that is new.
     pub(super) async fn admit_claim(&self, site: &str, claim_ms: u64) -> Result<bool> {
-        let can_store = self.read(|state| state.settings.feature_level >= SITE_SAFETY_LEVEL);
-        if !can_store || claim_ms == self.claims(site).peer_ms {
+        if claim_ms == self.claims(site).peer_ms {
             return Ok(true);
         }
         let is_connected = self.link_statuses().await.get(site).is_some_and(|it| it.state == SiteState::Connected);

@@ -67,7 +67,7 @@ impl Sites {
             let cleared = self.cleared_starts.lock();
             cleared.workloads.contains(&workload) || (cleared.is_unneeded && must_wait.is_none())
         };
-        if must_wait == Some(false) || is_cleared || !self.has_safety_level() {
+        if must_wait == Some(false) || is_cleared {
             return true;
         }
         let request = NodeRequest::ConfirmUnitStart { machine: machine.id };

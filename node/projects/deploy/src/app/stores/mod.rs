@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::Code;
 use fabric::model::KV_LINKS_MAX;
-use raft_store::limits::RELEASE_LEVEL;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_LABEL, AppSettings, Image, parse_name};
@@ -219,7 +218,7 @@ impl Current<'_> {
 
     /// Checks a new version without a manifest, which has only `env.KV` and `env.DB`.
     pub(crate) async fn check_plain(&self, job: &DeployJob<'_>) -> Result<()> {
-        if self.info.is_none() || job.context.feature_level() < RELEASE_LEVEL {
+        if self.info.is_none() {
             return Ok(());
         }
         let (running, mut record) = (self.running(), Record::default());
@@ -240,9 +239,9 @@ impl Current<'_> {
         variables: &BTreeSet<String>,
         has_default_kv: bool,
     ) -> Result<Placed> {
-        let can_share = job.context.feature_level() >= RELEASE_LEVEL;
-        let (declared, running) = (manifest.declared_stores(variables, can_share), self.running());
-        let mut earlier = if can_share { self.earlier(job, &declared).await? } else { Record::default() };
+        let declared = manifest.declared_stores(variables);
+        let running = self.running();
+        let mut earlier = self.earlier(job, &declared).await?;
         // The records of other apps matter only for stores with an identity.
         let is_identified = |store: &Store| store.identity.text().is_some() || store.home.is_some();
         let needs_others = declared.iter().chain(&running.stores).chain(&earlier.stores).any(is_identified);
@@ -258,11 +257,9 @@ impl Current<'_> {
         let (dead_letters, unbind) = (&manifest.dead_letters(), self.unbind());
         let input = Input { app: self.name, declared: &declared, dead_letters, others: &others, unbind };
         let plan = plan::plan(&input, earlier)?;
-        if can_share {
-            let classes = self.unbound_classes(&manifest.class_keys(), &manifest.deleted_classes);
-            let stores = plan::unbound(&input, &running, &plan, has_default_kv);
-            self.check_unbound(job, stores, classes).await?;
-        }
+        let classes = self.unbound_classes(&manifest.class_keys(), &manifest.deleted_classes);
+        let stores = plan::unbound(&input, &running, &plan, has_default_kv);
+        self.check_unbound(job, stores, classes).await?;
         let Plan { record, mut created, notes: planned } = plan;
         notes.extend(planned);
         if record.kv_links(self.name).len() > KV_LINKS_MAX {
@@ -271,7 +268,7 @@ impl Current<'_> {
         }
         let is_home = |app: &String| record.bound().any(|it| it.kind != Kind::Kv && it.home.as_ref() == Some(app));
         let keys = others.iter().filter(|it| is_home(&it.app)).filter_map(|it| Some((it.app.clone(), it.key.clone()?)));
-        created.retain(|store| can_share && !record.is_private && store.identity.text().is_some());
+        created.retain(|store| !record.is_private && store.identity.text().is_some());
         let claim = Claim { stores: created, revision: others.iter().map(|other| other.revision).max().unwrap_or(0) };
         Ok(Placed { keys: keys.collect(), record, claim, notes })
     }

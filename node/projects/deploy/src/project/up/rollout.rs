@@ -116,7 +116,7 @@ impl Up {
         let loaded = load(&spec.source, name)?;
         let mut plan = plan_services(&loaded.bundle, &loaded.project, &self.options.services).map_err(compose_error)?;
         detect_one_shots(&mut plan.services, &job.list(Some(&label_selector(name))).await?);
-        adapt_plan(&mut plan, &Default::default(), &spec.secrets, job.context.feature_level());
+        adapt_plan(&mut plan, &Default::default(), &spec.secrets);
         self.rollback(&self.deployed(&plan)).revert(job).await;
         Err(Failure::new(Code::Cancelled, "the deployment was cancelled"))
     }
