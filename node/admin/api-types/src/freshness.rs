@@ -86,7 +86,7 @@ impl Freshness {
         }
     }
 
-    /// Ignores invalid values. Nodes before 0.6 send none of the headers.
+    /// Ignores invalid values.
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let names = |name: HeaderName| -> Vec<String> {

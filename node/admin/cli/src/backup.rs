@@ -92,7 +92,7 @@ pub struct RestoreArgs {
 
 pub(crate) async fn run(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
     let Some(name) = args.file.clone() else { return targets::run(session, args.images, args.place).await };
-    let request = args.images.unwrap_or_default().to_request(session).await?;
+    let request = args.images.unwrap_or_default().to_request();
     if name == Path::new("-") {
         if io::stdout().is_terminal() {
             return Err(CliError::new(Exit::Usage, "refusing to write a backup to a terminal")

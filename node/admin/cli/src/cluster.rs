@@ -313,7 +313,7 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
     let node = session.client.call(ops::GetNode::at(&status.node)).await?;
     crate::node::warn_of_removal(session, &node.item);
     let last_copies = node.item.last_copies;
-    if is_last || args.force || status.feature_level < crate::retained_volumes::HANDOVER_LEVEL {
+    if is_last || args.force {
         crate::retained_volumes::warn_before_removal(session, &node.item.name).await;
     }
     let body = LeaveCluster { purge: args.purge, force: args.force };

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use fabric::Code;
 use fabric::human;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{LogMatches, LogRetention, UpdateLogRetention};
+use smartnode_api_types::types::{LogMatches, UpdateLogRetention};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -71,16 +70,8 @@ pub(crate) async fn run_retention(session: &mut Session, RetentionArgs { size, l
     let mut policy = session.client.call(ops::GetLogRetention::at(session.tenant())).await?;
     if size.is_some() || length.is_some() {
         let update = UpdateLogRetention { size_bytes: size, for_ms: length.map(|length| length.as_millis() as u64) };
-        let call = || ops::SetLogRetention::at(session.tenant()).dry_run(session.global.dry_run);
-        let (partial, full) = (call().body(&update), call());
-        policy = match session.client.call(partial).await {
-            // Nodes before 0.6 require both fields.
-            Err(failure) if failure.refusal.code == Code::Invalid && (size.is_none() || length.is_none()) => {
-                let (size_bytes, for_ms) = (size.unwrap_or(policy.size_bytes), update.for_ms.unwrap_or(policy.for_ms));
-                session.client.call(full.partial_body(&LogRetention { size_bytes, for_ms })).await?
-            }
-            result => result?,
-        };
+        let call = ops::SetLogRetention::at(session.tenant()).dry_run(session.global.dry_run);
+        policy = session.client.call(call.body(&update)).await?;
         session.report_dry_run();
     }
     let summary =

@@ -539,7 +539,7 @@ pub(crate) async fn restore(session: &mut Session, args: RestoreArgs) -> Result<
     let tenant = session.global.tenant().to_owned();
     let found = list_backups(&session.global, &from, (&key, false)).await?;
     let found = filter_by_tenant(found, &tenant, &name, from.volume.is_some())?;
-    let own = if from.lineage.is_none() { lineage::of_cluster(session).await? } else { None };
+    let own = if from.lineage.is_none() { Some(session.client.call(ops::GetLineage::at()).await?) } else { None };
     let all: Vec<Backup> = found.iter().map(|found| found.backup.clone()).collect();
     let (chosen, others) = select_backup(found, &name, at_ms, own.as_ref())?;
     lineage::newer_warning(&all, &chosen.backup, at_ms).iter().for_each(|warning| session.info(warning));

@@ -15,9 +15,6 @@ use super::output::{self, Row};
 use super::session::Session;
 use super::volume::resync;
 
-/// The feature level from which a departing node hands over its retained data.
-pub(crate) const HANDOVER_LEVEL: u32 = 6;
-
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum RetainedCommand {

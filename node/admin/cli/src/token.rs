@@ -255,18 +255,14 @@ async fn list(session: &mut Session, is_api: bool) -> Result<()> {
     }
     let tenant = session.global.tenant.as_deref().filter(|_| session.global.tenant_is_typed);
     let call = ops::ListApiTokens::at().full_page().with_each(ops::ListApiTokensQuery::TENANT, tenant);
-    match list_all(session, call).await {
-        Ok(tokens) if printed_join_tokens && tokens.items.is_empty() => Ok(()),
-        // Ignore the error if join tokens were already printed, since older nodes do not support API tokens.
-        Err(_) if printed_join_tokens => Ok(()),
-        tokens => {
-            let tokens = tokens?;
-            if printed_join_tokens {
-                output::print("\n")?;
-            }
-            output::print_list(output, &tokens)
+    let tokens = list_all(session, call).await?;
+    if printed_join_tokens {
+        if tokens.items.is_empty() {
+            return Ok(());
         }
+        output::print("\n")?;
     }
+    output::print_list(output, &tokens)
 }
 
 /// Resolves a token ID or an API token's name to an ID. Fails if the name is unknown or ambiguous.

@@ -25,8 +25,6 @@ const credential = (subject) => subject.split(/ \(| from /)[0];
 class Inventory {
   /** @type {string[]} Ends with the member. */
   owned = [];
-  /** @type {Access[]} The member's VPN clients that were created over TCP, which a 0.5 ledger keeps. */
-  remoteClients = [];
   /** @type {Access[]} Each resource follows the token that created it. */
   created = [];
   /** @type {Access[]} Roles in other tenants. */
@@ -102,8 +100,7 @@ class Inventory {
     for (const { name, made_by: creator } of this.list(paged(tenantPath(tenant, 'vpn-clients')))) {
       const label = `VPN client ${name} in tenant ${tenant}`;
       const client = { label, path: tenantPath(tenant, 'vpn-clients', name) };
-      if (this.members.has(creator)) this.owned.push(label);
-      else if (this.members.has(credential(creator))) this.remoteClients.push(client);
+      if (this.members.has(credential(creator))) this.owned.push(label);
       else if (this.isCreator(creator)) this.created.push(client);
     }
   }
@@ -130,9 +127,9 @@ const labels = (list) => list.map((it) => it.label);
 /** @param {string} name */
 export function removeMemberForm(name) {
   const { revoke, everywhere } = S.form.values;
-  const { owned, remoteClients, created, roles, remaining, gap } = new Inventory(name, !!everywhere);
+  const { owned, created, roles, remaining, gap } = new Inventory(name, !!everywhere);
   // Creators go last, so that a second attempt after a failure still finds their resources.
-  const revoked = [...remoteClients, ...revoke ? [...created].reverse() : [], ...everywhere ? roles : []];
+  const revoked = [...revoke ? [...created].reverse() : [], ...everywhere ? roles : []];
   const kept = [...labels([...created, ...roles].filter((it) => !revoked.includes(it))), ...remaining];
   const stillActive = group('Not revoked', kept.map(warning));
   return {

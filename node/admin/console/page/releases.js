@@ -7,7 +7,7 @@ import { lastGoodNumber, versionPath } from './versions.js';
 import { Mistake, capital, date, familiar, withoutColours } from './words.js';
 
 /**
- * @typedef {{number: number, made_by: string, created_ms: number, worked: boolean, state?: string,
+ * @typedef {{number: number, made_by: string, created_ms: number, worked: boolean, state: string,
  *   restores?: number, changes?: string[], commit?: import('./sources.js').Commit}} Version
  * @typedef {{id: string, kind: string, state: string, phase: string, created_ms: number, notes?: string[],
  *   error?: {detail: string, hint?: string}}} Operation
@@ -19,14 +19,8 @@ const TONES = new Map(Object.entries({
   deploying: 'busy', pending: 'busy', succeeded: 'ok', failed: 'bad', unverified: 'warn',
 }));
 
-/**
- * A linked site that runs 0.5 reports only `worked`.
- * @type {(version: Version) => [tone: string, word: string]}
- */
-function versionState(version) {
-  const word = version.state ?? (version.worked ? 'succeeded' : 'incomplete');
-  return [TONES.get(word) ?? 'off', word];
-}
+/** @type {(version: Version) => [tone: string, word: string]} */
+const versionState = (version) => [TONES.get(version.state) ?? 'off', version.state];
 
 /** @type {(project: Project) => string | undefined} */
 const runningOperationId = (project) => (project.operation?.state === 'running' ? project.operation.id : project.monitor);

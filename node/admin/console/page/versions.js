@@ -6,7 +6,7 @@ import { envText } from './words.js';
 import { toYaml } from './yaml.js';
 
 /** @typedef {{compose: object, text?: string, variables: Record<string, string>}} VersionFile */
-/** @typedef {{name: string, versions: {number: number, worked: boolean, state?: string}[]}} Project */
+/** @typedef {{name: string, versions: {number: number, worked: boolean, state: string}[]}} Project */
 
 const RESOLVED_NOTE = 'The original file is not stored, so variables and env files are already filled in.';
 

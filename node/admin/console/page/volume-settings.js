@@ -84,7 +84,7 @@ export const periodFields = (current) => PERIODS.map(([id, word, unit]) => ({
 }));
 
 /**
- * The counts that differ from `current`. Older nodes reject these fields, so unchanged ones are not sent.
+ * The counts that differ from `current`.
  * @param {Record<string, string>} values
  * @param {Retention} [current]
  * @returns {Record<string, number>}

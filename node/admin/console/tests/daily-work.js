@@ -37,7 +37,7 @@ check(usageCsv(report).endsWith(`"shop","service","'=1+1,""x""","machine",2,"hou
 const credited = usageCsv({ ...report, credits: [{ id: 'c1', tenant: 'default', credit_micros: 25e5, text: '=x' }] });
 check(credited.endsWith(`"credit","'=x","c1",0,"",0,-2.5,"EUR"\r\n`), credited);
 
-const versions = [{ number: 1 }];
+const versions = [{ number: 1, state: 'incomplete' }];
 /** @type {(path: string, value: object) => void} */
 function responses(path, value) {
   healthy(path, value);
@@ -57,6 +57,6 @@ same(S.form.described.followUps().map((it) => it.request[2]), [{ spec: { secrets
 visit(['do', 'project-up', 'shop']);
 draw(1, responses);
 same([S.form.request.body.base, S.form.request.body.source], [1, { compose: '# 1', variables: { TAG: '1' } }]);
-versions.push({ number: 2 });
+versions.push({ number: 2, state: 'incomplete' });
 check(text(draw(1, responses)).includes('- # 1+ # 2'), 'the concurrent change is shown');
 same(S.form.described.against({}, {}), 'the project changed while you were editing');

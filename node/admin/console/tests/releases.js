@@ -113,4 +113,4 @@ render();
 check(!S.form.described.against(), 'a failed list does not block a plain removal');
 responses['default/vpn-clients'].items[0].made_by = `${ANNA} from 192.0.2.1`;
 open('do/member-remove/anna', 'VPN client laptop in tenant defaultNot revoked');
-same(S.form.described.deletesFirst.map((it) => it.path), ['v1/tenants/default/vpn-clients/laptop']);
+same(S.form.described.deletesFirst, []);

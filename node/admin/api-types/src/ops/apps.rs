@@ -90,15 +90,14 @@ operations! {
         also: [200 Json<types::DeploymentPlan> = "Dry run result"],
     }
 
-    /// Set and delete several app secrets. The app's instances are replaced once. Requires feature level 6.
+    /// Set and delete several app secrets. The app's instances are replaced once.
     UpdateAppSecrets(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/apps/{name}/secrets" {
         id: "update_secrets", permission: allow("secrets", "app", USE), options: [WriteOptions, DeployOptions],
         request: Json<types::UpdateAppSecrets>, response: 202 Json<types::Operation>,
         also: [200 Json<types::DeploymentPlan> = "Dry run result"],
     }
 
-    /// Set and delete secrets of an app that has not been deployed. Its first deployment uses them. Requires feature
-    /// level 6.
+    /// Set and delete secrets of an app that has not been deployed. Its first deployment uses them.
     StageAppSecrets(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/apps/{name}/staged-secrets" {
         id: "stage_secrets", permission: allow("secrets", "app", USE), options: [WriteOptions],
         request: Json<types::UpdateAppSecrets>, response: 200 Json<StagedAppSecrets>,

@@ -20,7 +20,7 @@ operations! {
         request: Empty, response: 200 Json<types::GitSource>,
     }
 
-    /// Make the project or app of this name follow a branch. Requires feature level 6.
+    /// Make the project or app of this name follow a branch.
     ///
     /// Replaces all settings, creates or updates the follower service, and raises `generation`, so the branch's newest
     /// commit is deployed. Taking the project down or deleting the app also deletes the source.

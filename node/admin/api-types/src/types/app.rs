@@ -220,7 +220,7 @@ pub struct AppSettings {
     /// Whether the app has a database, `env.DB`.
     pub db: bool,
     /// The replication mode of the app's volume. With `sync` or `strict`, acknowledged writes survive the loss of a
-    /// node. Requires feature level 6.
+    /// node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<VolumeReplication>,
     /// Cron schedules for the app's `scheduled` handler.
@@ -228,22 +228,21 @@ pub struct AppSettings {
     /// Resource limits; replaces all of them. If omitted, a new app on workerd gets 10 s of CPU time and 1.5 GiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<AppLimits>,
-    /// An instance is healthy only while a GET request for this path returns a status below 400. Requires feature
-    /// level 6.
+    /// An instance is healthy only while a GET request for this path returns a status below 400.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health_path: Option<String>,
-    /// Variables to remove. Requires feature level 6.
+    /// Variables to remove.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remove_env: Vec<String>,
     /// Settings whose current values are not kept: `port`, `domains`, `networks`, `schedules` or `health_path`.
-    /// `automatic_port` clears only a port that was not requested, from feature level 7 on. Requires feature level 6.
+    /// `automatic_port` clears only a port that was not requested, from feature level 7 on.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub clear: Vec<String>,
     /// Bindings and Durable Object classes whose data this version may leave unbound. Leaving other data unbound is
-    /// refused. Names require feature level 6.
+    /// refused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unbind: Option<Vec<String>>,
-    /// Whether the app's new stores stay separate from those of other apps with the same ids. Requires feature level 6.
+    /// Whether the app's new stores stay separate from those of other apps with the same ids.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub private_stores: Option<bool>,
     /// The JavaScript engine.
@@ -264,14 +263,14 @@ impl AppSettings {
 pub struct PutApp {
     /// Source code.
     pub code: AppCode,
-    /// The rest of a Workers project. Requires feature level 5. If omitted, the app keeps its current manifest, files and
+    /// The rest of a Workers project. If omitted, the app keeps its current manifest, files and
     /// engine, unless `settings.engine` names an engine other than the installed `workerd`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worker: Option<AppWorker>,
     /// Runtime settings.
     #[serde(default)]
     pub settings: AppSettings,
-    /// Secrets to set with this version, by name. The app keeps its other secrets. Requires feature level 6.
+    /// Secrets to set with this version, by name. The app keeps its other secrets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, SetSecret>,
     /// Deploy as a preview, which runs alongside the current version with the same settings but receives none of its
@@ -279,13 +278,13 @@ pub struct PutApp {
     #[serde(default)]
     pub preview: bool,
     /// Finish the operation only when the version has succeeded or failed. Otherwise a `monitor` operation follows.
-    /// Ignored for a preview, and below feature level 6.
+    /// Ignored for a preview.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wait: bool,
     /// How long the instances must stay healthy before the version succeeds. Default: 15 s. At most one hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stable_ms: Option<u64>,
-    /// The commit that is deployed. The version records it. Requires feature level 6.
+    /// The commit that is deployed. The version records it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<Commit>,
 }

@@ -126,7 +126,7 @@ pub struct UpOptions {
     /// How long all services must stay healthy before the version succeeds. Default: 15 s. At most one hour.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stable_ms: Option<u64>,
-    /// The commit that is deployed. The version records it. Ignored in a rollback. Requires feature level 6.
+    /// The commit that is deployed. The version records it. Ignored in a rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit: Option<Commit>,
     /// Set by the server if the request has no timeout. Waits then allow for health checks and stop timeouts.

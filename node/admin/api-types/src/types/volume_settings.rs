@@ -1,4 +1,4 @@
-//! Volume settings that need feature level 6: replication, verification, throttling, growth and scheduled snapshots.
+//! Volume settings for replication, verification, throttling, growth and scheduled snapshots.
 
 use fabric::model::{self, SnapshotSettings, VolumeSettings};
 use serde::{Deserialize, Serialize};

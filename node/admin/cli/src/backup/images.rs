@@ -3,9 +3,7 @@
 use clap::ValueEnum;
 use smartnode_api_types::types::{CreateBackup, VolumeBackups};
 use smartnode_backup_format::OmissionScanner;
-use smartnode_settings::error::Result;
 
-use crate::repository::lineage;
 use crate::session::Session;
 
 /// The images whose files a backup includes.
@@ -28,10 +26,8 @@ impl Images {
         }
     }
 
-    pub(crate) async fn to_request(self, session: &mut Session) -> Result<CreateBackup> {
-        // A node before version 0.6 rejects the field, and omits all images without it.
-        let no_images = self == Images::None && lineage::of_cluster(session).await?.is_some();
-        Ok(CreateBackup { images: self == Images::All, no_images })
+    pub(crate) fn to_request(self) -> CreateBackup {
+        CreateBackup { images: self == Images::All, no_images: self == Images::None }
     }
 }
 

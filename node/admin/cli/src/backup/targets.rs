@@ -69,7 +69,7 @@ pub(crate) async fn run(session: &mut Session, images: Option<Images>, args: Bac
     if args.flags.selects_schedule() {
         let mut update = args.flags.to_update(args.to.as_deref(), &args.access)?;
         if let Some(images) = images {
-            let request = images.to_request(session).await?;
+            let request = images.to_request();
             (update.images, update.no_images) = (Some(request.images), request.no_images);
         }
         return run_schedule(session, &args, update).await;
@@ -160,7 +160,7 @@ async fn back_up_now(
     let store = target.open(env.clock.clone()).map_err(repository_error)?;
     let progress = Progress::new(session.global.quiet);
     progress.update("backing up the cluster");
-    let request = images.to_request(session).await?;
+    let request = images.to_request();
     let response = session.client.call_stream(ops::BackUpCluster::at().body(&request)).await?;
     let chunks = stream::unfold(response, |mut response| async move {
         let chunk = response.next_chunk().await.map_err(CliError::from).transpose()?;

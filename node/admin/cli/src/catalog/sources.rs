@@ -53,8 +53,6 @@ pub(super) async fn load(global: &Global) -> Result<Option<Vec<(String, CatalogR
     let list = match list_all(&mut session, ops::ListCatalogSources::at().full_page()).await {
         Ok(list) => list,
         Err(error) if !has_cluster && error.exit == Exit::Unreachable => return Ok(None),
-        // Nodes before version 0.6 have no sources.
-        Err(error) if error.exit == Exit::NotFound && session.global.site.is_none() => return Ok(Some(Vec::new())),
         Err(error) => return Err(error),
     };
     if list.partial {

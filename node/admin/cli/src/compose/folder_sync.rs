@@ -127,8 +127,7 @@ impl FolderUploads {
                 Some(empty) => uploads.upload_all(session, empty, scan).await?,
                 None => uploads.sync_changes(session, &volumes, scan, state, sync).await?,
             };
-            content.fingerprints =
-                content.fingerprints.filter(|_| volume.tracked).map(|all| uploads.cap_fingerprints(all));
+            content.fingerprints = content.fingerprints.map(|all| uploads.cap_fingerprints(all));
             uploads.folders.insert(folder.clone(), content);
         }
         Ok(uploads)

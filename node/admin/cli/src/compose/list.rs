@@ -87,9 +87,8 @@ fn describe(project: &Project, source: Option<&GitSource>, now_ms: u64) -> Strin
             VersionState::Failed => "failed",
             VersionState::Cancelled => "cancelled",
             VersionState::Unverified => "unverified",
-            // A node of version 0.5 reports only `worked`.
-            VersionState::Incomplete if !version.worked => "incomplete",
-            VersionState::Incomplete | VersionState::Succeeded => "succeeded",
+            VersionState::Incomplete => "incomplete",
+            VersionState::Succeeded => "succeeded",
         };
         let rollback = version.restores.map(|number| format!("rollback to {number}"));
         let changes = Vec::from_iter(rollback.into_iter().chain(version.changes.iter().cloned())).join("; ");

@@ -33,13 +33,10 @@ elif command -v dnf; then
   dnf install --assumeyes --quiet nftables e2fsprogs ca-certificates
 fi";
 
-/// Joins with the arguments in `$@`, under systemd if the host has it. Versions before 0.6 lack `--systemd`.
+/// Joins with the arguments in `$@`, under systemd if the host has it.
 const JOIN: &str = r#"if [ -d /run/systemd/system ]; then
   systemctl cat smartnode >/dev/null 2>&1 || smartnode unit install
-  case $(smartnode join --help) in
-    *--systemd*) smartnode join "$@" --systemd ;;
-    *) smartnode join "$@" --detach; smartnode stop --yes; systemctl enable --now smartnode ;;
-  esac
+  smartnode join "$@" --systemd
 else
   smartnode join "$@" --detach
   echo 'this host has no systemd; after each reboot, run on the host: smartnode start --detach'

@@ -4,23 +4,11 @@
 use serde_json::json;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Node, Operation, Role, Status};
+use smartnode_api_types::types::{Node, Operation};
 use smartnode_settings::error::Result;
 
 use crate::lists::list_all;
 use crate::session::Session;
-
-/// The feature level from which moves respect disruption budgets.
-const EVICTION_LEVEL: u32 = 5;
-
-/// Why this client cannot move replicas within their disruption budgets.
-pub(super) fn unsupported_reason(status: &Status) -> Option<&'static str> {
-    if status.role != Role::Voter {
-        Some("this command is not connected to a voter")
-    } else {
-        (status.feature_level < EVICTION_LEVEL).then_some("some nodes are older than version 0.5")
-    }
-}
 
 /// Moves the node's replicas, one at a time, and warns of those that stay. Returns the moved machines or their
 /// replacements as `tenant/name`. A dry run only prints the warnings.

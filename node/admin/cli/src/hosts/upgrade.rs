@@ -4,15 +4,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::{Value, json};
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Alert, DrainNode, Liveness, Node, Operation, RaftRole, Role, Status};
+use smartnode_api_types::types::{Alert, DrainNode, Liveness, MoveMachine, Node, Operation, RaftRole, Role, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
 
 use super::add::SSH_LABEL;
-use super::feature_level::{level_of, print_impacts};
+use super::feature_level::print_impacts;
 use super::install::InstallArgs;
 use super::packages::PackageStep;
 use super::replicas;
@@ -25,8 +24,6 @@ use crate::session::Session;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the cluster to be healthy before upgrading the first node.
 const PRECHECK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Nodes that support this feature level accept a request for a cold move.
-const COLD_MOVE_LEVEL: u32 = 6;
 
 const HELD_NOTE: &str = "the feature level is held. Enable the new features with `smartnode node feature-level \
                          finalize`, or go back with `smartnode node upgrade --rollback --binary FILE`";
@@ -175,20 +172,12 @@ async fn drain(session: &mut Session, node: &Node, options: DrainNode) -> Result
     Ok(moved.map(|it| format!("{}/{}", it.tenant, it.replaced_by.unwrap_or(it.machine))).collect())
 }
 
-fn move_back_body(node: &str, cold: bool) -> Value {
-    let mut body = json!({ "to": node, "graceful": true });
-    // Versions before 0.6 reject the field.
-    if cold {
-        body["cold"] = json!(true);
-    }
-    body
-}
-
 /// Moves machines back to their node. A machine that cannot move keeps running where it is.
 async fn move_back(session: &mut Session, node: &Node, machines: &[String], cold: bool) {
     for (tenant, name) in machines.iter().filter_map(|machine| machine.split_once('/')) {
-        let body = move_back_body(node.name.as_str(), cold);
-        let started = session.client.call(ops::MoveMachine::at(tenant, name).partial_body(&body)).await;
+        let body =
+            MoveMachine { to: Some(node.name.as_str().to_owned()), graceful: true, cold, ..MoveMachine::default() };
+        let started = session.client.call(ops::MoveMachine::at(tenant, name).body(&body)).await;
         let moved = match started {
             Ok(operation) => session.follow_operation(operation).await.map(drop),
             Err(failure) => Err(failure.into()),
@@ -273,22 +262,6 @@ fn check_host(node: &Node, ssh: &Ssh, should_reboot: bool) -> Result<()> {
     Ok(())
 }
 
-/// Rejects `--cold` if one of the `(name, version)` pairs is too old for it. Its drain would fail after the new binary
-/// was installed.
-fn check_cold_support<'a>(cold: bool, mut nodes: impl Iterator<Item = (&'a str, &'a str)>) -> Result<()> {
-    let is_old = |version: &str| level_of(version).is_some_and(|level| level < COLD_MOVE_LEVEL);
-    let Some((name, version)) = nodes.find(|(_, version)| cold && is_old(version)) else { return Ok(()) };
-    Err(CliError::new(Exit::Conflict, format!("--cold requires version 0.6 or later, but {name} runs {version}"))
-        .hint("nothing was changed; stop the virtual machines and omit --cold, or upgrade without draining"))
-}
-
-/// The names and versions of the node that serves this client, and of the nodes that will be drained.
-fn drain_versions<'a>(status: &'a Status, hosts: &'a [(Node, Ssh)]) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let drained = hosts.iter().map(|(node, _)| node).filter(|node| node.role != Role::Witness);
-    let drained = drained.filter_map(|node| Some((node.name.as_str(), node.gossip.as_ref()?.version.as_str())));
-    std::iter::once((status.node.as_str(), status.version.as_str())).chain(drained)
-}
-
 pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Result<()> {
     let has_drains = args.drain || args.packages || args.reboot;
     if args.budget.is_set() && !has_drains {
@@ -302,12 +275,13 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
     let status = session.client.call(ops::GetStatus::at()).await?;
     let all = list_all(session, ops::ListNodes::at().full_page()).await?.items;
     let hosts = plan_upgrade(all, &args, &status, session.is_local())?;
-    check_cold_support(args.budget.cold, drain_versions(&status, &hosts))?;
-    if let Some(cause) = replicas::unsupported_reason(&status).filter(|_| !args.in_place) {
+    if status.role != Role::Voter && !args.in_place {
         args.in_place = true;
         if !has_drains {
-            session
-                .info(&format!("warning: no replicas are moved, because {cause}; requests can fail during restarts"));
+            session.info(
+                "warning: no replicas are moved, because this command is not connected to a voter; requests can fail \
+                 during restarts",
+            );
         }
     }
     args.tolerated = args.way_back.tolerated_alerts(&status);
@@ -367,23 +341,4 @@ async fn report_hold(session: &mut Session, is_held: bool) -> Result<()> {
         session.info(HELD_NOTE);
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn machines_move_back_cold_only_after_a_cold_drain() {
-        assert_eq!(move_back_body("n1", true), json!({ "to": "n1", "graceful": true, "cold": true }));
-        assert_eq!(move_back_body("n1", false), json!({ "to": "n1", "graceful": true }));
-    }
-
-    #[test]
-    fn cold_drains_are_refused_if_a_node_is_too_old() {
-        let check = |cold, version: &str| check_cold_support(cold, [("n1", "0.6.0"), ("n2", version)].into_iter());
-        check(true, "1.0.0").unwrap();
-        check(false, "0.5.0").unwrap();
-        assert!(check(true, "0.5.0").unwrap_err().to_string().contains("n2 runs 0.5.0"));
-    }
 }

@@ -35,8 +35,6 @@ struct Inventory {
     creators: BTreeSet<String>,
     /// Descriptions of the access that ends with the member.
     owned: Vec<String>,
-    /// The VPN clients in `owned` that were created over TCP, which a 0.5 ledger keeps.
-    remote_clients: Vec<(Resource, String)>,
     /// Each resource has a description.
     created: Vec<(Resource, String)>,
     /// Descriptions of the access that stays even with `--revoke-created`.
@@ -68,7 +66,6 @@ pub(super) async fn remove(session: &mut Session, removal: &Removal) -> Result<(
         None => can_offer && stdin::ask(&format!("Also revoke the listed resources that {name} created"))?,
     };
     // The member goes last, so that the command can be repeated after a failure.
-    revoke(session, &inventory.remote_clients).await?;
     if revokes {
         revoke(session, &inventory.created).await?;
     }
@@ -223,11 +220,8 @@ impl Inventory {
         for client in list_all(session, ops::ListVpnClients::at(tenant).full_page()).await?.items {
             let description = format!("VPN client {} in tenant {tenant}", client.name);
             let resource = Resource::VpnClient { tenant: tenant.to_owned(), name: client.name };
-            if self.members.contains(&client.made_by) {
+            if self.members.contains(credential(&client.made_by)) {
                 self.owned.push(description);
-            } else if self.members.contains(credential(&client.made_by)) {
-                self.owned.push(description.clone());
-                self.remote_clients.push((resource, description));
             } else if self.is_creator(&client.made_by) {
                 self.created.push((resource, description));
             }

@@ -3,22 +3,11 @@
 use std::collections::BTreeMap;
 
 use fabric::human;
-use smartnode_api_types::failure::Class;
-use smartnode_api_types::ops;
 use smartnode_api_types::types::BackupLineage;
 use smartnode_repository::Backup;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::output::now_ms;
-use crate::session::Session;
-
-/// `None` for a node before version 0.6.
-pub(crate) async fn of_cluster(session: &mut Session) -> Result<Option<BackupLineage>> {
-    match session.client.call(ops::GetLineage::at()).await {
-        Err(failure) if failure.class == Class::NotFound => Ok(None),
-        lineage => Ok(Some(lineage?)),
-    }
-}
 
 /// Selects the newest backup of the cluster's `own` lineage, or else of its nearest ancestor. Backups of another cluster
 /// must all have one lineage, since nothing shows which of several was a drill. `backups` are sorted oldest first.

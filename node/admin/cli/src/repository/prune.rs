@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use fabric::model::Retention;
 use fabric::{Digest, KernelEntropy, human, random_bytes};
+use smartnode_api_types::ops;
 use smartnode_api_types::types::BackupLineage;
 use smartnode_repository::{Backup, BackupWriter, LockHolder};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::{BackupSourceArgs, StoredBackup, lineage, list_backups, repository_error};
+use super::{BackupSourceArgs, StoredBackup, list_backups, repository_error};
 use crate::session::Session;
 use crate::{output, stdin};
 
@@ -27,9 +28,9 @@ fn report(backup: &Backup, count: usize, action: &str) {
 
 /// `None` without a cluster, or without the right to read its lineage.
 pub(super) async fn own_lineage(session: &mut Session) -> Result<Option<BackupLineage>> {
-    let response = tokio::time::timeout(LOOKUP_TIMEOUT, lineage::of_cluster(session)).await;
-    match response {
-        Ok(Ok(own)) => Ok(own),
+    let response = tokio::time::timeout(LOOKUP_TIMEOUT, session.client.call(ops::GetLineage::at())).await;
+    match response.map(|result| result.map_err(CliError::from)) {
+        Ok(Ok(own)) => Ok(Some(own)),
         Ok(Err(error)) if error.exit == Exit::Denied => Ok(None),
         // The stopped node may be a drill.
         _ if session.is_member() => {

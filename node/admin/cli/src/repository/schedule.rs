@@ -103,10 +103,6 @@ impl ScheduleFlags {
     /// Whether to merge the update into the `current` schedule, instead of saving a new one.
     pub(crate) fn merges(&self, current: Option<&VolumeBackups>, update: &UpdateBackupSchedule) -> Result<bool> {
         match current.filter(|_| !self.replace) {
-            Some(VolumeBackups { lineage: None, .. }) => {
-                Err(CliError::new(Exit::Conflict, "nodes before version 0.6 can only replace the whole schedule")
-                    .hint("pass all of its settings, and add --replace"))
-            }
             None if update.place.is_none() => Err(no_target().hint("there is no schedule yet; pass --to and --every")),
             current => Ok(current.is_some()),
         }

@@ -30,7 +30,6 @@ fn explain_local(refusal: Refusal) -> CliError {
 fn explain_import(failure: Failure) -> CliError {
     let error = CliError::from(failure);
     match error.exit {
-        Exit::NotFound => error.hint("importing keys requires version 0.6 on all nodes"),
         Exit::Timeout | Exit::Unreachable => error.hint("the store gets all keys or none; run the import again"),
         _ => error,
     }

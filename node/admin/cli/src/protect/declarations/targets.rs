@@ -7,7 +7,7 @@ use fabric::human;
 use fabric::model::Retention;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{NamedBackupTarget, SetBackupTarget};
-use smartnode_settings::error::{Exit, Result};
+use smartnode_settings::error::Result;
 use smartnode_settings::units;
 
 use super::millis;
@@ -128,11 +128,7 @@ pub(super) async fn run(session: &mut Session, command: TargetCommand) -> Result
 
 /// Resumes the targets that a cluster restore has paused, and returns their number.
 pub(crate) async fn resume_targets(session: &mut Session) -> Result<usize> {
-    let mut targets = match list_all(session, ops::ListBackupTargets::at().full_page()).await {
-        // Nodes before version 0.6 have no named targets.
-        Err(error) if error.exit == Exit::NotFound => return Ok(0),
-        targets => targets?.items,
-    };
+    let mut targets = list_all(session, ops::ListBackupTargets::at().full_page()).await?.items;
     targets.retain(|target| target.paused);
     for target in &targets {
         let request = SetBackupTarget { resume: true, ..SetBackupTarget::default() };
