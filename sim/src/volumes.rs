@@ -6,7 +6,6 @@
 //! (`verification`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -212,14 +211,13 @@ pub struct FakeVolumes {
     machines: Arc<FakeRuntime>,
     copies: tokio::sync::Mutex<BTreeMap<(VolumeId, NodeId), Pipe>>,
     receivers: tokio::sync::Mutex<BTreeMap<VolumeId, sets::Receiver>>,
-    feature_level: AtomicU32,
 }
 
 impl FakeVolumes {
     pub fn new(store: VolumeStore, me: NodeId, recorder: Recorder, machines: Arc<FakeRuntime>) -> Self {
         store.lock().writes.runtimes.insert(me, machines.clone());
-        let (copies, receivers, feature_level) = Default::default();
-        FakeVolumes { store, me, recorder, machines, copies, receivers, feature_level }
+        let (copies, receivers) = Default::default();
+        FakeVolumes { store, me, recorder, machines, copies, receivers }
     }
 
     /// The volume as stored on this node. A truncated volume counts as absent.

@@ -1,7 +1,5 @@
 //! Detects damage, and rejects operations on damaged or mounted volumes, as the real store does.
 
-use std::sync::atomic::Ordering;
-
 use async_trait::async_trait;
 use fabric::VolumeId;
 use smartnode_volume_store::traits::VolumeIntegrity;
@@ -39,10 +37,6 @@ impl FakeVolumes {
 
 #[async_trait]
 impl VolumeIntegrity for FakeVolumes {
-    fn set_feature_level(&self, level: u32) {
-        self.feature_level.store(level, Ordering::Relaxed);
-    }
-
     async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
         let copies = self.copies.lock().await;
         let mut all = self.store.lock();

@@ -1,7 +1,6 @@
 //! Large volumes: a promoted copy is verified while its machines run, and the other copies keep their earlier checkpoint
 //! until then.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fabric::{Digest, VolumeId};
@@ -9,8 +8,6 @@ use smartnode_volume_store::{RetentionInfo, Stamp, VolumeError, WorkDone};
 
 use super::{Damage, FakeVolumes, RetainedEntry, StoredVolume, VolumeStore};
 
-/// As in the real store.
-const DEFERRAL_LEVEL: u32 = 6;
 /// The time from a promotion until its verification can end.
 const VERIFICATION_MS: u64 = 6_000;
 const BATCH_DURATION: Duration = Duration::from_millis(250);
@@ -66,8 +63,7 @@ impl FakeVolumes {
         let (stored, started_ms) = (self.stored(volume), self.store.now_ms());
         let deferral = self.store.lock().deferral;
         let is_corrupt = stored.damage == Some(Damage::Corrupted);
-        let is_deferred = self.feature_level.load(Ordering::Relaxed) >= DEFERRAL_LEVEL
-            && (deferral == Deferral::All || (deferral == Deferral::IntactOnly && !is_corrupt));
+        let is_deferred = deferral == Deferral::All || (deferral == Deferral::IntactOnly && !is_corrupt);
         if is_deferred && (1..epoch).contains(&stored.epoch) && stored.damage != Some(Damage::Detected) {
             self.save(volume, StoredVolume { verification: Some(Verification { started_ms, is_corrupt }), ..stored });
         }

@@ -15,7 +15,7 @@ use fabric::model::{ImageRecord, ImageSource, Name, VariantPulls};
 use fabric::{Code, Digest, NodeId, Refusal, human};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use raft_store::command::{Actor, Command, IMAGE_RETENTION_LEVEL, ImageAction, ImageContent, Outcome, PulledImage};
+use raft_store::command::{Actor, Command, ImageAction, ImageContent, Outcome};
 use raft_store::state::registry::manifest_repository;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
@@ -133,6 +133,18 @@ fn inspect_view(view: ImageView, details: ImageDetails) -> InspectedImage {
     }
 }
 
+/// The command that registers a pulled or imported image under a name.
+pub(crate) fn register_command(tenant: &Name, name: &Name, details: &ImageDetails, content: ImageContent) -> Command {
+    let origin = details.origin.clone().unwrap_or_default();
+    let action = ImageAction::Register {
+        content,
+        size_bytes: details.size_bytes,
+        reference: origin.reference,
+        resolved_digest: origin.resolved_digest,
+    };
+    image_command(tenant, name, action)
+}
+
 impl ImageService {
     pub(crate) fn tenant_created_ms(&self, tenant: &Name) -> u64 {
         self.cluster.ledger().read(|state| state.tenants.get(tenant).map_or(0, |tenant| tenant.created_ms))
@@ -158,16 +170,6 @@ impl ImageService {
         let created_ms = self.cluster.now_ms();
         let (tenant, source) = (tenant.clone(), ImageSource::default());
         found.unwrap_or(ImageRecord { tenant, name, digest, size_bytes, created_ms, revision: 0, source })
-    }
-
-    /// Rejects pulls and imports while some nodes are too old to run such images.
-    pub(crate) fn check_feature_level(&self) -> Result<()> {
-        let command = Command::PutPulledImage {
-            tenant: self.cluster.name().clone(),
-            name: self.cluster.name().clone(),
-            image: Box::default(),
-        };
-        Ok(self.cluster.ledger().read(|state| state.check_level(&command))?)
     }
 
     /// The registries that a node may contact for a caller: any for operators, otherwise those that the tenant is
@@ -293,25 +295,9 @@ impl ImageService {
             return Err(Refusal::new(Code::NotFound, format!("tenant {tenant} was deleted during the pull")));
         }
         let digest = content.digest;
-        let command = self.register_command((tenant, name), &details, content);
+        let command = register_command(tenant, name, &details, content);
         self.write_within_limits(actor, command).await?;
         Ok((digest, details.origin.unwrap_or_default().resolved_digest))
-    }
-
-    /// The command that registers a pulled or imported image under a name.
-    pub(crate) fn register_command(
-        &self,
-        (tenant, name): (&Name, &Name),
-        details: &ImageDetails,
-        content: ImageContent,
-    ) -> Command {
-        let origin = details.origin.clone().unwrap_or_default();
-        let (size_bytes, reference, resolved_digest) = (details.size_bytes, origin.reference, origin.resolved_digest);
-        if self.cluster.ledger().read(|state| state.settings.feature_level) < IMAGE_RETENTION_LEVEL {
-            let image = Box::new(PulledImage { digest: content.digest, size_bytes, reference, resolved_digest });
-            return Command::PutPulledImage { tenant: tenant.clone(), name: name.clone(), image };
-        }
-        image_command(tenant, name, ImageAction::Register { content, size_bytes, reference, resolved_digest })
     }
 
     /// Whether a node has the image. After a cluster restore, the ledger can name images that none has.
@@ -431,7 +417,6 @@ impl ImageBackend for ImageService {
 
     async fn pull_image(&self, write: &Write, tenant: &Name, name: &Name, params: PullImage) -> Result<OperationView> {
         self.requests.check_tenant(tenant)?;
-        self.check_feature_level()?;
         check_may_write(&write.caller, name)?;
         let text = match params.reference {
             Some(text) => text,

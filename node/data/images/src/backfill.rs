@@ -81,12 +81,6 @@ pub(crate) async fn run(service: Arc<ImageService>) {
 
 async fn report_architecture(service: &ImageService, architecture: &str) {
     let (cluster, me) = (&service.cluster, service.cluster.me());
-    let mut settings = cluster.ledger().watch(&[Topic::Settings]);
-    while !service.tracks_variants() {
-        if settings.changed().await.is_err() {
-            return;
-        }
-    }
     // A worker cannot read the record, so it reports once per start.
     while !cluster.ledger().read(|state| state.architecture_of(me) == Some(architecture)) {
         if cluster.ledger().linearizable().await.is_ok() {

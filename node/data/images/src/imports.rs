@@ -7,7 +7,7 @@ use fabric::model::{ImageRecord, Name};
 use smartnode_api_types::backend::{Archive, Result, Write};
 use smartnode_image_store::images::service::{ImageDetails, ImportOptions, LayerCache, Platform, Reference};
 
-use crate::api::parse_platform;
+use crate::api::{parse_platform, register_command};
 use crate::reserved::check_may_write;
 use crate::service::ImageService;
 
@@ -65,7 +65,6 @@ impl ImageService {
         archive: Archive,
     ) -> Result<ImageRecord> {
         self.requests.check_tenant(tenant)?;
-        self.check_feature_level()?;
         let architectures = self.cluster.ledger().read(|state| state.architectures());
         let other =
             architectures.into_iter().find(|name| options.platform.is_none() && *name != Platform::host().architecture);
@@ -73,7 +72,7 @@ impl ImageService {
         let details = self.store.import(tenant, archive, options, Arc::new(|_| ())).await?;
         let name = name.unwrap_or_else(|| default_name(&details));
         check_may_write(&write.caller, &name)?;
-        let command = self.register_command((tenant, &name), &details, self.content_of(&details).await?);
+        let command = register_command(tenant, &name, &details, self.content_of(&details).await?);
         if !write.dry_run {
             self.free_space_for(&self.requests.actor(&write.caller)?, &command).await?;
         }

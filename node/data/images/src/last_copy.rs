@@ -105,8 +105,7 @@ impl DataStore for ImageService {
 
     async fn hand_over(&self, handover: &Handover) -> Result<(), Refusal> {
         let (local, is_voter) = (self.store.local_images(), self.cluster.role() == Role::Voter);
-        // Older voters do not report their images to a worker.
-        if local.is_empty() || !(is_voter || self.cluster.has_handovers()) {
+        if local.is_empty() {
             return Ok(());
         }
         let mut holders = handover.successors.clone();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use fabric::model::{ImageRecord, Name, folder_of_image};
 use fabric::{Code, Refusal};
-use raft_store::command::{Actor, Command, Envelope, IMAGE_RETENTION_LEVEL, ImageAction, ImageCommand, SettingCommand};
+use raft_store::command::{Actor, Command, Envelope, ImageAction, ImageCommand, SettingCommand};
 use raft_store::ledger::LedgerError;
 use raft_store::state::registry::manifest_repository;
 use raft_store::state::{EntryContext, State, Topic};
@@ -86,7 +86,6 @@ impl ImageService {
         self.cluster.ledger().linearizable().await?;
         self.requests.check_tenant(tenant)?;
         let state = self.cluster.ledger().read(State::clone);
-        state.check_level(&image_command(tenant, tenant, ImageAction::Prune { checked_at: 0 }))?;
         let (mut removed, mut more) = (BTreeSet::<Name>::new(), false);
         let (_, mut unused) = self.split_by_use(&state, tenant);
         unused.retain(|image| all || image.source.pulled || manifest_repository(image).is_some());
@@ -228,9 +227,6 @@ pub(crate) async fn run(service: Arc<ImageService>) {
         if has_changed {
             unused_revisions.clear();
         } else if unused_revisions.is_empty() {
-            continue;
-        }
-        if state.settings.feature_level < IMAGE_RETENTION_LEVEL {
             continue;
         }
         let (before, now_ms) = (std::mem::take(&mut unused_since), started.elapsed().as_millis() as u64);

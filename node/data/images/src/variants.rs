@@ -2,7 +2,7 @@
 
 use fabric::model::{ImageRecord, ImageVariant, ImageVariants, MissingVariant, Name, VariantPulls, node_architecture};
 use fabric::{Code, Digest, Refusal};
-use raft_store::command::{Actor, Command, IMAGE_VARIANTS_LEVEL, VariantAction};
+use raft_store::command::{Actor, Command, VariantAction};
 use raft_store::state::State;
 use smartnode_api_types::types::ImageArchitectures;
 use smartnode_image_store::images::manifest::ImageKindV1;
@@ -56,11 +56,6 @@ pub(crate) fn architectures_view(state: &State, image: &ImageRecord) -> Option<I
 }
 
 impl ImageService {
-    pub(crate) fn tracks_variants(&self) -> bool {
-        self.architecture().is_some()
-            && self.cluster.ledger().read(|state| state.settings.feature_level) >= IMAGE_VARIANTS_LEVEL
-    }
-
     pub fn variants_of(&self, tenant: &Name, image: Digest) -> Option<ImageVariants> {
         self.cluster.ledger().read(|state| state.variants_of(tenant, image).cloned())
     }
@@ -92,7 +87,7 @@ impl ImageService {
         pulls: Option<VariantPulls>,
     ) -> Result<(), Refusal> {
         let architecture = match self.variants_of(tenant, image) {
-            _ if !self.tracks_variants() => return Ok(()),
+            _ if self.architecture().is_none() => return Ok(()),
             Some(known) if pulls.is_none_or(|pulls| pulls == known.pulls) => return Ok(()),
             Some(known) => known.architecture,
             None => self.detect_architecture(image).await?,

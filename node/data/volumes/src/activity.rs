@@ -13,9 +13,7 @@ use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::{Liveness, OperationView};
 use smartnode_api_types::types::ByteProgress;
-use smartnode_cluster::{
-    ByteProgressV1, PROGRESS_LEVEL, Starting, decode_message, liveness, require_started, require_voter,
-};
+use smartnode_cluster::{ByteProgressV1, Starting, decode_message, liveness, require_started, require_voter};
 use smartnode_volume_store::{Throttle, WorkDone, pseudo_node_id, remote_node_id};
 
 use crate::manager::VolumeManager;
@@ -95,8 +93,7 @@ async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> 
 
 /// Whether primaries have progress to show. Volumes without files, as in the simulator, have none.
 fn is_reported(manager: &VolumeManager) -> bool {
-    manager.cluster.ledger().read(|state| state.settings.feature_level) >= PROGRESS_LEVEL
-        && manager.store.image_path(VolumeId::default()).is_some()
+    manager.store.image_path(VolumeId::default()).is_some()
 }
 
 fn progress_of(work: &WorkDone) -> ByteProgress {

@@ -47,22 +47,14 @@ pub const BACKUP_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_MS: u64 = 900_000;
 /// How much the clocks of nodes may differ.
 const CLOCK_SKEW_MS: u64 = 3_600_000;
-/// From this feature level on, every node understands requests for group backups.
-const GROUP_LEVEL: u32 = 5;
-/// From this feature level on, every node keeps backups by hour, day and week.
-const PERIODS_LEVEL: u32 = 6;
 
 /// Validates the hourly, daily and weekly counts.
-pub(crate) fn check_periods(cluster: &Cluster, keep: Retention) -> Result<(), Refusal> {
+pub(crate) fn check_periods(keep: Retention) -> Result<(), Refusal> {
     let periods = Retention { last: 0, ..keep };
     if periods.is_default() {
         return Ok(());
     }
     periods.check()?;
-    if cluster.ledger().read(|state| state.settings.feature_level) < PERIODS_LEVEL {
-        let message = "hourly, daily and weekly retention needs version 0.6 on all nodes";
-        return Err(Refusal::new(Code::FeatureLevel, message).hint("smartnode node upgrade"));
-    }
     Ok(())
 }
 
@@ -123,10 +115,6 @@ pub(crate) fn group_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'
 /// The volumes that a group backup reads, excluding never-used volumes, which have no data. Fails if they cannot be
 /// captured at the same instant.
 pub(crate) fn group_sources(state: &State, volume: &VolumeRecord) -> Result<Vec<VolumeRecord>, Refusal> {
-    if state.settings.feature_level < GROUP_LEVEL {
-        return Err(Refusal::new(Code::FeatureLevel, "group backups need version 0.5 on all nodes")
-            .hint("smartnode node upgrade"));
-    }
     let mut group = group_of(state, volume);
     group.retain(|member| has_data(member));
     state.check_group_snapshot(&group)?;
@@ -174,9 +162,7 @@ pub(crate) async fn create(
         let Some(path) = manager.store.image_path(volume.id) else {
             return Err(Refusal::new(Code::Backup, "the volume storage on this node does not support backups"));
         };
-        let mut source = Source { volume, path, writer, base: None };
-        source.prepare(manager, progress).await?;
-        sources.push(source);
+        sources.push(Source::prepare(volume, path, writer, progress).await?);
     }
     let corruption = sources.iter().find_map(corruption_warning);
     let capturing = capture(manager, &mut sources, progress);
@@ -204,7 +190,7 @@ pub(crate) async fn create(
 }
 
 fn corruption_warning(source: &Source) -> Option<Refusal> {
-    let pack = source.base.as_ref()?.corrupt_pack.as_ref()?;
+    let pack = source.base.corrupt_pack.as_ref()?;
     let message = format!("{pack} is corrupt; the new backup does not use it, but older backups may be damaged");
     Some(Refusal::new(Code::Damaged, message).hint("smartnode volume backups verify"))
 }
@@ -246,9 +232,7 @@ async fn upload_and_commit(
     let mut backups = Vec::new();
     for (source, (metadata, content)) in sources.iter_mut().zip(uploaded) {
         let backup = source.writer.commit(metadata, &content).await?;
-        if let Some(base) = source.base.take()
-            && let Err(error) = base.save(&backup, &content).await
-        {
+        if let Err(error) = source.base.save(&backup, &content).await {
             tracing::info!(volume = %source.volume.name, %error, "failed to save the base of the next backup");
         }
         backups.push(backup);
@@ -410,7 +394,7 @@ pub fn build_backup_plan(
     }
     // Keys that cannot be used are refused now, and not when the first backup is due.
     parse_write_key(&config.target)?;
-    check_periods(cluster, config.periods)?;
+    check_periods(config.periods)?;
     let to = config.target.to.clone();
     let sealed = secrets::seal(cluster, owner_id, config, &*cluster.seams().entropy)?;
     let plan = BackupPlan::new(to, every_ms, keep, sealed);

@@ -34,8 +34,6 @@ pub(crate) const COPY: RpcKind = 365;
 const SYNC_GAP_MIN: Duration = Duration::from_secs(1);
 /// Minimum time before a sync that a growing backlog requests.
 const EARLY_SYNC_GAP_MIN: Duration = Duration::from_millis(100);
-/// From this feature level on, all nodes can compare their copies with the volume.
-const COMPARE_LEVEL: u32 = 4;
 /// A bulk transfer yields after this time, because a sync blocks moves, snapshots and the volume's other copies.
 const PASS_TIME_LIMIT: Duration = Duration::from_secs(3);
 /// While a set keeps syncing to some copies, the broken streams of the others are reopened this often.
@@ -68,8 +66,6 @@ struct MemberConfig {
     every_ms: u64,
     is_replicated: bool,
     is_stranded: bool,
-    /// Idle copies need their first confirmation as soon as failovers become bounded.
-    confirms_syncs: bool,
     has_ineligible_copy: bool,
     /// A new variant of a machine's image can make a node eligible for a missing copy.
     image_variants: usize,
@@ -86,7 +82,6 @@ fn member_configs(state: &State, id: VolumeId, me: NodeId) -> Vec<MemberConfig> 
         every_ms: volume.interval_ms,
         is_replicated: is_replicated(volume),
         is_stranded: is_stranded(state, volume),
-        confirms_syncs: state.settings.feature_level >= fabric::model::MAX_LOSS_LEVEL,
         has_ineligible_copy: copy_placement::has_ineligible_copy(state, volume),
         image_variants: state.users_of(volume).iter().map(|it| it.spec.options.history.image_variants.len()).sum(),
         constraints: volume.options.constraints.clone(),
@@ -156,9 +151,8 @@ async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<Me
     let ids: Vec<VolumeId> = set.iter().filter(|member| member.is_replicated).map(|member| member.volume).collect();
     let limit = || {
         let up = manager.cluster.membership().active();
-        let is_bounded = set.iter().all(|member| member.confirms_syncs);
         let (members, moving_to) = (with_copies(&manager, ids.iter().copied()), set_destinations(&manager, &set));
-        lag_limit::lag_limit(&members, &moving_to, |node| is_bounded && up.contains_key(&node))
+        lag_limit::lag_limit(&members, &moving_to, |node| up.contains_key(&node))
     };
     let backlog = Notify::new();
     tokio::select! {
@@ -485,32 +479,18 @@ async fn scrub_members(manager: &VolumeManager, plan: &SyncPlan) -> bool {
 /// Compares a sample of the copies' content with the volume. Returns whether a copy needs repair.
 async fn scrub_volume(manager: &VolumeManager, volume: &VolumeRecord) -> bool {
     let cluster = &manager.cluster;
-    if cluster.ledger().read(|state| state.settings.feature_level < COMPARE_LEVEL || is_moving(state, volume)) {
+    if cluster.ledger().read(|state| is_moving(state, volume)) {
         return false;
     }
     let Ok(compared) = manager.store.scrub(volume.id).await else { return false };
-    let report = |kind: &'static str, message: String| {
-        tracing::warn!("{message}");
-        let subject = volume.name.to_string();
-        manager.cluster.events().record(NewEvent { kind, subject, message, data: vec![] });
-    };
     for (node, bytes) in &compared.damaged {
         manager.replication.update_copies(volume.id, |copies| copies.record_damage(*node, cluster.ledger().stamp_ms()));
         let (name, node, bytes) = (&volume.name, cluster.node_name(*node), human::bytes(*bytes));
         let advice = "the copy is being repaired, but that node's disk may be failing";
-        report(
-            "volume-copy-damaged",
-            format!("found {bytes} of corrupt data in the copy of volume {name} on {node}; {advice}"),
-        );
-    }
-    let is_recorded = cluster.ledger().read(|state| state.settings.feature_level >= fabric::model::VOLUME_DAMAGE_LEVEL);
-    if compared.primary_damaged_bytes > 0 && !is_recorded {
-        let (name, node, bytes) = (&volume.name, cluster.name(), human::bytes(compared.primary_damaged_bytes));
-        let advice = "the disk may be failing, so compare the data with a snapshot or backup";
-        report(
-            "volume-damaged",
-            format!("volume {name} on {node} has {bytes} of data that matches none of its copies; {advice}"),
-        );
+        let message = format!("found {bytes} of corrupt data in the copy of volume {name} on {node}; {advice}");
+        tracing::warn!("{message}");
+        let subject = name.to_string();
+        cluster.events().record(NewEvent { kind: "volume-copy-damaged", subject, message, data: vec![] });
     }
     !compared.damaged.is_empty()
 }

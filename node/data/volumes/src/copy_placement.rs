@@ -20,12 +20,6 @@ use crate::copy_lag::lag_tolerance_ms;
 /// Requests the nodes for a volume's copies from a voter, since workers have no records of other nodes.
 pub(crate) const HOLDERS: RpcKind = 348;
 
-#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HoldersRequestV1 {
-    pub volume: VolumeId,
-}
-
-/// `HOLDERS`, from feature level 4 on.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct HoldersRequestV2 {
     pub volume: VolumeId,
@@ -38,10 +32,8 @@ pub struct HoldersResponseV1 {
     pub nodes: Vec<NodeId>,
 }
 
-records!(HoldersRequestV1 = (490, 1), HoldersRequestV2 = (490, 2), HoldersResponseV1 = (491, 1));
+records!(HoldersRequestV2 = (490, 2), HoldersResponseV1 = (491, 1));
 
-/// The feature level from which all voters accept [`HoldersRequestV2`].
-const UNFIT_LEVEL: u32 = 4;
 /// Maximum size of a group of volumes that are used together.
 const GROUP_MAX: usize = 256;
 
@@ -179,10 +171,7 @@ pub(crate) async fn select_nodes(
     // Workers and spares (nodes outside Raft) query a voter, since their view of the ledger may lack recent cordons and
     // dedications.
     if cluster.role() == Role::Worker || cluster.ledger().status().role == RaftRole::Spare {
-        let request = match cluster.ledger().read(|state| state.settings.feature_level >= UNFIT_LEVEL) {
-            true => wire::encode(&HoldersRequestV2 { volume: volume.id, unfit: unfit.into_iter().collect() }),
-            false => wire::encode(&HoldersRequestV1 { volume: volume.id }),
-        };
+        let request = wire::encode(&HoldersRequestV2 { volume: volume.id, unfit: unfit.into_iter().collect() });
         return Ok(cluster.call_voters::<HoldersResponseV1>(HOLDERS, request).await?.nodes);
     }
     Ok(choose_locally(cluster, volume, &unfit))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::model::{EpochOrigin, MachineRecord, Role, VOLUME_DAMAGE_LEVEL, VolumePrimary, VolumeRecord, VolumeRepair};
+use fabric::model::{EpochOrigin, MachineRecord, Role, VolumePrimary, VolumeRecord, VolumeRepair};
 use fabric::{Code, NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
@@ -14,17 +14,8 @@ use crate::manager::VolumeManager;
 
 pub(crate) mod background;
 
-/// From this feature level on, a large copy is verified after its machines have started.
-const BACKGROUND_LEVEL: u32 = 6;
 /// Interval between two checks of this node's primaries.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Passes the feature level to the storage layer. Returns whether the ledger records damage.
-pub(crate) fn propagate_feature_level(manager: &VolumeManager) -> bool {
-    let level = manager.cluster.ledger().read(|state| state.settings.feature_level);
-    manager.store.set_feature_level(level);
-    level >= VOLUME_DAMAGE_LEVEL
-}
 
 async fn submit(manager: &VolumeManager, command: VolumeCommand) -> Result<(), Refusal> {
     manager.cluster.submit(Command::Volume(Box::new(command))).await.map(drop)
@@ -44,7 +35,6 @@ pub(crate) async fn run(manager: &VolumeManager) {
 async fn report_regularly(manager: &VolumeManager) {
     let cluster = &manager.cluster;
     loop {
-        propagate_feature_level(manager);
         let volumes: Vec<VolumeRecord> =
             cluster.ledger().read(|state| state.volumes_on(cluster.me()).cloned().collect());
         for volume in &volumes {
@@ -96,7 +86,7 @@ async fn report_damage(
 ) -> Result<(), Refusal> {
     let recorded = manager.cluster.ledger().read(|state| Some(state.volumes.get(&volume.id)?.damage()?.is_mountable));
     let current = damage.map(|damage| damage.is_mountable);
-    if !propagate_feature_level(manager) || recorded == current {
+    if recorded == current {
         return Ok(());
     }
     let (reason, is_mountable) = (damage.map(|damage| damage.reason.clone()), current.unwrap_or(true));
@@ -115,7 +105,6 @@ pub(crate) async fn needs_copies(manager: &VolumeManager, set: &[VolumeRecord]) 
 
 /// Why the copies of a volume must not be updated.
 pub(crate) async fn sync_block_reason(manager: &VolumeManager, id: VolumeId) -> Option<String> {
-    propagate_feature_level(manager);
     match manager.store.damage(id).await {
         Some(damage) => {
             // The ledger protects the copies that a repair needs only after the report.
@@ -196,7 +185,6 @@ async fn verify(
     volume: &VolumeRecord,
     is_failover: &(dyn Fn(VolumePrimary) -> bool + Sync),
 ) -> Result<(), Refusal> {
-    propagate_feature_level(manager);
     let has_content = |primary: &VolumePrimary| primary.settled || matches!(primary.origin, EpochOrigin::Epoch(_));
     let Some(primary) = local_primary(&manager.cluster, volume).filter(has_content) else { return Ok(()) };
     let is_copy = !primary.settled && is_failover(primary);
@@ -262,8 +250,7 @@ pub(crate) async fn report_lost(
     let (cluster, name) = (&manager.cluster, &volume.name);
     let (holder, is_reported, is_manual) = cluster.ledger().read(|state| {
         let plan = state.resume_plan(volume);
-        let is_reported = state.settings.feature_level < VOLUME_DAMAGE_LEVEL
-            || plan.rolled_back.iter().all(|other| other.primary.is_some_and(|primary| primary.lost));
+        let is_reported = plan.rolled_back.iter().all(|other| other.primary.is_some_and(|primary| primary.lost));
         (
             plan.nodes.first().copied().or(volume.dropped_copies().next()).map(|node| state.name_of(node)),
             primary.lost && is_reported,

@@ -13,7 +13,7 @@ use crate::copy_lag::{CopyTracker, find_failover_risk, find_shortfall};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::server_checks;
-use crate::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2, supports_v2};
+use crate::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2};
 
 /// Requests the degraded volumes for which a node is the primary.
 pub(crate) const LIST_DEGRADED: RpcKind = 374;
@@ -78,8 +78,7 @@ impl VolumeManager {
         volumes
     }
 
-    /// The degraded volumes on the given primaries, each with a message. Nodes that are down or run an older version report
-    /// nothing.
+    /// The degraded volumes on the given primaries, each with a message. Nodes that are down report nothing.
     pub async fn degraded_on(&self, primaries: BTreeSet<NodeId>) -> DegradedVolumes {
         let cluster = &self.cluster;
         let own = if primaries.contains(&cluster.me()) { list_local(self, VOLUMES_MAX) } else { Vec::new() };
@@ -87,7 +86,7 @@ impl VolumeManager {
         let request = wire::encode(&DegradedRequestV1 { limit: VOLUMES_MAX as u32 });
         let request = &request;
         let peers = primaries.into_iter().filter(|node| *node != cluster.me() && active.contains_key(node));
-        let responses = peers.filter(|node| supports_v2(cluster, *node)).map(|node| async move {
+        let responses = peers.map(|node| async move {
             let response = cluster.transport().call(node, LIST_DEGRADED, request.clone(), QUERY_TIMEOUT).await.ok()?;
             Some(decode_message::<VolumesResponseV2>(&response).ok()?.statuses)
         });
@@ -100,7 +99,7 @@ impl VolumeManager {
         let risk = |volume: &VolumeRecord| {
             Some((volume.id, find_failover_risk(volume, &reports.get(&volume.id)?.copies, now_ms)?))
         };
-        let at_risk = volumes.iter().filter(|_| crate::sync_times::is_enabled(cluster)).filter_map(risk).collect();
+        let at_risk = volumes.iter().filter_map(risk).collect();
         let mut stale_copies = BTreeSet::new();
         for volume in &volumes {
             let copies = reports.get(&volume.id).into_iter().flat_map(|report| &report.copies);

@@ -2,7 +2,7 @@
 
 use fabric::model::{VolumePrimary, VolumeRecord};
 use fabric::{NodeId, Refusal};
-use raft_store::command::{Command, UNDELETE_LEVEL, VolumeCommand};
+use raft_store::command::{Command, VolumeCommand};
 use smartnode_data_io::space::usable_bytes;
 
 use crate::manager::VolumeManager;
@@ -61,10 +61,9 @@ pub(crate) async fn remove(manager: &VolumeManager, volume: &VolumeRecord) -> Re
     }
     // Catch up first: a stale ledger replica may not show that the volume was undeleted.
     cluster.ledger().linearizable().await?;
-    let (current, level) = cluster.ledger().read(|state| {
-        let current = state.volumes_on(cluster.me()).find(|volume| volume.id == id && volume.deleted);
-        (current.cloned(), state.settings.feature_level)
-    });
+    let current = cluster
+        .ledger()
+        .read(|state| state.volumes_on(cluster.me()).find(|volume| volume.id == id && volume.deleted).cloned());
     let Some(volume) = current else { return Ok(()) };
     let mut report = VolumeCommand::Forget { volume: id };
     match local_action(manager, &volume) {
@@ -72,7 +71,7 @@ pub(crate) async fn remove(manager: &VolumeManager, volume: &VolumeRecord) -> Re
         Action::Discard => volumes.remove(id).await?,
         Action::Retain => {
             // After a crash between retaining and reporting, a second node retains the content too, which is harmless.
-            if level >= UNDELETE_LEVEL && !can_retain(manager, &volume).await? {
+            if !can_retain(manager, &volume).await? {
                 report = VolumeCommand::PassRetention { volume: id };
             }
             volumes.save_identity(id, retained::identity_of(&volume)).await?;

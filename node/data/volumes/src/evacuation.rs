@@ -22,12 +22,10 @@ use crate::activity::operations::with_move_progress;
 use crate::copy_placement::HoldersResponseV1;
 use crate::manager::VolumeManager;
 use crate::volume_move::{move_volume, promote_copy, wait_settled};
-use crate::{handover, locality, unfinished_clones};
+use crate::{locality, unfinished_clones};
 
 /// Requests destinations for a volume from a voter, since workers have no records of other nodes.
 pub(crate) const VOLUME_TARGETS: RpcKind = 325;
-/// From this feature level on, a volume can be moved independently of a machine.
-const VOLUME_MOVE_LEVEL: u32 = 4;
 /// Maximum number of nodes tried per volume, since a disk may turn out to be full.
 const ATTEMPTS_MAX: usize = 3;
 /// How often the leader checks for volumes without a primary.
@@ -72,12 +70,11 @@ fn volumes_to_evacuate<'a>(
         let is_dropped = |holder: NodeId| volume.dropped_copies().any(|dropped| dropped == holder);
         let can_replace = |other: &NodeId| *other != node && is_available(*other) && !is_dropped(*other);
         let is_elsewhere = is_dropped(node) || good.difference(&state.partial_holders(volume)).any(can_replace);
-        let can_move = state.settings.feature_level >= VOLUME_MOVE_LEVEL;
         let is_selected = selection == Selection::All || state.is_misplaced_volume(volume, node);
         if volume.options.is_standby() {
-            return handover::is_enabled(state) && is_selected && is_primary && good.contains(&node);
+            return is_selected && is_primary && good.contains(&node);
         }
-        can_move && is_selected && good.contains(&node) && !moves_with_user && (is_primary || !is_elsewhere)
+        is_selected && good.contains(&node) && !moves_with_user && (is_primary || !is_elsewhere)
     })
 }
 
@@ -388,8 +385,7 @@ fn has_lost_primary(state: &State, volume: &VolumeRecord) -> bool {
 fn orphaned_volumes(state: &State) -> impl Iterator<Item = &VolumeRecord> + '_ {
     state.volumes.values().filter(|volume| {
         let is_wanted = || state.users_of(volume).iter().any(|user| user.desired == Desired::Running);
-        let can_move = state.settings.feature_level >= VOLUME_MOVE_LEVEL;
-        can_move && has_lost_primary(state, volume) && !is_wanted() && !state.nodes_with_good_copy(volume).is_empty()
+        has_lost_primary(state, volume) && !is_wanted() && !state.nodes_with_good_copy(volume).is_empty()
     })
 }
 

@@ -18,7 +18,6 @@ pub(crate) use self::monitor::run;
 pub(crate) use self::times::register;
 pub use self::times::{TimesRequestV1, TimesResponseV1};
 use crate::manager::VolumeManager;
-use crate::sync_times::is_enabled;
 
 /// Whether `node` has the content that the ledger treats as current, so that using it promotes no copy.
 pub(crate) fn has_latest(volume: &VolumeRecord, node: NodeId) -> bool {
@@ -49,7 +48,7 @@ pub(crate) async fn screen(
         candidates.retain(|node| !is_dropped(node));
     }
     let is_requested = volumes.iter().any(|volume| volume.repair() == Some(VolumeRepair::FromCopy));
-    if candidates.is_empty() || is_requested || !is_enabled(&manager.cluster) {
+    if candidates.is_empty() || is_requested {
         return Ok(candidates);
     }
     let is_lossless = |node: &NodeId| volumes.iter().all(|volume| has_latest(volume, *node));

@@ -105,7 +105,7 @@ pub mod messages {
     pub use crate::backup::remote::{BackupProgressV1, BackupRequestV1};
     pub use crate::backup::secrets::{TargetRequestV1, TargetResponseV1};
     pub use crate::copier::CopyRequestV1;
-    pub use crate::copy_placement::{HoldersRequestV1, HoldersRequestV2, HoldersResponseV1};
+    pub use crate::copy_placement::{HoldersRequestV2, HoldersResponseV1};
     pub use crate::degraded::DegradedRequestV1;
     pub use crate::evacuation::VolumeTargetsRequestV1;
     pub use crate::external::{FolderRequestV1, FolderResponseV1};

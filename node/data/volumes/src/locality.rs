@@ -266,7 +266,6 @@ mod tests {
     use fabric::model::VolumePrimary;
 
     use super::*;
-    use crate::status::VolumeStatusV1;
     use smartnode_cluster::fixtures;
     use smartnode_scheduler::Candidate;
     use smartnode_scheduler::fixtures::candidate;
@@ -276,10 +275,7 @@ mod tests {
         let [primary, copy, volume] = [NodeId([1; 32]), NodeId([2; 32]), NodeId([3; 32])];
         let volume = VolumeId(*volume.0.first_chunk().unwrap());
         let equal = |primary_ms: Option<u64>, copy_stamp: (u64, Option<u64>)| {
-            let status = |epoch, at_ms| {
-                let status = VolumeStatusV1 { volume, epoch, at_ms, bytes: 0, copies: vec![] };
-                vec![VolumeStatus::from(status)]
-            };
+            let status = |epoch, at_ms| vec![VolumeStatus::at_checkpoint(volume, epoch, at_ms)];
             is_same_checkpoint(
                 &[(primary, status(3, primary_ms)), (copy, status(copy_stamp.0, copy_stamp.1))].into(),
                 volume,
@@ -329,11 +325,7 @@ mod tests {
     #[test]
     fn the_newest_copy_of_the_last_epoch_is_best() {
         let node = |number: u8| NodeId([number; 32]);
-        let copy = |epoch, at_ms| {
-            let status =
-                VolumeStatusV1 { volume: VolumeId([1; 16]), epoch, at_ms: Some(at_ms), bytes: 0, copies: vec![] };
-            vec![VolumeStatus::from(status)]
-        };
+        let copy = |epoch, at_ms| vec![VolumeStatus::at_checkpoint(VolumeId([1; 16]), epoch, Some(at_ms))];
         let status = [(node(1), copy(3, 50)), (node(2), copy(3, 70)), (node(3), copy(2, 90)), (node(5), copy(0, 99))];
         let status = status.into();
         let mut candidates = [node(4), node(5), node(3), node(1), node(2)];

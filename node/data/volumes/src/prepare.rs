@@ -65,9 +65,7 @@ fn is_moved(record: &MachineRecord, primary: VolumePrimary) -> bool {
 /// live primary has just handed the volume over.
 fn is_rolled_back(cluster: &Cluster, record: &MachineRecord, primary: VolumePrimary) -> bool {
     if primary.previous_node == Some(cluster.me()) {
-        // Below feature level 6, a move returns from a dead destination even if the machine has run there.
-        let level = cluster.ledger().read(|state| state.settings.feature_level);
-        return level < raft_store::limits::STARTING_LEVEL && is_moved(record, primary) && record.failures == 0;
+        return false;
     }
     let is_takeover = record.placement.is_some_and(|placement| placement.needs_new_disk);
     let is_gone = primary.previous_node.is_none_or(|from| !cluster.membership().active().contains_key(&from));

@@ -36,7 +36,7 @@ const CHECK_UNUSED_COPY: RpcKind = 967;
 
 /// A ledger replica older than this may have missed a failover, and is refreshed before checking for orphaned content.
 const LEDGER_AGE_MAX: Duration = Duration::from_secs(2);
-/// How long a listing waits for [`retain_orphans`]. Nodes of version 0.4 wait only one second for the response.
+/// How long a listing waits for [`retain_orphans`].
 const ORPHANS_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Released text: the retention reason of a deleted volume, stored on disk and sent to peers.
@@ -256,7 +256,6 @@ pub(crate) async fn retain_on_worker(manager: &VolumeManager, id: VolumeId) -> R
     let Some(stored) = manager.store.list_local().await?.remove(&id).filter(|it| it.epoch > 0) else { return Ok(()) };
     if let Some(stamp) = stored.stamp {
         let request = UnusedCopyRequestV1 { volume: id, epoch: stamp.epoch, at_ms: ledger.time_of(stamp.at_ms) };
-        // Voters of version 0.5 reject this request, so the copy is retained.
         let response = cluster.call_voters::<UnusedCopyResponseV1>(CHECK_UNUSED_COPY, wire::encode(&request)).await;
         if response.is_ok_and(|it| !it.is_needed) {
             return Ok(());
@@ -315,7 +314,7 @@ pub(crate) async fn list(manager: &VolumeManager) -> Result<Vec<RetainedContent>
     Ok(manager.store.list_retained().await?)
 }
 
-/// Fetches the record that a node saved with the content of a deleted volume. Needs feature level 5.
+/// Fetches the record that a node saved with the content of a deleted volume.
 ///
 /// # Errors
 /// If the node does not respond.

@@ -10,7 +10,7 @@ use smartnode_cluster::{Starting, accept_or_refuse, decode_message, require_star
 use smartnode_data_io::space::usable_bytes;
 
 use crate::copier::{COPY, CopyRequestV1};
-use crate::copy_placement::{self, HOLDERS, HoldersRequestV1, HoldersRequestV2, HoldersResponseV1};
+use crate::copy_placement::{self, HOLDERS, HoldersRequestV2, HoldersResponseV1};
 use crate::degraded::{self, DegradedRequestV1, LIST_DEGRADED};
 use crate::evacuation::{self, VOLUME_TARGETS};
 use crate::manager::VolumeManager;
@@ -76,10 +76,8 @@ async fn serve_degraded(starting: Starting<VolumeManager>, peer: Peer, body: Vec
 
 async fn serve_holders(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let manager = require_started(&starting)?;
-    let (id, unfit) = match decode_message::<HoldersRequestV2>(&body) {
-        Ok(params) => (params.volume, params.unfit.into_iter().collect()),
-        Err(_) => (decode_message::<HoldersRequestV1>(&body)?.volume, BTreeSet::new()),
-    };
+    let HoldersRequestV2 { volume: id, unfit } = decode_message(&body)?;
+    let unfit: BTreeSet<NodeId> = unfit.into_iter().collect();
     let volume = manager.cluster.ledger().read(|state| state.volumes.get(&id).cloned());
     // A worker may query only volumes for which it is the primary.
     let is_primary = |primary: VolumePrimary| primary.node == peer.id;
@@ -95,7 +93,6 @@ async fn serve_copy(starting: Starting<VolumeManager>, request: StreamRequest) {
         let manager = require_started(&starting)?;
         let params: CopyRequestV1 = decode_message(&request.header)?;
         check_primary(&manager, peer, params).await?;
-        crate::damage::propagate_feature_level(&manager);
         retained::retain_unique(&manager, params.volume).await?;
         Ok::<_, Refusal>((manager, params.volume))
     };
@@ -126,7 +123,7 @@ async fn serve_sender(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u
 /// Whether a voter confirms the peer as the primary of an unused volume of which this worker has no record.
 async fn is_confirmed_sender(manager: &VolumeManager, peer: NodeId, params: CopyRequestV1) -> bool {
     let cluster = &manager.cluster;
-    if cluster.role() != Role::Worker || !cluster.has_handovers() {
+    if cluster.role() != Role::Worker {
         return false;
     }
     wait_for_ledger(cluster, move |state: &State| !state.volumes.contains_key(&params.volume)).await;

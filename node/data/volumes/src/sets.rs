@@ -18,8 +18,6 @@ use crate::server_checks;
 use crate::sync_times::detached::DetachedV1;
 use crate::sync_times::{ConfirmedSyncV1, clocks};
 
-/// From this feature level on, all nodes support the two-phase commit.
-const ATOMIC_LEVEL: u32 = 5;
 /// The delay before the next sync is at least this multiple of the time for which the last sync paused writers.
 pub(crate) const RUN_TO_PAUSE_RATIO: u32 = 20;
 
@@ -125,8 +123,7 @@ pub(crate) async fn sync(
             .any(|node| member.copies.contains(node) && !member.required.contains(node))
     };
     let is_current = || (options.is_current)() && !members.iter().any(is_newly_listed);
-    let atomic = manager.cluster.ledger().read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
-    let set = SetSync { members: members.clone(), atomic, is_current: &is_current, ..options };
+    let set = SetSync { members: members.clone(), atomic: true, is_current: &is_current, ..options };
     let (results, mut syncs) = (manager.store.sync_set(&set).await?, Vec::new());
     confirm_advanced(manager, &members, &results);
     for ((member, result), detached) in members.iter().zip(&results).zip(periods) {

@@ -7,16 +7,7 @@ use raft_store::command::{Command, VolumeCommand};
 use crate::manager::VolumeManager;
 
 pub(crate) async fn settle(manager: &VolumeManager, volume: VolumeId, epoch: u64) -> Result<(), Refusal> {
-    let (ledger, mut command) = (manager.cluster.ledger(), VolumeCommand::Settle { volume, epoch });
-    if ledger.read(|state| state.settings.feature_level) < command.needs_level() {
-        // The older command would delist the copies of a volume that has already settled.
-        ledger.linearizable().await?;
-        let primary = ledger.read(|state| state.volumes.get(&volume)?.primary);
-        if primary.is_some_and(|primary| primary.epoch == epoch && primary.settled) {
-            return Ok(());
-        }
-        command = VolumeCommand::ReportCopies { volume, epoch, copies: Vec::new() };
-    }
+    let command = VolumeCommand::Settle { volume, epoch };
     manager.cluster.submit(Command::Volume(Box::new(command))).await.map(drop)
 }
 

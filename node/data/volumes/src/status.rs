@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use fabric::{NodeId, Refusal, Rpc, RpcKind, VolumeId, records, wire};
 use futures_util::future::join_all;
-use raft_store::limits::feature_level_of;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, decode_message};
 use smartnode_volume_store::LocalVolume;
@@ -18,10 +17,9 @@ use crate::{server_checks, unfinished_clones};
 pub(crate) const VOLUMES: RpcKind = 347;
 /// Maximum number of volumes per request.
 pub(crate) const VOLUMES_MAX: usize = 4096;
-/// The feature level from which nodes accept the V2 messages.
-const V2_LEVEL: u32 = 4;
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Version 0.6 sends this to a node whose gossip it has not received yet.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesRequestV1 {
     /// At most `VOLUMES_MAX`.
@@ -103,16 +101,14 @@ records!(
 );
 
 impl VolumeStatusV2 {
+    #[cfg(test)]
+    pub(crate) fn at_checkpoint(volume: VolumeId, epoch: u64, at_ms: Option<u64>) -> Self {
+        Self { volume, epoch, at_ms, bytes: 0, size_bytes: None, problem: None, copies: vec![], short_since_ms: None }
+    }
+
     /// The last sync of the copy on `node`, which sent this status. An idle volume's checkpoint is older.
     pub(crate) fn synced_ms(&self, node: NodeId) -> Option<u64> {
         self.copies.iter().find(|copy| copy.node == node).and_then(|copy| copy.at_ms).max(self.at_ms)
-    }
-}
-
-impl From<CopyStatusV1> for CopyStatus {
-    fn from(copy: CopyStatusV1) -> Self {
-        let CopyStatusV1 { node, at_ms, behind_bytes: behind, pause_us, pause_bytes: bytes } = copy;
-        CopyStatus { node, at_ms, behind_bytes: behind, pause_us, pause_bytes: bytes, lag: None }
     }
 }
 
@@ -120,14 +116,6 @@ impl From<CopyStatus> for CopyStatusV1 {
     fn from(copy: CopyStatus) -> Self {
         let CopyStatus { node, at_ms, behind_bytes: behind, pause_us, pause_bytes: bytes, lag: _ } = copy;
         CopyStatusV1 { node, at_ms, behind_bytes: behind, pause_us, pause_bytes: bytes }
-    }
-}
-
-impl From<VolumeStatusV1> for VolumeStatus {
-    fn from(status: VolumeStatusV1) -> Self {
-        let VolumeStatusV1 { volume, epoch, at_ms, bytes, copies } = status;
-        let copies = copies.into_iter().map(Into::into).collect();
-        VolumeStatus { volume, epoch, at_ms, bytes, size_bytes: None, problem: None, copies, short_since_ms: None }
     }
 }
 
@@ -171,23 +159,10 @@ pub(crate) async fn local_statuses(manager: &VolumeManager, ids: &[VolumeId]) ->
     statuses.collect()
 }
 
-pub(crate) fn supports_v2(cluster: &Cluster, node: NodeId) -> bool {
-    cluster
-        .gossip_states()
-        .get(&node)
-        .and_then(|state| feature_level_of(&state.version))
-        .is_some_and(|level| level >= V2_LEVEL)
-}
-
 async fn query(cluster: &Cluster, node: NodeId, volumes: Vec<VolumeId>) -> Result<Vec<VolumeStatus>, Refusal> {
-    if supports_v2(cluster, node) {
-        let response =
-            cluster.transport().call(node, VOLUMES, wire::encode(&VolumesRequestV2 { volumes }), QUERY_TIMEOUT).await?;
-        return Ok(decode_message::<VolumesResponseV2>(&response)?.statuses);
-    }
-    let response =
-        cluster.transport().call(node, VOLUMES, wire::encode(&VolumesRequestV1 { volumes }), QUERY_TIMEOUT).await?;
-    Ok(decode_message::<VolumesResponseV1>(&response)?.statuses.into_iter().map(Into::into).collect())
+    let request = wire::encode(&VolumesRequestV2 { volumes });
+    let response = cluster.transport().call(node, VOLUMES, request, QUERY_TIMEOUT).await?;
+    Ok(decode_message::<VolumesResponseV2>(&response)?.statuses)
 }
 
 /// Queries several nodes, omitting those that time out.

@@ -12,7 +12,7 @@ pub(crate) mod voters;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::model::{MAX_LOSS_LEVEL, RaftRole};
+use fabric::model::RaftRole;
 use fabric::{NodeId, RpcKind, VolumeId, records, wire};
 use parking_lot::{Mutex, MutexGuard};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -96,10 +96,6 @@ impl Times {
 
 #[derive(Default)]
 pub(crate) struct SyncTimes(Mutex<Times>);
-
-pub(crate) fn is_enabled(cluster: &Cluster) -> bool {
-    cluster.ledger().read(|state| state.settings.feature_level >= MAX_LOSS_LEVEL)
-}
 
 impl SyncTimes {
     /// Also returns the shortages that were passed to [`Self::save`]. A damaged file counts as missing.
@@ -191,7 +187,7 @@ impl SyncTimes {
             self.record(sync);
             by_node.entry(sync.node).or_default().push(sync);
         }
-        for (node, syncs) in by_node.into_iter().filter(|_| is_enabled(cluster)) {
+        for (node, syncs) in by_node {
             let (cluster, request) = (cluster.clone(), wire::encode(&ConfirmSyncV1 { syncs, duration_ms }));
             tokio::spawn(async move {
                 if let Err(refusal) = cluster.call(node, CONFIRM_SYNC, request, CONFIRM_TIMEOUT).await {

@@ -7,7 +7,7 @@ pub(crate) mod remote;
 
 use std::time::Duration;
 
-use fabric::model::{MachineKind, TRIM_COMMAND, VOLUME_MAINTENANCE_LEVEL, VolumePrimary, VolumeRecord};
+use fabric::model::{MachineKind, TRIM_COMMAND, VolumePrimary, VolumeRecord};
 use fabric::{Code, MachineId, Refusal, VolumeId};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -42,9 +42,6 @@ pub(crate) fn check(state: &State, volume: &VolumeRecord) -> Result<VolumePrimar
     let refuse = |code: Code, cause: &str, hint: &str| {
         Err(Refusal::new(code, format!("cannot trim volume {name}: {cause}")).field("volume", name).hint(hint))
     };
-    if state.settings.feature_level < VOLUME_MAINTENANCE_LEVEL {
-        return refuse(Code::FeatureLevel, "this needs feature level 6", "smartnode node upgrade");
-    }
     if volume.options.outside.is_some() {
         return refuse(Code::Invalid, "it is a host directory or NFS export", "run fstrim on the host that stores it");
     }
@@ -145,8 +142,7 @@ mod tests {
         let (node, origin) = (NodeId([1; 32]), EpochOrigin::Empty);
         let primary =
             VolumePrimary { node, epoch: 1, origin, previous_node: None, settled: true, lost: false, since_ms: 0 };
-        let mut state = State::default();
-        state.settings.feature_level = VOLUME_MAINTENANCE_LEVEL;
+        let state = State::default();
         let refusal = |change: &dyn Fn(&mut VolumeRecord)| {
             let mut volume = fixtures::volume("data", Some(primary));
             change(&mut volume);

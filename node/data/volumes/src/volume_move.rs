@@ -13,8 +13,7 @@ use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{
-    Cluster, PROGRESS_LEVEL, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
-    wait_for_ledger,
+    Cluster, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter, wait_for_ledger,
 };
 use smartnode_volume_store::transfer::SendError;
 use tokio::io::AsyncWriteExt;
@@ -71,9 +70,9 @@ fn check_can_settle(state: &State, id: VolumeId) -> Result<(), Refusal> {
 }
 
 /// The time that a volume may take to settle. It depends on the size only if all data is read first.
-fn settle_timeout(volume: &VolumeRecord, feature_level: u32) -> Duration {
+fn settle_timeout(volume: &VolumeRecord) -> Duration {
     let is_filling = volume.primary.is_some_and(|it| !it.settled && matches!(it.origin, EpochOrigin::Volume(_)));
-    let reads_all = is_filling || volume.options.verify_first || feature_level < PROGRESS_LEVEL;
+    let reads_all = is_filling || volume.options.verify_first;
     SETTLE_TIMEOUT + Duration::from_secs(if reads_all { volume.size_bytes / VERIFY_BYTES_PER_SECOND } else { 0 })
 }
 
@@ -83,8 +82,7 @@ pub(crate) async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Re
         let primary = state.volumes.get(&volume.id).and_then(|volume| volume.primary);
         primary.is_none_or(|primary| primary.settled) || check_can_settle(state, volume.id).is_err()
     };
-    let limit = cluster.ledger().read(|state| settle_timeout(volume, state.settings.feature_level));
-    timeout(limit, wait_for_ledger(cluster, is_decided)).await.map_err(|_| {
+    timeout(settle_timeout(volume), wait_for_ledger(cluster, is_decided)).await.map_err(|_| {
         Refusal::new(
             Code::Timeout,
             format!("timed out waiting for the data of volume {} to reach its node", volume.name),
@@ -121,7 +119,6 @@ pub(crate) async fn move_volume(
     }
     let params = VolumeMoveRequestV1 { volume: volume.id, epoch: primary.epoch, to };
     // Check before sending any data.
-    cluster.ledger().read(|state| state.check_level(&set_primary_command(params)))?;
     if cluster.role() == Role::Voter {
         cluster.ledger().read(|state| state.check_volume_node(&volume.tenant, to))?;
     }

@@ -151,10 +151,11 @@ impl BackupBase {
     }
 
     /// Makes a committed backup the next one's base. The file is not flushed, since a power cut also ends the tracking.
-    pub async fn save(self, backup: &Backup, content: &BackupContent) -> io::Result<()> {
-        let owed_patches = self.file.owed_patches.saturating_add(content.new_patches);
-        let file = BaseFile { backup: backup.id.clone(), owed_patches, ..self.file };
-        let (path, json) = (self.image.with_file_name(BASE_FILE), serde_json::to_vec(&file)?);
+    pub async fn save(&mut self, backup: &Backup, content: &BackupContent) -> io::Result<()> {
+        self.file.owed_patches = self.file.owed_patches.saturating_add(content.new_patches);
+        self.file.backup.clone_from(&backup.id);
+        let path = self.image.with_file_name(BASE_FILE);
+        let json = serde_json::to_vec(&self.file)?;
         blocking(move || fs::write(path, json)).await?
     }
 }

@@ -2,8 +2,7 @@
 //! sends them to peers.
 //!
 //! A caller that creates an image must register it in the ledger within [`Images::collect_garbage`]'s grace period.
-//! Images from registries and archives use format 2, which nodes before version 0.3 cannot run, so callers request them
-//! only at feature level 3 and above.
+//! Images from registries and archives use format 2.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

@@ -31,7 +31,7 @@ struct ChecksumHeaderV1 {
     is_complete: bool,
 }
 
-/// Requests that a copy check chunks against its checksums. Needs feature level 5.
+/// Requests that a copy check chunks against its checksums.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckChunksV1 {
     /// Chunks that match the primary, with their digests. The copy adds any missing checksums.

@@ -102,7 +102,7 @@ pub(crate) fn prepare_for_copy(dir: &VolumeDir) -> io::Result<()> {
 /// Detects an image that was modified while it had no loop device, based on its mtime.
 ///
 /// If `can_verify` is set, the write history is kept, but the image must match a copy before any blocks are sent.
-/// Otherwise the history is discarded and the image is trusted, as it was before feature level 5.
+/// Otherwise the history is discarded and the image is trusted.
 pub(crate) fn detect_external_writes(dir: &VolumeDir, can_verify: bool) -> io::Result<()> {
     let meta = dir.meta()?;
     let is_meta_stale = meta.stamp.is_some() && dir.checkpoint()?.is_none();

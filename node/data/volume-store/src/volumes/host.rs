@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -66,7 +66,6 @@ pub struct HostVolumes {
     throttle: Arc<Mutex<ScrubThrottle>>,
     /// This node's own files and folders, which no host folder volume may contain.
     node_paths: Vec<PathBuf>,
-    feature_level: AtomicU32,
     /// The last reading of the host's dirtied bytes, after its time since boot.
     dirtied: Mutex<(Duration, u64)>,
 }
@@ -151,8 +150,8 @@ impl HostVolumes {
         let root = std::path::absolute(&root).unwrap_or(root);
         let node_paths = root.parent().map(PathBuf::from).into_iter().collect();
         let (tracer, states, throttle) = (OnceLock::new(), Mutex::default(), Arc::default());
-        let (feature_level, dirtied) = Default::default();
-        let volumes = HostVolumes { root, name, tracer, states, throttle, node_paths, feature_level, dirtied };
+        let dirtied = Mutex::default();
+        let volumes = HostVolumes { root, name, tracer, states, throttle, node_paths, dirtied };
         for volume in volumes.volume_ids().unwrap_or_default() {
             let image = volumes.dir(volume).file(IMAGE);
             let used = Device::find(&image).ok().flatten().filter(|device| device.is_mounted());

@@ -56,7 +56,7 @@ pub(crate) struct IncomingCopy {
     received_max: u64,
     /// Additional disk space that the image needs for the received blocks.
     reserved_bytes: u64,
-    /// The step in which a larger journal is freed while it is applied; `None` below feature level 6.
+    /// The step in which a larger journal is freed while it is applied; `None` frees it at the end.
     step_bytes: Option<u64>,
     keeps_earlier: bool,
     /// Older content of the volume, from which an incomplete copy fills its holes before they are compared.
@@ -178,7 +178,7 @@ impl IncomingCopy {
         self.reserved_bytes.min(self.step_bytes.map_or(u64::MAX, |step| 2 * step))
     }
 
-    /// Lets a journal with more than `step_bytes` of new data be freed while it is applied. Needs feature level 6.
+    /// Lets a journal with more than `step_bytes` of new data be freed while it is applied.
     pub(crate) fn free_journal_in_steps(&mut self, step_bytes: u64) {
         if self.reserved_bytes == 0 {
             self.step_bytes = Some(step_bytes);

@@ -39,7 +39,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// The default for the bytes of a journal that are applied, and then freed, in one step.
 pub(crate) const STEP_BYTES: u64 = 16 << 20;
 
-/// Permits freeing the journal that starts at `since`, and records the progress of that. Needs feature level 6.
+/// Permits freeing the journal that starts at `since`, and records the progress of that.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 struct ApplyProgressV1 {
     since: StampV1,

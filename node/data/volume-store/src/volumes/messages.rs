@@ -105,7 +105,7 @@ pub struct DigestResponseV1 {
     pub digests: Vec<Digest>,
 }
 
-/// How the copy handles the following blocks. Needs feature level 6.
+/// How the copy handles the following blocks.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SyncOptionsV1 {
     /// The primary's set is not verified yet, so the copy keeps its present checkpoint recoverable.
@@ -125,7 +125,7 @@ pub struct RebuildV1 {
 }
 
 /// Requests a description of the copy's next chunks. Unlike a [`CompareRequestV1`], it costs nothing for holes, and finds
-/// single blocks that differ. Needs feature level 6.
+/// single blocks that differ.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DescribeRequestV1 {
     pub first: u64,

@@ -167,11 +167,11 @@ impl LiveVolume {
         self.watch.as_ref().is_some_and(|watch| watch.lock().changes.is_traced())
     }
 
-    /// Adds a copy, after reading which checkpoint it has. `is_extended` is whether it is at feature level 6.
+    /// Adds a copy, after reading which checkpoint it has.
     pub(crate) async fn connect_copy(
         &mut self,
         dir: &VolumeDir,
-        (node, is_extended): (NodeId, bool),
+        node: NodeId,
         mut pipe: Pipe,
         preempt: &mut Preemption,
     ) -> Result<(), VolumeError> {
@@ -185,9 +185,9 @@ impl LiveVolume {
             }
         }
         let mut replica = Replica::new((node, pipe, hello.stamp), written, dir.disk_usage(), self.meter.clone());
-        replica.is_extended = is_extended;
+        replica.is_extended = !super::is_remote(&node) && !super::is_backup(&node);
         // Without tracing, changes are found by the digests of whole chunks.
-        replica.compares_blocks = is_extended && self.is_traced();
+        replica.compares_blocks = replica.is_extended && self.is_traced();
         self.replicas.insert(node, replica);
         Ok(())
     }

@@ -376,7 +376,6 @@ impl LiveVolume {
     pub(crate) async fn scrub_batch(
         &mut self,
         (dir, all): (&VolumeDir, &mut BTreeMap<NodeId, ScrubProgress>),
-        has_checksums: bool,
         preempt: &mut Preemption,
     ) -> Result<ScrubResult, VolumeError> {
         let is_possible = self.is_traced() && self.verification.is_none();
@@ -394,7 +393,7 @@ impl LiveVolume {
         let suspected = nodes.iter().find(|node| all.get(node).is_some_and(ScrubProgress::is_urgent));
         if let Some(node) = suspected {
             let suspects = std::mem::take(&mut all.entry(*node).or_default().suspects);
-            return self.recheck(&nodes, &suspects, has_checksums, preempt).await;
+            return self.recheck(&nodes, &suspects, preempt).await;
         }
         // A copy that is down for a while keeps its position.
         let has_many = all.len() > COPIES_REMEMBERED;
@@ -415,7 +414,7 @@ impl LiveVolume {
             progress.advance(end, chunks, (now, wall_ms()));
             save_progress(dir, all);
         }
-        if has_checksums && !request.matching.is_empty() {
+        if !request.matching.is_empty() {
             self.request_check(*node, &request, preempt).await?;
         }
         Ok(ScrubResult::default())
@@ -426,13 +425,12 @@ impl LiveVolume {
         &mut self,
         nodes: &[NodeId],
         suspects: &[u64],
-        has_checksums: bool,
         preempt: &mut Preemption,
     ) -> Result<ScrubResult, VolumeError> {
         let (mut result, mut repairs) = (ScrubResult::default(), Vec::new());
         for batch in suspects.chunks(RECHECK_CHUNKS) {
             let (found, mut intact) = (self.collect_digests(nodes, batch, preempt).await?, Vec::new());
-            for node in nodes.iter().filter(|_| has_checksums) {
+            for node in nodes {
                 intact.extend(self.request_check(*node, &partition_chunks(&found, *node), preempt).await?.intact);
             }
             for (chunk, primary, copies) in found {

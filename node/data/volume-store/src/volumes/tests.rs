@@ -83,16 +83,20 @@ async fn assert_full_copy_fails(primary: &HostVolumes, other: &HostVolumes) {
 
 /// Connects a copy, syncs it to a checkpoint, and disconnects it.
 async fn sync_copy(primary: &HostVolumes, other: &HostVolumes, nonce: &mut u64) {
+    sync_copy_as(COPY, primary, other, nonce).await;
+}
+
+async fn sync_copy_as(node: NodeId, primary: &HostVolumes, other: &HostVolumes, nonce: &mut u64) {
     let (near, far) = pipes();
     let sending = async {
-        primary.connect_copy(VOLUME, COPY, near).await.unwrap();
+        primary.connect_copy(VOLUME, node, near).await.unwrap();
         loop {
             *nonce += 1;
             let result = primary.sync_one(VOLUME, stamp(*nonce)).await.unwrap();
-            if result.copies == [COPY] {
-                return primary.disconnect_copy(VOLUME, COPY).await;
+            if result.copies == [node] {
+                return primary.disconnect_copy(VOLUME, node).await;
             }
-            assert!(result.lagging.contains_key(&COPY), "the copy has left");
+            assert!(result.lagging.contains_key(&node), "the copy has left");
         }
     };
     let mut space = |_: u64| -> Option<u64> { None };
@@ -272,13 +276,13 @@ async fn unverified_primary_is_compared_with_a_copy_that_cannot_list_its_chunks(
     unshare_mounts();
     let directory = tempfile::tempdir().unwrap();
     let primary = node_with_volume(directory.path(), "doubts").await;
-    let other = HostVolumes::new(directory.path().join("older"), format!("smartnode-older-{}", std::process::id()));
-    [&primary, &other].into_iter().for_each(|node| node.set_feature_level(5));
+    let other = HostVolumes::new(directory.path().join("site"), format!("smartnode-site-{}", std::process::id()));
+    let site = remote_node_id([2; 16]);
     let marker = directory.path().join("doubts").join(VOLUME.to_string()).join(dir::UNVERIFIED);
     let mut nonce = 0;
-    sync_copy(&primary, &other, &mut nonce).await;
+    sync_copy_as(site, &primary, &other, &mut nonce).await;
     File::create(&marker).unwrap();
-    sync_copy(&primary, &other, &mut nonce).await;
+    sync_copy_as(site, &primary, &other, &mut nonce).await;
     assert!(!marker.exists());
 
     let flipped = image(directory.path(), "doubts");
@@ -286,7 +290,7 @@ async fn unverified_primary_is_compared_with_a_copy_that_cannot_list_its_chunks(
     flipped.sync_all().unwrap();
     File::create(&marker).unwrap();
     let ((near, far), mut space) = (pipes(), |_: u64| -> Option<u64> { None });
-    let (connected, _) = tokio::join!(primary.connect_copy(VOLUME, COPY, near), other.receive(VOLUME, far, &mut space));
+    let (connected, _) = tokio::join!(primary.connect_copy(VOLUME, site, near), other.receive(VOLUME, far, &mut space));
     assert!(matches!(connected, Err(VolumeError::Damaged(_))), "{connected:?}");
 }
 

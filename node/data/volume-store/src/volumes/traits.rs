@@ -202,9 +202,6 @@ pub trait VolumeReplication: VolumeInventory {
 /// Detects and reports damaged content.
 #[async_trait]
 pub trait VolumeIntegrity: VolumeInventory {
-    /// Sets the cluster's feature level, which determines which messages may be sent to copies.
-    fn set_feature_level(&self, _level: u32) {}
-
     /// Requests that the connected copy on `node` verify a batch of chunks against its checksums, starting at
     /// `first_chunk`.
     ///

@@ -8,7 +8,7 @@ use fabric::{Code, MachineId, Refusal, RpcKind, RpcRouter, VolumeId, records, wi
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::mounted_volumes;
 use smartnode_api_types::types::ByteProgress;
-use smartnode_cluster::{PROGRESS_LEVEL, Starting, decode_message, require_started};
+use smartnode_cluster::{Starting, decode_message, require_started};
 
 use super::{ActivityV1, query, query_all};
 use crate::manager::VolumeManager;
@@ -69,9 +69,6 @@ async fn query_group(manager: &VolumeManager, id: VolumeId) -> Option<bool> {
 /// Whether the primary is verifying the volume or another of its placement group. `None` if that is unknown.
 pub(crate) async fn is_verifying(manager: &VolumeManager, volume: VolumeId) -> Option<bool> {
     let cluster = &manager.cluster;
-    if cluster.ledger().read(|state| state.settings.feature_level) < PROGRESS_LEVEL {
-        return Some(false);
-    }
     if cluster.role() == Role::Voter {
         // A stale replica could name a former primary.
         let is_current = matches!(tokio::time::timeout(CALL_TIMEOUT, cluster.ledger().linearizable()).await, Ok(Ok(_)));

@@ -177,7 +177,7 @@ impl VolumeManager {
         // Validate before starting the operation, so that a dry run also reports invalid keys.
         backup::parse_write_key(&params.place)?;
         backup::validated_hooks(&params.before, &params.after)?;
-        backup::check_periods(&self.cluster, backup::retention_of(&params).unwrap_or_default())?;
+        backup::check_periods(backup::retention_of(&params).unwrap_or_default())?;
         if params.group {
             self.cluster.ledger().read(|state| backup::group_sources(state, &volume))?;
         }

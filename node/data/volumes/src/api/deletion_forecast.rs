@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use fabric::NodeId;
 use fabric::model::VolumeRecord;
-use raft_store::command::UNDELETE_LEVEL;
 use smartnode_api_types::types::DeletionForecast;
 use smartnode_cluster::{Cluster, reports_disk_full};
 
@@ -24,8 +23,7 @@ pub(crate) fn forecast(
     volume: &VolumeRecord,
     reports: &BTreeMap<NodeId, Vec<VolumeStatus>>,
 ) -> DeletionForecast {
-    let (holders, level) =
-        cluster.ledger().read(|state| (state.nodes_with_good_copy(volume), state.settings.feature_level));
+    let holders = cluster.ledger().read(|state| state.nodes_with_good_copy(volume));
     let Some(primary) = volume.primary.filter(|_| !holders.is_empty()).map(|it| it.node) else {
         let message = match volume.options.outside {
             Some(_) => "The files are not deleted",
@@ -41,8 +39,7 @@ pub(crate) fn forecast(
         Some(_) => Some(Obstacle::Damaged),
     };
     let problem = obstacle(primary);
-    let copies_take_over = level >= UNDELETE_LEVEL || problem == Some(Obstacle::Unreachable);
-    let has_fallback = copies_take_over && holders.iter().any(|node| obstacle(*node).is_none());
+    let has_fallback = holders.iter().any(|node| obstacle(*node).is_none());
     build_forecast(&cluster.node_name(primary), problem, has_fallback)
 }
 

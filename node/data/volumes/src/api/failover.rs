@@ -1,13 +1,8 @@
 //! Failovers and the maximum loss in the admin API.
 
-use fabric::model::{MAX_LOSS_LEVEL, VolumeRecord};
+use fabric::model::VolumeRecord;
 use raft_store::state::State;
 use smartnode_api_types::types::{VolumeFailover, VolumeLoss};
-
-/// Whether the maximum loss applies to a volume.
-pub(super) fn is_bounded(state: &State, volume: &VolumeRecord) -> bool {
-    state.settings.feature_level >= MAX_LOSS_LEVEL && volume.options.outside.is_none()
-}
 
 pub(super) fn pending_view(state: &State, volume: &VolumeRecord) -> Option<VolumeFailover> {
     let pending = state.pending_failover(volume)?;

@@ -10,7 +10,7 @@ use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, VOLUME_SYNC_INTERVAL_MS, VolumeRecord, round_volume_size};
 use fabric::{Code, NodeId, Refusal, Rpc, VolumeId, random_bytes, wire};
 use futures_util::future::join_all;
-use raft_store::command::{Command, RestoreRetained, UNDELETE_LEVEL, Undelete, VolumeCommand};
+use raft_store::command::{Command, RestoreRetained, Undelete, VolumeCommand};
 use raft_store::state::State;
 use smartnode_agent::{Orphan, QUARANTINE};
 use smartnode_api::handler::*;
@@ -22,6 +22,7 @@ use smartnode_cluster::{BeginOutcome, IdempotentRequest, Progress, find_node, li
 use smartnode_volume_store::RetainedContent;
 
 use crate::activity::operations::with_move_progress;
+use crate::evacuation;
 use crate::handover::retained::{RetainedMoveV1, request_move};
 use crate::manager::VolumeManager;
 use crate::replication::MoveRole;
@@ -29,7 +30,6 @@ use crate::retained::{
     self, ADOPTED, DELETED, LIST_RETAINED, ListRetainedResponseV1, REMOVE_RETAINED, RemoveRetainedRequestV1,
 };
 use crate::volume_move::{self, move_volume};
-use crate::{evacuation, handover};
 
 /// Timeout for listing a node's retained data.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -154,12 +154,7 @@ impl VolumeManager {
     /// The last record of the deleted volume to which this content belonged, if a node saved one.
     async fn deleted_record(&self, caller: &Caller, found: &RetainedOnNode) -> Result<Option<VolumeRecord>> {
         let id = found.retained.volume;
-        let (record, level) =
-            self.cluster.ledger().read(|state| (state.volumes.get(&id).cloned(), state.settings.feature_level));
-        if level < UNDELETE_LEVEL {
-            return Ok(None);
-        }
-        if let Some(record) = record {
+        if let Some(record) = self.cluster.ledger().read(|state| state.volumes.get(&id).cloned()) {
             return Ok(record.deleted.then_some(record));
         }
         let mut source = found.clone();
@@ -209,16 +204,16 @@ async fn bring_together(
     progress: &Progress,
 ) -> std::result::Result<NodeId, Refusal> {
     let (cluster, at) = (&manager.cluster, request.node);
-    let (user, has_content, can_send) = cluster.ledger().read(|state| {
+    let (user, has_content) = cluster.ledger().read(|state| {
         let user = state.pinning_machine(volume).cloned();
-        (user, !state.nodes_with_good_copy(volume).is_empty(), handover::is_enabled(state))
+        (user, !state.nodes_with_good_copy(volume).is_empty())
     });
     let Some(primary) = volume.primary.filter(|primary| has_content && primary.node != at) else { return Ok(at) };
     if user.as_ref().is_some_and(|user| user.desired == fabric::model::Desired::Running) {
         // While the machine runs, the ledger refuses the restore with a suitable hint.
         return Ok(at);
     }
-    if volume.damage().is_some() && !primary.lost && can_send {
+    if volume.damage().is_some() && !primary.lost {
         progress.set_phase(&format!("moving the retained data to {}", cluster.node_name(primary.node)), 100);
         request_move(manager, at, RetainedMoveV1 { retained: request.retained_id, to: primary.node }).await?;
         return Ok(primary.node);
@@ -300,7 +295,6 @@ async fn restore(
     let (tenant, name) = (request.tenant.clone(), request.name.clone());
     let lookup = || cluster.ledger().read(|state| state.volume_by_name(&tenant, &name).cloned());
     let command = |request: &RestoreRetained| Command::Volume(Box::new(origin.restore_command(request.clone())));
-    cluster.ledger().read(|state| state.check_level(&command(&request)))?;
     if let Some(volume) = lookup() {
         request.node = bring_together(&manager, &volume, &request, progress).await?;
     }

@@ -16,9 +16,6 @@ use crate::backup::{self, staging};
 use crate::manager::VolumeManager;
 use crate::volume_move;
 
-/// From this feature level on, every node accepts staged backups.
-const STAGING_LEVEL: u32 = 5;
-
 /// The restore of one volume.
 struct RestoreStep {
     repository: Repository,
@@ -188,9 +185,6 @@ impl VolumeManager {
             return Ok(view);
         }
         self.cluster.ledger().linearizable().await?;
-        if self.cluster.ledger().read(|state| state.settings.feature_level) < STAGING_LEVEL {
-            return Err(Failure::new(Code::FeatureLevel, "this restore needs version 0.5 on all nodes"));
-        }
         let (volume, BackUpVolume { place, .. }) = self.scheduled_request(tenant, name).await?;
         if write.if_revision.is_some_and(|revision| revision != volume.revision) {
             return Err(Failure::new(Code::Revision, format!("volume {name} has changed")));

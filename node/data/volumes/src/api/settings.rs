@@ -3,7 +3,7 @@
 use fabric::model::{VolumeRecord, VolumeSettings};
 use raft_store::command::{Command, ConfigureVolume, FailoverCommand, MaintenanceCommand, VolumeCommand};
 
-/// The oldest command that can express the request, so that a lower feature level refuses only what it lacks.
+/// The narrowest command that can express the request.
 pub(super) fn configure_command(request: ConfigureVolume, settings: VolumeSettings) -> VolumeCommand {
     let (request, others) = (Box::new(request), VolumeSettings { max_loss: None, ..settings });
     if !others.is_empty() {

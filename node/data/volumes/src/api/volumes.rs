@@ -122,7 +122,7 @@ impl VolumeManager {
             as_of_ms: copy.as_of_ms.map(|ms| self.cluster.ledger().time_of(ms)),
             ..copy
         };
-        let is_bounded = self.cluster.ledger().read(|state| failover::is_bounded(state, volume));
+        let is_bounded = volume.options.outside.is_none();
         let host_node = host.as_ref().map(|(node, _)| *node);
         let node = volume.primary.map(|primary| primary.node).or(host_node);
         let down = node.map(|node| liveness(&self.cluster, node)).filter(|(state, _)| *state == Liveness::Down);
@@ -249,9 +249,6 @@ impl VolumeManager {
         };
         let (id, tenant, name) = (record.id, record.tenant.clone(), record.name.clone());
         let mut request = MountVolume { id, tenant, name, external: source };
-        // Check the feature level first: older nodes would not understand the RPC that resolves the folder.
-        let command = Command::Volume(Box::new(VolumeCommand::Mount(Box::new(request.clone()))));
-        self.cluster.ledger().read(|state| state.check_level(&command))?;
         if let ExternalSource::HostPath { node, path } = &mut request.external {
             *path = external::resolve_folder(self, *node, path).await?;
         }
@@ -424,7 +421,6 @@ mod tests {
 
     use super::*;
     use crate::copy_lag::{CopyStatus, Lag};
-    use crate::status::VolumeStatusV1;
 
     #[test]
     fn copies_report_their_age_without_the_primary() {
@@ -443,10 +439,7 @@ mod tests {
         let base = VolumeRecord::new(key, 1 << 30, (2, 10_000), 0);
         let copies = vec![fabric::model::VolumeCopy { node: node(2), epoch: 2 }];
         let volume = VolumeRecord { primary: Some(primary), copies, revision: 1, ..base };
-        let report = |at_ms, copies| {
-            let report = VolumeStatusV1 { volume: volume.id, epoch: 2, at_ms, bytes: 0, copies: vec![] };
-            vec![VolumeStatus { copies, ..report.into() }]
-        };
+        let report = |at_ms, copies| vec![VolumeStatus { copies, ..VolumeStatus::at_checkpoint(volume.id, 2, at_ms) }];
         let summary = |reports: NodeReports| {
             let copies = copy_views(&volume, &reports, |node| node.0[0].to_string());
             copies.into_iter().map(|copy| (copy.node.to_string(), copy.as_of_ms, copy.complete)).collect::<Vec<_>>()

@@ -23,8 +23,6 @@ const CAPTURE_ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// File next to a volume that spools blocks before upload.
 const SPOOL_FILE: &str = "backup";
-/// From this feature level on, backups continue from the previous one, in a format that version 0.5 rejects.
-const INCREMENTAL_LEVEL: u32 = 6;
 
 /// Awaits `work`, unless the client cancels the operation.
 pub(super) async fn unless_cancelled<T>(
@@ -43,26 +41,31 @@ pub(super) struct Source {
     pub volume: VolumeRecord,
     pub path: PathBuf,
     pub writer: BackupWriter,
-    /// `None` below [`INCREMENTAL_LEVEL`].
-    pub base: Option<BackupBase>,
+    pub base: BackupBase,
 }
 
 impl Source {
     /// Finds the previous backup, and uploads what need not wait for the capture.
-    pub(super) async fn prepare(&mut self, manager: &VolumeManager, progress: &Progress) -> Result<(), Refusal> {
-        if manager.cluster.ledger().read(|state| state.settings.feature_level) >= INCREMENTAL_LEVEL {
-            let lineage = self.volume.options.lineage.as_deref();
-            let mut base = unless_cancelled(progress, BackupBase::load(&mut self.writer, &self.path, lineage)).await?;
-            progress.set_phase("merging earlier changes", 20);
-            let meter = progress.meter();
-            let report = |done: u64, all: u64| {
-                meter.set(20 + (done * 280 / all.max(1)) as u32);
-                meter.set_bytes(done, all);
-            };
-            unless_cancelled(progress, base.rewrite_chunks(&mut self.writer, &report)).await?;
-            self.base = Some(base);
+    pub(super) async fn prepare(
+        volume: VolumeRecord,
+        path: PathBuf,
+        mut writer: BackupWriter,
+        progress: &Progress,
+    ) -> Result<Self, Refusal> {
+        let lineage = volume.options.lineage.as_deref();
+        let mut base = unless_cancelled(progress, BackupBase::load(&mut writer, &path, lineage)).await?;
+        progress.set_phase("merging earlier changes", 20);
+        let meter = progress.meter();
+        let report = |done: u64, all: u64| {
+            meter.set(20 + (done * 280 / all.max(1)) as u32);
+            meter.set_bytes(done, all);
+        };
+        unless_cancelled(progress, base.rewrite_chunks(&mut writer, &report)).await?;
+        let mut source = Source { volume, path, writer, base };
+        if source.writer.is_empty() {
+            source.pre_upload(progress).await?;
         }
-        if self.writer.is_empty() { self.pre_upload(progress).await } else { Ok(()) }
+        Ok(source)
     }
 
     /// Uploads the volume's current content while it keeps changing.
@@ -115,7 +118,7 @@ async fn try_capture(
     let volumes: Vec<VolumeRecord> = sources.iter().map(|source| source.volume.clone()).collect();
     let (limits, mut captures) = (SpoolLimits::for_volumes(volumes.len()), Vec::new());
     for Source { path, writer, base, .. } in sources {
-        let content = base.as_ref().map(|base| base.content.clone());
+        let content = Some(base.content.clone());
         captures.push(Capture::open(writer, content, &path.with_file_name(SPOOL_FILE), limits).await?);
     }
     let (mut pipes, mut receivers) = (Vec::new(), Vec::new());

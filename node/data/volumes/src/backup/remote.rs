@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup_format::targets::StoredBackup;
 use smartnode_cluster::{
-    PROGRESS_LEVEL, Progress, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
+    Progress, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
 };
 use tokio::io::AsyncWriteExt;
 
@@ -72,7 +72,7 @@ fn decode_request(json: &[u8]) -> serde_json::Result<(BackUpVolume, Option<UnitR
 }
 
 /// Fails if a backup of the volume could not open the target. A directory is accepted unchecked if the volume has no
-/// primary, or that node is down or too old.
+/// primary, or that node is down.
 pub(crate) async fn check_target(
     manager: &VolumeManager,
     volume: &VolumeRecord,
@@ -181,7 +181,6 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
         return;
     };
     let (mut steps, mut sent_bytes) = (manager.requests.operations().watch(), None);
-    let relays_bytes = manager.cluster.ledger().read(|state| state.settings.feature_level) >= PROGRESS_LEVEL;
     let result = {
         let backup = create_on_request(&manager, volume, (&params, unit.as_ref()), &progress);
         let abandoned = stream.writer.abandoned();
@@ -193,7 +192,7 @@ pub(crate) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
                 () = &mut abandoned, if !progress.cancelled.is_cancelled() => progress.cancelled.cancel(),
                 _ = steps.changed() => {
                     let _ = send_progress(&mut stream, &progress, None).await;
-                    if let Some(frame) = progress.next_bytes_frame(&mut sent_bytes).filter(|_| relays_bytes) {
+                    if let Some(frame) = progress.next_bytes_frame(&mut sent_bytes) {
                         let _ = stream.write_all(&frame).await;
                     }
                 }

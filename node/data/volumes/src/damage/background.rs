@@ -36,10 +36,8 @@ pub(crate) async fn first_part(manager: &VolumeManager, volume: &VolumeRecord, i
 
 /// Whether a move verifies the destination's copy while the machine still runs, and not afterwards.
 pub(crate) async fn is_verified_before_move(manager: &VolumeManager, id: VolumeId) -> bool {
-    let is_required = manager.cluster.ledger().read(|state| {
-        state.settings.feature_level < super::BACKGROUND_LEVEL
-            || state.volumes.get(&id).is_none_or(|volume| volume.options.verify_first)
-    });
+    let is_required =
+        manager.cluster.ledger().read(|state| state.volumes.get(&id).is_none_or(|volume| volume.options.verify_first));
     let is_small = async || Some(manager.store.list_local().await.ok()?.get(&id)?.bytes <= SMALL_VOLUME_BYTES);
     is_required || is_small().await.unwrap_or(true)
 }

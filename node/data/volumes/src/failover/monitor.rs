@@ -16,7 +16,7 @@ use crate::handover::retained::list_on;
 use crate::manager::VolumeManager;
 use crate::retained::LEFT_BEHIND;
 use crate::sync_times::renewals::{self, RenewalTracker};
-use crate::sync_times::{SAVE_INTERVAL, SyncTimes, is_enabled};
+use crate::sync_times::{SAVE_INTERVAL, SyncTimes};
 
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(16);
@@ -83,7 +83,7 @@ async fn track_renewals(manager: &VolumeManager) {
 fn save_times(manager: &VolumeManager) -> bool {
     let (cluster, ledger) = (&manager.cluster, manager.cluster.ledger());
     // Until the ledger replica has been current, it may lack volumes.
-    if ledger.state_age().is_none() || !is_enabled(cluster) {
+    if ledger.state_age().is_none() {
         return false;
     }
     let is_in_raft = ledger.status().role != RaftRole::Spare;

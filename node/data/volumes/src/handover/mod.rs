@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use fabric::{Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
-use raft_store::command::SITE_SAFETY_LEVEL;
-use raft_store::state::State;
 use smartnode_cluster::Starting;
 use smartnode_data_io::space::usable_bytes;
 use smartnode_data_io::stream::{Pipe, finish, write_record};
@@ -17,10 +15,6 @@ pub(crate) mod standbys;
 
 /// The receiver may first consult the ledger.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-
-pub(crate) fn is_enabled(state: &State) -> bool {
-    state.settings.feature_level >= SITE_SAFETY_LEVEL
-}
 
 pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
     router.on_with(standbys::STANDBY_VOLUMES, starting, |handle, _, body| standbys::serve_volumes(handle, body));

@@ -18,7 +18,7 @@ use smartnode_cluster::{
 use smartnode_data_io::stream::{IDLE_TIMEOUT, Pipe, read_frame};
 use smartnode_volume_store::{ContentId, RetainedContent, VolumeError};
 
-use super::{OPEN_TIMEOUT, close, is_enabled, receive};
+use super::{OPEN_TIMEOUT, close, receive};
 use crate::copy_placement::HoldersResponseV1;
 use crate::manager::VolumeManager;
 use crate::retained::{RESTORED, is_restore_source, name_of, retain_orphans};
@@ -167,9 +167,6 @@ pub(crate) async fn request_move(
 
 async fn move_one(manager: &VolumeManager, content: &RetainedContent, is_removal: bool) -> Result<(), Refusal> {
     let (cluster, tenant) = (&manager.cluster, content.identity.as_ref().map(|it| it.tenant.clone()));
-    if !cluster.ledger().read(is_enabled) {
-        return Err(Refusal::new(Code::FeatureLevel, "some nodes run an earlier version"));
-    }
     let request = RetainedTargetsRequestV1 { volume: content.volume, tenant, is_removal };
     let targets = if cluster.role() == Role::Worker {
         cluster.call_voters::<HoldersResponseV1>(RETAINED_TARGETS, wire::encode(&request)).await?.nodes
@@ -188,7 +185,7 @@ async fn move_one(manager: &VolumeManager, content: &RetainedContent, is_removal
 /// Moves as much retained data as possible, and returns the first failure.
 pub(crate) async fn hand_over(manager: &VolumeManager, departure: Departure) -> Result<(), Refusal> {
     let (ledger, me, is_removal) = (manager.cluster.ledger(), manager.cluster.me(), departure == Departure::Removal);
-    if departure == Departure::Demotion || !(is_removal || ledger.read(is_enabled)) {
+    if departure == Departure::Demotion {
         return Ok(());
     }
     let _sending = manager.retained_move_lock.lock().await;

@@ -3,7 +3,7 @@
 //! The ledger counts the uses. The primary first reads the ledger, then checks that the volume is unmounted. A start
 //! first attaches the volume, then reads the ledger. So no start escapes both the check and the count.
 
-use fabric::model::{MAX_LOSS_LEVEL, VolumeRecord};
+use fabric::model::VolumeRecord;
 use fabric::{Code, Refusal, VolumeId};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -20,7 +20,7 @@ pub struct DetachedV1 {
 impl DetachedV1 {
     /// `None` if a machine may mount the volume. One without a lease may do so on an outdated ledger replica.
     pub(crate) fn current(state: &State, id: VolumeId) -> Option<Self> {
-        let volume = state.volumes.get(&id).filter(|_| state.settings.feature_level >= MAX_LOSS_LEVEL)?;
+        let volume = state.volumes.get(&id)?;
         let is_waived = state.users_of(volume).iter().any(|user| user.spec.options.history.lease_waiver.is_some());
         let period = Self { cluster_epoch: state.settings.epoch, uses: volume.options.uses.count };
         (!is_waived && !state.is_volume_in_use(volume)).then_some(period)

@@ -15,7 +15,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::Cluster;
 use tokio::time::Instant;
 
-use super::{SyncTimes, is_enabled};
+use super::SyncTimes;
 
 /// Shorter than [`OWNER_CONTACT_WINDOW`], after which the leader forgets a request.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ impl RenewalTracker {
     pub(crate) async fn poll(&mut self, cluster: &Cluster, times: &SyncTimes) -> Option<bool> {
         let (ledger, previous) = (cluster.ledger(), self.previous.take());
         // A member keeps polling without a leader, or a long election would hide the change of term.
-        if !ledger.is_in_raft_group() || !is_enabled(cluster) {
+        if !ledger.is_in_raft_group() {
             return None;
         }
         let active = cluster.membership().active();

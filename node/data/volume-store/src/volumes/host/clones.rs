@@ -73,8 +73,8 @@ impl HostVolumes {
     ) -> Result<(), VolumeError> {
         let (mut sources, mut targets) = (BTreeMap::new(), Vec::new());
         for clone in clones {
-            let (state, tracer, can_verify) =
-                (self.state(clone.source), self.get_or_open_tracer(), self.handles_damage());
+            let state = self.state(clone.source);
+            let tracer = self.get_or_open_tracer();
             // A clone has no checksums, so it would hide the corruption of an unverified source.
             while self.dir(clone.source).has(VERIFYING)? && self.verify_next(clone.source).await? {
                 if !is_wanted() {
@@ -89,7 +89,7 @@ impl HostVolumes {
                 if local != epoch {
                     return Err(VolumeError::WrongEpoch { epoch, local });
                 }
-                integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?;
+                integrity::start_tracing(dir, live, tracer.as_ref())?;
                 live.buffer_writes(reader);
                 Ok(())
             });

@@ -4,7 +4,6 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
-use fabric::model::VOLUME_DAMAGE_LEVEL;
 use fabric::{NodeId, VolumeId};
 use smartnode_data_io::stream::{self, Pipe, StreamError, blocking, write_record};
 
@@ -25,32 +24,15 @@ use crate::volumes::{
 #[cfg(test)]
 mod tests;
 
-/// From this feature level on, copies describe their blocks, and keep an earlier checkpoint for an unverified primary.
-const EXTENDED_LEVEL: u32 = 6;
-
-pub(super) fn start_tracing(
-    dir: &VolumeDir,
-    live: &mut LiveVolume,
-    tracer: Option<&SharedTracer>,
-    can_verify: bool,
-) -> io::Result<()> {
+pub(super) fn start_tracing(dir: &VolumeDir, live: &mut LiveVolume, tracer: Option<&SharedTracer>) -> io::Result<()> {
     // A block server changes the image at any time.
     if live.watch.is_none() && !live.open_device(dir)?.is_mounted() && !block_store::exists(dir) {
-        damage::detect_external_writes(dir, can_verify && tracer.is_some())?;
+        damage::detect_external_writes(dir, tracer.is_some())?;
     }
     live.start_watching(dir, tracer)
 }
 
 impl HostVolumes {
-    /// Whether the cluster's feature level allows checksum requests and damage reports.
-    pub(super) fn handles_damage(&self) -> bool {
-        self.feature_level.load(Ordering::Relaxed) >= VOLUME_DAMAGE_LEVEL
-    }
-
-    pub(super) fn is_extended(&self) -> bool {
-        self.feature_level.load(Ordering::Relaxed) >= EXTENDED_LEVEL
-    }
-
     pub(super) async fn find_damage(&self, volume: VolumeId) -> io::Result<Option<Damage>> {
         let unrepairable = self.state(volume).unrepairable.lock().clone();
         let dir = self.dir(volume);
@@ -82,7 +64,7 @@ impl HostVolumes {
         node: NodeId,
     ) -> Result<(), VolumeError> {
         let (state, dir) = (self.state(volume), self.dir(volume));
-        if !self.handles_damage() || !is_real_node(&node) || !dir.file(UNVERIFIED).try_exists()? {
+        if !is_real_node(&node) || !dir.file(UNVERIFIED).try_exists()? {
             return Ok(());
         }
         let mut next = state.verified_chunks.lock().await;
@@ -101,8 +83,7 @@ impl HostVolumes {
     async fn verify_copy(&self, volume: VolumeId, epoch: u64, first: VerifyFirst) -> Result<(), VolumeError> {
         let state = self.state(volume);
         // Background verification has to know the blocks that the machine writes.
-        let is_extended = self.is_extended();
-        let can_defer = first != VerifyFirst::Everything && is_extended && self.get_or_open_tracer().is_some();
+        let can_defer = first != VerifyFirst::Everything && self.get_or_open_tracer().is_some();
         let verified = self.with_volume(volume, move |dir, live| {
             let is_done = state.verified_epoch.load(Ordering::Relaxed) == epoch || dir.meta()?.epoch >= epoch;
             if is_done || is_in_use(dir)? {
@@ -116,7 +97,7 @@ impl HostVolumes {
             let is_large = left_bytes > small_bytes;
             let is_deferred = can_defer && is_large && verification::request(dir)?;
             match first {
-                VerifyFirst::Nothing if is_deferred || !is_large || !is_extended => {}
+                VerifyFirst::Nothing if is_deferred || !is_large => {}
                 _ if is_deferred => damage::verify_recent(dir)?,
                 _ => {
                     state.meter.lock().verification = Some(Work { left_bytes, ..Work::begin(boottime()) });
@@ -150,14 +131,7 @@ impl HostVolumes {
 
 #[async_trait]
 impl VolumeIntegrity for HostVolumes {
-    fn set_feature_level(&self, level: u32) {
-        self.feature_level.store(level, Ordering::Relaxed);
-    }
-
     async fn check_copy(&self, volume: VolumeId, node: NodeId, first_chunk: u64) -> Result<CopyCheck, VolumeError> {
-        if !self.handles_damage() {
-            return Ok(CopyCheck::Finished);
-        }
         let state = self.state(volume);
         if is_remote(&node) {
             return check_remote_copy(&state.live, node, first_chunk).await;
@@ -178,12 +152,11 @@ impl VolumeIntegrity for HostVolumes {
         }
         let mut live = state.live.clone().lock_owned().await;
         let started = boottime();
-        let result =
-            live.scrub_batch((&dir, &mut progress), self.handles_damage(), &mut state.preempt.subscribe()).await;
+        let result = live.scrub_batch((&dir, &mut progress), &mut state.preempt.subscribe()).await;
         let now = boottime();
         throttle().record(now.saturating_sub(started), now);
         let result = result?;
-        if result.primary_damaged_bytes > 0 && self.handles_damage() {
+        if result.primary_damaged_bytes > 0 {
             self.mark_corrupt(volume, result.primary_damaged_bytes).await?;
         }
         Ok(result)
@@ -203,11 +176,11 @@ impl VolumeIntegrity for HostVolumes {
             };
         }
         self.check_undamaged(volume).await?;
-        let (tracer, can_verify) = (self.get_or_open_tracer(), self.handles_damage());
+        let tracer = self.get_or_open_tracer();
         let watched = self.run_locked(volume, state.live.clone().lock_owned().await, move |dir, live| {
             // The volume may have become a copy meanwhile.
             if dir.has(VERIFYING)? {
-                start_tracing(dir, live, tracer.as_ref(), can_verify)?;
+                start_tracing(dir, live, tracer.as_ref())?;
             }
             Ok(())
         });

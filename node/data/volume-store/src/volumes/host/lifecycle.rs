@@ -38,13 +38,13 @@ impl Drop for DropInThread {
 
 /// Records that the image is about to change, and returns its device. Writes are tracked if `tracer` is set.
 fn open_for_writes(
-    (dir, live): (&VolumeDir, &mut LiveVolume),
+    dir: &VolumeDir,
+    live: &mut LiveVolume,
     tracer: Option<Option<SharedTracer>>,
-    can_verify: bool,
 ) -> io::Result<Arc<Device>> {
     if let Some(tracer) = &tracer {
         let log = fs::File::open(dir.file(DIRTY));
-        integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?;
+        integrity::start_tracing(dir, live, tracer.as_ref())?;
         // Flush the dirty log. Otherwise, after a disk failure and remount, it could still show the volume as unused.
         log.iter().try_for_each(fs::File::sync_data)?;
     } else if live.watch.is_none() {
@@ -83,8 +83,8 @@ impl VolumeLifecycle for HostVolumes {
     async fn attach(&self, volume: VolumeId, has_copies: bool) -> Result<AttachedVolume, VolumeError> {
         let dir = self.dir(volume);
         let is_tracked = has_copies || dir.has(BACKUP_BASE)? || dir.has(VERIFYING)?;
-        let (tracer, can_verify) = (is_tracked.then(|| self.get_or_open_tracer()), self.handles_damage());
-        let attached = self.with_volume(volume, move |dir, live| Ok(open_for_writes((dir, live), tracer, can_verify)?));
+        let tracer = is_tracked.then(|| self.get_or_open_tracer());
+        let attached = self.with_volume(volume, move |dir, live| Ok(open_for_writes(dir, live, tracer)?));
         let (device, live) = attached.await?;
         // Keep this mount open: the machine's own mount then reuses it instead of loading the file system again.
         let root = self.mount(volume, &device).await?;
@@ -142,14 +142,14 @@ impl VolumeLifecycle for HostVolumes {
         let live = self.state(volume).live.clone().lock_owned().await;
         self.check_undamaged(volume).await?;
         let is_tracked = live.watch.is_some() || self.dir(volume).has(DIRTY)?;
-        let (tracer, can_verify) = (is_tracked.then(|| self.get_or_open_tracer()), self.handles_damage());
+        let tracer = is_tracked.then(|| self.get_or_open_tracer());
         let trimmed = self.run_locked(volume, live, move |dir, live| {
             if let Some(device) = Device::find(&dir.file(IMAGE))?
                 && let Some(root) = device.root_if_mounted()?
             {
                 return Ok(trim::step(dir, &device, &root, from)?);
             }
-            let device = open_for_writes((dir, live), tracer, can_verify)?;
+            let device = open_for_writes(dir, live, tracer)?;
             let step = match device.has_errors()? {
                 true => Err(VolumeError::Damaged(FS_ERRORS_MESSAGE.to_owned())),
                 false => device.mount_root().and_then(|root| trim::step(dir, &device, &root, from)).map_err(Into::into),

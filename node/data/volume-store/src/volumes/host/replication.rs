@@ -11,25 +11,19 @@ use super::{HostVolumes, SYNC_TIMEOUT, integrity, is_in_use};
 use crate::volumes::incoming::{IncomingCopy, replay};
 use crate::volumes::messages::VolumeMeta;
 use crate::volumes::traits::VolumeReplication;
-use crate::volumes::{
-    CopyHelloV1, LagLimit, SetSync, Stamp, SyncResult, VolumeError, block_store, is_backup, is_remote, journal,
-    retained,
-};
+use crate::volumes::{CopyHelloV1, LagLimit, SetSync, Stamp, SyncResult, VolumeError, block_store, journal, retained};
 
 #[async_trait]
 impl VolumeReplication for HostVolumes {
     async fn connect_copy(&self, volume: VolumeId, node: NodeId, copy: Pipe) -> Result<(), VolumeError> {
-        let (state, tracer, can_verify) = (self.state(volume), self.get_or_open_tracer(), self.handles_damage());
+        let state = self.state(volume);
+        let tracer = self.get_or_open_tracer();
         let live = state.live.clone().lock_owned().await;
         self.check_undamaged(volume).await?;
-        let watched = self.run_locked(volume, live, move |dir, live| {
-            Ok(integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?)
-        });
+        let watched =
+            self.run_locked(volume, live, move |dir, live| Ok(integrity::start_tracing(dir, live, tracer.as_ref())?));
         let ((), mut live) = watched.await?;
-        // The version of another site is unknown.
-        let is_extended = self.is_extended() && !is_remote(&node) && !is_backup(&node);
-        let mut joined =
-            live.connect_copy(&self.dir(volume), (node, is_extended), copy, &mut state.preempt.subscribe()).await;
+        let mut joined = live.connect_copy(&self.dir(volume), node, copy, &mut state.preempt.subscribe()).await;
         if joined.is_ok() {
             joined = self.verify_primary(volume, &mut live, node).await;
         }
@@ -78,7 +72,7 @@ impl VolumeReplication for HostVolumes {
     }
 
     async fn receive(&self, volume: VolumeId, mut primary: Pipe, space: SpaceCheck<'_>) -> Result<(), VolumeError> {
-        let (root, is_extended) = (self.root.clone(), self.is_extended());
+        let root = self.root.clone();
         let opened = self.with_volume(volume, move |dir, live| {
             if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
@@ -90,9 +84,7 @@ impl VolumeReplication for HostVolumes {
             if copy.stamp().is_none() {
                 copy.set_seed(retained::find_seed(&root, volume));
             }
-            if is_extended {
-                copy.free_journal_in_steps(journal::STEP_BYTES);
-            }
+            copy.free_journal_in_steps(journal::STEP_BYTES);
             Ok((copy, live.generation))
         });
         let ((copy, generation), live) = opened.await?;

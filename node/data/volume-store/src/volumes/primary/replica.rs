@@ -54,7 +54,7 @@ pub(crate) struct Replica {
     pub pipe: Pipe,
     /// The copy's last complete checkpoint.
     pub checkpoint: Option<Stamp>,
-    /// Whether the copy understands the messages of feature level 6.
+    /// Whether the copy describes its blocks and accepts options. Backups and copies at other sites do not.
     pub is_extended: bool,
     pub(super) compares_blocks: bool,
     /// Number of chunks compared so far; the state of the others is unknown.

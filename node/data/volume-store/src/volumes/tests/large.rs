@@ -12,9 +12,7 @@ const MIB: usize = 1 << 20;
 const OTHER: NodeId = NodeId([3; 32]);
 
 fn node(root: &Path, name: &str) -> HostVolumes {
-    let volumes = HostVolumes::new(root.join(name), format!("smartnode-{name}-{}", std::process::id()));
-    volumes.set_feature_level(6);
-    volumes
+    HostVolumes::new(root.join(name), format!("smartnode-{name}-{}", std::process::id()))
 }
 
 fn noise(seed: u64, length: usize) -> Vec<u8> {

@@ -3,7 +3,7 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
-use fabric::model::{EpochOrigin, VOLUME_DAMAGE_LEVEL};
+use fabric::model::EpochOrigin;
 use rustix::fs::{Mode, OFlags, openat};
 
 use super::*;
@@ -28,9 +28,7 @@ struct Pair {
 }
 
 fn start_node(directory: &tempfile::TempDir, name: &str) -> HostVolumes {
-    let volumes = HostVolumes::new(directory.path().join(name), name.to_owned());
-    volumes.set_feature_level(VOLUME_DAMAGE_LEVEL);
-    volumes
+    HostVolumes::new(directory.path().join(name), name.to_owned())
 }
 
 fn image(node: &HostVolumes) -> File {
