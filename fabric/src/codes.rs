@@ -296,7 +296,7 @@ declare_codes! {
         WrongConnection = "wrong-connection",
         /// The response exceeds the message size limit.
         AnswerTooLarge = "answer-too-large",
-        /// A node that runs 0.5 cannot read a KV value above 1 MiB.
+        /// A read found a KV value above 1 MiB, and must be repeated with more reserved memory.
         LargeValue = "large-value",
         /// The request exceeds the message size limit.
         RequestTooLarge = "request-too-large",

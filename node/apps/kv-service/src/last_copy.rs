@@ -22,8 +22,6 @@ struct Survey {
     known: BTreeSet<String>,
     /// Whether a departing node did not respond. It may have acknowledged writes while the others were down.
     may_miss_writes: bool,
-    /// Whether only standbys remain, and the voters may be too old to send writes to them.
-    is_stale: bool,
 }
 
 impl Survey {
@@ -33,7 +31,6 @@ impl Survey {
             let name = format!("key-value store {tenant}/{name}");
             match (self.complete.contains(store), self.departing.contains(store)) {
                 (false, true) => Some(LastCopy::certain(name)),
-                (true, true) if self.is_stale => Some(LastCopy::certain(format!("recent writes to {name}"))),
                 _ if !self.may_miss_writes => None,
                 (false, false) => Some(LastCopy::possible(name)),
                 (true, _) => Some(LastCopy::possible(format!("recent writes to {name}"))),
@@ -53,8 +50,7 @@ impl DataStore for KvService {
         let (cluster, group) = (&self.cluster, self.cluster.ledger().raft_group());
         let replicas = [&group.voters[..], &group.standbys[..]].concat();
         let mut survey = Survey { known: cluster.ledger().read(declared_stores), ..Survey::default() };
-        let receives_writes = cluster.has_handovers() || group.voters.contains(&cluster.me());
-        let is_unused = receives_writes && survey.known.is_empty() && !self.replica.is_created();
+        let is_unused = survey.known.is_empty() && !self.replica.is_created();
         // A dead voter is replaced without a handover, so it may have writes although it is no longer a replica.
         let alive = cluster.membership().active();
         survey.may_miss_writes = cluster.ledger().read(|state| {
@@ -65,19 +61,16 @@ impl DataStore for KvService {
         if is_unused || cluster.role() != Role::Voter || !is_affected {
             return Ok(Vec::new());
         }
-        let mut remaining_voters = 0;
         for node in replicas {
             match self.replica.list_stores(node).await {
                 None => survey.may_miss_writes |= nodes.contains(&node),
                 Some((stores, _)) if nodes.contains(&node) => survey.departing.extend(stores),
                 Some((stores, is_complete)) => {
-                    remaining_voters += usize::from(group.voters.contains(&node));
                     survey.complete.extend(stores.iter().filter(|_| is_complete).cloned());
                     survey.known.extend(stores);
                 }
             }
         }
-        survey.is_stale = remaining_voters == 0 && !cluster.has_handovers();
         Ok(survey.last_copies())
     }
 
@@ -98,12 +91,5 @@ mod tests {
         assert_eq!(survey.last_copies(), [LastCopy::certain("key-value store acme/a")]);
         let possible = ["recent writes to key-value store acme/b", "key-value store acme/c"].map(LastCopy::possible);
         assert_eq!(Survey { may_miss_writes: true, ..survey }.last_copies()[1..], possible);
-    }
-
-    #[test]
-    fn the_standby_of_an_older_voter_lacks_recent_writes() {
-        let stores = BTreeSet::from(["acme.1/a".to_owned()]);
-        let survey = Survey { departing: stores.clone(), complete: stores, is_stale: true, ..Survey::default() };
-        assert_eq!(survey.last_copies(), [LastCopy::certain("recent writes to key-value store acme/a")]);
     }
 }

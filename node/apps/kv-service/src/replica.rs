@@ -8,7 +8,6 @@ use async_trait::async_trait;
 use fabric::model::{KvLink, MachineOptions, Name};
 use fabric::{NodeId, Refusal, RpcKind, records};
 use raft_store::ledger::RaftGroup;
-use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, DiskSpaceState};
@@ -85,9 +84,6 @@ impl ReplicaEnv for NodeEnvironment {
     }
     fn store_exists(&self, store: &str) -> bool {
         self.cluster.ledger().read(|state| tenant_exists(state, store))
-    }
-    fn has_large_values(&self) -> bool {
-        self.cluster.ledger().read(|state| state.settings.feature_level) >= RELEASE_LEVEL
     }
     fn root_tenant(&self, tenant: &str) -> String {
         let Ok(name) = tenant.parse() else { return tenant.to_owned() };

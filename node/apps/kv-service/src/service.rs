@@ -37,7 +37,7 @@ pub struct StoreRequestV1 {
 
 records!(StoreRequestV1 = (508, 1));
 
-/// Like `STORE_REQUEST`, but for reads that report their age. Nodes before 0.6 reject it.
+/// Like `STORE_REQUEST`, but for reads that report their age.
 const STORE_READ: RpcKind = 1410;
 
 /// Response to `STORE_READ`.
@@ -300,14 +300,10 @@ async fn execute_local(service: &KvService, message: StoreRequestV1, scope: Scop
 async fn call_small(cluster: &Cluster, message: StoreRequestV1, wants_age: bool) -> Result<ReadResponseV1, Refusal> {
     let body = wire::encode(&message);
     if wants_age {
-        let result: Result<ReadResponseV1, Refusal> = cluster.call_voters(STORE_READ, body.clone()).await;
-        // An older voter cannot state an age.
-        if !result.as_ref().is_err_and(|refusal| refusal.code == Code::UnknownRequest) {
-            return result;
-        }
+        return cluster.call_voters(STORE_READ, body).await;
     }
     let response: KvResponseV1 = cluster.call_voters(STORE_REQUEST, body).await?;
-    Ok(ReadResponseV1 { response, age_ms: if wants_age { staleness_ms(cluster) } else { 0 }, is_partial: true })
+    Ok(ReadResponseV1 { response, age_ms: 0, is_partial: true })
 }
 
 /// Sends a request that reads or writes a large value to another voter.
@@ -393,7 +389,6 @@ pub(crate) async fn execute(
     }
     // An oversized request must not reach the encoder.
     message.request.check(0)?;
-    service.replica.check_level(&message.request)?;
     reservation.ensure(message.request.value_bytes()).await;
     Ok(route(service, message, Scope { bytes_max: reservation.bytes_max(), ..Scope::SMALL }).await?.response)
 }

@@ -7,7 +7,6 @@ use fabric::BoxFuture;
 use fabric::model::Role;
 use smartnode_cluster::poll_delay;
 
-use crate::replica::declared_stores;
 use crate::service::KvService;
 use crate::sockets;
 
@@ -44,10 +43,8 @@ async fn sync_new_peers(service: &KvService) {
         }
         let peers = service.replica.live_peers();
         let has_new_peer = peers.iter().any(|peer| !known.contains(peer));
-        // Older voters send nothing to a standby, so it fetches the stores itself.
-        let must_fetch = || !cluster.has_handovers() && !cluster.ledger().read(declared_stores).is_empty();
         if has_new_peer
-            && (service.replica.is_created() || must_fetch())
+            && service.replica.is_created()
             && let Err(refusal) = service.replica.start_sync()
         {
             tracing::debug!(%refusal, "failed to sync the key-value stores");

@@ -11,7 +11,6 @@ use redb::Error;
 
 use crate::clock::HybridClock;
 use crate::entry::EntryV1;
-use crate::limits::STORE_BYTES_MAX;
 use crate::messages::{
     COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PushV1,
     decode_message,
@@ -149,7 +148,7 @@ impl KvRestore {
 
     pub fn add(&self, part: PushV1) -> Result<(), Error> {
         let now_ms = self.now_ms;
-        let origin = WriteOrigin { node: 0, now_ms, confirmed_ms: now_ms, store_bytes_max: STORE_BYTES_MAX };
+        let origin = WriteOrigin { node: 0, now_ms, confirmed_ms: now_ms };
         self.storage.write(vec![Write::Replicated(part)], origin, &mut HybridClock::default())?;
         Ok(())
     }

@@ -8,7 +8,7 @@
 //! complete.
 
 use fabric::limits::CALL_TIMEOUT;
-use fabric::{CallError, Code, NodeId, Refusal};
+use fabric::{NodeId, Refusal};
 
 use crate::messages::{HISTORY_START, HistoryStartV1, decode_message};
 use crate::replica::{Replica, SyncState};
@@ -21,11 +21,8 @@ impl Replica {
     }
 
     async fn history_start_of(&self, peer: NodeId) -> Result<Option<u64>, Refusal> {
-        match self.rpc().call(peer, HISTORY_START, Vec::new(), CALL_TIMEOUT).await {
-            // Versions before 0.6 assume one unbroken history.
-            Err(CallError::Refused(refusal)) if refusal.code == Code::UnknownRequest => Ok(Some(0)),
-            response => Ok(decode_message::<HistoryStartV1>(&response?)?.start_ms),
-        }
+        let response = self.rpc().call(peer, HISTORY_START, Vec::new(), CALL_TIMEOUT).await?;
+        Ok(decode_message::<HistoryStartV1>(&response)?.start_ms)
     }
 
     /// Continues the oldest history among the peers that this replica was just filled from, or starts a new one.

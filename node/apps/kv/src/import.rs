@@ -60,10 +60,6 @@ impl Replica {
     /// Sets the keys in `input`, which has the [format of an import](crate::import_format). Returns their number. A dry
     /// run stages them and checks the limits.
     pub async fn import(&self, store: &str, input: impl AsyncRead + Unpin, is_dry_run: bool) -> Result<u64, Refusal> {
-        if !self.env().has_large_values() {
-            return Err(Refusal::new(Code::FeatureLevel, "importing keys requires feature level 6")
-                .hint("finish the upgrade to version 0.6"));
-        }
         let busy = || Refusal::new(Code::Busy, "too many imports of keys are running").hint("retry later");
         let _slot = self.import_slot(store).ok_or_else(busy)?;
         self.wait_until_synced().await?;
@@ -115,7 +111,7 @@ impl Replica {
         let planned = async {
             self.stage(staging, input).await?;
             self.env().check_unsealed()?;
-            let plan = self.with_storage(|storage| storage.plan_import(staging, self.store_bytes_max()))??;
+            let plan = self.with_storage(|storage| storage.plan_import(staging))??;
             let peer = if is_dry_run { None } else { self.copy_to_any_peer(staging).await? };
             Ok::<_, Refusal>((plan, peer))
         };

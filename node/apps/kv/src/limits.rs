@@ -9,15 +9,13 @@ pub const METADATA_BYTES_MAX: usize = 1024;
 /// Maximum value size.
 pub const VALUE_BYTES_MAX: usize = 25 << 20;
 /// Maximum size of a value in an ordinary message, which shares its connection with Raft and membership traffic. Values
-/// above this size are *large*, and require feature level 6.
+/// above this size are *large*.
 pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of a message with one large value.
 pub const LARGE_MESSAGE_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
 /// Maximum store size: keys, metadata and values, plus [`KEY_OVERHEAD_BYTES`] per key. Half of the tenant's limit, since
 /// an import, a restore or a drill needs space for a second copy.
 pub const STORE_BYTES_MAX: u64 = TENANT_BYTES_MAX / 2;
-/// Maximum store size at feature level 5 or earlier.
-pub const STORE_BYTES_MAX_LEVEL_5: u64 = 1 << 30;
 /// Maximum total size of a tenant's stores.
 pub const TENANT_BYTES_MAX: u64 = 4 << 30;
 /// Maximum stores per tenant.

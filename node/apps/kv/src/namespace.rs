@@ -1,6 +1,6 @@
 //! Names the additional stores of an app, one for each KV binding other than `KV`.
 //!
-//! Such a store has an ordinary name, so backups, quotas and older nodes need no special case. The name has the maximum
+//! Such a store has an ordinary name, so backups and quotas need no special case. The name has the maximum
 //! length, which no app name has. It ends with a hash of the app's name, so ownership can be checked without a lookup.
 //! This is a stored format.
 

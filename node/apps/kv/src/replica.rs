@@ -18,11 +18,10 @@ use crate::clock::HybridClock;
 use crate::entry::EntryV1;
 use crate::import::Holder;
 use crate::limits::{
-    IMPORTS_MAX, INITIAL_SYNC_TIMEOUT, PUSH_TIMEOUT, PUSHES_MAX, SMALL_VALUE_BYTES_MAX, STORE_BYTES_MAX,
-    STORE_BYTES_MAX_LEVEL_5, TOMBSTONE_RETENTION, VALUE_BYTES_MAX,
+    IMPORTS_MAX, INITIAL_SYNC_TIMEOUT, PUSH_TIMEOUT, PUSHES_MAX, TOMBSTONE_RETENTION, VALUE_BYTES_MAX,
 };
 use crate::messages::PUSH;
-use crate::request::{KvRequestV1, KvResponseV1, ValueV1, too_large, unreserved};
+use crate::request::{KvRequestV1, KvResponseV1, ValueV1, unreserved};
 use crate::storage::{Change, DB_FILE, Storage, Write, WriteOrigin, WriteResult};
 
 /// The node and cluster state that a replica depends on.
@@ -57,8 +56,6 @@ pub trait ReplicaEnv: Send + Sync {
     fn has_disk_space(&self) -> bool;
     /// Whether a store still exists. Deleted stores are not synced, and their data is eventually removed.
     fn store_exists(&self, store: &str) -> bool;
-    /// Whether the cluster's feature level allows large values, larger stores and imports.
-    fn has_large_values(&self) -> bool;
     /// The tenant whose share of this node's memory a tenant uses.
     fn root_tenant(&self, tenant: &str) -> String {
         tenant.to_owned()
@@ -175,10 +172,6 @@ impl Replica {
     /// The staging stores that are being filled or settled.
     pub(crate) fn claimed_stagings(&self) -> &Mutex<BTreeMap<String, Holder>> {
         &self.shared.claimed_stagings
-    }
-
-    pub(crate) fn store_bytes_max(&self) -> u64 {
-        if self.env().has_large_values() { STORE_BYTES_MAX } else { STORE_BYTES_MAX_LEVEL_5 }
     }
 
     pub(crate) fn check_disk_space(&self) -> Result<(), Refusal> {
@@ -301,15 +294,6 @@ impl Replica {
         self.handle_up_to(store, request, VALUE_BYTES_MAX).await
     }
 
-    /// Fails if a write has a large value, which the cluster cannot replicate yet.
-    pub fn check_level(&self, request: &KvRequestV1) -> Result<(), Refusal> {
-        if request.value_bytes() <= SMALL_VALUE_BYTES_MAX || self.env().has_large_values() {
-            return Ok(());
-        }
-        let refusal = too_large("value", request.value_bytes(), SMALL_VALUE_BYTES_MAX);
-        Err(refusal.hint("values of up to 25 MiB require feature level 6; finish the upgrade to version 0.6"))
-    }
-
     /// Like [`Replica::handle`], but refuses to read a value that exceeds `bytes_max`: see
     /// [`bytes_to_reserve`](crate::request::bytes_to_reserve).
     pub async fn handle_up_to(
@@ -320,7 +304,6 @@ impl Replica {
     ) -> Result<KvResponseV1, Refusal> {
         let now_ms = self.env().now_ms();
         request.check(now_ms)?;
-        self.check_level(&request)?;
         let store = store.to_owned();
         let change = match request {
             KvRequestV1::Get { key } => {
@@ -374,7 +357,7 @@ impl Replica {
         let mut first = [0; 8];
         first.copy_from_slice(&self.env().node().0[..8]);
         let (now_ms, confirmed_ms) = (self.env().now_ms(), self.env().confirmed_ms());
-        WriteOrigin { node: u64::from_be_bytes(first), now_ms, confirmed_ms, store_bytes_max: self.store_bytes_max() }
+        WriteOrigin { node: u64::from_be_bytes(first), now_ms, confirmed_ms }
     }
 
     /// Runs a transaction of a long task, after the writes that are already waiting.

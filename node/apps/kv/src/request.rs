@@ -168,8 +168,7 @@ pub(crate) fn check_put(
 
 /// The error for a read whose reservation does not cover the value.
 pub(crate) fn unreserved(bytes: u32) -> Refusal {
-    Refusal::new(Code::LargeValue, format!("reading a value of {bytes} bytes requires version 0.6"))
-        .field("bytes", bytes)
+    Refusal::new(Code::LargeValue, format!("no memory is reserved for a value of {bytes} bytes")).field("bytes", bytes)
 }
 
 /// The size that a refused read must reserve before it is repeated.

@@ -105,10 +105,6 @@ impl Replica {
         if entries.iter().any(is_oversized) {
             return Err(Refusal::new(Code::Limit, "the other site sent an oversized key-value entry"));
         }
-        if entries.iter().any(|entry| entry.head.is_large()) && !self.env().has_large_values() {
-            let message = "both sites need feature level 6 to sync key-value entries above 1 MiB";
-            return Err(Refusal::new(Code::FeatureLevel, message).hint("finish the upgrade to version 0.6"));
-        }
         if !self.env().has_disk_space() {
             return Err(Refusal::new(Code::DiskFull, "not enough disk space to merge the key-value store"));
         }

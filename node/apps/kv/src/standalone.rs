@@ -34,9 +34,6 @@ impl ReplicaEnv for SingleNode {
     fn store_exists(&self, _: &str) -> bool {
         true
     }
-    fn has_large_values(&self) -> bool {
-        true
-    }
     async fn call_large(&self, _: NodeId, _: RpcKind, _: &[u8]) -> Result<Vec<u8>, Refusal> {
         Err(Refusal::new(Code::Unreachable, "there are no other nodes"))
     }

@@ -22,7 +22,7 @@ use crate::digest::{Difference, KeyVersionV1, RangeBuilder, RangeSums, RangeV1, 
 use crate::entry::{EntryHeaderV1, EntryV1};
 use crate::limits::{
     CACHE_BYTES, EXCHANGE_KEYS_MAX, LIST_SCAN_MAX, MESSAGE_TARGET_BYTES, RANGES_MAX, REMOVALS_PER_TXN_MAX,
-    SMALL_VALUE_BYTES_MAX, STORES_MAX, TENANT_BYTES_MAX, TENANT_STORES_MAX,
+    SMALL_VALUE_BYTES_MAX, STORE_BYTES_MAX, STORES_MAX, TENANT_BYTES_MAX, TENANT_STORES_MAX,
 };
 use crate::messages::{ExchangeRequestV1, ExchangeResponseV1, PushV1, StoreSumV1};
 use crate::request::{KeyV1, PageV1};
@@ -84,7 +84,6 @@ pub(crate) struct WriteOrigin {
     pub now_ms: u64,
     /// The time against which replicated entries are checked for expiry.
     pub confirmed_ms: u64,
-    pub store_bytes_max: u64,
 }
 
 pub(crate) struct Storage {
@@ -100,8 +99,8 @@ fn limit_reached(message: &str, bytes_max: u64) -> Refusal {
         .hint("delete unused keys; the names of deleted keys count toward the limit for another 7 days")
 }
 
-fn store_full(bytes_max: u64) -> Refusal {
-    limit_reached("the key-value store is full", bytes_max)
+fn store_full() -> Refusal {
+    limit_reached("the key-value store is full", STORE_BYTES_MAX)
 }
 
 /// The tables in a write transaction.
@@ -187,8 +186,7 @@ impl<'t> Tables<'t> {
     fn merge_foreign(&mut self, push: &PushV1, origin: WriteOrigin, clock: &mut HybridClock) -> Result<WriteResult> {
         for entry in &push.entries {
             let old = self.header(&push.store, &entry.key)?;
-            let (key, bytes_max) = (entry.key.as_str(), origin.store_bytes_max);
-            if let Some(refusal) = self.check_limits(&push.store, key, old.as_ref(), &entry.head, bytes_max)? {
+            if let Some(refusal) = self.check_limits(&push.store, &entry.key, old.as_ref(), &entry.head)? {
                 return Ok(Err(refusal));
             }
             clock.observe(entry.head.stamp.time);
@@ -208,7 +206,7 @@ impl<'t> Tables<'t> {
         let stamp = StampV1 { time, node: origin.node };
         let new = EntryHeaderV1 { stamp, length, expires_ms, metadata, replaced_expiry_ms: covers_ms };
         let new = old.as_ref().map_or_else(|| new.clone(), |old| old.merged(&new));
-        if let Some(refusal) = self.check_limits(&store, &key, old.as_ref(), &new, origin.store_bytes_max)? {
+        if let Some(refusal) = self.check_limits(&store, &key, old.as_ref(), &new)? {
             return Ok(Err(refusal));
         }
         self.set_header(&store, &key, old.as_ref(), Some(&new))?;
@@ -237,7 +235,6 @@ impl<'t> Tables<'t> {
         key: &str,
         old: Option<&EntryHeaderV1>,
         new: &EntryHeaderV1,
-        store_bytes_max: u64,
     ) -> Result<Option<Refusal>> {
         let (keys, bytes, _) = self.totals(store)?;
         let (before, after) = (old.map_or(0, |old| old.charged_bytes(key)), new.charged_bytes(key));
@@ -245,8 +242,8 @@ impl<'t> Tables<'t> {
             return Ok(None);
         }
         let (stores, all_bytes) = self.tenant_totals(store)?;
-        if bytes.saturating_sub(before) + after > store_bytes_max {
-            return Ok(Some(store_full(store_bytes_max)));
+        if bytes.saturating_sub(before) + after > STORE_BYTES_MAX {
+            return Ok(Some(store_full()));
         }
         if all_bytes.saturating_sub(before) + after > TENANT_BYTES_MAX {
             return Ok(Some(limit_reached("the tenant's key-value storage is full", TENANT_BYTES_MAX)));

@@ -34,8 +34,6 @@ struct Net {
     /// The store of a deleted tenant.
     deleted_store: Mutex<String>,
     now_ms: AtomicU64,
-    /// The feature level is below 6.
-    is_held: AtomicBool,
     /// The stores have opted out of a second replica's confirmation.
     allows_local_writes: AtomicBool,
     /// The node that has a quorum with the witnesses.
@@ -81,9 +79,6 @@ impl ReplicaEnv for TestNode {
     }
     fn store_exists(&self, store: &str) -> bool {
         *self.net.deleted_store.lock() != store
-    }
-    fn has_large_values(&self) -> bool {
-        !self.net.is_held.load(Ordering::Relaxed)
     }
     async fn call_large(&self, node: NodeId, kind: RpcKind, message: &[u8]) -> Result<Vec<u8>, Refusal> {
         if !self.is_alive(node) || self.net.drops_large.load(Ordering::Relaxed) {

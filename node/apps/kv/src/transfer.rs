@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use fabric::{Code, NodeId, Refusal, RpcKind, wire};
+use fabric::{NodeId, Refusal, RpcKind, wire};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -16,15 +16,6 @@ use crate::messages::{FETCH_LARGE, FetchV1, OFFER_LARGE, PUSH_LARGE, PushV1, dec
 use crate::replica::Replica;
 use crate::storage::Write;
 use crate::sync::Counterpart;
-
-/// A site before version 0.6 fails to decode an offer.
-fn explain_old_site(refusal: Refusal) -> Refusal {
-    if refusal.code != Code::Garbled {
-        return refusal;
-    }
-    Refusal::new(Code::FeatureLevel, "the other site needs version 0.6 to receive key-value entries above 1 MiB")
-        .hint("upgrade that site")
-}
 
 impl Replica {
     async fn send_large(&self, other: Counterpart<'_>, kind: RpcKind, message: Vec<u8>) -> Result<Vec<u8>, Refusal> {
@@ -78,7 +69,7 @@ impl Replica {
         // A site that refuses the value would otherwise receive it again in every sync.
         if let Counterpart::Site(call) = other {
             let offer = wire::encode(&PushV1 { store: store.to_owned(), entries: vec![listed] });
-            call(OFFER_LARGE, offer).await.map_err(explain_old_site)?;
+            call(OFFER_LARGE, offer).await?;
         }
         let _reservation = self.reserve_for(other, store).await;
         let message = self.load_large(store, &key)?.encode_large();

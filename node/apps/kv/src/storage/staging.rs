@@ -9,7 +9,7 @@ use redb::ReadableTable;
 use super::{META, Result, Storage, Tables, WriteOrigin, decode_header, store_full};
 use crate::clock::StampV1;
 use crate::entry::{EntryHeaderV1, EntryV1};
-use crate::limits::{MESSAGE_TARGET_BYTES, REMOVALS_PER_TXN_MAX};
+use crate::limits::{MESSAGE_TARGET_BYTES, REMOVALS_PER_TXN_MAX, STORE_BYTES_MAX};
 
 /// Follows the id of the target store. No store name contains it.
 const SEPARATOR: char = '#';
@@ -41,11 +41,7 @@ pub(crate) struct ImportPlan {
 
 impl Storage {
     /// Returns a refusal if the import would exceed the store's limit. The tenant's limit already covers the staged keys.
-    pub(crate) fn plan_import(
-        &self,
-        staging: &str,
-        store_bytes_max: u64,
-    ) -> Result<std::result::Result<ImportPlan, Refusal>> {
+    pub(crate) fn plan_import(&self, staging: &str) -> Result<std::result::Result<ImportPlan, Refusal>> {
         let (target, tables) = (target_of(staging), self.read_tables()?);
         let (mut plan, mut added, mut replaced) = (ImportPlan::default(), 0, 0);
         for item in tables.headers.range((staging, "")..)? {
@@ -62,8 +58,8 @@ impl Storage {
             }
         }
         let current = self.store_sizes()?.into_iter().find(|(store, _)| store == target).map_or(0, |(_, bytes)| bytes);
-        let is_too_large = added > replaced && current + (added - replaced) > store_bytes_max;
-        Ok(if is_too_large { Err(store_full(store_bytes_max)) } else { Ok(plan) })
+        let is_too_large = added > replaced && current + (added - replaced) > STORE_BYTES_MAX;
+        Ok(if is_too_large { Err(store_full()) } else { Ok(plan) })
     }
 
     pub(crate) fn commit_import(&self, staging: &str, time: u64) -> Result<()> {

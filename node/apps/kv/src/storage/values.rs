@@ -11,7 +11,6 @@ type PartKey = (&'static str, &'static str, u32);
 type Content = &'static [u8];
 
 pub(super) const VALUES: TableDefinition<ValueKey, Content> = TableDefinition::new("values");
-/// Empty below feature level 6. Earlier versions ignore the table.
 pub(super) const PARTS: TableDefinition<PartKey, Content> = TableDefinition::new("value-parts");
 /// A part with the longest key fills a page of 128 KiB.
 const PART_BYTES: usize = (128 << 10) - 1024;

@@ -82,7 +82,7 @@ async fn malformed_and_truncated_imports_change_nothing() {
 #[tokio::test]
 async fn an_import_beyond_a_limit_changes_nothing() {
     let data = tempfile::tempdir().unwrap();
-    let (net, all) = cluster(data.path()).await;
+    let (_net, all) = cluster(data.path()).await;
     let input = [entries(), END.into()].concat();
     for (store, expected) in [(STORE, "store is full (limit: 2 GiB)"), ("acme/other", "storage is full (limit: 4 GiB)")]
     {
@@ -92,8 +92,6 @@ async fn an_import_beyond_a_limit_changes_nothing() {
         assert!(!has_staging(&all[0]));
         assert_unchanged(&all).await;
     }
-    net.is_held.store(true, Ordering::Relaxed);
-    assert_eq!(all[1].import(STORE, &input[..], false).await.unwrap_err().code, Code::FeatureLevel);
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use fabric::{BoxFuture, wire};
 
 use super::*;
 use crate::limits::{SMALL_VALUE_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::messages::{PUSH_LARGE, ValuePartV1};
+use crate::messages::{OFFER_LARGE, PUSH_LARGE, ValuePartV1};
 use crate::request::bytes_to_reserve;
 use crate::{DB_FILE, OwnWrites};
 
@@ -102,17 +102,6 @@ async fn replaced_deleted_and_expired_values_free_their_space() {
 }
 
 #[tokio::test]
-async fn large_values_wait_for_the_feature_level() {
-    let data = tempfile::tempdir().unwrap();
-    let (net, [replica]) = cluster(data.path(), [1]);
-    net.is_held.store(true, Ordering::Relaxed);
-    write(&replica, "a", &large(1, SMALL_VALUE_BYTES_MAX)).await.unwrap();
-    let refusal = write(&replica, "a", &large(1, SMALL_VALUE_BYTES_MAX + 1)).await.unwrap_err();
-    assert!(refusal.code == Code::TooLarge && refusal.hint.unwrap().contains("feature level 6"));
-    assert_eq!(replica.store_bytes_max(), 1 << 30);
-}
-
-#[tokio::test]
 async fn a_backup_has_large_values_in_frames_from_any_replica() {
     let data = tempfile::tempdir().unwrap();
     let (net, all) = cluster(data.path(), [1, 2]);
@@ -144,22 +133,28 @@ async fn a_backup_has_large_values_in_frames_from_any_replica() {
 #[tokio::test]
 async fn sites_merge_large_values_once_both_accept_them() {
     let data = tempfile::tempdir().unwrap();
-    let ((_, [here]), (other_net, [there])) = (cluster(data.path(), [1]), cluster(data.path(), [2]));
+    let ((_, [here]), (_, [there])) = (cluster(data.path(), [1]), cluster(data.path(), [2]));
     let (ours, theirs) = (large(1, 5 << 20), large(2, 2 << 20));
     write(&here, "ours", &ours).await.unwrap();
     write(&here, "small", b"small").await.unwrap();
     write(&there, "theirs", &theirs).await.unwrap();
     sync_all(&[here.clone(), there.clone()]).await;
     let sent = AtomicU64::new(0);
+    let refuses_offers = AtomicBool::new(true);
     let call = |kind: RpcKind, body: Vec<u8>| -> BoxFuture<_> {
         sent.fetch_add(body.len() as u64, Ordering::Relaxed);
         let there = there.clone();
-        Box::pin(async move { there.serve_site(APP, kind, body).await })
+        let is_refused = kind == OFFER_LARGE && refuses_offers.load(Ordering::Relaxed);
+        Box::pin(async move {
+            if is_refused {
+                return Err(Refusal::new(Code::Limit, "the store is full"));
+            }
+            there.serve_site(APP, kind, body).await
+        })
     };
-    other_net.is_held.store(true, Ordering::Relaxed);
-    assert_eq!(here.merge_with_site(APP, &call).await.unwrap_err().code, Code::FeatureLevel);
+    assert_eq!(here.merge_with_site(APP, &call).await.unwrap_err().code, Code::Limit);
     assert!(stored(&there, APP, "small").is_some() && sent.load(Ordering::Relaxed) < 10_000);
-    other_net.is_held.store(false, Ordering::Relaxed);
+    refuses_offers.store(false, Ordering::Relaxed);
     here.merge_with_site(APP, &call).await.unwrap();
     assert!(stored(&there, APP, "ours") == Some(ours) && stored(&here, APP, "theirs") == Some(theirs));
 }
