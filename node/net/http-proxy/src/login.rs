@@ -43,7 +43,7 @@ pub enum AuthCheckV1 {
     Callback([String; 3]),
     /// The API token of a member.
     Token(String),
-    /// A member's API token that authenticates one request, without a session. Requires feature level 5.
+    /// A member's API token that authenticates one request, without a session.
     Bearer(String),
 }
 
@@ -76,7 +76,7 @@ pub enum AuthVerdictV1 {
     Refused,
     /// No node is available to check the credentials.
     Unavailable,
-    /// A failed login: the reason to show, and the path that the user originally requested. Requires feature level 5.
+    /// A failed login: the reason to show, and the path that the user originally requested.
     Denied(String, String),
 }
 

@@ -68,10 +68,7 @@ fn shown_certificate<'a>(
 
 /// The routed names that use the certificate that is stored for `domain`.
 fn served_names(state: &State, coverage: &Coverage, tenant: &Name, domain: &str, now_ms: u64) -> Vec<String> {
-    let mut names = coverage.served_names(tenant, domain, &routed_hosts(state, tenant), now_ms);
-    // Nodes of version 0.5 ignore a certificate's further names.
-    names.retain(|name| state.settings.feature_level > 5 || model::host_matches(domain, name));
-    names
+    coverage.served_names(tenant, domain, &routed_hosts(state, tenant), now_ms)
 }
 
 /// Returns the routed names that will use an upload. Without `force`, refuses one after which a name would have no

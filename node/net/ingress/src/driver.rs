@@ -92,12 +92,10 @@ async fn record_ports(cluster: Cluster, ports: Vec<u16>) {
     );
     loop {
         let is_fresh = cluster.ledger().linearizable().await.is_ok();
-        let (level, current) = cluster
-            .ledger()
-            .read(|it| (it.settings.feature_level, it.settings.extension.ingress_ports.get(&node).cloned()));
+        let current = cluster.ledger().read(|it| it.settings.extension.ingress_ports.get(&node).cloned());
         let is_recorded = is_fresh && current.unwrap_or_default() == ports;
         if is_recorded
-            || (is_fresh && level >= command.needs_level() && cluster.submit(command.clone()).await.is_ok())
+            || (is_fresh && cluster.submit(command.clone()).await.is_ok())
             || !sleep_or_shutdown(&cluster, RETRY_DELAY).await
         {
             return;

@@ -38,11 +38,6 @@ pub(crate) struct TableBuilder {
 }
 
 impl TableBuilder {
-    /// Whether to omit the redirects that 0.5 nodes do not send, and that routes cannot yet turn off.
-    fn is_level_5(&self) -> bool {
-        self.feature_level == 5
-    }
-
     /// Builds the table for the time `now_ms`.
     pub(crate) fn build(
         &mut self,
@@ -54,7 +49,7 @@ impl TableBuilder {
         self.read_certificates(&config.certificates);
         self.coverage.update(&config.certificates);
         let mut hosts: BTreeMap<String, VirtualHost> = BTreeMap::new();
-        let options = parse_options(config, self.is_level_5());
+        let options = parse_options(config);
         let app_groups = config.options.iter().filter(|group| group.text.starts_with(ROUTE_APP_PREFIX));
         let app_routes: BTreeSet<u32> = app_groups.flat_map(|group| group.routes.iter().copied()).collect();
         for ((route, options), at) in config.routes.iter().zip(&options).zip(0..) {
@@ -121,7 +116,7 @@ impl TableBuilder {
         now_ms: u64,
     ) -> VirtualHost {
         let exact = (route.tenant.clone(), route.host.clone());
-        let selected = self.select_certificate(&route.tenant, &route.host, now_ms);
+        let selected = self.coverage.select(&route.tenant, &route.host, now_ms);
         let record = find_certificate(&config.certificates, &exact);
         let order = record.and_then(|record| record.order.as_ref()).filter(|order| order.until_ms > now_ms);
         VirtualHost {
@@ -138,14 +133,6 @@ impl TableBuilder {
         }
     }
 
-    fn select_certificate(&self, tenant: &Name, host: &str, now_ms: u64) -> Option<&CertificateRecord> {
-        let has_record = |name: String| self.certificates.contains_key(&(tenant.clone(), name));
-        let applies = !self.is_level_5() || has_record(host.to_owned()) || wildcard_of(host).is_some_and(has_record);
-        // Workers have no keys. They keep the behaviour of 0.5 until routes can have `allow-http`.
-        let has_key = |record: &CertificateRecord| record.certificate.as_ref().is_some_and(|it| it.key.is_some());
-        self.coverage.select(tenant, host, now_ms).filter(|record| applies && (!self.is_level_5() || has_key(record)))
-    }
-
     fn parsed(&self, record: &CertificateRecord) -> Option<&Certificate> {
         self.certificates.get(&(record.tenant.clone(), record.domain.clone()))?.1.as_ref()
     }
@@ -159,7 +146,7 @@ impl TableBuilder {
             let wildcard = wildcard_of(host).filter(|_| !hosts.contains_key(host)).and_then(|name| hosts.get(&name));
             let Some(mut vhost) = wildcard.filter(|it| *it.tenant == *tenant.as_str()).cloned() else { continue };
             vhost.requires_login |= requires_login;
-            if let Some(record) = self.select_certificate(tenant, host, now_ms) {
+            if let Some(record) = self.coverage.select(tenant, host, now_ms) {
                 vhost.key = self.parsed(record).map(|certificate| certificate.key.clone());
                 vhost.requires_https = true;
             }
@@ -188,13 +175,12 @@ impl TableBuilder {
 }
 
 /// The options of each route in the view.
-fn parse_options(config: &IngressView, is_level_5: bool) -> Vec<Arc<RouteOptions>> {
+fn parse_options(config: &IngressView) -> Vec<Arc<RouteOptions>> {
     let mut all: Vec<Arc<RouteOptions>> = std::iter::repeat_n(Arc::default(), config.routes.len()).collect();
     for group in &config.options {
         // The ledger has validated the text. Options that this version cannot read may restrict access.
-        let mut options = RouteOptions::parse(route_options_text(&group.text))
+        let options = RouteOptions::parse(route_options_text(&group.text))
             .unwrap_or_else(|_| smartnode_http_proxy::policy::deny_all());
-        options.no_slash_redirect |= is_level_5 && options.strip_prefix;
         let options = Arc::new(options);
         for at in &group.routes {
             if let Some(slot) = all.get_mut(*at as usize) {
@@ -322,9 +308,6 @@ mod tests {
             let tls = |host: &str| table.find(host).map(|it| (it.key.is_some(), it.requires_https)).unwrap();
             assert_eq!(["a.c.test", "c.test", "x.d.test"].map(tls), [(has_key, true); 3]);
             assert_eq!(["y.d.test", "foreign.test"].map(tls), [(false, false); 2]);
-            let mut mixed = TableBuilder { feature_level: 5, ..TableBuilder::default() };
-            let mixed = mixed.build(&config, &IngressMetrics::default(), (now_ms, None), |_, _| true);
-            assert_eq!(mixed.hosts["a.c.test"].is_https_only(), has_key);
         }
     }
 

@@ -14,8 +14,8 @@ use smartnode_http_proxy::login::{
     AuthCheckV1, AuthVerdictV1, CALLBACK_PATH, IdentityV1, PENDING_SECONDS, SESSION_SECONDS, VERSION_PREFIX,
 };
 use smartnode_secrets::{decrypt_policy, encrypt_policy};
-use smartnode_tenancy::{LOGIN_LEVEL, matching_grants, registration, report_no_grant};
 use smartnode_tenancy::{LoginError, OidcUser, REPLICA_AGE_MAX, pkce_verifier, state_param};
+use smartnode_tenancy::{matching_grants, registration, report_no_grant};
 
 use crate::handle::Ingress;
 
@@ -78,6 +78,15 @@ fn verify_token(state: &State, text: &str) -> Option<Cookie> {
     token.matches_secret_hash(state.api_tokens.get(&token.id)?.secret_hash).then_some(Cookie::Token(token.id.0))
 }
 
+fn error_verdict(error: LoginError, return_to: String) -> AuthVerdictV1 {
+    tracing::info!(%error, "failed to log a visitor in to a login-protected domain");
+    if matches!(error, LoginError::Unavailable(_)) {
+        AuthVerdictV1::Unavailable
+    } else {
+        AuthVerdictV1::Denied(error.to_string(), return_to)
+    }
+}
+
 /// Encrypts and decrypts the cookies of one host.
 struct CookieJar<'a> {
     ingress: &'a Ingress,
@@ -86,39 +95,21 @@ struct CookieJar<'a> {
 }
 
 impl CookieJar<'_> {
-    fn has_login_level(&self) -> bool {
-        self.ingress.cluster.ledger().read(|state| state.settings.feature_level >= LOGIN_LEVEL)
-    }
-
-    fn deny(&self, reason: String, return_to: String) -> AuthVerdictV1 {
-        if self.has_login_level() { AuthVerdictV1::Denied(reason, return_to) } else { AuthVerdictV1::Refused }
-    }
-
-    fn error_verdict(&self, error: LoginError, return_to: String) -> AuthVerdictV1 {
-        tracing::info!(%error, "failed to log a visitor in to a login-protected domain");
-        if matches!(error, LoginError::Unavailable(_)) {
-            AuthVerdictV1::Unavailable
-        } else {
-            self.deny(error.to_string(), return_to)
-        }
-    }
-
     fn encrypt(&self, cookie: &Cookie, seconds: u64) -> Result<String, Refusal> {
         let plain = serde_json::to_vec(&(self.now_ms + seconds * 1_000, cookie)).unwrap_or_default();
-        // The prefix is authenticated, so it cannot be removed to use the value under a legacy cookie name.
-        let prefix = if self.has_login_level() { VERSION_PREFIX } else { "" };
-        let purpose = format!("{prefix}{}", self.label);
+        let purpose = format!("{VERSION_PREFIX}{}", self.label);
         let sealed = self
             .ingress
             .cluster
             .ledger()
             .read(|state| encrypt_policy(state, &purpose, plain, &*self.ingress.cluster.seams().entropy))?;
-        Ok(format!("{prefix}{}", URL_SAFE_NO_PAD.encode(sealed)))
+        Ok(format!("{VERSION_PREFIX}{}", URL_SAFE_NO_PAD.encode(sealed)))
     }
 
     fn decrypt<T: DeserializeOwned>(&self, text: &str) -> Result<Option<T>, Refusal> {
-        let (prefix, text) = text.strip_prefix(VERSION_PREFIX).map_or(("", text), |rest| (VERSION_PREFIX, rest));
-        let (purpose, sealed) = (format!("{prefix}{}", self.label), URL_SAFE_NO_PAD.decode(text).unwrap_or_default());
+        let Some(text) = text.strip_prefix(VERSION_PREFIX) else { return Ok(None) };
+        let purpose = format!("{VERSION_PREFIX}{}", self.label);
+        let sealed = URL_SAFE_NO_PAD.decode(text).unwrap_or_default();
         let plain = self.ingress.cluster.ledger().read(|state| decrypt_policy(state, &purpose, &sealed))?;
         let parsed = plain.and_then(|plain| serde_json::from_slice::<(u64, T)>(&plain).ok());
         Ok(parsed.filter(|(until_ms, _)| *until_ms > self.now_ms).map(|(_, cookie)| cookie))
@@ -191,14 +182,17 @@ pub(crate) async fn evaluate_auth_check(
             let pending = jar
                 .encrypt(&Cookie::Pending([verifier.clone(), redirect.clone(), return_to.clone()]), PENDING_SECONDS)?;
             oidc.authorization_url(&client?, &redirect, &verifier).await.map_or_else(
-                |error| jar.error_verdict(error, return_to),
+                |error| error_verdict(error, return_to),
                 |address| AuthVerdictV1::Provider(address, pending),
             )
         }
         (AuthCheckV1::Callback([pending, state, code]), Some((provider, client))) => match jar.decrypt(&pending)? {
             Some(Cookie::Pending([verifier, redirect, return_to])) if state_param(&verifier) == state => {
                 if code.is_empty() {
-                    return Ok(jar.deny("the provider returned no authorization code".to_owned(), return_to));
+                    return Ok(AuthVerdictV1::Denied(
+                        "the provider returned no authorization code".to_owned(),
+                        return_to,
+                    ));
                 }
                 match oidc.exchange_code(&client?, [&redirect, &verifier, &code], jar.now_ms).await {
                     Ok(person) => {
@@ -209,11 +203,11 @@ pub(crate) async fn evaluate_auth_check(
                         )? {
                             // The user is not a member of the tenant, so the error message must not reveal the tenant's
                             // name.
-                            AuthVerdictV1::Refused => jar.deny(report_no_grant(&person, None), return_to),
+                            AuthVerdictV1::Refused => AuthVerdictV1::Denied(report_no_grant(&person, None), return_to),
                             admitted => admitted,
                         }
                     }
-                    Err(error) => jar.error_verdict(error, return_to),
+                    Err(error) => error_verdict(error, return_to),
                 }
             }
             _ => AuthVerdictV1::Refused,

@@ -11,7 +11,6 @@ use smartnode_cluster::{Starting, decode_message, require_started};
 use crate::error::NetworkError;
 use crate::handle::Network;
 
-/// Every node serves this at the feature level from which guests can join a LAN.
 const DHCP_LEASE_RPC: RpcKind = 1040;
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -81,7 +81,7 @@ pub enum StreamKindV1 {
     Upstream,
     /// As `Upstream`, once the machine is ready.
     UpstreamWhenReady,
-    /// As the previous two, from a non-loopback address. Routes have this option from feature level 6 on.
+    /// As the previous two, from a non-loopback address.
     NetworkUpstream,
     NetworkUpstreamWhenReady,
 }

@@ -6,8 +6,7 @@ use hyper::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 pub const SESSION_SECONDS: u64 = 12 * 3_600;
 /// Time to complete a login at the provider.
 pub const PENDING_SECONDS: u64 = 3_600;
-/// Prefix of all cookie values issued from feature level 5 on. Values without it use the cookie names of version 0.4,
-/// so sessions survive an upgrade and work on every node of a mixed-version cluster.
+/// Prefix of all cookie values.
 pub const VERSION_PREFIX: &str = "v2.";
 
 const SESSION_COOKIE: &str = "smartnode-pass";
@@ -56,11 +55,10 @@ pub(crate) struct Cookies<'a> {
 }
 
 impl Cookies<'_> {
-    fn name(&self, kind: CookieKind, is_versioned: bool) -> String {
-        let prefix = if self.is_https && is_versioned { HOST_PREFIX } else { "" };
+    fn name(&self, kind: CookieKind) -> String {
+        let prefix = if self.is_https { HOST_PREFIX } else { "" };
         match kind {
             CookieKind::Session => format!("{prefix}{SESSION_COOKIE}"),
-            CookieKind::Pending(_) if !is_versioned => PENDING_COOKIE.to_owned(),
             CookieKind::Pending(state) => {
                 let id: String = state.chars().filter(char::is_ascii_alphanumeric).take(STATE_CHARS).collect();
                 format!("{prefix}{PENDING_COOKIE}-{id}")
@@ -69,12 +67,9 @@ impl Cookies<'_> {
     }
 
     pub(crate) fn get(&self, kind: CookieKind) -> Option<String> {
-        [true, false].into_iter().find_map(|is_versioned| {
-            let (wanted, mut all) =
-                (self.name(kind, is_versioned), cookie_pairs(self.request).filter_map(parse_login_cookie));
-            let found = all.find(|(name, value)| *name == wanted && value.starts_with(VERSION_PREFIX) == is_versioned);
-            found.map(|(_, value)| value.to_owned())
-        })
+        let wanted = self.name(kind);
+        let found = cookie_pairs(self.request).filter_map(parse_login_cookie).find(|(name, _)| *name == wanted);
+        found.map(|(_, value)| value.to_owned())
     }
 
     fn write(&self, response: &mut HeaderMap, name: &str, value: &str, seconds: u64) {
@@ -88,7 +83,7 @@ impl Cookies<'_> {
     /// Sets a cookie. For a pending login, also deletes the oldest pending login cookies if their total size would
     /// exceed the limit.
     pub(crate) fn set(&self, response: &mut HeaderMap, kind: CookieKind, value: &str) {
-        let name = self.name(kind, value.starts_with(VERSION_PREFIX));
+        let name = self.name(kind);
         if matches!(kind, CookieKind::Session) {
             return self.write(response, &name, value, SESSION_SECONDS);
         }
@@ -110,11 +105,7 @@ impl Cookies<'_> {
     }
 
     pub(crate) fn remove(&self, response: &mut HeaderMap, kind: CookieKind) {
-        let (legacy, current) = (self.name(kind, false), self.name(kind, true));
-        if legacy != current {
-            self.write(response, &legacy, "", 0);
-        }
-        self.write(response, &current, "", 0);
+        self.write(response, &self.name(kind), "", 0);
     }
 }
 
@@ -142,13 +133,6 @@ mod tests {
         assert_eq!(session("smartnode-pass=v2.a", true), None);
         assert_eq!(session("smartnode-pass=v2.a", false).unwrap(), "v2.a");
         assert_eq!(session("smartnode-pass=old; __Host-smartnode-pass=v2.b", true).unwrap(), "v2.b");
-    }
-
-    #[test]
-    fn unversioned_values_keep_their_cookie_names() {
-        assert_eq!(set("", CookieKind::Session, "old"), ["smartnode-pass=old"]);
-        assert_eq!(set("", CookieKind::Pending("state"), "old"), ["smartnode-login=old"]);
-        assert_eq!(session("smartnode-pass=old", true).unwrap(), "old");
     }
 
     #[test]

@@ -12,7 +12,6 @@ use smartnode_cluster::Cluster;
 
 use crate::routes::find_certificate;
 
-const POSTPONE_LEVEL: u32 = 6;
 /// Retry delay for an order that was rejected because the tenant reached its limit.
 const LIMIT_RETRY_DELAY: Duration = Duration::from_secs(1_800);
 
@@ -59,14 +58,10 @@ impl Subject<'_> {
         result
     }
 
-    /// Ends an order without counting it as the domain's failure, if the cluster's feature level allows that.
+    /// Ends an order without counting it as the domain's failure.
     pub(super) async fn postpone(self, cluster: &Cluster, reason: String, delay: Duration) -> Result<(), Refusal> {
         let back_off_ms = delay.as_millis() as u64;
-        let command = match cluster.ledger().read(|state| state.settings.feature_level) {
-            POSTPONE_LEVEL.. => CertificateCommand::Postpone { reason, back_off_ms },
-            _ => CertificateCommand::Fail { reason, back_off_ms },
-        };
-        self.submit(cluster, command, None).await
+        self.submit(cluster, CertificateCommand::Postpone { reason, back_off_ms }, None).await
     }
 
     /// Whether this host's resolvers find the domain's CNAME record. `None` if they fail, or there is no zone.

@@ -37,7 +37,6 @@ pub(super) fn build(routes: &PortRoutes, owners: &[PortOwner], balancing: &Balan
                 has_dnat_v6: !is_alone && (balancing.has_dnat)(listen, machine, true),
             })
         });
-        // Workers do not learn the owners below feature level 5. Each port then has its own limit.
         let owner = targets.iter().find_map(owner_of).map(|at| by_machine[at].1);
         let limit = owner.map_or(Some(CONNECTIONS_DEFAULT), |owner| owner.connections);
         PortRoute {
