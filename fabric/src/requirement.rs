@@ -5,9 +5,6 @@ use std::io;
 
 use crate::{Reason, ReasonCode, Refusal};
 
-/// The feature level from which the ledger stores [`ReasonCode::MissingRequirement`] as a code.
-const REQUIREMENT_LEVEL: u32 = 6;
-
 /// Names the missing part and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -34,12 +31,7 @@ impl MissingRequirement {
         Reason::Coded(ReasonCode::MissingRequirement, vec![Reason::Text(self.0.clone())])
     }
 
-    /// The reason for a ledger at this feature level. Version 0.5 lacks the code, so it gets the rendered text.
-    pub fn reason_at(&self, level: u32) -> Reason {
-        if level >= REQUIREMENT_LEVEL { self.reason() } else { Reason::Text(self.reason().to_string()) }
-    }
-
-    /// Whether a stored reason is from [`Self::reason_at`].
+    /// Whether a stored reason is from [`Self::reason`]. Ledgers below feature level 6 stored it as text.
     pub fn is_stored_in(stored: &str) -> bool {
         match Reason::decode(stored) {
             Reason::Coded(code, _) => code == ReasonCode::MissingRequirement,
@@ -67,10 +59,10 @@ mod tests {
     }
 
     #[test]
-    fn held_level_stores_no_new_code() {
-        for level in 4..=REQUIREMENT_LEVEL {
-            let stored = MissingRequirement("install nftables".into()).reason_at(level).encode(level, 512);
-            assert_eq!(crate::is_encoded_reason(&stored), level == REQUIREMENT_LEVEL);
+    fn stored_reason_is_recognized_as_code_and_as_text() {
+        let reason = MissingRequirement("install nftables".into()).reason();
+        let text = Reason::Text(reason.to_string());
+        for stored in [reason.encode(6, 512), text.encode(5, 512), text.encode(4, 512)] {
             assert!(MissingRequirement::is_stored_in(&stored), "{stored}");
         }
         assert!(!MissingRequirement::is_stored_in("failed to load a kernel module"));

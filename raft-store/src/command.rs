@@ -62,9 +62,10 @@ pub use setting::*;
 pub use site::*;
 pub use site_unit::{SiteUnit, SiteUnitV1};
 pub use tenant_policy::*;
+pub(crate) use volume::UNDELETE_LEVEL;
 pub use volume::{
-    ConfigureVolume, ConfigureVolumeV1, MountVolume, MountVolumeV1, RestoreRetained, RestoreRetainedV1, UNDELETE_LEVEL,
-    Undelete, UndeleteV1, VolumeCommand, VolumeCommandV1,
+    ConfigureVolume, ConfigureVolumeV1, MountVolume, MountVolumeV1, RestoreRetained, RestoreRetainedV1, Undelete,
+    UndeleteV1, VolumeCommand, VolumeCommandV1,
 };
 pub use volume_failover::{FailoverCommand, FailoverCommandV1};
 pub use volume_group::{GroupAction, GroupActionV1, GroupCommand, GroupCommandV1};

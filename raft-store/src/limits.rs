@@ -44,7 +44,7 @@ pub const FEATURE_LEVEL: u32 = 7;
 /// The feature level from which the safe defaults of version 0.7 apply, also to existing resources.
 pub const SAFE_DEFAULTS_LEVEL: u32 = 7;
 /// The feature level from which a service's draining machines do not delay their replacements.
-pub const BACKGROUND_DRAIN_LEVEL: u32 = 4;
+pub(crate) const BACKGROUND_DRAIN_LEVEL: u32 = 4;
 /// The feature level from which service tokens have generations.
 pub const TOKEN_ROTATION_LEVEL: u32 = 5;
 /// The feature level from which services can be stopped and restarted, and stops can be forced.
@@ -60,7 +60,7 @@ pub const LEASE_WAIVER_LEVEL: u32 = 5;
 /// From this feature level on, small clusters have short leases. Older nodes would renew them too rarely.
 pub const SHORT_LEASE_LEVEL: u32 = 6;
 /// From this feature level on, an owner announces a machine's start, which rules out a return to older data.
-pub const STARTING_LEVEL: u32 = 6;
+pub(crate) const STARTING_LEVEL: u32 = 6;
 /// From this feature level on, project versions record image digests, and a service update can select one.
 pub const RELEASE_LEVEL: u32 = 6;
 /// The feature level of protection declarations, named backup targets and drills.
@@ -68,7 +68,7 @@ pub const PROTECTION_LEVEL: u32 = 6;
 /// The feature level from which operators cannot publish an ingress port by accident, and nodes gossip closed ones.
 pub const INGRESS_PORTS_LEVEL: u32 = 6;
 /// The feature level from which a job's machine is stopped at its deadline instead of deleted.
-pub const JOB_STOP_LEVEL: u32 = 5;
+pub(crate) const JOB_STOP_LEVEL: u32 = 5;
 /// The feature level from which planned moves respect the disruption budgets of services.
 pub const EVICTION_LEVEL: u32 = 5;
 /// The feature level from which the ingress view marks the routes of apps.

@@ -5,7 +5,7 @@ use fabric::model::Name;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The feature level that introduced these commands and stored registry logins.
-pub const IMAGE_RETENTION_LEVEL: u32 = 5;
+pub(crate) const IMAGE_RETENTION_LEVEL: u32 = 5;
 
 /// The content of a pulled or imported image.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use super::ca::{CA_ROTATION_LEVEL, CaCommand};
 use super::role::{ROLE_CHANGE_LEVEL, RoleCommand};
 
 /// The feature level that introduced node architectures, image variants and registry mirrors.
-pub const IMAGE_VARIANTS_LEVEL: u32 = 6;
+pub(crate) const IMAGE_VARIANTS_LEVEL: u32 = 6;
 /// The feature level that introduced the cluster's own registry.
 pub const REGISTRY_LEVEL: u32 = 6;
 

@@ -209,7 +209,7 @@ pub struct RestoreRetainedV1 {
 pub type RestoreRetained = RestoreRetainedV1;
 
 /// The feature level of [`VolumeCommandV1::Undelete`] and [`VolumeCommandV1::PassRetention`].
-pub const UNDELETE_LEVEL: u32 = 5;
+pub(crate) const UNDELETE_LEVEL: u32 = 5;
 
 /// Fields of [`VolumeCommandV1::Undelete`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -15,8 +15,8 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
 use smartnode_cluster::{
-    CONNECT_STREAM, ConnectRequestV1, EXEC_STREAM, ExecRequestV1, FIND_NODE_RPC, FindNodeRequestV1, IMAGE_REFS_RPC,
-    ImageRefsRequestV1, LOGS_STREAM, LogsRequestV1, STATUS_RPC, StatusRequestV1,
+    CONNECT_STREAM, ConnectRequestV1, DATAGRAMS_STREAM, EXEC_STREAM, ExecRequestV1, FIND_NODE_RPC, FindNodeRequestV1,
+    IMAGE_REFS_RPC, ImageRefsRequestV1, STATUS_RPC, StatusRequestV1,
 };
 use smartnode_daemon::Node;
 use tokio::time::sleep;
@@ -84,7 +84,7 @@ impl Fuzzer {
 async fn is_responsive(transport: &Transport, peer: NodeId) -> bool {
     let request = wire::encode(&StatusRequestV1 { machines: Vec::new() });
     let response = transport.call(peer, STATUS_RPC, request, PROBE_TIMEOUT).await;
-    let stream = transport.open_stream(peer, ConnectionClass::Session, LOGS_STREAM, vec![0], PROBE_TIMEOUT).await;
+    let stream = transport.open_stream(peer, ConnectionClass::Session, EXEC_STREAM, vec![0], PROBE_TIMEOUT).await;
     response.is_ok() && matches!(&stream, Err(CallError::Refused(refusal)) if refusal.code != Code::Busy)
 }
 
@@ -124,7 +124,7 @@ fn bogus_request(rng: &mut StdRng) -> (RpcKind, Vec<u8>) {
             EXEC_STREAM,
             wire::encode(&ExecRequestV1 { machine, argv: vec![String::new(); rng.random_range(0..9)], stdin: true }),
         ),
-        4 => (LOGS_STREAM, wire::encode(&LogsRequestV1 { machine, tail: Some(rng.random()), follow: true })),
+        4 => (DATAGRAMS_STREAM, wire::encode(&ConnectRequestV1 { machine, port: rng.random() })),
         _ => (CONNECT_STREAM, wire::encode(&ConnectRequestV1 { machine, port: rng.random() })),
     };
     let (head, mut body) = (&frame[..CHECKSUM_OFFSET], frame[wire::HEADER_BYTES..].to_vec());

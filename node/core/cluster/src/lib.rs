@@ -74,7 +74,7 @@ pub use liveness::liveness;
 #[cfg(any(test, feature = "fixtures"))]
 pub use merge_store::{MemoryDisk, StoreNetwork};
 pub use merge_store::{MergeStore, STORE_FILE, STORE_VALUE_BYTES_MAX, StoreEntry, StoreKey, StoreReader, StoreRestore};
-pub use operations::bytes::{ByteProgressV1, PROGRESS_LEVEL, ProgressMeter};
+pub use operations::bytes::{ByteProgressV1, ProgressMeter};
 pub use operations::remote::{OperationRequestV1, find_operation, find_operation_on};
 pub use operations::{BeginOutcome, ClusterOperations, IdempotentRequest, Operations, Progress};
 pub use owner_state::{OwnerState, has_planned_absence, owner_states};
@@ -85,11 +85,10 @@ pub use requests::tenant_limits::rate_exceeded;
 pub use requests::writes::unexpected_outcome;
 pub use role_change::change_role;
 pub use rpc::{
-    CLIENT_ADDRESS_LEVEL, CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, ConnectRequestV1, ConnectRequestV2,
-    DATAGRAMS_STREAM, EXEC_STREAM, ExecRequestV1, FIND_NODE_RPC, FindNodeRequestV1, FindNodeResponseV1, IMAGE_REFS_MAX,
-    IMAGE_REFS_RPC, IMAGE_STREAM, ImageRefsRequestV1, ImageRefsResponseV1, LAYER_STREAM, LOGS_STREAM, LogLineV1,
-    LogsRequestV1, MEMORY_STREAM, MOVE_STREAM, NETWORK_RPC, NetworkPathV1, NetworkRequestV1, NetworkResponseV1,
-    STATUS_MACHINES_MAX, STATUS_RPC, StatusRequestV1, decode_connect, decode_message, require_voter,
+    CONNECT_STREAM, ConnectRequestV1, ConnectRequestV2, DATAGRAMS_STREAM, EXEC_STREAM, ExecRequestV1, FIND_NODE_RPC,
+    FindNodeRequestV1, FindNodeResponseV1, IMAGE_REFS_MAX, IMAGE_REFS_RPC, IMAGE_STREAM, ImageRefsRequestV1,
+    ImageRefsResponseV1, LAYER_STREAM, MEMORY_STREAM, MOVE_STREAM, NETWORK_RPC, NetworkPathV1, NetworkRequestV1,
+    NetworkResponseV1, STATUS_MACHINES_MAX, STATUS_RPC, StatusRequestV1, decode_connect, decode_message, require_voter,
 };
 pub use start::{NodeConfig, StartError, known_peers, load_trust, member_id};
 pub use starting::{Starting, require_started};
@@ -116,7 +115,7 @@ pub mod messages {
     pub use crate::requests::relay::{ForwardedCallerV1, ForwardedRequestV1, PassedConnectionV1};
     pub use crate::rpc::{
         ConnectRequestV1, ConnectRequestV2, ExecRequestV1, FindNodeRequestV1, FindNodeResponseV1, ImageRefsRequestV1,
-        ImageRefsResponseV1, IssueRequestV1, IssueResponseV1, LogLineV1, LogsRequestV1, NetworkPathV1,
-        NetworkRequestV1, NetworkResponseV1, RevokeRequestV1, StatusRequestV1, StatusResponseV1, TombstonesV1,
+        ImageRefsResponseV1, IssueRequestV1, IssueResponseV1, NetworkPathV1, NetworkRequestV1, NetworkResponseV1,
+        RevokeRequestV1, StatusRequestV1, StatusResponseV1, TombstonesV1,
     };
 }

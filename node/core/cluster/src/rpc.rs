@@ -28,14 +28,10 @@ pub const NETWORK_RPC: RpcKind = 306;
 
 /// An exec stream, in the frames of `api::frames`.
 pub const EXEC_STREAM: RpcKind = 350;
-/// A stream of a machine's log lines.
-pub const LOGS_STREAM: RpcKind = 351;
 /// A stream to a TCP port of a machine.
 pub const CONNECT_STREAM: RpcKind = 352;
 /// A datagram stream to a machine's UDP port. Same header as [`CONNECT_STREAM`].
 pub const DATAGRAMS_STREAM: RpcKind = 360;
-/// As [`CONNECT_STREAM`], for a machine that is starting: the stream is accepted as soon as the machine is ready.
-pub const CONNECT_WHEN_READY_STREAM: RpcKind = 361;
 /// A stream of an image's chunks.
 pub const IMAGE_STREAM: RpcKind = 353;
 /// Requests a move from a machine's owner and streams its progress.
@@ -154,28 +150,7 @@ pub struct ExecRequestV1 {
     pub stdin: bool,
 }
 
-/// Header of [`LOGS_STREAM`].
-#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct LogsRequestV1 {
-    pub machine: MachineId,
-    /// Only this many of the last lines; none for all.
-    pub tail: Option<u32>,
-    /// Keep streaming new lines.
-    pub follow: bool,
-}
-
-/// One line on a [`LOGS_STREAM`] stream.
-#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct LogLineV1 {
-    /// Unix milliseconds.
-    pub at_ms: u64,
-    /// From standard error.
-    pub stderr: bool,
-    /// Without the line terminator.
-    pub text: String,
-}
-
-/// Header of [`CONNECT_STREAM`], [`CONNECT_WHEN_READY_STREAM`] and [`DATAGRAMS_STREAM`].
+/// Header of [`CONNECT_STREAM`] and [`DATAGRAMS_STREAM`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ConnectRequestV1 {
     pub machine: MachineId,
@@ -183,7 +158,7 @@ pub struct ConnectRequestV1 {
     pub port: u16,
 }
 
-/// Header of [`CONNECT_STREAM`] and [`DATAGRAMS_STREAM`] for a client of a published port, from feature level 4 on.
+/// Header of [`CONNECT_STREAM`] and [`DATAGRAMS_STREAM`] for a client of a published port.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ConnectRequestV2 {
     pub machine: MachineId,
@@ -193,11 +168,8 @@ pub struct ConnectRequestV2 {
     pub client: SocketAddr,
 }
 
-/// The feature level from which all nodes accept [`ConnectRequestV2`].
-pub const CLIENT_ADDRESS_LEVEL: u32 = 4;
-
-/// Decodes the header of [`CONNECT_STREAM`], [`CONNECT_WHEN_READY_STREAM`] or [`DATAGRAMS_STREAM`]. Also returns the
-/// client address, which only a version 2 header has.
+/// Decodes the header of [`CONNECT_STREAM`] or [`DATAGRAMS_STREAM`]. Also returns the client address, which only a
+/// version 2 header has.
 ///
 /// # Errors
 /// `garbled` if the header is invalid.
@@ -215,8 +187,6 @@ records!(
     IssueRequestV1 = (364, 1),
     IssueResponseV1 = (365, 1),
     ExecRequestV1 = (366, 1),
-    LogsRequestV1 = (367, 1),
-    LogLineV1 = (368, 1),
     ConnectRequestV1 = (369, 1),
     ConnectRequestV2 = (369, 2),
     RevokeRequestV1 = (370, 1),

@@ -38,7 +38,7 @@ fn decode_as_all_types(body: &[u8]) {
         ($($record:ty),+ $(,)?) => { $( let _ = decode_message::<$record>(&framed::<$record>(body)); )+ };
     }
     feed!(StatusRequestV1, StatusResponseV1, TombstonesV1, IssueRequestV1, IssueResponseV1);
-    feed!(ExecRequestV1, LogsRequestV1, LogLineV1);
+    feed!(ExecRequestV1);
     feed!(
         UploadedChunkV1,
         ConnectRequestV1,
@@ -79,7 +79,7 @@ fn decode_as_all_types(body: &[u8]) {
         RemoveRetainedRequestV1,
         RetainedRecordRequestV1
     );
-    feed!(CopyRequestV1, VolumesRequestV1, VolumesResponseV1, HoldersRequestV1, HoldersResponseV1);
+    feed!(CopyRequestV1, VolumesRequestV1, VolumesResponseV1, HoldersResponseV1);
     feed!(RetainedTargetsRequestV1, RetainedTransferV1, StandbyContentV1, StandbyMoveV1, StandbyVolumesV1);
     feed!(SizeRequestV1, SizeResponseV1, UnusedCopyRequestV1, UnusedCopyResponseV1);
     feed!(HistoryRequestV1, HistoryResponseV1, AuditMessageV1, LogCopyMessageV1, TrafficRequestV1, TrafficResponseV1);

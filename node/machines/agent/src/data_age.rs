@@ -14,8 +14,6 @@ use crate::agent::Agent;
 
 /// Requests [`DataAgesV1`] from a node.
 pub(crate) const DATA_AGES: RpcKind = 394;
-/// The feature level at which all nodes serve [`DATA_AGES`].
-pub(crate) const DATA_AGES_LEVEL: u32 = 5;
 
 /// The response to `DATA_AGES`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]

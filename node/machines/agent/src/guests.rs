@@ -22,8 +22,6 @@ const HEALTH_START_PERIOD_MS: u64 = 300_000;
 /// Poll interval while the hypervisor probe is pending.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const DISK_SERIAL_BYTES_MAX: usize = 20;
-/// Feature level from which guests get CPU mitigation features. An older node would drop them in a live migration.
-const MITIGATIONS_LEVEL: u32 = 5;
 
 impl Agent {
     /// Waits for the hypervisor probe. Fails if this host cannot run the machine.
@@ -111,8 +109,7 @@ impl Agent {
         };
         let nic_list = self.cluster.ledger().read(|state| guest_nics(state, record));
         let kvm = self.hypervisor(record).await?.has_kvm;
-        let level = self.cluster.ledger().read(|state| state.settings.feature_level);
-        let has_mitigations = kvm && !options.host_cpu && level >= MITIGATIONS_LEVEL;
+        let has_mitigations = kvm && !options.host_cpu;
         let hardware = Hardware {
             memory_bytes: spec.guest_memory_bytes(),
             cpus: spec.guest_cpus(),

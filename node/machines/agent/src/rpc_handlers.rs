@@ -1,25 +1,18 @@
 //! Handlers for peers' status requests and streams to this node's machines.
 
-use std::io;
-
-use fabric::{Code, Peer, Refusal, Stream, StreamRequest, StreamRouter, wire};
+use fabric::{Code, Peer, Refusal, StreamRequest, StreamRouter, wire};
 use smartnode_cluster::{
-    EXEC_STREAM, ExecRequestV1, HostNeedV1, LOGS_STREAM, LogLineV1, LogsRequestV1, STATUS_MACHINES_MAX, Starting,
-    StatusExtras, accept_or_refuse, decode_message, decode_status_request, encode_status_response, require_started,
-    require_voter,
+    EXEC_STREAM, ExecRequestV1, HostNeedV1, STATUS_MACHINES_MAX, Starting, StatusExtras, accept_or_refuse,
+    decode_message, decode_status_request, encode_status_response, require_started, require_voter,
 };
-use smartnode_runtime::{LogLine, LogQuery, LogSource};
-use tokio::io::AsyncWriteExt;
-use tokio::sync::mpsc;
 
 use super::sessions;
 use crate::agent::Agent;
 use crate::observed::local_statuses;
 
-/// Registers the exec and log stream handlers.
+/// Registers the handler of [`EXEC_STREAM`].
 pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
     streams.on_with(EXEC_STREAM, starting, serve_exec);
-    streams.on_with(LOGS_STREAM, starting, serve_logs);
 }
 
 /// Serves [`smartnode_cluster::STATUS_RPC`].
@@ -49,7 +42,7 @@ pub(crate) async fn serve_host_check(starting: Starting<Agent>, peer: Peer, body
     Ok(wire::encode(&need.check(&*agent.host)))
 }
 
-/// Serves [`EXEC_STREAM`], which older versions use to run a plain command.
+/// Serves [`EXEC_STREAM`], which version 0.6 uses to run a plain command.
 async fn serve_exec(starting: Starting<Agent>, request: StreamRequest) {
     let prepared = async {
         let agent = authorize(&starting, request.peer)?;
@@ -68,34 +61,4 @@ async fn serve_exec(starting: Starting<Agent>, request: StreamRequest) {
 fn authorize(starting: &Starting<Agent>, peer: Peer) -> Result<std::sync::Arc<Agent>, Refusal> {
     require_voter(peer)?;
     require_started(starting)
-}
-
-/// Serves [`LOGS_STREAM`].
-async fn serve_logs(starting: Starting<Agent>, request: StreamRequest) {
-    let prepared = async {
-        let agent = authorize(&starting, request.peer)?;
-        let header: LogsRequestV1 = decode_message(&request.header)?;
-        let share = sessions::acquire_share(&agent, &request, header.machine)?;
-        let query = LogQuery { tail: header.tail.map(|tail| tail as usize), follow: header.follow };
-        let lines = agent.runtime.logs(header.machine, query).await;
-        lines.map(|lines| (lines, share)).map_err(Refusal::from)
-    };
-    let prepared = prepared.await;
-    let Some((mut stream, (mut lines, _share))) = accept_or_refuse(request, prepared).await else { return };
-    let abandoned = stream.writer.abandoned();
-    tokio::select! {
-        biased;
-        // Close the stream when the reader disconnects, even if the machine logs nothing.
-        () = abandoned => {}
-        _ = send_lines(&mut stream, &mut lines) => {}
-    }
-}
-
-async fn send_lines(to: &mut Stream, lines: &mut mpsc::Receiver<LogLine>) -> io::Result<()> {
-    while let Some(line) = lines.recv().await {
-        let stderr = line.source == LogSource::Stderr;
-        let frame = wire::encode(&LogLineV1 { at_ms: line.at_ms, stderr, text: line.text });
-        to.write_all(&frame).await?;
-    }
-    to.shutdown().await
 }

@@ -5,7 +5,6 @@ use fabric::model::{Desired, MachineRecord, Role, ServiceRecord};
 use fabric::{Code, MachineId, Peer, Refusal, RpcKind, wire};
 use futures_util::future::BoxFuture;
 use raft_store::command::{Command, ServiceCommand, ServiceSteps};
-use raft_store::limits::EVICTION_LEVEL;
 use raft_store::state::State;
 use smartnode_cluster::{Starting, decode_message, require_started};
 
@@ -40,8 +39,6 @@ pub(crate) fn advance(
         let cluster = &migrator.cluster;
         if cluster.role() == Role::Voter {
             advance_on_voter(migrator, &request).await
-        } else if cluster.ledger().read(|state| state.settings.feature_level) < EVICTION_LEVEL {
-            Ok(Proceed)
         } else {
             cluster.call_voters(ADVANCE_EVICTION, wire::encode(&request)).await
         }
@@ -112,7 +109,7 @@ fn snapshot(state: &State, request: &EvictionRequestV1) -> Option<Snapshot> {
     let group = state.migration_group(record);
     let mut services: Vec<AffectedService> = Vec::new();
     for service in group.machines().iter().filter_map(|machine| state.service_of(machine.id)) {
-        if has_budget(state, service) && services.iter().all(|known| known.service.name != service.name) {
+        if has_budget(service) && services.iter().all(|known| known.service.name != service.name) {
             let taken = state.taken_replica_numbers(service);
             services.push(AffectedService {
                 service: service.clone(),

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord};
 use fabric::{Code, NodeId, Refusal, human};
-use raft_store::command::SITE_SAFETY_LEVEL;
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 use smartnode_volumes::Selection;
@@ -71,10 +70,6 @@ pub(crate) async fn drain(
         }
         let mut failed_volumes = migrator.volumes.evacuate(node, Selection::All, progress).await?;
         failed_volumes.retain(|(_, refusal)| !keep_pinned || refusal.code != Code::Pinned);
-        if !policy.options.force {
-            let notes = migrator.cluster.ledger().read(|state| standby_notes(state, node));
-            notes.into_iter().for_each(|note| progress.add_note(note));
-        }
         drain_result(moved, failed_volumes)?;
         if !policy.options.force {
             crate::sync_copies::wait_for_replacements(&migrator.cluster, node, progress).await;
@@ -105,14 +100,6 @@ async fn copy_data(cluster: &Cluster, node: NodeId, force: bool, progress: &Prog
         }
         Some(result) => result,
     }
-}
-
-fn standby_notes(state: &State, node: NodeId) -> Vec<String> {
-    let stays = state.settings.feature_level < SITE_SAFETY_LEVEL;
-    let standbys = state.volumes_on(node).filter(|volume| stays && volume.options.is_standby() && !volume.deleted);
-    standbys
-        .map(|it| format!("standby volume {}/{} cannot move until all nodes are upgraded", it.tenant, it.name))
-        .collect()
 }
 
 /// Whether the machine, or one that shares its volumes, is pinned.

@@ -22,8 +22,8 @@ use smartnode_agent::{MachineGuard, MarkerV1, Phase, local_machine, quarantine_t
 use smartnode_api_types::failure;
 use smartnode_api_types::types::MachineMove;
 use smartnode_cluster::{
-    Cluster, LEDGER_RETRY_DELAY, MOVE_STREAM, PROGRESS_LEVEL, Progress, Starting, read_frame, require_started,
-    require_voter, wait_for_ledger,
+    Cluster, LEDGER_RETRY_DELAY, MOVE_STREAM, Progress, Starting, read_frame, require_started, require_voter,
+    wait_for_ledger,
 };
 use smartnode_runtime::ObservedMachine;
 use tokio::io::AsyncWriteExt;
@@ -33,13 +33,11 @@ use crate::errors::{ABORTED_MESSAGE, RUNNING_TIMEOUT, not_running_yet, start_fai
 use crate::group::{self, MoveGroup};
 use crate::migrator::Migrator;
 use crate::payload::{self, OPEN_TIMEOUT, StoppedMachines, TransferParams};
-use crate::{destination, idempotency, live};
+use crate::{destination, idempotency};
 
 const RESERVATION_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for recording a finished move's outage in the ledger.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
-/// From this feature level on, owners report the outage that they have measured.
-const MEASURED_OUTAGE_LEVEL: u32 = 3;
 
 /// Parameters of a move.
 #[derive(Debug, Clone, Copy)]
@@ -72,7 +70,6 @@ pub struct MoveRequestV1 {
     pub to: NodeId,
     /// The client-scoped idempotency key, by which the ledger detects a repeated request.
     pub key: Option<IdempotencyKey>,
-    /// Extension fields, which older owners reject.
     #[rkyv(with = Skip)]
     pub options: MoveExtension,
 }
@@ -113,9 +110,6 @@ pub(crate) async fn execute(
         ..destination::describe_move(record, from.clone())
     };
     progress.report_moves(group::members(cluster, record).iter().map(describe));
-    if params.cold {
-        live::check_cold_support(cluster, record, placement.node)?;
-    }
     let moving = async {
         if placement.node == cluster.me() {
             return Ok(move_from_here(migrator, record, params, progress).await);
@@ -220,12 +214,9 @@ async fn forward_to_owner(
         progress.set_phase(&update.phase, update.permille);
         match update.outcome {
             Some(None) => {
-                let is_measured = cluster.ledger().read(|state| state.settings.feature_level >= MEASURED_OUTAGE_LEVEL);
-                update
-                    .outage_ms
-                    .filter(|_| is_measured)
-                    .into_iter()
-                    .for_each(|outage_ms| progress.set_outage(outage_ms));
+                if let Some(outage_ms) = update.outage_ms {
+                    progress.set_outage(outage_ms);
+                }
                 return Ok(Ok(()));
             }
             Some(Some(refusal)) => return Ok(Err(cluster.with_node_names(refusal))),
@@ -254,7 +245,6 @@ pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) 
     };
     let Ok(mut stream) = request.accept().await else { return };
     let (mut steps, mut sent_bytes) = (migrator.requests.operations().watch(), None);
-    let relays_bytes = migrator.cluster.ledger().read(|state| state.settings.feature_level) >= PROGRESS_LEVEL;
     let outcome = {
         let max_outage = header.options.max_outage_ms.map(Duration::from_millis);
         let params = MoveParams { to: header.to, key: header.key, max_outage, cold: header.options.cold };
@@ -268,7 +258,7 @@ pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) 
                 _ = steps.changed() => {
                     // The requester may be gone. The move continues, since the ledger decides its outcome.
                     let _ = send_progress(&mut stream, &progress, None).await;
-                    if let Some(frame) = progress.next_bytes_frame(&mut sent_bytes).filter(|_| relays_bytes) {
+                    if let Some(frame) = progress.next_bytes_frame(&mut sent_bytes) {
                         let _ = stream.write_all(&frame).await;
                     }
                 }
@@ -580,9 +570,6 @@ async fn record_outage(cluster: &Cluster, group: &MoveGroup, stopped: &StoppedMa
     }
     let [outage_ms, sync_ms] = [stopped.since.elapsed(), stopped.sync].map(|span| span.as_millis() as u64);
     progress.set_outage(outage_ms);
-    if cluster.ledger().read(|state| state.settings.feature_level < MEASURED_OUTAGE_LEVEL) {
-        return;
-    }
     join_all(ran.into_iter().map(|MarkerV1 { machine, epoch, .. }| async move {
         let measured = Command::MoveMeasured { machine, epoch: epoch + 1, outage_ms, sync_ms };
         let recorded = tokio::time::timeout(RECORD_TIMEOUT, cluster.submit(measured)).await;
@@ -685,7 +672,7 @@ async fn wait_running(cluster: &Cluster, record: &MachineRecord, epoch: u64) -> 
     match reason {
         None => Ok(()),
         Some(reason) if reason.is_empty() => Err(Refusal::new(Code::Aborted, ABORTED_MESSAGE)),
-        Some(reason) => Err(start_failure(&reason, cluster.ledger().read(|state| state.settings.feature_level))),
+        Some(reason) => Err(start_failure(&reason)),
     }
 }
 

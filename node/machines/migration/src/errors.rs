@@ -37,8 +37,8 @@ pub(crate) fn is_pause_exceeded(refusal: &Refusal) -> bool {
 }
 
 /// The move was rolled back because the machine failed to start at its destination.
-pub(crate) fn start_failure(reason: &str, feature_level: u32) -> Refusal {
-    Refusal::new(Code::Aborted, fabric::reason!(DestinationStartFailed, reason).text_at(feature_level))
+pub(crate) fn start_failure(reason: &str) -> Refusal {
+    Refusal::new(Code::Aborted, fabric::reason!(DestinationStartFailed, reason).to_string())
 }
 
 /// Recognizes a [`start_failure`], which may come from another node.

@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use fabric::model::{Desired, Hypervisor, MachineOptions, MachineRecord, MachineState};
 use fabric::{Code, ConnectionClass, MachineId, MoveId, NodeId, Refusal, Stream, records, wire};
-use raft_store::limits::feature_level_of;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::MarkerV1;
-use smartnode_cluster::{Cluster, MEMORY_STREAM};
+use smartnode_cluster::MEMORY_STREAM;
 use smartnode_runtime::{Duplex, Monitor};
 use smartnode_vm::protocol;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
@@ -32,8 +31,6 @@ pub(crate) const MEMORY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// How long the destination may take to start QEMU. For a node's first guest, this includes packing QEMU into an image.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const CHUNK_BYTES: usize = 256 << 10;
-/// Nodes that support this feature level accept a request for a cold move.
-const COLD_MOVE_LEVEL: u32 = 6;
 
 /// Header of a guest memory stream. The destination acknowledges the complete transfer with one byte.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -60,23 +57,6 @@ pub(crate) fn incompatibility(options: &MachineOptions, from: &Hypervisor, to: &
     } else {
         None
     }
-}
-
-/// Rejects a cold move from an older node, which would ignore the option and migrate the guest live.
-pub(crate) fn check_cold_support(cluster: &Cluster, record: &MachineRecord, owner: NodeId) -> Result<(), Refusal> {
-    let owner_level = || cluster.gossip_states().get(&owner).and_then(|state| feature_level_of(&state.version));
-    let is_supported = || {
-        owner == cluster.me()
-            || cluster.ledger().read(|state| state.settings.feature_level) >= COLD_MOVE_LEVEL
-            || owner_level() >= Some(COLD_MOVE_LEVEL)
-    };
-    if !record.spec.options.is_vm() || record.desired != Desired::Running || is_supported() {
-        return Ok(());
-    }
-    Err(Refusal::new(Code::FeatureLevel, "a cold move requires version 0.6 or later on the source node").hint(format!(
-        "stop the machine before moving it: smartnode --tenant {} machine stop {}",
-        record.tenant, record.name
-    )))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

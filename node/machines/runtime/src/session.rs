@@ -35,13 +35,6 @@ pub struct ExecSpecV1 {
 }
 pub type ExecSpec = ExecSpecV1;
 
-impl ExecSpecV1 {
-    /// Whether the request only uses features that older versions support.
-    pub fn is_legacy_compatible(&self) -> bool {
-        self.terminal.is_none() && self.env.is_empty() && self.user.is_empty() && self.workdir.is_empty()
-    }
-}
-
 /// A file copy, streamed as a tar archive through the session's input or output.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopySpecV1 {

@@ -11,7 +11,7 @@ use fabric::limits::SWEEP_INTERVAL;
 use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, RolloutState, ServiceRecord};
 use fabric::{Code, Digest, MachineId, NodeId, Refusal};
 use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
-use raft_store::limits::{BACKGROUND_DRAIN_LEVEL, JOB_STOP_LEVEL, SAFE_DEFAULTS_LEVEL};
+use raft_store::limits::SAFE_DEFAULTS_LEVEL;
 use raft_store::state::{Purpose, State, Topic};
 use smartnode_agent::{Agent, ErrorRate};
 use smartnode_cluster::Cluster;
@@ -173,8 +173,6 @@ async fn reconcile(controller: &ServiceController, history: &mut History, is_swe
             awaits_responses: awaits_responses(agent, &service),
             due_ms,
             now_ms,
-            can_overlap_drain: level >= BACKGROUND_DRAIN_LEVEL,
-            can_stop_job_machines: level >= JOB_STOP_LEVEL,
             can_keep_numbers: level >= SAFE_DEFAULTS_LEVEL,
         };
         let mut steps = decide(&facts);

@@ -22,7 +22,7 @@ pub(crate) const SERVICE_API: RpcKind = 367;
 /// Timeout for opening the forwarded stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves a connection from one of `tenant`'s networks. `tenant` is empty if a version 0.3 node forwarded it.
+/// Serves a connection from one of `tenant`'s networks.
 async fn serve<S>(controller: &Arc<ServiceController>, tenant: Vec<u8>, stream: S)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -33,8 +33,7 @@ where
         if !node.tenancy.can_verify_tokens() {
             return Err(Failure::new(Code::NoLeader, "failed to verify the token: this node cannot reach the leader"));
         }
-        let is_own_network =
-            tenant.is_empty() || token.split('.').next().is_some_and(|prefix| prefix.as_bytes() == tenant);
+        let is_own_network = token.split('.').next().is_some_and(|prefix| prefix.as_bytes() == tenant);
         Ok(node.cluster.ledger().read(|state| verify_service_token(state, if is_own_network { token } else { "" }))?)
     });
     api.serve_machine(authenticate, Box::new(stream)).await;

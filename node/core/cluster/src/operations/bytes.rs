@@ -11,8 +11,6 @@ use smartnode_api_types::types::ByteProgress;
 
 use super::{Operations, Progress, Share};
 
-/// From this feature level on, nodes report the progress of long work to each other.
-pub const PROGRESS_LEVEL: u32 = 6;
 /// Progress within a phase is shown in steps of this size, in thousandths.
 const STEP_PERMILLE: u32 = 10;
 const PUBLISH_INTERVAL_MS: u64 = 500;
@@ -120,8 +118,7 @@ impl Progress {
         }
     }
 
-    /// The frame that updates a relaying node which last received `sent`, if one is needed. Send it only from
-    /// [`PROGRESS_LEVEL`] on.
+    /// The frame that updates a relaying node which last received `sent`, if one is needed.
     pub fn next_bytes_frame(&self, sent: &mut Option<ByteProgress>) -> Option<Vec<u8>> {
         let current = self.operations.entries.lock().get(&self.id)?.view.progress;
         let previous = std::mem::replace(sent, current);

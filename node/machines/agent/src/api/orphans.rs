@@ -7,7 +7,7 @@ use fabric::model::Name;
 use futures_util::future::join_all;
 
 use crate::agent::Agent;
-use crate::data_age::{self, DATA_AGES_LEVEL};
+use crate::data_age;
 
 /// A disk or volume data that remains on a node after its machine or volume was deleted from the ledger.
 pub struct Orphan {
@@ -20,9 +20,6 @@ impl Agent {
     /// The ids of orphans that may belong to an earlier tenant of the same name: they predate the current tenant, or
     /// their age is unknown.
     pub async fn foreign_orphans(&self, orphans: Vec<Orphan>) -> BTreeSet<String> {
-        if self.cluster.ledger().read(|state| state.settings.feature_level < DATA_AGES_LEVEL) {
-            return BTreeSet::new();
-        }
         let nodes: BTreeSet<NodeId> = orphans.iter().map(|orphan| orphan.node).collect();
         let requests = nodes.into_iter().map(|node| self.foreign_on_node(node, &orphans));
         join_all(requests).await.into_iter().flatten().collect()

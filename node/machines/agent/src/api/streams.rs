@@ -21,9 +21,6 @@ use crate::sessions::logs::LogFollower;
 
 /// Timeout for the machine's owner node to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Nodes up to version 0.3 report an outdated supervisor with the error code `state` and a message containing this
-/// phrase. Do not change it.
-const LEGACY_OUTDATED_PHRASE: &str = "restart it";
 
 /// Rewrites the error from opening a stream: replaces the machine id with its name, and adds a hint on how to start the
 /// machine.
@@ -38,7 +35,6 @@ fn explain_failure(failure: impl Into<Failure>, machine: &MachineRecord) -> Fail
             return Failure::new(Code::NotStarted, message).hint(format!("smartnode machine start {name} --wait"));
         }
         Code::Outdated => "restart",
-        Code::State if refusal.message.contains(LEGACY_OUTDATED_PHRASE) => "restart",
         Code::State => "start",
         _ => return failure,
     };
@@ -167,12 +163,6 @@ mod tests {
         let restart = Some(format!("smartnode machine restart {} --wait", machine.name));
         let outdated = explain_failure(RuntimeError::Outdated { id: machine.id, what: "console" }, &machine);
         assert_eq!((&outdated.refusal.code, &outdated.refusal.hint), (&Code::Outdated, &restart));
-        let message = "machine 1 is running since before this node was upgraded: restart it to get a console";
-        assert_eq!(
-            explain_failure(Refusal::new(Code::State, message), &machine).refusal.hint,
-            restart,
-            "of version 0.3"
-        );
         let unsupported = explain_failure(RuntimeError::Unsupported("no".into()), &machine);
         assert_eq!(unsupported.refusal.hint, None);
     }

@@ -312,8 +312,7 @@ async fn report_failure(
         return refusal;
     }
     let back_off_ms = Backoff::new(INITIAL_BACKOFF, BACKOFF_MAX).delay_at(record.failures).as_millis() as u64;
-    let level = agent.cluster.ledger().read(|state| state.settings.feature_level);
-    let reason = failure_reason(&failure, agent.cluster.name().as_str(), level);
+    let reason = failure_reason(&failure, agent.cluster.name().as_str());
     let reason = agent.cluster.ledger().read(|state| state.encode_reason(&reason));
     let failed = Command::Failed { machine: record.id, epoch, reason, back_off_ms, keep_on_node: stays_here };
     // A machine that stays here needs no marker, since starting it again is always safe.
@@ -327,9 +326,9 @@ async fn report_failure(
     give_up(agent, lock, failed, (marker, false)).await.err().unwrap_or(failure)
 }
 
-fn failure_reason(failure: &Refusal, node: &str, level: u32) -> fabric::Reason {
+fn failure_reason(failure: &Refusal, node: &str) -> fabric::Reason {
     if let Some(MissingRequirement(message)) = MissingRequirement::from_refusal(failure) {
-        return MissingRequirement(with_node_name(&message, node)).reason_at(level);
+        return MissingRequirement(with_node_name(&message, node)).reason();
     }
     match fabric::ReasonCode::NoExecutable.parameters_in(&failure.message).as_deref() {
         Some(&[executable]) => fabric::reason!(NoExecutable, executable),

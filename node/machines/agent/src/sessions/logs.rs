@@ -10,15 +10,14 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::LogLine;
 use smartnode_cluster::{
-    Cluster, LOGS_STREAM, LogLineV1, LogsRequestV1, Starting, accept_or_refuse, decode_message, read_frame,
-    require_started, require_voter,
+    Cluster, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
 };
 use smartnode_runtime::log::{Line, LogChunk, Position, Selection, SelectionV1};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{acquire_share, is_unsupported};
+use super::acquire_share;
 use crate::agent::Agent;
 
 /// Stream kind for reading a machine's log in chunks.
@@ -83,12 +82,7 @@ fn authorize(cluster: &Cluster, peer: Peer, machine: MachineId) -> Result<(), Re
 /// The source of a log: this node, or a stream from another one.
 enum Source {
     Local(mpsc::Receiver<LogChunk>),
-    Remote {
-        stream: Box<Stream>,
-        /// Set for an older node, which sends single lines and cannot select by time. The selection is then applied
-        /// here.
-        legacy: Option<Selection>,
-    },
+    Remote(Box<Stream>),
 }
 
 impl Source {
@@ -103,47 +97,26 @@ impl Source {
         if owner == cluster.me() {
             return Ok(Source::Local(agent.runtime.read_log(machine, selection).await?));
         }
-        let open =
-            |kind, header| cluster.transport().open_stream(owner, ConnectionClass::Session, kind, header, open_timeout);
-        match open(LOG_CHUNKS_STREAM, wire::encode(&LogRequestV1 { machine, selection })).await {
-            Err(error) if is_unsupported(&error) => {
-                let request = LogsRequestV1 { machine, tail: legacy_tail(&selection), follow: selection.follow };
-                let stream =
-                    open(LOGS_STREAM, wire::encode(&request)).await.map_err(|error| cluster.to_refusal(error))?;
-                Ok(Source::Remote { stream: Box::new(stream), legacy: Some(selection) })
-            }
-            opened => {
-                let stream = opened.map_err(|error| cluster.to_refusal(error))?;
-                Ok(Source::Remote { stream: Box::new(stream), legacy: None })
-            }
-        }
+        let header = wire::encode(&LogRequestV1 { machine, selection });
+        let opened = cluster
+            .transport()
+            .open_stream(owner, ConnectionClass::Session, LOG_CHUNKS_STREAM, header, open_timeout)
+            .await;
+        let stream = opened.map_err(|error| cluster.to_refusal(error))?;
+        Ok(Source::Remote(Box::new(stream)))
     }
 
     /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Result<Option<LogChunk>, Refusal> {
-        let (stream, legacy) = match self {
+        let stream = match self {
             Source::Local(chunks) => return Ok(chunks.recv().await),
-            Source::Remote { stream, legacy } => (stream, legacy),
+            Source::Remote(stream) => stream,
         };
         let gone =
             |error| Refusal::new(Code::Unreachable, format!("lost the connection to the machine's node: {error}"));
         let Some(frame) = read_frame(stream).await.map_err(gone)? else { return Ok(None) };
-        let garbled = |error: wire::WireError| Refusal::internal(error.to_string());
-        let Some(selection) = legacy else { return wire::decode(&frame).map(Some).map_err(garbled) };
-        let LogLineV1 { at_ms, stderr, text } = wire::decode(&frame).map_err(garbled)?;
-        let lines = match selection.contains(at_ms) {
-            true => vec![Line { at_ms, stderr, continues: false, text }],
-            false => vec![],
-        };
-        Ok(Some(LogChunk { lines, end: Position { file: 0, offset: 0 } }))
+        wire::decode(&frame).map(Some).map_err(|error| Refusal::internal(error.to_string()))
     }
-}
-
-/// The line count to request from an older node, which cannot select by time or position. Zero when resuming, so that
-/// no line repeats.
-fn legacy_tail(selection: &Selection) -> Option<u32> {
-    let by_time = selection.since_ms.is_some() || selection.until_ms.is_some();
-    if selection.after.is_some() { Some(0) } else { selection.tail.filter(|_| !by_time) }
 }
 
 /// Reads a machine's log for a client, and follows it from node to node.
@@ -286,7 +259,6 @@ mod tests {
         assert_eq!(resume_selection(requested, None, there), requested, "nothing was reported yet");
         let resumed = resume_selection(requested, Some((here, end)), here);
         assert_eq!(resumed, Selection { tail: None, after: Some(end), ..requested }, "after a restart");
-        assert_eq!(legacy_tail(&resumed), Some(0));
         let moved = resume_selection(requested, Some((here, end)), there);
         assert_eq!(moved, Selection { tail: None, local_only: true, ..requested });
     }

@@ -1,8 +1,6 @@
 //! Machine sessions from any node: exec with or without a terminal, consoles, file copies and logs.
 //!
-//! The node that receives the request opens a stream to the machine's owner, which opens the session. Older owners only
-//! support plain commands and logs, which are requested in the old format. Other requests fail with an error that names
-//! the missing feature.
+//! The node that receives the request opens a stream to the machine's owner, which opens the session.
 
 pub(crate) mod logs;
 mod relay;
@@ -13,14 +11,12 @@ use std::time::Duration;
 use fabric::limits::STREAMS_OPEN_MAX;
 use fabric::model::Name;
 use fabric::{
-    CallError, Code, ConnectionClass, MachineId, NodeId, Refusal, RpcKind, Share, Shares, Stream, StreamRequest,
-    StreamRouter, records, wire,
+    Code, ConnectionClass, MachineId, NodeId, Refusal, RpcKind, Share, Shares, Stream, StreamRequest, StreamRouter,
+    records, wire,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::Duplex;
-use smartnode_cluster::{
-    EXEC_STREAM, ExecRequestV1, Starting, accept_or_refuse, decode_message, require_started, require_voter,
-};
+use smartnode_cluster::{ExecRequestV1, Starting, accept_or_refuse, decode_message, require_started, require_voter};
 use smartnode_runtime::limits::CONSOLES_MAX;
 use smartnode_runtime::session::{self, Request, RequestV1, Session};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -205,7 +201,7 @@ async fn serve(starting: Starting<Agent>, request: StreamRequest) {
 /// Opens a session in a machine on `owner`.
 ///
 /// # Errors
-/// As [`open_local`]; `unsupported` if the owner is too old for this kind of session.
+/// As [`open_local`], or if the owner is unreachable.
 pub(crate) async fn open(
     agent: &Agent,
     owner: NodeId,
@@ -218,32 +214,15 @@ pub(crate) async fn open(
         tokio::spawn(opened.relay(server));
         return Ok(Box::new(client));
     }
-    let (kind, header) = match request {
-        Request::Exec(exec) if exec.is_legacy_compatible() => {
-            (EXEC_STREAM, wire::encode(&ExecRequestV1 { machine, argv: exec.argv, stdin: exec.stdin }))
-        }
-        request => (SESSION_STREAM, wire::encode(&SessionRequestV1 { machine, request })),
-    };
-    match agent.cluster.transport().open_stream(owner, ConnectionClass::Session, kind, header, OPEN_TIMEOUT).await {
+    let header = wire::encode(&SessionRequestV1 { machine, request });
+    let transport = agent.cluster.transport();
+    match transport.open_stream(owner, ConnectionClass::Session, SESSION_STREAM, header, OPEN_TIMEOUT).await {
         Ok(stream) => Ok(Box::new(stream)),
-        Err(error) if is_unsupported(&error) => Err(outdated_node_error(&agent.cluster.node_name(owner))),
         Err(error) => Err(agent.cluster.to_refusal(error)),
     }
 }
 
-/// Whether the peer does not support this kind of request.
-fn is_unsupported(error: &CallError) -> bool {
-    matches!(error, CallError::Refused(refusal) if refusal.code == Code::UnknownRequest)
-}
-
-fn outdated_node_error(owner: &str) -> Refusal {
-    let message = format!(
-        "node {owner} needs smartnode 0.3 or later for terminals, consoles, file copies, --user, --workdir and --env"
-    );
-    Refusal::new(Code::Unsupported, message).hint("upgrade that node, or move the machine to an upgraded one")
-}
-
-/// Converts a legacy request: a command without terminal, user, directory or variables.
+/// Converts the request of version 0.6 for a command without terminal, user, directory or variables.
 pub(crate) fn from_legacy(header: ExecRequestV1) -> Request {
     Request::Exec(session::ExecSpec { argv: header.argv, stdin: header.stdin, ..session::ExecSpec::default() })
 }
@@ -253,13 +232,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_commands_use_the_legacy_request() {
+    fn plain_command_of_version_0_6_keeps_its_arguments_and_input() {
         let header = ExecRequestV1 { machine: MachineId([1; 16]), argv: vec!["ls".into()], stdin: true };
         let Request::Exec(exec) = from_legacy(header) else { panic!("a program") };
-        assert!(exec.is_legacy_compatible() && exec.stdin);
-        assert!(!session::ExecSpec { user: "web".into(), ..exec.clone() }.is_legacy_compatible());
-        let unknown = CallError::Refused(Refusal::new(Code::UnknownRequest, "this node knows no stream of kind 356"));
-        assert!(is_unsupported(&unknown) && !is_unsupported(&CallError::Refused(Refusal::new(Code::Busy, "full"))));
+        assert_eq!(exec.argv, ["ls"]);
+        assert!(exec.stdin);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Streams that release 0.6 added. All use the connection for published ports, so they share its relay.
+//! Streams for ingress traffic. All use the connection for published ports, so they share its relay.
 
 use fabric::{Code, MachineId, RpcKind, records};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -14,7 +14,7 @@ pub(crate) const TCP_CERTIFICATE_STREAM: RpcKind = 993;
 
 /// The refusal code for a probe of an unhealthy machine.
 pub(crate) const UNHEALTHY: Code = Code::State;
-/// The refusal code of earlier releases for these streams.
+/// The refusal code of a node that accepts no TCP tunnels.
 pub(crate) const UNSUPPORTED: Code = Code::UnknownRequest;
 
 /// A connection from an ingress to a machine.

@@ -7,8 +7,8 @@ use fabric::{ConnectionClass, Refusal, Stream, StreamRequest, StreamRouter};
 use netvirt::limits::DRAIN_TIMEOUT;
 use netvirt::proxy::{ProxyTimeouts, copy_bidirectional, copy_with_resets};
 use smartnode_cluster::{
-    CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, ConnectRequestV1, DATAGRAMS_STREAM, Starting, StatusExtras,
-    accept_or_refuse, decode_connect, decode_message, is_unready, require_started, require_voter,
+    CONNECT_STREAM, ConnectRequestV1, DATAGRAMS_STREAM, Starting, StatusExtras, accept_or_refuse, decode_connect,
+    decode_message, is_unready, require_started, require_voter,
 };
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -28,7 +28,7 @@ pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
     streams.on_with(PROBE_STREAM, starting, serve_probe);
     streams.on_with(STOPPING_STREAM, starting, serve_stopping);
     streams.on_with(TCP_CERTIFICATE_STREAM, starting, super::tcp::serve_certificate);
-    for kind in [CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, DATAGRAMS_STREAM, UPSTREAM_STREAM] {
+    for kind in [CONNECT_STREAM, DATAGRAMS_STREAM, UPSTREAM_STREAM] {
         let handle = starting.clone();
         streams.on(kind, move |request| {
             let _runtime = fabric::enter_traffic_threads();
@@ -50,7 +50,7 @@ impl Agent {
     }
 }
 
-pub(super) fn is_serving(status: &MachineStatus) -> bool {
+fn is_serving(status: &MachineStatus) -> bool {
     matches!(status.state, MachineState::Running | MachineState::Frozen) && !is_unready(status)
 }
 
@@ -89,8 +89,7 @@ fn decode_header(request: &StreamRequest) -> Result<(UpstreamRequestV1, Option<S
         return Ok((decode_message::<UpstreamRequestV1>(&request.header)?, None));
     }
     let (ConnectRequestV1 { machine, port }, client) = decode_connect(&request.header)?;
-    let when_ready = request.kind == CONNECT_WHEN_READY_STREAM;
-    Ok((UpstreamRequestV1 { machine, port, from_network: false, when_ready, ticket: None }, client))
+    Ok((UpstreamRequestV1 { machine, port, from_network: false, when_ready: false, ticket: None }, client))
 }
 
 /// Returns how to connect to the port. Any node may connect to published ports and to ports that a domain routes to.

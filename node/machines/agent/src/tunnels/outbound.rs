@@ -6,19 +6,13 @@ use std::time::Duration;
 
 use fabric::model::PortKind;
 use fabric::{CallError, Code, ConnectionClass, MachineId, NodeId, Refusal, RpcKind, Stream, wire};
-use smartnode_cluster::{
-    CLIENT_ADDRESS_LEVEL, CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, ConnectRequestV1, ConnectRequestV2,
-    DATAGRAMS_STREAM, STATUS_RPC, StatusRequestV1, decode_status_response,
-};
+use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1, ConnectRequestV2, DATAGRAMS_STREAM};
 use tokio::sync::watch;
 
 use super::client_stream::ClientStream;
-use super::inbound::is_serving;
 use crate::agent::Agent;
 use crate::ports::{PortStream, READY_TIMEOUT};
-use crate::tunnel_state::protocol::{
-    PROBE_STREAM, ProbeRequestV1, UNHEALTHY, UNSUPPORTED, UPSTREAM_STREAM, UpstreamRequestV1,
-};
+use crate::tunnel_state::protocol::{PROBE_STREAM, ProbeRequestV1, UNHEALTHY, UPSTREAM_STREAM, UpstreamRequestV1};
 
 /// How long another node may take to connect to its machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,18 +50,8 @@ impl Agent {
 
     /// Connects an ingress to a machine on another node.
     pub async fn open_upstream(&self, node: NodeId, request: UpstreamRequestV1) -> Result<Stream, Refusal> {
-        let UpstreamRequestV1 { machine, port, from_network, when_ready, .. } = request;
-        let (legacy_kind, timeout) = match when_ready {
-            true => (CONNECT_WHEN_READY_STREAM, READY_TIMEOUT + CONNECT_TIMEOUT),
-            false => (CONNECT_STREAM, CONNECT_TIMEOUT),
-        };
-        match self.open_tunnel(node, UPSTREAM_STREAM, wire::encode(&request), timeout).await {
-            // Earlier releases always connect from loopback.
-            Err(refusal) if refusal.code == UNSUPPORTED && !from_network => {
-                self.open_tunnel(node, legacy_kind, wire::encode(&ConnectRequestV1 { machine, port }), timeout).await
-            }
-            opened => opened,
-        }
+        let timeout = if request.when_ready { READY_TIMEOUT + CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+        self.open_tunnel(node, UPSTREAM_STREAM, wire::encode(&request), timeout).await
     }
 
     /// Connects a client of a published port to a machine on another node.
@@ -79,8 +63,7 @@ impl Agent {
         port: u16,
         client: Option<SocketAddr>,
     ) -> Result<PortStream, Refusal> {
-        let supports_v2 = self.cluster.ledger().read(|state| state.settings.feature_level >= CLIENT_ADDRESS_LEVEL);
-        let header = match client.filter(|_| supports_v2) {
+        let header = match client {
             Some(client) => wire::encode(&ConnectRequestV2 { machine, port, client }),
             None => wire::encode(&ConnectRequestV1 { machine, port }),
         };
@@ -96,14 +79,8 @@ impl Agent {
     pub async fn probe_machine(&self, node: NodeId, machine: MachineId) -> Result<bool, Refusal> {
         let header = wire::encode(&ProbeRequestV1 { machine: Some(machine) });
         match self.open_tunnel(node, PROBE_STREAM, header, CONNECT_TIMEOUT).await {
-            Err(refusal) if refusal.code == UNSUPPORTED => {}
-            Err(refusal) if refusal.code == UNHEALTHY => return Ok(false),
-            opened => return opened.map(|_| true),
+            Err(refusal) if refusal.code == UNHEALTHY => Ok(false),
+            opened => opened.map(|_| true),
         }
-        let request = wire::encode(&StatusRequestV1 { machines: vec![machine] });
-        let response = self.cluster.call(node, STATUS_RPC, request, CONNECT_TIMEOUT).await?;
-        let statuses =
-            decode_status_response(&response).map_err(|error| Refusal::new(Code::Garbled, error.to_string()))?;
-        Ok(statuses.iter().any(is_serving))
     }
 }

@@ -3,13 +3,11 @@
 
 use std::sync::{Arc, Weak};
 
+use fabric::NodeId;
 use fabric::model::NodeRecord;
-use fabric::{Code, NodeId};
 use raft_store::command::{Command, LabelPatch, NodePatch};
-use raft_store::state::NODE_LOCKS_LEVEL;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::{OperationState, Result, Write};
-use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{ItemResponse, Node, UpdateNode};
 use smartnode_cluster::{IdempotentRequest, find_node, node_view};
@@ -51,14 +49,6 @@ impl Migrator {
         require_operator(&write.caller)?;
         let ledger = self.cluster.ledger();
         ledger.linearizable().await?;
-        // Below this feature level, the ledger would apply the change but not lock the setting.
-        if ledger.read(|state| state.settings.feature_level) < NODE_LOCKS_LEVEL {
-            return Err(Failure::new(
-                Code::FeatureLevel,
-                "cannot lock node settings: some nodes run an earlier version",
-            )
-            .hint("upgrade them first: `smartnode node list` shows versions"));
-        }
         let current = find_node(&self.cluster, &node)?;
         let (node, update) = (current.id, if update.approve { with_current_values(update, current) } else { update });
         let labels = LabelPatch { set: update.labels, remove: update.remove_labels };

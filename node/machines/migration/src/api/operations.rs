@@ -18,7 +18,7 @@ use crate::driver::{self, MoveParams};
 use crate::eviction::{self, Eviction};
 use crate::graceful::{Pacer, Policy};
 use crate::migrator::Migrator;
-use crate::{balancing, budget, drain, idempotency, live, outage};
+use crate::{balancing, budget, drain, idempotency, outage};
 
 /// The result of a background task. Its error is a plain `Refusal`, since it does not become an HTTP response.
 type TaskResult<T> = std::result::Result<T, Refusal>;
@@ -425,9 +425,6 @@ impl MigrationBackend for Migrator {
         let to = destination::choose(&self.cluster, &record, owner, to, &PlannedUsage::default())?;
         if params.graceful {
             self.check_graceful(&write.caller, &record)?;
-        }
-        if params.cold {
-            live::check_cold_support(&self.cluster, &record, owner)?;
         }
         outage::check_limit(max_outage, &record.spec.options.history.moves)?;
         if write.dry_run {

@@ -18,7 +18,6 @@ use fabric::model::{
 };
 use fabric::{Code, MachineId, NodeId, OperationId, Refusal, human, records};
 use raft_store::command::ServiceStep;
-use raft_store::limits::EVICTION_LEVEL;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::is_app_command;
@@ -118,9 +117,8 @@ pub(crate) fn is_running_job(state: &State, machine: &MachineRecord) -> bool {
     should_run(machine) && state.service_of(machine.id).is_some_and(runs_to_completion)
 }
 
-pub(crate) fn has_budget(state: &State, service: &ServiceRecord) -> bool {
-    let is_replicated = !runs_to_completion(service) && !service.spec.every_node;
-    is_replicated && state.settings.feature_level >= EVICTION_LEVEL
+pub(crate) fn has_budget(service: &ServiceRecord) -> bool {
+    !runs_to_completion(service) && !service.spec.every_node
 }
 
 fn should_run(machine: &MachineRecord) -> bool {
@@ -153,7 +151,7 @@ pub(crate) fn needs_force(state: &State, machine: &MachineRecord, max_unavailabl
 /// Whether moving the machine exceeds its service's budget even while all replicas are ready.
 fn exceeds_budget(state: &State, machine: &MachineRecord, max_unavailable: Option<u32>) -> bool {
     let Some(service) = state.service_of(machine.id) else { return false };
-    if !should_run(machine) || !has_budget(state, service) || is_replaceable(service, machine) {
+    if !should_run(machine) || !has_budget(service) || is_replaceable(service, machine) {
         return false;
     }
     let moving = state.migration_group(machine).ids().iter().filter(|id| service.members.contains_key(id)).count();

@@ -51,10 +51,7 @@ fn advance_run(
 ) -> Vec<ServiceStep> {
     let last_lines = machine.map(|machine| machine.facts.last_lines.clone()).unwrap_or_default();
     let end = |failure| ServiceStep::EndRun { run: run.number, failure, last_lines };
-    let stop = |machine: &ActiveMachine<'_>| match facts.can_stop_job_machines {
-        true => ServiceStep::Stop { machine: machine.id },
-        false => ServiceStep::Remove { machine: machine.id },
-    };
+    let stop = |machine: &ActiveMachine<'_>| ServiceStep::Stop { machine: machine.id };
     if let Some(deadline) = job.deadline_ms.filter(|deadline| run.started_ms.saturating_add(*deadline) <= facts.now_ms)
     {
         let failure = format!("timed out after {}", human::duration(Duration::from_millis(deadline)));

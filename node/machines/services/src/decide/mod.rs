@@ -91,11 +91,6 @@ pub(crate) struct Facts<'a> {
     pub due_ms: Option<u64>,
     /// The cluster's time, Unix milliseconds.
     pub now_ms: u64,
-    /// Whether the cluster's feature level lets new machines start while old ones drain. The same level lets several
-    /// machines write to one volume.
-    pub can_overlap_drain: bool,
-    /// Whether the feature level lets a job's machine be stopped without deleting it.
-    pub can_stop_job_machines: bool,
     /// Whether the feature level keeps a service with per-replica volumes on the lowest numbers.
     pub can_keep_numbers: bool,
 }
@@ -182,7 +177,7 @@ impl ActiveMachine<'_> {
 impl Facts<'_> {
     /// Whether an update starts the new machine or stops the old one first. Uses the same rule as the ledger.
     fn update_order(&self) -> UpdateOrder {
-        self.service.spec.update_order_with(self.can_overlap_drain)
+        self.service.spec.update_order()
     }
 
     /// Whether the service must use the lowest numbers, because a machine's number selects its volumes.
@@ -206,12 +201,12 @@ impl Facts<'_> {
         machine.member.template == self.service.template || self.service.awaits_restart(machine.id)
     }
 
-    /// The number of machines that count against the service's limit. If drains may overlap with replacements, up to
-    /// `parallelism` draining machines are not counted.
+    /// The number of machines that count against the service's limit. Up to `parallelism` draining machines are not
+    /// counted, so that drains overlap with replacements.
     fn occupied_slots(&self) -> usize {
         let existing = self.service.members.iter().filter(|(id, _)| self.undeleted_machine(id).is_some());
         let (leaving, active): (Vec<_>, Vec<_>) = existing.partition(|(id, _)| self.service.is_leaving(**id));
-        let exempt = if self.can_overlap_drain { self.service.spec.update.parallelism as usize } else { 0 };
+        let exempt = self.service.spec.update.parallelism as usize;
         active.len() + leaving.len().saturating_sub(exempt)
     }
 

@@ -26,7 +26,6 @@ struct World {
     /// Applies while an update runs.
     error_rate: ErrorRate,
     awaits_responses: bool,
-    overlaps_drain: bool,
     due_ms: Option<u64>,
     now_ms: u64,
     /// Total number of machines created.
@@ -59,7 +58,6 @@ impl World {
             deleting: BTreeSet::new(),
             error_rate: ErrorRate::Normal,
             awaits_responses: false,
-            overlaps_drain: false,
             due_ms: None,
             now_ms: SECOND,
             created: 0,
@@ -70,7 +68,7 @@ impl World {
     fn decide(&self) -> Vec<ServiceStep> {
         let taken = self.service.members.values().map(|member| member.number).chain(self.deleting.clone()).collect();
         let World { service, machines, nodes, .. } = self;
-        let (due_ms, now_ms, overlaps_drain) = (self.due_ms, self.now_ms, self.overlaps_drain);
+        let (due_ms, now_ms) = (self.due_ms, self.now_ms);
         decide(&Facts {
             service,
             machines,
@@ -86,8 +84,6 @@ impl World {
             awaits_responses: self.awaits_responses && service.rollout.state == RolloutState::Running,
             due_ms,
             now_ms,
-            can_overlap_drain: overlaps_drain,
-            can_stop_job_machines: true,
             can_keep_numbers: true,
         })
     }
@@ -98,9 +94,8 @@ impl World {
 
     fn add(&mut self, member: ServiceMember) {
         let ServiceMember { node, run_number: run, .. } = member;
-        let exempt = if self.overlaps_drain { self.service.surplus_draining(&BTreeSet::new()) } else { vec![] };
-        let exempt: BTreeSet<MachineId> = exempt.into_iter().collect();
-        assert!(!self.service.is_full(self.overlaps_drain, &exempt, node) || run > 0, "more machines than allowed");
+        let exempt: BTreeSet<MachineId> = self.service.surplus_draining(&BTreeSet::new()).into_iter().collect();
+        assert!(!self.service.is_full(true, &exempt, node) || run > 0, "more machines than allowed");
         self.created += 1;
         let owner = node.unwrap_or(self::node(1 + self.created % 4));
         let mut record = fixtures::machine(self.created, Some(fixtures::placement_on(owner, 1)));
@@ -256,7 +251,7 @@ fn update_keeps_availability_and_limits_surge() {
     world.start_update();
     world.settle();
     assert_eq!((world.templates(), world.service.rollout.state), (vec![2; 3], RolloutState::Done));
-    assert_eq!(world.extremes, (3, 4), "always three that serve, and one more at most");
+    assert_eq!(world.extremes, (3, 5), "always three that serve, and at most one new and one draining");
     world.service.spec.update.parallelism = 3;
     world.start_update();
     let seconds = world.settle();
@@ -301,7 +296,7 @@ fn replacement_reuses_number_of_per_replica_volume() {
     let mut spec = spec(2);
     spec.machine.options.volumes = vec!["data-#:/data".into()];
     spec.update.order = Some(UpdateOrder::StartFirst);
-    let mut world = World { overlaps_drain: true, ..World::new(spec) };
+    let mut world = World::new(spec);
     world.settle();
     world.start_update();
     world.settle();
@@ -497,23 +492,23 @@ fn healthy_old_machine_waits_for_new_health_check() {
 
 #[test]
 fn idle_and_overlapping_drains_speed_up_updates() {
-    let update_secs = |in_use, overlaps_drain| {
+    let update_secs = |in_use| {
         let mut several = spec(4);
         several.update.monitor_ms = SECOND;
         let mut world = World::new(several);
         world.settle();
-        (world.in_use, world.overlaps_drain) = (in_use, overlaps_drain);
+        world.in_use = in_use;
         world.start_update();
         let seconds = world.settle();
         assert_eq!((world.templates(), world.extremes.0), (vec![2; 4], 4), "always four that serve");
         assert!(world.extremes.1 <= 6, "{:?}", world.extremes);
         seconds
     };
-    let (drained, unused, overlapped) =
-        (update_secs(Some(true), false), update_secs(Some(false), false), update_secs(Some(true), true));
-    assert!(unused + 12 <= drained && overlapped + 12 <= drained, "{drained} s, {unused} s, {overlapped} s");
-    assert!(update_secs(Some(false), true) < unused);
-    assert_eq!(update_secs(None, false), drained, "clients are not known");
+    let drained = update_secs(Some(true));
+    let unused = update_secs(Some(false));
+    assert!(drained < 40, "four drains of 10 s overlap: {drained} s");
+    assert!(unused + 6 <= drained, "{drained} s, {unused} s");
+    assert_eq!(update_secs(None), drained, "clients are not known");
 }
 
 #[test]
