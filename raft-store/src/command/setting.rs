@@ -11,7 +11,7 @@ use super::role::{ROLE_CHANGE_LEVEL, RoleCommand};
 /// The feature level that introduced corrections of cluster time.
 const TIME_LEVEL: u32 = 5;
 /// The feature level that introduced node architectures, image variants and registry mirrors.
-pub const IMAGE_VARIANTS_LEVEL: u32 = 6;
+pub(crate) const IMAGE_VARIANTS_LEVEL: u32 = 6;
 /// The feature level that introduced the cluster's own registry.
 pub const REGISTRY_LEVEL: u32 = 6;
 
