@@ -79,15 +79,15 @@ pub use usage::{
     next_month, parse_month,
 };
 pub use volume::{
-    BACKUP_INTERVAL_RANGE, BACKUP_TARGET_BYTES_MAX, BACKUPS_RETAINED_MAX, BackupPlan, CHECKPOINT_INTERVAL_RANGE_MS,
-    COPY_SET_NODES_MAX, CopyChange, CopySet, CopySetError, CopyState, EpochOrigin, ExternalSource, Fallback,
-    GROUP_MACHINES_MAX, MAX_LOSS_LEVEL, MaxLoss, MountSource, PendingFailover, Promotion, Replication, ReplicationV1,
-    SNAPSHOT_HOLD_MS, SNAPSHOT_INTERVAL_RANGE_MS, STANDBY_CHECKPOINTS_MAX, SYNC_VOLUMES_LEVEL, ScheduledSnapshot,
-    SnapshotSchedule, SnapshotSettings, StandbyOptions, StandbyOptionsV1, StoreId, SyncState, VOLUME_BYTES_DEFAULT,
-    VOLUME_COPIES_MAX, VOLUME_DAMAGE_LEVEL, VOLUME_MAINTENANCE_LEVEL, VOLUME_SYNC_INTERVAL_MS, VolumeCopy,
-    VolumeDamage, VolumeLineage, VolumeLoss, VolumeMount, VolumeOptions, VolumePrimary, VolumeRecord, VolumeRepair,
-    VolumeSettings, VolumeSite, VolumeSiteRole, VolumeUses, backup_warning, check_backup, check_external_source,
-    check_volume, round_volume_size, split_nfs_export,
+    BACKUP_INTERVAL_RANGE, BACKUP_TARGET_BYTES_MAX, BACKUPS_RETAINED_MAX, BackupPlan, BackupSchedule,
+    CHECKPOINT_INTERVAL_RANGE_MS, COPY_SET_NODES_MAX, CopyChange, CopySet, CopySetError, CopyState, EpochOrigin,
+    ExternalSource, Fallback, GROUP_MACHINES_MAX, MAX_LOSS_LEVEL, MaxLoss, MountSource, PendingFailover, Promotion,
+    Replication, ReplicationV1, SNAPSHOT_HOLD_MS, SNAPSHOT_INTERVAL_RANGE_MS, STANDBY_CHECKPOINTS_MAX,
+    SYNC_VOLUMES_LEVEL, ScheduledSnapshot, SnapshotSchedule, SnapshotSettings, StandbyOptions, StandbyOptionsV1,
+    StoreId, SyncState, VOLUME_BYTES_DEFAULT, VOLUME_COPIES_MAX, VOLUME_DAMAGE_LEVEL, VOLUME_MAINTENANCE_LEVEL,
+    VOLUME_SYNC_INTERVAL_MS, VolumeCopy, VolumeDamage, VolumeLineage, VolumeLoss, VolumeMount, VolumeOptions,
+    VolumePrimary, VolumeRecord, VolumeRepair, VolumeSettings, VolumeSite, VolumeSiteRole, VolumeUses, backup_warning,
+    check_backup, check_external_source, check_volume, round_volume_size, split_nfs_export,
 };
 
 pub(crate) use check::Invalid;

@@ -3,6 +3,7 @@
 //! One node, the primary, holds a volume's authoritative content and syncs it to copies on other nodes. A new epoch
 //! starts whenever the primary changes or the whole content is replaced.
 
+mod backup_schedule;
 mod copy_set;
 mod damage;
 mod external;
@@ -28,6 +29,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::records;
 
+pub use backup_schedule::*;
 pub use copy_set::*;
 pub use damage::*;
 pub use external::*;
@@ -133,17 +135,6 @@ impl BackupPlanV1 {
     pub fn new(target: String, interval_ms: u64, keep: u32, sealed: Vec<u8>) -> Self {
         BackupPlanV1 { target, interval_ms, keep, sealed, last_ms: None, last_attempt_ms: 0, problem: None }
     }
-
-    /// Stops the schedule until it is saved again. The released format has no field for this, so a pause is a failure
-    /// whose retry is never due.
-    pub fn pause(&mut self) {
-        self.last_attempt_ms = u64::MAX;
-        self.problem = Some("paused since the cluster was restored; resume with `smartnode backup --resume`".into());
-    }
-
-    pub fn is_paused(&self) -> bool {
-        self.last_attempt_ms == u64::MAX
-    }
 }
 
 /// A volume's record in the ledger. The sync lag of its copies is reported by nodes and not stored here.
@@ -165,6 +156,7 @@ pub struct VolumeRecordV1 {
     pub primary: Option<VolumePrimary>,
     /// Complete copies that are kept up to date. For a synchronous volume, those that may be promoted.
     pub copies: Vec<VolumeCopy>,
+    /// May be paused: see [`VolumeRecordV1::backup_schedule`].
     pub backup: Option<Box<BackupPlanV1>>,
     /// Whether the volume is marked for deletion, which frees its name. The record is removed once no node holds any of
     /// its data.
@@ -377,10 +369,11 @@ pub fn check_backup(plan: &BackupPlan) -> Result<(), Invalid> {
 /// backup interval.
 const BACKUP_GRACE_MS: std::ops::RangeInclusive<u64> = 900_000..=43_200_000;
 
-/// Returns a user-facing warning if the last scheduled backup failed or the next one is late.
-pub fn backup_warning(plan: &BackupPlan, now_ms: u64) -> Option<String> {
+/// Returns a user-facing warning if the schedule is paused, its last backup failed or the next one is late.
+pub fn backup_warning(schedule: BackupSchedule<'_>, now_ms: u64) -> Option<String> {
+    let plan = schedule.plan;
     let last = plan.last_ms.map_or("none".to_owned(), |last| human::age(now_ms, last));
-    if let Some(problem) = &plan.problem {
+    if let Some(problem) = schedule.problem() {
         return Some(format!("backups to {}: {problem} (last backup: {last})", plan.target));
     }
     let grace_ms = (plan.interval_ms / 4).clamp(*BACKUP_GRACE_MS.start(), *BACKUP_GRACE_MS.end());
@@ -397,6 +390,7 @@ mod tests {
     #[test]
     fn failed_or_late_backups_produce_a_warning() {
         const HOUR_MS: u64 = 3_600_000;
+        let warning = |plan: &BackupPlan, now_ms| backup_warning(BackupSchedule::from_plan(plan), now_ms);
         let plan = BackupPlan {
             target: "s3://b".into(),
             interval_ms: 24 * HOUR_MS,
@@ -406,17 +400,16 @@ mod tests {
             last_attempt_ms: HOUR_MS,
             problem: None,
         };
-        assert_eq!(backup_warning(&plan, 31 * HOUR_MS), None, "it may take its time");
-        let late = backup_warning(&plan, 32 * HOUR_MS).unwrap();
+        assert_eq!(warning(&plan, 31 * HOUR_MS), None, "it may take its time");
+        let late = warning(&plan, 32 * HOUR_MS).unwrap();
         assert_eq!(late, "backups to s3://b are late (last backup: 1d ago, expected every 1d 0h)");
+        let paused = backup_warning(BackupSchedule { plan: &plan, is_paused: true }, 3 * HOUR_MS).unwrap();
+        assert!(paused.starts_with("backups to s3://b: paused since"), "{paused}");
         let failed = BackupPlan { problem: Some("it is full".into()), ..plan.clone() };
-        assert_eq!(
-            backup_warning(&failed, 3 * HOUR_MS).unwrap(),
-            "backups to s3://b: it is full (last backup: 2h ago)"
-        );
-        assert!(backup_warning(&BackupPlan { last_ms: None, ..failed }, 0).unwrap().ends_with("(last backup: none)"));
+        assert_eq!(warning(&failed, 3 * HOUR_MS).unwrap(), "backups to s3://b: it is full (last backup: 2h ago)");
+        assert!(warning(&BackupPlan { last_ms: None, ..failed }, 0).unwrap().ends_with("(last backup: none)"));
         let never = BackupPlan { last_ms: None, ..plan };
-        assert_eq!(backup_warning(&never, 99 * HOUR_MS), None, "its volume may not be in use yet");
+        assert_eq!(warning(&never, 99 * HOUR_MS), None, "its volume may not be in use yet");
     }
 
     #[test]

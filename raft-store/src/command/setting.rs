@@ -96,6 +96,10 @@ pub enum SettingCommandV1 {
     Registry {
         address: Option<String>,
     },
+    /// Sets or releases the hold on the feature level.
+    HoldLevel {
+        is_held: bool,
+    },
 }
 pub type SettingCommand = SettingCommandV1;
 
@@ -121,6 +125,8 @@ impl SettingCommandV1 {
             SettingCommandV1::Mirror { mirror: None, .. } => "delete-registry-mirror",
             SettingCommandV1::Registry { address: Some(_) } => "enable-registry",
             SettingCommandV1::Registry { address: None } => "disable-registry",
+            SettingCommandV1::HoldLevel { is_held: true } => "hold-feature-level",
+            SettingCommandV1::HoldLevel { is_held: false } => "release-feature-level",
         }
     }
 
@@ -145,7 +151,7 @@ impl SettingCommandV1 {
             SettingCommandV1::Architecture(report) => report.0.to_string(),
             SettingCommandV1::Variant(command) => command.image.short(),
             SettingCommandV1::Mirror { registry, .. } => registry.clone(),
-            SettingCommandV1::Registry { .. } => "the cluster".to_owned(),
+            SettingCommandV1::Registry { .. } | SettingCommandV1::HoldLevel { .. } => "the cluster".to_owned(),
         }
     }
 
@@ -160,6 +166,7 @@ impl SettingCommandV1 {
                 IMAGE_VARIANTS_LEVEL
             }
             SettingCommandV1::Registry { .. } => REGISTRY_LEVEL,
+            SettingCommandV1::HoldLevel { .. } => crate::limits::SAFE_DEFAULTS_LEVEL,
             _ => 3,
         }
     }

@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Inner, Ledger};
 use crate::command::{Actor, Command, Envelope};
-use crate::policies::level_hold;
 use crate::tuning::{
     CATCH_UP_ENTRIES, IDLE_AFTER, IDLE_VOTER_CHECK_INTERVAL, LEAVING_TTL, MEMBER_CHANGE_TIMEOUT, TRANSFER_TIMEOUT,
     VOTER_CHECK_INTERVAL,
@@ -209,7 +208,8 @@ impl Inner {
     async fn raise_feature_level(&self, is_discovering: bool) {
         let is_expiring = || self.shared.read().state.has_expiring_level_hold();
         if is_expiring() && self.apply_whole_log().await && is_expiring() {
-            return self.propose_as_system(level_hold::hold()).await;
+            let hold = self.shared.read().state.level_hold_command(true);
+            return self.propose_as_system(hold).await;
         }
         let is_held = || self.shared.read().state.is_level_held();
         let current = self.shared.read().state.settings.feature_level;

@@ -10,7 +10,6 @@ pub mod connectivity;
 pub mod drills;
 pub mod git_sources;
 pub mod kv_durability;
-pub mod level_hold;
 pub mod log_retention;
 pub mod logins;
 pub mod mutes;

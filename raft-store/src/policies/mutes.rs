@@ -14,6 +14,9 @@ pub struct Mute {
 }
 
 fn read(record: &PolicyRecord) -> Option<Stored<'_, Mute>> {
+    if record.key.is_reserved() {
+        return None;
+    }
     let Policy::Mute { until_ms, reason } = &record.policy else { return None };
     Some(stored(record, Mute { until_ms: *until_ms, reason: reason.clone() }))
 }
@@ -30,7 +33,7 @@ impl State {
     }
 }
 
-/// Sets or deletes a mute.
+/// Sets or deletes a mute. A name from a user must pass [`State::check_mute_name`].
 pub fn set(tenant: Option<&Name>, name: &str, mute: Option<Mute>) -> Command {
     let policy = mute.map(|Mute { until_ms, reason }| Policy::Mute { until_ms, reason });
     put_or_delete(PolicyKey::new(PolicyKind::Mute, tenant, name), policy)

@@ -98,7 +98,9 @@ impl State {
         update_all(&mut self.volumes, |volume| {
             rewind.clamp_to_now(&mut volume.created_ms);
             volume.primary.iter_mut().for_each(|primary| clamp_in_order(&mut primary.since_ms));
-            volume.backup.iter_mut().for_each(|plan| rewind.adjust_backup(plan));
+            if volume.backup_schedule().is_some_and(|schedule| !schedule.is_paused) {
+                volume.backup.iter_mut().for_each(|plan| rewind.adjust_backup(plan));
+            }
             rewind.adjust_snapshots(&mut volume.options);
         });
         update_all(&mut self.certificates, |certificate| {
@@ -114,7 +116,9 @@ impl State {
             }
         });
         self.settings.extension.balanced.values_mut().for_each(|ms| rewind.clamp_to_now(ms));
-        self.settings.extension.backup.iter_mut().for_each(|plan| rewind.adjust_backup(plan));
+        if self.backup_schedule().is_some_and(|schedule| !schedule.is_paused) {
+            self.settings.extension.backup.iter_mut().for_each(|plan| rewind.adjust_backup(plan));
+        }
     }
 }
 
@@ -154,9 +158,6 @@ impl Rewind {
     }
 
     fn adjust_backup(self, plan: &mut BackupPlan) {
-        if plan.is_paused() {
-            return;
-        }
         plan.last_ms.iter_mut().chain([&mut plan.last_attempt_ms]).for_each(|ms| self.clamp_to_now(ms));
     }
 

@@ -176,6 +176,9 @@ impl State {
     }
 
     pub(super) fn apply_policy(&mut self, actor: &Actor, command: &PolicyCommand) -> Result<Outcome, Refusal> {
+        if let Some(outcome) = self.apply_late_level_hold(command) {
+            return Ok(outcome);
+        }
         match command {
             PolicyCommand::Site { key, action } => self.apply_site(actor, key, action)?,
             _ if command.key().is_some_and(|key| key.kind.is_site()) => {

@@ -23,6 +23,12 @@ pub struct SettingsExtension {
     /// Scheduled backups of the cluster itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<Box<BackupPlan>>,
+    /// Read it through [`super::State::backup_schedule`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_backup_paused: bool,
+    /// Read it through [`super::State::is_level_held`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_level_held: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "doors")]
     pub ingress_ports: BTreeMap<NodeId, Vec<u16>>,

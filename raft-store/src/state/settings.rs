@@ -7,7 +7,7 @@ use fabric::limits::{BALANCE_AFTER_MS, BALANCE_COOLDOWN, BALANCE_MOVES_MAX};
 use fabric::{Code, MachineId, Refusal, reason};
 
 use super::cluster::millis;
-use super::volumes::backups::{new_schedule, record_backup_result};
+use super::volumes::backups::{new_schedule, with_backup_result};
 use super::{State, truncate};
 use crate::command::{Command, Outcome, RegistryMirror, SettingCommand};
 use crate::limits::REASON_BYTES_MAX;
@@ -33,19 +33,19 @@ impl State {
             SettingCommand::Variant(command) => self.apply_variant(command),
             SettingCommand::Mirror { registry, mirror } => self.set_mirror(registry, mirror.as_deref()),
             SettingCommand::Registry { address } => self.set_registry(address.as_deref()),
+            SettingCommand::HoldLevel { is_held } => Ok(self.set_level_hold(*is_held)),
             SettingCommand::Balance { after_ms } => self.set_balancing(*after_ms),
             SettingCommand::Rebalance { machines, .. } => self.record_rebalance(machines),
             SettingCommand::BackUp { plan } => {
-                let current = self.settings.extension.backup.as_deref();
-                self.settings.extension.backup =
-                    plan.as_deref().map(|plan| new_schedule(plan, current)).transpose()?.map(Box::new);
+                let plan = plan.as_deref().map(|plan| new_schedule(plan, self.backup_schedule())).transpose()?;
+                self.set_backup_schedule(plan);
                 Ok(Outcome::Done { revision: self.revision() })
             }
             SettingCommand::BackedUp { created_ms, problem } => {
-                let now_ms = self.now_ms();
                 // The schedule may have been removed meanwhile.
-                if let Some(plan) = &mut self.settings.extension.backup {
-                    record_backup_result(plan, now_ms, *created_ms, problem.as_deref());
+                if let Some(schedule) = self.backup_schedule() {
+                    let plan = with_backup_result(schedule, self.now_ms(), *created_ms, problem.as_deref());
+                    self.set_backup_schedule(Some(plan));
                 }
                 Ok(Outcome::Done { revision: self.revision() })
             }

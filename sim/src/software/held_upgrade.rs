@@ -6,7 +6,6 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_store::policies::level_hold;
 use smartnode_cluster::Cluster;
 
 use crate::actor::Boot;
@@ -73,18 +72,19 @@ impl HeldUpgrade {
 
     /// Runs on one node. Returns only after a violation.
     pub async fn run(&self, boot: &Boot, cluster: &Cluster, roster: &Roster) {
+        let hold_command = |is_held| cluster.ledger().read(|state| state.level_hold_command(is_held));
         loop {
             let phase = self.advance(boot, roster);
             if phase == Phase::Finalized {
                 if cluster.ledger().read(|state| state.is_level_held()) {
                     // The next pass retries.
-                    let _ = cluster.submit(level_hold::release()).await;
+                    let _ = cluster.submit(hold_command(false)).await;
                 } else if let Some(confirmation) = cluster.ledger().upgrade_confirmation(true) {
                     let _ = cluster.submit(confirmation).await;
                 }
             } else if let Some(violation) = cluster.ledger().read(held_level::check) {
                 return boot.recorder.violation(&violation);
-            } else if phase == Phase::Starting && cluster.submit(level_hold::hold()).await.is_ok() {
+            } else if phase == Phase::Starting && cluster.submit(hold_command(true)).await.is_ok() {
                 let mut progress = self.0.lock();
                 progress.phase = progress.phase.max(Phase::Held);
             }

@@ -47,6 +47,9 @@ pub struct VolumeOptions {
     /// Whether this volume's backup schedule covers all volumes of its placement group.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub backup_group: bool,
+    /// Read it through [`super::VolumeRecord::backup_schedule`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_backup_paused: bool,
     /// The cluster's backup lineage, repeated here because workers do not receive the cluster's settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lineage: Option<String>,

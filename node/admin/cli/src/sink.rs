@@ -18,8 +18,6 @@ use super::session::Session;
 use super::stdin::read_url;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The ledger stores the feature level hold as this alert mute.
-const HOLD_MUTE: &str = "upgrade-hold";
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -271,15 +269,6 @@ pub(crate) fn alerts_table(Alarms { items, count, mutes, resolving }: &Alarms) -
     text
 }
 
-/// Refuses to unmute the hold, which only `node feature-level finalize` releases.
-fn check_unmute(target: &str, tenant: Option<&str>) -> Result<()> {
-    if target != HOLD_MUTE || tenant.is_some() {
-        return Ok(());
-    }
-    Err(CliError::new(Exit::Conflict, format!("{target} holds the feature level and cannot be unmuted"))
-        .hint("smartnode node feature-level finalize"))
-}
-
 pub(crate) async fn run_alert(session: &mut Session, command: AlertCommand) -> Result<()> {
     let (what, length, why) = match command {
         AlertCommand::List => {
@@ -304,7 +293,6 @@ pub(crate) async fn run_alert(session: &mut Session, command: AlertCommand) -> R
         AlertCommand::Unmute { what } => (what, Duration::ZERO, String::new()),
     };
     let message = if length.is_zero() {
-        check_unmute(&what, session.global.tenant.as_deref())?;
         format!("{what} unmuted")
     } else {
         format!("{what} muted for {}", human::duration(length))

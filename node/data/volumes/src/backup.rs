@@ -21,7 +21,7 @@ pub(crate) mod units;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{BackupPlan, Retention, VolumeRecord, check_backup};
+use fabric::model::{BackupPlan, BackupSchedule, Retention, VolumeRecord, check_backup};
 use fabric::{Clock, Code, Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
@@ -285,14 +285,18 @@ async fn open_writer(
     Ok(BackupWriter::begin(repository, &holder).await?)
 }
 
-/// When the next backup is due, in Unix milliseconds. Ignores a last backup time that is too far in the future, since
-/// it must come from a wrong clock.
-pub fn next_backup_due_ms(plan: &BackupPlan, now_ms: u64) -> u64 {
+/// When the next backup is due, in Unix milliseconds. `None` during a pause. Ignores a last backup time that is too far
+/// in the future, since it must come from a wrong clock.
+pub fn next_backup_due_ms(schedule: BackupSchedule<'_>, now_ms: u64) -> Option<u64> {
+    if schedule.is_paused {
+        return None;
+    }
+    let plan = schedule.plan;
     let last_ms = plan.last_ms.filter(|last| *last <= now_ms.saturating_add(CLOCK_SKEW_MS));
     let next = last_ms.map_or(0, |last| last.saturating_add(plan.interval_ms));
     let retry =
         plan.problem.as_ref().map_or(0, |_| plan.last_attempt_ms.saturating_add(RETRY_MS.min(plan.interval_ms)));
-    next.max(retry)
+    Some(next.max(retry))
 }
 
 /// Runs the scheduled backups of this node's volumes, one at a time, until shutdown.
@@ -305,7 +309,7 @@ pub(crate) async fn run(manager: &VolumeManager) {
             let is_here =
                 |volume: &&VolumeRecord| local_primary(cluster, volume).is_some_and(|primary| primary.settled);
             let planned = state.volumes_on(cluster.me()).filter(is_here);
-            planned.filter_map(|volume| Some((next_backup_due_ms(volume.backup.as_deref()?, now_ms), volume.id))).min()
+            planned.filter_map(|volume| Some((next_backup_due_ms(volume.backup_schedule()?, now_ms)?, volume.id))).min()
         });
         let wait = next.map_or(BACKUP_POLL_INTERVAL, |(at, _)| {
             Duration::from_millis(at.saturating_sub(now_ms)).min(BACKUP_POLL_INTERVAL)
@@ -425,18 +429,20 @@ mod tests {
     #[test]
     fn backup_is_due_after_interval_or_sooner_on_failure() {
         let plan = BackupPlan::new("/mnt".into(), 86_400_000, 7, vec![]);
-        assert_eq!(next_backup_due_ms(&plan, 9), 0, "at once");
+        assert_eq!(next_backup_due_ms(BackupSchedule { plan: &plan, is_paused: true }, 9), None);
+        let due_ms = |plan: &BackupPlan, now_ms| next_backup_due_ms(BackupSchedule::from_plan(plan), now_ms).unwrap();
+        assert_eq!(due_ms(&plan, 9), 0, "at once");
         let succeeded = BackupPlan { last_ms: Some(1_000), ..plan.clone() };
-        assert_eq!(next_backup_due_ms(&succeeded, 2_000), 86_401_000);
+        assert_eq!(due_ms(&succeeded, 2_000), 86_401_000);
         assert_eq!(
-            next_backup_due_ms(&BackupPlan { last_ms: Some(2 * CLOCK_SKEW_MS), ..succeeded.clone() }, 2_000),
+            due_ms(&BackupPlan { last_ms: Some(2 * CLOCK_SKEW_MS), ..succeeded.clone() }, 2_000),
             0,
             "that was never"
         );
         let failed = BackupPlan { last_attempt_ms: 86_401_000, problem: Some("it is full".into()), ..succeeded };
-        assert_eq!(next_backup_due_ms(&failed, 86_402_000), 86_401_000 + RETRY_MS);
+        assert_eq!(due_ms(&failed, 86_402_000), 86_401_000 + RETRY_MS);
         let never =
             BackupPlan { last_attempt_ms: 5_000, problem: Some("it is full".into()), interval_ms: 60_000, ..plan };
-        assert_eq!(next_backup_due_ms(&never, 5_000), 65_000);
+        assert_eq!(due_ms(&never, 5_000), 65_000);
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use fabric::Code;
-use fabric::model::{BackupPlan, Retention};
+use fabric::model::{BackupPlan, BackupSchedule, Retention};
 use futures_util::stream::BoxStream;
 use raft_store::command::{Command, SettingCommand};
 use smartnode_api::handler::*;
@@ -28,12 +28,15 @@ fn no_schedule() -> Failure {
 
 impl ClusterBackups {
     fn plan(&self) -> Option<Box<BackupPlan>> {
-        self.requests.cluster().ledger().read(|state| state.settings.extension.backup.clone())
+        self.requests.cluster().ledger().read(|state| state.backup_schedule().map(BackupSchedule::to_plan))
     }
 
     fn plan_view(&self, plan: &BackupPlan) -> VolumeBackups {
         let cluster = self.requests.cluster();
-        let view = VolumeBackups { lineage: cluster.ledger().read(backup_lineages).pop(), ..plan.clone().into() };
+        let view = VolumeBackups {
+            lineage: cluster.ledger().read(backup_lineages).pop(),
+            ..BackupSchedule::from_plan(plan).into()
+        };
         load_cluster_backup_secrets(cluster, plan).unwrap_or_default().add_to(view)
     }
 
@@ -113,7 +116,7 @@ impl ClusterBackups {
         let current = self.plan().ok_or_else(no_schedule)?;
         let mut secrets = load_cluster_backup_secrets(cluster, &current)?;
         let sets_target = update.place.is_some();
-        let plan = secrets.update(cluster, &cluster.id().to_string(), &current, update)?;
+        let plan = secrets.update(cluster, &cluster.id().to_string(), BackupSchedule::from_plan(&current), update)?;
         if sets_target {
             check_backup_target(cluster, &secrets.target)?;
         }

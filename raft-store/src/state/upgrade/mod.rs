@@ -6,6 +6,8 @@ use super::State;
 use crate::limits::SAFE_DEFAULTS_LEVEL;
 
 mod apps;
+mod backup_pause;
+mod level_hold;
 mod machines;
 mod ports;
 
@@ -37,6 +39,8 @@ impl State {
 
     /// Converts existing resources. Called once, when the level has just reached [`SAFE_DEFAULTS_LEVEL`].
     pub(super) fn convert_to_safe_defaults(&mut self) {
+        backup_pause::convert(self);
+        level_hold::convert(self);
         apps::convert(self);
         ports::convert(self);
         machines::convert(self);

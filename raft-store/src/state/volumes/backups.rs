@@ -1,6 +1,8 @@
 //! Backups of volumes: their schedules and results, and volumes that are restored from a backup.
 
-use fabric::model::{BackupPlan, EpochOrigin, Name, VolumePrimary, VolumeRecord, check_backup, check_volume};
+use fabric::model::{
+    BackupPlan, BackupSchedule, EpochOrigin, Name, VolumePrimary, VolumeRecord, check_backup, check_volume,
+};
 use fabric::{NodeId, Refusal, VolumeId};
 
 use super::super::{State, truncate};
@@ -10,29 +12,36 @@ use crate::command::{Outcome, VolumeCommand};
 /// Backup error messages are truncated to this length.
 const PROBLEM_BYTES_MAX: usize = 500;
 
-/// Validates a new schedule and resets its status. The time of the last backup is kept if the target is unchanged.
-pub(in crate::state) fn new_schedule(plan: &BackupPlan, current: Option<&BackupPlan>) -> Result<BackupPlan, Refusal> {
+/// Validates a new schedule and resets its status. The time of the last backup is kept if the target is unchanged. A
+/// command can keep a pause, but cannot start one.
+pub(in crate::state) fn new_schedule(
+    plan: &BackupPlan,
+    current: Option<BackupSchedule<'_>>,
+) -> Result<Box<BackupPlan>, Refusal> {
     check_backup(plan)?;
-    let last_ms = current.filter(|current| current.target == plan.target).and_then(|current| current.last_ms);
-    let mut saved = BackupPlan { last_ms, last_attempt_ms: 0, problem: None, ..plan.clone() };
-    if plan.is_paused() && current.is_some_and(BackupPlan::is_paused) {
-        saved.pause();
-    }
-    Ok(saved)
+    let last_ms = current.filter(|current| current.plan.target == plan.target).and_then(|current| current.plan.last_ms);
+    let saved = BackupPlan { last_ms, last_attempt_ms: 0, problem: None, ..plan.clone() };
+    let is_paused = BackupSchedule::from_plan(plan).is_paused && current.is_some_and(|current| current.is_paused);
+    Ok(BackupSchedule { plan: &saved, is_paused }.to_plan())
 }
 
-pub(in crate::state) fn record_backup_result(
-    plan: &mut BackupPlan,
+pub(in crate::state) fn with_backup_result(
+    schedule: BackupSchedule<'_>,
     now_ms: u64,
     created_ms: Option<u64>,
     problem: Option<&str>,
-) {
+) -> Box<BackupPlan> {
+    let mut plan = schedule.to_plan();
     plan.last_ms = created_ms.or(plan.last_ms);
-    if plan.is_paused() {
-        return;
+    if !schedule.is_paused {
+        plan.last_attempt_ms = now_ms;
+        plan.problem = problem.map(|problem| truncate(problem, PROBLEM_BYTES_MAX));
     }
-    plan.last_attempt_ms = now_ms;
-    plan.problem = problem.map(|problem| truncate(problem, PROBLEM_BYTES_MAX));
+    plan
+}
+
+fn paused(schedule: BackupSchedule<'_>) -> Box<BackupPlan> {
+    BackupSchedule { is_paused: true, ..schedule }.to_plan()
 }
 
 impl State {
@@ -45,13 +54,13 @@ impl State {
     /// schedules.
     pub(crate) fn start_backup_lineage(&mut self, lineage: String) {
         self.settings.extension.lineages.push(lineage.clone());
-        self.settings.extension.backup.iter_mut().for_each(|plan| plan.pause());
+        self.set_backup_schedule(self.backup_schedule().map(paused));
         self.update_named_targets(|target| target.is_paused = true);
-        for id in self.volumes.keys().copied().collect::<Vec<_>>() {
-            if let Some(volume) = self.volumes.get_mut(&id) {
-                volume.options.lineage = Some(lineage.clone());
-                volume.backup.iter_mut().for_each(|plan| plan.pause());
-            }
+        for volume in self.volumes.values().cloned().collect::<Vec<_>>() {
+            let plan = volume.backup_schedule().map(paused);
+            let mut volume = self.with_backup_schedule(volume, plan);
+            volume.options.lineage = Some(lineage.clone());
+            self.volumes.insert(volume.id, volume);
         }
     }
 
@@ -79,8 +88,8 @@ impl State {
         expected: Option<u64>,
     ) -> Result<Outcome, Refusal> {
         let volume = self.require_volume(tenant, name, expected)?;
-        let plan = plan.map(|plan| new_schedule(plan, volume.backup.as_deref())).transpose()?;
-        let mut changed = VolumeRecord { backup: plan.map(Box::new), ..volume.clone() };
+        let plan = plan.map(|plan| new_schedule(plan, volume.backup_schedule())).transpose()?;
+        let mut changed = self.with_backup_schedule(volume.clone(), plan);
         changed.options.backup_group = false;
         self.put_volume(changed);
         Ok(Outcome::Done { revision: self.revision() })
@@ -93,11 +102,11 @@ impl State {
         created_ms: Option<u64>,
         problem: Option<&str>,
     ) -> Result<Outcome, Refusal> {
-        let mut volume = self.volume_on_primary(actor, id, epoch)?.clone();
+        let volume = self.volume_on_primary(actor, id, epoch)?.clone();
         // The schedule may have been removed meanwhile.
-        let Some(plan) = &mut volume.backup else { return Ok(Outcome::Done { revision: volume.revision }) };
-        record_backup_result(plan, self.now_ms(), created_ms, problem);
-        self.put_volume(volume);
+        let Some(schedule) = volume.backup_schedule() else { return Ok(Outcome::Done { revision: volume.revision }) };
+        let plan = with_backup_result(schedule, self.now_ms(), created_ms, problem);
+        self.put_volume(self.with_backup_schedule(volume, Some(plan)));
         Ok(Outcome::Done { revision: self.revision() })
     }
 }

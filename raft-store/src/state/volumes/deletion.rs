@@ -113,12 +113,8 @@ impl State {
         volume.options.constraints.clone_from(&request.constraints);
         volume.options.preferences.clone_from(&request.preferences);
         volume.options.snapshot_group.clone_from(&request.snapshot_group);
-        self.put_volume(VolumeRecord {
-            primary: Some(primary),
-            snapshot_of: *snapshot_of,
-            backup: backup.clone(),
-            ..volume
-        });
+        let volume = self.with_backup_schedule(volume, backup.clone());
+        self.put_volume(VolumeRecord { primary: Some(primary), snapshot_of: *snapshot_of, ..volume });
         Ok(Outcome::Done { revision: self.revision() })
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use fabric::NodeId;
-use fabric::model::{self, BackupPlan, ExternalSource, Name, VOLUME_BYTES_DEFAULT, VOLUME_SYNC_INTERVAL_MS};
+use fabric::model::{self, BackupSchedule, ExternalSource, Name, VOLUME_BYTES_DEFAULT, VOLUME_SYNC_INTERVAL_MS};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -374,11 +374,17 @@ pub struct VolumeBackups {
     pub region: Option<String>,
 }
 
-impl From<BackupPlan> for VolumeBackups {
-    fn from(plan: BackupPlan) -> Self {
-        let paused = plan.is_paused();
-        let BackupPlan { target: to, interval_ms: every_ms, keep, last_ms, problem, .. } = plan;
-        VolumeBackups { to, every_ms, keep, last_ms, problem, paused, ..VolumeBackups::default() }
+impl From<BackupSchedule<'_>> for VolumeBackups {
+    fn from(schedule: BackupSchedule<'_>) -> Self {
+        VolumeBackups {
+            to: schedule.plan.target.clone(),
+            every_ms: schedule.plan.interval_ms,
+            keep: schedule.plan.keep,
+            last_ms: schedule.plan.last_ms,
+            problem: schedule.problem().map(str::to_owned),
+            paused: schedule.is_paused,
+            ..VolumeBackups::default()
+        }
     }
 }
 

@@ -3,7 +3,6 @@
 use std::sync::{Arc, Weak};
 
 use fabric::Code;
-use raft_store::policies::level_hold;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_api_types::ops;
@@ -20,17 +19,19 @@ pub(super) fn routes(handle: &Weak<Requests>) -> Vec<Route> {
 impl Requests {
     async fn hold_level(self: Arc<Self>, write: Write) -> Result<StatusCode> {
         require_operator(&write.caller)?;
-        self.set_policy(&write, level_hold::hold()).await?;
+        let hold = self.cluster().ledger().read(|state| state.level_hold_command(true));
+        self.write(&write, hold).await?;
         Ok(StatusCode::NO_CONTENT)
     }
 
     async fn release_level(self: Arc<Self>, write: Write) -> Result<StatusCode> {
         require_operator(&write.caller)?;
-        match self.set_policy(&write, level_hold::release()).await {
+        let cluster = self.cluster();
+        let release = cluster.ledger().read(|state| state.level_hold_command(false));
+        match self.write(&write, release).await {
             Err(failure) if failure.refusal.code != Code::NotFound => return Err(failure),
             _ => {}
         }
-        let cluster = self.cluster();
         if let Some(confirmation) = cluster.ledger().upgrade_confirmation(!cluster.has_settled()) {
             // The release has used the request's idempotency key, and repeating this command changes nothing.
             self.write(&Write { idempotency: None, ..write }, confirmation).await?;

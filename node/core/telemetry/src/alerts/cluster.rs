@@ -54,7 +54,7 @@ pub(super) fn limit_minority_alerts(alerts: &mut Vec<Alert>, state: &State, obse
 
 /// Returns an alert if the cluster's own backups are late or have failed.
 pub(crate) fn backup_alert(state: &State, now_ms: u64) -> Option<Alert> {
-    let reason = backup_warning(state.settings.extension.backup.as_deref()?, now_ms)?;
+    let reason = backup_warning(state.backup_schedule()?, now_ms)?;
     Some(cluster_alert("backup", "backup", reason, "smartnode backup --schedule"))
 }
 

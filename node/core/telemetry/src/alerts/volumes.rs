@@ -85,7 +85,8 @@ pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observ
         let copies = observed.volumes.get(&volume.id).filter(|_| is_available && blocked.is_none());
         let copies = copies.map(|message| ("copies", message.clone()));
         all.extend(blocked);
-        let backups = volume.backup.as_deref().filter(|_| is_available).and_then(|plan| backup_warning(plan, now_ms));
+        let backups =
+            if is_available { volume.backup_schedule().and_then(|it| backup_warning(it, now_ms)) } else { None };
         let snapshots = volume.snapshot_warning(now_ms).filter(|_| is_available).map(|message| ("snapshot", message));
         let backups = backups.map(|message| ("backup", message));
         for (code, reason) in loss.into_iter().chain(copies).chain(backups).chain(snapshots) {

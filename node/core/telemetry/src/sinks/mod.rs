@@ -16,8 +16,8 @@ use std::sync::{Arc, Weak};
 use fabric::model::Name;
 use fabric::{Code, NodeId, Refusal, random_bytes};
 use raft_store::command::{self, PolicyKey};
+use raft_store::policies::mutes;
 use raft_store::policies::sinks::{self, SinkRecord};
-use raft_store::policies::{level_hold, mutes};
 use raft_store::state::{SINK_STORE_LEVEL, State};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
@@ -341,7 +341,6 @@ impl Telemetry {
             });
             let mutes = state.mutes().filter(|it| is_in_scope(state, it.key.tenant.as_ref(), tenant));
             let mutes = mutes.filter(|it| it.value.until_ms > now_ms && !it.key.name.starts_with(ACKNOWLEDGED_PREFIX));
-            let mutes = mutes.filter(|it| it.key.tenant.is_some() || it.key.name != level_hold::MUTE_NAME);
             let mutes = mutes.map(|it| Mute {
                 what: it.key.name.clone(),
                 tenant: it.key.tenant.as_ref().map(ToString::to_string),
@@ -399,13 +398,7 @@ impl Telemetry {
         if for_ms > MUTE_MS_MAX {
             return Err(Failure::invalid("for_ms", for_ms, "at most 30 days"));
         }
-        if for_ms == 0 && tenant.is_none() && target == level_hold::MUTE_NAME {
-            return Err(Failure::new(
-                Code::Conflict,
-                format!("{target} holds the feature level and cannot be unmuted"),
-            )
-            .hint("smartnode node feature-level finalize"));
-        }
+        State::check_mute_name(tenant.as_ref(), &target)?;
         let mute = (for_ms > 0).then(|| mutes::Mute { until_ms: self.cluster.ledger().now_ms() + for_ms, reason });
         self.requests.set_policy(&write, mutes::set(tenant.as_ref(), &target, mute)).await?;
         Ok(StatusCode::NO_CONTENT)

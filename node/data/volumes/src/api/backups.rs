@@ -264,7 +264,7 @@ impl VolumeManager {
         self.cluster.ledger().linearizable().await?;
         let lookup = || self.volume_named(tenant, name).ok_or_else(|| Failure::not_found("volume", name));
         let mut volume = lookup()?;
-        let current = volume.backup.as_deref().ok_or_else(|| no_schedule(name))?;
+        let current = volume.backup_schedule().ok_or_else(|| no_schedule(name))?;
         let mut secrets = load_for_volume(&self.cluster, &volume).await?;
         let is_group = update.group.unwrap_or(volume.options.backup_group);
         let sets_target = update.place.is_some();
@@ -275,7 +275,12 @@ impl VolumeManager {
         let command = plan_command(&volume, Some(plan.clone()), is_group, write.if_revision.or(Some(volume.revision)));
         self.requests.write(write, Command::Volume(Box::new(command))).await?;
         match write.dry_run {
-            true => (volume.backup, volume.options.backup_group) = (Some(plan), is_group),
+            true => {
+                // The plan of a command includes its pause.
+                volume.options.is_backup_paused = false;
+                volume.options.backup_group = is_group;
+                volume.backup = Some(plan);
+            }
             false => volume = lookup()?,
         }
         let backups = schedule::view(&volume).map(|view| secrets.add_to(view));

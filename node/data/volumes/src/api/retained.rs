@@ -254,7 +254,7 @@ impl OriginalVolume {
                 ..content
             },
             snapshot_of: old.snapshot_of,
-            backup: old.backup.clone(),
+            backup: old.backup_schedule().map(|schedule| schedule.to_plan()),
             backup_group: old.options.backup_group,
             constraints: old.options.constraints.clone(),
             preferences: old.options.preferences.clone(),

@@ -1,7 +1,7 @@
 //! Shows and changes backup schedules. A node merges the changes, because clients cannot read the stored credentials.
 
 use fabric::Refusal;
-use fabric::model::{BackupPlan, Retention, VolumeRecord};
+use fabric::model::{BackupPlan, BackupSchedule, Retention, VolumeRecord};
 use raft_store::state::State;
 use smartnode_api_types::types::{BackupTarget, UpdateBackupSchedule, VolumeBackups};
 use smartnode_cluster::Cluster;
@@ -18,7 +18,7 @@ pub fn backup_lineages(state: &State) -> Vec<String> {
 /// A volume's schedule, without the encrypted settings.
 pub(crate) fn view(volume: &VolumeRecord) -> Option<VolumeBackups> {
     let lineage = Some(volume.options.lineage.as_deref().unwrap_or(ORIGINAL_LINEAGE).to_owned());
-    Some(VolumeBackups { lineage, group: volume.options.backup_group, ..volume.backup.as_deref()?.clone().into() })
+    Some(VolumeBackups { lineage, group: volume.options.backup_group, ..volume.backup_schedule()?.into() })
 }
 
 pub(crate) fn with_periods(view: VolumeBackups, periods: Retention) -> VolumeBackups {
@@ -56,7 +56,7 @@ impl ScheduleSecrets {
         &mut self,
         cluster: &Cluster,
         owner_id: &str,
-        current: &BackupPlan,
+        current: BackupSchedule<'_>,
         update: UpdateBackupSchedule,
     ) -> Result<Box<BackupPlan>, Refusal> {
         self.periods = Retention {
@@ -66,7 +66,7 @@ impl ScheduleSecrets {
             weekly: update.keep_weekly.unwrap_or(self.periods.weekly),
         };
         let UpdateBackupSchedule { place, every_ms, keep, before, after, images, no_images, resume, .. } = update;
-        let stays_paused = current.is_paused() && !resume && place.is_none();
+        let stays_paused = current.is_paused && !resume && place.is_none();
         if let Some(place) = place {
             self.target = merge_target(&self.target, place);
         }
@@ -76,12 +76,9 @@ impl ScheduleSecrets {
         if images.is_some() || no_images {
             (self.images, self.no_images) = (images.unwrap_or_default(), no_images);
         }
-        let retention = (every_ms.unwrap_or(current.interval_ms), keep.unwrap_or(current.keep));
-        let mut plan = build_backup_plan(cluster, owner_id, self.clone(), retention)?;
-        if stays_paused {
-            plan.pause();
-        }
-        Ok(plan)
+        let retention = (every_ms.unwrap_or(current.plan.interval_ms), keep.unwrap_or(current.plan.keep));
+        let plan = build_backup_plan(cluster, owner_id, self.clone(), retention)?;
+        Ok(BackupSchedule { plan: &plan, is_paused: stays_paused }.to_plan())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fabric::model::{BackupPlan, Name, Retention};
+use fabric::model::{BackupPlan, BackupSchedule, Name, Retention};
 use fabric::{Code, Refusal};
 use raft_store::policies::protection::{NamedTarget, if_revision, set_target, target_key};
 use raft_store::state::State;
@@ -145,7 +145,7 @@ impl Protect {
         let plan = BackupPlan::new(current.location, current.every_ms, current.retention.last, Vec::new());
         let update =
             UpdateBackupSchedule { place, every_ms, keep, keep_hourly, keep_daily, keep_weekly, ..Default::default() };
-        let plan = secrets.update(&self.cluster, name.as_str(), &plan, update)?;
+        let plan = secrets.update(&self.cluster, name.as_str(), BackupSchedule::from_plan(&plan), update)?;
         let (is_restricted, tenants) = match tenants {
             Some(names) => (!names.is_empty(), self.existing_tenants(&names)?),
             None => (current.is_restricted, current.tenants),

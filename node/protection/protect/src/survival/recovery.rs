@@ -1,7 +1,7 @@
 //! The copies of a unit's data outside the cluster's volumes, and the cost of the failures that need them.
 
 use fabric::NodeId;
-use fabric::model::{BackupPlan, OnLoss, VolumeRecord};
+use fabric::model::{BackupSchedule, OnLoss, VolumeRecord};
 use smartnode_api_types::types::FailureImpact;
 use smartnode_scheduler::Outage;
 
@@ -77,9 +77,17 @@ fn unit_backup(facts: &UnitFacts<'_>, has_data: impl Fn(&Success) -> bool) -> Op
 }
 
 /// `volume` is `None` for the backup of the cluster.
-fn scheduled_backup(facts: &UnitFacts<'_>, plan: &BackupPlan, volume: Option<&VolumeRecord>) -> Option<RecoveryPoint> {
+fn scheduled_backup(
+    facts: &UnitFacts<'_>,
+    schedule: BackupSchedule<'_>,
+    volume: Option<&VolumeRecord>,
+) -> Option<RecoveryPoint> {
     // The last backup may be incomplete if there is a problem.
-    let age_ms = facts.cluster.now_ms.saturating_sub(plan.last_ms.filter(|_| plan.problem.is_none())?);
+    if schedule.problem().is_some() {
+        return None;
+    }
+    let plan = schedule.plan;
+    let age_ms = facts.cluster.now_ms.saturating_sub(plan.last_ms?);
     let action = format!("restore the {}'s backup", if volume.is_some() { "volume" } else { "cluster" });
     let hosts = facts.cluster.directories.hosts(&plan.target, volume.and_then(|it| Some(it.primary?.node)));
     Some(RecoveryPoint { lost_ms: age_ms.max(plan.interval_ms), action, hosts })
@@ -91,19 +99,19 @@ fn backups(facts: &UnitFacts<'_>, data: Data<'_>) -> [Option<RecoveryPoint>; 2] 
         Data::Volume(volume) => {
             let of_group = || {
                 let mut siblings = state.sibling_volumes(volume).into_iter().filter(|it| it.options.backup_group);
-                let plan = siblings.find_map(|sibling| sibling.backup.as_deref());
-                plan.filter(|plan| plan.last_ms >= Some(volume.created_ms))
+                let schedule = siblings.find_map(|sibling| sibling.backup_schedule());
+                schedule.filter(|schedule| schedule.plan.last_ms >= Some(volume.created_ms))
             };
-            let plan = volume.backup.as_deref().or_else(of_group);
+            let schedule = volume.backup_schedule().or_else(of_group);
             // An earlier volume with the same name had other data.
             let has_volume = |success: &Success| {
                 success.finished_ms >= volume.created_ms && success.volumes.iter().any(|it| it == volume.name.as_str())
             };
-            [unit_backup(facts, has_volume), plan.and_then(|it| scheduled_backup(facts, it, Some(volume)))]
+            [unit_backup(facts, has_volume), schedule.and_then(|it| scheduled_backup(facts, it, Some(volume)))]
         }
         Data::Store => {
-            let plan = state.settings.extension.backup.as_deref();
-            [unit_backup(facts, |_| true), plan.and_then(|it| scheduled_backup(facts, it, None))]
+            let schedule = state.backup_schedule();
+            [unit_backup(facts, |_| true), schedule.and_then(|it| scheduled_backup(facts, it, None))]
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Compares a unit's declared protection with its state. The texts contain no ages, since the ledger stores them.
 
-use fabric::model::{BackupPlan, Name, Replication, VolumeRecord, backup_warning};
+use fabric::model::{BackupPlan, BackupSchedule, Name, Replication, VolumeRecord, backup_warning};
 use smartnode_api_types::types::FailureCost;
 
 use super::facts::UnitFacts;
@@ -131,7 +131,8 @@ fn backup_violation(facts: &UnitFacts<'_>, name: &Name) -> Option<Violation> {
         return Some(Violation { grace_ms: FIRST_BACKUP_GRACE_MS, ..violation(format!("{name} has no backup yet")) });
     };
     let schedule = BackupPlan::new(String::new(), target.every_ms, 1, Vec::new());
-    backup_warning(&BackupPlan { last_ms: Some(success.finished_ms), ..schedule }, facts.cluster.now_ms)?;
+    let plan = BackupPlan { last_ms: Some(success.finished_ms), ..schedule };
+    backup_warning(BackupSchedule::from_plan(&plan), facts.cluster.now_ms)?;
     Some(violation(format!("the backup to {name} is overdue")))
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{BackupPlan, RaftRole};
+use fabric::model::{BackupPlan, BackupSchedule, RaftRole};
 use fabric::{BoxFuture, Code, Refusal};
 use futures_util::StreamExt;
 use raft_store::command::{Command, SettingCommand};
@@ -28,8 +28,8 @@ async fn run(backups: Arc<ClusterBackups>) {
     let mut changes = cluster.ledger().watch(&[Topic::Settings]);
     loop {
         let now_ms = cluster.ledger().now_ms();
-        let plan = cluster.ledger().read(|state| state.settings.extension.backup.clone());
-        let due_ms = plan.as_deref().map(|plan| next_backup_due_ms(plan, now_ms));
+        let plan = cluster.ledger().read(|state| state.backup_schedule().map(BackupSchedule::to_plan));
+        let due_ms = plan.as_deref().and_then(|plan| next_backup_due_ms(BackupSchedule::from_plan(plan), now_ms));
         let wait = due_ms.map_or(BACKUP_POLL_INTERVAL, |due_ms| {
             Duration::from_millis(due_ms.saturating_sub(now_ms)).min(BACKUP_POLL_INTERVAL)
         });
