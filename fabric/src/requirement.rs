@@ -22,7 +22,7 @@ impl MissingRequirement {
         found.cloned().or_else(|| Self::find_in(error.source()?))
     }
 
-    /// Recognizes a refusal that this node has built from [`Self::reason`].
+    /// Recognizes a refusal that was built from [`Self::reason`].
     pub fn from_refusal(refusal: &Refusal) -> Option<Self> {
         match refusal.reason() {
             Reason::Coded(ReasonCode::MissingRequirement, parts) => Some(Self(parts.first()?.to_string())),

@@ -15,11 +15,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::codes::Code;
+use crate::extension::ExtensionV1;
 use crate::human;
 use crate::ids::NodeId;
 use crate::model::Role;
 use crate::reason::Reason;
-use crate::records;
+use crate::{records, wire};
 
 /// The numeric type of a request. Numbers are never reused; docs/development/numbers.md lists the assigned ones and the
 /// next free one.
@@ -39,7 +40,8 @@ pub struct RefusalV1 {
     pub value: Option<String>,
     /// The next step for the user.
     pub hint: Option<String>,
-    /// `message` and `hint` as structured [`Reason`]s, for storing in the ledger. Not sent to peers.
+    /// `message` and `hint` as structured [`Reason`]s, for the ledger and for redaction. Not part of the archive: see
+    /// [`RefusalV1::reasons_frame`].
     #[rkyv(with = rkyv::with::Skip)]
     pub reasons: RefusalReasons,
 }
@@ -55,6 +57,13 @@ pub struct RefusalReasons(Box<CodedTexts>);
 struct CodedTexts {
     message: Option<Reason>,
     hint: Option<Reason>,
+}
+
+/// The encoded reasons that follow a refusal on its way to a peer.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct SentReasons {
+    message: Option<String>,
+    hint: Option<String>,
 }
 
 impl PartialEq for RefusalReasons {
@@ -87,17 +96,43 @@ impl RefusalV1 {
     pub fn reason(&self) -> Reason {
         reason_of(&self.message, self.reasons.0.message.as_ref())
     }
+    /// The hint as a reason.
+    pub fn hint_reason(&self) -> Option<Reason> {
+        Some(reason_of(self.hint.as_ref()?, self.reasons.0.hint.as_ref()))
+    }
+    /// The extension frame with the codes and parameters of the message and the hint. `None` if both are free text.
+    pub(crate) fn reasons_frame(&self) -> Option<Vec<u8>> {
+        let encode = |reason: Reason| reason.code().map(|_| reason.encode_for_peer());
+        let sent = SentReasons { message: encode(self.reason()), hint: self.hint_reason().and_then(encode) };
+        if sent.message.is_none() && sent.hint.is_none() {
+            return None;
+        }
+        let fields = serde_json::to_vec(&sent).expect("strings serialize to JSON");
+        Some(wire::encode(&ExtensionV1 { fields }))
+    }
+    /// Adds the reasons from [`Self::reasons_frame`]. The texts never change, so a message stays free text if the frame
+    /// is invalid, or if this version lacks its code or words it differently.
+    pub(crate) fn add_reasons(&mut self, frame: &[u8]) {
+        let Ok(ExtensionV1 { fields }) = wire::decode::<ExtensionV1>(frame) else { return };
+        let Ok(sent) = serde_json::from_slice::<SentReasons>(&fields) else { return };
+        self.reasons.0.message = sent.message.as_deref().map(Reason::decode);
+        self.reasons.0.hint = sent.hint.as_deref().map(Reason::decode);
+    }
     /// Converts the message and the hint to the form in which a ledger at this feature level stores them.
     pub fn encode(&mut self, level: u32) {
         let coded = std::mem::take(&mut *self.reasons.0);
         self.message = reason_of(&self.message, coded.message.as_ref()).encode(level, usize::MAX);
         self.hint = self.hint.take().map(|hint| reason_of(&hint, coded.hint.as_ref()).encode(level, usize::MAX));
     }
-    /// Reverses [`Self::encode`]: renders the stored message and hint as readable text.
+    /// Reverses [`Self::encode`]: renders the stored message and hint as readable text, and keeps their reasons.
     pub fn decode(&mut self) {
-        for text in std::iter::once(&mut self.message).chain(&mut self.hint) {
-            *text = Reason::decode(text).to_string();
-        }
+        let render = |text: &mut String| {
+            let reason = Reason::decode(text);
+            *text = reason.to_string();
+            reason.code().map(|_| reason)
+        };
+        self.reasons.0.message = render(&mut self.message);
+        self.reasons.0.hint = self.hint.as_mut().and_then(render);
     }
     /// A `timeout` error: there was no response, so the outcome is unknown.
     pub fn timeout(what: &str, after: Duration) -> Self {
@@ -149,15 +184,14 @@ pub enum CallError {
 }
 
 impl CallError {
-    fn message(&self, name_of: impl FnOnce(NodeId) -> String) -> String {
-        let reason = match self {
+    fn message(&self, name_of: impl FnOnce(NodeId) -> String) -> Reason {
+        match self {
             CallError::Unreachable { node, cause } => crate::reason!(CallUnreachable, name_of(*node), cause),
             CallError::Timeout { node, after } => crate::reason!(CallTimeout, name_of(*node), format!("{after:?}")),
             CallError::ConnectionLost { node, cause } => crate::reason!(CallConnectionLost, name_of(*node), cause),
-            CallError::Refused(refusal) => return refusal.message.clone(),
+            CallError::Refused(refusal) => refusal.reason(),
             CallError::Malformed { node, cause } => crate::reason!(CallMalformed, name_of(*node), cause),
-        };
-        reason.to_string()
+        }
     }
 
     /// Converts this into an error response, using `name_of` to name the peer.
@@ -169,16 +203,15 @@ impl CallError {
             CallError::Timeout { .. } | CallError::ConnectionLost { .. } => {
                 RefusalV1::new(Code::Timeout, message).hint("the request may have succeeded; check before retrying")
             }
-            CallError::Malformed { .. } => {
-                RefusalV1::internal(message).hint("check that all nodes run the same version: smartnode node list")
-            }
+            CallError::Malformed { .. } => RefusalV1::new(Code::Internal, message)
+                .hint("check that all nodes run the same version: smartnode node list"),
         }
     }
 }
 
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message(|node| node.short()))
+        fmt::Display::fmt(&self.message(|node| node.short()), f)
     }
 }
 
@@ -279,5 +312,37 @@ mod tests {
             (&refusal.code, refusal.message.as_str()),
             (&Code::Timeout, "request to node n1 timed out after 5s")
         );
+        assert_eq!(refusal.reason(), crate::reason!(CallTimeout, "n1", "5s"));
+    }
+
+    fn pinned() -> Refusal {
+        Refusal::new(Code::Pinned, crate::reason!(MachinePinned, "web", "n1")).hint(crate::reason!(UncordonNode, "n1"))
+    }
+
+    #[test]
+    fn stored_refusal_keeps_its_reasons() {
+        let mut refusal = pinned();
+        refusal.encode(crate::REASON_CODES_LEVEL);
+        refusal.decode();
+        assert_eq!(refusal, pinned());
+        assert_eq!(refusal.reason(), pinned().reason());
+        assert_eq!(refusal.hint_reason(), Some(crate::reason!(UncordonNode, "n1")));
+    }
+
+    #[test]
+    fn sent_reasons_apply_only_to_the_text_that_they_render() {
+        let frame = pinned().reasons_frame().unwrap();
+        let mut received: Refusal = wire::decode(&wire::encode(&pinned())).unwrap();
+        assert_eq!(received.reasons_frame(), None, "the archive has only text");
+        received.add_reasons(&frame[..frame.len() - 1]);
+        assert_eq!(received.reason().code(), None);
+        received.add_reasons(&frame);
+        assert_eq!(received.reason(), pinned().reason());
+        assert_eq!(received.hint_reason(), pinned().hint_reason());
+
+        let mut reworded = Refusal::new(Code::Pinned, "web must stay on n1");
+        reworded.add_reasons(&frame);
+        assert_eq!(reworded.reason(), Reason::from("web must stay on n1"));
+        assert_eq!(reworded.hint_reason(), None);
     }
 }

@@ -5,7 +5,8 @@
 //!
 //! `{0:node}`, `{0:transport}`, `{0:capacity}` and `{0:tenant}` declare the types that [`super::private`] hides from
 //! tenants. A second template, after `=>`, gives tenants a wording that reads better than the first with its values
-//! hidden. Templates are recognized in text, so declare `node` only where the wording cannot match another message.
+//! hidden. Templates are also recognized in text, so declare `node` only where the wording cannot match another
+//! message.
 
 macro_rules! catalogue {
     ($($code:ident $template:literal $(=> $for_tenants:literal)?)+) => {

@@ -102,6 +102,11 @@ fn split_template(template: &str) -> (&str, impl Iterator<Item = (Placeholder, &
     (head, placeholders)
 }
 
+fn push_value(text: &mut String, value: &str, is_quoted: bool) {
+    let has_quotes = value.starts_with(['"', '[']) && !value.contains(char::is_control);
+    let _ = if is_quoted && !has_quotes { write!(text, "{value:?}") } else { text.write_str(value) };
+}
+
 /// The parameters with which `template` produces `text`.
 fn capture<'a>(template: &str, text: &'a str) -> Option<Vec<&'a str>> {
     capture_prefix(template, text).and_then(|(parameters, rest)| rest.is_empty().then_some(parameters))
@@ -183,6 +188,16 @@ impl Reason {
         self.clone()
     }
 
+    /// Changes the free text and the parameters, and keeps the codes.
+    pub fn map_text(self, change: &dyn Fn(&str) -> String) -> Self {
+        match self {
+            Reason::Text(text) => Reason::Text(change(&text)),
+            Reason::Coded(code, parameters) => {
+                Reason::Coded(code, parameters.into_iter().map(|parameter| parameter.map_text(change)).collect())
+            }
+        }
+    }
+
     /// The text in the wording that all nodes at this feature level share.
     pub fn text_at(&self, level: u32) -> String {
         let (code, parameters) = match self {
@@ -198,8 +213,7 @@ impl Reason {
         let mut text = head.to_owned();
         for (Placeholder { index, is_quoted, .. }, after) in placeholders {
             let value = values.get(index).map_or("", String::as_str);
-            let has_quotes = value.starts_with(['"', '[']) && !value.contains(char::is_control);
-            let _ = if is_quoted && !has_quotes { write!(text, "{value:?}") } else { text.write_str(value) };
+            push_value(&mut text, value, is_quoted);
             text.push_str(after);
         }
         text
@@ -214,6 +228,14 @@ impl Reason {
         }
         let mut encoded = String::new();
         self.encode_into(&mut encoded, &mut bytes_max);
+        encoded
+    }
+
+    /// The complete encoding, for a peer.
+    pub(crate) fn encode_for_peer(&self) -> String {
+        let mut encoded = String::new();
+        let mut bytes_left = usize::MAX;
+        self.encode_into(&mut encoded, &mut bytes_left);
         encoded
     }
 

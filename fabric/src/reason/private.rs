@@ -1,14 +1,14 @@
 //! Parameters that tenants must not read, and the rendering of reasons for tenants.
 //!
-//! A parameter's type is declared in its template, because neither the ledger's encoding nor an error response from a
-//! peer has room for it. For the same reason a message often arrives as text, or inside other text. The templates then
-//! recover its parameters, so a new or reworded template needs no other change.
+//! A parameter's type is declared in its template. A [`Reason`] is redacted by these types. Stored text, messages from
+//! 0.6 and messages that were formatted into others have lost their codes. The templates then recover the parameters,
+//! so a new or reworded template needs no other change.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 
-use super::{Placeholder, Reason, ReasonCode, capture_prefix, catalogue, split_template};
+use super::{Placeholder, Reason, ReasonCode, capture_prefix, catalogue, push_value, split_template};
 use crate::human;
 
 /// Replaces a value that the reader may not see.
@@ -101,15 +101,27 @@ struct Private {
 }
 
 static PRIVATE: LazyLock<Vec<Private>> = LazyLock::new(|| {
-    let private = |code: &ReasonCode| {
-        let template = code.entry().template;
-        let for_tenants = catalogue::TENANT_TEMPLATES.iter().find(|row| row.0 == *code).map_or(template, |row| row.1);
-        placeholders(template).any(|it| it.kind != Kind::Public).then_some(Private { template, for_tenants })
-    };
-    ReasonCode::ALL.iter().filter_map(private).collect()
+    let all = ReasonCode::ALL.iter().map(|code| Private::of(*code));
+    all.filter(|private| placeholders(private.template).any(|it| it.kind != Kind::Public)).collect()
 });
 
 impl Private {
+    fn of(code: ReasonCode) -> Self {
+        let template = code.entry().template;
+        let for_tenants = catalogue::TENANT_TEMPLATES.iter().find(|row| row.0 == code).map_or(template, |row| row.1);
+        Private { template, for_tenants }
+    }
+
+    fn kind_of(&self, index: usize) -> Option<Kind> {
+        placeholders(self.template).find(|it| it.index == index).map(|it| it.kind)
+    }
+
+    /// Whether a tenant's message ends with this reason. In text, the end of its last parameter is unknown, and in a
+    /// list, the further items would reveal the number of nodes.
+    fn ends_message(&self) -> bool {
+        self.for_tenants != self.template || self.indexes_of(Kind::Capacity).next().is_some()
+    }
+
     fn indexes_of(&self, kind: Kind) -> impl Iterator<Item = usize> {
         placeholders(self.template).filter(move |it| it.kind == kind).map(|it| it.index)
     }
@@ -138,8 +150,7 @@ impl Private {
         if found.iter().any(|(_, values)| self.indexes_of(Kind::Tenant).any(|index| is_ancestor(values[index]))) {
             return None;
         }
-        if self.for_tenants != self.template || self.indexes_of(Kind::Capacity).next().is_some() {
-            // The end of a last parameter is unknown, so the text after the reason is dropped.
+        if self.ends_message() {
             return Some(text[..*start].to_owned() + &self.render(first));
         }
         let mut lengths = BTreeMap::new();
@@ -164,7 +175,7 @@ impl Private {
         let (head, rest) = split_template(self.for_tenants);
         let mut text = head.to_owned();
         for (Placeholder { index, .. }, after) in rest {
-            match placeholders(self.template).find(|it| it.index == index).map(|it| it.kind) {
+            match self.kind_of(index) {
                 Some(Kind::Public | Kind::Tenant) => text.push_str(values[index]),
                 Some(Kind::Node) => push_hidden_node(&mut text),
                 Some(Kind::Transport | Kind::Capacity) | None => text.push_str(HIDDEN),
@@ -201,6 +212,105 @@ pub fn push_hidden_node(text: &mut String) {
 /// The tenant's own text may resemble a template, so `own_words` are not taken for node names.
 pub fn render_reason_for_tenant(text: &str, own_words: &[&str], is_ancestor: &dyn Fn(&str) -> bool) -> Option<String> {
     PRIVATE.iter().try_fold(text.to_owned(), |text, private| private.redact(text, own_words, is_ancestor))
+}
+
+impl Reason {
+    /// Renders the reason for a tenant, hiding parameters by their declared types. Only free text is searched for
+    /// reasons, by [`render_reason_for_tenant`], which describes the arguments and the result.
+    pub fn render_for_tenant(&self, own_words: &[&str], is_ancestor: &dyn Fn(&str) -> bool) -> Option<String> {
+        if let Reason::Text(text) = self {
+            return render_reason_for_tenant(text, own_words, is_ancestor);
+        }
+        let mut message = TenantMessage { text: String::new(), has_ended: false, own_words, is_ancestor };
+        message.push_reason(self)?;
+        Some(message.text)
+    }
+}
+
+/// A message that is being rendered for a tenant. The methods return `None` if it reports the usage of an ancestor.
+struct TenantMessage<'a> {
+    text: String,
+    /// See [`Private::ends_message`].
+    has_ended: bool,
+    own_words: &'a [&'a str],
+    is_ancestor: &'a dyn Fn(&str) -> bool,
+}
+
+impl TenantMessage<'_> {
+    fn push_reason(&mut self, reason: &Reason) -> Option<()> {
+        match reason {
+            Reason::Text(text) => self.push_free_text(text),
+            Reason::Coded(ReasonCode::List, items) => self.push_list(items),
+            Reason::Coded(code, parameters) => self.push_template(&Private::of(*code), parameters),
+        }
+    }
+
+    fn push_free_text(&mut self, text: &str) -> Option<()> {
+        self.text.push_str(&render_reason_for_tenant(text, self.own_words, self.is_ancestor)?);
+        self.has_ended = PRIVATE.iter().any(|private| private.ends_message() && !private.find(text).is_empty());
+        Some(())
+    }
+
+    fn push_list(&mut self, items: &[Reason]) -> Option<()> {
+        for (index, item) in items.iter().enumerate() {
+            if index > 0 {
+                self.text.push_str(", ");
+            }
+            self.push_reason(item)?;
+            if self.has_ended {
+                break;
+            }
+        }
+        Some(())
+    }
+
+    fn push_template(&mut self, private: &Private, parameters: &[Reason]) -> Option<()> {
+        let mut tenants = private.indexes_of(Kind::Tenant).filter_map(|index| parameters.get(index));
+        if tenants.any(|tenant| (self.is_ancestor)(&tenant.to_string())) {
+            return None;
+        }
+        let (head, rest) = split_template(private.for_tenants);
+        self.text.push_str(head);
+        let missing = Reason::Text(String::new());
+        for (Placeholder { index, is_quoted, .. }, after) in rest {
+            let parameter = parameters.get(index).unwrap_or(&missing);
+            match private.kind_of(index) {
+                Some(Kind::Public | Kind::Tenant) if is_quoted => self.push_quoted(parameter)?,
+                Some(Kind::Public | Kind::Tenant) => self.push_reason(parameter)?,
+                Some(Kind::Node) => push_hidden_node(&mut self.text),
+                Some(Kind::Transport) => self.push_free_text(&without_addresses(&parameter.to_string()))?,
+                Some(Kind::Capacity) | None => self.text.push_str(HIDDEN),
+            }
+            if self.has_ended {
+                return Some(());
+            }
+            self.text.push_str(after);
+        }
+        self.has_ended = private.ends_message();
+        Some(())
+    }
+
+    fn push_quoted(&mut self, parameter: &Reason) -> Option<()> {
+        let before = std::mem::take(&mut self.text);
+        self.push_reason(parameter)?;
+        let value = std::mem::replace(&mut self.text, before);
+        push_value(&mut self.text, &value, true);
+        Some(())
+    }
+}
+
+fn without_addresses(text: &str) -> String {
+    let mut shown = String::new();
+    for segment in text.split_inclusive(' ') {
+        match addresses_in(segment).next() {
+            Some(address) => {
+                push_hidden_node(&mut shown);
+                shown.push_str(&segment[address.len()..]);
+            }
+            None => shown.push_str(segment),
+        }
+    }
+    shown
 }
 
 #[cfg(test)]
@@ -255,6 +365,55 @@ mod tests {
                 assert!(text.contains(private) && !shown.contains(private), "{shown}");
             }
         }
+    }
+
+    fn by_type(reason: &Reason) -> Option<String> {
+        reason.render_for_tenant(&[], &|name| name == "corp")
+    }
+
+    #[test]
+    fn types_hide_every_parameter_that_parsing_hides() {
+        for code in ReasonCode::ALL {
+            for placeholder in placeholders(code.entry().template) {
+                let marked = if placeholder.kind == Kind::Transport { "192.0.2.9:7420" } else { "corp" };
+                let value = |index| Reason::from(if index == placeholder.index { marked } else { "x" });
+                let reason = Reason::Coded(*code, (0..10).map(value).collect());
+                let typed = by_type(&reason).unwrap_or_default();
+                let parsed = by_type(&reason.to_string().into()).unwrap_or_default();
+                assert!(!typed.contains(marked) || parsed.contains(marked), "{code:?}: {typed}");
+            }
+        }
+    }
+
+    #[test]
+    fn reason_without_private_parameters_is_unchanged() {
+        for code in ReasonCode::ALL {
+            if placeholders(code.entry().template).all(|it| it.kind == Kind::Public) {
+                let reason = Reason::Coded(*code, vec!["x".into(); 3]);
+                assert_eq!(by_type(&reason), Some(reason.to_string()));
+            }
+        }
+    }
+
+    #[test]
+    fn types_hide_a_node_that_parsing_does_not_recognize() {
+        let reason = reason!(MachinePinned, "web", "[2001:db8::9]:7420");
+        assert_eq!(by_type(&reason).as_deref(), Some("machine web is pinned to a node"));
+    }
+
+    #[test]
+    fn nested_reason_is_redacted_with_or_without_its_code() {
+        let full = reason!(DestinationFull, "n8", "7 GiB", "9 GiB");
+        for inner in [full.clone(), full.to_string().into()] {
+            let list = Reason::list(vec![reason!(PinnedNodeUnfit, "n8", inner), reason!(NodeDiskFull, "n9")]);
+            assert_eq!(by_type(&list).as_deref(), Some("pinned to a node: a node has insufficient capacity"));
+        }
+        let quota = reason!(QuotaExceeded, "corp", "12 of 10 machines");
+        for inner in [quota.clone(), quota.to_string().into()] {
+            assert_eq!(by_type(&reason!(PinnedNodeUnfit, "n8", inner)), None);
+        }
+        let lost = reason!(CallUnreachable, "n8", "no route to 192.0.2.9:7420, giving up");
+        assert_eq!(by_type(&lost).as_deref(), Some("node is unreachable: no route to a node, giving up"));
     }
 
     #[test]

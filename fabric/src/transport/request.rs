@@ -3,6 +3,7 @@
 //! ```text
 //! bidirectional: tag u8 (0 request, 1 stream), kind u16 le, length u32 le, body
 //! response: status u8 (0 ok, 1 refused), length u32 le, body (a framed error if refused)
+//! after a refusal, optional: an extension frame with its reasons, which 0.6 does not read
 //! unidirectional: kind u16 le, length u32 le, body
 //! ```
 //!
@@ -25,6 +26,8 @@ pub(super) const TAG_REQUEST: u8 = 0;
 pub(super) const TAG_STREAM: u8 = 1;
 const STATUS_OK: u8 = 0;
 const STATUS_REFUSED: u8 = 1;
+/// How long to wait for the reasons after a refusal. They, or the end of the stream, usually share its packet.
+const REASONS_TIMEOUT: Duration = Duration::from_millis(100);
 /// Bytes of request memory per semaphore permit.
 pub(super) const PERMIT_BYTES: usize = 1024;
 /// Permits for `REQUEST_BYTES_IN_FLIGHT_MAX`.
@@ -151,7 +154,28 @@ pub(super) async fn read_response(
         }
         Ok(body)
     };
-    timeout_at(deadline, read).await.unwrap_or(Err(RequestError::Timeout))
+    let mut response = timeout_at(deadline, read).await.unwrap_or(Err(RequestError::Timeout));
+    if let Err(RequestError::Refused(refusal)) = &mut response {
+        // The refusal is complete without its reasons: its text is redacted instead.
+        let deadline = deadline.min(Instant::now() + REASONS_TIMEOUT);
+        if let Ok(Some(frame)) = timeout_at(deadline, read_reasons_frame(recv)).await {
+            refusal.add_reasons(&frame);
+        }
+    }
+    response
+}
+
+async fn read_reasons_frame(recv: &mut RecvStream) -> Option<Vec<u8>> {
+    let mut head = [0; wire::HEADER_BYTES];
+    recv.read_exact(&mut head).await.ok()?;
+    let length = wire::frame_bytes(&head).ok()?;
+    if length > REFUSAL_BYTES_MAX {
+        return None;
+    }
+    let mut frame = head.to_vec();
+    frame.resize(length, 0);
+    recv.read_exact(&mut frame[wire::HEADER_BYTES..]).await.ok()?;
+    Some(frame)
 }
 
 /// Waits for the end of the stream. Fails if more data arrives or the stream breaks.
@@ -195,7 +219,11 @@ pub(super) async fn write_response(send: &mut SendStream, response: Result<&[u8]
     let mut head = [status; 5];
     head[1..].copy_from_slice(&(body.len() as u32).to_le_bytes());
     send.write_all(&head).await?;
-    send.write_all(body).await
+    send.write_all(body).await?;
+    match response.err().and_then(Refusal::reasons_frame) {
+        Some(frame) if frame.len() <= REFUSAL_BYTES_MAX => send.write_all(&frame).await,
+        _ => Ok(()),
+    }
 }
 
 /// Encodes an error within `REFUSAL_BYTES_MAX`. An oversized one keeps only its code.

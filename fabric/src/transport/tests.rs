@@ -188,6 +188,9 @@ fn serve_test_requests(router: &mut RpcRouter, served: Arc<AtomicUsize>) {
                     Refusal::new(Code::from("refused"), format!("{} may not", peer.id)).hint("try another node")
                 );
             }
+            if body == b"refuse me with a reason" {
+                return Err(Refusal::new(Code::Pinned, crate::reason!(MachinePinned, "web", "n1")));
+            }
             Ok(body)
         }
     });
@@ -293,6 +296,13 @@ async fn refused_timeout_and_unreachable_errors_are_distinct() {
     a.transport.set_peer_address(absent, ([127, 0, 0, 1], 9).into());
     let gone = a.transport.call(absent, ECHO, vec![], Duration::from_millis(300)).await.unwrap_err();
     assert!(matches!(gone, CallError::Unreachable { .. }), "{gone:?}");
+}
+
+#[tokio::test]
+async fn refusal_reaches_the_peer_with_its_reason() {
+    let (a, b) = Cluster::new().pair();
+    let refusal = Refusal::from(a.echo(&b, b"refuse me with a reason").await.unwrap_err());
+    assert_eq!(refusal.reason(), crate::reason!(MachinePinned, "web", "n1"));
 }
 
 #[tokio::test]

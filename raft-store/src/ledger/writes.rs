@@ -21,6 +21,7 @@ use super::messages::{FORWARD, ForwardResponseV1, ForwardV1, RELAY, RelayV1, Wri
 use super::proposals::{Applied, Attempt, AttemptError, PreparedWrite, run_ready_tasks};
 use super::{Inner, Ledger, LedgerError, leases};
 use crate::command::{Actor, Command, Envelope, Outcome};
+use crate::state::State;
 use crate::store::Versioned;
 use crate::tuning::{
     FORWARD_BATCH_MAX, FORWARD_BYTES_MAX, FORWARD_TIMEOUT, RELAY_AFTER, RELAYED_TIMEOUT, RETRY_MAX, RETRY_MIN,
@@ -393,6 +394,7 @@ impl Inner {
         };
         // The sender uses the same timeout, so waiting longer is pointless.
         let _ = timeout(FORWARD_TIMEOUT, collecting).await;
+        encode_refusals(&self.shared.read().state, &mut responses);
         ForwardResponseV1 { responses }
     }
 
@@ -462,10 +464,26 @@ fn to_response(result: Attempt) -> WriteResponseV1 {
     }
 }
 
+/// Sends refusals in their stored form, which keeps their reasons. A 0.6 node would show that form undecoded, so it
+/// receives text.
+fn encode_refusals(state: &State, responses: &mut [WriteResponseV1]) {
+    if !state.has_safe_defaults() {
+        return;
+    }
+    for response in responses {
+        if let WriteResponseV1::Refused(refusal) = response {
+            refusal.encode(state.settings.feature_level);
+        }
+    }
+}
+
 fn from_response(response: WriteResponseV1) -> Attempt {
     match response {
         WriteResponseV1::Applied { index, outcome } => Ok(Applied { index, outcome }),
-        WriteResponseV1::Refused(refusal) => Err(AttemptError::Refused(refusal)),
+        WriteResponseV1::Refused(mut refusal) => {
+            refusal.decode();
+            Err(AttemptError::Refused(refusal))
+        }
         WriteResponseV1::NotLeader(hint) => Err(AttemptError::NotLeader(hint)),
         WriteResponseV1::Unknown => Err(AttemptError::OutcomeUnknown),
     }
@@ -521,6 +539,24 @@ fn spawn_send_batch(ledger: &Arc<Inner>, batch: Vec<PendingWrite>, permit: Owned
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn forwarded_refusal_keeps_its_reason_once_all_nodes_decode_it() {
+        let refusal = Refusal::new(Code::Pinned, fabric::reason!(MachinePinned, "web", "n1"));
+        let forward_at = |level| {
+            let mut state = State::default();
+            state.settings.feature_level = level;
+            let mut responses = [WriteResponseV1::Refused(refusal.clone())];
+            encode_refusals(&state, &mut responses);
+            let [response] = responses;
+            response
+        };
+        let level = crate::limits::SAFE_DEFAULTS_LEVEL;
+        assert_eq!(forward_at(level - 1), WriteResponseV1::Refused(refusal.clone()));
+        let Err(AttemptError::Refused(received)) = from_response(forward_at(level)) else { panic!("not refused") };
+        assert_eq!(received, refusal);
+        assert_eq!(received.reason(), refusal.reason());
+    }
 
     #[test]
     fn denial_is_final_only_if_the_parallel_request_had_no_effect() {

@@ -40,7 +40,11 @@ impl State {
         let (id, epoch) = match response("move-begin")? {
             CommandResponse::Done(Outcome::Moving { id, epoch }) => (*id, *epoch),
             CommandResponse::Done(_) => return None,
-            CommandResponse::Refused(refusal) => return Some(KeyedMoveStatus::Refused(refusal.clone())),
+            CommandResponse::Refused(stored) => {
+                let mut refusal = stored.clone();
+                refusal.decode();
+                return Some(KeyedMoveStatus::Refused(refusal));
+            }
         };
         let placement = self.machines.get(&machine).and_then(|record| record.placement);
         if matches!(response("move-switch"), Some(CommandResponse::Done(_))) {

@@ -1,8 +1,8 @@
 //! Backup schedules, which a restore of the cluster pauses.
 //!
-//! From feature level 7, the record that holds a plan has a field for the pause. The archive of a plan is frozen and has
-//! none, so commands, and records below that level, carry a marker: a failure whose retry is never due. Only this file
-//! knows the marker.
+//! From feature level 7, the record that holds a plan has a field for the pause. The archive of a plan is frozen and
+//! has none, so commands, and records below that level, carry a marker: a failure whose retry is never due. Only this
+//! file knows the marker.
 
 use super::{BackupPlan, VolumeRecord};
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::{Code, Refusal};
+use fabric::{Code, Reason, Refusal};
 use thiserror::Error;
 
 /// The kind of a failure. Each has one HTTP status and one exit code.
@@ -248,7 +248,7 @@ pub struct Failure {
 
 impl Failure {
     /// A failure with a code (which decides its class) and a message.
-    pub fn new(code: Code, message: impl Into<String>) -> Self {
+    pub fn new(code: Code, message: impl Into<Reason>) -> Self {
         Refusal::new(code, message).into()
     }
 
@@ -318,8 +318,8 @@ impl Failure {
     }
 
     /// Adds a hint that suggests the next step.
-    pub fn hint(mut self, hint: impl Into<String>) -> Self {
-        self.refusal.hint = Some(hint.into());
+    pub fn hint(mut self, hint: impl Into<Reason>) -> Self {
+        *self.refusal = self.refusal.hint(hint);
         self
     }
 }

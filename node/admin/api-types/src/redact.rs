@@ -2,7 +2,8 @@
 //! such as environment values, files and process output. Handlers build the full response for every caller.
 //!
 //! - A field that identifies nodes is a `NodeName` or a `NodeList`, which hides itself when serialized for a tenant.
-//! - A reason hides the parameters that its template declares private; see [`render_reason_for_tenant`].
+//! - A reason hides the parameters that its template declares private; see [`Reason::render_for_tenant`]. A
+//!   failure keeps its reasons until here. In other messages, the templates recover them from the text.
 //! - Every message loses the names, ids and addresses of known nodes, whatever its wording and its field. This covers
 //!   older nodes, stored text and messages outside the catalogue.
 //!
@@ -15,7 +16,7 @@ use std::collections::BTreeSet;
 
 pub use fabric::HIDDEN;
 use fabric::model::{AccessRole, Name, hide_route_secrets};
-use fabric::{OUTPUT_MARKER, push_hidden_node, render_reason_for_tenant};
+use fabric::{OUTPUT_MARKER, Reason, Refusal, push_hidden_node};
 use serde_json::{Map, Value};
 
 use self::legacy_text::is_word_char;
@@ -77,12 +78,24 @@ const USER_FIELDS: [&str; 7] = ["command", "entrypoint", "env", "hostname", "key
 /// The operations whose notes and errors can end with log lines.
 const DEPLOYMENT_KINDS: [&str; 4] = ["deploy", "monitor", "rollback", "up"];
 
-/// The tenant's own text that the messages of a JSON object quote.
+/// The origin of the messages of a JSON object, and the tenant's own text that they quote.
 #[derive(Clone, Copy, Default)]
-struct Quotes<'a> {
+struct Sources<'a> {
+    /// Set if the object is the problem document of this refusal.
+    refusal: Option<&'a Refusal>,
     /// The value that a problem repeats, with its quotation marks.
     value: Option<&'a str>,
     has_log_lines: bool,
+}
+
+/// The reason of a message. It has a code only if `text` is the unchanged message or hint of `refusal`.
+fn reason_of(key: &str, text: &str, refusal: Option<&Refusal>) -> Reason {
+    let typed = match (key, refusal) {
+        ("detail", Some(refusal)) if refusal.message == text => Some(refusal.reason()),
+        ("hint", Some(refusal)) if refusal.hint.as_deref() == Some(text) => refusal.hint_reason(),
+        _ => None,
+    };
+    typed.unwrap_or_else(|| text.into())
 }
 
 /// The start of the indented log lines that end a deployment's message.
@@ -119,7 +132,7 @@ fn tenant_of(credential: &str) -> Option<Name> {
 pub fn redacted_problem(redaction: Option<&Redaction>, failure: &Failure) -> Value {
     let mut problem = serde_json::to_value(Problem::from(failure)).unwrap_or_default();
     if let Some(redaction) = redaction {
-        redaction.redact_value(&mut problem);
+        redaction.redact_problem(&mut problem, &failure.refusal);
     }
     problem
 }
@@ -149,26 +162,34 @@ impl Redaction {
     pub fn redact_value(&self, value: &mut Value) {
         match value {
             Value::Array(items) => items.iter_mut().for_each(|item| self.redact_value(item)),
-            Value::Object(fields) => self.redact_object(fields, false),
+            Value::Object(fields) => self.redact_object(fields, false, None),
             _ => {}
         }
     }
 
-    fn redact_object(&self, fields: &mut Map<String, Value>, is_in_deployment: bool) {
+    /// Like [`Redaction::redact_value`], for the problem document of `refusal`.
+    pub fn redact_problem(&self, problem: &mut Value, refusal: &Refusal) {
+        match problem {
+            Value::Object(fields) => self.redact_object(fields, false, Some(refusal)),
+            other => self.redact_value(other),
+        }
+    }
+
+    fn redact_object(&self, fields: &mut Map<String, Value>, is_in_deployment: bool, refusal: Option<&Refusal>) {
         let [kind, field, value] = ["kind", "field", "value"].map(|key| fields.get(key).and_then(Value::as_str));
         let is_deployment = fields.contains_key("phase") && kind.is_some_and(|kind| DEPLOYMENT_KINDS.contains(&kind));
         let is_own = field.is_some_and(|field| RESOURCE_KINDS.contains(&field) || USER_FIELDS.contains(&field));
         let quoted = value.filter(|_| is_own && !self.hides_user_data).map(|value| format!("{value:?}"));
-        let quotes = Quotes { value: quoted.as_deref(), has_log_lines: is_in_deployment || is_deployment };
+        let sources = Sources { refusal, value: quoted.as_deref(), has_log_lines: is_in_deployment || is_deployment };
         for (key, value) in fields.iter_mut().filter(|(key, _)| quoted.is_none() || key.as_str() != "value") {
-            self.redact_field(key, value, quotes);
+            self.redact_field(key, value, sources);
         }
         if fields.get("detail").is_some_and(|detail| detail == PARENT_QUOTA_MESSAGE) {
             fields.remove("value");
         }
     }
 
-    fn redact_field(&self, key: &str, value: &mut Value, quotes: Quotes<'_>) {
+    fn redact_field(&self, key: &str, value: &mut Value, sources: Sources<'_>) {
         if self.hides_user_data
             && let Some(hidden) = value.as_str().and_then(hide_route_secrets)
         {
@@ -181,16 +202,17 @@ impl Redaction {
             ("last_lines", Value::Array(lines)) if self.hides_user_data => lines.clear(),
             ("cloud_init" | "compose", value) if self.hides_user_data => *value = HIDDEN.into(),
             (key, _) if USER_MAPS.contains(&key) => {}
-            (key, Value::Array(items)) => items.iter_mut().for_each(|item| self.redact_field(key, item, quotes)),
+            (key, Value::Array(items)) => items.iter_mut().for_each(|item| self.redact_field(key, item, sources)),
             ("made_by", Value::String(name)) if !self.hides_user_data && self.is_foreign(name.as_str()) => {
                 OPERATOR.clone_into(name);
             }
             (key, Value::String(text)) if self.is_message(key, text.as_str()) => {
-                let log_start = log_lines_start(text).filter(|_| quotes.has_log_lines && !self.hides_user_data);
+                let log_start = log_lines_start(text).filter(|_| sources.has_log_lines && !self.hides_user_data);
                 let log_lines = text.split_off(log_start.unwrap_or(text.len()));
-                *text = self.redact_quoting(text, quotes.value) + &log_lines;
+                let reason = reason_of(key, text, sources.refusal);
+                *text = self.redact_reason(&reason, sources.value) + &log_lines;
             }
-            (_, Value::Object(fields)) => self.redact_object(fields, quotes.has_log_lines),
+            (_, Value::Object(fields)) => self.redact_object(fields, sources.has_log_lines, None),
             _ => {}
         }
     }
@@ -233,17 +255,18 @@ impl Redaction {
 
     /// Replaces node names in a message or, for auditors, removes quoted process output.
     pub fn redact_text(&self, text: &str) -> String {
-        self.redact_quoting(text, None)
+        self.redact_reason(&Reason::from(text), None)
     }
 
     /// Like [`Redaction::redact_text`], but does not look for node names within `quoted`.
-    fn redact_quoting(&self, text: &str, quoted: Option<&str>) -> String {
+    fn redact_reason(&self, reason: &Reason, quoted: Option<&str>) -> String {
+        let text = reason.to_string();
         if self.hides_user_data {
             let cut = [OUTPUT_MARKER, LAST_LINES_MARKER].into_iter().filter_map(|mark| text.find(mark)).min();
             return text[..cut.unwrap_or(text.len())].trim_end().to_owned();
         }
         let is_ancestor = |word: &str| self.ancestors.iter().any(|name| name.as_str() == word);
-        let rendered = render_reason_for_tenant(text, &own_words(text, quoted), &is_ancestor);
+        let rendered = reason.render_for_tenant(&own_words(&text, quoted), &is_ancestor);
         match rendered.map(|text| legacy_text::strip_capacity(&text)) {
             Some(text) if !legacy_text::named_tenants(&text).any(is_ancestor) => match quoted {
                 Some(own) => text.split(own).map(|part| self.hide_known_nodes(part)).collect::<Vec<_>>().join(own),
@@ -279,7 +302,9 @@ fn merge_hidden_nodes(mut text: String) -> String {
 
 #[cfg(test)]
 mod tests {
-    use fabric::{CallError, NodeCapacity, NodeId, REASON_CODES_LEVEL, Reason, ReasonCode, reason};
+    use fabric::{
+        CallError, Code, NodeCapacity, NodeId, REASON_CODES_LEVEL, ReasonCode, reason, render_reason_for_tenant,
+    };
     use serde_json::json;
 
     use super::*;
@@ -359,6 +384,29 @@ mod tests {
         ] {
             assert_eq!(for_tenant().redact_text(&text), expected);
         }
+    }
+
+    #[test]
+    fn problem_is_redacted_by_the_types_of_its_reasons() {
+        // No template would recognize this name in text, and the ledger lacks it.
+        let failure = Failure::new(Code::Pinned, reason!(MachinePinned, "web", "Rack_9"));
+        let problem = redacted_problem(Some(&for_tenant()), &failure.hint(reason!(UncordonNode, "Rack_9")));
+        assert_eq!(problem["detail"], "machine web is pinned to a node");
+        assert_eq!(problem["hint"], "smartnode node uncordon a node");
+
+        let quota = Refusal::new(Code::Quota, reason!(QuotaExceeded, "corp", "12 of 10")).field("machines", 12);
+        let problem = redacted_problem(Some(&for_tenant()), &Failure::from(quota));
+        assert_eq!(problem["detail"], PARENT_QUOTA_MESSAGE);
+        assert_eq!(problem.get("value"), None);
+    }
+
+    #[test]
+    fn edited_message_and_untyped_parameters_use_the_fallbacks() {
+        let mut failure = Failure::new(Code::Capacity, reason!(DestinationFull, "n9", "7 GiB", "9 GiB"));
+        failure.refusal.message.insert_str(0, "cannot move: ");
+        let problem = redacted_problem(Some(&for_tenant()), &failure.hint(reason!(AtMost, "n1")));
+        assert_eq!(problem["detail"], "cannot move: a node has insufficient capacity");
+        assert_eq!(problem["hint"], "at most a node");
     }
 
     #[test]

@@ -668,7 +668,10 @@ pub(crate) async fn redact_response(
     let Ok(mut json) = serde_json::from_slice::<Value>(&bytes) else {
         return Response::from_parts(parts, Body::from(bytes));
     };
-    redaction.redact_value(&mut json);
+    match parts.extensions.get::<Failure>() {
+        Some(failure) => redaction.redact_problem(&mut json, &failure.refusal),
+        None => redaction.redact_value(&mut json),
+    }
     crate::rights::hints::restrict(caller, &mut json);
     parts.headers.remove(CONTENT_LENGTH);
     Response::from_parts(parts, Body::from(json.to_string()))

@@ -79,6 +79,8 @@ impl IntoResponse for ApiError {
         if failure.class == Class::Busy {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
+        // The gate redacts the problem by the types of the failure's reasons.
+        response.extensions_mut().insert(failure);
         response
     }
 }

@@ -42,11 +42,11 @@ impl Cluster {
     /// Replaces short node IDs in an error message with node names. Such IDs come from nodes up to version 0.3, and
     /// from components without ledger access, such as the image store.
     pub fn with_node_names(&self, refusal: Refusal) -> Refusal {
-        let message = self.ledger().read(|state| {
+        let reason = self.ledger().read(|state| {
             let node = |short: &str| state.nodes.values().find(|node| node.id.short() == short);
-            replace_ids(&refusal.message, |short| node(short).map(|node| node.name.to_string()))
+            refusal.reason().map_text(&|text| replace_ids(text, |short| node(short).map(|node| node.name.to_string())))
         });
-        Refusal { message, ..refusal }
+        refusal.with_reason(reason)
     }
 }
 

@@ -89,7 +89,7 @@ fn ranked_candidates(
 ) -> Result<Vec<NodeId>, Refusal> {
     if to == Some(owner) {
         let node = cluster.node_name(owner);
-        return Err(Refusal::new(Code::Conflict, fabric::reason!(AlreadyOnNode, record.name, node).to_string()));
+        return Err(Refusal::new(Code::Conflict, fabric::reason!(AlreadyOnNode, record.name, node)));
     }
     let (spec, machines, pinned) = cluster.ledger().read(|state| {
         let group = state.migration_group(record);
@@ -98,7 +98,7 @@ fn ranked_candidates(
     });
     if let Some(machine) = pinned {
         let node = cluster.node_name(owner);
-        let message = fabric::reason!(MachinePinned, machine, node).to_string();
+        let message = fabric::reason!(MachinePinned, machine, node);
         let hint = format!(
             "for a reboot or maintenance without moving the machine, run `smartnode stop --absence 10m` on {node}; \
              to move only the other machines, run `smartnode node drain {node} --keep-pinned`"

@@ -118,7 +118,7 @@ impl Sites {
     fn redact(&self, caller: Option<Caller>, mut failure: Failure) -> Failure {
         if let Some(redaction) = caller.and_then(|caller| Redaction::for_caller(&*self.parts.auth, &caller)) {
             let mut json = serde_json::json!({ "detail": failure.refusal.message, "hint": failure.refusal.hint });
-            redaction.redact_value(&mut json);
+            redaction.redact_problem(&mut json, &failure.refusal);
             failure.refusal.message = json["detail"].as_str().unwrap_or_default().to_owned();
             failure.refusal.hint = json["hint"].as_str().map(str::to_owned);
         }

@@ -183,6 +183,8 @@ pub struct NetworkNode {
 }
 
 /// The status reason of a machine in an IPv4-only network on an IPv6-only host.
+///
+/// Released text: must not change. `node upgrade` finds it in the alerts of 0.6 nodes, which have no code for it.
 pub const NO_IPV4_EGRESS: &str = "no egress: its network has only IPv4, and its node only an IPv6 default route; \
     run `smartnode network create NAME --subnet 10.9.0.0/24 --subnet fd09::/64`, and update the machine or its service \
     with `--network NAME`";

@@ -118,7 +118,7 @@ impl Sites {
         let key = (MachineId(reference.id.0), reference.tenant.clone(), reference.name.clone());
         let machine = MachineRecord::new(key, spec, Digest::default(), 0);
         let ranked = rank_nodes(machine.id, &machine.spec, &self.parts.scheduler.inventory(&machine));
-        let ranked = ranked.map_err(|error| Failure::new(Code::Capacity, error.reason().to_string()))?;
+        let ranked = ranked.map_err(|error| Failure::new(Code::Capacity, error.reason()))?;
         ranked.first().copied().ok_or_else(|| Failure::new(Code::Capacity, "no node can run the machines"))
     }
 

@@ -12,7 +12,7 @@ pub(super) fn image_error(error: &(dyn std::error::Error + 'static)) -> Refusal 
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     if let Some(StoreError::NoSpace { needed, spare }) = causes.find_map(|error| error.downcast_ref()) {
         let (needed, spare) = (format!("the image ({})", human::bytes(*needed)), NodeCapacity::bytes(*spare));
-        return Refusal::new(Code::DiskFull, fabric::reason!(NoSpaceOnNode, needed, spare).to_string())
+        return Refusal::new(Code::DiskFull, fabric::reason!(NoSpaceOnNode, needed, spare))
             .hint("delete unused images, volumes or machines on the node");
     }
     Refusal::new(Code::Image, with_causes(error))
