@@ -147,6 +147,7 @@ impl State {
         check_revision(expected_revision, existing.map_or(0, |existing| existing.revision))?;
         if is_deleted {
             self.certificates.remove(&key);
+            self.replace_exposed_key(tenant, domain, None);
             return Ok(Outcome::Removed);
         }
         if existing.is_none() && self.certificates.len() >= CERTIFICATES_MAX {
@@ -174,6 +175,9 @@ impl State {
                 self.remove_dns_challenge(node)
             }
             _ => {}
+        }
+        if let CertificateCommand::Upload(certificate) | CertificateCommand::Issued(certificate) = command {
+            self.replace_exposed_key(tenant, domain, certificate.key.as_deref());
         }
         record.revision = revision;
         self.certificates.insert(key, Arc::new(record));

@@ -204,7 +204,7 @@ pub struct State {
     pub volume_origins: OrdMap<VolumeId, Arc<VolumeOrigin>>,
     /// Projects and apps.
     pub deployments: OrdMap<DeploymentKey, Arc<DeploymentRecord>>,
-    /// A tenant created before feature level 4 may have no policy.
+    /// `default` may have no policy. Below feature level 7, so may a tenant that was created before level 4.
     pub tenant_policies: OrdMap<Name, TenantPolicyRecord>,
     /// Domains that tenants own, by name.
     pub domains: OrdMap<String, DomainRecord>,

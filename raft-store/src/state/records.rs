@@ -80,6 +80,9 @@ pub struct SettingsExtension {
     /// The ACME server of the ingress nodes that name none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_default: Option<Box<super::AcmeDefault>>,
+    /// The digests of the certificate keys that were sent to workers and are still in use, by tenant and domain.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub exposed_keys: BTreeMap<Name, BTreeMap<String, Digest>>,
     /// The CPU architecture that each node has reported.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub architectures: BTreeMap<NodeId, String>,

@@ -2,7 +2,7 @@
 //!
 //! Before feature level 6 it was always 127.0.0.1, and servers may rely on that. The upgrade therefore records the
 //! routes that each workload has. The list is outside the spec, so that the upgrade replaces no machine, and updates
-//! and rollbacks keep it. From feature level 7 on it is ignored, because it makes every client look local.
+//! and rollbacks keep it. Feature level 7 drops it, because it makes every client look local.
 
 use std::collections::BTreeSet;
 
@@ -34,6 +34,20 @@ impl State {
             let routes = route_addresses(members.chain(templates));
             if !routes.is_empty() {
                 service.options.loopback_routes = routes;
+                self.services.insert(key, service);
+            }
+        }
+    }
+
+    /// Deletes the lists, when the cluster reaches feature level 7.
+    pub(super) fn drop_loopback_routes(&mut self) {
+        let listing = self.machines.values().filter(|it| !it.spec.options.history.loopback_routes.is_empty());
+        for id in listing.map(|machine| machine.id).collect::<Vec<_>>() {
+            self.change_machine(id, |machine| machine.spec.options.history.loopback_routes.clear());
+        }
+        for (key, mut service) in self.services.clone() {
+            if !service.options.loopback_routes.is_empty() {
+                service.options.loopback_routes.clear();
                 self.services.insert(key, service);
             }
         }

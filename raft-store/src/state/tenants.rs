@@ -106,6 +106,7 @@ impl State {
         self.tenant_policies.remove(name);
         self.settings.extension.require_dedicated.remove(name);
         self.settings.extension.allow_builds.remove(name);
+        self.settings.extension.exposed_keys.remove(name);
         self.remove_tenant_policies(name);
         self.remove_routes(|(tenant, _)| tenant == name);
         retain(&mut self.domains, |_, domain| domain.tenant != *name);

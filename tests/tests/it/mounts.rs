@@ -304,7 +304,7 @@ fn projects_of_release_0_4_can_merge_and_separate_their_volumes() {
     cluster.lab.host_mut(0).binary = smartnode();
     cluster.start_and_wait(0);
     let cluster = &cluster;
-    poll::until("the feature level rises", || cluster.get(0, "/v1/status").filter(|it| it["feature_level"] != 4));
+    crate::releases::confirm_upgrade(cluster, &["service default/shop-a"]);
 
     let up = run_in_project(cluster, "site", &["up"]);
     up.expect(0, &["site-b unchanged", "is split across volumes site-data and site-data-uploads"]);

@@ -21,6 +21,20 @@ pub(crate) fn wait_feature_level(cluster: &Cluster, at: usize) {
     poll::until_true("the feature level rises", || feature_level(cluster, at) == newest);
 }
 
+/// Asserts that the upgrade holds for these resources, then confirms it.
+pub(crate) fn confirm_upgrade(cluster: &Cluster, resources: &[&str]) {
+    let held = u64::from(raft_store::limits::FEATURE_LEVEL - 1);
+    let held_status = || cluster.get(0, "/v1/status").filter(|status| status["feature_level"] == held);
+    let (status, _) = poll::until("the upgrade holds", held_status);
+    let impacts = status["upgrade_impacts"].as_array().unwrap_or_else(|| panic!("nothing is listed: {status}"));
+    for resource in resources {
+        assert!(impacts.iter().any(|impact| impact["resource"] == *resource), "{resource} is not in {impacts:?}");
+    }
+    // The command fails until all nodes have reported their versions.
+    poll::until_true("the upgrade is confirmed", || cluster.run("node feature-level finalize --yes").code == 0);
+    wait_feature_level(cluster, 0);
+}
+
 fn feature_level(cluster: &Cluster, at: usize) -> Option<u64> {
     cluster.get(at, "/v1/status")?["feature_level"].as_u64()
 }

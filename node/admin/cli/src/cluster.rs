@@ -129,6 +129,7 @@ pub(crate) fn upgrade_blocker(mut status: Status) -> Option<String> {
         "protection-broken",
         "drill-failed",
         "git-not-following",
+        "key-exposed",
     ];
     status.alerts.retain(|alert| !ignored.contains(&alert.code.as_str()));
     // A restart does not change this condition.

@@ -71,8 +71,9 @@ impl TenantPolicyBackend for Tenancy {
         if matches!(new, Some(Some(_))) || self.cluster.ledger().read(|state| state.root_tenant(name) != *name) {
             super::effect_checks::check_subtenant_limits(&limits)?;
         }
-        let (tenant, change) =
-            (name.clone(), TenantChange { quota: quota.clone(), limits, ports, allowed_ranges: reach, is_restricted });
+        let tenant = name.clone();
+        let mut change = TenantChange { quota: quota.clone(), limits, ports, allowed_ranges: reach, is_restricted };
+        self.cluster.ledger().read(|state| state.keep_stated_restriction(name, &mut change));
         let expected_revision = write.if_revision;
         let action = match (new.clone(), require_dedicated, allow_builds) {
             (Some(parent), ..) => TenantPolicyCommand::Create { tenant, parent, change },

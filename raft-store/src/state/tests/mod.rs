@@ -58,6 +58,7 @@ mod surge;
 mod sync_volumes;
 mod tenant_policy;
 mod tenants;
+mod upgrade;
 mod volumes;
 mod wildcards;
 

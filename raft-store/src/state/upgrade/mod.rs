@@ -6,8 +6,12 @@ use super::State;
 use crate::limits::SAFE_DEFAULTS_LEVEL;
 
 mod apps;
+mod certificates;
+mod health_gate;
 mod machines;
 mod ports;
+mod tenants;
+mod vpn_clients;
 
 /// Something that works now, and stops working when the upgrade is finalized.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,13 +24,18 @@ pub struct UpgradeImpact {
     pub hint: String,
 }
 
-/// Lists what the conversion of ports, apps and previews would stop from working.
+/// Lists what the conversions would stop from working.
 pub(crate) fn conversion_impacts(state: &State) -> Vec<UpgradeImpact> {
     // The upgrade extends the logins of wildcards and of the sources of previews, which closes further ports.
     let mut upgraded = state.clone();
     upgraded.settings.feature_level = SAFE_DEFAULTS_LEVEL;
     upgraded.inherit_logins();
-    [apps::impacts(state, &upgraded), ports::impacts(&upgraded)].concat()
+    let mut impacts = apps::impacts(state, &upgraded);
+    impacts.extend(ports::impacts(&upgraded));
+    impacts.extend(health_gate::impacts(state));
+    impacts.extend(tenants::impacts(state));
+    impacts.extend(vpn_clients::impacts(state));
+    impacts
 }
 
 impl State {
@@ -40,5 +49,10 @@ impl State {
         apps::convert(self);
         ports::convert(self);
         machines::convert(self);
+        certificates::convert(self);
+        health_gate::convert(self);
+        tenants::convert(self);
+        vpn_clients::convert(self);
+        self.drop_loopback_routes();
     }
 }

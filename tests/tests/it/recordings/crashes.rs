@@ -12,7 +12,7 @@ use super::{
     RELEASE_0_1, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6, ask, expect_responses, read_file, read_json,
     start_recorded_nodes, unpack,
 };
-use crate::releases::wait_feature_level;
+use crate::releases::{confirm_upgrade, wait_feature_level};
 
 /// The prefix of the tenants that a client created between the recording of the responses and the crash.
 const LATE_TENANTS: &str = "acknowledged-";
@@ -54,7 +54,11 @@ fn check_crash(release: &str, tag: &str) {
     let responses = read_json(&cluster.path("answers.json"));
     start_recorded_nodes(&mut cluster, &responses);
     // The conversions of later levels only add fields to these responses.
-    wait_feature_level(&cluster, 0);
+    if [RELEASE_0_1, RELEASE_0_3].contains(&release) {
+        confirm_upgrade(&cluster, &["tenant acme", "tenant writers"]);
+    } else {
+        wait_feature_level(&cluster, 0);
+    }
     expect_responses(&cluster, &responses);
     expect_no_additions(&cluster, &responses);
     expect_acknowledged_tenants(&cluster);

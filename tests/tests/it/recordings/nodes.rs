@@ -8,7 +8,7 @@ use super::{
     RELEASE_0_1, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6, ask, expect_notes, expect_responses, fixture_path,
     read_json, start_recorded_nodes, unpack,
 };
-use crate::releases::wait_feature_level;
+use crate::releases::{confirm_upgrade, wait_feature_level};
 
 /// The compose file from which releases since 0.3 created the project `club`.
 const CLUB_COMPOSE: &str = r#"{"name": "club", "volumes": {"papers": {}}, "services": {"door": {
@@ -52,7 +52,7 @@ fn data_of_the_first_release_opens_despite_expired_certificates() {
     let cluster = start_from_fixture(RELEASE_0_1, "gold");
     expect_recorded_state(&cluster, RELEASE_0_1);
     expect_written(&cluster, "keeper", "/precious", "kept-for-ever");
-    wait_feature_level(&cluster, 0);
+    expect_tenants_restricted(&cluster);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn volumes_stores_and_services_of_the_second_release_stay_intact() {
     let cluster = start_from_fixture(RELEASE_0_3, "silver");
     expect_recorded_state(&cluster, RELEASE_0_3);
     expect_workloads(&cluster);
-    wait_feature_level(&cluster, 0);
+    expect_tenants_restricted(&cluster);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn data_of_release_0_4_opens_intact() {
     expect_recorded_state(&cluster, RELEASE_0_4);
     expect_workloads(&cluster);
     expect_app_and_member(&cluster, RELEASE_0_4);
-    wait_feature_level(&cluster, 0);
+    expect_health_gate_added(&cluster);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn data_of_release_0_5_opens_intact() {
     expect_workloads(&cluster);
     expect_app_and_member(&cluster, RELEASE_0_5);
     expect_notes(&cluster, &fixture_path(RELEASE_0_5, "notes.txt"));
-    wait_feature_level(&cluster, 0);
+    expect_health_gate_added(&cluster);
 }
 
 #[test]
@@ -97,6 +97,25 @@ fn data_of_release_0_6_opens_intact() {
     expect_notes(&cluster, &fixture_path(RELEASE_0_6, "notes.txt"));
     wait_feature_level(&cluster, 0);
     assert_eq!(ask(&cluster, "machine inspect keeper")["spec"]["on_loss"], "wait", "level 7 converts the default");
+}
+
+/// Confirms the upgrade of a cluster whose tenants are from before 0.4.
+fn expect_tenants_restricted(cluster: &Cluster) {
+    let is_restricted = |tenant: &str| ask(cluster, &format!("tenant inspect {tenant}"))["walls"]["guarded"] == true;
+    assert!(!is_restricted("acme"), "nothing changes during the hold");
+    confirm_upgrade(cluster, &["tenant acme"]);
+    assert!(is_restricted("acme") && !is_restricted("default"));
+}
+
+/// Confirms the upgrade of a cluster whose project is from 0.4 or 0.5.
+fn expect_health_gate_added(cluster: &Cluster) {
+    let before = ask(cluster, "service inspect club-door");
+    assert_eq!(before["spec"]["update"]["ignore_health"], true, "nothing changes during the hold");
+    confirm_upgrade(cluster, &["service default/club-door"]);
+    let after = ask(cluster, "service inspect club-door");
+    assert!(after["spec"]["update"]["ignore_health"].is_null(), "{after}");
+    assert_eq!(after["template"], before["template"]);
+    expect_project_unchanged(cluster);
 }
 
 /// Checks the app and the member's token that releases since 0.4 have stored.
@@ -118,7 +137,11 @@ fn expect_workloads(cluster: &Cluster) {
     expect_written(cluster, "keeper", "/precious", "kept-for-ever");
     expect_written(cluster, "vault", "/data/precious", "kept-on-a-volume");
     assert!(!cluster.cli(0, &["app", "kv", "get", "hello", "greeting"]).ok().stdout.is_empty());
-    // The compose file is the one that the old release deployed, so no machine may be replaced.
+    expect_project_unchanged(cluster);
+}
+
+/// The compose file is the one that the old release deployed, so no machine may be replaced.
+fn expect_project_unchanged(cluster: &Cluster) {
     let file = cluster.path("club.yaml");
     fs::write(&file, CLUB_COMPOSE).unwrap();
     let up = cluster.cli(0, &["up", "--file", file.to_str().unwrap()]).ok();

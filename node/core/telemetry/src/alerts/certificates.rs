@@ -1,4 +1,4 @@
-//! Alerts for missing, expiring and expired domain certificates.
+//! Alerts for missing, expiring and expired domain certificates, and for their exposed keys.
 
 use std::time::Duration;
 
@@ -48,4 +48,17 @@ pub(crate) fn alerts(state: &State, keys: &[(Name, String)], now_ms: u64) -> Vec
         Some(Alert::in_tenant(AlertKind::Certificate, &record.tenant, record.domain.clone(), code, reason, &command))
     };
     keys.iter().filter_map(|key| state.certificates.get(key)).filter_map(|record| alert(record)).collect()
+}
+
+/// The certificates whose private keys were sent to workers. A key is at risk even if no route uses it.
+pub(super) fn exposed_key_alerts(state: &State) -> Vec<Alert> {
+    let mut alerts = Vec::new();
+    for (tenant, domain) in state.exposed_keys() {
+        let reason = "the private key was uploaded as part of the chain, which workers receive; revoke the \
+                      certificate, and upload one with a new key";
+        let command = format!("certificate add {domain} --cert FILE --key FILE");
+        let name = domain.to_owned();
+        alerts.push(Alert::in_tenant(AlertKind::Certificate, tenant, name, "key-exposed", reason.to_owned(), &command));
+    }
+    alerts
 }

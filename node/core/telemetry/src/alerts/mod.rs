@@ -245,6 +245,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
         alerts.extend(constraints::alerts(state, watchlist));
     }
     alerts.extend(certificates::alerts(state, &watchlist.certificates, now_ms));
+    alerts.extend(certificates::exposed_key_alerts(state));
     alerts.extend(routes::alerts(state, &observed.failing_routes));
     alerts.extend(tenants::alerts(state, watchlist));
     alerts.extend(images::alerts(state, watchlist));

@@ -414,6 +414,14 @@ fn expiring_certificate_raises_alert_only_if_used() {
 }
 
 #[test]
+fn exposed_key_raises_alert_even_without_a_route() {
+    let (mut ledger, observed) = cluster();
+    let domains = [("shop.example.org".to_owned(), Digest::of(b"key"))].into();
+    ledger.settings.extension.exposed_keys.insert("default".parse().unwrap(), domains);
+    assert!(only_alert(&ledger, &observed).contains("upload one with a new key"));
+}
+
+#[test]
 fn job_that_blocks_three_runs_is_stuck() {
     let (mut ledger, observed) = cluster();
     let job = Job { schedule: Some("* * * * *".into()), ..Job::default() };
