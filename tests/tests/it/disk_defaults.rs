@@ -139,6 +139,7 @@ fn upgrade_protects_the_disks_of_existing_machines() {
     restart_with(&mut cluster, 0, &smartnode_tests::smartnode());
     wait_feature_level(&cluster, 0);
     assert_eq!(cluster.inspect(0, "lone").unwrap()["spec"]["on_loss"], json!("wait"));
+    cluster.wait_machine(0, "lone", "is from 0.6", |machine: &Value| machine["status"]["supervisor_version"] == "0.6");
 
     cluster.run("service update pg --env A=1").expect_failure("-v 'pg-at-data-#:/data'");
     cluster.run_ok("service restart pg --wait");

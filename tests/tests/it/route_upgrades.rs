@@ -1,4 +1,5 @@
-//! Routes across the upgrade from release 0.5: their source address, and the options that need the upgrade.
+//! Routes across the upgrade from a stopped cluster of release 0.5: their source address, and the options that need the
+//! upgrade. The machine that serves them keeps its old supervisor.
 #![expect(clippy::disallowed_methods, reason = "writes a compose file")]
 
 use serde_json::json;
@@ -52,6 +53,7 @@ fn routes_of_release_0_5_keep_loopback_until_the_upgrade_is_finalized() {
     };
     let before = machine_id(&cluster);
 
+    // Nodes of 0.5 cannot run beside this version. This stops the only one before the new binary starts.
     restart_with(&mut cluster, 0, &smartnode());
     cluster.wait_output(0, "status", "finalizing changes what works now");
     wait_eq("loopback", || fetch(&cluster, "http://old.localhost/"));
@@ -61,6 +63,12 @@ fn routes_of_release_0_5_keep_loopback_until_the_upgrade_is_finalized() {
     let output = up(&cluster, &["old.localhost=80"]);
     assert!(output.contains("unchanged"), "{output}");
     assert_eq!(machine_id(&cluster), before);
+
+    let status = || cluster.run_ok("machine inspect shop-web-1 -o json").json()["status"].clone();
+    let old = status();
+    assert!(old["state"] == "running" && old["supervisor_version"].is_null(), "{old}");
+    cluster.run_ok("machine restart shop-web-1 --wait");
+    assert_eq!(status()["supervisor_version"], env!("CARGO_PKG_VERSION"));
 
     let hash = format!("echo secret | {} ingress hash-password anna --cost 4 --compose", smartnode().display());
     let user = cluster.run_on(0, "sh", &["-c", &hash]).ok().stdout;

@@ -230,6 +230,9 @@ pub struct StatusDetails {
     /// The requested ulimits that exceed the node's own, each as `NAME=LIMIT` with the limit in force.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub capped_ulimits: Vec<String>,
+    /// The version of the machine's running supervisor. `None` if it is older than 0.6, or the node older than 0.7.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub supervisor_version: Option<String>,
     /// A guest's addresses from the DHCP servers of its LANs, by VNI.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dhcp_addresses: Vec<(u32, std::net::Ipv4Addr)>,

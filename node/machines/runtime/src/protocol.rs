@@ -192,6 +192,8 @@ pub(crate) struct StatusLine {
     pub addresses: Vec<IpAddr>,
     /// Whether client source addresses can be preserved. False from older supervisors.
     pub preserves_client_ip: bool,
+    /// The supervisor's version. `None` from those before 0.7.
+    pub version: Option<String>,
     /// User-facing reason for the state.
     pub reason: Option<String>,
 }
@@ -212,6 +214,7 @@ impl StatusLine {
             lease_expired: false,
             addresses: vec![],
             preserves_client_ip: false,
+            version: None,
             reason,
         }
     }
@@ -278,6 +281,9 @@ impl fmt::Display for StatusLine {
         if self.preserves_client_ip {
             f.write_str(" clients=1")?;
         }
+        if let Some(version) = &self.version {
+            write!(f, " release={version}")?;
+        }
         match &self.reason {
             // The reason is last, so that it may hold spaces.
             Some(reason) => write!(f, " reason={}", one_line(reason)),
@@ -330,6 +336,7 @@ impl FromStr for StatusLine {
             lease_expired: get("lease_over") == Some("1"),
             addresses: get("addresses").unwrap_or_default().split(',').filter_map(|word| word.parse().ok()).collect(),
             preserves_client_ip: get("clients") == Some("1"),
+            version: get("release").map(str::to_owned),
             reason,
         })
     }
@@ -406,6 +413,7 @@ mod tests {
             lease_expired: true,
             addresses: vec!["10.0.0.2".parse().unwrap(), "fd00::2".parse().unwrap()],
             preserves_client_ip: true,
+            version: Some("0.7.0".into()),
             reason: Some("out of memory (cap 64 MiB)".into()),
         }
     }

@@ -552,6 +552,9 @@ pub struct MachineStatus {
     /// The requested ulimits that exceed the node's own, each as `NAME=LIMIT` with the limit in force.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub capped_ulimits: Vec<String>,
+    /// The smartnode version that started the machine. Absent if it is older than 0.6, or the node is older than 0.7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub supervisor_version: Option<String>,
 }
 
 impl MachineStatus {
@@ -678,6 +681,7 @@ fn status_from_model(status: Option<model::MachineStatus>, placed: bool) -> Mach
             memory_floor: status.memory_floor,
             ready: status.details.ready,
             capped_ulimits: status.details.capped_ulimits,
+            supervisor_version: status.details.supervisor_version,
             health: status.details.health.map(Into::into),
             past_runs: status.details.past_runs.into_iter().map(Into::into).collect(),
         },
@@ -697,6 +701,7 @@ fn status_from_model(status: Option<model::MachineStatus>, placed: bool) -> Mach
             health: None,
             past_runs: vec![],
             capped_ulimits: vec![],
+            supervisor_version: None,
         },
     }
 }

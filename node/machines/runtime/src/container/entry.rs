@@ -23,7 +23,7 @@ use crate::cgroup::{self, Group, Host, Usage};
 use crate::limits::{ADOPTIONS_MAX, CONTROL_TIMEOUT, KILL_TIMEOUT};
 use crate::process::Process;
 use crate::protocol::{Request, StatusLine};
-use crate::record::{FINAL_STATUS, LAUNCH_FILE, LaunchRecord, PID_FILE, RUNS_FILE, UPPER};
+use crate::record::{FINAL_STATUS, LAUNCH_FILE, LaunchRecord, PID_FILE, RUNS_FILE, SYNC_SOCKET, UPPER};
 use crate::{Limits, ObservedMachine, RuntimeError};
 
 /// The reason in the status of a machine that runs without a readable launch record.
@@ -476,6 +476,7 @@ impl Shared {
         let launched = self.launch_counters(id);
         let unrecorded = || (up && launched.is_none()).then(|| NO_RECORD_REASON.to_owned());
         let usage = if up { usage() } else { Usage::default() };
+        let supervisor_version = if up { self.supervisor_version(id, &line) } else { None };
         Ok(MachineStatus {
             id,
             epoch: launched.map_or(0, |(epoch, _)| epoch),
@@ -493,9 +494,19 @@ impl Shared {
                 ready: line.ready,
                 health: line.health,
                 capped_ulimits: self.capped_ulimits(id),
+                supervisor_version,
                 ..StatusDetails::default()
             },
         })
+    }
+
+    /// Supervisors of 0.6 report no version, but were the first to create [`SYNC_SOCKET`]. `None` for older ones.
+    fn supervisor_version(&self, id: MachineId, line: &StatusLine) -> Option<String> {
+        // Until its first report, a new supervisor has the status that the daemon has assumed.
+        if line.version.is_some() || line.state == MachineState::Preparing {
+            return line.version.clone();
+        }
+        self.dir(id).join(SYNC_SOCKET).exists().then(|| "0.6".to_owned())
     }
 
     fn capped_ulimits(&self, id: MachineId) -> Vec<String> {

@@ -146,6 +146,7 @@ impl Supervisor {
         let mut status = StatusLine::down(MachineState::Preparing, None);
         status.deadline = launch.lease_deadline_ns.map(Duration::from_nanos);
         status.ready = Some(false);
+        status.version = Some(env!("CARGO_PKG_VERSION").to_owned());
         let supervisor = Supervisor {
             group,
             stdio: output,
