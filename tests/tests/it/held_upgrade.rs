@@ -189,6 +189,7 @@ fn node_upgrade_rolls_back_until_the_upgrade_is_final() {
 
     // The new CLI sets the hold through the old daemon.
     cluster.lab.host_mut(0).binary = new.clone();
+    cli_ssh(&cluster, "node upgrade n2 --dry-run", "").expect(0, &["existing resources get its defaults"]);
     cli_ssh(&cluster, "node upgrade n2 --hold", "").expect(0, &["the feature level is held"]);
     cluster.run("alert unmute upgrade-hold").expect(5, &["finalize"]);
     cluster.wait_output(0, "status", "held at feature level");

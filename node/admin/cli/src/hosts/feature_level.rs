@@ -14,6 +14,20 @@ use crate::session::Session;
 /// The lowest level to which nodes can return.
 pub(super) const HOLD_LEVEL_MIN: u32 = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The feature level whose entry converts existing resources.
+const CONVERSION_LEVEL: u32 = 7;
+const CONVERSIONS: &str = "\
+once the upgrade to 0.7 is final, existing resources get its defaults:
+  standalone machines without volumes wait for their node, instead of failing over
+  ports that bypass an access rule close, and so do the automatic ports of apps with a domain
+  apps, previews and builds reach only public addresses, and passwords and logins require HTTPS
+  routes inherit access rules, and those from before 0.6 no longer connect from 127.0.0.1
+  tenants from before 0.4 become restricted, except for `default`
+  VPN clients of former members are deleted
+  compose services from before 0.6 get the health gate
+  a private key that was stored in a certificate's chain is stripped, with an alert until it is replaced
+if this would stop something from working, the upgrade holds and lists each resource with its remedy.
+Upgraded nodes also report the machines that were started before 0.6; none restarts without your confirmation";
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -65,6 +79,13 @@ pub(crate) fn upgrade_state(status: &Status) -> Option<String> {
         )),
         (None, true) => Some(format!("not final; the cluster has feature level {level}")),
         (_, false) => None,
+    }
+}
+
+/// Lists the kinds of resources that the upgrade converts. A node of version 0.6 cannot name the resources themselves.
+pub(super) fn print_conversions(session: &Session, status: &Status) {
+    if status.feature_level < CONVERSION_LEVEL {
+        session.info(CONVERSIONS);
     }
 }
 

@@ -1,8 +1,10 @@
 //! `node add` and `node upgrade`: manage hosts over SSH.
 
 mod add;
+mod disk_data;
 mod feature_level;
 mod install;
+mod old_machines;
 mod packages;
 mod replicas;
 mod rollback;

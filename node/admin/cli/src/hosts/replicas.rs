@@ -7,6 +7,7 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{Node, Operation, Role, Status};
 use smartnode_settings::error::Result;
 
+use super::disk_data::DiskData;
 use crate::lists::list_all;
 use crate::session::Session;
 
@@ -23,14 +24,24 @@ pub(super) fn unsupported_reason(status: &Status) -> Option<&'static str> {
 }
 
 /// Moves the node's replicas, one at a time, and warns of those that stay. Returns the moved machines or their
-/// replacements as `tenant/name`. A dry run only prints the warnings.
-pub(super) async fn move_away(session: &mut Session, node: &Node) -> Result<Vec<String>> {
+/// replacements as `tenant/name`. A dry run only prints the warnings. The replicas of the services in `disk_data` stay,
+/// because a replacement would start without their data.
+pub(super) async fn move_away(session: &mut Session, node: &Node, disk_data: &[DiskData]) -> Result<Vec<String>> {
     let mut moved = Vec::new();
     for tenant in list_all(session, ops::ListTenants::at().full_page()).await?.items {
         let services = list_all(session, ops::ListServices::at(&tenant.name).full_page()).await?.items;
         for service in services.iter().filter(|service| service.spec.job.is_none() && !service.stopped) {
             let local = service.machines.iter().filter(|it| it.node.as_deref() == Some(node.name.as_str()));
+            let stays =
+                disk_data.iter().any(|it| it.service.tenant == service.tenant && it.service.name == service.name);
             for replica in local.filter(|replica| !replica.leaving) {
+                if stays {
+                    session.info(&format!(
+                        "warning: {}/{} is unreachable while the daemon restarts: its data is on its disk",
+                        tenant.name, replica.name
+                    ));
+                    continue;
+                }
                 moved.extend(move_replica(session, &tenant.name, &replica.name).await?);
             }
         }

@@ -12,8 +12,10 @@ use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
 
 use super::add::SSH_LABEL;
-use super::feature_level::{level_of, print_impacts};
+use super::disk_data::{self, DiskData};
+use super::feature_level::{level_of, print_conversions, print_impacts};
 use super::install::InstallArgs;
+use super::old_machines;
 use super::packages::PackageStep;
 use super::replicas;
 use super::rollback::{RollbackArgs, without_alerts};
@@ -21,6 +23,7 @@ use super::ssh::{Input, Ssh, parse_destination};
 use crate::lists::list_all;
 use crate::migration::{BudgetArgs, extend_timeout};
 use crate::session::Session;
+use crate::stdin;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the cluster to be healthy before upgrading the first node.
@@ -68,6 +71,9 @@ pub struct UpgradeArgs {
     /// Also reboot each host, after draining it
     #[arg(long)]
     reboot: bool,
+    /// Once the upgrade is final, restart the machines that were started before 0.6 [default: ask on a terminal]
+    #[arg(long, conflicts_with = "rollback")]
+    restart_old_machines: bool,
     /// Maximum time for each node to return and the cluster to become healthy
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, default_value = "10m")]
     node_timeout: Duration,
@@ -230,6 +236,7 @@ async fn upgrade_one(
     args: &UpgradeArgs,
     (node, ssh): &(Node, Ssh),
     should_reboot: bool,
+    disk_data: &[DiskData],
 ) -> Result<()> {
     // A bad binary should fail before any machine has moved. A package must wait, because it restarts the daemon.
     let installed = (!args.installer.is_package()).then(|| args.installer.install(ssh)).transpose()?;
@@ -242,7 +249,7 @@ async fn upgrade_one(
     let machines = if needs_drain {
         drain(session, node, args.budget.options(true)).await?
     } else if !args.in_place && (installed.is_none() || needs_restart(ssh)?) {
-        replicas::move_away(session, node).await?
+        replicas::move_away(session, node, disk_data).await?
     } else {
         Vec::new()
     };
@@ -323,6 +330,22 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
     wait_healthy(session, &args.tolerated, None, PRECHECK_TIMEOUT)
         .await
         .map_err(|error| error.hint("nothing was changed; check: smartnode status"))?;
+    let node_names: Vec<&str> = hosts.iter().map(|(node, _)| node.name.as_str()).collect();
+    if !args.way_back.rollback {
+        print_conversions(session, &status);
+        print_impacts(session, &status);
+    }
+    // Other roles see only a part of the ledger.
+    let is_voter = status.role == Role::Voter;
+    let disk_data = if is_voter { disk_data::find(session).await? } else { Vec::new() };
+    let mut drained: Vec<&Node> = hosts.iter().map(|(node, _)| node).collect();
+    drained.retain(|node| args.drains(node, should_reboot(node)));
+    report_disk_data(session, &disk_data, &drained)?;
+    let checks_machines = is_voter && !args.way_back.rollback;
+    if checks_machines {
+        let old = old_machines::find(session, &status, &node_names).await?;
+        old_machines::print(session, &old);
+    }
     let is_held = args.way_back.prepare(session, &status, args.installer.file(), &hosts).await?;
     let (doing, done) =
         if args.way_back.rollback { ("rolling back", "rolled back") } else { ("upgrading", "upgraded") };
@@ -332,7 +355,7 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
             if args.drains(node, should_reboot(node)) {
                 crate::dry_run::check_drain(session, &node.id, args.budget.options(true)).await?;
             } else if !args.in_place {
-                replicas::move_away(session, node).await?;
+                replicas::move_away(session, node, &disk_data).await?;
             }
         }
         session.info(&format!("dry run: all hosts are reachable and would be {done} in this order: {}", names(&hosts)));
@@ -347,7 +370,7 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
         } else if !has_drains && !args.in_place {
             hint += ". If a replica cannot move, add --in-place";
         }
-        upgrade_one(session, &args, host, should_reboot(node)).await.map_err(|error| error.hint(hint))?;
+        upgrade_one(session, &args, host, should_reboot(node), &disk_data).await.map_err(|error| error.hint(hint))?;
         if args.reboot && !should_reboot(node) {
             session
                 .info(&format!("skipped rebooting {}, since this command runs on it; reboot it manually", node.name));
@@ -356,7 +379,42 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
     if !args.way_back.rollback {
         report_hold(session, is_held).await?;
     }
+    if checks_machines {
+        renew_old_machines(session, &args, &node_names).await?;
+    }
     session.report_done(&format!("{done}: {}", names(&hosts)))
+}
+
+/// Warns of the services with data on their machines' disks, and asks before a drain that could replace them.
+fn report_disk_data(session: &Session, services: &[DiskData], drained: &[&Node]) -> Result<()> {
+    for service in services {
+        session.info(&service.warning);
+    }
+    if drained.iter().any(|node| services.iter().any(|service| service.runs_on(node))) {
+        session.confirm("A drain can replace the machines of these services, without that data. Continue")?;
+    }
+    Ok(())
+}
+
+/// Lists the machines from before 0.6 that are left, and restarts them one at a time if the operator confirms it.
+async fn renew_old_machines(session: &mut Session, args: &UpgradeArgs, nodes: &[&str]) -> Result<()> {
+    let status = session.client.call(ops::GetStatus::at()).await?;
+    let machines = old_machines::find(session, &status, nodes).await?;
+    old_machines::print(session, &machines);
+    if machines.is_empty() || old_machines::awaits_finalization(&status) {
+        return Ok(());
+    }
+    // `--yes` is no confirmation here: scripts pass it for upgrades that restart no machine.
+    let can_ask = !session.global.yes && !session.global.quiet && stdin::is_interactive();
+    let is_confirmed = args.restart_old_machines || (can_ask && stdin::ask("Restart them now, one at a time")?);
+    if !is_confirmed {
+        return Ok(());
+    }
+    for machine in &machines {
+        old_machines::restart(session, machine, args.node_timeout).await?;
+        wait_healthy(session, &args.tolerated, None, args.node_timeout).await?;
+    }
+    Ok(())
 }
 
 /// Says how to finalize an upgrade that an operator holds, or that holds by itself.
