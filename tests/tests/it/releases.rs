@@ -23,7 +23,7 @@ pub(crate) fn wait_feature_level(cluster: &Cluster, at: usize) {
 
 /// Asserts that the upgrade holds for these resources, then confirms it.
 pub(crate) fn confirm_upgrade(cluster: &Cluster, resources: &[&str]) {
-    let held = u64::from(raft_store::limits::FEATURE_LEVEL - 1);
+    let held = u64::from(raft_store::limits::MIN_LEVEL);
     let held_status = || cluster.get(0, "/v1/status").filter(|status| status["feature_level"] == held);
     let (status, _) = poll::until("the upgrade holds", held_status);
     let impacts = status["upgrade_impacts"].as_array().unwrap_or_else(|| panic!("nothing is listed: {status}"));

@@ -37,9 +37,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to learn the outcome of a ledger write.
 pub const LEDGER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// From this feature level on, every node hands over its data on request.
-const HANDOVER_LEVEL: u32 = 6;
-
 pub const GOSSIPED_IMAGES_MAX: usize = 64;
 
 /// The IP addresses of all nodes. Machines are blocked from reaching them.
@@ -160,11 +157,6 @@ impl Cluster {
 
     pub fn data_stores(&self) -> &DataStores {
         &self.0.data_stores
-    }
-
-    /// Whether all nodes serve the requests of a handover.
-    pub fn has_handovers(&self) -> bool {
-        self.ledger().read(|state| state.settings.feature_level) >= HANDOVER_LEVEL
     }
 
     pub fn name(&self) -> &Name {

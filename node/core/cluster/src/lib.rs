@@ -78,7 +78,6 @@ pub use operations::bytes::{ByteProgressV1, ProgressMeter};
 pub use operations::remote::{OperationRequestV1, find_operation, find_operation_on};
 pub use operations::{BeginOutcome, ClusterOperations, IdempotentRequest, Operations, Progress};
 pub use owner_state::{OwnerState, has_planned_absence, owner_states};
-pub use raft_store::state::STORE_LEVEL;
 pub use requests::Requests;
 pub use requests::reads::{CACHE_AGE_MAX, REFRESH_TIMEOUT, ReadAge, staleness_ms};
 pub use requests::tenant_limits::rate_exceeded;

@@ -10,8 +10,6 @@ use crate::oidc::{OidcUser, Registration};
 
 /// Encryption label for the OIDC client secret.
 pub(crate) const CLIENT_SECRET_LABEL: &str = raft_store::state::encryption::PROVIDER_LABEL;
-/// From this feature level on, every node understands versioned cookies, refusal reasons and device codes with PKCE.
-pub const LOGIN_LEVEL: u32 = 5;
 
 /// The cluster's OIDC client registration.
 ///

@@ -26,7 +26,7 @@ use std::sync::Weak;
 use smartnode_api::handler::Route;
 
 pub use authentication::REPLICA_AGE_MAX;
-pub use grants::{LOGIN_LEVEL, matching_grants, registration, report_no_grant};
+pub use grants::{matching_grants, registration, report_no_grant};
 pub use handle::Tenancy;
 pub use local_token::{ADMIN_TOKEN_FILE, ensure_admin_token};
 pub use oidc::{LoginError, Oidc, OidcUser, Registration, pkce_verifier, state_param};

@@ -9,7 +9,7 @@ use fabric::model::MachineOptions;
 use fabric::{Code, Digest, Refusal, wire};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use raft_store::limits::FEATURE_LEVEL;
+use raft_store::limits::MIN_LEVEL;
 use raft_store::snapshot::{CaKeys, to_records};
 use raft_store::state::State;
 use smartnode_api_types::failure::Failure;
@@ -89,7 +89,7 @@ pub(crate) async fn create(
     }
     let kv = has_stores(&state, kv).then(|| kv.clone());
     // A restarted node's replica can still show an earlier level.
-    let level = state.settings.feature_level.max(FEATURE_LEVEL - 1);
+    let level = state.settings.feature_level.max(MIN_LEVEL);
     let header = BackupHeader {
         cluster: cluster.id(),
         readable_by: format!("{}.{}.0", level / 1_000, level % 1_000),

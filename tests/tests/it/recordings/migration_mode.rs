@@ -3,7 +3,7 @@
 use smartnode_tests::{Cluster, poll, smartnode};
 
 use super::{RELEASE_0_5, fixture_path, read_json, unpack, use_recorded_directories};
-use crate::releases::{release_binary, wait_feature_level};
+use crate::releases::{confirm_upgrade, release_binary};
 
 #[test]
 #[ignore = "needs root and namespaces"]
@@ -24,7 +24,7 @@ fn old_cluster_waits_for_a_dead_voter_until_the_upgrade_is_forced() {
     cluster.wait_ready(0);
     cluster.wait_ready(1);
     cluster.start_and_wait(2);
-    wait_feature_level(&cluster, 2);
+    confirm_upgrade(&cluster, &["service default/club-door"]);
     for host in cluster.lab.hosts() {
         assert!(host.data_dir.join("format").exists(), "{} has no format number", host.name);
     }

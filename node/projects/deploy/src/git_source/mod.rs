@@ -203,7 +203,7 @@ mod tests {
             let checked = check_domains(state, &tenant, &serde_json::from_value(settings).unwrap());
             checked.err().map(|failure| failure.refusal.code)
         };
-        state.settings.feature_level = raft_store::limits::FEATURE_LEVEL - 1;
+        state.settings.feature_level = raft_store::limits::MIN_LEVEL;
         assert_eq!(code(&state, json!({})), None);
         assert_eq!(code(&state, json!({ "domain": { "host": "shop.example" } })), Some(Code::Unproven));
         assert_eq!(code(&state, json!({ "previews": { "domain": "preview.example" } })), Some(Code::Unproven));

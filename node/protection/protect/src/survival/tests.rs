@@ -55,7 +55,7 @@ struct Scene {
 impl Scene {
     fn new() -> Self {
         let (mut state, all) = (State::default(), vec![N1, N2, N3]);
-        state.settings.feature_level = raft_store::limits::FEATURE_LEVEL - 1;
+        state.settings.feature_level = raft_store::limits::MIN_LEVEL;
         for id in all.iter().copied() {
             let node = NodeRecord::new((id, id.0), format!("n{}", id.0[0]).parse().unwrap(), Role::Voter);
             let capacity = Capacity { cpu_millis: 64_000, memory_bytes: 8 * GIB, disk_bytes: 100 * GIB };
