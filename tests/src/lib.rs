@@ -11,7 +11,6 @@
 pub mod browser;
 pub mod bucket;
 pub mod builds;
-pub mod chaos;
 mod cluster;
 pub mod connectivity;
 pub mod external_files;

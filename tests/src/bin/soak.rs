@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use smartnode_tests::project::root;
-use smartnode_tests::soak::{self, NODES_MAX, Report, Soak, Step, SyncSoak};
+use smartnode_tests::soak::{self, CHAOS_ROUNDS, NODES_MAX, Report, Soak, Step, SyncSoak};
 use smartnode_tests::{poll, postgres, smartnode};
 
-const SETTINGS: [&str; 10] =
-    ["BINARY", "FROM", "SEEDS", "MINUTES", "ROUNDS", "NODES", "TOPICS", "SHRINK", "REPLAY", "SYNC"];
+const SETTINGS: [&str; 11] =
+    ["BINARY", "FROM", "SEEDS", "MINUTES", "ROUNDS", "NODES", "TOPICS", "SHRINK", "REPLAY", "SYNC", "CHAOS"];
 /// The settings that apply to the test of synchronous volumes.
 const SYNC_SETTINGS: [&str; 3] = ["SYNC", "FROM", "BINARY"];
 
@@ -57,7 +57,12 @@ impl Settings {
         ensure!(topics.iter().all(|topic| known.contains(topic)), "invalid TOPICS: expected some of {known:?}");
         let nodes = self.get("NODES")?;
         ensure!(nodes.is_none_or(|count| (1..=NODES_MAX).contains(&count)), "invalid NODES: expected 1-{NODES_MAX}");
-        Ok(Soak { binary, rounds: self.get("ROUNDS")?.unwrap_or(80), nodes, topics })
+        let chaos: Option<u8> = self.get("CHAOS")?;
+        ensure!(chaos.is_none_or(|value| value == 1), "invalid CHAOS: expected 1");
+        let is_chaos = chaos.is_some();
+        ensure!(!is_chaos || (nodes.is_none() && topics.is_empty()), "CHAOS cannot be combined with NODES or TOPICS");
+        let rounds = self.get("ROUNDS")?.unwrap_or(if is_chaos { CHAOS_ROUNDS } else { 80 });
+        Ok(Soak { binary, rounds, nodes, topics, is_chaos })
     }
 }
 
@@ -80,7 +85,12 @@ fn conclude(soak: &Soak, report: &Report, shrink: Duration, directory: &Path) ->
         println!("  shortening the command list for {} min", shrink.as_secs() / 60);
         let path = directory.join("failure.txt");
         let list = save(&path, soak.shorten(report, shrink, &directory.join("shrink")).iter())?;
-        println!("\n{list}\n  to reproduce: make soak REPLAY={} BINARY={}", path.display(), soak.binary.display());
+        let mode = if soak.is_chaos { "CHAOS=1 " } else { "" };
+        println!(
+            "\n{list}\n  to reproduce: make soak {mode}REPLAY={} BINARY={}",
+            path.display(),
+            soak.binary.display()
+        );
     }
     Ok(report.failures.is_empty() && !poll::is_interrupted())
 }
@@ -124,7 +134,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let (start, mut results) = (Instant::now(), Vec::new());
     println!("testing {} with FROM={from}", soak.binary.display());
     for seed in (from..=u64::MAX).take(seeds.unwrap_or(usize::MAX)) {
-        let directory = output.join(seed.to_string());
+        let directory = output.join(if soak.is_chaos { format!("chaos-{seed}") } else { seed.to_string() });
         println!("seed {seed}: {}", directory.display());
         results.push(conclude(&soak, &soak.run_seed(seed, &directory), shrink.unwrap_or(ten_minutes), &directory)?);
         if start.elapsed() >= budget || poll::is_interrupted() {

@@ -6,27 +6,17 @@ use std::time::Duration;
 use fabric::testing::deadline;
 
 use super::delivery;
+use super::faults::{ActiveFault, FAULTS, Fault};
+use super::hosts::HostFault;
 use super::inventory::{array, text};
 use super::step::{NO_TENANT, Step, host_index};
 use super::world::{World, retry};
-use crate::chaos::hosts::{self, FaultKind, Hosts};
 use crate::sites::{AMS, FRA};
 use crate::tenants::words;
 use crate::{CommandOutput, poll};
 
 /// The largest number of nodes at a site.
 pub const NODES_MAX: usize = 5;
-const FAULTS: [(&str, FaultKind); 9] = [
-    ("cut", FaultKind::Cut),
-    ("one-way-cut", FaultKind::InboundCut),
-    ("partial-cut", FaultKind::PartialCut),
-    ("packet-loss", FaultKind::Loss),
-    ("slow-link", FaultKind::Delay),
-    ("kill", FaultKind::Kill),
-    ("pause", FaultKind::Pause),
-    ("power-cut", FaultKind::PowerCut),
-    ("full-disk", FaultKind::FullDisk),
-];
 
 fn done() -> CommandOutput {
     CommandOutput { code: 0, stdout: String::new(), stderr: String::new() }
@@ -41,20 +31,23 @@ pub(super) fn execute(world: &mut World, at: usize, step: &Step) -> Option<Comma
         ["commit", version] => delivery::commit(world, version),
         ["push", tag] => return Some(delivery::push(world, at, &step.tenant, tag)),
         ["defaults-only"] => world.uses_defaults = true,
+        ["start-clients"] => world.clients.start(&world.hosts),
         ["heal"] => heal(world),
+        ["heal", node] => {
+            let at = world.locate(node)?;
+            heal_host(world, at);
+        }
         ["sink-outage"] => world.monitor.received().is_sink_down = true,
         ["fault", "site-link"] => cut_sites(world),
         ["fault", name, node] => {
             let (_, kind) = FAULTS.into_iter().find(|(it, _)| *it == name).expect("a known fault");
             let at = world.locate(node).filter(|at| !world.faults.contains_key(at))?;
-            hosts::inject(&world.hosts, kind, at, Duration::ZERO);
-            world.faults.insert(at, kind);
+            world.faults.insert(at, ActiveFault::inject(&world.hosts, kind, at));
         }
         ["lose", "site"] if world.has_faults() => return None,
         ["lose", "site"] => {
             for at in world.members_of(site) {
-                hosts::inject(&world.hosts, FaultKind::PowerCut, at, Duration::ZERO);
-                world.faults.insert(at, FaultKind::PowerCut);
+                world.faults.insert(at, ActiveFault::inject(&world.hosts, Fault::Host(HostFault::PowerCut), at));
             }
         }
         // The predictions oracle waits for the failovers.
@@ -81,9 +74,9 @@ fn run_command(world: &mut World, at: usize, step: &Step) -> CommandOutput {
     let output = world.cli_on(at, &step.tenant, &step.command);
     match words(&step.command)[..] {
         _ if output.code != 0 => {}
-        ["stop", ..] => _ = world.faults.insert(at, FaultKind::Upgrade),
+        ["stop", ..] => _ = world.faults.insert(at, ActiveFault::existing(HostFault::Upgrade)),
         ["leave", ..] => {
-            world.hosts.cluster().wait_exit(at);
+            world.cluster().wait_exit(at);
             world.retire(at);
         }
         ["node", "remove", node, ..] => world.locate(node).into_iter().for_each(|at| world.retire(at)),
@@ -97,23 +90,23 @@ fn cut_sites(world: &mut World) {
     world.are_sites_cut = true;
     for one in world.members_of(FRA) {
         for (from, to) in world.members_of(AMS).into_iter().flat_map(|other| [(one, other), (other, one)]) {
-            world.hosts.cluster().lab.drop_packets(from, to).expect("nft");
+            world.cluster().lab.drop_packets(from, to).expect("nft");
         }
     }
 }
 
 fn heal_host(world: &mut World, at: usize) {
-    let Some(kind) = world.faults.remove(&at) else { return };
-    hosts::heal(&world.hosts, kind, at);
+    let Some(fault) = world.faults.remove(&at) else { return };
+    fault.heal(&*world.hosts, at);
     // The convergence oracle reports a daemon that does not come back.
-    let has_exited = || world.hosts.cluster().lab.daemon_exit_status(at).is_some();
+    let has_exited = || world.hosts.has_exited(at);
     let _ = retry(deadline(), || (has_exited() || world.get_on(at, "/v1/status").is_some()).then_some(()).ok_or(()));
 }
 
 /// Ends all host and network faults.
 pub(super) fn heal(world: &mut World) {
     if std::mem::take(&mut world.are_sites_cut) {
-        world.hosts.cluster().heal();
+        world.cluster().heal();
     }
     world.members.clone().into_iter().for_each(|at| heal_host(world, at));
 }
@@ -121,7 +114,7 @@ pub(super) fn heal(world: &mut World) {
 /// Assigns an unused host to a site.
 fn claim_host(world: &mut World, site: usize, name: &str) -> Option<usize> {
     let at = host_index(name).filter(|at| !world.sites.contains_key(at))?;
-    (world.hosts.count()..=at).for_each(|_| world.hosts.add_host(&world.binary));
+    (world.hosts.count()..=at).for_each(|_| world.lab().namespaces.add_host());
     world.sites.insert(at, site);
     Some(at)
 }
@@ -135,9 +128,9 @@ fn join(world: &mut World, site: usize, host: &str, role: &str) -> Option<Comman
         return Some(created);
     }
     let (at, peer) = (claim_host(world, site, host)?, world.hosts.address(world.entry(site)).to_string());
-    let mut cluster = world.hosts.cluster();
-    cluster.lab.start_daemon(at, &["join", &peer, "--token", text(&created.json()["token"])]).expect("a daemon");
-    cluster.wait_ready(at);
+    let created = created.json();
+    world.cluster().lab.start_daemon(at, &["join", &peer, "--token", text(&created["token"])]).expect("a daemon");
+    world.cluster().wait_ready(at);
     world.members.push(at);
     Some(done())
 }
@@ -150,7 +143,7 @@ fn recover(world: &mut World, at: usize) -> Option<CommandOutput> {
     }
     // Ledger entries that only the dead nodes have are lost by design.
     world.get_on(at, "/v1/tenants?consistency=linearizable")?;
-    others.iter().for_each(|other| world.hosts.inject(FaultKind::PowerCut, *other));
+    others.iter().for_each(|other| world.hosts.inject(HostFault::PowerCut, *other));
     let dead: Vec<String> = others.iter().map(|other| format!("--dead n{}", other + 1)).collect();
     let line = format!("recover --quorum-lost {}", dead.join(" "));
     let result = retry(Duration::from_secs(15), || {
@@ -158,7 +151,11 @@ fn recover(world: &mut World, at: usize) -> Option<CommandOutput> {
         if output.code == 0 { Ok(output) } else { Err(output) }
     });
     for other in others {
-        if result.is_ok() { world.retire(other) } else { _ = world.faults.insert(other, FaultKind::PowerCut) }
+        if result.is_ok() {
+            world.retire(other);
+        } else {
+            world.faults.insert(other, ActiveFault::existing(HostFault::PowerCut));
+        }
     }
     heal(world);
     // Not a refusal, since the hosts did lose power.
@@ -179,7 +176,6 @@ fn restore(world: &mut World, site: usize, host: &str) -> Option<CommandOutput> 
     let address = world.hosts.address(at);
     let line = format!("restore --from @repository --name {host} --advertise {address}:7420{lineage}");
     let output = world.cli_on(at, NO_TENANT, &line).ok();
-    let mut cluster = world.hosts.cluster();
-    cluster.start_and_wait(at);
+    world.cluster().start_and_wait(at);
     Some(output)
 }

@@ -4,7 +4,6 @@ use super::inventory::text;
 use super::step::NO_TENANT;
 use super::world::World;
 use crate::CommandOutput;
-use crate::chaos::hosts::Hosts;
 use crate::git::web_project;
 
 /// Pushes a compose project that has `version` in its environment.
@@ -12,8 +11,8 @@ pub(super) fn commit(world: &World, version: &str) {
     let mut project = web_project(version);
     project["services"]["web"]["image"] = "base".into();
     project["services"]["web"]["pull_policy"] = "never".into();
-    world.repository.write("compose.yaml", project);
-    world.repository.push("main", version);
+    world.lab().repository.write("compose.yaml", project);
+    world.lab().repository.push("main", version);
 }
 
 pub(super) fn pushed_reference(tenant: &str, tag: &str) -> String {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::catalogue::{AT_PEER, Scope, Template};
 use super::inventory::{Inventory, Key, text};
+use super::random::SplitMix;
 use super::step::{NO_TENANT, Step, rows};
-use crate::chaos::schedule::SplitMix;
 use crate::sites::{AMS, FRA, SITE_NAMES, other_site};
 
 /// All kinds, tenants and sites share these names, so that they collide.

@@ -22,6 +22,17 @@ pub(super) fn writer(tenant: &str, monitor: IpAddr) -> Vec<String> {
     [&program[..], &[monitor.to_string(), monitor::PORT.to_string(), libc::SYS_gettimeofday.to_string()]].concat()
 }
 
+/// The command of a machine in a chaos run: the writer, with `probe.pl` before it and `name` as the first argument.
+pub(super) fn probe(name: &str, tenant: &str, monitor: IpAddr) -> Vec<String> {
+    let mut command = writer(tenant, monitor);
+    let arguments = command.split_off(3);
+    command.insert(1, "-e".to_owned());
+    command.insert(2, include_str!("probe.pl").to_owned());
+    command.push(name.to_owned());
+    command.extend(arguments);
+    command
+}
+
 pub(super) fn write(directory: &Path, monitor: IpAddr) -> anyhow::Result<()> {
     let escape = |word: &String| word.replace('$', "$$").replace("TENANT", "${SMARTNODE_TENANT}");
     let command: Vec<String> = writer("TENANT", monitor).iter().map(escape).collect();

@@ -1,4 +1,5 @@
-//! Servers outside both sites. One receives the reports of `writer.pl`, and the other is the target of the sinks.
+//! Servers outside both sites. One receives the reports of `writer.pl` and `probe.pl`, and the other is the target of
+//! the sinks.
 #![expect(clippy::disallowed_methods, reason = "real sockets, threads and clocks")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
+
+use crate::tenants::words;
 
 pub(super) const PORT: u16 = 7_000;
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,35 +35,85 @@ pub(super) struct Journal {
     pub read_ms: u64,
 }
 
+/// The times at which heartbeats arrived from one start of a machine.
+#[derive(Debug, Clone)]
+pub(super) struct Heartbeats {
+    /// The name of the machine, or of its service.
+    pub name: String,
+    pub first_ms: u64,
+    pub last_ms: u64,
+}
+
+/// A datagram from one machine to another.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Contact {
+    pub receiver: String,
+    pub sender: String,
+}
+
+impl Contact {
+    pub(super) fn new(receiver: &str, sender: &str) -> Self {
+        Contact { receiver: receiver.to_owned(), sender: sender.to_owned() }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Received {
     pub journals: BTreeMap<u64, Journal>,
+    /// The paths of the journals with other data after their intact records.
+    pub damaged_journals: BTreeSet<String>,
+    /// By the random id of the start.
+    pub instances: BTreeMap<String, Heartbeats>,
+    pub contacts: BTreeSet<Contact>,
     /// The words of all delivered sink messages.
     pub delivered: BTreeSet<String>,
     pub is_sink_down: bool,
 }
 
 impl Received {
+    fn record(&mut self, host: Option<usize>, report: &str) {
+        match words(report)[..] {
+            ["heartbeat", name, id] => {
+                let at_ms = now_ms();
+                let first = Heartbeats { name: name.to_owned(), first_ms: at_ms, last_ms: at_ms };
+                self.instances.entry(id.to_owned()).or_insert(first).last_ms = at_ms;
+            }
+            ["contact", receiver, sender] => _ = self.contacts.insert(Contact::new(receiver, sender)),
+            ["damaged", path] => _ = self.damaged_journals.insert(path.to_owned()),
+            _ => _ = host.and_then(|host| self.record_write(host, report)),
+        }
+    }
+
     /// Records `TENANT VOLUME JOURNAL COUNT TIME JOURNAL:COUNT...`.
-    fn record(&mut self, sender: SocketAddr, report: &str) -> Option<()> {
-        let (IpAddr::V4(sender), mut words) = (sender.ip(), report.split_whitespace()) else { return None };
+    fn record_write(&mut self, host: usize, report: &str) -> Option<()> {
+        let mut words = report.split_whitespace();
         let (tenant, volume) = (words.next()?, words.next()?);
         let [id, count, at_ms] = [(); 3].map(|()| words.next()?.parse::<u64>().ok());
+        // The clock of a virtual machine may have jumped ahead.
+        let at_ms = at_ms?.min(now_ms());
         let journal = self.journals.entry(id?).or_default();
         (journal.tenant, journal.volume) = (tenant.into(), volume.into());
-        (journal.host, journal.read_ms) = (usize::from(sender.octets()[3]) - 1, at_ms?);
-        journal.acked_ms.resize(journal.acked_ms.len().max(count? as usize), at_ms?);
+        journal.host = host;
+        journal.read_ms = at_ms;
+        journal.acked_ms.resize(journal.acked_ms.len().max(count? as usize), at_ms);
         let entries = words.filter_map(|word| word.split_once(':'));
         journal.content = entries.filter_map(|(id, count)| id.parse().ok().zip(count.parse().ok())).collect();
         Some(())
     }
 }
 
+/// The index of the host with this address.
+fn host_at(address: SocketAddr, first_host: IpAddr) -> Option<usize> {
+    let IpAddr::V4(address) = address.ip() else { return None };
+    let IpAddr::V4(first_host) = first_host else { return None };
+    Some(address.to_bits().checked_sub(first_host.to_bits())? as usize)
+}
+
 /// The servers stop when this is dropped.
 pub(super) struct Monitor(Arc<Mutex<Received>>);
 
 impl Monitor {
-    pub(super) fn start(address: IpAddr) -> io::Result<Self> {
+    pub(super) fn start(address: IpAddr, first_host: IpAddr) -> io::Result<Self> {
         let (socket, listener) = (UdpSocket::bind((address, PORT))?, TcpListener::bind((address, PORT))?);
         socket.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
         // The receive timeout also limits `accept`, but only a stream has a method to set it.
@@ -71,7 +124,8 @@ impl Monitor {
             let mut buffer = vec![0; 65_536];
             while let (result, Some(shared)) = (socket.recv_from(&mut buffer), reports.upgrade()) {
                 if let Ok((length, sender)) = result {
-                    Monitor(shared).received().record(sender, &String::from_utf8_lossy(&buffer[..length]));
+                    let report = String::from_utf8_lossy(&buffer[..length]);
+                    Monitor(shared).received().record(host_at(sender, first_host), &report);
                 }
             }
         });

@@ -1,18 +1,21 @@
-//! Runs steps on a new pair of sites, and passes each outcome to the oracles.
+//! Runs steps on new sites, and passes each outcome to the oracles.
 #![expect(clippy::disallowed_methods, reason = "writes the transcript")]
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Arc;
 
-use super::actions;
 use super::catalogue::{find_known, read_table};
+use super::hosts::Hosts;
 use super::monitor::now_ms;
+use super::namespaces::Namespaces;
 use super::oracle::{Failure, Oracle, Outcome, is_refusal};
 use super::oracles::{self, drills, leaks};
 use super::step::{NO_TENANT, Step};
 use super::world::World;
+use super::{actions, chaos};
 use crate::sites::{AMS, FRA, other_site};
 use crate::{CommandOutput, poll};
 
@@ -37,13 +40,45 @@ pub(super) struct Runner {
     refreshed_ms: u64,
 }
 
+/// The hosts and sites of a run.
+pub(super) enum Layout<'a> {
+    /// Two sites in namespaces, which run this binary.
+    TwoSites(&'a Path),
+    /// A chaos run in namespaces, which run this binary.
+    Chaos(&'a Path),
+    /// A chaos run on hosts that have formed a cluster, and whose network this thread is in.
+    ChaosOn(Arc<dyn Hosts>),
+}
+
+impl Layout<'_> {
+    fn start_world(&self, directory: &Path) -> World {
+        match self {
+            Layout::TwoSites(binary) => World::with_two_sites(binary),
+            Layout::Chaos(binary) => {
+                let namespaces = Namespaces::enter(binary, chaos::NODES);
+                namespaces.cluster().form();
+                World::with_one_site(Arc::new(namespaces), directory.join("files"))
+            }
+            Layout::ChaosOn(hosts) => World::with_one_site(Arc::clone(hosts), directory.join("files")),
+        }
+    }
+
+    fn oracles(&self) -> Vec<Box<dyn Oracle>> {
+        match self {
+            Layout::TwoSites(_) => oracles::for_two_sites(),
+            Layout::Chaos(_) | Layout::ChaosOn(_) => oracles::for_chaos(),
+        }
+    }
+}
+
 /// Lets `drive` run steps on new sites. Writes the transcript and the daemons' logs to `directory`.
-pub(super) fn run(binary: &Path, directory: &Path, drive: impl FnOnce(&mut Runner) + Send) -> Report {
+pub(super) fn run(layout: &Layout<'_>, directory: &Path, drive: impl FnOnce(&mut Runner) + Send) -> Report {
     fs::create_dir_all(directory).expect("the output directory");
     let transcript = File::create(directory.join("transcript.txt")).expect("the transcript");
     let run = || {
-        let (world, report) = (World::start(binary), Report::default());
-        let mut runner = Runner { world, report, oracles: oracles::all(), transcript, refreshed_ms: 0 };
+        let world = layout.start_world(directory);
+        let mut runner =
+            Runner { world, report: Report::default(), oracles: layout.oracles(), transcript, refreshed_ms: 0 };
         runner.refresh();
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| drive(&mut runner)))
             && !poll::is_interrupted()
@@ -51,14 +86,13 @@ pub(super) fn run(binary: &Path, directory: &Path, drive: impl FnOnce(&mut Runne
             runner.fail(Failure::new("aborted run", panic.downcast_ref::<String>().cloned().unwrap_or_default()));
         }
         for at in runner.world.sites.keys() {
-            fs::write(directory.join(format!("n{}.log", at + 1)), runner.world.hosts.cluster().log(*at))
-                .expect("a log");
+            fs::write(directory.join(format!("n{}.log", at + 1)), runner.world.hosts.log(*at)).expect("a log");
         }
         runner.report.writes = runner.world.monitor.received().journals.values().map(|it| it.acked_ms.len()).sum();
         runner.report
     };
     // On its own thread, which enters the hosts' network namespace.
-    std::thread::scope(|scope| scope.spawn(run).join()).expect("both sites start")
+    std::thread::scope(|scope| scope.spawn(run).join()).expect("the sites start")
 }
 
 impl Runner {
@@ -74,7 +108,7 @@ impl Runner {
         self.world.refresh();
     }
 
-    pub(super) fn fail(&mut self, failure: Failure) {
+    fn fail(&mut self, failure: Failure) {
         let effective = self.report.steps.iter().filter(|(_, code)| code.is_some_and(|code| !is_refusal(code)));
         let history: Vec<&str> = effective.map(|(step, _)| step.command.as_str()).collect();
         if let Some(description) = find_known(&read_table("known-failures.txt"), &failure.to_string(), &history) {
@@ -84,6 +118,17 @@ impl Runner {
             self.log(&format!("FAILED {failure}"));
             self.report.failures.push((self.report.steps.len().saturating_sub(1), failure));
         }
+    }
+
+    /// Runs steps that must all succeed. Returns whether they did.
+    pub(super) fn set_up(&mut self, steps: &[Step]) -> bool {
+        for step in steps {
+            if self.step(step) != Some(0) {
+                self.fail(Failure::new("failed setup", step.to_string()));
+                return false;
+            }
+        }
+        true
     }
 
     /// Runs and records a step. Returns its exit code, or `None` if it was skipped.
@@ -126,9 +171,10 @@ impl Runner {
         Some(output)
     }
 
-    /// Ends the faults, and runs all oracles.
+    /// Ends the faults, stops the clients, and runs all oracles.
     fn check(&mut self) {
         actions::heal(&mut self.world);
+        self.world.clients.stop();
         if std::mem::take(&mut self.world.monitor.received().is_sink_down) {
             // A test message ends the sink's back-off.
             [FRA, AMS].into_iter().for_each(|site| _ = self.world.cli(site, NO_TENANT, "sink test audit"));

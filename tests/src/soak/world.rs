@@ -1,34 +1,34 @@
-//! Two sites on the chaos test's hosts, and access to their CLI and API.
+//! The sites of a run, and access to their CLI and API.
 #![expect(clippy::disallowed_methods, reason = "drives real processes")]
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fabric::testing::{deadline, scaled};
+use parking_lot::MutexGuard;
 use serde_json::Value;
 
+use super::clients::{Clients, LEDGER_TENANT_PREFIX};
+use super::faults::ActiveFault;
+use super::hosts::{HostFault, Hosts};
 use super::inventory::{CLUSTER_KINDS, Inventory, Key, TENANT_KINDS, array, text};
 use super::monitor::{self, Monitor};
+use super::namespaces::Namespaces;
 use super::step::{NO_TENANT, host_index};
 use super::{delivery, fixtures};
-use crate::chaos::hosts::{FaultKind, Hosts};
-use crate::chaos::namespaces::Namespaces;
 use crate::git::Repository;
 use crate::sites::{AMS, FRA, SITE_NAMES};
 use crate::tenants::words;
-use crate::{CommandOutput, poll};
+use crate::{Cluster, CommandOutput, poll};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const COMMAND_TIMEOUT_DURING_FAULTS: Duration = Duration::from_secs(6);
 /// Without `--pull never`, a missing image would be requested from a public registry.
 const MACHINE_FLAGS: &str = "--pull never --cpu 0.02 --stop-timeout 1s --";
-
-/// Distinguishes the namespaces of concurrent runs in one process.
-static STARTED: AtomicU8 = AtomicU8::new(0);
 
 /// Repeats `attempt` until it succeeds or `limit` has passed, and returns its last result.
 pub(super) fn retry<T, E>(limit: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
@@ -37,18 +37,28 @@ pub(super) fn retry<T, E>(limit: Duration, mut attempt: impl FnMut() -> Result<T
     poll::until_every(Duration::from_millis(500), Duration::MAX, check, String::new).0
 }
 
-pub(super) struct World {
-    pub hosts: Namespaces,
-    pub monitor: Monitor,
+fn with_machine_flags(command: Vec<String>) -> Vec<String> {
+    words(MACHINE_FLAGS).into_iter().map(str::to_owned).chain(command).collect()
+}
+
+/// The parts that only a run with two sites has.
+pub(super) struct Lab {
+    pub namespaces: Arc<Namespaces>,
     pub repository: Repository,
-    pub binary: PathBuf,
+}
+
+pub(super) struct World {
+    pub hosts: Arc<dyn Hosts>,
+    lab: Option<Lab>,
+    pub monitor: Monitor,
+    pub clients: Clients,
     /// The working directory of the commands.
     pub directory: PathBuf,
     /// The site of each host that has ever run a node.
     pub sites: BTreeMap<usize, usize>,
     /// The hosts that have not been removed.
     pub members: Vec<usize>,
-    pub faults: BTreeMap<usize, FaultKind>,
+    pub faults: BTreeMap<usize, ActiveFault>,
     pub are_sites_cut: bool,
     /// No command of the run overrides a default, so only a command that asks for it may discard a write.
     pub uses_defaults: bool,
@@ -56,38 +66,56 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Starts one node at each site, and moves this thread into the hosts' network.
-    pub(super) fn start(binary: &Path) -> Self {
-        let hosts =
-            Namespaces::empty(&format!("soak{}", char::from(b'a' + STARTED.fetch_add(1, Ordering::Relaxed) % 26)));
-        hosts.enter_switch_network();
-        let directory = hosts.cluster().path("files");
-        fixtures::write(&directory, hosts.client_address()).expect("the fixture files");
-        for at in [FRA, AMS] {
-            hosts.add_host(binary);
-            hosts.cluster().lab.start_daemon(at, &["init", "--ingress"]).expect("a daemon");
-        }
-        [FRA, AMS].into_iter().for_each(|at| hosts.cluster().wait_ready(at));
-        let repository = Repository::serve(&hosts.cluster(), "site");
-        let world = World {
-            repository,
-            monitor: Monitor::start(hosts.client_address()).expect("the monitor"),
+    fn new(hosts: Arc<dyn Hosts>, directory: PathBuf, sites: BTreeMap<usize, usize>) -> Self {
+        World {
+            monitor: Monitor::start(hosts.client_address(), hosts.address(0)).expect("the monitor"),
             hosts,
-            binary: binary.to_owned(),
+            lab: None,
+            clients: Clients::default(),
             directory,
-            sites: [(FRA, FRA), (AMS, AMS)].into(),
-            members: vec![FRA, AMS],
+            members: sites.keys().copied().collect(),
+            sites,
             faults: BTreeMap::new(),
             are_sites_cut: false,
             uses_defaults: false,
             inventory: Inventory::default(),
-        };
+        }
+    }
+
+    /// Uses a cluster that all hosts have already formed as the site `fra`. This thread must be in the hosts' network.
+    pub(super) fn with_one_site(hosts: Arc<dyn Hosts>, directory: PathBuf) -> Self {
+        fs::create_dir_all(&directory).expect("the working directory");
+        let sites = (0..hosts.count()).map(|at| (at, FRA)).collect();
+        World::new(hosts, directory, sites)
+    }
+
+    /// Starts one node at each site, and moves this thread into the hosts' network.
+    pub(super) fn with_two_sites(binary: &Path) -> Self {
+        let namespaces = Arc::new(Namespaces::enter(binary, SITE_NAMES.len()));
+        let directory = namespaces.cluster().path("files");
+        fixtures::write(&directory, namespaces.client_address()).expect("the fixture files");
+        for at in [FRA, AMS] {
+            namespaces.cluster().lab.start_daemon(at, &["init", "--ingress"]).expect("a daemon");
+        }
+        [FRA, AMS].into_iter().for_each(|at| namespaces.cluster().wait_ready(at));
+        let repository = Repository::serve(&namespaces.cluster(), "site");
+        let mut world = World::new(namespaces.clone(), directory, [(FRA, FRA), (AMS, AMS)].into());
+        world.lab = Some(Lab { namespaces, repository });
         world.cli(FRA, NO_TENANT, "volume backups key backup.key").ok();
         for site in [FRA, AMS] {
             world.cli(site, NO_TENANT, "sink create audit @sink/audit --topic audit").ok();
             world.cli(site, NO_TENANT, "sink create logs @sink/v1/logs --topic logs --format otlp").ok();
         }
         world
+    }
+
+    pub(super) fn lab(&self) -> &Lab {
+        self.lab.as_ref().expect("this step does not work in a chaos run")
+    }
+
+    /// Locks the namespaces, for steps that start daemons or partition the sites.
+    pub(super) fn cluster(&self) -> MutexGuard<'_, Cluster> {
+        self.lab().namespaces.cluster()
     }
 
     pub(super) fn has_faults(&self) -> bool {
@@ -104,10 +132,7 @@ impl World {
 
     /// The host that serves a site's commands: if possible, a running voter without a fault.
     pub(super) fn entry(&self, site: usize) -> usize {
-        let rank = |at: &usize| {
-            let has_exited = self.hosts.cluster().lab.daemon_exit_status(*at).is_some();
-            (has_exited, !self.is_voter(*at), self.faults.contains_key(at))
-        };
+        let rank = |at: &usize| (self.hosts.has_exited(*at), !self.is_voter(*at), self.faults.contains_key(at));
         self.members_of(site).into_iter().min_by_key(rank).expect("a site has a node")
     }
 
@@ -118,8 +143,10 @@ impl World {
     }
 
     pub(super) fn get_on(&self, at: usize, path: &str) -> Option<Value> {
-        let is_paused = self.faults.get(&at) == Some(&FaultKind::Pause);
-        let (status, body) = if is_paused { None } else { self.hosts.get(at, path) }?;
+        if self.faults.get(&at).is_some_and(ActiveFault::blocks_requests) {
+            return None;
+        }
+        let (status, body) = self.hosts.get(at, path)?;
         (status == 200).then_some(body)
     }
 
@@ -135,15 +162,15 @@ impl World {
     pub(super) fn cli_on(&self, at: usize, tenant: &str, line: &str) -> CommandOutput {
         let (line, input) = line.split_once(" < ").unwrap_or((line, "/dev/null"));
         let timeout = if self.has_faults() { COMMAND_TIMEOUT_DURING_FAULTS } else { scaled(COMMAND_TIMEOUT) };
-        let mut command = self.hosts.cluster().lab.client(at, &["--yes"]);
+        let mut command = self.hosts.client(at);
+        command.arg("--yes");
         if !line.contains("--timeout") {
             command.arg(format!("--timeout={}s", timeout.as_secs()));
         }
         command.args(words(line).into_iter().flat_map(|word| self.expand(self.sites[&at], tenant, word)));
         command.envs((tenant != NO_TENANT).then_some(("SMARTNODE_TENANT", tenant)));
         command.envs(["HOME", "XDG_CONFIG_HOME", "DOCKER_CONFIG"].map(|name| (name, &self.directory)));
-        command.env("SMARTNODE_DATA_DIR", self.hosts.nic_and_disk(at).1).env("SMARTNODE_BACKUP_KEY", "backup.key");
-        command.env("SMARTNODE_CONFIG", self.hosts.cluster().path("smartnode.toml"));
+        command.env("SMARTNODE_BACKUP_KEY", "backup.key");
         let paths = ["stdout", "stderr"].map(|name| self.directory.join(name));
         let [stdout, stderr] = paths.each_ref().map(|path| File::create(path).expect("an output file"));
         let stdin = File::open(self.directory.join(input)).map_or_else(|_| Stdio::null(), Stdio::from);
@@ -167,20 +194,15 @@ impl World {
             Some(text(&array(&self.get(site, path)?[list]).last()?[name]).to_owned())
         };
         let value = match word.split_once('/').unwrap_or((word, "")) {
-            ("@writer", _) => {
-                return words(MACHINE_FLAGS)
-                    .into_iter()
-                    .map(str::to_owned)
-                    .chain(fixtures::writer(tenant, monitor))
-                    .collect();
-            }
+            ("@writer", _) => return with_machine_flags(fixtures::writer(tenant, monitor)),
+            ("@probe", name) => return with_machine_flags(fixtures::probe(name, tenant, monitor)),
             ("@sink", path) => Some(format!("http://{monitor}:{}/{path}", monitor::PORT)),
             // Command lines have no quoting, so plus signs separate the options.
             ("@route", route) => Some(route.replace('+', " ")),
             // Braces would be placeholders.
             ("@no-check", _) => Some(r#"health={"test":["NONE"]}"#.to_owned()),
             ("@monitor", _) => Some(format!("{monitor}/32")),
-            ("@git", _) => Some(self.repository.url.clone()),
+            ("@git", _) => Some(self.lab().repository.url.clone()),
             ("@pushed", tag) => Some(delivery::pushed_reference(tenant, tag)),
             ("@catalog", _) => Some(fixtures::catalog(&self.directory)),
             ("@repository", suffix) => {
@@ -199,7 +221,7 @@ impl World {
             ("@alert", _) => last("/v1/status", "unwell", "key"),
             ("@removed", _) => {
                 let removed = self.sites.iter().rfind(|(at, it)| **it == site && !self.members.contains(at));
-                removed.map(|(at, _)| self.hosts.nic_and_disk(*at).1)
+                removed.map(|(at, _)| self.hosts.disk(*at))
             }
             _ => Some(word.to_owned()),
         };
@@ -214,6 +236,9 @@ impl World {
     /// Like [`World::refresh`], but keeps the earlier state of the tenants that are not selected.
     pub(super) fn refresh_tenants(&mut self, is_selected: &dyn Fn(&str) -> bool) {
         for site in [FRA, AMS] {
+            if self.members_of(site).is_empty() {
+                continue;
+            }
             let items = self.read_site(site, is_selected);
             self.inventory.is_current[site] = items.is_some();
             let Some(items) = items else { continue };
@@ -231,9 +256,9 @@ impl World {
 
     /// Powers a host off for good.
     pub(super) fn retire(&mut self, at: usize) {
-        self.hosts.cluster().kill_host(at);
-        self.members.retain(|member| *member != at);
         self.faults.remove(&at);
+        self.hosts.inject(HostFault::PowerCut, at);
+        self.members.retain(|member| *member != at);
     }
 
     /// The entry host, or another if that one has been demoted since the inventory was read.
@@ -254,7 +279,7 @@ impl World {
         for tenant in array(&tenants["items"])
             .iter()
             .map(|it| text(&it["name"]))
-            .filter(|name| *name != "default" && is_selected(name))
+            .filter(|name| *name != "default" && !name.starts_with(LEDGER_TENANT_PREFIX) && is_selected(name))
         {
             lists.extend(TENANT_KINDS.map(|(kind, path)| (tenant, kind, format!("/v1/tenants/{tenant}/{path}"))));
         }

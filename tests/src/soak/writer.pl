@@ -15,7 +15,9 @@ sub intact_records {
     my ($path) = @_;
     open(my $file, $path) or return 0;
     seek($file, 8 * $verified{$path}, 0);
-    $verified{$path}++ while <$file> eq record($verified{$path});
+    my $line;
+    $verified{$path}++ while ($line = <$file>) eq record($verified{$path});
+    send($socket, "damaged $path", 0, $monitor) if length $line;
     $verified{$path} + 0;
 }
 

@@ -25,7 +25,34 @@ fn short_seed_is_clean() {
     let directory = root().join("target/soak/short");
     // Without the topic `faults`, which has long waits. `nodes` includes crashes.
     let topics = ["nodes", "machines", "volumes", "backups", "sites"].map(str::to_owned).into();
-    let report = Soak { binary: smartnode(), rounds: 10, nodes: Some(2), topics }.run_seed(1, &directory);
+    let report =
+        Soak { binary: smartnode(), rounds: 10, nodes: Some(2), topics, is_chaos: false }.run_seed(1, &directory);
+    let transcript = fs::read_to_string(directory.join("transcript.txt")).unwrap();
+    assert!(report.failures.is_empty() && report.writes > 0, "{transcript}");
+}
+
+/// Has the faults that `commands.txt` does not draw.
+#[test]
+#[ignore = "needs root and namespaces"]
+fn chaos_run_with_overlapping_faults_is_clean() {
+    let setup = fs::read_to_string(root().join("tests/soak/chaos.txt")).unwrap();
+    let faults = "fra -: fault flapping n1
+        fra -: fault slow-disk n2
+        n3 acme: machine move copied --to n3
+        fra -: wait 5
+        fra -: heal n1
+        fra -: fault clock-jump n3
+        fra -: wait 5
+        fra -: heal
+        fra -: fault upgrade n1
+        fra -: wait 3
+        fra -: heal n1
+        fra -: fault kernel-panic n3
+        fra -: wait 12
+        fra -: check";
+    let directory = root().join("target/soak/chaos");
+    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new(), is_chaos: true };
+    let report = soak.replay(&parse_list(&(setup + faults)).unwrap(), &directory);
     let transcript = fs::read_to_string(directory.join("transcript.txt")).unwrap();
     assert!(report.failures.is_empty() && report.writes > 0, "{transcript}");
 }
@@ -39,7 +66,7 @@ fn imports_of_an_app_show_in_its_exports() {
         fra acme: app db import sql --file first.sql => shows first in app db export sql
         fra acme: app db import sql --file second.sql => shows second in app db export sql
         fra acme: app kv import sql --file first.json => shows first in app kv export sql; shows first in app kv get sql imported";
-    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
+    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new(), is_chaos: false };
     let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/imports"));
     assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");
 }
@@ -52,7 +79,7 @@ fn vpn_gateway_restarts_after_its_demotion() {
         fra -: status => shows n3 in status -o json
         fra default: vpn create laptop --network lan --gateway n3
         fra -: node demote n3 --wait --timeout 2m => has node/n3:role=worker";
-    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
+    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new(), is_chaos: false };
     let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/vpn"));
     assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");
 }
@@ -76,7 +103,7 @@ fn loss_of_a_node_is_no_worse_than_predicted() {
         fra -: site link ams --token - --mutual < site.token
         fra acme: standby create a --site ams --every 2s --wait --timeout 2m => has standby/a
         fra -: lose site";
-    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
+    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new(), is_chaos: false };
     let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/prediction"));
     assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");
 }
@@ -86,7 +113,7 @@ fn loss_of_a_node_is_no_worse_than_predicted() {
 #[ignore = "needs root and namespaces"]
 fn defaults_keep_disks_and_expose_no_protected_app() {
     let list = fs::read_to_string(root().join("tests/soak/defaults.txt")).unwrap();
-    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
+    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new(), is_chaos: false };
     let report = soak.replay(&parse_list(&list).unwrap(), &root().join("target/soak/defaults"));
     assert!(report.failures.is_empty(), "{:?}", report.failures);
     for (step, code) in &report.steps {

@@ -70,7 +70,7 @@ fn nodes(world: &World) -> Vec<Problem> {
             && status["leader"] == world.get(site, "/v1/status").unwrap_or_default()["leader"];
         let is_settled =
             world.inventory.is_current[site] && status["writable"] == true && (agrees || !world.is_voter(*at));
-        match world.hosts.cluster().log(*at).lines().find(|line| line.contains("panicked")) {
+        match world.hosts.log(*at).lines().find(|line| line.contains("panicked")) {
             Some(line) => Some(("daemon panic", key, line.to_owned())),
             None => (!is_settled).then(|| ("unsettled node", key, status.to_string())),
         }
@@ -98,7 +98,7 @@ fn workloads(world: &World) -> Vec<Problem> {
         if machine["spec"]["restart"] != "always" || lost_its_node || is_blocked(inventory, key, &machine["spec"]) {
             continue;
         }
-        let mut hosts = world.hosts.cluster().supervisor_hosts(text(&machine["id"]));
+        let mut hosts = world.hosts.supervisor_hosts(text(&machine["id"]));
         hosts.retain(|at| world.sites.get(at) == Some(&key.site));
         let is_settled = match text(&machine["desired"]) {
             "running" => is_running(machine) && hosts == Vec::from_iter(owner(machine)),

@@ -4,7 +4,6 @@ use std::process::Command;
 
 use fabric::testing::deadline;
 
-use crate::chaos::hosts::Hosts;
 use crate::soak::inventory::{Key, array, text};
 use crate::soak::oracle::{Failure, Oracle, Outcome, is_refusal};
 use crate::soak::step::{Clause, Step};
@@ -75,7 +74,7 @@ fn is_given_up(marker: &Marker, step: &Step) -> bool {
 fn is_on_a_host(world: &World, marker: &Marker) -> bool {
     world.members_of(marker.machine.site).into_iter().any(|at| {
         let mut find = Command::new("find");
-        find.args([&world.hosts.nic_and_disk(at).1, "-xdev", "-name", &marker.file, "-print", "-quit"]);
+        find.args([&world.hosts.disk(at), "-xdev", "-name", &marker.file, "-print", "-quit"]);
         !find.output().expect("find runs").stdout.is_empty()
     })
 }

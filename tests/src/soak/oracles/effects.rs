@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use fabric::testing::scaled;
 
-use crate::chaos::hosts::Hosts;
 use crate::sites::other_site;
 use crate::soak::inventory::{Key, array, field, text};
 use crate::soak::oracle::{Failure, Oracle, Outcome};

@@ -6,7 +6,6 @@ use std::time::Duration;
 use fabric::testing::scaled;
 use serde_json::Value;
 
-use crate::chaos::hosts::Hosts;
 use crate::sites::{AMS, FRA};
 use crate::soak::inventory::{Key, array, text};
 use crate::soak::oracle::{Failure, Oracle, Outcome};

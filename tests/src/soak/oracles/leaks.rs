@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use fabric::testing::deadline;
 use smartnode_lab::processes::supervisors_of;
 
-use crate::chaos::hosts::Hosts;
 use crate::soak::inventory::{array, text};
 use crate::soak::oracle::Failure;
 use crate::soak::world::{World, retry};
@@ -29,7 +28,7 @@ pub(in crate::soak) fn clean_up(world: &mut World) -> Result<(), Failure> {
                 remaining.push(Failure::new(format!("undeletable {kind}"), format!("{key}: {}", output.stderr)));
             }
         }
-        remaining.extend(world.members.iter().filter_map(|at| find_leak(Path::new(&world.hosts.nic_and_disk(*at).1))));
+        remaining.extend(world.members.iter().filter_map(|at| find_leak(Path::new(&world.hosts.disk(*at)))));
         let image = images.iter().find(|path| path.exists());
         remaining.extend(image.map(|path| Failure::new("leaked volume image", path.display().to_string())));
         remaining.into_iter().next().map_or(Ok(()), Err)
@@ -41,7 +40,7 @@ fn listed_images(world: &World) -> Vec<PathBuf> {
     let mut paths = Vec::new();
     for (_, volume) in world.inventory.all("volume").chain(world.inventory.all("snapshot")) {
         for at in array(&volume["copies"]).iter().chain([volume]).filter_map(|it| world.locate(text(&it["node"]))) {
-            paths.push(format!("{}/volumes/{}/image", world.hosts.nic_and_disk(at).1, text(&volume["id"])).into());
+            paths.push(format!("{}/volumes/{}/image", world.hosts.disk(at), text(&volume["id"])).into());
         }
     }
     paths

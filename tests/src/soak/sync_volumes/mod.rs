@@ -17,7 +17,7 @@ pub use self::cluster::{BlockProcess, SyncCluster};
 use self::faults::{Injector, Layout, MACHINE};
 use self::plan::{Plan, VOLUMES};
 use self::writers::{PORT, SCHEMA, Writers};
-use crate::chaos::schedule::SplitMix;
+use super::random::SplitMix;
 use crate::poll;
 use crate::postgres::INSTALL_DIR;
 use crate::tenants::words;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::cluster::BlockProcess;
-use crate::chaos::schedule::SplitMix;
+use crate::soak::random::SplitMix;
 
 pub(super) const VOLUMES: [&str; 2] = ["data", "wal"];
 const START_DELAY_MS_MAX: usize = 500;

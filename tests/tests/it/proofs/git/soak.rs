@@ -24,7 +24,7 @@ fn delivery_steps_succeed_and_leave_nothing_behind() {
         fra acme: git poll site --wait --timeout 2m => shows v2 in service inspect site-web -o json
         fra -: check
         fra -: clean-up";
-    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
+    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new(), is_chaos: false };
     let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/delivery"));
     assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");
 }
