@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e test-long unit lint lint-workflows check-arm64 test-client test-all proofs test-console test-api test-miniflare test-guests test-hosts chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e test-long unit lint lint-workflows check-arm64 test-client test-all proofs test-console test-api test-miniflare test-hosts soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -73,32 +73,21 @@ test-console: ## test the console in Chromium, with node failures and partitions
 	@./scripts/setup packages nextest browser
 	$(if $(SCREENS),SMARTNODE_WRITE_SCREENS=1) ./scripts/test-console
 
-test-guests: ## test host reboots, power loss and cloning in VMs (root; several minutes); ONLY=name for one test
-	@./scripts/setup packages guests
-	./scripts/guests/run $(PROGRAM)
-
 tests_arm64 = $(findstring arm64,$(or $(HOSTS),arm64))
-test-hosts: ## test the package on emulated Debian 12, Debian 13 and ARM64 hosts (root; before a release); HOSTS=name, ONLY=filter; HOSTS=cluster12,cluster13 tests synchronous volumes
+test-hosts: ## test the package on emulated Debian 12, Debian 13 and ARM64 hosts (root; before a release); HOSTS=name, ONLY=filter; HOSTS=cluster12,cluster13 tests synchronous volumes; HOSTS=voters tests host failures and chaos
 	@./scripts/setup package baseline hosts $(if $(tests_arm64),arm64)
 	$(if $(PACKAGE),,./scripts/build)
 	$(if $(ARM64_PACKAGE),,$(if $(tests_arm64),./scripts/cargo-arm64 build --release --locked -p smartnode --bin smartnode))
-	PATH="$$PATH:/usr/sbin:/sbin" cargo run --profile quick --locked -p smartnode-host-tests -- \
+	cargo build --profile quick --locked --workspace --all-targets
+	PATH="$$PATH:/usr/sbin:/sbin" target/quick/test-hosts \
 	  PACKAGE=target/release/smartnode ARM64_PACKAGE=target/arm64/aarch64-unknown-linux-gnu/release/smartnode \
-	  $(foreach name,PACKAGE ARM64_PACKAGE HOSTS ONLY KEEP ICOUNT CUTS FIO_SECONDS KILL_SECONDS SEED,$(if $($(name)),'$(name)=$($(name))'))
+	  $(foreach name,PACKAGE ARM64_PACKAGE HOSTS ONLY KEEP ICOUNT CUTS FIO_SECONDS KILL_SECONDS ROUNDS SEED,$(if $($(name)),'$(name)=$($(name))'))
 
-chaos: setup ## run real nodes under seeded faults, with a report in target/chaos (root; two minutes per seed); FROM=n, SEEDS=n, SECONDS=n
-	./scripts/chaos $(or $(FROM),1) $(or $(SEEDS),2) $(or $(SECONDS),60)
-
-chaos-vm: ## run the chaos test on three VMs with systemd and the package (root; ten minutes per seed)
-	@./scripts/setup packages guests
-	cargo build --release --locked -p smartnode
-	./scripts/chaos guests $(or $(FROM),1) $(or $(SEEDS),1) $(or $(SECONDS),120)
-
-soak: setup ## run random commands and faults on real nodes at two sites (root); MINUTES=n, FROM=n, BINARY=path, REPLAY=file; SYNC=n runs n faults on synchronous volumes instead
-	@./scripts/setup $(if $(SYNC),databases,builds)
+soak: setup ## run random commands and faults on real nodes at two sites (root); MINUTES=n, FROM=n, BINARY=path, REPLAY=file; CHAOS=1 runs overlapping faults under load instead, and SYNC=n faults on synchronous volumes
+	@./scripts/setup $(if $(SYNC),databases,$(if $(CHAOS),packages,builds))
 	cargo build --profile quick --locked --workspace --all-targets
 	PATH="$$PATH:/usr/sbin:/sbin" target/quick/soak \
-	  $(foreach name,BINARY FROM SEEDS MINUTES ROUNDS NODES TOPICS SHRINK REPLAY SYNC,$(if $($(name)),'$(name)=$($(name))'))
+	  $(foreach name,BINARY FROM SEEDS MINUTES ROUNDS NODES TOPICS SHRINK REPLAY SYNC CHAOS,$(if $($(name)),'$(name)=$($(name))'))
 
 test-api: ## check the API against its OpenAPI document with Schemathesis (root)
 	@./scripts/setup packages api

@@ -1,11 +1,12 @@
-//! A cluster of three emulated hosts: the voters `n1` and `n2`, and the witness `n3`. Hosts are selected by index.
+//! A cluster of three emulated hosts: the voters `n1` and `n2`, and `n3`, which is a witness except in the cluster
+//! `voters`. Hosts are selected by index.
 
 use std::cell::Cell;
 use std::fs::{self, File};
 use std::path::Path;
 
 use crate::fixtures::{ensure_package, join_token};
-use crate::host::{CLUSTER_DIRECTORIES, Host, cut_power, monitor};
+use crate::host::{CLUSTER_DIRECTORIES, Host, VOTERS, cut_power, monitor};
 use crate::network::{CLUSTER_HOSTS, ensure_bridge};
 use crate::shell::local;
 
@@ -28,9 +29,12 @@ pub(crate) struct Settings {
     pub(crate) fio_seconds: u64,
     /// The mean time between two kills of the block server.
     pub(crate) kill_seconds: u64,
+    /// The length of the chaos run.
+    pub(crate) rounds: u64,
     pub(crate) seed: u64,
 }
 
+#[derive(Clone)]
 pub(crate) struct Cluster {
     pub(crate) hosts: [Host; 3],
     pub(crate) settings: Settings,
@@ -54,7 +58,8 @@ impl Cluster {
         assert!(kernel.starts_with(if cluster.resumes_fuse_requests() { "6.12." } else { "6.1." }));
         cluster.hosts.iter().for_each(ensure_package);
         first.run("sn init --systemd --name n1");
-        for (index, role) in [(1, "voter"), (WITNESS, "witness")] {
+        let last_role = if name == VOTERS { "voter" } else { "witness" };
+        for (index, role) in [(1, "voter"), (WITNESS, last_role)] {
             let (peer, node, token) = (CLUSTER_HOSTS[0], NODES[index], join_token(first, role));
             cluster.hosts[index].run(&format!("sn join {peer} --systemd --name {node} --token {token}"));
         }
@@ -67,7 +72,16 @@ impl Cluster {
 
     /// Whether the kernel can pass a crashed block server's requests to its successor, as Linux 6.9 and later do.
     pub(crate) fn resumes_fuse_requests(&self) -> bool {
-        self.hosts[0].name != "cluster12"
+        self.hosts[0].name == "cluster13"
+    }
+
+    fn has_real_clock(&self) -> bool {
+        self.hosts[0].name == VOTERS
+    }
+
+    /// A new host on the same network, which is still off and has no node. The test must cut its power in the end.
+    pub(crate) fn create_extra_host(&self) -> Host {
+        Host::create_member(self.hosts[0].name, &self.hosts[0].package, NODES.len())
     }
 
     /// Waits until both voters report that any one host can fail.
@@ -87,7 +101,9 @@ impl Cluster {
     }
 
     fn read_time(&self) {
-        if let Some(host) = self.hosts.iter().rev().find(|host| host.is_on()) {
+        if self.has_real_clock() {
+            self.unix_seconds.set(local("date +%s").parse().unwrap());
+        } else if let Some(host) = self.hosts.iter().rev().find(|host| host.is_on()) {
             self.unix_seconds.set(host.run("date +%s").parse().unwrap());
         }
     }
@@ -101,6 +117,9 @@ impl Cluster {
         }
         for &index in members {
             self.hosts[index].until(&format!("{} has booted", NODES[index]), "true");
+            if self.has_real_clock() {
+                self.hosts[index].set_real_time();
+            }
         }
     }
 

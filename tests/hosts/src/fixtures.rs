@@ -105,7 +105,7 @@ impl Peer {
     /// Call this before changing the host, since it may restart it.
     pub(crate) fn prepare(host: &Host) {
         host.use_clock(Clock::Real);
-        host.run(&format!("date --set=@{}", local("date +%s.%N")));
+        host.set_real_time();
         local(&format!("dpkg-deb --extract {} run/native", quote_path(&host.native_package)));
     }
 

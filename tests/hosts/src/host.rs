@@ -10,7 +10,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use crate::network::{CLUSTER_HOSTS, CLUSTER_ROUTER, HOST_V6, ROUTER_V6, serve_once};
-use crate::shell::{Output, local, quote, try_local, until};
+use crate::shell::{Output, local, quote, quote_path, try_local, until};
 
 const SSH: &str = "ssh -F none -i key -o IdentitiesOnly=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null \
     -o BatchMode=yes -o LogLevel=ERROR -o ConnectTimeout=60 -o ControlMaster=auto -o ControlPersist=yes \
@@ -23,7 +23,13 @@ const X86_QEMU: &str =
     "qemu-system-x86_64 -machine q35,sata=off,smbus=off,i8042=off -cpu max,la57=off,erms=off,fsrm=off,smap=off";
 /// Holds the state of a host that is not part of a cluster.
 pub(crate) const RUN_DIRECTORY: &str = "run";
-pub(crate) const CLUSTER_DIRECTORIES: [&str; 3] = ["run/n1", "run/n2", "run/n3"];
+/// The last one is for an extra host, which is not a member.
+pub(crate) const CLUSTER_DIRECTORIES: [&str; 4] = ["run/n1", "run/n2", "run/n3", "run/n4"];
+/// The cluster whose hosts have a real clock, two CPUs, and a second NIC that carries only SSH. A test can therefore
+/// break `eth0`.
+pub(crate) const VOTERS: &str = "voters";
+/// On the loopback address of the tests' namespace. Each further host of [`VOTERS`] has the next port.
+const FIRST_SSH_PORT: usize = 2201;
 /// Names the [`Clock`] that the host runs with.
 const CLOCK_FILE: &str = "run/clock";
 
@@ -38,6 +44,7 @@ pub(crate) enum Clock {
     Slow,
 }
 
+#[derive(Clone)]
 pub(crate) struct Host {
     pub(crate) name: &'static str,
     /// The Debian package for this host.
@@ -91,7 +98,7 @@ impl Host {
         host
     }
 
-    /// Creates a host of a cluster, which is still off. Its clock is slow, since the hosts share a few cores.
+    /// Creates a host of a cluster, which is still off. A slow clock suits heavy I/O, since the hosts share a few cores.
     pub(crate) fn create_member(name: &'static str, package: &Path, index: usize) -> Self {
         let directory = CLUSTER_DIRECTORIES[index];
         local(&format!(
@@ -103,7 +110,7 @@ impl Host {
             package: package.to_owned(),
             native_package: package.to_owned(),
             member: Some(index),
-            clock: Cell::new(Clock::Slow),
+            clock: Cell::new(if name == VOTERS { Clock::Real } else { Clock::Slow }),
             deferred: RefCell::default(),
         }
     }
@@ -121,7 +128,21 @@ impl Host {
         Path::new(self.directory()).join("pid").exists()
     }
 
-    fn power_on(&self) {
+    /// The port that QEMU forwards to the second NIC, if the host has one.
+    fn ssh_port(&self) -> Option<usize> {
+        if self.name == VOTERS { Some(FIRST_SSH_PORT + self.member?) } else { None }
+    }
+
+    /// The SSH command up to the remote command.
+    fn ssh(&self, options: &str) -> String {
+        let destination = match self.ssh_port() {
+            Some(port) => format!("-p {port} 127.0.0.1"),
+            None => self.member.map_or(HOST_V6, |index| CLUSTER_HOSTS[index]).to_owned(),
+        };
+        format!("{SSH} -S {}/ssh {options} {destination}", self.directory())
+    }
+
+    pub(crate) fn power_on(&self) {
         self.start_qemu("");
         self.until("the host has booted", "true");
     }
@@ -145,6 +166,13 @@ impl Host {
             // The kernel would reset the chipset's watchdog too late.
             Clock::Slow => ("-action watchdog=none", "tsc_early_khz=10000000"),
         };
+        let extra_hardware = match self.ssh_port() {
+            Some(port) => format!(
+                "-smp 2 -netdev user,id=ssh,restrict=on,hostfwd=tcp:127.0.0.1:{port}-:22 \
+                -device virtio-net-pci,netdev=ssh,romfile="
+            ),
+            None => String::new(),
+        };
         local(&format!(
             "echo {clock:?} > {CLOCK_FILE}
             {qemu} {clock_options} {options} -daemonize -pidfile {directory}/pid -nodefaults -display none \
@@ -153,7 +181,7 @@ impl Host {
             -drive file={directory}/disk,format=qcow2,if=virtio,cache=unsafe,discard=unmap \
             -drive file={directory}/spare,format=raw,if=virtio,cache=unsafe,discard=unmap,throttling.bps-write=5000000 \
             -netdev tap,id=net,ifname=tap{tap},script=no,downscript=no -device virtio-net-pci,netdev=net,{mac}romfile= \
-            -chardev file,id=console,path={console_log},append={append} -serial chardev:console \
+            {extra_hardware} -chardev file,id=console,path={console_log},append={append} -serial chardev:console \
             -device virtio-rng-pci -qmp unix:{directory}/monitor,server=on,wait=off"
         ));
     }
@@ -186,13 +214,31 @@ impl Host {
         self.until("the host has rebooted", &format!("grep -v {boot_id} /proc/sys/kernel/random/boot_id"));
     }
 
+    /// Shuts the host down, and waits until it is off.
+    pub(crate) fn power_off(&self) {
+        // The timer lets the command return before the connection is lost.
+        self.run("systemd-run --on-active=1 --timer-property=AccuracySec=100ms systemctl poweroff");
+        until("the host has powered off", || self.is_on(), |is_on| !is_on);
+        disconnect(self.directory());
+    }
+
+    pub(crate) fn set_real_time(&self) {
+        self.run(&format!("date --set=@{}", local("date +%s.%N")));
+    }
+
+    /// Makes the daemon's admin socket available at `path`, until the host is powered off.
+    pub(crate) fn forward_admin_socket(&self, path: &Path) {
+        let path = quote_path(path);
+        let forward = self.ssh(&format!("-O forward -L {path}:/run/smartnode/admin.sock"));
+        local(&format!("rm -f {path}; {forward}"));
+    }
+
     /// Runs a bash script as root, with `set -e`. In it, `sn` is the CLI with a long timeout and no prompts.
     pub(crate) fn try_run(&self, script: &str) -> Output {
         let script = format!("export SMARTNODE_DEFAULT_COPIES=0; {script}");
         let script = format!("set -e; sn() {{ smartnode --timeout 10m --yes \"$@\"; }}; {script}");
         let script = quote(&format!("timeout 850 bash -c {}", quote(&script)));
-        let address = self.member.map_or(HOST_V6, |index| CLUSTER_HOSTS[index]);
-        try_local(&format!("exec {SSH} -S {}/ssh {address} {script}", self.directory()))
+        try_local(&format!("exec {} {script}", self.ssh("")))
     }
 
     /// Like [`Self::try_run`], but requires success and returns the standard output.

@@ -17,6 +17,8 @@ use std::path::{self, Path, PathBuf};
 use std::process::{Command, ExitCode, exit};
 use std::time::Instant;
 
+use smartnode_tests::soak::CHAOS_ROUNDS;
+
 use crate::checks::{ALL_HOSTS, CHECKS, CLUSTER_CHECKS, CLUSTERS, Check};
 use crate::cluster::{Cluster, Settings};
 use crate::host::{CLUSTER_DIRECTORIES, Clock, Host, RUN_DIRECTORY, cut_power, monitor};
@@ -24,9 +26,11 @@ use crate::network::NAMESPACE;
 use crate::shell::{local, quote_path};
 
 const USAGE: &str = "usage: test-hosts PACKAGE=FILE [ARM64_PACKAGE=FILE] [HOSTS=NAME,...] [ONLY=FILTER,...] \
-    [KEEP=1] [ICOUNT=1] [CACHE=DIRECTORY] [CUTS=N] [FIO_SECONDS=N] [KILL_SECONDS=N] [SEED=N]";
+    [KEEP=1] [ICOUNT=1] [CACHE=DIRECTORY] [CUTS=N] [FIO_SECONDS=N] [KILL_SECONDS=N] [ROUNDS=N] [SEED=N]";
 /// Set for the child process that runs inside the network namespace.
 const INSIDE_VARIABLE: &str = "TEST_HOSTS_INSIDE";
+/// Multiplies the pauses and deadlines of the chaos run.
+const TIME_SCALE_VARIABLE: &str = "SMARTNODE_TEST_TIME_SCALE";
 
 struct Options {
     hosts: Vec<&'static str>,
@@ -68,7 +72,7 @@ impl Options {
             cache: path::absolute("target/hosts").unwrap(),
             keep: false,
             clock: Clock::Real,
-            settings: Settings { cuts: 20, fio_seconds: 3600, kill_seconds: 120, seed: 1 },
+            settings: Settings { cuts: 20, fio_seconds: 3600, kill_seconds: 120, rounds: CHAOS_ROUNDS as u64, seed: 1 },
         };
         for argument in env::args().skip(1) {
             match argument.split_once('=').filter(|(_, value)| !value.is_empty()) {
@@ -87,6 +91,7 @@ impl Options {
                 Some((name @ "CUTS", text)) => options.settings.cuts = parse_number(name, text, 1),
                 Some((name @ "FIO_SECONDS", text)) => options.settings.fio_seconds = parse_number(name, text, 1),
                 Some((name @ "KILL_SECONDS", text)) => options.settings.kill_seconds = parse_number(name, text, 1),
+                Some((name @ "ROUNDS", text)) => options.settings.rounds = parse_number(name, text, 1),
                 Some((name @ "SEED", text)) => options.settings.seed = parse_number(name, text, 0),
                 _ => require(false, &format!("invalid argument {argument:?}")),
             }
@@ -140,6 +145,9 @@ fn prepare_and_run(options: &Options) -> bool {
     if options.hosts.contains(&"arm64") {
         let package = to_package(&options.arm64_package, &options.cache.join("package-arm64"));
         child.arg(format!("ARM64_PACKAGE={}", package.display()));
+    }
+    if env::var_os(TIME_SCALE_VARIABLE).is_none() {
+        child.env(TIME_SCALE_VARIABLE, "3");
     }
     network::create();
     // A kept or interrupted run may have left a host.

@@ -51,12 +51,12 @@ pub(crate) fn create() {
     }
 }
 
-/// Creates the bridge of a cluster, with the ports `tap1` to `tap3`. Call this inside the namespace.
+/// Creates the bridge of a cluster, with the ports `tap1` to `tap4`. Call this inside the namespace.
 pub(crate) fn ensure_bridge() {
     local(&format!(
         "if ! ip link show cluster; then
             ip link add cluster up type bridge; ip address add {CLUSTER_ROUTER}/24 dev cluster
-            for n in 1 2 3; do ip tuntap add tap$n mode tap; ip link set tap$n master cluster up; done
+            for n in 1 2 3 4; do ip tuntap add tap$n mode tap; ip link set tap$n master cluster up; done
         fi"
     ));
 }

@@ -13,14 +13,17 @@ mod requirements;
 mod sync_volumes;
 mod throttle;
 mod upgrades;
+mod voters;
 
 use crate::cluster::Cluster;
-use crate::host::Host;
+use crate::host::{Host, VOTERS};
 
 pub(crate) const ALL_HOSTS: &[&str] = &["debian12", "debian13", "arm64"];
 const X86_HOSTS: &[&str] = &["debian12", "debian13"];
-/// Clusters of three hosts with Linux 6.1 and 6.12. Their tests take hours, so they run only if `HOSTS` names them.
-pub(crate) const CLUSTERS: &[&str] = &["cluster12", "cluster13"];
+/// Clusters of three hosts. Their tests take up to hours, so they run only if `HOSTS` names them.
+pub(crate) const CLUSTERS: &[&str] = &["cluster12", "cluster13", VOTERS];
+/// Two voters and a witness, with Linux 6.1 and 6.12.
+const SYNC_CLUSTERS: &[&str] = &["cluster12", "cluster13"];
 
 pub(crate) struct Check<T> {
     pub(crate) name: &'static str,
@@ -68,7 +71,19 @@ pub(crate) const CHECKS: &[Check<Host>] = &[
 
 pub(crate) const CLUSTER_CHECKS: &[Check<Cluster>] = &[
     check!(&["cluster12"], sync_volumes::server_crash),
-    check!(CLUSTERS, sync_volumes::strict_power_off),
-    check!(CLUSTERS, sync_volumes::power_cuts),
-    check!(CLUSTERS, sync_volumes::fio_under_memory_pressure),
+    check!(SYNC_CLUSTERS, sync_volumes::strict_power_off),
+    check!(SYNC_CLUSTERS, sync_volumes::power_cuts),
+    check!(SYNC_CLUSTERS, sync_volumes::fio_under_memory_pressure),
+    check!(&[VOTERS], voters::reboot),
+    check!(&[VOTERS], voters::power_off),
+    check!(&[VOTERS], voters::power_cut),
+    check!(&[VOTERS], voters::cloned_host),
+    check!(&[VOTERS], voters::address_change),
+    check!(&[VOTERS], voters::unit_without_the_package),
+    check!(&[VOTERS], voters::cpu_guarantee),
+    check!(&[VOTERS], voters::systemd_in_a_machine),
+    check!(&[VOTERS], voters::tenant_isolation),
+    check!(&[VOTERS], voters::docker_and_firewalld),
+    // Last, since it leaves its machines running.
+    check!(&[VOTERS], voters::chaos_run),
 ];

@@ -1,4 +1,4 @@
-//! Control groups, version 2: one hierarchy. On a version 1 host, test this with `make test-guests`.
+//! Control groups, version 2: one hierarchy. On a version 1 host, test this with `make test-hosts`.
 #![expect(clippy::disallowed_methods, reason = "accesses cgroupfs, not the data directory")]
 
 use std::fs::File;

@@ -86,15 +86,11 @@ pub(crate) fn strict_power_off(cluster: &Cluster) {
     host.until("the writer is blocked in a flush", "pgrep --exact sync");
 
     let started = Instant::now();
-    // The timer lets the command return before the connection is lost.
-    host.run("systemd-run --on-active=1 --timer-property=AccuracySec=100ms systemctl poweroff");
-    until("the host has powered off", || host.is_on(), |is_on| !is_on);
+    host.power_off();
     println!("    the power-off took {} s of real time", started.elapsed().as_secs());
     assert!(cluster.console(primary).contains("reboot: Power down"), "QEMU exited without a power-off");
     cluster.assert_consoles_lack(HANGS);
 
-    // The host is off already. This closes the stale SSH connection.
-    cluster.cut_power(&[primary]);
     cluster.boot(&[primary, copy]);
     cluster.until_tolerant();
     assert_restarts_without_loss(host, "strict", &earlier);
