@@ -126,11 +126,11 @@ impl RefusalV1 {
     }
     /// Reverses [`Self::encode`]: renders the stored message and hint as readable text, and keeps their reasons.
     pub fn decode(&mut self) {
-        let render = |text: &mut String| {
+        fn render(text: &mut String) -> Option<Reason> {
             let reason = Reason::decode(text);
             *text = reason.to_string();
-            reason.code().map(|_| reason)
-        };
+            reason.code().is_some().then_some(reason)
+        }
         self.reasons.0.message = render(&mut self.message);
         self.reasons.0.hint = self.hint.as_mut().and_then(render);
     }

@@ -138,7 +138,7 @@ impl Lifecycle {
                 monitor.revert(job).await;
                 Err(failure)
             }
-            (result, monitor) => result.map(|()| monitor.inspect(|monitor| monitor.report_pending(job))),
+            (result, monitor) => result.map(|()| monitor.map(|boxed| *boxed).inspect(|it| it.report_pending(job))),
         }
     }
 
