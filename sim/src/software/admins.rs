@@ -1,4 +1,4 @@
-//! Simulates an administrator on every node, using the same backends as the admin port. Administrators create tokens for
+//! Simulates an administrator on every node, using the same methods as the admin port. Administrators create tokens for
 //! reinstalled hosts, remove those hosts' old nodes, drain and uncordon nodes, make nodes leave, and retry exhausted
 //! tokens.
 
@@ -14,7 +14,6 @@ use raft_store::ledger::LedgerError;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
-use smartnode_api::Backends;
 use smartnode_api_types::backend::{NewToken, OperationState};
 use smartnode_api_types::types::{DrainNode, LeaveCluster};
 use smartnode_daemon::Node;
@@ -81,7 +80,7 @@ impl Admins {
     pub async fn readmit(&self, boot: &Boot, node: &Node) {
         loop {
             sleep(Duration::from_secs(1)).await;
-            self.issue_token(boot, &node.backends(), false).await;
+            self.issue_token(boot, node, false).await;
         }
     }
 
@@ -104,30 +103,28 @@ impl Admins {
 
     /// Steps that let other hosts rejoin continue in the fault-free phase.
     async fn administer(&self, boot: &Boot, node: &Node) {
-        let backends = &*node.backends();
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 2);
         loop {
             sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
             if has_stale_view(node) {
                 self.roster.record_coverage("stale-view");
             }
-            self.remove_lost_node(boot, backends, node, &mut rng).await;
+            self.remove_lost_node(boot, node, &mut rng).await;
             let as_worker = rng.random_bool(WORKER_CHANCE) && self.adds_workers;
-            self.issue_token(boot, backends, as_worker).await;
+            self.issue_token(boot, node, as_worker).await;
             let is_fault_free = boot.recorder.world_us() >= boot.calm_us;
             let uncordons = match is_fault_free {
                 true => !self.drains.running().contains(node.cluster().name().as_str()),
                 false => rng.random_bool(UNCORDON_CHANCE),
             };
             if uncordons && self.has_stale_cordon(boot, node) {
-                let result =
-                    backends.cluster.cordon(&root_write(backends), node.cluster().name().as_str(), false).await;
+                let result = node.requests().cordon(&root_write(node), node.cluster().name().as_str(), false).await;
                 boot.recorder.event(format_args!("admin uncordon: {:?}", result.map(drop).map_err(|f| f.refusal.code)));
             }
             self.toggle_balancing(boot, node, is_fault_free).await;
             if !is_fault_free && rng.random_bool(DRAIN_CHANCE) && self.budget.try_spend() {
                 for _ in 0..=u8::from(rng.random_bool(CONCURRENT_DRAIN_CHANCE)) {
-                    self.drain(boot, backends, node, &mut rng).await;
+                    self.drain(boot, node, &mut rng).await;
                 }
             }
             if !is_fault_free && rng.random_bool(TOKEN_REUSE_CHANCE) && self.budget.try_spend() {
@@ -137,25 +134,25 @@ impl Admins {
     }
 
     /// With 50% probability, removes one node whose data is lost from the cluster.
-    async fn remove_lost_node(&self, boot: &Boot, backends: &Backends, node: &Node, rng: &mut StdRng) {
+    async fn remove_lost_node(&self, boot: &Boot, node: &Node, rng: &mut StdRng) {
         let lost = self.roster.lost_nodes();
         let member = node
             .cluster()
             .ledger()
             .read(|state| lost.into_iter().filter(|id| state.nodes.contains_key(id)).choose(rng));
         let Some(id) = member.filter(|_| rng.random_bool(0.5)) else { return };
-        let result = backends.cluster.remove_node(&root_write(backends), &id.to_string(), true).await;
+        let result = node.requests().remove_node(&root_write(node), &id.to_string(), true).await;
         boot.recorder.event(format_args!("admin remove node {}: {:?}", id.short(), result.map_err(|f| f.refusal.code)));
     }
 
     /// Creates a token for a host that waits for one.
-    async fn issue_token(&self, boot: &Boot, backends: &Backends, as_worker: bool) {
+    async fn issue_token(&self, boot: &Boot, node: &Node, as_worker: bool) {
         let Some(host) = self.roster.take_waiting_host() else { return };
         let role =
             if as_worker && self.roster.other_voter_count(host) >= VOTERS_MIN { Role::Worker } else { Role::Voter };
         self.roster.set_role(host, role);
         let token = NewToken { role, ttl_ms: CERTIFICATE_TTL.as_millis() as u64, uses: 1 };
-        let created = backends.cluster.create_token(&root_write(backends), token).await;
+        let created = node.requests().create_token(&root_write(node), token).await;
         boot.recorder.event(format_args!(
             "admin create token for {host}: {:?}",
             created.as_ref().map(|created| created.id.parse::<TokenId>().expect("a valid token id"))
@@ -194,13 +191,13 @@ impl Admins {
     }
 
     /// Drains a random node.
-    async fn drain(&self, boot: &Boot, backends: &Backends, node: &Node, rng: &mut StdRng) {
+    async fn drain(&self, boot: &Boot, node: &Node, rng: &mut StdRng) {
         let target =
             node.cluster().ledger().read(|state| state.nodes.values().map(|node| node.name.clone()).choose(rng));
         let Some(name) = target else { return };
         let force = rng.random_bool(FORCE_CHANCE);
         let options = DrainNode { force, cold: force, ..DrainNode::default() };
-        let started = backends.migration.drain(&root_write(backends), name.as_str(), options).await;
+        let started = node.migrator().drain(&root_write(node), name.as_str(), options).await;
         boot.recorder.event(format_args!("admin drain {name}: {:?}", started.map(drop).map_err(|f| f.refusal.code)));
     }
 
@@ -235,12 +232,11 @@ impl Admins {
 
     /// Makes this node leave on request. Returns once it has left or was removed.
     pub async fn leave_on_request(&self, boot: &Boot, node: &Node) {
-        let backends = &*node.backends();
         let poll_requests = async {
             loop {
                 sleep(Duration::from_millis(200)).await;
                 if self.roster.is_leaving(boot.host) {
-                    self.try_leaving(boot, backends, node).await;
+                    self.try_leaving(boot, node).await;
                 }
             }
         };
@@ -266,8 +262,8 @@ impl Admins {
     }
 
     /// Makes one attempt to leave the cluster. Returns only if the attempt fails, after cancelling the leave request.
-    async fn try_leaving(&self, boot: &Boot, backends: &Backends, node: &Node) {
-        let started = backends.migration.leave(&root_write(backends), LeaveCluster::default()).await;
+    async fn try_leaving(&self, boot: &Boot, node: &Node) {
+        let started = node.migrator().leave(&root_write(node), LeaveCluster::default()).await;
         boot.recorder.event(format_args!(
             "admin leave: {:?}",
             started.as_ref().map(|view| view.id).map_err(|f| &f.refusal.code)

@@ -80,8 +80,7 @@ impl Failures {
 
     async fn repeat_due(&mut self, boot: &Boot, node: &Node) {
         for name in std::mem::take(&mut self.due).into_iter().filter(|name| is_alive(node, name)) {
-            let backends = node.backends();
-            let started = backends.migration.drain(&root_write(&backends), &name, DrainNode::default()).await;
+            let started = node.migrator().drain(&root_write(node), &name, DrainNode::default()).await;
             let started = started.map(|view| view.id).map_err(|it| it.refusal.code);
             boot.recorder.event(format_args!("admin drain {name} again: {started:?}"));
             self.repeats.extend(started.ok());
@@ -132,8 +131,8 @@ impl Drains {
 
     /// On the leader, removes obstacles, and uncordons each node whose drains have finished.
     async fn assist(&self, boot: &Boot, node: &Node) {
-        let (ledger, backends) = (node.cluster().ledger(), node.backends());
-        let (write, mut streaks) = (root_write(&backends), BTreeMap::new());
+        let ledger = node.cluster().ledger();
+        let (write, mut streaks) = (root_write(node), BTreeMap::new());
         let dry_run = Write { dry_run: true, ..write.clone() };
         loop {
             sleep(POLL_INTERVAL).await;
@@ -145,7 +144,7 @@ impl Drains {
             for record in cordoned {
                 let name = record.name.as_str();
                 if record.draining && self.running().contains(name) {
-                    let plan = backends.migration.drain(&dry_run, name, DrainNode::default()).await;
+                    let plan = node.migrator().drain(&dry_run, name, DrainNode::default()).await;
                     let obstacle = plan.ok().and_then(|plan| ledger.read(|state| find_obstacle(state, &plan.moves)));
                     let streak = streaks.entry(record.id).or_insert((obstacle, 0));
                     *streak = (obstacle, if streak.0 == obstacle { streak.1 + 1 } else { 1 });
@@ -153,11 +152,11 @@ impl Drains {
                     boot.recorder.event(format_args!("admin found the drain of {name} blocked: {obstacle:?}"));
                     if obstacle == Obstacle::NeedsForce {
                         let forced = DrainNode { force: true, ..DrainNode::default() };
-                        let _ = backends.migration.drain(&write, name, forced).await;
+                        let _ = node.migrator().drain(&write, name, forced).await;
                         continue;
                     }
                 }
-                let result = backends.cluster.cordon(&write, name, false).await.map(drop).map_err(|it| it.refusal.code);
+                let result = node.requests().cordon(&write, name, false).await.map(drop).map_err(|it| it.refusal.code);
                 boot.recorder.event(format_args!("admin uncordon {name}: {result:?}"));
             }
         }

@@ -15,7 +15,6 @@ use raft_store::state::State;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use smartnode_api::Backends;
 use smartnode_api_types::backend::{NewApiToken, Write};
 use smartnode_daemon::Node;
 use tokio::time::sleep;
@@ -69,8 +68,9 @@ pub fn check(state: &State) -> Option<String> {
 
 impl GreedyTenant {
     /// Revokes all valid tokens, which frees quota, and creates a new one.
-    async fn rotate_token(&self, backends: &Backends, ledger: &Ledger) {
-        let write = Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false };
+    async fn rotate_token(&self, node: &Node, ledger: &Ledger) {
+        let write =
+            Write { caller: node.requests().root_caller(), idempotency: None, if_revision: None, dry_run: false };
         let valid: Vec<TokenId> =
             self.0.lock().iter().filter(|(.., revoked)| revoked.is_none()).map(|(_, id, _)| *id).collect();
         for id in valid {
@@ -82,14 +82,14 @@ impl GreedyTenant {
         let (tenant, role, ttl_ms) = (Some(tenant()), Some(AccessRole::Member), 86_400_000);
         let new =
             NewApiToken { tenant, member: None, role, name: None, services: vec![], allowed_subnets: vec![], ttl_ms };
-        if let Ok(created) = backends.access.create_api_token(&write, new).await {
+        if let Ok(created) = node.tenancy().create_api_token(&write, new).await {
             self.0.lock().extend(created.view.id.parse().ok().map(|id| (created.token, id, None)));
         }
     }
 
     /// Runs on one node until the fault-free phase.
     pub async fn run(&self, boot: &Boot, node: &Node, (budget, roster): (&Budget, &Roster)) {
-        let (backends, ledger) = (&*node.backends(), node.cluster().ledger());
+        let ledger = node.cluster().ledger();
         let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(29));
         loop {
             sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
@@ -104,11 +104,11 @@ impl GreedyTenant {
             let chosen =
                 self.0.lock().iter().rev().take(2).collect::<Vec<_>>().choose(&mut rng).map(|token| (*token).clone());
             let Some((token, id, revoked)) = chosen.filter(|_| !rng.random_bool(REVOKE_CHANCE)) else {
-                self.rotate_token(backends, ledger).await;
+                self.rotate_token(node, ledger).await;
                 continue;
             };
             let is_revoked = revoked.is_some_and(|index| ledger.read(|state| state.settings.index >= index));
-            let caller = match (backends.auth.authenticate(&token, None).await, is_revoked) {
+            let caller = match (node.tenancy().authenticate(&token, None).await, is_revoked) {
                 (Ok(caller), false) => caller,
                 (Ok(_), true) => {
                     return boot.recorder.violation(&format!("I8: revoked token {id} was accepted"));
@@ -124,7 +124,7 @@ impl GreedyTenant {
                 (ServiceSpec { replicas: 0, ..ServiceSpec::new(machine) }, format!("s{}", rng.random::<u32>()));
             let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
             let created =
-                backends.service.create_service(&write, &tenant(), &name.parse().expect("a valid name"), spec).await;
+                node.services().create_service(&write, &tenant(), &name.parse().expect("a valid name"), spec).await;
             if created.is_err_and(|failure| failure.refusal.code == Code::Quota) {
                 roster.record_coverage("ledger-bytes-refused");
             }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smartnode_api::Backends;
 use smartnode_api_types::backend::{LocalApi, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops::{Call, JsonOperation};
@@ -38,13 +37,13 @@ pub(crate) fn has_stale_view(node: &Node) -> bool {
     lease.may_thaw(now, u64::MAX, true) && !lease.may_thaw(now, view, true)
 }
 
-pub(crate) fn root_write(backends: &Backends) -> Write {
-    Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false }
+pub(crate) fn root_write(node: &Node) -> Write {
+    Write { caller: node.requests().root_caller(), idempotency: None, if_revision: None, dry_run: false }
 }
 
 /// Sends a request to the node's admin API as root, and returns the response body.
 pub(crate) async fn send_to_api<O>(node: &Node, call: Call<O>) -> Result<Bytes> {
-    let caller = node.backends().auth.root_caller();
+    let caller = node.requests().root_caller();
     node.api().request(&caller, call.method(), call.target(), call.http_body(), None).await
 }
 

@@ -74,7 +74,7 @@ impl KvWorkload {
                 let key = self.checker().begin_write();
                 let value = vec![0; if writes == LARGE_WRITE { SMALL_VALUE_BYTES_MAX + 1 } else { 0 }];
                 let put = KvRequestV1::Put { key: key.to_string(), value, metadata: None, expiry: None };
-                if node.backends().kv.kv_request(&name, &name, put).await.is_ok() {
+                if node.kv().kv_request(&name, &name, put).await.is_ok() {
                     self.checker().acknowledge(key);
                     roster.record_coverage("kv-written-while-leaving");
                     if writes == LARGE_WRITE {

@@ -22,7 +22,6 @@ use raft_store::state::State;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use smartnode_api::Backends;
 use smartnode_api_types::backend::{MachineView, NewMachine, OperationState, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::MachineChange;
@@ -351,7 +350,7 @@ impl Operators {
 
     /// Runs on one node until the fault-free phase.
     pub async fn run(&self, boot: &Boot, node: &Node) {
-        let (backends, daemon) = (&*node.backends(), NodeHandles::of(node));
+        let daemon = NodeHandles::of(node);
         let ledger = daemon.cluster.ledger();
         let mut rng = StdRng::seed_from_u64(boot.seed);
         let mut kill_rng = StdRng::seed_from_u64(!boot.seed);
@@ -388,12 +387,12 @@ impl Operators {
             if !self.budget.try_spend() {
                 return;
             }
-            self.send_request(boot, ledger, backends, request).await;
+            self.send_request(boot, ledger, node, request).await;
         }
     }
 
     /// Sends a request and records the result.
-    async fn send_request(&self, boot: &Boot, ledger: &Ledger, backends: &Backends, request: Request) {
+    async fn send_request(&self, boot: &Boot, ledger: &Ledger, node: &Node, request: Request) {
         let started_us = boot.recorder.world_us();
         // Record the write before sending it, so that it counts as unknown if this host crashes.
         let ticket = request.value().map(|(id, value)| {
@@ -401,27 +400,28 @@ impl Operators {
             inner.writes.record_existing(id);
             inner.writes.begin(id, value, started_us)
         });
-        let write = Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false };
+        let write =
+            Write { caller: node.requests().root_caller(), idempotency: None, if_revision: None, dry_run: false };
         let result = match &request {
             Request::Ledger(command) => {
                 let done = ledger.write(Actor::system(ledger.node()), None, command.clone()).await;
                 done.map(|_| None).map_err(Failure::from)
             }
             Request::Create(tenant, new) => {
-                backends.machine.create_machine(&write, tenant, NewMachine::clone(new)).await.map(Some)
+                node.agent().create_machine(&write, tenant, NewMachine::clone(new)).await.map(Some)
             }
             Request::SetDesired(record, desired) => {
-                backends.machine.set_desired(&write, &record.tenant, &record.name, *desired).await.map(Some)
+                node.agent().set_desired(&write, &record.tenant, &record.name, *desired).await.map(Some)
             }
-            Request::Restart(record) => backends.machine.restart(&write, &record.tenant, &record.name).await.map(Some),
+            Request::Restart(record) => node.agent().restart(&write, &record.tenant, &record.name).await.map(Some),
             Request::Label(record, label) => {
                 let labels = Labels::from([(LABEL_KEY.to_owned(), label.to_string())]);
-                backends.machine.update_labels(&write, &record.tenant, &record.name, labels).await.map(Some)
+                node.agent().update_labels(&write, &record.tenant, &record.name, labels).await.map(Some)
             }
             Request::Change(record, change) => {
                 let write = Write { if_revision: Some(record.revision), ..write };
                 let change = MachineChange::clone(change);
-                backends.machine.update_machine(&write, &record.tenant, &record.name, change).await.map(Some)
+                node.agent().update_machine(&write, &record.tenant, &record.name, change).await.map(Some)
             }
         };
         boot.recorder.event(format_args!("{}", describe(&request, &result)));

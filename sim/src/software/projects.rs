@@ -56,7 +56,7 @@ fn project_version(number: u32) -> ProjectChange {
 
 /// Runs on one node until the fault-free phase.
 pub async fn run(boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
-    let (backends, ledger) = (node.backends(), node.cluster().ledger());
+    let ledger = node.cluster().ledger();
     let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(17));
     loop {
         sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
@@ -73,14 +73,15 @@ pub async fn run(boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
         } else {
             project_version(rng.random())
         };
-        let write = Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false };
+        let write =
+            Write { caller: node.requests().root_caller(), idempotency: None, if_revision: None, dry_run: false };
         let result = node.deployer().change_project(&write, (&service::tenant(), PROJECT), change, WAIT_TIMEOUT).await;
         let outcome = result.map_or_else(|failure| failure.refusal.code.to_string(), |_| "started".to_owned());
         boot.recorder.event(format_args!("client update of project {PROJECT}: {outcome}"));
         // Pull an image that nothing uses, then prune while the deployment runs.
         let unused = PullImage { reference: Some("registry.test/unused".to_owned()), ..PullImage::default() };
         let name = format!("unused-{}", rng.random::<u32>()).parse().expect("a valid name");
-        let _ = backends.image.pull_image(&write, &service::tenant(), &name, unused).await;
+        let _ = node.images().pull_image(&write, &service::tenant(), &name, unused).await;
         sleep(Duration::from_millis(rng.random_range(0..1_000))).await;
         let request = PruneImages { all: false, min_age_ms: Some(0) };
         if let Ok(pruned) = node.images().prune(&write, &service::tenant(), request).await {

@@ -22,7 +22,7 @@ const VOTERS_MIN: usize = 3;
 
 /// Runs on one node until the fault-free phase.
 pub async fn run(boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
-    let (mut rng, backends) = (StdRng::seed_from_u64(boot.seed ^ 0x701e), node.backends());
+    let mut rng = StdRng::seed_from_u64(boot.seed ^ 0x701e);
     let (cluster, ledger) = (node.cluster(), node.cluster().ledger());
     while boot.recorder.world_us() < boot.calm_us {
         if let Some(violation) = ledger.read(|state| roles::check_erased(state, cluster.me(), cluster.role())) {
@@ -38,9 +38,9 @@ pub async fn run(boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
                 demotions.chain(workers.iter().map(|(id, _)| (*id, Role::Voter))).choose(&mut rng)
             });
             if let Some((target, role)) = change.filter(|_| budget.try_spend()) {
-                let caller = backends.auth.root_caller();
+                let caller = node.requests().root_caller();
                 let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
-                let result = backends.cluster.set_role(&write, &target.to_string(), role).await;
+                let result = node.requests().set_role(&write, &target.to_string(), role).await;
                 let result = result.map(drop).map_err(|failure| failure.refusal.code);
                 boot.recorder.event(format_args!("admin set role of {} to {role:?}: {result:?}", target.short()));
             }

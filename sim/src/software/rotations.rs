@@ -50,8 +50,8 @@ impl Rotations {
 
 /// Starts a rotation or retires the old CA. Returns the coverage counter to increment.
 async fn advance_rotation(node: &Node) -> Option<&'static str> {
-    let backends = node.backends();
-    let write = |dry_run| Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run };
+    let write =
+        |dry_run| Write { caller: node.requests().root_caller(), idempotency: None, if_revision: None, dry_run };
     let Some(old) = node.cluster().ledger().read(|state| state.previous_ca().map(|(ca, _)| *ca)) else {
         return node.requests().rotate_ca(&write(false)).await.ok().map(|_| "ca-rotated");
     };

@@ -67,8 +67,9 @@ impl FakeSink {
 
     /// Creates the sink through this node, and observes the node until the fault-free phase starts.
     pub async fn run(&self, boot: &Boot, node: &Node) {
-        let (backends, ledger) = (node.backends(), node.cluster().ledger());
-        let write = Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false };
+        let ledger = node.cluster().ledger();
+        let write =
+            Write { caller: node.requests().root_caller(), idempotency: None, if_revision: None, dry_run: false };
         loop {
             sleep(RETRY_DELAY).await;
             let calm_for_us = boot.recorder.world_us().checked_sub(boot.calm_us);

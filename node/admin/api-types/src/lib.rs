@@ -1,7 +1,7 @@
-//! The admin API's contract, shared by the server, the backend packages and clients.
+//! The admin API's contract, shared by the server, the packages with handlers and clients.
 //!
-//! `ops` declares the operations. `types` has their JSON types, `backend` the traits that the feature packages
-//! implement, `failure` the only mapping of errors to HTTP statuses and exit codes, and `frames` the framing of `exec`.
+//! `ops` declares the operations. `types` has their JSON types, `backend` the values that handlers work
+//! with, `failure` the only mapping of errors to HTTP statuses and exit codes, and `frames` the framing of `exec`.
 
 pub mod access_rules;
 pub mod backend;

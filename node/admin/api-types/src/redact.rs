@@ -19,7 +19,7 @@ use fabric::{OUTPUT_MARKER, push_hidden_node, render_reason_for_tenant};
 use serde_json::{Map, Value};
 
 use self::legacy_text::is_word_char;
-use super::backend::{AuthBackend, Caller, HiddenNames, Rights};
+use super::backend::{Caller, HiddenNames, Rights};
 use super::failure::Failure;
 use super::types::{Event, Problem};
 
@@ -133,11 +133,11 @@ pub struct Redaction {
 }
 
 impl Redaction {
-    /// Returns `None` if the caller may read everything.
-    pub fn for_caller(backend: &dyn AuthBackend, caller: &Caller) -> Option<Self> {
+    /// Returns `None` if the caller may read everything. `hidden_from` looks up the names that a tenant may not see.
+    pub fn for_caller(caller: &Caller, hidden_from: impl FnOnce(&Name) -> HiddenNames) -> Option<Self> {
         match &caller.rights {
             Rights::Tenant(tenant) => {
-                let HiddenNames { nodes, ancestors: above } = backend.names_hidden_from(tenant);
+                let HiddenNames { nodes, ancestors: above } = hidden_from(tenant);
                 Some(Redaction { nodes: nodes.into_iter().collect(), ancestors: above, hides_user_data: false })
             }
             _ if caller.role == AccessRole::Auditor => Some(Redaction { hides_user_data: true, ..Self::default() }),

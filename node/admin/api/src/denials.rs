@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use super::backend::{Caller, Rights};
 use super::respond::ErrorCode;
 use super::types::DeniedRequest;
-use crate::backends::Backends;
+use crate::hooks::ApiHooks;
 
 const PATH_BYTES_MAX: usize = 200;
 const METHOD_BYTES_MAX: usize = 16;
@@ -30,7 +30,7 @@ impl RequestTrace {
     /// Records the request if the response denies it.
     pub(crate) fn record_if_denied(
         self,
-        backends: &Backends,
+        hooks: &ApiHooks,
         response: &Response<Body>,
         describe_client: &dyn Fn() -> String,
     ) {
@@ -39,14 +39,14 @@ impl RequestTrace {
             return;
         }
         let dry_run = self.is_dry_run();
-        if status == StatusCode::NOT_FOUND && !dry_run && !self.may_be_out_of_scope(backends) {
+        if status == StatusCode::NOT_FOUND && !dry_run && !self.may_be_out_of_scope(hooks) {
             return;
         }
         let tenant = match self.caller.as_ref().map(|caller| &caller.rights) {
-            Some(Rights::Tenant(tenant)) => backends.tenant_policy.limit_scope(tenant).name.to_string(),
+            Some(Rights::Tenant(tenant)) => hooks.limits.limit_scope(tenant).name.to_string(),
             _ => String::new(),
         };
-        backends.denial.record_denial(DeniedRequest {
+        hooks.denials.record_denial(DeniedRequest {
             caller: self.caller.map(|caller| caller.subject).unwrap_or_default(),
             tenant,
             from: describe_client(),
@@ -66,11 +66,11 @@ impl RequestTrace {
     }
 
     /// Whether a 404 may actually be a denial. Resources outside a token's scope are reported as not found.
-    fn may_be_out_of_scope(&self, backends: &Backends) -> bool {
+    fn may_be_out_of_scope(&self, hooks: &ApiHooks) -> bool {
         let Some(Caller { rights: Rights::Tenant(own), services, .. }) = &self.caller else { return false };
         let path_tenant =
             self.uri.path().strip_prefix("/v1/tenants/").and_then(|rest| rest.split('/').next()?.parse().ok());
-        !services.is_empty() || path_tenant.is_none_or(|tenant| !backends.auth.is_in_subtree(&tenant, own))
+        !services.is_empty() || path_tenant.is_none_or(|tenant| !hooks.auth.is_in_subtree(&tenant, own))
     }
 }
 

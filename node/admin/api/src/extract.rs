@@ -11,18 +11,18 @@ use axum::extract::{FromRequest, FromRequestParts, MatchedPath, Path, Query as U
 use axum::http::HeaderMap;
 use axum::http::header::IF_MATCH;
 use axum::http::request::Parts;
-use fabric::model::MachineState;
+use fabric::model::{MachineState, Name};
 use fabric::{Code, IdempotencyKey, Refusal, json};
 use serde::de::DeserializeOwned;
 
-use super::backend::{Caller, Query, Read, Write};
+use super::backend::{Caller, Query, Read, Rights, Write};
 use super::failure::Failure;
-use super::rights::roles;
+use super::rights::{self, roles};
 use crate::client::IDEMPOTENCY_KEY;
 use crate::json::{SerdeMessage, truncated_message, without_position};
 use crate::limits::*;
 use crate::operations;
-use crate::ops::{self, Accepts, Key, LongPoll};
+use crate::ops::{self, Accepts, Key, LongPoll, TenantScope};
 use crate::respond::{ApiError, ApiResult};
 use crate::shared::{ApiState, ResourcePath, TenantPath};
 
@@ -111,12 +111,27 @@ impl<O> Params<O> {
     }
 
     /// The long-polling timeout.
-    pub(crate) fn wait_timeout(&self) -> Result<Duration, Failure>
+    pub fn wait_timeout(&self) -> Result<Duration, Failure>
     where
         O: LongPoll,
     {
         let requested = self.0.get(ops::WaitOptions::TIMEOUT_MS.name, "milliseconds")?;
         Ok(requested.map_or(API_WAIT_MAX, Duration::from_millis).min(API_WAIT_MAX))
+    }
+}
+
+impl ApiState {
+    /// Resolves and authorizes the `tenant` query parameter. `None` means the whole cluster.
+    pub fn tenant_scope(
+        &self,
+        caller: &Caller,
+        params: &Params<impl Accepts<TenantScope>>,
+    ) -> Result<Option<Name>, Failure> {
+        match (params.get::<String>(TenantScope::TENANT, "a name")?, &caller.rights) {
+            (Some(tenant), _) => self.authorize_tenant(caller, &tenant).map(Some),
+            (None, Rights::Tenant(own)) => Ok(Some(own.clone())),
+            (None, _) => rights::require_operator(caller).map(|()| None),
+        }
     }
 }
 
@@ -346,7 +361,7 @@ const MESSAGE_BYTES_MAX: usize = 300;
 
 /// Converts a deserialization error to a failure. The field name is parsed from the message, since serde does not
 /// expose it otherwise.
-pub(crate) fn invalid_json(error: &serde_json::Error) -> Failure {
+pub fn invalid_json(error: &serde_json::Error) -> Failure {
     let text = truncated_message(error);
     let parsed = SerdeMessage(&text);
     // Drop long lists of expected fields. For a machine spec, the list would fill a screen.

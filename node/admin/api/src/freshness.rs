@@ -14,7 +14,7 @@ pub(crate) async fn add_headers(State(api): State<ApiState>, request: Request, n
     let is_tenant = request.extensions().get::<Caller>().map(|caller| matches!(caller.rights, Rights::Tenant(_)));
     let Some(is_tenant) = is_tenant else { return next.run(request).await };
     // Measured first, since the ledger may catch up after the handler has read it.
-    let initial_ms = api.backends.cluster.ledger_age_ms();
+    let initial_ms = api.hooks.quorum.ledger_age_ms();
     let (mut response, mut freshness) = collect(quorum::confirm_postponed(&api, next.run(request))).await;
     freshness.staleness_ms = freshness.staleness_ms.or(Some(initial_ms));
     if is_tenant && let Some(revocation) = &mut freshness.revocation {

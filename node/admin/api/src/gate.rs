@@ -26,21 +26,21 @@ use tower::ServiceExt;
 
 use super::anonymous_limits::AnonymousRateLimiter;
 use super::auth_failures::FailedAttempts;
-use super::backend::{AuthBackend, Caller, LimitScope, Rights, SessionId};
+use super::backend::{Caller, LimitScope, Rights, SessionId};
 use super::denials::RequestTrace;
 use super::extract::{body_too_large, too_large};
 use super::failure::{Class, Failure};
-use super::handlers::sessions::no_console_on_worker;
 use super::metrics::HttpMetrics;
-use super::redact::Redaction;
+use super::session_routes::no_console_on_worker;
 use super::sessions::{self, CODE_PREFIX, Credential, SESSION_PATH, Sessions};
-use crate::backends::Backends;
+use crate::hooks::ApiHooks;
 use crate::limits::*;
 use crate::operations;
 use crate::referral;
 use crate::relay::{self, Forwarded, Relay, VOTER_DNS_NAME};
 use crate::respond::{ApiError, PROBLEM_JSON, render_for};
 use crate::time_budget;
+use crate::traits::Authenticator;
 
 use crate::shared::{ApiState, HandlerState};
 use crate::site_proxy;
@@ -182,7 +182,7 @@ impl Transport {
 pub(crate) struct Gate {
     pub router: Router,
     pub state: ApiState,
-    pub backends: Arc<Backends>,
+    pub hooks: Arc<ApiHooks>,
     /// Host names, besides loopback, by which browsers may reach the TCP port.
     pub allowed_hosts: Vec<String>,
     /// A custom TLS certificate, served to clients that send SNI. The names that it covers are also accepted in the
@@ -225,7 +225,7 @@ impl Gate {
             page_handler: None,
             relay: None,
             sessions: state.sessions.clone(),
-            backends: state.backends.clone(),
+            hooks: state.hooks.clone(),
             metrics: state.metrics.clone(),
             router: crate::router::router(state.clone()),
             state,
@@ -247,10 +247,10 @@ impl Gate {
         caller: &Caller,
         request: Request<Incoming>,
     ) -> Result<Response<Body>, Failure> {
-        let (sites, (parts, body)) = (&*self.backends.site, request.into_parts());
+        let (sites, (parts, body)) = (&*self.hooks.sites, request.into_parts());
         let tenant = crate::request_tenant::request_tenant(&parts.uri, &parts.headers);
         if site == ALL_SITES {
-            let (router, auth, own) = (self.router.clone(), self.backends.auth.clone(), caller.clone());
+            let (router, auth, own) = (self.router.clone(), self.hooks.auth.clone(), caller.clone());
             let local = move |mut request: Request<Body>| -> BoxFuture<_> {
                 let (router, auth, caller) = (router.clone(), auth.clone(), own.clone());
                 request.extensions_mut().insert(caller.clone());
@@ -390,16 +390,16 @@ impl Gate {
         }
         let (credential, session) = self.extract_credential(transport, request)?;
         let caller = match &credential {
-            Credential::Root => self.backends.auth.root_caller(),
+            Credential::Root => self.hooks.auth.root_caller(),
             Credential::Token(token) => {
                 let tenant = crate::request_tenant::request_tenant(request.uri(), request.headers());
-                let result = self.backends.auth.authenticate_in(token, transport.client_ip(), tenant.as_ref()).await;
+                let result = self.hooks.auth.authenticate_in(token, transport.client_ip(), tenant.as_ref()).await;
                 let caller = result.map_err(|failure| {
                     if session.is_some() { failure } else { self.record_auth_failure(transport, failure) }
                 })?;
                 // A worker could claim any address, so the token must also be valid without one.
                 if matches!(transport, Transport::Passed { .. }) {
-                    let result = self.backends.auth.authenticate_in(token, None, tenant.as_ref()).await;
+                    let result = self.hooks.auth.authenticate_in(token, None, tenant.as_ref()).await;
                     result.map_err(restricted_token_through_worker)?;
                 }
                 caller
@@ -416,7 +416,7 @@ impl Gate {
     fn serve_page(&self, request: &Request<Incoming>) -> Option<Result<Response<Body>, Failure>> {
         let pages = self.page_handler.filter(|_| matches!(*request.method(), Method::GET | Method::HEAD))?;
         let page = pages(request.uri().path(), request.headers())?;
-        Some(if self.backends.auth.root_caller().rights == Rights::Operator {
+        Some(if self.hooks.auth.root_caller().rights == Rights::Operator {
             Ok(page)
         } else {
             Err(no_console_on_worker())
@@ -457,7 +457,7 @@ impl Gate {
     /// Acquires a request slot for the caller's tenant and waits for its rate limiter.
     pub(crate) async fn acquire_tenant_slot(&self, caller: Option<&Caller>) -> Result<Option<Share<Name>>, Failure> {
         let Some(Rights::Tenant(tenant)) = caller.map(|caller| &caller.rights) else { return Ok(None) };
-        let LimitScope { name, per_second } = self.backends.tenant_policy.limit_scope(tenant);
+        let LimitScope { name, per_second } = self.hooks.limits.limit_scope(tenant);
         let busy = || Failure::new(Code::Busy, "too many requests from this tenant").hint("retry in a few seconds");
         let slot = self.tenant_requests.try_acquire(&name).ok_or_else(busy)?;
         match per_second {
@@ -468,7 +468,7 @@ impl Gate {
 
     async fn acquire_upload_slot(&self, caller: &Caller) -> Result<Share<Option<Name>>, Failure> {
         let tenant = if let Rights::Tenant(tenant) = &caller.rights {
-            Some(self.backends.tenant_policy.limit_scope(tenant).name)
+            Some(self.hooks.limits.limit_scope(tenant).name)
         } else {
             None
         };
@@ -526,7 +526,7 @@ impl Gate {
     ) -> Result<Response<Body>, Failure> {
         self.check_host_and_origin(transport, request.headers())?;
         reject_token_in_url(request.uri())?;
-        let site = site_proxy::strip_site(request.uri_mut()).filter(|site| !self.backends.site.is_local_site(site));
+        let site = site_proxy::strip_site(request.uri_mut()).filter(|site| !self.hooks.sites.is_local_site(site));
         let (page, is_public) = (self.serve_page(&request), operations::is_public(request.uri().path()));
         if (site.is_some() || transport == Transport::Site)
             && (is_public || request.uri().path().starts_with(SESSION_PATH))
@@ -567,7 +567,7 @@ impl Gate {
         // Uploads have their own limits. Charging them would let one large image delay the rest of its deployment.
         let account = match (caller.map(|caller| &caller.rights), kind) {
             (Some(Rights::Tenant(tenant)), RequestKind::Standard | RequestKind::KvValue) => {
-                time_budget::admit(&self.backends, tenant).await?
+                time_budget::admit(&self.hooks, tenant).await?
             }
             _ => Account::default(),
         };
@@ -588,7 +588,7 @@ impl Gate {
         let caller = caller.filter(|_| uri.path() != OPENAPI_PATH);
         match tokio::time::timeout(timeout, render_for(caller, self.router.clone().oneshot(request))).await {
             Ok(Ok(response)) => Ok(match caller {
-                Some(caller) => redact_response(&*self.backends.auth, caller, response).await,
+                Some(caller) => redact_response(&*self.hooks.auth, caller, response).await,
                 None => response,
             }),
             Ok(Err(never)) => match never {},
@@ -610,14 +610,14 @@ impl Gate {
                 let mut response = ApiError(failure).into_response();
                 // The router adds the age to all other responses. Anonymous clients learn nothing about the cluster.
                 if trace.caller.is_some() {
-                    let age_ms = self.backends.cluster.ledger_age_ms();
+                    let age_ms = self.hooks.quorum.ledger_age_ms();
                     response.headers_mut().insert(STALENESS_HEADER, HeaderValue::from(age_ms));
                 }
                 response
             }
         };
         if response.extensions().get::<Forwarded>().is_none() {
-            trace.record_if_denied(&self.backends, &response, &|| transport.describe_client());
+            trace.record_if_denied(&self.hooks, &response, &|| transport.describe_client());
         }
         if response.body().size_hint().exact().is_none() {
             // Stops nginx from buffering event and log streams.
@@ -653,7 +653,7 @@ fn reject_token_in_url(uri: &Uri) -> Result<(), Failure> {
 
 /// Removes from a JSON response the data that the caller may not read.
 pub(crate) async fn redact_response(
-    auth: &dyn AuthBackend,
+    auth: &dyn Authenticator,
     caller: &Caller,
     response: Response<Body>,
 ) -> Response<Body> {
@@ -661,7 +661,7 @@ pub(crate) async fn redact_response(
     if kind != b"application/json" && kind != PROBLEM_JSON.as_bytes() {
         return response;
     }
-    let Some(redaction) = Redaction::for_caller(auth, caller) else { return response };
+    let Some(redaction) = auth.redaction_for(caller) else { return response };
     let (mut parts, body) = response.into_parts();
     // No size limit is needed, since the handler has already built the whole response in memory.
     let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();

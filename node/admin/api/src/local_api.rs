@@ -13,16 +13,16 @@ use super::backend::{Caller, Duplex, LocalApi, Method, Result, TokenResolver};
 use super::client::IDEMPOTENCY_KEY;
 use super::failure::Failure;
 use super::gate::{Gate, redact_response};
-use super::handlers::{ApiState, HandlerState};
+use super::shared::{ApiState, HandlerState};
 use super::types::Problem;
-use crate::backends::Backends;
+use crate::hooks::ApiHooks;
 use crate::limits::CLIENT_RESPONSE_BYTES_MAX;
 use crate::registry::RegistryBackend;
 use crate::respond::render_for;
 
-/// Implements [`LocalApi`]. Backends must hold only weak references to this server, since it owns them.
+/// Implements [`LocalApi`]. The hooks must hold only weak references to this server, since it owns them.
 pub struct LocalServer {
-    backends: Arc<Backends>,
+    hooks: Arc<ApiHooks>,
     /// Built on first use, since many nodes never send a local request.
     router: OnceLock<Router>,
     /// Separate from the admin port's, so that other sites cannot use up the slots of local clients.
@@ -32,13 +32,13 @@ pub struct LocalServer {
 }
 
 impl LocalServer {
-    pub fn new(backends: Arc<Backends>) -> Arc<Self> {
+    pub fn new(hooks: Arc<ApiHooks>) -> Arc<Self> {
         let (router, site_gate, registry_gate) = Default::default();
-        Arc::new(LocalServer { backends, router, site_gate, registry_gate })
+        Arc::new(LocalServer { hooks, router, site_gate, registry_gate })
     }
 
     fn new_gate(&self) -> Arc<Gate> {
-        Arc::new(Gate::new(HandlerState::new(self.backends(), Arc::default())))
+        Arc::new(Gate::new(HandlerState::new(self.hooks(), Arc::default())))
     }
 
     /// Serves the registry API on one connection from an ingress, until it closes.
@@ -46,12 +46,12 @@ impl LocalServer {
         crate::registry::serve(self.registry_gate.get_or_init(|| self.new_gate()), backend, stream).await;
     }
 
-    pub fn backends(&self) -> Arc<Backends> {
-        self.backends.clone()
+    pub fn hooks(&self) -> Arc<ApiHooks> {
+        self.hooks.clone()
     }
 
     fn router(&self) -> Router {
-        let state = || ApiState(HandlerState::without_stream_limits(self.backends()).into());
+        let state = || ApiState(HandlerState::without_stream_limits(self.hooks()).into());
         self.router.get_or_init(|| crate::router::router(state())).clone()
     }
 }
@@ -68,7 +68,7 @@ impl LocalApi for LocalServer {
     }
 
     async fn serve_machine(&self, resolve_token: TokenResolver, stream: Duplex) {
-        crate::service_api::serve(self.backends(), resolve_token, stream).await;
+        crate::service_api::serve(self.hooks(), resolve_token, stream).await;
     }
 
     async fn request(
@@ -84,7 +84,7 @@ impl LocalApi for LocalServer {
         let request =
             request.body(Body::from(body)).map_err(|error| Failure::malformed("path", path, error.to_string()))?;
         let Ok(response) = render_for(Some(caller), self.router().oneshot(request)).await;
-        let (head, body) = redact_response(&*self.backends.auth, caller, response).await.into_parts();
+        let (head, body) = redact_response(&*self.hooks.auth, caller, response).await.into_parts();
         let body = axum::body::to_bytes(body, CLIENT_RESPONSE_BYTES_MAX).await;
         let body =
             body.map_err(|error| Failure::internal(format!("failed to read the response from {path}: {error}")))?;

@@ -30,11 +30,11 @@ use tokio_util::task::TaskTracker;
 use super::auth_failures::client_key;
 use super::failure::Failure;
 use super::gate::{Gate, PageHandler, Transport};
-use super::handlers::{HandlerState, RemoteAddress};
 use super::metrics::HttpMetrics;
+use super::shared::{HandlerState, RemoteAddress};
 use super::types::Problem;
 use crate::backend::{Caller, Duplex};
-use crate::backends::Backends;
+use crate::hooks::ApiHooks;
 use crate::limits::*;
 use crate::relay::{self, PASSED_CONNECTIONS_MAX, PeerApi, Relay};
 
@@ -82,7 +82,7 @@ pub struct AdminPort {
 
 impl AdminPort {
     /// Binds the listeners and starts serving. If any bind fails, nothing is served.
-    pub async fn start(config: PortConfig, backends: Arc<Backends>) -> Result<AdminPort, PortError> {
+    pub async fn start(config: PortConfig, hooks: Arc<ApiHooks>) -> Result<AdminPort, PortError> {
         let tls = config.tls.filter(|_| config.listen.is_some_and(|address| !address.ip().is_loopback()));
         let tcp = match config.listen {
             Some(address) => Some(bind_tcp(address, tls.is_some()).await?),
@@ -97,7 +97,7 @@ impl AdminPort {
         let remote = bound.filter(|_| tls.is_some());
         let remote =
             remote.map(|bound| RemoteAddress { host_name: config.allowed_hosts.first().cloned(), port: bound.port() });
-        let mut shared = HandlerState::new(backends, Arc::new(HttpMetrics::default()));
+        let mut shared = HandlerState::new(hooks, Arc::new(HttpMetrics::default()));
         shared.remote_address = remote;
         shared.tcp_url = bound.map(|bound| format!("{}://{bound}", if tls.is_some() { "https" } else { "http" }));
         let (page_handler, allowed_hosts, custom_cert) =

@@ -19,11 +19,11 @@ pub(crate) async fn confirm_or_postpone(api: &ApiState, method: &Method, route: 
     if !operations::needs_quorum(method, route) {
         return Ok(());
     }
-    let cluster = &api.backends.cluster;
-    if route.starts_with(TENANT_ROUTES) && cluster.recent_leader_term().is_some_and(confirmation::postpone) {
+    let quorum = &api.hooks.quorum;
+    if route.starts_with(TENANT_ROUTES) && quorum.recent_leader_term().is_some_and(confirmation::postpone) {
         return Ok(());
     }
-    cluster.confirm_quorum().await
+    quorum.confirm_quorum().await
 }
 
 /// Runs a handler. Holds back the success of a write that has committed nothing until the quorum is confirmed.
@@ -31,7 +31,7 @@ pub(crate) async fn confirm_postponed(api: &ApiState, handler: impl Future<Outpu
     let (response, unconfirmed_term) = confirmation::track(handler).await;
     if let Some(term) = unconfirmed_term
         && response.status().is_success()
-        && let Err(failure) = api.backends.cluster.confirm_term(term).await
+        && let Err(failure) = api.hooks.quorum.confirm_term(term).await
     {
         return ApiError(failure).into_response();
     }

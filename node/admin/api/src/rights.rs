@@ -9,10 +9,11 @@ pub(crate) mod roles;
 
 use fabric::model::{MachineOptions, Name};
 
-use super::backend::{AuthBackend, Caller, ClusterBackend, Read, Rights};
+use super::backend::{Caller, Rights};
 use super::failure::Failure;
+use super::traits::Authenticator;
 
-const OPERATOR_HINT: &str = "run the command as root on a voter, or pass an operator token with --token-file";
+pub const OPERATOR_HINT: &str = "run the command as root on a voter, or pass an operator token with --token-file";
 
 /// Service spec fields that a service-scoped token may change. The other fields give access to resources shared with
 /// other services, such as volumes, secrets and network names.
@@ -46,11 +47,7 @@ pub fn require_operator(caller: &Caller) -> Result<(), Failure> {
 
 /// Only operators may grant capabilities and devices, which reach beyond a machine's namespaces. Other callers may keep
 /// those that the machine already has.
-pub(crate) fn check_privileges(
-    caller: &Caller,
-    current: &MachineOptions,
-    desired: &MachineOptions,
-) -> Result<(), Failure> {
+pub fn check_privileges(caller: &Caller, current: &MachineOptions, desired: &MachineOptions) -> Result<(), Failure> {
     let is_new = (&current.cap_add, &current.devices) != (&desired.cap_add, &desired.devices);
     if caller.rights == Rights::Operator || !is_new || !desired.is_privileged() {
         return Ok(());
@@ -80,18 +77,8 @@ pub fn check_cluster_read(caller: &Caller) -> Result<(), Failure> {
 }
 
 /// Only operators and local root may control this daemon.
-pub(crate) fn check_daemon_access(caller: &Caller) -> Result<(), Failure> {
+pub fn check_daemon_access(caller: &Caller) -> Result<(), Failure> {
     check_cluster_read(caller)
-}
-
-/// Only operators and root on `node` may modify that node.
-pub(crate) async fn check_node_write(cluster: &dyn ClusterBackend, caller: &Caller, node: &str) -> Result<(), Failure> {
-    let Rights::Node(own) = caller.rights else { return require_operator(caller) };
-    let read = Read { caller: caller.clone(), linearizable: false };
-    if cluster.node(&read, node).await?.item.record.id == own {
-        return Ok(());
-    }
-    Err(Failure::denied(format!("{} may manage only its own node, not {node:?}", caller.subject)).hint(OPERATOR_HINT))
 }
 
 /// Allows operators and tokens of any tenant, but not root on a worker.
@@ -103,7 +90,7 @@ pub fn require_operator_or_tenant(caller: &Caller) -> Result<(), Failure> {
 ///
 /// # Errors
 /// `denied` for root on a worker. Other callers get `not-found`, as if the tenant did not exist.
-pub(crate) fn check_tenant(auth: &dyn AuthBackend, caller: &Caller, tenant: &Name) -> Result<(), Failure> {
+pub(crate) fn check_tenant(auth: &dyn Authenticator, caller: &Caller, tenant: &Name) -> Result<(), Failure> {
     match &caller.rights {
         Rights::Operator => Ok(()),
         Rights::Tenant(root) if root == tenant || auth.is_in_subtree(tenant, root) => Ok(()),
@@ -123,7 +110,7 @@ pub(crate) fn check_tenant(auth: &dyn AuthBackend, caller: &Caller, tenant: &Nam
 /// # Errors
 /// `not-found`, as if the resource did not exist.
 pub(crate) fn check_resource(
-    auth: &dyn AuthBackend,
+    auth: &dyn Authenticator,
     caller: &Caller,
     tenant: &Name,
     (kind, name): (&str, &Name),
@@ -139,10 +126,7 @@ pub(crate) fn check_resource(
 }
 
 /// Restricts a service-scoped token to the fields that affect only its service.
-pub(crate) fn check_service_fields<'a>(
-    caller: &Caller,
-    mut changed: impl Iterator<Item = &'a String>,
-) -> Result<(), Failure> {
+pub fn check_service_fields<'a>(caller: &Caller, mut changed: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
     match changed.find(|field| !caller.services.is_empty() && !SERVICE_SCOPED_FIELDS.contains(&field.as_str())) {
         None => Ok(()),
         Some(field) => {

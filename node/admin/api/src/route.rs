@@ -7,14 +7,14 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Extension, FromRequest, FromRequestParts, Request};
 use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, StatusCode};
-use axum::response::{IntoResponse, Response, Sse};
+use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, on};
 use fabric::Code;
 
 use crate::backend::{Query, Read, Write};
-pub use crate::backends::Route;
 use crate::extract::{BulkBody, JsonBody, Params, PathParams};
 use crate::failure::Failure;
+pub use crate::hooks::Route;
 use crate::ops::content::{self, Binary, Download, Empty, Events, JsonContent, Lines, OpenMetrics, Text, Upgrade};
 use crate::ops::{Accepts, DryRun, ListOptions, Operation, Spec};
 use crate::respond::{Accepted, ApiError, ApiResult, DeployResponse, Json, OrNoContent, WithEtag};
@@ -140,8 +140,8 @@ impl Produces<content::Json<types::Operation>> for Accepted {}
 impl Produces<content::Json<types::Operation>> for DeployResponse {}
 impl Produces<Empty> for StatusCode {}
 impl Produces<Text> for &'static str {}
-impl Produces<OpenMetrics> for String {}
-impl<T, S> Produces<Events<T>> for Sse<S> {}
+impl Produces<OpenMetrics> for Response {}
+impl<T> Produces<Events<T>> for Response {}
 impl<T> Produces<Lines<T>> for Response {}
 impl Produces<Download> for Response {}
 impl Produces<Upgrade> for Response {}

@@ -11,37 +11,14 @@ use fabric::{Code, Refusal};
 
 use super::failure::{Class, Failure};
 use super::gate::OPENAPI_PATH;
-use super::handlers::{
-    ApiState, access, backup, cluster, disks, history, images, ingress, kv, machines, networks, nodes, retained,
-    secrets, service, sessions, streams, tenants, terminals, volumes,
-};
 use crate::respond::ApiError;
 use crate::route::Route;
+use crate::shared::ApiState;
+use crate::{own_routes, session_routes};
 
-/// The routes that the server binds itself. The others are in [`crate::Backends::routes`].
+/// The routes that the server binds itself. The others are in [`crate::ApiHooks::routes`].
 pub fn server_routes() -> Vec<Route> {
-    [
-        access::routes(),
-        backup::routes(),
-        cluster::routes(),
-        disks::routes(),
-        history::routes(),
-        images::routes(),
-        ingress::routes(),
-        kv::routes(),
-        machines::routes(),
-        networks::routes(),
-        nodes::routes(),
-        retained::routes(),
-        secrets::routes(),
-        service::routes(),
-        sessions::routes(),
-        streams::routes(),
-        tenants::routes(),
-        terminals::routes(),
-        volumes::routes(),
-    ]
-    .concat()
+    [own_routes::routes(), session_routes::routes()].concat()
 }
 
 /// The checked-in OpenAPI document. A test verifies that it matches the declarations.
@@ -72,7 +49,7 @@ pub(crate) fn router(shared: ApiState) -> Router {
     let add = |router: Router<ApiState>, route: &Route| {
         route.spec.paths().fold(router, |router, path| router.route(path, route.handler.clone()))
     };
-    let router = server_routes().iter().chain(&shared.backends.routes).fold(Router::new(), add);
+    let router = server_routes().iter().chain(&shared.hooks.routes).fold(Router::new(), add);
     router
         .route(OPENAPI_PATH, get(serve_openapi))
         .method_not_allowed_fallback(no_such_method)

@@ -10,7 +10,6 @@ use axum::body::Body;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{Method, Request, Response};
 use axum::response::IntoResponse;
-use axum::routing::get;
 use fabric::Code;
 use fabric::model::SERVICE_SUBJECT_PREFIX;
 use hyper::body::Incoming;
@@ -25,10 +24,11 @@ use super::denials::RequestTrace;
 use super::extract::parse_body;
 use super::failure::Failure;
 use super::gate::{read_body, redact_response};
-use super::handlers::{ApiState, HandlerState, service};
+use super::shared::{ApiState, HandlerState};
 use super::types::UpdateService;
-use crate::backends::Backends;
+use crate::hooks::ApiHooks;
 use crate::limits::*;
+use crate::ops::{self, Operation};
 use crate::respond::{ApiError, render_for};
 use crate::time_budget;
 
@@ -37,26 +37,31 @@ const WRITABLE_FIELDS: [&str; 2] = ["replicas", "scaling"];
 
 struct ServiceApi {
     router: Router,
-    backends: Arc<Backends>,
+    hooks: Arc<ApiHooks>,
     resolve_token: TokenResolver,
 }
 
 /// Serves one connection until it ends.
-pub(crate) async fn serve<S>(backends: Arc<Backends>, resolve_token: TokenResolver, stream: S)
+pub(crate) async fn serve<S>(hooks: Arc<ApiHooks>, resolve_token: TokenResolver, stream: S)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let handlers = get(service::inspect).patch(service::update);
-    let router = Router::new().route("/v1/tenants/{tenant}/services/{name}", handlers);
-    let router = router.with_state(ApiState(HandlerState::new(backends.clone(), Arc::default()).into()));
-    let api = Arc::new(ServiceApi { router, backends, resolve_token });
+    let mut router = Router::new();
+    for route in &hooks.routes {
+        let is_route_of = |spec: &ops::Spec| spec.method == route.spec.method && spec.path == route.spec.path;
+        if is_route_of(ops::GetService::SPEC) || is_route_of(ops::UpdateService::SPEC) {
+            router = router.route(route.spec.path, route.handler.clone());
+        }
+    }
+    let router = router.with_state(ApiState(HandlerState::new(hooks.clone(), Arc::default()).into()));
+    let api = Arc::new(ServiceApi { router, hooks, resolve_token });
     let handler = service_fn(|request| {
         let api = api.clone();
         async move {
             let mut trace = RequestTrace::from_request(&request);
             let response =
                 api.handle(request, &mut trace).await.unwrap_or_else(|failure| ApiError(failure).into_response());
-            trace.record_if_denied(&api.backends, &response, &|| "machine".to_owned());
+            trace.record_if_denied(&api.hooks, &response, &|| "machine".to_owned());
             Ok::<_, Infallible>(response)
         }
     });
@@ -87,10 +92,10 @@ impl ServiceApi {
         let import_port =
             request.uri().path().strip_prefix(&format!("/v1/tenants/{tenant}/services/{service}/import/"));
         if let Some(port) = import_port.and_then(|port| port.parse().ok()) {
-            return Ok(relay(request, self.backends.site.connect_import(&tenant, &service, port).await?));
+            return Ok(relay(request, self.hooks.sites.connect_import(&tenant, &service, port).await?));
         }
-        self.backends.tenant_policy.throttle_service_request(&tenant).await?;
-        let account = time_budget::admit(&self.backends, &tenant).await?;
+        self.hooks.limits.throttle_service_request(&tenant).await?;
+        let account = time_budget::admit(&self.hooks, &tenant).await?;
         let (mut parts, body) = request.into_parts();
         if parts.uri.path() != format!("/v1/tenants/{tenant}/services/{service}") {
             return Err(Failure::denied(format!("this token is valid only for service {service}"))
@@ -110,7 +115,7 @@ impl ServiceApi {
         let request_line = format!("{} {}", parts.method, parts.uri.path());
         let response = pin!(render_for(Some(&caller), self.router.clone().oneshot(Request::from_parts(parts, body))));
         match timeout(API_REQUEST_TIMEOUT, account.measure(response)).await {
-            Ok(Ok(response)) => Ok(redact_response(&*self.backends.auth, &caller, response).await),
+            Ok(Ok(response)) => Ok(redact_response(&*self.hooks.auth, &caller, response).await),
             Ok(Err(never)) => match never {},
             Err(_) => Err(Failure::timeout(&format!("a response to {request_line}"), API_REQUEST_TIMEOUT)),
         }
@@ -160,7 +165,7 @@ mod tests {
             _ => Err(Failure::new(Code::Unauthenticated, "not a service token")),
         });
         let (mut client, server) = tokio::io::duplex(64 << 10);
-        let server_task = tokio::spawn(serve(node.fake.backends(), resolve_token, server));
+        let server_task = tokio::spawn(serve(node.fake.hooks(), resolve_token, server));
         let head = format!("{request} HTTP/1.1\r\nHost: 10.0.0.1:7421\r\nAuthorization: Bearer {token}\r\n");
         let rest = format!("Connection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         client.write_all(format!("{head}{rest}").as_bytes()).await.unwrap();

@@ -1,6 +1,7 @@
-//! State that all handlers share: the backends, browser sessions and stream slots.
+//! State that all handlers share: the hooks, browser sessions and stream slots.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use fabric::model::Name;
 use fabric::{BoxFuture, Code, Share, Shares};
@@ -10,10 +11,11 @@ use super::backend::{Caller, Result, Rights};
 use super::failure::Failure;
 use super::metrics::HttpMetrics;
 use super::rights;
-use crate::backends::Backends;
+use crate::hooks::ApiHooks;
 use crate::limits::{API_ALL_TOKENS_STREAMS_MAX, API_SESSION_STREAMS_MAX, API_STREAMS_MAX, API_TOKEN_CHECK_INTERVAL};
 use crate::sessions::Sessions;
 use crate::types::parse_name;
+use crate::waiting::Waiter;
 
 /// The tenant name and resource name from a URL path.
 pub struct ResourcePath(pub String, pub String);
@@ -77,7 +79,7 @@ impl std::ops::Deref for ApiState {
 }
 
 pub struct HandlerState {
-    pub backends: Arc<Backends>,
+    pub(crate) hooks: Arc<ApiHooks>,
     pub metrics: Arc<HttpMetrics>,
     /// `None` if the port serves only the local host.
     pub remote_address: Option<RemoteAddress>,
@@ -93,9 +95,9 @@ pub struct HandlerState {
 }
 
 impl HandlerState {
-    pub(crate) fn new(backends: Arc<Backends>, metrics: Arc<HttpMetrics>) -> Self {
+    pub(crate) fn new(hooks: Arc<ApiHooks>, metrics: Arc<HttpMetrics>) -> Self {
         HandlerState {
-            backends,
+            hooks,
             metrics,
             remote_address: None,
             tcp_url: None,
@@ -108,11 +110,11 @@ impl HandlerState {
 
     /// Creates the state for in-process requests. Stream limits do not apply, since these requests use no connection
     /// and must not fail when many run concurrently.
-    pub(crate) fn without_stream_limits(backends: Arc<Backends>) -> Self {
+    pub(crate) fn without_stream_limits(hooks: Arc<ApiHooks>) -> Self {
         HandlerState {
             stream_slots: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
             token_streams: Shares::new(usize::MAX, usize::MAX),
-            ..HandlerState::new(backends, Arc::default())
+            ..HandlerState::new(hooks, Arc::default())
         }
     }
 }
@@ -121,16 +123,31 @@ impl ApiState {
     /// Parses a tenant name from the path and checks the caller's access to that tenant.
     pub fn authorize_tenant(&self, caller: &Caller, tenant: &str) -> Result<Name> {
         let tenant = parse_name("tenant", tenant)?;
-        rights::check_tenant(&*self.backends.auth, caller, &tenant)?;
+        self.check_tenant(caller, &tenant)?;
         Ok(tenant)
     }
 
     /// Like [`ApiState::authorize_tenant`], but also parses and authorizes the name of a resource of the given `kind`.
     pub fn authorize_resource(&self, caller: &Caller, kind: &str, path: &ResourcePath) -> Result<(Name, Name)> {
         let (tenant, name) = (parse_name("tenant", &path.0)?, parse_name(kind, &path.1)?);
-        rights::check_tenant(&*self.backends.auth, caller, &tenant)?;
-        rights::check_resource(&*self.backends.auth, caller, &tenant, (kind, &name))?;
+        self.check_tenant(caller, &tenant)?;
+        self.check_resource(caller, &tenant, kind, &name)?;
         Ok((tenant, name))
+    }
+
+    /// Allows operators, and tokens of this tenant or one of its ancestors.
+    pub fn check_tenant(&self, caller: &Caller, tenant: &Name) -> Result<()> {
+        rights::check_tenant(&*self.hooks.auth, caller, tenant)
+    }
+
+    /// Checks one resource of an already authorized tenant against the scope of the caller's token.
+    pub fn check_resource(&self, caller: &Caller, tenant: &Name, kind: &str, name: &Name) -> Result<()> {
+        rights::check_resource(&*self.hooks.auth, caller, tenant, (kind, name))
+    }
+
+    /// Starts a long poll. `timeout` bounds the total wait.
+    pub fn waiter(&self, timeout: Duration) -> Waiter {
+        Waiter::new(self.hooks.changes.clone(), timeout)
     }
 
     /// Acquires a slot for a long-lived stream, or fails with `busy`. Dropping the permit releases it.
@@ -171,7 +188,7 @@ impl ApiState {
     /// id or subject.
     pub fn slot_key(&self, caller: &Caller) -> String {
         match (&caller.rights, caller.token) {
-            (Rights::Tenant(tenant), _) => self.backends.tenant_policy.limit_scope(tenant).name.to_string(),
+            (Rights::Tenant(tenant), _) => self.hooks.limits.limit_scope(tenant).name.to_string(),
             (_, Some(token)) => format!("token {token}"),
             (_, None) => caller.subject.clone(),
         }
@@ -183,9 +200,9 @@ impl ApiState {
         if caller.token.is_none() && caller.session.is_none() {
             return Box::pin(std::future::pending());
         }
-        let (backends, sessions, caller) = (self.backends.clone(), self.sessions.clone(), caller.clone());
+        let (hooks, sessions, caller) = (self.hooks.clone(), self.sessions.clone(), caller.clone());
         Box::pin(async move {
-            while caller.session.is_none_or(|id| sessions.is_open(id)) && backends.auth.is_valid(&caller).await {
+            while caller.session.is_none_or(|id| sessions.is_open(id)) && hooks.auth.is_valid(&caller).await {
                 tokio::time::sleep(API_TOKEN_CHECK_INTERVAL).await;
             }
         })

@@ -15,9 +15,10 @@ use serde_json::Value;
 use smartnode_api_types::client::{IDEMPOTENCY_KEY, TENANT_HEADER, encode_segment};
 use smartnode_api_types::freshness;
 
-use crate::backend::{Caller, Duplex, SiteBackend};
+use crate::backend::{Caller, Duplex};
 use crate::failure::Failure;
 use crate::limits::CLIENT_RESPONSE_BYTES_MAX;
+use crate::traits::SiteRelay;
 use crate::types::{AllSitesList, List, Problem};
 
 /// How long a list waits for each site.
@@ -90,7 +91,7 @@ pub(crate) fn until(revoked: fabric::BoxFuture<()>, mut remote: Duplex) -> Duple
     Box::new(outer)
 }
 
-/// Sends one request on a connection from [`SiteBackend::connect_site`].
+/// Sends one request on a connection from [`SiteRelay::connect_site`].
 pub(crate) async fn forward(site: &str, stream: Duplex, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
     let client = request.headers().contains_key(header::UPGRADE).then(|| hyper::upgrade::on(&mut request));
     keep_headers(request.headers_mut(), &REQUEST_HEADERS);
@@ -127,7 +128,7 @@ type Responder<'a> = dyn Fn(Request<Body>) -> fabric::BoxFuture<Result<Response<
 /// One site's part of a list.
 enum Source<'a> {
     Local(&'a Responder<'a>),
-    Remote(&'a dyn SiteBackend, &'a Caller, Option<&'a Name>),
+    Remote(&'a dyn SiteRelay, &'a Caller, Option<&'a Name>),
 }
 
 async fn read_page(site: &str, source: &Source<'_>, path: &str) -> Result<List<Value>, Failure> {
@@ -172,7 +173,7 @@ async fn read_list(site: &str, source: Source<'_>, uri: &Uri) -> (Vec<List<Value
 /// Sends a list request to this site and all others. Only an invalid or forbidden request fails as a whole. Notes the
 /// highest age and any gap for [`freshness::collect`].
 pub(crate) async fn list_all(
-    sites: &dyn SiteBackend,
+    sites: &dyn SiteRelay,
     (caller, tenant): (&Caller, Option<&Name>),
     (method, uri): (&Method, &Uri),
     local: &Responder<'_>,

@@ -7,8 +7,8 @@ use fabric::Code;
 use fabric::model::Name;
 use netvirt::budget::Account;
 
-use crate::backends::Backends;
 use crate::failure::Failure;
+use crate::hooks::ApiHooks;
 
 /// Estimated CPU time that a ledger write causes outside its request, in Raft and in the controllers.
 pub(crate) const WRITE_COST: Duration = Duration::from_millis(4);
@@ -16,8 +16,8 @@ pub(crate) const WRITE_COST: Duration = Duration::from_millis(4);
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Waits until the tenant has CPU time left, and returns the account to charge.
-pub(crate) async fn admit(backends: &Backends, tenant: &Name) -> Result<Account, Failure> {
-    let account = backends.budgets.account(backends.tenant_policy.payer(tenant).as_ref());
+pub(crate) async fn admit(hooks: &ApiHooks, tenant: &Name) -> Result<Account, Failure> {
+    let account = hooks.budgets.account(hooks.limits.payer(tenant).as_ref());
     tokio::time::timeout(WAIT_MAX, account.admit()).await.map_err(|_| {
         Failure::new(Code::Busy, "this tenant has used up its API time on this node")
             .hint("retry in a few seconds, with fewer concurrent requests")

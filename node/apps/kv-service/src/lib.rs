@@ -8,6 +8,7 @@
 //! The data is not in the ledger, which accepts only small writes and needs a quorum. Replicas merge it key by key, so
 //! a write needs only two of them, and a read one. Start reading at [`KvService`].
 
+mod handlers;
 mod last_copy;
 mod replica;
 mod service;
@@ -15,6 +16,7 @@ mod sockets;
 mod streams;
 mod tasks;
 
+pub use handlers::routes;
 pub use service::{KvService, register};
 
 #[doc(hidden)]

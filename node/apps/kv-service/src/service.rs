@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use fabric::model::{Name, Role};
 use fabric::{Code, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, records, wire};
 use raft_store::policies::kv_durability;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::Agent;
-use smartnode_api_types::backend::{Archive as Upload, KvBackend, Read, Write};
+use smartnode_api_types::backend::{Archive as Upload, Read, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::freshness::note_partial;
 use smartnode_api_types::types::{KvDurability, KvSettings};
@@ -140,13 +139,19 @@ impl KvService {
     }
 }
 
-#[async_trait]
-impl KvBackend for KvService {
-    fn kv_account(&self, tenant: &Name) -> Account {
+impl KvService {
+    /// The tenant's share of this node's memory for large values.
+    pub fn kv_account(&self, tenant: &Name) -> Account {
         self.replica.account(Purpose::Request, tenant.as_str())
     }
 
-    async fn kv_request_within(
+    /// Reads or writes a key-value store of a tenant.
+    pub async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1, Failure> {
+        self.kv_request_within((tenant, name), request, &self.kv_account(tenant).reservation()).await
+    }
+
+    /// Like [`Self::kv_request`], and extends the caller's reservation to the value.
+    pub async fn kv_request_within(
         &self,
         (tenant, name): (&Name, &Name),
         request: KvRequestV1,
@@ -155,7 +160,8 @@ impl KvBackend for KvService {
         Ok(execute(self, (tenant, name), request, reservation).await?)
     }
 
-    async fn kv_read(
+    /// Reads a store. Also returns the age of the data in milliseconds, and notes if it may be partial.
+    pub async fn kv_read(
         &self,
         (tenant, name): (&Name, &Name),
         request: KvRequestV1,
@@ -169,7 +175,13 @@ impl KvBackend for KvService {
         Ok((result.response, result.age_ms))
     }
 
-    async fn kv_import(&self, (tenant, name): (&Name, &Name), input: Upload, is_dry_run: bool) -> Result<u64, Failure> {
+    /// Sets all keys of an import or none, and returns their number.
+    pub async fn kv_import(
+        &self,
+        (tenant, name): (&Name, &Name),
+        input: Upload,
+        is_dry_run: bool,
+    ) -> Result<u64, Failure> {
         if !self.cluster.ledger().is_in_raft_group() {
             return Err(Failure::denied("this node holds no key-value stores, so it cannot import keys")
                 .hint("run the command on a voter (see `smartnode status`)"));
@@ -177,14 +189,20 @@ impl KvBackend for KvService {
         Ok(self.replica.import(&local_id(self, tenant, name)?, input, is_dry_run).await?)
     }
 
-    async fn kv_settings(&self, read: &Read, tenant: &Name, name: &Name) -> Result<KvSettings, Failure> {
+    pub async fn kv_settings(&self, read: &Read, tenant: &Name, name: &Name) -> Result<KvSettings, Failure> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let is_local = self.cluster.ledger().read(|state| state.allows_local_kv_writes(tenant, name));
         Ok(KvSettings { durability: if is_local { KvDurability::Local } else { KvDurability::Replicated } })
     }
 
-    async fn set_kv_settings(&self, write: &Write, tenant: &Name, name: &Name, new: KvSettings) -> Result<(), Failure> {
+    pub async fn set_kv_settings(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        new: KvSettings,
+    ) -> Result<(), Failure> {
         self.requests.check_tenant(tenant)?;
         let is_local = new.durability == KvDurability::Local;
         match self.requests.set_policy(write, kv_durability::allow_local_writes(tenant, name, is_local)).await {
@@ -194,7 +212,8 @@ impl KvBackend for KvService {
         }
     }
 
-    fn unreachable_replicas(&self) -> Vec<String> {
+    /// The names of the nodes with a replica that this node cannot reach. They may have writes that a read lacks.
+    pub fn unreachable_replicas(&self) -> Vec<String> {
         let status = self.cluster.ledger().status();
         let replicas = status.unreachable.iter().filter(|node| status.voters.contains(node));
         replicas.map(|node| self.cluster.node_name(*node)).collect()

@@ -10,7 +10,6 @@ use fabric::model::{KV_SOCKET, KvLink, Name};
 use fabric::{Code, MachineId, Refusal};
 use raft_store::state::Topic;
 use smartnode_agent::MachineSocket;
-use smartnode_api_types::backend::KvBackend;
 use smartnode_kv::http::{KvHandler, serve};
 use smartnode_kv::namespace::store_name;
 

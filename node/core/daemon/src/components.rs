@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use fabric::{BoxFuture, Transport};
 use smartnode_agent::{Agent, AgentHooks, AgentParts};
 use smartnode_api::handler::Route;
-use smartnode_api::{Backends, LocalServer};
+use smartnode_api::{ApiHooks, LocalServer};
 use smartnode_cluster::{Cluster, Host, Requests};
 use smartnode_deploy::Deployer;
 use smartnode_image_store::images::service::Images;
@@ -81,13 +81,16 @@ pub(crate) fn package_routes(node: Option<&Components>) -> Vec<Route> {
     }
     [
         smartnode_cluster::routes(&weak(node.map(|node| &node.requests))),
+        smartnode_secrets::routes(&weak(node.map(|node| &node.secrets))),
         smartnode_images::routes(&weak(node.map(|node| &node.images))),
         smartnode_tenancy::routes(&weak(node.map(|node| &node.tenancy))),
         smartnode_agent::routes(&weak(node.map(|node| &node.agent))),
         smartnode_volumes::routes(&weak(node.map(|node| &node.volumes))),
         smartnode_migration::routes(&weak(node.map(|node| &node.migrator))),
         smartnode_network::routes(&weak(node.map(|node| &node.network))),
+        smartnode_kv_service::routes(&weak(node.map(|node| &node.kv))),
         smartnode_ingress::routes(&weak(node.map(|node| &node.ingress))),
+        smartnode_services::routes(&weak(node.map(|node| &node.services))),
         smartnode_recovery::routes(&weak(node.map(|node| &node.backups))),
         smartnode_deploy::routes(&weak(node.map(|node| &node.deployer))),
         smartnode_sites::routes(&weak(node.map(|node| &node.sites))),
@@ -151,7 +154,15 @@ impl Components {
         let ingress = Ingress::new(requests.clone(), tenancy.clone(), agent.clone(), scheduler.clone());
         let migrator = Migrator::new(requests.clone(), agent.clone(), runtime.clone(), volumes.clone(), images.clone());
         let secrets = Secrets::new(requests.clone());
-        let deployer = Deployer::new(cluster.clone(), requests.clone(), tenancy.clone(), images.clone(), agent.clone());
+        let services = new_services(&requests, (&agent, &tenancy), network.clone(), ingress.clone());
+        let deployer = Deployer::new(
+            cluster.clone(),
+            requests.clone(),
+            tenancy.clone(),
+            images.clone(),
+            agent.clone(),
+            services.clone(),
+        );
         let parts = SitesParts {
             requests: requests.clone(),
             scheduler: scheduler.clone(),
@@ -159,13 +170,14 @@ impl Components {
             auth: tenancy.clone(),
             agent: agent.clone(),
             volumes: volumes.clone(),
+            migrator: migrator.clone(),
             kv: kv.clone(),
             ingress: ingress.clone(),
             deployer: deployer.clone(),
         };
         let (sites, protect) = new_sites_and_protect(parts, secrets.clone());
         Components {
-            services: new_services(&requests, (&agent, &tenancy), network.clone(), ingress.clone()),
+            services,
             telemetry: Telemetry::new(TelemetryParts {
                 cluster: cluster.clone(),
                 requests: requests.clone(),
@@ -199,37 +211,17 @@ impl Components {
         }
     }
 
-    pub(crate) fn backends(&self, changes: watch::Receiver<u64>) -> Arc<Backends> {
+    pub(crate) fn api_hooks(&self, changes: watch::Receiver<u64>) -> Arc<ApiHooks> {
         let budgets = netvirt::budget::Budgets::for_api();
         budgets.watch_machines(self.agent.runtime().load_source());
-        Arc::new(Backends {
+        Arc::new(ApiHooks {
             budgets,
             routes: package_routes(Some(self)),
-            cluster: self.requests.clone(),
-            secret: self.secrets.clone(),
-            image: self.images.clone(),
             auth: self.tenancy.clone(),
-            tenant: self.tenancy.clone(),
-            access: self.tenancy.clone(),
-            tenant_policy: self.tenancy.clone(),
-            setting: self.tenancy.clone(),
-            machine: self.agent.clone(),
-            stream: self.agent.clone(),
-            disk: self.agent.clone(),
-            volume: self.volumes.clone(),
-            retained: self.volumes.clone(),
-            migration: self.migrator.clone(),
-            network: self.network.clone(),
-            kv: self.kv.clone(),
-            ingress: self.ingress.clone(),
-            service: self.services.clone(),
-            recovery: self.backups.clone(),
-            operation: self.deployer.clone(),
-            site: self.sites.clone(),
-            status: self.telemetry.clone(),
-            event: self.telemetry.clone(),
-            denial: self.telemetry.clone(),
-            history: self.telemetry.clone(),
+            limits: self.tenancy.clone(),
+            quorum: self.requests.clone(),
+            denials: self.telemetry.clone(),
+            sites: self.sites.clone(),
             changes,
         })
     }

@@ -166,7 +166,7 @@ async fn serve(
     options: &NodeOptions,
 ) -> Result<(), CliError> {
     let migrator = node.migrator().clone();
-    let served = AdminPort::start(port, node.backends()).await;
+    let served = AdminPort::start(port, node.api_hooks()).await;
     let admin = match served {
         Ok(admin) => admin,
         Err(error) => {

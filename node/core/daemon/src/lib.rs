@@ -33,7 +33,7 @@ use raft_store::command::Envelope;
 use raft_store::ledger::{Ledger, LedgerConfig, Registration};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
 use smartnode_agent::{Agent, MoveMarkers};
-use smartnode_api::{Backends, LocalServer};
+use smartnode_api::{ApiHooks, LocalServer};
 use smartnode_cluster::{
     AdvertisedAddress, CloneDetector, Cluster, ClusterParts, Identity, NodeConfig, Requests, StartError,
     address_at_start, known_peers, load_trust,
@@ -210,7 +210,7 @@ impl Node {
     fn run(components: Components, servers: &ServerParts, inputs: TaskInputs) -> std::io::Result<Node> {
         let (cluster, agent) = (components.requests.cluster(), &components.agent);
         let changes = watch::Sender::new(0);
-        let api = LocalServer::new(components.backends(changes.subscribe()));
+        let api = LocalServer::new(components.api_hooks(changes.subscribe()));
         components.bind(&api);
         debug_assert_eq!(data_directory::entries_without_store(cluster.data_stores()), [""; 0]);
         // Resume the previous daemon's unfinished migrations and machine releases before any task can act on those
@@ -234,8 +234,8 @@ impl Node {
         Ok(Node { components, api, identity, tasks, fencing_task: guard })
     }
 
-    pub fn backends(&self) -> Arc<Backends> {
-        self.api.backends()
+    pub fn api_hooks(&self) -> Arc<ApiHooks> {
+        self.api.hooks()
     }
 
     /// The admin API, without a transport.
@@ -261,6 +261,18 @@ impl Node {
 
     pub fn images(&self) -> &smartnode_images::ImageService {
         &self.components.images
+    }
+
+    pub fn tenancy(&self) -> &smartnode_tenancy::Tenancy {
+        &self.components.tenancy
+    }
+
+    pub fn services(&self) -> &smartnode_services::ServiceController {
+        &self.components.services
+    }
+
+    pub fn kv(&self) -> &smartnode_kv_service::KvService {
+        &self.components.kv
     }
 
     pub fn deployer(&self) -> &smartnode_deploy::Deployer {

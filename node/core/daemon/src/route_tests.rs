@@ -3,8 +3,8 @@
 use fabric::Code;
 use fabric::model::AccessRole;
 use serde_json::{Value, json};
-use smartnode_api::fake::TestServer;
 use smartnode_api::server_routes;
+use smartnode_api::stub::TestServer;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops::{self, Spec};
 
@@ -77,7 +77,7 @@ async fn port_denies_operations_that_the_table_does_not_allow() {
 #[tokio::test]
 async fn only_the_listed_operations_pass_on_a_node_without_a_quorum() {
     let server = TestServer::with_routes(package_routes(None)).await;
-    server.fake.update_state(|state| state.is_cut_off = true);
+    server.stub.update_state(|state| state.is_cut_off = true);
     let mut passed = Vec::new();
     for spec in ops::all().filter(|spec| spec.method != "GET") {
         let segments: Vec<&str> = spec.path.split('/').map(|it| if it.starts_with('{') { "a" } else { it }).collect();

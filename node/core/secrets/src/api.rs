@@ -1,6 +1,5 @@
 //! Admin API for secrets. Values are write-only.
 
-use async_trait::async_trait;
 use fabric::model::Name;
 use fabric::random_bytes;
 use raft_store::command::{Command, Resealed, SecretCommand, SecretKey};
@@ -71,9 +70,9 @@ impl Secrets {
     }
 }
 
-#[async_trait]
-impl SecretBackend for Secrets {
-    async fn list_secrets(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Secret>> {
+impl Secrets {
+    /// Lists a tenant's secrets, sorted by name.
+    pub async fn list_secrets(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Secret>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let all: Vec<_> = self.cluster().ledger().read(|state| {
@@ -87,13 +86,14 @@ impl SecretBackend for Secrets {
         Ok(Page { items, has_more: more, staleness_ms, unreachable, partial })
     }
 
-    async fn secret(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Secret>> {
+    pub async fn secret(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Secret>> {
         self.requests.prepare_read(read).await?;
         let existing = self.find_secret(tenant, name);
         existing.map(|secret| self.requests.single_item(secret)).ok_or_else(|| Failure::not_found("secret", name))
     }
 
-    async fn set_secret(&self, write: &Write, tenant: &Name, name: &Name, value: Vec<u8>) -> Result<Secret> {
+    /// Sets a secret's value; nothing changes when the secret has that value already.
+    pub async fn set_secret(&self, write: &Write, tenant: &Name, name: &Name, value: Vec<u8>) -> Result<Secret> {
         let request = EncryptRequestV1 { tenant: tenant.clone(), name: name.clone(), value };
         let sealed = encryption::encrypt(self.cluster(), &request).await?;
         let before = self.find_secret(tenant, name);
@@ -138,7 +138,8 @@ impl SecretBackend for Secrets {
         Ok(ledger.read(|state| secret_view(state, &record)))
     }
 
-    async fn delete_secret(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
+    /// Deletes a secret that nothing uses.
+    pub async fn delete_secret(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let (tenant, name, expected_revision) = (tenant.clone(), name.clone(), write.if_revision);
         self.requests
             .write(write, ledger_command(SecretCommand::Delete { tenant, name, expected_revision }))
@@ -146,7 +147,8 @@ impl SecretBackend for Secrets {
             .map(drop)
     }
 
-    async fn rotate_secrets(&self, write: &Write) -> Result<RotatedSecrets> {
+    /// Encrypts all secrets of the cluster with a new key, and forgets the old one.
+    pub async fn rotate_secrets(&self, write: &Write) -> Result<RotatedSecrets> {
         encryption::require_ca_key(self.cluster())?;
         self.cluster().ledger().linearizable().await?;
         let key = self.cluster().ledger().read(State::secret_key_number) + 1;

@@ -5,11 +5,13 @@
 
 mod api;
 mod encryption;
+mod handlers;
 mod keys;
 mod policies;
 mod service_tokens;
 
 pub use encryption::{Secrets, decrypt_for_machine, decrypt_secret, register, require_ca_key};
+pub use handlers::routes;
 pub use keys::derive_keys;
 pub use policies::{decrypt_policy, encrypt_policy};
 pub use service_tokens::verify_service_token;

@@ -9,8 +9,9 @@ use fabric::{Code, Disk, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wir
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api::DenialAudit;
 use smartnode_api::handler::*;
-use smartnode_api_types::backend::{DenialBackend, Liveness, Page, Read, Result};
+use smartnode_api_types::backend::{Liveness, Page, Read, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::{DENIALS_DEFAULT, DENIALS_MAX};
 use smartnode_api_types::ops;
@@ -187,7 +188,7 @@ impl Telemetry {
     }
 }
 
-impl DenialBackend for Telemetry {
+impl DenialAudit for Telemetry {
     fn record_denial(&self, request: DeniedRequest) {
         let (node, now_ms) = (self.cluster.name().to_string(), self.cluster.now_ms());
         self.denials.lock().add(DeniedRequest { node, first_ms: now_ms, last_ms: now_ms, ..request });

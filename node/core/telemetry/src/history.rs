@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::model::{Name, SERVICE_LABEL};
 use fabric::{MachineId, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api_types::backend::{HistoryBackend, HistoryScope, Liveness, Read, Result};
+use smartnode_api_types::backend::{HistoryScope, Liveness, Read, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::History;
 use smartnode_cluster::{Starting, decode_message, liveness, require_started, require_voter};
@@ -122,9 +121,9 @@ impl Telemetry {
     }
 }
 
-#[async_trait]
-impl HistoryBackend for Telemetry {
-    async fn history(&self, read: &Read, scope: &HistoryScope, from_ms: u64) -> Result<History> {
+impl Telemetry {
+    /// The history from `from_ms` until now, as far as nodes have retained it.
+    pub async fn history(&self, read: &Read, scope: &HistoryScope, from_ms: u64) -> Result<History> {
         self.requests.prepare_read(read).await?;
         let (request, created_ms) = self.cluster.ledger().read(|state| build_request(state, scope))?;
         let span = Span::covering(from_ms, self.cluster.now_ms());

@@ -13,6 +13,7 @@ mod duty;
 mod events;
 mod handle;
 mod history;
+mod history_handlers;
 mod last_copy;
 mod logs;
 mod outbox;
@@ -20,6 +21,7 @@ mod outbox_reads;
 mod sinks;
 mod state;
 mod status;
+mod status_handlers;
 mod traffic;
 mod transport;
 mod usage;
@@ -82,8 +84,10 @@ pub fn routes(handle: &Weak<Telemetry>) -> Vec<Route> {
     [
         audit::routes(handle),
         denials::routes(handle),
+        history_handlers::routes(handle),
         logs::api::routes(handle),
         sinks::routes(handle),
+        status_handlers::routes(handle),
         traffic::history::routes(handle),
         traffic::search::routes(handle),
         usage::routes(handle),

@@ -1,6 +1,5 @@
 //! `status`, readiness and metrics.
 
-use async_trait::async_trait;
 use fabric::model::{MachineState, Name, RaftRole};
 use fabric::{Code, ConnectionClass, Digest, NodeId};
 use prometheus_client::encoding::text::encode;
@@ -8,7 +7,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use raft_store::ledger::LedgerStatus;
-use smartnode_api_types::backend::{Liveness, Read, StatusBackend, StatusView};
+use smartnode_api_types::backend::{Liveness, Read, StatusView};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{AlertKind, AlertSummary, REJOIN_STEPS, UpgradeImpact, Voter};
 use smartnode_cluster::{Cluster, clock_ahead_ms, liveness, staleness_ms};
@@ -18,19 +17,21 @@ use crate::handle::Telemetry;
 
 type LabelledGauge = Family<Vec<(&'static str, String)>, Gauge>;
 
-#[async_trait]
-impl StatusBackend for Telemetry {
-    async fn ready(&self) -> Result<(), Failure> {
+impl Telemetry {
+    /// Succeeds if the node has joined, reaches the ledger and can serve. Otherwise the error gives the reason.
+    pub async fn ready(&self) -> Result<(), Failure> {
         check_ready(&self.cluster)
     }
 
-    async fn status(&self, read: &Read) -> Result<StatusView, Failure> {
+    /// The status of this node and the cluster.
+    pub async fn status(&self, read: &Read) -> Result<StatusView, Failure> {
         self.requests.prepare_read(read).await?;
         let alerts = collector::visible_to(&self.cluster, collector::collect(self).await, &read.caller.rights);
         Ok(with_ca_mismatch(&self.cluster, StatusView { alerts, ..status_view(self) }))
     }
 
-    async fn metrics(&self) -> Result<String, Failure> {
+    /// Metrics of the node in OpenMetrics text, without the final `# EOF`.
+    pub async fn metrics(&self) -> Result<String, Failure> {
         Ok(render_metrics(self).await)
     }
 }

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use async_trait::async_trait;
 use fabric::model::{AccessRole, Name};
 use fabric::{ApiToken, TokenId, random_bytes};
 use raft_store::command::{AccessCommand, ApiTokenSpec, Command, Outcome};
@@ -86,9 +85,9 @@ impl Tenancy {
     }
 }
 
-#[async_trait]
-impl AccessBackend for Tenancy {
-    async fn list_members(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<TenantMember>> {
+impl Tenancy {
+    /// Lists a tenant's members, sorted by name.
+    pub async fn list_members(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<TenantMember>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let members: Vec<TenantMember> = self.cluster.ledger().read(|state| {
@@ -98,7 +97,14 @@ impl AccessBackend for Tenancy {
         Ok(self.requests.paginate(query, members.into_iter().map(|member| (member.name.clone(), member))))
     }
 
-    async fn put_member(&self, write: &Write, tenant: &Name, name: &Name, role: AccessRole) -> Result<TenantMember> {
+    /// Adds a member, or gives it another role.
+    pub async fn put_member(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        role: AccessRole,
+    ) -> Result<TenantMember> {
         let key = (tenant.clone(), name.clone());
         let old_role = self.cluster.ledger().read(|state| state.members.get(&key).map(|member| member.role));
         let command = AccessCommand::PutMember { tenant: tenant.clone(), name: name.clone(), role };
@@ -115,12 +121,14 @@ impl AccessBackend for Tenancy {
         Ok(TenantMember { role: role.into(), ..found.unwrap_or(new) })
     }
 
-    async fn remove_member(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
+    /// Removes a member and its tokens.
+    pub async fn remove_member(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let command = AccessCommand::RemoveMember { tenant: tenant.clone(), name: name.clone() };
         self.write_revocation(write, command).await.map(drop)
     }
 
-    async fn list_api_tokens(
+    /// Lists a tenant's tokens or, without `tenant`, all tokens that the caller may see. Sorted by id.
+    pub async fn list_api_tokens(
         &self,
         read: &Read,
         query: &Query,
@@ -141,7 +149,7 @@ impl AccessBackend for Tenancy {
         Ok(self.requests.paginate(query, live.into_iter().map(|token| (token.id.clone(), token))))
     }
 
-    async fn api_token(&self, read: &Read, id: TokenId) -> Result<One<types::ApiToken>> {
+    pub async fn api_token(&self, read: &Read, id: TokenId) -> Result<One<types::ApiToken>> {
         self.requests.prepare_read(read).await?;
         let found = self.cluster.ledger().read(|state| {
             let record = state.api_tokens.get(&id).filter(|record| may_see(state, &read.caller, record))?;
@@ -150,7 +158,7 @@ impl AccessBackend for Tenancy {
         found.map(|token| self.requests.single_item(token)).ok_or_else(|| Failure::not_found("token", id))
     }
 
-    async fn create_api_token(&self, write: &Write, new: NewApiToken) -> Result<IssuedApiToken> {
+    pub async fn create_api_token(&self, write: &Write, new: NewApiToken) -> Result<IssuedApiToken> {
         let entropy = &*self.cluster.seams().entropy;
         let fingerprint = self.requests.newest_ca()?.to_string();
         let token = ApiToken::new(TokenId(random_bytes(entropy)), random_bytes(entropy), self.cluster.id());
@@ -184,7 +192,7 @@ impl AccessBackend for Tenancy {
         Ok(IssuedApiToken { view, token: token.to_string(), fingerprint, host: self.url_host() })
     }
 
-    async fn revoke_api_token(&self, write: &Write, id: TokenId) -> Result<()> {
+    pub async fn revoke_api_token(&self, write: &Write, id: TokenId) -> Result<()> {
         // Also revoke the login's other grants that the caller manages. The named record is last, so that a retry
         // finds the rest.
         let others: Vec<TokenId> = self.cluster.ledger().read(|state| {

@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use fabric::model::{Name, Role};
 use fabric::{ApiToken, Code, JoinToken, TokenError};
 use raft_store::state::{ApiTokenRecord, State};
+use smartnode_api::Authenticator;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::LoginGrant;
@@ -161,24 +162,15 @@ impl Tenancy {
     }
 }
 
-#[async_trait]
-impl AuthBackend for Tenancy {
-    fn root_caller(&self) -> Caller {
-        self.requests.root_caller()
-    }
-
-    async fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<Caller> {
+impl Tenancy {
+    /// Resolves a bearer token to its caller. Fails with `unauthenticated` for an unknown token. `client_ip` is `None`
+    /// for the Unix socket.
+    pub async fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<Caller> {
         self.authenticate_in(token, from, None).await
     }
 
-    async fn authenticate_in(&self, token: &str, from: Option<IpAddr>, tenant: Option<&Name>) -> Result<Caller> {
-        if self.admin_token.matches(&*self.cluster.seams().disk, token) {
-            return Ok(Caller::new(format!("admin-token@{}", self.cluster.name()), self.root_caller().rights));
-        }
-        self.authenticate_api_token(token, from, tenant).await
-    }
-
-    fn sso_login(&self, caller: &Caller) -> Option<SsoLogin> {
+    /// The SSO login that issued the caller's token.
+    pub fn sso_login(&self, caller: &Caller) -> Option<SsoLogin> {
         self.cluster.ledger().read(|state| {
             let record = state.api_tokens.get(&caller.token?)?;
             let grant = |record: &ApiTokenRecord| {
@@ -187,6 +179,20 @@ impl AuthBackend for Tenancy {
             let grants = records_of(state, record.id, record.secret_hash).into_iter().filter_map(grant).collect();
             Some(SsoLogin { user_id: user_id(record)?.to_owned(), grants })
         })
+    }
+}
+
+#[async_trait]
+impl Authenticator for Tenancy {
+    fn root_caller(&self) -> Caller {
+        self.requests.root_caller()
+    }
+
+    async fn authenticate_in(&self, token: &str, from: Option<IpAddr>, tenant: Option<&Name>) -> Result<Caller> {
+        if self.admin_token.matches(&*self.cluster.seams().disk, token) {
+            return Ok(Caller::new(format!("admin-token@{}", self.cluster.name()), self.root_caller().rights));
+        }
+        self.authenticate_api_token(token, from, tenant).await
     }
 
     async fn is_valid(&self, caller: &Caller) -> bool {

@@ -4,6 +4,7 @@
 //! The ledger enforces quotas and policies when it applies a command.
 
 mod access;
+mod access_handlers;
 mod authentication;
 mod catch_up;
 mod default_network;
@@ -19,6 +20,7 @@ mod policy;
 mod purge;
 mod revocation;
 mod settings;
+mod tenant_handlers;
 mod tenants;
 
 use std::sync::Weak;
@@ -34,5 +36,12 @@ pub use revocation::report_token_revocation;
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<Tenancy>) -> Vec<Route> {
-    [logins::routes(handle), policy::routes(handle), tenants::routes(handle)].concat()
+    [
+        access_handlers::routes(handle),
+        logins::routes(handle),
+        policy::routes(handle),
+        tenant_handlers::routes(handle),
+        tenants::routes(handle),
+    ]
+    .concat()
 }

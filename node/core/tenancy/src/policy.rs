@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use fabric::model::{Bound, Limit, Name, Quota, TenantRecord, is_wildcard};
 use raft_store::command::{Command, TenantChange, TenantPolicyCommand};
+use smartnode_api::TenantLimits;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -23,9 +24,9 @@ fn to_strings<T: ToString>(items: impl IntoIterator<Item = T>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
 }
 
-#[async_trait]
-impl TenantPolicyBackend for Tenancy {
-    fn tenant_policy(&self, tenant: &Name) -> TenantPolicy {
+impl Tenancy {
+    /// A tenant's policy, according to the local replica.
+    pub fn tenant_policy(&self, tenant: &Name) -> TenantPolicy {
         self.cluster.ledger().read(|state| {
             let (tally, bounds, policy) =
                 (state.tally(tenant), state.bounds_of(tenant), state.tenant_policy_of(tenant));
@@ -45,21 +46,8 @@ impl TenantPolicyBackend for Tenancy {
         })
     }
 
-    fn payer(&self, tenant: &Name) -> Option<Name> {
-        let bounds = self.requests.cluster().ledger().bounds_of(tenant)?;
-        bounds.is_restricted.then_some(bounds.root)
-    }
-
-    fn limit_scope(&self, tenant: &Name) -> LimitScope {
-        self.requests.limit_scope(tenant)
-    }
-
-    async fn throttle_service_request(&self, tenant: &Name) -> Result<()> {
-        let LimitScope { name, per_second: Some(rate) } = self.limit_scope(tenant) else { return Ok(()) };
-        if self.service_requests.wait(&name, rate).await { Ok(()) } else { Err(rate_exceeded("request", rate)) }
-    }
-
-    async fn change_tenant_policy(
+    /// Changes a tenant's quota and policy in one ledger entry. If `new` is `Some(parent)`, also creates the tenant.
+    pub async fn change_tenant_policy(
         &self,
         write: &Write,
         (name, new): (&Name, Option<Option<Name>>),
@@ -95,6 +83,23 @@ impl TenantPolicyBackend for Tenancy {
         let mut record = self.cluster.ledger().as_written(&outcome, record);
         quota.into_iter().for_each(|limit| record.quota.set(limit));
         Ok(record)
+    }
+}
+
+#[async_trait]
+impl TenantLimits for Tenancy {
+    fn payer(&self, tenant: &Name) -> Option<Name> {
+        let bounds = self.requests.cluster().ledger().bounds_of(tenant)?;
+        bounds.is_restricted.then_some(bounds.root)
+    }
+
+    fn limit_scope(&self, tenant: &Name) -> LimitScope {
+        self.requests.limit_scope(tenant)
+    }
+
+    async fn throttle_service_request(&self, tenant: &Name) -> Result<()> {
+        let LimitScope { name, per_second: Some(rate) } = self.limit_scope(tenant) else { return Ok(()) };
+        if self.service_requests.wait(&name, rate).await { Ok(()) } else { Err(rate_exceeded("request", rate)) }
     }
 }
 

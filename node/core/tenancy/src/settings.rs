@@ -1,6 +1,5 @@
 //! Admin API for operator settings: tenant limits and automatic balancing.
 
-use async_trait::async_trait;
 use fabric::model::{Limit, Name, TenantRecord};
 use raft_store::command::{Command, SettingCommand};
 use raft_store::state::Usage;
@@ -14,15 +13,16 @@ fn setting_command(action: SettingCommand) -> Command {
     Command::Setting(Box::new(action))
 }
 
-#[async_trait]
-impl SettingBackend for Tenancy {
-    fn quota_usage(&self, tenant: &Name) -> QuotaUsage {
+impl Tenancy {
+    /// A tenant's quota usage, according to the local replica.
+    pub fn quota_usage(&self, tenant: &Name) -> QuotaUsage {
         let usage = self.cluster.ledger().read(|state| state.usage(tenant));
         let Usage { cpu_millis, memory_bytes, machines, volume_bytes } = usage;
         QuotaUsage { cpu_millis, memory_bytes, machines, volume_bytes }
     }
 
-    async fn set_tenant_limits(&self, write: &Write, tenant: &Name, limits: Vec<Limit>) -> Result<TenantRecord> {
+    /// Changes a tenant's limits.
+    pub async fn set_tenant_limits(&self, write: &Write, tenant: &Name, limits: Vec<Limit>) -> Result<TenantRecord> {
         let (name, expected_revision) = (tenant.clone(), write.if_revision);
         let outcome = self
             .requests
@@ -39,7 +39,8 @@ impl SettingBackend for Tenancy {
         Ok(record)
     }
 
-    async fn set_auto_balance(&self, write: &Write, after_ms: Option<u64>) -> Result<()> {
+    /// Enables automatic balancing, which starts once node load has been uneven for `after_ms`. `None` disables it.
+    pub async fn set_auto_balance(&self, write: &Write, after_ms: Option<u64>) -> Result<()> {
         self.requests.write(write, setting_command(SettingCommand::Balance { after_ms })).await.map(drop)
     }
 }

@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, Weak};
 
-use async_trait::async_trait;
 use fabric::model::{DEFAULT_NETWORK, Name, Quota, TenantRecord};
 use raft_store::command::{Command, VolumeCommand};
 use smartnode_api::handler::*;
@@ -14,9 +13,9 @@ use smartnode_api_types::types::{CreateTenant, Tenant, parse_name};
 use crate::default_network::has_only_default_network;
 use crate::handle::Tenancy;
 
-#[async_trait]
-impl TenantBackend for Tenancy {
-    async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>> {
+impl Tenancy {
+    /// Lists tenants, sorted by name.
+    pub async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>> {
         self.requests.prepare_read(read).await?;
         let visible: Vec<TenantRecord> = self.cluster.ledger().read(|state| {
             let is_visible = |tenant: &&TenantRecord| match &read.caller.rights {
@@ -29,7 +28,7 @@ impl TenantBackend for Tenancy {
         Ok(self.requests.paginate(query, visible.into_iter().map(|tenant| (tenant.name.to_string(), tenant))))
     }
 
-    async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>> {
+    pub async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>> {
         self.requests.prepare_read(read).await?;
         let found = self.cluster.ledger().read(|state| state.tenants.get(name).cloned());
         found.map(|tenant| self.requests.single_item(tenant)).ok_or_else(|| Failure::not_found("tenant", name))

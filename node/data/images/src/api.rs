@@ -9,7 +9,6 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::model::{ImageRecord, ImageSource, Name, VariantPulls};
 use fabric::{Code, Digest, NodeId, Refusal, human};
@@ -360,9 +359,9 @@ impl ImageService {
     }
 }
 
-#[async_trait]
-impl ImageBackend for ImageService {
-    async fn image_from_host(
+impl ImageService {
+    /// Packs this host's binaries and files, with their libraries, into an image.
+    pub async fn image_from_host(
         &self,
         write: &Write,
         tenant: &Name,
@@ -388,7 +387,8 @@ impl ImageBackend for ImageService {
         Ok(self.written_image(write, &outcome, (tenant, name), (packed.digest, packed.size_bytes)))
     }
 
-    async fn list_images(
+    /// Lists a tenant's images, sorted by name. `reference` filters by local name or registry reference.
+    pub async fn list_images(
         &self,
         read: &Read,
         tenant: &Name,
@@ -418,7 +418,8 @@ impl ImageBackend for ImageService {
         Ok(Page { items, has_more: more, staleness_ms, unreachable, partial })
     }
 
-    async fn image(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<InspectedImage>> {
+    /// One image, with its configuration and its origin.
+    pub async fn image(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<InspectedImage>> {
         self.requests.prepare_read(read).await?;
         let age = self.requests.read_age();
         let record = self.image_record(tenant, name)?;
@@ -429,7 +430,14 @@ impl ImageBackend for ImageService {
         Ok(One { unreachable, staleness_ms: age.ms(), ..self.requests.single_item(inspect_view(view, details)) })
     }
 
-    async fn pull_image(&self, write: &Write, tenant: &Name, name: &Name, params: PullImage) -> Result<OperationView> {
+    /// Pulls an image from its registry and gives it this name.
+    pub async fn pull_image(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        params: PullImage,
+    ) -> Result<OperationView> {
         self.requests.check_tenant(tenant)?;
         self.check_feature_level()?;
         check_may_write(&write.caller, name)?;
@@ -477,7 +485,14 @@ impl ImageBackend for ImageService {
         })
     }
 
-    async fn check_image(&self, read: &Read, tenant: &Name, name: &Name, login: RegistryLogin) -> Result<types::Image> {
+    /// Checks whether the image's tag now refers to a different image in its registry.
+    pub async fn check_image(
+        &self,
+        read: &Read,
+        tenant: &Name,
+        name: &Name,
+        login: RegistryLogin,
+    ) -> Result<types::Image> {
         self.requests.prepare_read(read).await?;
         let record = self.image_record(tenant, name)?;
         if record.source.named.is_empty() || manifest_repository(&record).is_some() {
@@ -505,7 +520,8 @@ impl ImageBackend for ImageService {
         Ok(types::Image { update_available: Some(has_update), ..record.into() })
     }
 
-    async fn import_image(
+    /// Creates an image from an archive.
+    pub async fn import_image(
         &self,
         write: &Write,
         tenant: &Name,
@@ -517,7 +533,8 @@ impl ImageBackend for ImageService {
         self.import_archive(write, (tenant, params.name), options, archive).await
     }
 
-    async fn export_image(
+    /// Streams an image as an archive. An error aborts the stream.
+    pub async fn export_image(
         &self,
         read: &Read,
         tenant: &Name,
@@ -528,15 +545,15 @@ impl ImageBackend for ImageService {
         Ok(distribution::open_archive(self, record.digest).await?)
     }
 
-    async fn delete_image(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
+    /// Deletes an image that no machine uses.
+    pub async fn delete_image(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let expected_revision = write.if_revision;
         let command = Command::DeleteImage { tenant: tenant.clone(), name: name.clone(), expected_revision };
         self.requests.write(write, command).await.map(drop)
     }
 }
 
-/// The admin API routes that this package serves.
-pub fn routes(handle: &Weak<ImageService>) -> Vec<Route> {
+pub(crate) fn routes(handle: &Weak<ImageService>) -> Vec<Route> {
     let mut routes = vec![
         bind_method(ops::AddImageVariant, handle, ImageService::add_image_variant),
         bind_method(ops::PrefetchImage, handle, ImageService::prefetch_image),

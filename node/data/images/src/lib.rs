@@ -8,6 +8,7 @@ mod api;
 mod backfill;
 mod distribution;
 mod folders;
+mod handlers;
 mod imports;
 mod last_copy;
 mod logins;
@@ -24,12 +25,13 @@ mod serving;
 mod sites;
 mod variants;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use fabric::{BoxFuture, RpcRouter, StreamRouter};
+use smartnode_api::handler::Route;
 use smartnode_cluster::{IMAGE_REFS_RPC, IMAGE_STREAM, Starting};
 
-pub use self::api::{parse_reference, routes};
+pub use self::api::parse_reference;
 pub use self::imports::PreviousBuild;
 pub use self::references::{active_images, filter_referenced, image_reference, referenced_images, used_images};
 pub use self::reserved::check_may_write;
@@ -39,6 +41,11 @@ pub use self::variants::elf_architecture;
 #[doc(hidden)]
 pub mod messages {
     pub use crate::logins::RegistryPasswordV1;
+}
+
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<ImageService>) -> Vec<Route> {
+    [api::routes(handle), handlers::routes(handle)].concat()
 }
 
 /// Registers the RPC and stream handlers for images.

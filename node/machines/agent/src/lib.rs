@@ -47,10 +47,10 @@ pub use smartnode_runtime::session::{COPY_SOURCE_MISSING, ExportSpec};
 
 pub use self::agent::{Agent, AgentParts};
 pub use self::api::defaults::SpecOwner;
-pub use self::api::disks::routes;
 pub use self::api::guest_image::check_new_image;
 pub use self::api::machines::add_metrics;
 pub use self::api::orphans::Orphan;
+pub use self::api::routes;
 pub use self::api::views::machine_view;
 pub use self::crashes::{STABLE_AFTER, exit_reason};
 pub use self::disk_space::release_reserve_if_full;

@@ -53,7 +53,7 @@ mod power_off;
 mod sync_copies;
 mod tasks;
 
-pub use api::node_admin::routes;
+pub use api::routes;
 pub use migrator::Migrator;
 pub use power_off::{SHUTDOWN_GRACE, UndrainTask};
 pub use tasks::register;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use async_trait::async_trait;
 use fabric::model::{
     Desired, MachineRecord, MachineStatus, Name, RolloutState, ServiceChange, ServiceRecord, ServiceSpec,
     ServiceSpecUpdate,
@@ -159,9 +158,9 @@ fn is_steady(service: &ServiceRecord) -> bool {
     !service.options.stopped && !matches!(service.rollout.state, RolloutState::Running | RolloutState::RollingBack)
 }
 
-#[async_trait]
-impl ServiceBackend for ServiceController {
-    async fn create_service(
+impl ServiceController {
+    /// Creates a service. The service controller then creates its machines.
+    pub async fn create_service(
         &self,
         write: &Write,
         tenant: &Name,
@@ -189,7 +188,8 @@ impl ServiceBackend for ServiceController {
         Ok(self.service_view(record, &BTreeMap::new()))
     }
 
-    async fn list_services(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<ServiceView>> {
+    /// Lists a tenant's services, sorted by name.
+    pub async fn list_services(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<ServiceView>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let age = self.requests.read_age();
@@ -209,7 +209,7 @@ impl ServiceBackend for ServiceController {
         Ok(Page { unreachable, staleness_ms: age.ms(), ..self.requests.paginate(query, views) })
     }
 
-    async fn service(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<ServiceView>> {
+    pub async fn service(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<ServiceView>> {
         self.requests.prepare_read(read).await?;
         let mut record = self.service_record(tenant, name)?;
         let age = self.requests.read_age();
@@ -224,7 +224,8 @@ impl ServiceBackend for ServiceController {
         })
     }
 
-    async fn change_service(
+    /// Updates a service. The caller must derive the change from the spec at the write's `if_revision`.
+    pub async fn change_service(
         &self,
         write: &Write,
         tenant: &Name,
@@ -272,7 +273,8 @@ impl ServiceBackend for ServiceController {
         Ok(self.service_view(record, &BTreeMap::new()))
     }
 
-    async fn delete_service(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
+    /// Deletes a service and its machines.
+    pub async fn delete_service(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let action = Box::new(ServiceCommand::Delete { expected_revision: write.if_revision });
         let had_token = self.service_record(tenant, name).is_ok_and(|record| record.spec.machine.options.api);
         let command = Command::Service { tenant: tenant.clone(), name: name.clone(), command: action };

@@ -12,6 +12,7 @@ mod decide;
 mod driver;
 mod following;
 mod handle;
+mod handlers;
 mod metric;
 mod scaling;
 mod service_api;
@@ -22,6 +23,7 @@ use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::Starting;
 
 pub use self::handle::{RequestRates, ServiceController, ServiceControllerParts};
+pub use self::handlers::routes;
 
 /// Serves the service API connections that other nodes forward.
 pub fn register(_router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<ServiceController>) {

@@ -1,8 +1,9 @@
 //! Admin API for domains and certificates.
 
+mod handlers;
+
 use std::sync::{Arc, Weak};
 
-use async_trait::async_trait;
 use fabric::human::with_causes;
 use fabric::model::{self, Desired, Name};
 use fabric::{Code, MachineId, NodeId, wire};
@@ -183,9 +184,9 @@ impl Ingress {
     }
 }
 
-#[async_trait]
-impl IngressBackend for Ingress {
-    async fn list_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Domain>> {
+impl Ingress {
+    /// Lists the domains routed to a tenant's machines, sorted by name.
+    pub async fn list_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Domain>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let (active, supplements) = (self.cluster.membership().active(), self.cluster.gossip().supplements());
@@ -210,7 +211,8 @@ impl IngressBackend for Ingress {
         Ok(page)
     }
 
-    async fn list_certificates(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Certificate>> {
+    /// Lists a tenant's certificates, sorted by domain.
+    pub async fn list_certificates(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Certificate>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let now_ms = self.cluster.ledger().now_ms();
@@ -229,7 +231,7 @@ impl IngressBackend for Ingress {
     }
 
     /// Validates the certificate before storing it, since the ledger does not parse certificates.
-    async fn put_certificate(
+    pub async fn put_certificate(
         &self,
         write: &Write,
         tenant: &Name,
@@ -278,19 +280,21 @@ impl IngressBackend for Ingress {
         }
     }
 
-    async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()> {
+    pub async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()> {
         self.write_certificate(write, tenant, &normalize_host(domain), CertificateCommand::Delete).await.map(drop)
     }
 }
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<Ingress>) -> Vec<Route> {
-    vec![
+    let mut routes = vec![
         bind_method(ops::GetCertificate, handle, Ingress::get_certificate),
         bind_method(ops::GetAcmeDns, handle, Ingress::get_acme_dns),
         bind_method(ops::SetAcmeDns, handle, Ingress::set_acme_dns),
         bind_method(ops::DeleteAcmeDns, handle, Ingress::delete_acme_dns),
-    ]
+    ];
+    routes.extend(handlers::routes(handle));
+    routes
 }
 
 impl Ingress {

@@ -1,5 +1,9 @@
 //! Admin API for projects and apps: builds their views and turns changes into deployments.
 
+mod operation_handlers;
+mod pull_handler;
+mod service_handlers;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -196,6 +200,9 @@ pub fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
     routes.extend(crate::build::routes(handle));
     routes.extend(crate::catalog::routes(handle));
     routes.extend(git_source::routes(handle));
+    routes.extend(operation_handlers::routes(handle));
+    routes.extend(pull_handler::routes(handle));
+    routes.extend(service_handlers::routes(handle));
     routes
 }
 

@@ -6,10 +6,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use fabric::Code;
 use fabric::model::Name;
 use smartnode_agent::Agent;
-use smartnode_api_types::backend::{AuthBackend, LocalApi, Result};
+use smartnode_api::Authenticator;
+use smartnode_api_types::backend::{LocalApi, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::{Cluster, Requests};
 use smartnode_images::ImageService;
+use smartnode_services::ServiceController;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -17,9 +19,10 @@ use tokio::time::Instant;
 pub struct Deployer {
     pub(crate) cluster: Cluster,
     pub(crate) requests: Requests,
-    pub(crate) auth: Arc<dyn AuthBackend>,
+    pub(crate) auth: Arc<dyn Authenticator>,
     pub(crate) images: Arc<ImageService>,
     pub(crate) agent: Arc<Agent>,
+    pub(crate) services: Arc<ServiceController>,
     /// Uploaded bytes per tenant, with the time of measurement.
     pub(crate) upload_usage: Mutex<BTreeMap<Name, (u64, Instant)>>,
     /// The images that the versions of a project name, by the project's revision, which is unique.
@@ -32,9 +35,10 @@ impl Deployer {
     pub fn new(
         cluster: Cluster,
         requests: Requests,
-        auth: Arc<dyn AuthBackend>,
+        auth: Arc<dyn Authenticator>,
         images: Arc<ImageService>,
         agent: Arc<Agent>,
+        services: Arc<ServiceController>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Deployer {
             cluster,
@@ -42,6 +46,7 @@ impl Deployer {
             auth,
             images,
             agent,
+            services,
             upload_usage: Mutex::default(),
             project_images: Default::default(),
             api: OnceLock::new(),

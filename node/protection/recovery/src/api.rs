@@ -1,14 +1,15 @@
 //! The admin API for cluster backups and quorum recovery.
 
+mod handlers;
+
 use std::sync::{Arc, Weak};
 
-use async_trait::async_trait;
 use fabric::Code;
 use fabric::model::{BackupPlan, Retention};
 use futures_util::stream::BoxStream;
 use raft_store::command::{Command, SettingCommand};
 use smartnode_api::handler::*;
-use smartnode_api_types::backend::{Read, RecoveryBackend, Result, Write};
+use smartnode_api_types::backend::{Read, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
@@ -45,29 +46,33 @@ impl ClusterBackups {
     }
 }
 
-#[async_trait]
-impl RecoveryBackend for ClusterBackups {
-    async fn recover(&self, write: &Write, dead: &[String]) -> Result<Recovery> {
+impl ClusterBackups {
+    /// Recovers from the loss of a majority using this node's ledger replica. The `dead` nodes are removed permanently.
+    pub async fn recover(&self, write: &Write, dead: &[String]) -> Result<Recovery> {
         let actor = self.requests.actor(&write.caller)?;
         quorum_loss::recover(self.requests.cluster(), actor, dead, write.dry_run).await
     }
 
-    async fn backup(&self, request: CreateBackup) -> Result<BoxStream<'static, Vec<u8>>> {
+    /// Streams a cluster backup as frames.
+    pub async fn backup(&self, request: CreateBackup) -> Result<BoxStream<'static, Vec<u8>>> {
         backup::create(self, ImageScope::new(request.images, request.no_images)?).await
     }
 
-    async fn backup_schedule(&self) -> Result<VolumeBackups> {
+    /// The schedule of the cluster's own backups.
+    pub async fn backup_schedule(&self) -> Result<VolumeBackups> {
         self.plan().map(|plan| self.plan_view(&plan)).ok_or_else(no_schedule)
     }
 }
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<ClusterBackups>) -> Vec<Route> {
-    vec![
+    let mut routes = vec![
         bind_method(ops::SetClusterSchedule, handle, ClusterBackups::set_schedule),
         bind_method(ops::UpdateClusterSchedule, handle, ClusterBackups::update_schedule),
         bind_method(ops::GetLineage, handle, ClusterBackups::get_lineage),
-    ]
+    ];
+    routes.extend(handlers::routes(handle));
+    routes
 }
 
 impl ClusterBackups {

@@ -38,6 +38,7 @@ pub struct SitesParts {
     pub auth: Arc<smartnode_tenancy::Tenancy>,
     pub agent: Arc<Agent>,
     pub volumes: Arc<VolumeManager>,
+    pub migrator: Arc<smartnode_migration::Migrator>,
     pub kv: Arc<KvService>,
     pub ingress: Arc<Ingress>,
     pub deployer: Arc<smartnode_deploy::Deployer>,

@@ -8,10 +8,10 @@ use fabric::model::{Name, SecretRef};
 use fabric::{Code, Digest};
 use raft_store::state::State;
 use serde_json::Value;
+use smartnode_api::Authenticator;
 use smartnode_api_types::backend::{Caller, Method, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops::{self, Call};
-use smartnode_api_types::redact::Redaction;
 use tokio::io::AsyncWriteExt;
 
 use crate::deployments::preflight::check_needs;
@@ -116,7 +116,7 @@ impl Sites {
 
     /// Hides this site's nodes, as from any tenant.
     fn redact(&self, caller: Option<Caller>, mut failure: Failure) -> Failure {
-        if let Some(redaction) = caller.and_then(|caller| Redaction::for_caller(&*self.parts.auth, &caller)) {
+        if let Some(redaction) = caller.and_then(|caller| self.parts.auth.redaction_for(&caller)) {
             let mut json = serde_json::json!({ "detail": failure.refusal.message, "hint": failure.refusal.hint });
             redaction.redact_value(&mut json);
             failure.refusal.message = json["detail"].as_str().unwrap_or_default().to_owned();

@@ -149,13 +149,14 @@ impl ScriptedOperator {
     }
 
     async fn change_node(&self, boot: &Boot, node: &Node, request: HostRequest, target: NodeId) -> Result<(), Refusal> {
-        let (backends, ledger, name) = (node.backends(), node.cluster().ledger(), target.to_string());
-        let write = root_write(&backends);
+        let ledger = node.cluster().ledger();
+        let name = target.to_string();
+        let write = root_write(node);
         let result = match request {
-            HostRequest::Cordon => backends.cluster.cordon(&write, &name, true).await.map(drop),
-            HostRequest::Uncordon => backends.cluster.cordon(&write, &name, false).await.map(drop),
-            HostRequest::Demote => backends.cluster.set_role(&write, &name, Role::Worker).await.map(drop),
-            HostRequest::Promote => backends.cluster.set_role(&write, &name, Role::Voter).await.map(drop),
+            HostRequest::Cordon => node.requests().cordon(&write, &name, true).await.map(drop),
+            HostRequest::Uncordon => node.requests().cordon(&write, &name, false).await.map(drop),
+            HostRequest::Demote => node.requests().set_role(&write, &name, Role::Worker).await.map(drop),
+            HostRequest::Promote => node.requests().set_role(&write, &name, Role::Voter).await.map(drop),
             HostRequest::Drain => return self.drain(boot, node, &name).await,
             HostRequest::MoveTo => return self.move_database(boot, node, target).await,
             HostRequest::Corrupt | HostRequest::CorruptWal | HostRequest::Truncate => {
@@ -194,8 +195,7 @@ impl ScriptedOperator {
     }
 
     async fn drain(&self, boot: &Boot, node: &Node, name: &str) -> Result<(), Refusal> {
-        let backends = node.backends();
-        let started = backends.migration.drain(&root_write(&backends), name, DrainNode::default()).await;
+        let started = node.migrator().drain(&root_write(node), name, DrainNode::default()).await;
         let mut view = started.map_err(|failure| *failure.refusal)?;
         while view.state == OperationState::Running {
             sleep(POLL_INTERVAL).await;

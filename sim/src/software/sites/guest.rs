@@ -6,6 +6,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
+use smartnode_api::SiteRelay;
 use smartnode_api_types::backend::Duplex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
@@ -51,8 +52,8 @@ impl Client<'_> {
             [GUEST_TENANT, GUEST_TENANT, PRIVATE_TENANT, SHARED_TENANT, NAMESAKE_TENANT][rng.random_range(0..5)];
         // The tenant that the connection is opened for need not be the one in the path.
         let claimed = name(if tenant != NAMESAKE_TENANT && rng.random_bool(0.7) { GUEST_TENANT } else { tenant });
-        let (id, caller) = (link_id()?, self.backends.auth.root_caller());
-        let connection = self.backends.site.connect_site(&caller, Site::Ams.name(), Some(&claimed)).await;
+        let (id, caller) = (link_id()?, self.node.requests().root_caller());
+        let connection = self.node.sites().connect_site(&caller, Site::Ams.name(), Some(&claimed)).await;
         let Ok(connection) = connection else { return Some("site-connections-failed") };
         link_id().filter(|now| *now == id)?;
         sleep(Duration::from_millis(rng.random_range(IDLE_MS))).await;

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Desired;
@@ -10,7 +9,6 @@ use raft_store::command::{Actor, Command, Phase};
 use raft_store::ledger::Ledger;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use smartnode_api::Backends;
 use smartnode_api_types::backend::{OperationState, OperationView, Result, Write};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
@@ -77,15 +75,14 @@ pub(super) struct Client<'a> {
     pub workload: &'a SiteWorkload,
     pub boot: &'a Boot,
     pub site: Site,
-    pub backends: Arc<Backends>,
     pub ledger: &'a Ledger,
-    node: &'a Node,
+    pub node: &'a Node,
 }
 
 impl<'a> Client<'a> {
     pub(super) fn new(workload: &'a SiteWorkload, boot: &'a Boot, node: &'a Node) -> Self {
         let (site, ledger) = (workload.site_of(boot.host), node.cluster().ledger());
-        Client { workload, boot, site, backends: node.backends(), ledger, node }
+        Client { workload, boot, site, ledger, node }
     }
 
     pub(super) fn is_calm(&self) -> bool {
@@ -240,7 +237,7 @@ impl<'a> Client<'a> {
     async fn follow(&self, mut operation: OperationView) -> std::result::Result<(), String> {
         while operation.state == OperationState::Running {
             sleep(POLL_INTERVAL).await;
-            operation = self.backends.operation.operation(operation.id).await.map_err(|it| it.refusal.message)?;
+            operation = self.node.deployer().operation(operation.id).await.map_err(|it| it.refusal.message)?;
         }
         if operation.state == OperationState::Done {
             Ok(())
@@ -251,7 +248,7 @@ impl<'a> Client<'a> {
 
     async fn execute(&self, request: Request) -> Result<Option<OperationView>> {
         let (sites, tenant) = (self.node.sites(), &name(SHARED_TENANT));
-        let caller = self.backends.auth.root_caller();
+        let caller = self.node.requests().root_caller();
         let write = &Write { caller, idempotency: None, if_revision: None, dry_run: false };
         match request {
             Request::Command(command) => {
@@ -285,7 +282,7 @@ impl<'a> Client<'a> {
             }
             Request::DeleteStandby(group) => sites.end_standby(write, tenant, &name(group), true).await?,
             Request::Move { group, to } => {
-                let operation = self.backends.site.move_to_site(write, (tenant, &name(group)), to.name(), None).await?;
+                let operation = self.node.sites().move_to_site(write, (tenant, &name(group)), to.name(), None).await?;
                 let Records { observer, faults, .. } = &mut *self.workload.records.lock();
                 faults.reach(
                     ReachedStep { group, source: to.peer(), step: TransferStep::Copying, is_unit: false },

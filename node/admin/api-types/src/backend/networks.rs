@@ -1,9 +1,7 @@
-//! Backend trait for networks.
+//! Networks.
 
-use async_trait::async_trait;
 use fabric::model::{FirewallRule, Name, NetworkRecord, Subnet};
 
-use super::{One, Page, Query, Read, Result, Write};
 use crate::types::{Member, NetworkNode, NetworkReach};
 
 #[derive(Debug, Clone)]
@@ -31,21 +29,4 @@ pub struct NetworkView {
     pub nodes: Vec<NetworkNode>,
     /// LAN attachment, routes, floating addresses and VPN clients.
     pub connectivity: NetworkReach,
-}
-
-/// Networks and firewall rules.
-#[async_trait]
-pub trait NetworkBackend: Send + Sync {
-    async fn create_network(&self, write: &Write, tenant: &Name, network: NewNetwork) -> Result<NetworkView>;
-    /// Lists a tenant's networks, sorted by name.
-    async fn list_networks(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<NetworkView>>;
-    async fn network(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<NetworkView>>;
-    /// Replaces the rules of a network.
-    async fn set_network_firewall(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        rules: Vec<FirewallRule>,
-    ) -> Result<NetworkView>;
 }

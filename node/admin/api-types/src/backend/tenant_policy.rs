@@ -1,13 +1,11 @@
-//! Backend trait for tenant policies.
+//! Tenant policies.
 
 use std::collections::BTreeMap;
 
-use async_trait::async_trait;
-use fabric::model::{Bound, Limit, Name, PortGrant, Subnet, TenantRecord};
+use fabric::model::{Bound, Name, PortGrant, Subnet};
 
-use super::{Result, Write};
+use super::Result;
 use crate::failure::Failure;
-use crate::types::TenantPolicy;
 
 /// Changes to a tenant's policy. Absent fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,23 +59,4 @@ pub struct LimitScope {
     pub name: Name,
     /// Requests per second. `None` means unlimited.
     pub per_second: Option<u64>,
-}
-
-#[async_trait]
-pub trait TenantPolicyBackend: Send + Sync {
-    /// A tenant's policy, according to the local replica.
-    fn tenant_policy(&self, tenant: &Name) -> TenantPolicy;
-    fn limit_scope(&self, tenant: &Name) -> LimitScope;
-    /// The top-level tenant that is charged for a restricted tenant's requests. `None` if the tenant is unrestricted.
-    fn payer(&self, tenant: &Name) -> Option<Name>;
-    /// Applies the tenant's rate limit to a request made with a service token, by delaying or rejecting it.
-    async fn throttle_service_request(&self, tenant: &Name) -> Result<()>;
-    /// Changes a tenant's quota and policy in one ledger entry. If `new` is `Some(parent)`, also creates the tenant.
-    async fn change_tenant_policy(
-        &self,
-        write: &Write,
-        (tenant, new): (&Name, Option<Option<Name>>),
-        quota: Vec<Limit>,
-        change: TenantPolicyChange,
-    ) -> Result<TenantRecord>;
 }

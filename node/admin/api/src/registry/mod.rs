@@ -31,7 +31,6 @@ use crate::denials::RequestTrace;
 use crate::failure::Failure;
 use crate::gate::{Gate, Transport, too_many_requests};
 use crate::limits::{API_HEAD_BYTES_MAX, API_HEAD_TIMEOUT};
-use crate::redact::Redaction;
 use crate::rights::roles::check_permission;
 use crate::shared::access_revoked;
 
@@ -87,7 +86,7 @@ async fn respond(gate: &Gate, backend: &dyn RegistryBackend, request: Request<In
     let mut response = match handle(gate, backend, &head, &mut body, &mut trace.caller).await {
         Ok(response) => response,
         Err(error) => {
-            let redaction = trace.caller.as_ref().and_then(|it| Redaction::for_caller(&*gate.backends.auth, it));
+            let redaction = trace.caller.as_ref().and_then(|it| gate.hooks.auth.redaction_for(it));
             error.into_response(redaction.as_ref())
         }
     };
@@ -99,7 +98,7 @@ async fn respond(gate: &Gate, backend: &dyn RegistryBackend, request: Request<In
     // Every client first asks without credentials, and probes for blobs that are missing.
     if head.headers.contains_key(AUTHORIZATION) && response.status() != StatusCode::NOT_FOUND {
         let client = || client_ip(&head.headers).map(|ip| ip.to_string()).unwrap_or_default();
-        trace.record_if_denied(&gate.backends, &response, &client);
+        trace.record_if_denied(&gate.hooks, &response, &client);
     }
     response.headers_mut().insert("docker-distribution-api-version", HeaderValue::from_static("registry/2.0"));
     if !backend.is_selected() {
@@ -154,7 +153,7 @@ async fn authenticate(gate: &Gate, headers: &HeaderMap, repository: Option<&Repo
             .hint("smartnode token create --api --role deployer")
     };
     let token = basic_password(headers).ok_or_else(needs_token)?;
-    let caller = gate.backends.auth.authenticate_in(&token, Some(from), repository.map(|it| &it.tenant)).await;
+    let caller = gate.hooks.auth.authenticate_in(&token, Some(from), repository.map(|it| &it.tenant)).await;
     let caller = caller.map_err(|failure| gate.record_auth_failure(Transport::Tcp(from), failure))?;
     // A node's own admin token is only for its admin port.
     if caller.token.is_some() { Ok(caller) } else { Err(needs_token()) }

@@ -164,7 +164,7 @@ async fn regular_file_at_the_socket_path_is_preserved() {
     let path = server.directory.path().join("letter.txt");
     std::fs::write(&path, "dear reader").unwrap();
     let config = PortConfig { socket: Some(path.clone()), ..PortConfig::default() };
-    let started = AdminPort::start(config, server.fake.backends()).await;
+    let started = AdminPort::start(config, server.fake.hooks()).await;
     assert!(matches!(started, Err(PortError::Socket { .. })), "{started:?}");
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "dear reader");
 }
@@ -175,17 +175,17 @@ async fn live_socket_is_kept_and_stale_socket_is_replaced() {
     let server = TestServer::new().await;
     let socket = server.directory.path().join("admin.sock");
     let config = PortConfig { socket: Some(socket.clone()), ..PortConfig::default() };
-    let second = AdminPort::start(config.clone(), server.fake.backends()).await;
+    let second = AdminPort::start(config.clone(), server.fake.hooks()).await;
     assert!(matches!(second, Err(PortError::SocketInUse { .. })), "{second:?}");
     let tcp = PortConfig { listen: server.port.tcp_address(), ..PortConfig::default() };
-    assert!(matches!(AdminPort::start(tcp, server.fake.backends()).await, Err(PortError::Tcp { .. })));
+    assert!(matches!(AdminPort::start(tcp, server.fake.hooks()).await, Err(PortError::Tcp { .. })));
     let open = PortConfig { listen: Some("0.0.0.0:0".parse().unwrap()), ..PortConfig::default() };
-    assert!(matches!(AdminPort::start(open, server.fake.backends()).await, Err(PortError::NotLoopback { .. })));
+    assert!(matches!(AdminPort::start(open, server.fake.hooks()).await, Err(PortError::NotLoopback { .. })));
     server.port.stop().await;
     let error = server.root_client().get::<Status>("/v1/status").await.unwrap_err();
     assert_eq!((error.class, error.class.exit_code()), (Class::Unreachable, 7));
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
-    let _third = AdminPort::start(config, server.fake.backends()).await.unwrap();
+    let _third = AdminPort::start(config, server.fake.hooks()).await.unwrap();
     server.root_client().get::<Status>("/v1/status").await.unwrap();
 }
 

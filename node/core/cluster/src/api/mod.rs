@@ -3,6 +3,7 @@
 pub(crate) mod ca;
 mod catalog_sources;
 mod feature_level;
+mod node_handlers;
 pub(crate) mod nodes;
 pub(crate) mod views;
 
@@ -14,5 +15,6 @@ use crate::requests::Requests;
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<Requests>) -> Vec<Route> {
-    [ca::routes(handle), catalog_sources::routes(handle), feature_level::routes(handle)].concat()
+    [ca::routes(handle), catalog_sources::routes(handle), feature_level::routes(handle), node_handlers::routes(handle)]
+        .concat()
 }

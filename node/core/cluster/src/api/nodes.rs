@@ -8,6 +8,7 @@ use fabric::model::{Name, NodeRecord, Role};
 use fabric::{Code, Digest, JoinToken, NodeId, Refusal, TokenId, random_bytes, retry};
 use raft_store::command::{Command, NodePatch, Outcome, RoleCommand, RoleStep};
 use raft_store::state::{State, TokenRecord};
+use smartnode_api::Quorum;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{DataLoss, NewTokenResponse, Token};
@@ -127,9 +128,9 @@ impl Requests {
     }
 }
 
-#[async_trait]
-impl ClusterBackend for Requests {
-    async fn create_token(&self, write: &Write, new: NewToken) -> Result<NewTokenResponse> {
+impl Requests {
+    /// Creates a join token.
+    pub async fn create_token(&self, write: &Write, new: NewToken) -> Result<NewTokenResponse> {
         let entropy = &*self.cluster().seams().entropy;
         let ca = self.newest_ca()?;
         let token = JoinToken { id: TokenId(random_bytes(entropy)), secret: random_bytes(entropy), ca };
@@ -160,7 +161,8 @@ impl ClusterBackend for Requests {
         Ok(NewTokenResponse::new(view, token.to_string(), &self.join_peers()))
     }
 
-    async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<Token>> {
+    /// Lists the join tokens that are still valid.
+    pub async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<Token>> {
         self.prepare_read(read).await?;
         let now_ms = self.cluster().ledger().now_ms();
         let live: Vec<Token> = self
@@ -170,11 +172,12 @@ impl ClusterBackend for Requests {
         Ok(self.paginate(query, live.into_iter().map(|token| (token.id.clone(), token))))
     }
 
-    async fn revoke_token(&self, write: &Write, id: TokenId) -> Result<()> {
+    pub async fn revoke_token(&self, write: &Write, id: TokenId) -> Result<()> {
         self.write(write, Command::RevokeToken { id }).await.map(drop)
     }
 
-    async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>> {
+    /// Lists the cluster's nodes, sorted by name. Supports the query's `after`, `limit` and `labels`.
+    pub async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>> {
         self.prepare_read(read).await?;
         let mut records: Vec<_> = self.cluster().ledger().read(|state| state.nodes.values().cloned().collect());
         records.retain(|record: &NodeRecord| query.is_after_cursor(record.name.as_str()));
@@ -185,7 +188,8 @@ impl ClusterBackend for Requests {
         Ok(self.paginate(query, labelled.map(view)))
     }
 
-    async fn node(&self, read: &Read, node: &str) -> Result<One<NodeView>> {
+    /// Finds a node by name, id or unambiguous id prefix (at least 6 digits).
+    pub async fn node(&self, read: &Read, node: &str) -> Result<One<NodeView>> {
         self.prepare_read(read).await?;
         Ok(self.single_item(node_view(
             self.cluster(),
@@ -194,7 +198,8 @@ impl ClusterBackend for Requests {
         )))
     }
 
-    async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {
+    /// Cordons or uncordons a node. Uncordoning also stops a drain.
+    pub async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {
         let node = find_node(self.cluster(), node)?.id;
         // Uncordoning also ends a drain, but cordoning does not start one.
         let draining = (!cordoned).then_some(false);
@@ -205,7 +210,8 @@ impl ClusterBackend for Requests {
         Ok(self.single_item(node_view(self.cluster(), &self.cluster().ledger().status(), record)))
     }
 
-    async fn set_role(&self, write: &Write, node: &str, role: Role) -> Result<One<NodeView>> {
+    /// Starts to promote or demote a node. Does nothing if the node already has the role.
+    pub async fn set_role(&self, write: &Write, node: &str, role: Role) -> Result<One<NodeView>> {
         let step = match role {
             Role::Voter => RoleStep::Promote,
             Role::Worker => RoleStep::Demote,
@@ -223,15 +229,16 @@ impl ClusterBackend for Requests {
         Ok(self.single_item(node_view(cluster, &cluster.ledger().status(), find_node(cluster, &node.to_string())?)))
     }
 
-    async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<DataLoss> {
+    /// Removes a node and revokes its certificate. Unless forced, fails while the node owns machines (`in-use`) or has
+    /// data that it cannot hand over (`last-copy`).
+    pub async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<DataLoss> {
         let node = find_node(self.cluster(), node)?.id;
         self.hand_over_and_remove(write, node, force).await
     }
+}
 
-    fn node_name(&self, node: NodeId) -> Option<Name> {
-        Requests::node_name(self, node)
-    }
-
+#[async_trait]
+impl Quorum for Requests {
     fn ledger_age_ms(&self) -> u64 {
         self.staleness_ms()
     }

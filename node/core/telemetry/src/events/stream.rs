@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::{Code, Event, EventId, Events, ExpiredCursor, Refusal};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_store::ledger::{LedgerRole, Watcher};
 use raft_store::state::{State, Topic};
-use smartnode_api_types::backend::{EventBackend, EventView, Result};
+use smartnode_api_types::backend::{EventView, Result};
 use smartnode_api_types::event_names::INCOMPLETE;
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::Cluster;
@@ -24,9 +23,11 @@ const SPARE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events that are read from one source at once.
 const EVENT_BATCH_MAX: usize = 256;
 
-#[async_trait]
-impl EventBackend for Telemetry {
-    async fn events(
+impl Telemetry {
+    /// Streams the events after `since` and, with `follow`, new ones. Without `since`, starts with the last `recent`
+    /// entries of the audit log and of this node's local events. Fails with `expired-cursor` if the events after
+    /// `since` are no longer retained.
+    pub async fn events(
         &self,
         since: Option<String>,
         recent: usize,

@@ -7,6 +7,7 @@ use fabric::model::Name;
 use fabric::{NodeId, extension};
 use futures_util::future::join_all;
 use raft_store::policies::log_retention::{self, Retention};
+use smartnode_api::Authenticator;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;

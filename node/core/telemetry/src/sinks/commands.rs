@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use fabric::Code;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use smartnode_api_types::backend::{AuthBackend, Method, Result};
+use smartnode_api_types::backend::{Method, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::{API_BODY_BYTES_MAX, API_JSON_ALLOWANCE_BYTES, API_REQUEST_TIMEOUT};
 use smartnode_api_types::types::Problem;

@@ -9,8 +9,8 @@ use fabric::{BoxFuture, Code, Refusal};
 use raft_store::command::{PolicyKey, Topic};
 use raft_store::policies::sinks::{SinkRecord, hand_over};
 use raft_store::state::State;
+use smartnode_api::Authenticator;
 use smartnode_api_types::backend::{Caller, Rights};
-use smartnode_api_types::redact::Redaction;
 use smartnode_cluster::{Cluster, sleep_or_shutdown};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -77,7 +77,7 @@ impl SinkTasks {
 /// Reads the next messages, after moving `position` past those that other nodes have delivered.
 fn read_batch(telemetry: &Telemetry, record: &SinkRecord, position: &mut Position) -> Batch {
     let reader = record.key.tenant.clone().map(|tenant| Caller::new(String::new(), Rights::Tenant(tenant)));
-    let redaction = reader.and_then(|reader| Redaction::for_caller(&*telemetry.tenancy, &reader));
+    let redaction = reader.and_then(|reader| telemetry.tenancy.redaction_for(&reader));
     let (state, view) = (telemetry.cluster.ledger().read(State::clone), telemetry.outbox.view());
     // Below feature level 5, the record changes with each saved cursor.
     let Some(record) = state.sink(&record.key).filter(|it| it.revision == record.revision) else {

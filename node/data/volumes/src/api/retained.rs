@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, VOLUME_SYNC_INTERVAL_MS, VolumeRecord, round_volume_size};
 use fabric::{Code, NodeId, Refusal, Rpc, VolumeId, random_bytes, wire};
@@ -327,9 +326,15 @@ async fn restore(
     Ok(())
 }
 
-#[async_trait]
-impl RetainedBackend for VolumeManager {
-    async fn list_retained(&self, read: &Read, query: &Query, tenant: Option<&Name>) -> Result<Page<RetainedVolume>> {
+impl VolumeManager {
+    /// Lists the retained data that the caller may see, sorted by tenant and volume. Supports the query's `after` and
+    /// `limit`.
+    pub async fn list_retained(
+        &self,
+        read: &Read,
+        query: &Query,
+        tenant: Option<&Name>,
+    ) -> Result<Page<RetainedVolume>> {
         self.requests.prepare_read(read).await?;
         let (found, unreachable) = self.collect_retained(&read.caller).await;
         let of_tenant =
@@ -339,7 +344,8 @@ impl RetainedBackend for VolumeManager {
         Ok(Page { unreachable, ..self.requests.paginate(query, sorted.into_iter()) })
     }
 
-    async fn restore_retained(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView> {
+    /// Restores retained data to its volume or to a new one.
+    pub async fn restore_retained(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView> {
         let args = ["kept", id, to.map_or("", Name::as_str)];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &args));
         // Return the original operation for a retried request. The lookup below would fail, because restored data is no
@@ -376,7 +382,7 @@ impl RetainedBackend for VolumeManager {
         )
     }
 
-    async fn delete_retained(&self, write: &Write, id: &str) -> Result<()> {
+    pub async fn delete_retained(&self, write: &Write, id: &str) -> Result<()> {
         let request = write.idempotency.filter(|_| !write.dry_run);
         let request = request.map(|key| IdempotentRequest::new(&write.caller.subject, key, &["delete kept", id]));
         if self.requests.operations().find_by_request(request)?.is_some() {
@@ -404,7 +410,9 @@ impl RetainedBackend for VolumeManager {
         Ok(())
     }
 
-    async fn adopt_volumes(&self, write: &Write, directory: &str) -> Result<u32> {
+    /// Imports volumes as retained data from `directory`, the data directory of a former node on this host. Returns the
+    /// number of volumes.
+    pub async fn adopt_volumes(&self, write: &Write, directory: &str) -> Result<u32> {
         let directory = PathBuf::from(directory);
         if !directory.is_absolute() {
             return Err(Failure::invalid("directory", directory.display(), "an absolute path on the node"));

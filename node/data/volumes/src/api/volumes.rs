@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use async_trait::async_trait;
 use fabric::model::{ExternalSource, Name, VolumeRecord, VolumeSettings, round_volume_size};
 use fabric::{NodeId, VolumeId, random_bytes};
 use raft_store::command::{Command, ConfigureVolume, FailoverCommand, MountVolume, Outcome, VolumeCommand};
@@ -260,9 +259,9 @@ impl VolumeManager {
     }
 }
 
-#[async_trait]
-impl VolumeBackend for VolumeManager {
-    async fn list_volumes(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Volume>> {
+impl VolumeManager {
+    /// Lists a tenant's volumes, sorted by name.
+    pub async fn list_volumes(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Volume>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let all = self.cluster.ledger().read(|state| {
@@ -276,7 +275,7 @@ impl VolumeBackend for VolumeManager {
         Ok(Page { items, has_more: more, staleness_ms, unreachable, partial })
     }
 
-    async fn volume(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Volume>> {
+    pub async fn volume(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Volume>> {
         self.requests.prepare_read(read).await?;
         let found = self.cluster.ledger().read(|state| state.volume_by_name(tenant, name).cloned());
         let volume = found.ok_or_else(|| Failure::not_found("volume", name))?;
@@ -297,7 +296,13 @@ impl VolumeBackend for VolumeManager {
     }
 
     /// Changes a volume and returns its new state. For a deletion, returns its last state.
-    async fn change_volume(&self, write: &Write, tenant: &Name, name: &Name, change: VolumeChange) -> Result<Volume> {
+    pub async fn change_volume(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        change: VolumeChange,
+    ) -> Result<Volume> {
         let lookup = || self.cluster.ledger().read(|state| state.volume_by_name(tenant, name).cloned());
         let (mut volume, revision) = (lookup(), write.if_revision);
         let grows = matches!(&change, VolumeChange::Update(update) if update.size_bytes.is_some()) && !write.dry_run;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Desired, MachineRecord, Name};
 use fabric::{Code, NodeId, Rpc, wire};
@@ -159,9 +158,10 @@ impl Agent {
     }
 }
 
-#[async_trait]
-impl DiskBackend for Agent {
-    async fn list_disks(&self, read: &Read, query: &Query, tenant: Option<&Name>) -> Result<Page<Disk>> {
+impl Agent {
+    /// Lists the quarantined disks that the caller may see, sorted by tenant and machine. Supports the query's `after`
+    /// and `limit`.
+    pub async fn list_disks(&self, read: &Read, query: &Query, tenant: Option<&Name>) -> Result<Page<Disk>> {
         self.requests.prepare_read(read).await?;
         let (found, unreachable) = self.find_disks(&read.caller).await;
         let matches_tenant = |disk: &Disk| tenant.is_none_or(|tenant| disk.tenant.as_deref() == Some(tenant.as_str()));
@@ -170,7 +170,8 @@ impl DiskBackend for Agent {
         Ok(Page { unreachable, ..self.requests.paginate(query, sorted.into_iter()) })
     }
 
-    async fn restore_disk(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView> {
+    /// Restores a disk to its machine or to another machine of the same tenant.
+    pub async fn restore_disk(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView> {
         let args = [id, to.map_or("", Name::as_str)];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &args));
         // Return the original operation for a retried request. Looking up the disk would fail, because the restore has
@@ -193,7 +194,7 @@ impl DiskBackend for Agent {
         )
     }
 
-    async fn delete_disk(&self, write: &Write, id: &str) -> Result<()> {
+    pub async fn delete_disk(&self, write: &Write, id: &str) -> Result<()> {
         let request = write.idempotency.filter(|_| !write.dry_run);
         let request = request.map(|key| IdempotentRequest::new(&write.caller.subject, key, &["delete", id]));
         if self.requests.operations().find_by_request(request)?.is_some() {
@@ -223,8 +224,7 @@ impl DiskBackend for Agent {
     }
 }
 
-/// The admin API routes that this package serves.
-pub fn routes(handle: &Weak<Agent>) -> Vec<Route> {
+pub(crate) fn routes(handle: &Weak<Agent>) -> Vec<Route> {
     vec![bind_method(ops::AbandonDisk, handle, Agent::abandon_disk)]
 }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
-use async_trait::async_trait;
 use fabric::model::{Desired, Labels, MachineRecord, MachineState, MachineStatus, Name};
 use fabric::{MachineId, random_bytes};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -68,9 +67,9 @@ impl Agent {
     }
 }
 
-#[async_trait]
-impl MachineBackend for Agent {
-    async fn create_machine(&self, write: &Write, tenant: &Name, mut new: NewMachine) -> Result<MachineView> {
+impl Agent {
+    /// Creates a machine and proposes a node for it.
+    pub async fn create_machine(&self, write: &Write, tenant: &Name, mut new: NewMachine) -> Result<MachineView> {
         self.tenancy.check_protections(tenant, None, &new.spec)?;
         let id = MachineId(random_bytes(&*self.cluster.seams().entropy));
         let owner = SpecOwner { write, tenant, name: &new.name };
@@ -98,7 +97,8 @@ impl MachineBackend for Agent {
         Ok(self.view_after_write(&outcome, fallback).await)
     }
 
-    async fn list_machines(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<MachineView>> {
+    /// Lists a tenant's machines, sorted by name.
+    pub async fn list_machines(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<MachineView>> {
         self.requests.prepare_read(read).await?;
         let age = self.requests.read_age();
         self.requests.check_tenant(tenant)?;
@@ -137,7 +137,7 @@ impl MachineBackend for Agent {
         Ok(Page { unreachable, staleness_ms: age.ms(), ..page })
     }
 
-    async fn machine(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<MachineView>> {
+    pub async fn machine(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<MachineView>> {
         self.requests.prepare_read(read).await?;
         let age = self.requests.read_age();
         let record = self.requests.machine_record(tenant, name)?;
@@ -149,7 +149,14 @@ impl MachineBackend for Agent {
         Ok(One { item, staleness_ms: age.ms(), unreachable: observed.unreachable })
     }
 
-    async fn set_desired(&self, write: &Write, tenant: &Name, name: &Name, desired: Desired) -> Result<MachineView> {
+    /// Sets the desired state, which starts, stops or deletes the machine.
+    pub async fn set_desired(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        desired: Desired,
+    ) -> Result<MachineView> {
         let record = self.requests.write_target(write, tenant, name)?;
         let is_running = desired == Desired::Running && record.desired == Desired::Running;
         let finished = if is_running { self.finished_run(&record).await } else { None };
@@ -174,13 +181,21 @@ impl MachineBackend for Agent {
         Ok(self.view_after_write(&outcome, MachineRecord { desired, placement, ..record }).await)
     }
 
-    async fn machine_labels(&self, read: &Read, tenant: &Name, name: &Name) -> Result<Labels> {
+    /// Unlike [`Self::machine`], needs no response from the machine's node.
+    pub async fn machine_labels(&self, read: &Read, tenant: &Name, name: &Name) -> Result<Labels> {
         self.requests.prepare_read(read).await?;
         let labels = self.cluster.ledger().read(|state| Some(state.machine_by_name(tenant, name)?.spec.labels.clone()));
         labels.ok_or_else(|| smartnode_api_types::failure::Failure::not_found("machine", name))
     }
 
-    async fn update_labels(&self, write: &Write, tenant: &Name, name: &Name, labels: Labels) -> Result<MachineView> {
+    /// Replaces the labels.
+    pub async fn update_labels(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        labels: Labels,
+    ) -> Result<MachineView> {
         let record = self.requests.shared_write_target(write, tenant, name)?;
         let removed = record.spec.labels.keys().filter(|key| !labels.contains_key(*key)).cloned().collect();
         let patch = LabelPatch { set: labels, remove: removed };
@@ -190,7 +205,8 @@ impl MachineBackend for Agent {
         Ok(machine_view(&self.cluster, self.requests.written_record(&outcome, &record), None))
     }
 
-    async fn update_machine(
+    /// Replaces the spec. The caller must derive the change from the spec at the write's `if_revision`.
+    pub async fn update_machine(
         &self,
         write: &Write,
         tenant: &Name,
@@ -230,14 +246,15 @@ impl MachineBackend for Agent {
         Ok(self.view_after_write(&outcome, fallback).await)
     }
 
-    async fn restart(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
+    pub async fn restart(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
         let record = self.requests.write_target(write, tenant, name)?;
         let command = Command::RestartMachine { machine: record.id, expected_revision: write.if_revision };
         let outcome = self.requests.write(write, command).await?;
         Ok(self.view_after_write(&outcome, record).await)
     }
 
-    async fn force_stop(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
+    /// Stops a machine without a grace period, even if it is already shutting down.
+    pub async fn force_stop(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
         let (record, desired) = (self.requests.write_target(write, tenant, name)?, Desired::Stopped);
         // The ledger lowers this to the current run, which the local replica may not show yet.
         let exited_run = Some(u64::MAX);
@@ -247,7 +264,9 @@ impl MachineBackend for Agent {
         Ok(self.view_after_write(&outcome, MachineRecord { desired, ..record }).await)
     }
 
-    async fn closed_ports(&self, machine: &MachineRecord) -> Option<ClosedPorts> {
+    /// Describes which nodes failed to open the machine's published ports, and why. Returns `None` if all are open.
+    /// Waits for nodes that are still opening them.
+    pub async fn closed_ports(&self, machine: &MachineRecord) -> Option<ClosedPorts> {
         self.network().ok()?.closed_ports(machine).await
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::model::{MachineRecord, Name};
 use fabric::{Code, ConnectionClass, wire};
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -89,13 +88,14 @@ impl Agent {
     }
 }
 
-#[async_trait]
-impl StreamBackend for Agent {
-    fn wall_ms(&self) -> u64 {
+impl Agent {
+    /// The node's clock in Unix milliseconds, for relative times in queries.
+    pub fn wall_ms(&self) -> u64 {
         self.cluster.seams().clock.wall().as_millis() as u64
     }
 
-    async fn logs(
+    /// Streams a machine's log from its owner node.
+    pub async fn logs(
         &self,
         read: &Read,
         tenant: &Name,
@@ -113,24 +113,29 @@ impl StreamBackend for Agent {
         Ok(lines.boxed())
     }
 
-    async fn exec(&self, read: &Read, tenant: &Name, name: &Name, query: Exec) -> Result<Duplex> {
+    /// Runs a command in a machine. The stream carries exec frames: stdin and EOF to the machine, and stdout,
+    /// stderr and finally the exit code from it. Dropping the stream terminates the command.
+    pub async fn exec(&self, read: &Read, tenant: &Name, name: &Name, query: Exec) -> Result<Duplex> {
         let Exec { argv, stdin, env, user, workdir, terminal } = query;
         let terminal = terminal.map(|Window { rows, columns }| WindowSize { rows, columns });
         let command = ExecSpec { argv, stdin, env: env.into_iter().collect(), user, workdir, terminal };
         self.open_session(read, tenant, name, Request::Exec(command)).await
     }
 
-    async fn console(&self, read: &Read, tenant: &Name, name: &Name) -> Result<Duplex> {
+    /// Attaches to the input and new output of the machine's main process, using the same frames as `exec`.
+    pub async fn console(&self, read: &Read, tenant: &Name, name: &Name) -> Result<Duplex> {
         self.open_session(read, tenant, name, Request::Console).await
     }
 
-    async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyFiles) -> Result<Duplex> {
+    /// Copies files out of or into a machine. The archive is carried as stdout or stdin frames.
+    pub async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyFiles) -> Result<Duplex> {
         let CopyFiles { path, into: upload, follow, unpack, owners: keep_owners } = query;
         let files = CopySpec { path, upload, follow, unpack, keep_owners };
         self.open_session(read, tenant, name, Request::CopyFiles(files)).await
     }
 
-    async fn connect(&self, read: &Read, tenant: &Name, name: &Name, port: u16) -> Result<Duplex> {
+    /// Connects to a TCP port inside a machine.
+    pub async fn connect(&self, read: &Read, tenant: &Name, name: &Name, port: u16) -> Result<Duplex> {
         self.requests.prepare_read(read).await?;
         let (record, owner) = self.requests.record_and_owner(tenant, name)?;
         self.requests.admit_session(&read.caller, &record, MachineAccess::Forward).await?;

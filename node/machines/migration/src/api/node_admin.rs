@@ -33,8 +33,7 @@ fn with_current_values(mut update: UpdateNode, node: NodeRecord) -> UpdateNode {
     update
 }
 
-/// The admin API routes that this package serves.
-pub fn routes(handle: &Weak<Migrator>) -> Vec<Route> {
+pub(crate) fn routes(handle: &Weak<Migrator>) -> Vec<Route> {
     vec![
         bind_method(ops::UpdateNode, handle, Migrator::update_node),
         bind_method(ops::Relocate, handle, Migrator::relocate),

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::model::{Desired, MachineRecord, Name, Role};
 use fabric::{Code, IdempotencyKey, NodeId, Refusal};
 use raft_store::command::{Command, NodePatch};
@@ -247,9 +246,10 @@ impl Migrator {
     }
 }
 
-#[async_trait]
-impl MigrationBackend for Migrator {
-    async fn stop(&self, caller: &Caller, absence_ms: u64) -> Result<()> {
+impl Migrator {
+    /// Stops the daemon after the response is sent. Machines keep running. `absence_ms` is the expected downtime, which
+    /// is announced to the cluster.
+    pub async fn stop(&self, caller: &Caller, absence_ms: u64) -> Result<()> {
         match &caller.rights {
             Rights::Operator => {}
             Rights::Node(node) if *node == self.cluster.me() => {}
@@ -265,7 +265,9 @@ impl MigrationBackend for Migrator {
         Ok(())
     }
 
-    async fn leave(&self, write: &Write, params: LeaveCluster) -> Result<OperationView> {
+    /// Drains this node, removes it permanently, deletes its data if `purge` is set, and stops the daemon. With `force`
+    /// it leaves even if machines or last volume copies cannot move; they are lost.
+    pub async fn leave(&self, write: &Write, params: LeaveCluster) -> Result<OperationView> {
         let is_local = matches!(&write.caller.rights, Rights::Node(node) if *node == self.cluster.me());
         if !is_local && write.caller.rights != Rights::Operator {
             return Err(local_root_only("leaving the cluster").into());
@@ -318,7 +320,8 @@ impl MigrationBackend for Migrator {
         Ok(view)
     }
 
-    async fn drain(&self, write: &Write, node: &str, options: DrainNode) -> Result<OperationView> {
+    /// Cordons the node and moves all its machines away. Uncordoning the node stops the drain.
+    pub async fn drain(&self, write: &Write, node: &str, options: DrainNode) -> Result<OperationView> {
         let node = find_node(&self.cluster, node)?;
         let patch = NodePatch { cordoned: Some(true), draining: Some(true), ..NodePatch::default() };
         let command =
@@ -351,7 +354,8 @@ impl MigrationBackend for Migrator {
         Ok(view)
     }
 
-    async fn balance(&self, write: &Write) -> Result<OperationView> {
+    /// Moves machines from heavily loaded nodes to lightly loaded ones.
+    pub async fn balance(&self, write: &Write) -> Result<OperationView> {
         if self.cluster.role() == Role::Worker {
             let message = "a worker cannot rebalance the cluster";
             return Err(Refusal::new(Code::Denied, message).hint("run the command on a voter").into());
@@ -386,7 +390,8 @@ impl MigrationBackend for Migrator {
         )
     }
 
-    async fn move_machine(
+    /// Moves a machine. A dry run returns the plan.
+    pub async fn move_machine(
         &self,
         write: &Write,
         tenant: &Name,
@@ -447,7 +452,7 @@ impl MigrationBackend for Migrator {
 
     /// Cancels a move in progress, whichever node is running it. The `MoveAbort` proposed here races with the source
     /// node's `MoveSwitch`, and the ledger accepts the first.
-    async fn cancel_move(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
+    pub async fn cancel_move(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
         // The move may have just been started through another node.
         self.cluster.ledger().linearizable().await?;
         let (record, owner) = self.requests.record_and_owner(tenant, name)?;

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::model::{DEFAULT_NETWORK, FirewallProtocol, FirewallRule, MachineRecord, Name, NetworkRecord, Vni};
 use fabric::{NodeId, Rpc, wire};
 use futures_util::future::join_all;
@@ -134,9 +133,8 @@ impl Network {
     }
 }
 
-#[async_trait]
-impl NetworkBackend for Network {
-    async fn create_network(&self, write: &Write, tenant: &Name, new: NewNetwork) -> Result<NetworkView> {
+impl Network {
+    pub async fn create_network(&self, write: &Write, tenant: &Name, new: NewNetwork) -> Result<NetworkView> {
         if let Some(need) = host_need(&new)
             && let Err(missing) = self.cluster.check_hosts(&*self.host, &need, None, &[]).await
         {
@@ -163,7 +161,8 @@ impl NetworkBackend for Network {
         Ok(NetworkView { record, members: Vec::new(), nodes: Vec::new(), connectivity: Default::default() })
     }
 
-    async fn list_networks(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<NetworkView>> {
+    /// Lists a tenant's networks, sorted by name.
+    pub async fn list_networks(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<NetworkView>> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let all = self.cluster.ledger().read(|state| {
@@ -175,7 +174,7 @@ impl NetworkBackend for Network {
         Ok(self.requests.paginate(query, all.into_iter().map(|view| (view.record.name.to_string(), view))))
     }
 
-    async fn network(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<NetworkView>> {
+    pub async fn network(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<NetworkView>> {
         self.requests.prepare_read(read).await?;
         let age = self.requests.read_age();
         let view = self.network_view(tenant, name)?;
@@ -183,7 +182,8 @@ impl NetworkBackend for Network {
         Ok(One { unreachable, staleness_ms: age.ms(), ..self.requests.single_item(NetworkView { nodes, ..view }) })
     }
 
-    async fn set_network_firewall(
+    /// Replaces the rules of a network.
+    pub async fn set_network_firewall(
         &self,
         write: &Write,
         tenant: &Name,

@@ -1,7 +1,7 @@
 //! Gives a builder the base images that its tenant has, so that a private image needs no credentials there.
 
 use futures_util::TryStreamExt;
-use smartnode_api_types::backend::{ImageBackend, Read, Result};
+use smartnode_api_types::backend::{Read, Result};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{CopyFiles, Image, RegistryLogin, parse_name};
 

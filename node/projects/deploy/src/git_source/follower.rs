@@ -6,7 +6,7 @@ use fabric::Code;
 use fabric::model::{
     self, ADMIN_SOCKET, DEFAULT_NETWORK, Domain, NODE_SOCKETS_DIR, Name, ServiceChange, ServiceSpecUpdate,
 };
-use smartnode_api_types::backend::{Result, ServiceBackend, Write};
+use smartnode_api_types::backend::{Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
     Attachment, GIT_CREDENTIAL_FILE, GIT_FOLLOWER_COMMAND, GIT_HOOK_PORT, GIT_HOOK_SECRET_FILE, GIT_IMAGE,
@@ -85,7 +85,6 @@ impl Deployer {
     /// Creates a source's follower, or replaces its whole spec and starts it. Returns the service's revision.
     pub(super) async fn provide_follower(
         &self,
-        services: &dyn ServiceBackend,
         write: &Write,
         (tenant, name): (&Name, &str),
         settings: &GitSettings,
@@ -108,13 +107,13 @@ impl Deployer {
         }
         let spec = follower_spec(tenant, name, settings)?;
         if !exists {
-            return Ok(Some(services.create_service(write, tenant, service, spec).await?.record.revision));
+            return Ok(Some(self.services.create_service(write, tenant, service, spec).await?.record.revision));
         }
         let change = ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: true }));
-        let mut record = services.change_service(write, tenant, service, change).await?.record;
+        let mut record = self.services.change_service(write, tenant, service, change).await?.record;
         if record.options.stopped && !write.dry_run {
             let write = Write { if_revision: Some(record.revision), ..write.clone() };
-            record = services.change_service(&write, tenant, service, ServiceChange::Start).await?.record;
+            record = self.services.change_service(&write, tenant, service, ServiceChange::Start).await?.record;
         }
         Ok(Some(record.revision))
     }

@@ -144,7 +144,7 @@ impl Deployer {
         // A source that the ledger rejects must not leave a service behind.
         let step = Write { idempotency: None, if_revision: None, ..write.clone() };
         self.requests.set_policy(&Write { dry_run: true, ..step.clone() }, set(None)).await?;
-        let revision = self.provide_follower(&*api.backends.service, &step, (tenant, name), &settings).await?;
+        let revision = self.provide_follower(&step, (tenant, name), &settings).await?;
         if write.dry_run {
             let (name, service) = (name.to_owned(), git_follower_service(name));
             return Ok(Json(GitSource { name, settings, service, problem: None, ..before.unwrap_or_default() }));

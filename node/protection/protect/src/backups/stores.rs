@@ -6,7 +6,7 @@ use fabric::Digest;
 use fabric::model::{KvLink, Name};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
-use smartnode_api_types::backend::{Caller, KvBackend, Result};
+use smartnode_api_types::backend::{Caller, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::parse_name;

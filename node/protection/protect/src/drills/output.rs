@@ -5,7 +5,7 @@ use std::time::Duration;
 use fabric::Code;
 use fabric::model::Name;
 use smartnode_api_types::LAST_LINES_MARKER;
-use smartnode_api_types::backend::{Read, Result, StreamBackend};
+use smartnode_api_types::backend::{Read, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::ops;
@@ -70,7 +70,7 @@ impl Protect {
             self.wait_for_guest_agent(&read, &trial.unit.tenant, &machine).await?;
         }
         progress.set_phase("running the command", 800);
-        let mut frames = StreamBackend::exec(&*self.parts.agent, &read, &trial.unit.tenant, &machine, exec).await?;
+        let mut frames = self.parts.agent.exec(&read, &trial.unit.tenant, &machine, exec).await?;
         let mut tail = Tail { title: "the command's output".to_owned(), bytes: Vec::new(), progress };
         loop {
             match ExecFrame::read(&mut frames).await {
@@ -88,7 +88,7 @@ impl Protect {
     async fn wait_for_guest_agent(&self, read: &Read, tenant: &Name, machine: &Name) -> Result<()> {
         loop {
             let probe = Exec { argv: vec!["true".to_owned()], ..Exec::default() };
-            let mut frames = StreamBackend::exec(&*self.parts.agent, read, tenant, machine, probe).await?;
+            let mut frames = self.parts.agent.exec(read, tenant, machine, probe).await?;
             while let Ok(Some(frame)) = ExecFrame::read(&mut frames).await {
                 match frame {
                     ExecFrame::Exit(NO_GUEST_AGENT) | ExecFrame::Failed(_) => break,

@@ -9,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_store::policies::drills::{self, Drill};
 use raft_store::policies::units::Unit;
 use raft_store::state::State;
-use smartnode_api_types::backend::{Caller, KvBackend, OperationState, Result};
+use smartnode_api_types::backend::{Caller, OperationState, Result};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::{self, Any, Call};
 use smartnode_cluster::{Progress, find_operation};

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_store::policies::drills::is_clone_name;
 use raft_store::policies::units::Unit;
 use raft_store::state::{State, Usage};
-use smartnode_api_types::backend::{Caller, KvBackend, Result, Write};
+use smartnode_api_types::backend::{Caller, Result, Write};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{CloneStandby, RestoreUnit, ServiceSpec, Standby, UnitStandby, parse_name};

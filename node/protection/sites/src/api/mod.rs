@@ -3,6 +3,7 @@
 mod checkpoints;
 mod deployments;
 mod links;
+mod moves;
 mod standbys;
 
 use std::sync::{Arc, Weak};
@@ -11,8 +12,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::model::Name;
 use raft_store::policies::sites::deployment_key;
+use smartnode_api::SiteRelay;
 use smartnode_api::handler::*;
-use smartnode_api_types::backend::{Caller, Duplex, OperationView, Query, Read, Result, Rights, SiteBackend, Write};
+use smartnode_api_types::backend::{Caller, Duplex, OperationView, Query, Read, Result, Rights, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
@@ -27,7 +29,7 @@ use crate::pipe;
 use crate::protocol::{Identity, Request};
 
 #[async_trait]
-impl SiteBackend for Sites {
+impl SiteRelay for Sites {
     fn is_local_site(&self, name: &str) -> bool {
         self.read(|state| is_local_name(state, name))
     }
@@ -64,8 +66,11 @@ impl SiteBackend for Sites {
     async fn connect_import(&self, tenant: &Name, service: &Name, port: u16) -> Result<Duplex> {
         self.open_import(tenant, service, port).await
     }
+}
 
-    async fn move_to_site(
+impl Sites {
+    /// Starts to move a tenant's machine or service, with everything that shares its volumes.
+    pub async fn move_to_site(
         &self,
         write: &Write,
         workload: (&Name, &Name),
@@ -78,7 +83,7 @@ impl SiteBackend for Sites {
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<Sites>) -> Vec<Route> {
-    vec![
+    let mut routes = vec![
         bind_method(ops::ListSites, handle, Sites::list_sites),
         bind_method(ops::GetSite, handle, Sites::get_site),
         bind_method(ops::InviteSite, handle, Sites::invite_site),
@@ -97,7 +102,9 @@ pub fn routes(handle: &Weak<Sites>) -> Vec<Route> {
         bind_method(ops::ListStandbyCheckpoints, handle, Sites::list_checkpoints),
         bind_method(ops::CloneStandby, handle, Sites::start_clone),
         bind_method(ops::DeleteStandby, handle, Sites::delete_standby),
-    ]
+    ];
+    routes.extend(moves::routes(handle));
+    routes
 }
 
 fn parse_kind(text: &str) -> Result<SiteDeploymentKind> {
