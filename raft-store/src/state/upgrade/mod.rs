@@ -7,9 +7,9 @@ use crate::limits::SAFE_DEFAULTS_LEVEL;
 
 mod apps;
 mod backup_pause;
-mod level_hold;
 mod certificates;
 mod health_gate;
+mod level_hold;
 mod machines;
 mod ports;
 mod tenants;

@@ -11,7 +11,7 @@ use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
 
 use super::add::SSH_LABEL;
-use super::disk_data::{DiskData, self};
+use super::disk_data::{self, DiskData};
 use super::feature_level::{print_conversions, print_impacts};
 use super::install::InstallArgs;
 use super::old_machines;

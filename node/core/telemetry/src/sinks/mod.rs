@@ -18,7 +18,7 @@ use fabric::{Code, NodeId, Refusal, random_bytes};
 use raft_store::command::{self, PolicyKey};
 use raft_store::policies::mutes;
 use raft_store::policies::sinks::{self, SinkRecord};
-use raft_store::state::{State};
+use raft_store::state::State;
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
